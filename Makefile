@@ -53,10 +53,10 @@ bench: $(STAMP)
 # and FUZZ_S seconds of fuzzing per decoder. An interrupted run resumes; the results are in out/soak/COMMIT/report.txt.
 soak: $(STAMP)
 	@mkdir -p out/soak
-	$(BIN)/python -m chaos.sim.swarm.soak out/soak/$(COMMIT) $(SIM_SEEDS)
-	@$(BIN)/python -m chaos.exhaustive > out/soak/exhaustive.json
+	$(BIN)/python -m chaos.fuzz.soak out/soak/$(COMMIT) $(SIM_SEEDS)
+	@$(BIN)/python -m chaos.modelcheck > out/soak/exhaustive.json
 	@SKERRY_SEEDS=$(SEEDS) $(BIN)/python -m pytest tests/simulation -o timeout=0 $(PYTEST_FLAGS)
-	@SKERRY_JOB_EXAMPLES=$(JOB_EXAMPLES) $(BIN)/python -m pytest tests/unit/test_job_schema.py -o timeout=0 $(PYTEST_FLAGS)
+	@SKERRY_JOB_EXAMPLES=$(JOB_EXAMPLES) $(BIN)/python -m pytest tests/unit/scheduler/jobspec/test_schema.py -o timeout=0 $(PYTEST_FLAGS)
 	@SKERRY_FUZZ_S=$(FUZZ_S) $(BIN)/python -m pytest tests/unit/test_decoders_fuzzed.py -o timeout=0 $(PYTEST_FLAGS)
 
 # BASE_IMAGE=NAME selects the base image; see docs/compose.md.

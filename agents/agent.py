@@ -16,27 +16,23 @@ from functools import partial
 import structlog
 import uvloop
 
-from agents import inventory, lease
-from agents.alone import run_in_task
-from agents.dialer import Dialer
-from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, SessionRejected, unwrap_group
-from agents.home import DataDir
-from agents.log_files import LogFiles
-from agents.logs import LogService, ReadOutput
-from agents.pressure import DiskCollector, DiskPressure, is_full
+from agents import fingerprint, lease
+from agents.data_dir import DataDir
+from agents.disk_pressure import DiskCollector, DiskPressure, is_full
+from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, SessionRejected, run_in_task, unwrap_group
+from agents.logs import LogFiles, LogService, ReadOutput
 from agents.reconcile import Reconciler
-from agents.reporter import Reporter
+from agents.reporter import Reporter, UsageTracker
 from agents.runner import AllocRunner
-from agents.sandbox_client import SandboxClient, SandboxerGone, SandboxerOptions, SandboxerUnavailable
+from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerOptions, SandboxerUnavailable
+from agents.session import Dialer
 from agents.settings import AgentSettings, settings_from
-from agents.usage import UsageTracker
-from cluster.config import LoadedConfig
+from cluster.config.loader import LoadedConfig
 from cluster.errors import ConfigError
-from cluster.host import Host, SystemHost
-from cluster.trace import Tracer, lease_sample
+from cluster.runtime.host import Host, SystemHost
+from cluster.telemetry.trace import Tracer, lease_sample
 from raft.errors import SkerryError
-from scheduler.model import LEAVING, TAINTS_MAX, Taint, TaintEffect
-from scheduler.session import (
+from scheduler.model.agent_protocol import (
     PROTOCOL_VERSION,
     AgentHello,
     Desired,
@@ -47,6 +43,7 @@ from scheduler.session import (
     SessionAccepted,
     Status,
 )
+from scheduler.model.types import LEAVING, TAINTS_MAX, Taint, TaintEffect
 
 log = structlog.get_logger(__name__)
 
@@ -81,7 +78,7 @@ class Agent:
         self._settings = settings
         self._data_dir = data_dir
         self._tracer = tracer
-        self._capacity = inventory.capacity(
+        self._capacity = fingerprint.capacity(
             cpu_millicores=settings.cpu_millicores,
             memory_bytes=settings.memory_bytes,
             pids=settings.pids,

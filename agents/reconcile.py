@@ -17,9 +17,9 @@ from collections.abc import Iterable
 
 from msgspec import Struct, structs
 
-from scheduler.commands import AllocationStatus
-from scheduler.model import Exit, ExitReason
-from scheduler.session import Assignment, Desired, StopOrder
+from scheduler.model.agent_protocol import Assignment, Desired, StopOrder
+from scheduler.model.commands import AllocationStatus
+from scheduler.model.types import Exit, ExitReason
 
 Key = tuple[str, int]
 """(allocation, epoch). Identifies one attempt; the epoch is its fencing token."""

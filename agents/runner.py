@@ -12,7 +12,7 @@ from typing import Any
 
 import structlog
 
-from agents.pressure import DiskCollector
+from agents.disk_pressure import DiskCollector
 from agents.reconcile import (
     EXITED,
     RUNNING,
@@ -24,13 +24,12 @@ from agents.reconcile import (
     StartWorkload,
     StopWorkload,
 )
-from agents.reporter import Reporter
-from agents.sandbox_client import SandboxClient, SandboxerRefused, WorkloadRecord
-from agents.sandboxer import terms
-from agents.usage import UsageTracker
-from scheduler.commands import AllocationStatus
-from scheduler.model import Exit
-from scheduler.session import Assignment
+from agents.reporter import Reporter, UsageTracker
+from agents.sandboxer import events
+from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
+from scheduler.model.agent_protocol import Assignment
+from scheduler.model.commands import AllocationStatus
+from scheduler.model.types import Exit
 
 log = structlog.get_logger(__name__)
 
@@ -184,7 +183,7 @@ class AllocRunner:
 
     async def _start_rejected(self, assignment: Assignment, error: SandboxerRefused) -> None:
         retry = error.retry_may_help and not await self._give_up_on_journal(assignment, error)
-        self._waiting_for_lease = self._waiting_for_lease or error.reason == terms.LEASE_REQUIRED
+        self._waiting_for_lease = self._waiting_for_lease or error.reason == events.LEASE_REQUIRED
         log.warning(
             "start rejected", allocation=assignment.allocation, epoch=assignment.epoch, code=error.reason,
             why=error.message, retry=retry,
@@ -196,7 +195,7 @@ class AllocRunner:
 
     async def _give_up_on_journal(self, assignment: Assignment, error: SandboxerRefused) -> bool:
         """Fence the attempt and return True if the journal has been unwritable for too long."""
-        if error.reason != terms.JOURNAL_FAILED:
+        if error.reason != events.JOURNAL_FAILED:
             return False
         now_s = asyncio.get_running_loop().time()
         self._journal_failed_since_s = now_s if self._journal_failed_since_s is None else self._journal_failed_since_s

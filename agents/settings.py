@@ -8,12 +8,11 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from cluster.config import LoadedConfig
+from cluster.config.loader import LoadedConfig
+from cluster.config.quantities import UnitError
 from cluster.errors import ConfigError
-from cluster.quantities import UnitError
-from scheduler.model import DEFAULT_POOL, NO_GPUS, UNITS_MAX, Extended, Gpus, Taint
-from scheduler.taints import check_labels, parse_taint
-from scheduler.units import GPUS_MAX
+from scheduler.model.types import DEFAULT_POOL, NO_GPUS, UNITS_MAX, Extended, Gpus, Taint, check_labels, parse_taint
+from scheduler.model.units import GPUS_MAX
 
 
 class AgentSettings(Struct, frozen=True, kw_only=True):

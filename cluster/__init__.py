@@ -3,6 +3,6 @@
 This package implements the interfaces in `raft.protocols`. It has no notion of jobs, nodes or placement.
 """
 
-from cluster.old_python import patch_asyncio_timeout
+from cluster.runtime.compat import patch_asyncio_timeout
 
 patch_asyncio_timeout()

@@ -16,21 +16,21 @@ import sys
 import time
 from typing import Final
 
-from agents.sandboxer import adoption, isolation, journal_file, linux, protocol
+from agents.sandboxer import adoption, isolation, journal, protocol
 from agents.sandboxer import events as ev
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.cgroups.base import LOCK_WAIT_S, CgroupError, TreeLocked
 from agents.sandboxer.core import SandboxCore
 from agents.sandboxer.journal import Journal
-from agents.sandboxer.kernel import LINUX
+from agents.sandboxer.linux import syscalls
+from agents.sandboxer.linux.network import Network
+from agents.sandboxer.linux.port_forward import PortPublisher
+from agents.sandboxer.linux.syscalls import LINUX
 from agents.sandboxer.loop import Loop
-from agents.sandboxer.network import Network
-from agents.sandboxer.network_publish import PortPublisher
 from agents.sandboxer.output import Outputs
 from agents.sandboxer.process import Spawner
-from agents.sandboxer.requests import RequestHandler
 from agents.sandboxer.runtime import Runtime
-from agents.sandboxer.server import Server
+from agents.sandboxer.server import RequestHandler, Server
 from agents.sandboxer.trace import Tracer, meta_fields
 
 REMOVE_S_MAX: Final = 10.0
@@ -66,7 +66,7 @@ def main(arguments: list[str]) -> int:
     ready = _detach() if options.detach else -1
     try:
         return Sandboxer(options).run(ready)
-    except (CannotStart, CgroupError, TreeLocked, journal_file.JournalError, OSError) as error:
+    except (CannotStart, CgroupError, TreeLocked, journal.JournalError, OSError) as error:
         _log(f"cannot start: {error}")
         return 1
 
@@ -94,12 +94,12 @@ class Sandboxer:
         os.makedirs(self._directory, exist_ok=True)
         self._lock = _lock(self._directory)
         journal_path = os.path.join(self._directory, protocol.JOURNAL_NAME)
-        contents = journal_file.read(journal_path)
+        contents = journal.read(journal_path)
         if contents.corrupt:
             _log(f"{contents.corrupt} journal records are corrupt; the original is saved as {journal_path}.damaged")
         tree = detect.tree_name(options.cgroup_root, options.cluster, options.node)
         self._isolation = isolation.probe(options.cgroups, tree, self._directory, options.users)
-        linux.prctl(linux.PR_SET_CHILD_SUBREAPER, 1)
+        syscalls.prctl(syscalls.PR_SET_CHILD_SUBREAPER, 1)
         recovery = adoption.recover(self._isolation.backend, contents.records, LINUX)
         _compact(journal_path, recovery, keep_corrupt=bool(contents.corrupt))
         incarnation = os.urandom(8).hex()
@@ -160,7 +160,7 @@ class Sandboxer:
         self._handler.attach(self._runtime, self._finish)
         self._server.listen(self._handler.handle, self._handler.on_disconnect)
         self._runtime.start()
-        linux.set_name("skerry-sandbox")
+        syscalls.set_name("skerry-sandbox")
         _log(f"ready; isolation: {self._isolation.level} {self._isolation.reason}".rstrip())
         if ready >= 0:
             os.write(ready, READY)
@@ -228,7 +228,7 @@ class Sandboxer:
 def _lock(directory: str) -> int:
     """Lock the data directory against other sandboxers."""
     fd = os.open(os.path.join(directory, protocol.LOCK_NAME), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    if not linux.lock(fd, LOCK_WAIT_S):
+    if not syscalls.lock(fd, LOCK_WAIT_S):
         os.close(fd)
         raise CannotStart(f"another sandboxer runs in {directory}")
     return fd
@@ -237,7 +237,7 @@ def _lock(directory: str) -> int:
 def _compact(path: str, recovery: adoption.Recovery, *, keep_corrupt: bool) -> None:
     """Compact the journal. On a full disk keep the old one, so the workload that filled it can still be stopped."""
     try:
-        journal_file.rewrite(path, recovery.records, keep_corrupt=keep_corrupt)
+        journal.rewrite(path, recovery.records, keep_corrupt=keep_corrupt)
     except OSError as error:
         if not recovery.same_boot:
             raise

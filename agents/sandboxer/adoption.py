@@ -13,18 +13,17 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 
-from agents.sandboxer import attempt as attempts
-from agents.sandboxer import fence, protocol, terms
-from agents.sandboxer.birth import PRE_EXEC_NAME
+from agents.sandboxer import core as attempts
+from agents.sandboxer import events, fence, protocol
 from agents.sandboxer.cgroups.base import CgroupBackend
-from agents.sandboxer.events import RecoveredState, ExitStatus, RecoveredAttempt
+from agents.sandboxer.events import ExitStatus, RecoveredAttempt, RecoveredState
 from agents.sandboxer.fence import NO_LEASE, Lease
-from agents.sandboxer.kernel import LINUX
-from agents.sandboxer.linux import TICK_NS, ProcessStat
+from agents.sandboxer.linux.syscalls import LINUX, TICK_NS, ProcessStat
+from agents.sandboxer.process import PRE_EXEC_NAME
 from agents.sandboxer.spec import AttemptMeta, Key
 
 if TYPE_CHECKING:
-    from agents.sandboxer.surroundings import Kernel
+    from agents.sandboxer.interfaces import Kernel
 
 Record = dict[str, Any]
 
@@ -96,7 +95,7 @@ class _JournalState:
         if kind == "started":
             attempt.started_pid = int(record["p"])
         elif kind == "stop":
-            attempt.stop_reason = str(record.get("r", terms.STOPPED))
+            attempt.stop_reason = str(record.get("r", events.STOPPED))
         elif kind == "exited":
             attempt.exited = record
         elif kind == "forget":

@@ -20,13 +20,133 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
+from enum import Enum
 from typing import Any, Final
 
+from agents.sandboxer import events, fence
 from agents.sandboxer import events as ev
-from agents.sandboxer import fence, terms
-from agents.sandboxer.attempt import Attempt, AttemptState, meta_to_record, exit_reason, exit_fields, client_record
 from agents.sandboxer.fence import Lease
-from agents.sandboxer.spec import STOP, AttemptMeta, Key
+from agents.sandboxer.spec import STOP, AttemptMeta, Key, Spec
+
+SIGKILL: Final = 9
+
+
+class AttemptState(Enum):
+    """Lifecycle state of an attempt. See the diagram in the module docstring."""
+
+    PENDING = events.STARTING
+    SPAWNED = "spawned"
+    RUNNING = events.RUNNING
+    STOPPING = events.STOPPING
+    DRAINING = "draining"
+    EXITED = events.EXITED
+
+
+_PUBLIC_STATES: Final = {AttemptState.SPAWNED: events.STARTING, AttemptState.DRAINING: events.STOPPING}
+
+
+@dataclass(slots=True)
+class Attempt:
+    """Mutable state of one attempt."""
+
+    meta: AttemptMeta
+    state: AttemptState
+    spec: Spec | None = None
+    intent_sequence: int = 0
+    """Journal sequence of its intent record."""
+    floor_before: int = 0
+    pid: int = 0
+    unix_ms: int = 0
+    sequence: int = 0
+    adopted: bool = False
+    stop_reason: str = ""
+    """The first reason for stopping it (STOPPED, LEASE or TIMEOUT), or ""."""
+    killed: bool = False
+    """Whether SIGKILL was sent."""
+    kill_at_ns: int | None = None
+    """When to send or repeat SIGKILL."""
+    timeout_at_ns: int | None = None
+    """When its active deadline expires. None if it has none, or if that was already handled."""
+    status: ev.ExitStatus | None = None
+    failure: str = ""
+    reason: str = ""
+    oom_kills: int = 0
+    exit_sequence: int = 0
+    """Journal sequence of its exit record."""
+    released: bool = False
+    forgotten: bool = False
+    """Whether to drop it as soon as its exit is durable."""
+    waiters: list[ev.Caller] = field(default_factory=list)
+
+
+def client_record(attempt: Attempt) -> dict[str, Any]:
+    """Return the record that clients see for an attempt."""
+    meta = attempt.meta
+    return {
+        "allocation": meta.allocation,
+        "epoch": meta.epoch,
+        "attempt": meta.attempt,
+        "job": meta.job,
+        "on_disconnect": meta.on_disconnect,
+        "state": _PUBLIC_STATES.get(attempt.state, attempt.state.value),
+        "pid": attempt.pid,
+        "sequence": attempt.sequence,
+        "adopted": attempt.adopted,
+        "oom_kills": attempt.oom_kills,
+        "started_unix_ms": attempt.unix_ms,
+        "exit": exit_fields(attempt) if attempt.state is AttemptState.EXITED else None,
+    }
+
+
+def exit_reason(attempt: Attempt) -> str:
+    """Determine why an attempt ended, as an `ExitReason` value."""
+    status = attempt.status
+    if attempt.failure:
+        return "start-failed"
+    exited_unprompted = status is not None and status.known and not attempt.stop_reason
+    if attempt.oom_kills and (exited_unprompted or (status is not None and status.signal == SIGKILL)):
+        return "oom"  # even if the main process exited before the whole cgroup could be killed
+    if attempt.stop_reason:
+        return attempt.stop_reason
+    if status is None or not status.known:
+        return "lost"
+    return "signaled" if status.signal is not None else "exited"
+
+
+def exit_fields(attempt: Attempt) -> dict[str, Any]:
+    """Describe an attempt's exit, using the fields of the scheduler's `Exit`."""
+    status = attempt.status or ev.ExitStatus(None, None)
+    failed = attempt.reason == "start-failed"
+    detail = attempt.failure or status.detail
+    notes = []
+    if attempt.reason == events.TIMEOUT:
+        notes.append(f"ran longer than its activeDeadlineSeconds of {attempt.meta.active_deadline_ms // 1000}")
+    if attempt.oom_kills and attempt.reason != "oom":
+        notes.append(f"the OOM killer killed {attempt.oom_kills} of its processes")
+    detail = "; ".join(filter(None, (detail, *(note for note in notes if note not in detail))))
+    return {
+        "code": None if failed else status.code,
+        "signal": None if failed else status.signal,
+        "reason": attempt.reason,
+        "status_known": status.known and not failed,
+        "detail": detail,
+    }
+
+
+def meta_to_record(meta: AttemptMeta) -> dict[str, Any]:
+    """Encode attempt metadata with the journal's one-letter keys."""
+    return {
+        "a": meta.allocation,
+        "e": meta.epoch,
+        "n": meta.attempt,
+        "j": meta.job,
+        "g": meta.grace_ms,
+        "d": meta.on_disconnect,
+        "h": meta.digest,
+        "m": meta.active_deadline_ms,
+    }
+
 
 MS_NS: Final = 1_000_000
 KILL_REPEAT_NS: Final = 1_000 * MS_NS
@@ -141,7 +261,7 @@ class SandboxCore:
             case ev.StartFailed():
                 return self._start_failed(attempt, event.reason, now_ns)
             case ev.StartFenced():
-                attempt.stop_reason = attempt.stop_reason or terms.LEASE
+                attempt.stop_reason = attempt.stop_reason or events.LEASE
                 return self._drain(attempt, now_ns)
             case ev.MainExited():
                 attempt.oom_kills = max(attempt.oom_kills, event.oom_kills)
@@ -174,7 +294,7 @@ class SandboxCore:
             message = (
                 f"{existing.meta.allocation} epoch {existing.meta.epoch} was already started with a different spec"
             )
-            return [ev.Reject(event.caller, terms.SPEC_CHANGED, message, "a changed job needs a new epoch", False)]
+            return [ev.Reject(event.caller, events.SPEC_CHANGED, message, "a changed job needs a new epoch", False)]
         if existing.state in (AttemptState.PENDING, AttemptState.SPAWNED):
             existing.waiters.append(event.caller)
             return []
@@ -183,22 +303,22 @@ class SandboxCore:
     def _check_start(self, event: ev.StartRequested, now_ns: int) -> ev.Reject | None:
         meta, caller = event.spec.meta, event.caller
         if self._shutdown_callers is not None:
-            return ev.Reject(caller, terms.SHUTTING_DOWN, "the sandboxer is shutting down", "reconnect", True)
+            return ev.Reject(caller, events.SHUTTING_DOWN, "the sandboxer is shutting down", "reconnect", True)
         floor = self.floor(meta.allocation)
         if meta.epoch <= floor:
             message = f"epoch {meta.epoch} of {meta.allocation} is fenced by epoch {floor}"
-            return ev.Reject(caller, terms.STALE_EPOCH, message, "fetch the current desired state", False)
+            return ev.Reject(caller, events.STALE_EPOCH, message, "fetch the current desired state", False)
         if any(
             a.meta.allocation == meta.allocation and a.state is not AttemptState.EXITED for a in self._attempts.values()
         ):
             message = f"an older attempt of {meta.allocation} still runs"
-            return ev.Reject(caller, terms.EPOCH_BUSY, message, "stop it, and start after its exit", True)
+            return ev.Reject(caller, events.EPOCH_BUSY, message, "stop it, and start after its exit", True)
         if not fence.may_run(self._lease, meta.on_disconnect, event.registration, now_ns):
             message = f"{meta.allocation} needs a valid lease for registration {event.registration}"
-            return ev.Reject(caller, terms.LEASE_REQUIRED, message, "retry once the lease is confirmed", True)
+            return ev.Reject(caller, events.LEASE_REQUIRED, message, "retry once the lease is confirmed", True)
         if self._journal_error:
             message = f"the journal cannot be written: {self._journal_error}"
-            return ev.Reject(caller, terms.JOURNAL_FAILED, message, "free or repair the node's disk", True)
+            return ev.Reject(caller, events.JOURNAL_FAILED, message, "free or repair the node's disk", True)
         return None
 
     def _journaled(self, sequence: int, now_ns: int) -> list[ev.Effect]:
@@ -222,7 +342,7 @@ class SandboxCore:
                 self._floors[attempt.meta.allocation] = attempt.floor_before
             message = f"the journal cannot be written: {reason}"
             for caller in attempt.waiters:
-                effects.append(ev.Reject(caller, terms.JOURNAL_FAILED, message, "free or repair the disk", True))
+                effects.append(ev.Reject(caller, events.JOURNAL_FAILED, message, "free or repair the disk", True))
         return effects + self._release_durable_exits()
 
     def _executed(self, attempt: Attempt) -> list[ev.Effect]:
@@ -265,7 +385,9 @@ class SandboxCore:
                 attempt.floor_before, raised = epoch, True
         return [self._journal({"k": "fence", "a": allocation, "e": epoch})] if raised else []
 
-    def _order_stop(self, attempt: Attempt, grace_ms: int, now_ns: int, reason: str = terms.STOPPED) -> list[ev.Effect]:
+    def _order_stop(
+        self, attempt: Attempt, grace_ms: int, now_ns: int, reason: str = events.STOPPED
+    ) -> list[ev.Effect]:
         if attempt.state is AttemptState.EXITED or attempt.state is AttemptState.DRAINING:
             return []
         first, attempt.stop_reason = not attempt.stop_reason, attempt.stop_reason or reason
@@ -307,7 +429,7 @@ class SandboxCore:
         if attempt.stop_reason or attempt.killed or attempt.state in (AttemptState.DRAINING, AttemptState.EXITED):
             return []
         trace_effect = ev.TimedOut(client_record(attempt), attempt.meta.active_deadline_ms)
-        return [trace_effect, *self._order_stop(attempt, attempt.meta.grace_ms, now_ns, terms.TIMEOUT)]
+        return [trace_effect, *self._order_stop(attempt, attempt.meta.grace_ms, now_ns, events.TIMEOUT)]
 
     # -- the lease --------------------------------------------------------------------------------
 
@@ -345,7 +467,7 @@ class SandboxCore:
         kill_ns = self._lease.deadline_ns + attempt.meta.grace_ms * MS_NS
         left_ms = max(0, kill_ns - now_ns) // MS_NS
         trace_effect = ev.Fenced(client_record(attempt), self._lease.deadline_ns)
-        return [trace_effect, *self._order_stop(attempt, left_ms, now_ns, terms.LEASE)]
+        return [trace_effect, *self._order_stop(attempt, left_ms, now_ns, events.LEASE)]
 
     # -- ending -----------------------------------------------------------------------------------
 
@@ -413,7 +535,7 @@ class SandboxCore:
             return [ev.Reply(event.caller, {})]
         if attempt.state is not AttemptState.EXITED:
             message = f"{event.allocation} epoch {event.epoch} has not exited"
-            return [ev.Reject(event.caller, terms.NOT_EXITED, message, "stop it first", False)]
+            return [ev.Reject(event.caller, events.NOT_EXITED, message, "stop it first", False)]
         attempt.forgotten = True
         return [*(self._drop(attempt) if attempt.released else []), ev.Reply(event.caller, {})]
 

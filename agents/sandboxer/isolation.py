@@ -6,10 +6,11 @@ import os
 from dataclasses import dataclass
 from typing import Final
 
-from agents.sandboxer import capabilities, linux, namespaces, network, seccomp, user_namespace, users
-from agents.sandboxer.birth import IsolationFeatures
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.cgroups.base import CgroupBackend
+from agents.sandboxer.linux import namespaces, network, seccomp, syscalls, uids
+from agents.sandboxer.linux import namespaces as user_namespace
+from agents.sandboxer.process import IsolationFeatures
 
 FULL: Final = "{} + pid,mount,uts,ipc,user namespaces + seccomp + network {}"
 DEGRADED: Final = "degraded"
@@ -33,10 +34,10 @@ class Isolation:
 def probe(cgroups: str, tree: str, directory: str, uid_range: str = "") -> Isolation:
     """Probe every feature. `uid_range` is ``FIRST:COUNT``, ``off``, or "" for the default range."""
     backend, cgroup_error = detect.choose(cgroups, tree, directory)
-    rootless = not linux.effective_capabilities() >> CAP_SYS_ADMIN & 1
+    rootless = not syscalls.effective_capabilities() >> CAP_SYS_ADMIN & 1
     namespace_error = namespaces.probe(rootless=rootless)
     uid_allocator, userns_error = (None, "") if rootless else _claim_uids(uid_range, tree, directory, namespace_error)
-    capability_error, seccomp_error = capabilities.probe_capabilities(), seccomp.probe()
+    capability_error, seccomp_error = syscalls.probe_capabilities(), seccomp.probe()
     reasons = []
     if cgroup_error:
         reasons.append(f"no cgroups ({cgroup_error}): memory is bounded by RLIMIT_AS, CPU and pids are not bounded")
@@ -65,14 +66,14 @@ def probe(cgroups: str, tree: str, directory: str, uid_range: str = "") -> Isola
 
 def _claim_uids(
     uid_range: str, tree: str, directory: str, namespace_error: str
-) -> tuple[users.UidAllocator | None, str]:
+) -> tuple[uids.UidAllocator | None, str]:
     """Claim a UID block and probe user namespaces. Return (allocator, "") or (None, error message)."""
     if namespace_error:
         return None, "it requires the other namespaces"
-    if uid_range == users.OFF:
+    if uid_range == uids.OFF:
         return None, "turned off by configuration"
     try:
-        allocator = users.claim(users.parse_range(uid_range), f"{tree} {directory}")
+        allocator = uids.claim(uids.parse_range(uid_range), f"{tree} {directory}")
     except OSError as error:
         return None, str(error)
     failure = user_namespace.probe_userns(allocator.first, directory)

@@ -12,15 +12,256 @@ dies, the writer flushes what it received and exits.
 from __future__ import annotations
 
 import contextlib
+import fcntl
+import json
 import os
+import select
+import signal
 import socket
+import time
+import zlib
 from collections import deque
 from collections.abc import Callable
-from typing import Final
+from dataclasses import dataclass
+from typing import Any, Final, NoReturn
 
-from agents.sandboxer.journal_file import LOCK_WAIT_S, Record, encode_record
-from agents.sandboxer.journal_writer import DURABLE, FAILED, MESSAGE_BYTES_MAX, READY, RECORD, TRACE, JournalWriter
+from agents.sandboxer import adoption
+from agents.sandboxer.linux import syscalls
 from agents.sandboxer.loop import Loop
+
+LOCK_WAIT_S: Final = 10.0
+
+Record = dict[str, Any]
+
+
+class JournalError(Exception):
+    """The journal cannot be opened."""
+
+
+@dataclass(frozen=True, slots=True)
+class Contents:
+    """The parsed contents of a journal file."""
+
+    records: list[Record]
+    corrupt: int
+    """Number of corrupt lines, not counting a torn last line."""
+
+
+def encode_record(record: Record) -> bytes:
+    """Encode a record as one line: its CRC-32 in hex, a space, and the JSON."""
+    body = json.dumps(record, separators=(",", ":")).encode()
+    return b"%08x %s\n" % (zlib.crc32(body), body)
+
+
+def parse(data: bytes) -> Contents:
+    """Parse the contents of a journal file."""
+    records: list[Record] = []
+    corrupt = 0
+    lines = data.split(b"\n")
+    for number, line in enumerate(lines):
+        record = _decode_record(line)
+        if record is not None:
+            records.append(record)
+        elif line and number < len(lines) - 1:
+            corrupt += 1
+    return Contents(records, corrupt)
+
+
+def torn_bytes(tail: bytes) -> int:
+    """Return the length of an incomplete last line, which must be truncated before appending."""
+    return len(tail) - (tail.rfind(b"\n") + 1)
+
+
+def _decode_record(line: bytes) -> Record | None:
+    checksum, _, body = line.partition(b" ")
+    try:
+        if len(checksum) != 8 or int(checksum, 16) != zlib.crc32(body):
+            return None
+        record = json.loads(body)
+    except ValueError:
+        return None
+    return record if isinstance(record, dict) else None
+
+
+def read(path: str) -> Contents:
+    """Read the journal at `path`, after any previous writer has exited. A missing file is empty.
+
+    Raises:
+        JournalError: The file is unreadable, or still locked after `LOCK_WAIT_S`.
+    """
+    try:
+        while True:
+            with open(path, "r+b") as file:
+                lock(file.fileno(), path)
+                if os.path.samestat(os.fstat(file.fileno()), os.stat(path)):  # otherwise it was replaced meanwhile
+                    return parse(file.read())
+    except FileNotFoundError:
+        return Contents([], 0)
+    except OSError as error:
+        raise JournalError(f"{path}: {error.strerror}") from error
+
+
+def rewrite(path: str, records: list[Record], *, keep_corrupt: bool) -> None:
+    """Replace the journal with `records`, as `replace` does. `keep_corrupt` saves the old file as ``.damaged``."""
+    if keep_corrupt:
+        with contextlib.suppress(FileExistsError):
+            os.link(path, f"{path}.damaged")
+    os.close(replace(path, records))
+
+
+def replace(path: str, records: list[Record]) -> int:
+    """Replace the journal with `records`, atomically and durably. On OSError, the old file remains.
+
+    Returns:
+        The new file's descriptor, locked and open for appending.
+    """
+    temporary = f"{path}.new"
+    fd = os.open(temporary, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+    try:
+        lock(fd, temporary)
+        write_all(fd, b"".join(encode_record(record) for record in records))
+        os.fsync(fd)
+        os.rename(temporary, path)
+    except OSError:
+        os.close(fd)
+        with contextlib.suppress(OSError):
+            os.unlink(temporary)
+        raise
+    directory = os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)
+    return fd
+
+
+def write_all(fd: int, data: bytes) -> None:
+    """Write all of `data`."""
+    view = memoryview(data)
+    while view:
+        view = view[os.write(fd, view) :]
+
+
+def lock(fd: int, path: str) -> None:
+    """Take a POSIX lock on the file, waiting up to `LOCK_WAIT_S`. Raises JournalError."""
+    deadline = time.monotonic() + LOCK_WAIT_S
+    while True:
+        try:
+            fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            if time.monotonic() > deadline:
+                raise JournalError(f"{path} is still being written by another process") from error
+            time.sleep(0.005)
+        else:
+            return
+
+
+RECORD: Final = b"J"
+TRACE: Final = b"T"
+READY: Final = b"R"
+DURABLE: Final = b"D"
+FAILED: Final = b"F"
+MESSAGE_BYTES_MAX: Final = 128 << 10
+BATCH_MAX: Final = 512
+COMPACT_BYTES: Final = 1 << 20
+"""The journal is compacted when it exceeds this size, and again whenever it has grown fourfold."""
+
+
+class JournalWriter:
+    """The child process that appends to, syncs and compacts the journal, and writes the trace."""
+
+    def __init__(self, sock: socket.socket, path: str, trace_path: str | None) -> None:
+        self._sock = sock
+        self._path = path
+        self._trace_path = trace_path
+        self._compact_above = COMPACT_BYTES
+
+    def run(self) -> NoReturn:
+        """Write until the sandboxer disconnects, then exit the process."""
+        status = 1
+        try:
+            self._detach()
+            self._serve(*self._open())
+            status = 0
+        except (OSError, JournalError) as error:
+            with contextlib.suppress(OSError):
+                self._sock.send(FAILED + str(error).encode()[:1000], socket.MSG_NOSIGNAL)
+        finally:
+            os._exit(status)
+
+    def _detach(self) -> None:
+        """Ignore signals aimed at the sandboxer, and close the file descriptors inherited from it."""
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            signal.signal(number, signal.SIG_IGN)
+        signal.set_wakeup_fd(-1)
+        kept = self._sock.fileno()
+        os.closerange(3, kept)
+        os.closerange(kept + 1, os.sysconf("SC_OPEN_MAX"))
+        syscalls.set_name("skerry-journal")
+
+    def _open(self) -> tuple[int, int]:
+        journal = os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
+        lock(journal, self._path)
+        size = os.fstat(journal).st_size
+        tail = os.pread(journal, min(size, MESSAGE_BYTES_MAX), max(0, size - MESSAGE_BYTES_MAX))
+        if torn := torn_bytes(tail):
+            os.ftruncate(journal, size - torn)
+        trace = -1
+        if self._trace_path is not None:
+            trace = os.open(self._trace_path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o640)
+        return journal, trace
+
+    def _serve(self, journal: int, trace: int) -> None:
+        self._sock.send(READY)
+        poll = select.poll()
+        poll.register(self._sock, select.POLLIN)
+        while True:
+            poll.poll()
+            lines, traced, last, ended = self._receive_batch()
+            if traced and trace >= 0:
+                with contextlib.suppress(OSError):  # a failed trace write must not affect workloads
+                    os.write(trace, b"".join(traced))
+            if lines:
+                write_all(journal, b"".join(lines))
+                os.fdatasync(journal)
+                with contextlib.suppress(OSError):
+                    self._sock.send(b"%s%d" % (DURABLE, last), socket.MSG_NOSIGNAL)
+            if ended:
+                return
+            if os.fstat(journal).st_size > self._compact_above:
+                journal = self._compact(journal)
+
+    def _compact(self, journal: int) -> int:
+        """Compact the journal and return its new fd. Return the old fd if that fails, as on a full disk."""
+        contents = parse(os.pread(journal, os.fstat(journal).st_size, 0))
+        with contextlib.suppress(OSError):
+            new = replace(self._path, adoption.compact_records(contents.records))
+            os.close(journal)
+            journal = new
+        self._compact_above = max(COMPACT_BYTES, 4 * os.fstat(journal).st_size)
+        return journal
+
+    def _receive_batch(self) -> tuple[list[bytes], list[bytes], int, bool]:
+        lines: list[bytes] = []
+        traced: list[bytes] = []
+        last = 0
+        for _ in range(BATCH_MAX):
+            try:
+                message = self._sock.recv(MESSAGE_BYTES_MAX, socket.MSG_DONTWAIT)
+            except BlockingIOError:
+                return lines, traced, last, False
+            except ConnectionError:
+                message = b""
+            if not message:
+                return lines, traced, last, True
+            if message[:1] == RECORD:
+                sequence, _, line = message[1:].partition(b" ")
+                lines.append(line)
+                last = int(sequence)
+            else:
+                traced.append(message[1:])
+        return lines, traced, last, False
+
 
 QUEUED_RECORDS_MAX: Final = 100_000
 QUEUED_TRACE_LINES_MAX: Final = 10_000

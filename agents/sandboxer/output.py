@@ -13,7 +13,7 @@ import contextlib
 import os
 from typing import Final
 
-from agents.sandboxer import linux
+from agents.sandboxer.linux import syscalls
 
 STREAMS: Final = ("stdout", "stderr")
 WORK: Final = "work"
@@ -137,7 +137,7 @@ def punch(path: str, size: int, keep_bytes: int) -> None:
         return
     fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
     try:
-        linux.punch_hole(fd, 0, end)
+        syscalls.punch_hole(fd, 0, end)
     except OSError:
         os.ftruncate(fd, 0)
     finally:

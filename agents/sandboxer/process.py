@@ -15,16 +15,338 @@ enters it, forks init and main, and exits. Both are then reparented to the sandb
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
+import platform
 import resource
 import signal
+import struct
+import time
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
+from stat import S_ISDIR
+from typing import Final, NoReturn
 
-from agents.sandboxer import birth, init_image, linux, namespaces
-from agents.sandboxer.birth import EXEC_MARK, REPORT_BYTES_MAX, IsolationFeatures, SpawnConfig, SharedResources
-from agents.sandboxer.meeting import SyncSocket
+from agents.sandboxer.linux import namespaces, network, seccomp, syscalls
+from agents.sandboxer.linux import namespaces as user_namespace
+from agents.sandboxer.linux import syscalls as capabilities
+from agents.sandboxer.linux.namespaces import GO, SyncSocket
+
+_INIT_BASE_ADDRESS: Final = 0x40_0000
+_ELF_HEADER_BYTES: Final = 64 + 56
+_ELF_MACHINE: Final = {"x86_64": 62, "aarch64": 183}
+_INIT_CODE: Final = {
+    # xor edi,edi; xor esi,esi; xor edx,edx; xor r10d,r10d; mov eax,271 (ppoll); syscall; jmp back
+    "x86_64": bytes.fromhex("31ff 31f6 31d2 4531d2 b80f010000 0f05 ebee"),
+    # mov x0..x3,#0; mov x8,#73 (ppoll); svc #0; b back
+    "aarch64": bytes.fromhex("000080d2 010080d2 020080d2 030080d2 280980d2 010000d4 faffff17"),
+}
+_MFD_EXEC: Final = 0x10
+EXECUTE_ONLY: Final = 0o111
+
+
+def build_init_elf(machine: str) -> bytes | None:
+    """Build the init binary for `machine`, or return None for an unsupported architecture.
+
+    It is a one-page static ELF that calls ppoll in a loop. A forked Python process would instead keep a copy of the
+    sandboxer's memory alive for every workload. Orphans are reaped automatically, because init ignores SIGCHLD and exec
+    preserves that.
+    """
+    code = _INIT_CODE.get(machine)
+    if code is None:
+        return None
+    size = _ELF_HEADER_BYTES + len(code)
+    identity = b"\x7fELF" + bytes([2, 1, 1]) + bytes(9)
+    entry = _INIT_BASE_ADDRESS + _ELF_HEADER_BYTES
+    header = struct.pack("<HHIQQQIHHHHHH", 2, _ELF_MACHINE[machine], 1, entry, 64, 0, 0, 64, 56, 1, 0, 0, 0)
+    readable_executable, page = 5, 0x1000
+    segment = struct.pack(
+        "<IIQQQQQQ", 1, readable_executable, 0, _INIT_BASE_ADDRESS, _INIT_BASE_ADDRESS, size, size, page
+    )
+    return identity + header + segment + code
+
+
+def create_init_memfd() -> int:
+    """Return a memfd that holds the init binary, or -1 if that is not possible.
+
+    The file is execute-only, which makes init non-dumpable (execve(2), ptrace(2)). Init stays in the host's mount
+    namespace, so a workload could otherwise reach the host's /proc/sys and cgroups through ``/proc/1/root``.
+    """
+    image = build_init_elf(platform.machine())
+    if image is None:
+        return -1
+    for flags in (os.MFD_CLOEXEC | _MFD_EXEC, os.MFD_CLOEXEC):
+        try:
+            fd = os.memfd_create("skerry", flags)
+        except OSError:
+            continue
+        os.write(fd, image)
+        read_only = os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC)
+        os.fchmod(fd, EXECUTE_ONLY)
+        os.close(fd)
+        return read_only
+    return -1
+
+
+def exec_init(image: int, keep: int = -1) -> NoReturn:
+    """Exec the init binary. If that fails, close every file descriptor except `keep` and sleep forever."""
+    if image >= 0:
+        with contextlib.suppress(OSError):
+            os.execve(image, ["skerry-init"], {})  # noqa: S606 - our own code
+    if keep >= 0:
+        os.dup2(keep, 3)
+    os.closerange(3 + (keep >= 0), os.sysconf("SC_OPEN_MAX"))
+    while True:
+        signal.pause()
+
+
+EXEC_MARK: Final = b"."
+"""Written to the report pipe just before exec. An empty pipe means that the process died earlier."""
+REPORT_BYTES_MAX: Final = 4096
+REPARENT_CHECK_S: Final = 0.0002
+FAILED_STATUS: Final = 127
+OOM_SCORE_MIN: Final = 1
+"""Lowest ``oom_score_adj`` for a workload. The node's own processes have 0."""
+PRE_EXEC_NAME: Final = "skerry-waits"
+"""Name of a main process before exec. It tells a new sandboxer that the workload never ran."""
+STDIO: Final = (0, 1, 2)
+SIGNALS: Final = tuple(sorted(signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}))
+EXECUTE_BITS: Final = 0o111
+UNPRIVILEGED_HINT: Final = (
+    "; a workload is root in its sandbox, but an unprivileged user on the host:"
+    " the executable and all its parent directories must be accessible to all users"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class IsolationFeatures:
+    """The isolation features that work on this machine."""
+
+    namespaces: bool
+    rootless: bool = False
+    """Whether the sandboxer is rootless, and needs a user namespace in order to create the others."""
+    capabilities: bool = False
+    """Whether all capabilities can be dropped."""
+    filter: seccomp.Filter | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class SpawnConfig:
+    """Everything that a workload's processes need between fork and exec."""
+
+    command: tuple[str, ...]
+    env: dict[str, str]
+    directory: str
+    stdout: int
+    stderr: int
+    cgroup_fds: Sequence[int]
+    """Open ``cgroup.procs`` files."""
+    die_with_parent: bool
+    hostname: str = ""
+    own_network: bool = False
+    veth: network.VethConfig | None = None
+    """Its connection to the bridge, or None for loopback only."""
+    memory_request_bytes: int = 0
+    """Its memory request, or 0 if it has none."""
+    address_space_bytes: int = 0
+    """RLIMIT_AS, used when no cgroup limits memory. 0 means unlimited."""
+    uid: int = 0
+    """Its host UID, or 0 if it has no user namespace."""
+    data_dir: str = ""
+    """The agent's data directory, masked except for `directory`. Used only with `uid`."""
+    uid_lock: int = -1
+    """File descriptor of the UID block's lock, which init keeps open. Used only with `uid`."""
+
+
+@dataclass(frozen=True, slots=True)
+class SharedResources:
+    """Resources that the sandboxer prepares once and shares with all its children."""
+
+    features: IsolationFeatures
+    null_fd: int
+    init_fd: int
+    """File descriptor of the init binary."""
+    nofile_limit: tuple[int, int]
+    """RLIMIT_NOFILE for workloads. The sandboxer raises its own."""
+
+
+def run_init(shared: SharedResources, config: SpawnConfig, parent: int, helper: int, sync: SyncSocket) -> NoReturn:
+    """Run as PID 1 of a workload. `helper` is the PID of the rootless fork helper, or -1."""
+    try:
+        _close_all_but(shared.null_fd, shared.init_fd, config.uid_lock, sync.as_init())
+        if config.uid:
+            user_namespace.create_userns(sync)
+            os.set_inheritable(config.uid_lock, True)
+        if config.die_with_parent:  # must follow the UID change, which clears PDEATHSIG
+            _die_with_parent(parent, helper)
+        os.setsid()
+        os.chdir("/")
+        for fd in STDIO:
+            os.dup2(shared.null_fd, fd, inheritable=True)
+        _reset_signals()
+        signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel then reaps orphans in the namespace
+        if shared.features.capabilities:
+            capabilities.drop_capabilities()
+        syscalls.prctl(syscalls.PR_SET_DUMPABLE, 0)  # the workload may start before init execs its non-dumpable binary
+        if sync.receive() == GO:
+            exec_init(shared.init_fd, config.uid_lock)
+    finally:
+        os._exit(FAILED_STATUS)
+
+
+def run_main(
+    shared: SharedResources, config: SpawnConfig, parent: int, gate: int, report: int, sync: SyncSocket | None
+) -> NoReturn:
+    """Set up the sandbox, wait for `gate`, then exec the workload. `sync` is None if there is no init.
+
+    Failures are written to `report`, a close-on-exec pipe. On success it carries only `EXEC_MARK`.
+    """
+    progress = _SetupProgress(config.command[0])
+    try:
+        if sync is None:
+            if config.die_with_parent:
+                _die_with_parent(parent, -1)
+        else:
+            sync.as_main()
+        os.setsid()
+        os.umask(0o022)
+        progress.step = "joining its cgroups"
+        for fd in config.cgroup_fds:
+            os.write(fd, b"0")
+        if config.memory_request_bytes:
+            _set_oom_score(config.memory_request_bytes)
+        if shared.features.namespaces:
+            _enter_namespaces(config, progress)
+        progress.step = "setting limits"
+        _set_rlimits(shared, config)
+        progress.step = "opening its files"
+        os.chdir(config.directory)
+        for fd, source in zip(STDIO, (shared.null_fd, config.stdout, config.stderr), strict=True):
+            os.dup2(source, fd, inheritable=True)
+        _reset_signals()
+        syscalls.set_name(PRE_EXEC_NAME)
+        if sync is not None and config.uid:
+            progress.step = "entering its user namespace"
+            user_namespace.join_userns(sync, config.uid)
+        progress.step = "dropping privileges"
+        _drop_privileges(shared.features)
+        if os.read(gate, 1) != b"g":
+            os._exit(FAILED_STATUS)
+        if sync is not None:
+            sync.send(GO)
+        os.write(report, EXEC_MARK)
+        progress.step = f"executing {config.command[0]!r}"
+        os.execvpe(config.command[0], config.command, config.env)  # noqa: S606 - what a sandboxer is for
+    except BaseException as error:
+        with contextlib.suppress(OSError):
+            os.write(report, json.dumps({"why": progress.failure(error)}).encode()[:REPORT_BYTES_MAX])
+    finally:
+        os._exit(FAILED_STATUS)
+
+
+@dataclass(slots=True)
+class _SetupProgress:
+    """The current setup step of a main process, for error messages."""
+
+    program: str
+    step: str = "preparing"
+    masked: str = ""
+    """The host directory that was masked, if any."""
+
+    def failure(self, error: BaseException) -> str:
+        """Format `error` with the step that failed and a hint."""
+        reason = error.strerror if isinstance(error, OSError) and error.strerror else repr(error)
+        hint = self._hint(error) if isinstance(error, OSError) and self.step.startswith("executing") else ""
+        return f"{self.step}: {reason}{hint}"
+
+    def _hint(self, error: OSError) -> str:
+        """Explain the likely cause of an exec failure."""
+        try:
+            mode = os.stat(self.program).st_mode
+        except OSError:
+            mode = 0
+        hidden = isinstance(error, FileNotFoundError) and self.program.startswith(f"{self.masked}/")
+        if S_ISDIR(mode):
+            return "; it is a directory"
+        if mode and not mode & EXECUTE_BITS:
+            return "; the file is not executable (chmod +x)"
+        if mode and isinstance(error, FileNotFoundError):
+            return "; the file exists, but its interpreter or loader does not"
+        if error.errno == errno.ENOEXEC:
+            return "; it is neither a binary for this architecture nor a script that begins with #!"
+        return UNPRIVILEGED_HINT if self.masked and (isinstance(error, PermissionError) or hidden) else ""
+
+
+def _enter_namespaces(config: SpawnConfig, progress: _SetupProgress) -> None:
+    """Unshare the host's namespaces, set up the network and mask the data directory."""
+    progress.step = "opening netlink on the host"
+    host_netlink = network.Netlink() if config.veth else None
+    progress.step = "creating its namespaces"
+    namespaces.enter(config.hostname, network=config.own_network)
+    progress.step = "setting up its network"
+    if config.own_network:
+        network.configure_namespace(config.veth, host_netlink)
+    if config.uid:
+        progress.step = "masking the data directory"
+        progress.masked = namespaces.mask_directory(config.data_dir, config.directory)
+
+
+def _set_rlimits(shared: SharedResources, config: SpawnConfig) -> None:
+    resource.setrlimit(resource.RLIMIT_NOFILE, shared.nofile_limit)
+    resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
+    if config.address_space_bytes:
+        resource.setrlimit(resource.RLIMIT_AS, (config.address_space_bytes, config.address_space_bytes))
+
+
+def _set_oom_score(request_bytes: int) -> None:
+    """Set ``oom_score_adj`` so that the workload furthest above its memory request is killed first.
+
+    The OOM killer picks the highest sum of usage and adjustment, both in thousandths of total memory.
+    """
+    score = max(OOM_SCORE_MIN, 1000 - 1000 * request_bytes // syscalls.memory_bytes())
+    with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w", encoding="ascii") as file:
+        file.write(str(score))  # if this is not permitted, usage alone decides
+
+
+def _drop_privileges(features: IsolationFeatures) -> None:
+    """Drop capabilities, set no_new_privs and install the seccomp filter."""
+    if features.capabilities:
+        capabilities.drop_capabilities()
+    syscalls.prctl(syscalls.PR_SET_NO_NEW_PRIVS, 1)
+    if features.filter is not None:
+        features.filter.install()
+
+
+def _die_with_parent(parent: int, helper: int) -> None:
+    """Arrange to be killed when the sandboxer dies, and exit now if it already has.
+
+    getppid() returns 0 across a PID namespace, so the parent is read from the host's /proc. A child of the fork helper
+    first waits to be reparented, because PDEATHSIG fires when the *current* parent dies.
+    """
+    while (stat := syscalls.process_stat("self")) is not None and stat.parent == helper:
+        time.sleep(REPARENT_CHECK_S)
+    syscalls.prctl(syscalls.PR_SET_PDEATHSIG, signal.SIGKILL)
+    stat = syscalls.process_stat("self")
+    if stat is None or stat.parent != parent:
+        os._exit(FAILED_STATUS)
+
+
+def _reset_signals() -> None:
+    """Reset signal handlers and the signal mask. Ignored and blocked signals would survive exec."""
+    for number in SIGNALS:
+        with contextlib.suppress(OSError, ValueError):
+            signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+
+def _close_all_but(*kept: int) -> None:
+    """Close all file descriptors except stdio and `kept`, so that init holds no sockets or pipes open."""
+    last = STDIO[-1]
+    for fd in (*sorted(fd for fd in kept if fd > last), os.sysconf("SC_OPEN_MAX")):
+        os.closerange(last + 1, fd)
+        last = fd
+
 
 DEFAULT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
@@ -67,7 +389,7 @@ class Spawner:
         self._own_namespace = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
         null = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
         files = resource.getrlimit(resource.RLIMIT_NOFILE)
-        self._shared = SharedResources(features, null, init_image.create_init_memfd(), files)
+        self._shared = SharedResources(features, null, create_init_memfd(), files)
         resource.setrlimit(resource.RLIMIT_NOFILE, (files[1], files[1]))  # each workload needs several fds
 
     def spawn(self, config: SpawnConfig) -> Child:
@@ -80,13 +402,13 @@ class Spawner:
         report_read, report_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         child = Child(0, -1, 0, -1, report_read, gate_write)
         parent = os.getpid()
-        blocked = signal.pthread_sigmask(signal.SIG_BLOCK, birth.SIGNALS)
+        blocked = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
         main = (gate_read, gate_write, report_write)
         try:
             if self._features.rootless:
                 self._fork_in_user_namespace(config, parent, child, main)
             elif self._features.namespaces:
-                linux.unshare(linux.CLONE_NEWPID)
+                syscalls.unshare(syscalls.CLONE_NEWPID)
                 self._fork(config, parent, child, main)
             else:
                 self._fork_main(config, parent, child, main)
@@ -98,7 +420,7 @@ class Spawner:
             raise
         finally:
             if self._features.namespaces and not self._features.rootless:
-                linux.setns(self._own_namespace, linux.CLONE_NEWPID)
+                syscalls.setns(self._own_namespace, syscalls.CLONE_NEWPID)
             signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
             os.close(gate_read)
             os.close(report_write)
@@ -110,7 +432,7 @@ class Spawner:
         try:
             child.init_pid = os.fork()
             if child.init_pid == 0:
-                birth.run_init(self._shared, config, parent, self._helper, sync)
+                run_init(self._shared, config, parent, self._helper, sync)
             self._fork_main(config, parent, child, main, sync)
         finally:
             sync.close()
@@ -122,7 +444,7 @@ class Spawner:
         child.pid = os.fork()
         if child.pid == 0:
             os.close(gate_write)
-            birth.run_main(self._shared, config, parent, gate_read, report_write, sync)
+            run_main(self._shared, config, parent, gate_read, report_write, sync)
 
     def _fork_in_user_namespace(
         self, config: SpawnConfig, parent: int, child: Child, main: tuple[int, int, int]
@@ -134,7 +456,7 @@ class Spawner:
             try:
                 self._helper = os.getpid()
                 namespaces.enter_rootless_userns(os.geteuid(), os.getegid())
-                linux.unshare(linux.CLONE_NEWPID)
+                syscalls.unshare(syscalls.CLONE_NEWPID)
                 self._fork(config, parent, child, main)
                 os.write(write, json.dumps({"init": child.init_pid, "pid": child.pid}).encode())
             except BaseException as error:

@@ -3,23 +3,174 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import signal
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from agents.sandboxer import adoption, birth, exit_status, fence, process, protocol
+from agents.sandboxer import adoption, fence, process, protocol
 from agents.sandboxer import events as ev
-from agents.sandboxer.cgroups.base import CgroupBackend
+from agents.sandboxer import process as birth
+from agents.sandboxer.cgroups.base import CgroupBackend, Limits
 from agents.sandboxer.core import SandboxCore
-from agents.sandboxer.launcher import Launcher
-from agents.sandboxer.output import CHECK_S
-from agents.sandboxer.spec import Key, Spec
+from agents.sandboxer.linux import namespaces
+from agents.sandboxer.linux.network import NetworkAttachment
+from agents.sandboxer.output import CHECK_S, TEMPORARY
+from agents.sandboxer.process import SpawnConfig
+from agents.sandboxer.spec import AttemptMeta, Key, Spec
 
 if TYPE_CHECKING:
-    from agents.sandboxer.surroundings import Journal, Kernel, EventLoop, Network, Outputs, Spawner, Tracer
-    from agents.sandboxer.users import UidAllocator
+    from agents.sandboxer.interfaces import Child, EventLoop, Journal, Kernel, Network, Outputs, Spawner, Tracer
+    from agents.sandboxer.linux.uids import UidAllocator
+
+
+def adopted_wait_status(kernel: Kernel, pid: int, pidfd: int) -> int | None:
+    """Return the wait status of an exited process that is not our child, or None if it is not available yet."""
+    status = kernel.reaped_status(pidfd)
+    return zombie_wait_status(kernel, pid, pidfd) if status is None else status
+
+
+def zombie_wait_status(kernel: Kernel, pid: int, pidfd: int) -> int | None:
+    """Read an unreaped process's wait status from /proc. Requires root."""
+    stat = kernel.stat(pid)
+    if stat is None or not stat.zombie or not kernel.can_read_zombie_status():
+        return None
+    return stat.wait_status if kernel.signal(pidfd, 0) else None  # still unreaped, so the PID was not reused
+
+
+def decode_wait_status(status: int | None) -> ev.ExitStatus:
+    """Decode a wait status. None becomes an unknown status."""
+    if status is None:
+        return ev.ExitStatus(None, None, "the exit status is no longer available from the kernel")
+    code = os.waitstatus_to_exitcode(status)
+    return ev.ExitStatus(code, None) if code >= 0 else ev.ExitStatus(None, -code)
+
+
+class Launcher:
+    """Launch attempts in a crash-safe order: create the cgroup, fork, record the PIDs, then allow exec.
+
+    `environment` holds the variables that every workload gets.
+    """
+
+    def __init__(
+        self,
+        backend: CgroupBackend,
+        outputs: Outputs,
+        network: Network,
+        kernel: Kernel,
+        spawner: Spawner,
+        environment: dict[str, str],
+        uid_allocator: UidAllocator | None,
+    ) -> None:
+        self._backend = backend
+        self._outputs = outputs
+        self._network = network
+        self._environment = environment
+        self._uid_allocator = uid_allocator
+        for name, uid in outputs.owners().items() if uid_allocator else ():
+            self.adopt(name, uid)
+        self._kernel = kernel
+        self._spawner = spawner
+        self._boot_id = kernel.boot_id()
+
+    def launch(self, spec: Spec, name: str, may_run: Callable[[], bool]) -> Child:
+        """Launch one attempt. On OSError, its cgroup, network and processes are removed.
+
+        `may_run` is checked just before exec. If it returns False, LeaseExpiredError (an OSError) is raised.
+        """
+        limits = Limits(spec.cpu_millicores, spec.memory_bytes, spec.pids, spec.cpu_booked_millicores)
+        self._backend.create(name, limits, adoption.encode_identity(spec.meta, self._boot_id, {}))
+        opened: list[int] = []
+        try:
+            attachment = self._network.connect(name, spec.network, spec.ports)
+            uid = 0 if self._uid_allocator is None else self._uid_allocator.allocate(name)
+            opened += self._outputs.open(name, uid)
+            cgroup_fds = self._backend.join_fds(name)
+            opened += cgroup_fds
+            child = self._spawner.spawn(
+                self._spawn_config(spec, name, (opened[0], opened[1]), cgroup_fds, attachment, uid)
+            )
+            try:
+                self._record_pids(spec.meta, name, child, attachment, uid)
+                if not may_run():
+                    raise fence.LeaseExpiredError
+                child.allow_exec()
+            except OSError:
+                child.abort()
+                raise
+        except OSError:
+            self._network.disconnect(name)
+            self._backend.kill(name)
+            self._backend.remove(name)
+            raise
+        finally:
+            for fd in opened:
+                self._kernel.close(fd)
+        return child
+
+    def _spawn_config(
+        self,
+        spec: Spec,
+        name: str,
+        output: tuple[int, int],
+        cgroup_fds: list[int],
+        attachment: NetworkAttachment,
+        uid: int,
+    ) -> SpawnConfig:
+        work = self._outputs.work_dir(name)
+        extra = {
+            "HOME": work,
+            "TMPDIR": f"{work}/{TEMPORARY}",
+            **self._environment,
+            "SKERRY_ALLOCATION": spec.meta.allocation,
+            "SKERRY_EPOCH": str(spec.meta.epoch),
+            "SKERRY_ATTEMPT": str(spec.meta.attempt),
+            **attachment.environment,
+        }
+        return SpawnConfig(
+            command=spec.command,
+            env=process.workload_environment(spec.env, extra),
+            directory=work,
+            stdout=output[0],
+            stderr=output[1],
+            cgroup_fds=cgroup_fds,
+            hostname=namespaces.hostname_of(spec.meta.allocation),
+            own_network=attachment.own_namespace,
+            veth=attachment.veth,
+            die_with_parent=spec.meta.on_disconnect == "stop",
+            memory_request_bytes=spec.memory_booked_bytes,
+            address_space_bytes=0 if self._backend.enforces_limits else spec.memory_bytes,
+            uid=uid,
+            data_dir=self._outputs.parent,
+            uid_lock=-1 if self._uid_allocator is None else self._uid_allocator.lock,
+        )
+
+    def adopt(self, name: str, uid: int) -> None:
+        """Reserve the UID of an attempt from an earlier sandboxer. 0 means that it has none."""
+        if self._uid_allocator is not None and uid:
+            self._uid_allocator.adopt(name, uid)
+
+    def discard(self, name: str) -> None:
+        """Delete an attempt's files and free its UID."""
+        self._outputs.discard(name)
+        if self._uid_allocator is not None:
+            self._uid_allocator.free(name)
+
+    def _record_pids(self, meta: AttemptMeta, name: str, child: Child, attachment: NetworkAttachment, uid: int) -> None:
+        """Record the PIDs and start times on the cgroup, so that a later sandboxer can adopt them."""
+        processes: dict[str, Any] = {"t": self._kernel.wall_ms()}
+        if uid:
+            processes["user"] = uid
+        if attachment.address:
+            processes["net"] = attachment.record()
+        for role, pid in (("", child.pid), ("init", child.init_pid)):
+            stat = self._kernel.stat(pid) if pid else None
+            if stat is not None:
+                processes |= {role or "pid": pid, f"{role}_ticks" if role else "ticks": stat.start_ticks}
+        self._backend.write_identity(name, adoption.encode_identity(meta, self._boot_id, processes))
+
 
 EMPTY_CHECK_S: Final = 0.002
 EMPTY_CHECK_S_MAX: Final = 0.1
@@ -298,11 +449,11 @@ class Runtime:
 
     def _poll_adopted_status(self, handle: AttemptHandle, deadline_ns: int) -> None:
         """Poll for the exit status of an adopted process until `deadline_ns`, then report it as unknown."""
-        status = exit_status.adopted_wait_status(self._kernel, handle.pid, handle.pidfd)
+        status = adopted_wait_status(self._kernel, handle.pid, handle.pidfd)
         if status is None and self._loop.now_ns() < deadline_ns:
             self._loop.call_later(ADOPTED_STATUS_POLL_S, lambda: self._poll_adopted_status(handle, deadline_ns))
             return
-        self._main_exited(handle, exit_status.decode_wait_status(status))
+        self._main_exited(handle, decode_wait_status(status))
 
     def _main_exited(self, handle: AttemptHandle, status: ev.ExitStatus) -> None:
         handle.main_gone = True

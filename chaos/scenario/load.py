@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from chaos.scenario.backend import Api, Emitter, NotSent, NoResponse
-from chaos.scenario.measures import LOAD_STARTED, LOAD_STOPPED
-from chaos.scenario.model import Load, parse_seconds
+from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
+from chaos.scenario.metrics import LOAD_STARTED, LOAD_STOPPED
+from chaos.scenario.schema import Load, parse_seconds
 
 RESOLVE_TIMEOUT_S = 10.0
 """Time allowed for resolving unknown outcomes after the last heal."""

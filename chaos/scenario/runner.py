@@ -13,16 +13,16 @@ from random import Random
 
 from msgspec import Struct
 
+from chaos.backends.protocols import Backend
+from chaos.checkers import Finding
+from chaos.checkers.runner import CheckResult, check_trace
 from chaos.errors import SelectorUnresolved
-from chaos.scenario.backend import Backend
-from chaos.scenario.faults import Nemesis
+from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.load import LoadGenerator
-from chaos.scenario.measures import metrics, sometimes
-from chaos.scenario.model import ClusterSize, ScheduledFault, Scenario, fault_schedule, parse_seconds
+from chaos.scenario.metrics import metrics, sometimes
+from chaos.scenario.nemesis import Nemesis
+from chaos.scenario.schema import ClusterSize, Scenario, ScheduledFault, fault_schedule, parse_seconds
 from chaos.scenario.selectors import Roles, check_named
-from chaos.scenario.view import StatusReader, until
-from chaos.trace.check import CheckResult, check_trace
-from chaos.trace.checkers import Finding
 from chaos.trace.events import Trace
 from raft.errors import SkerryError
 

@@ -15,22 +15,23 @@ from typing import Any, Final
 import msgspec
 import structlog
 
-from chaos.disk import FaultyDisk
+from chaos.backends.protocols import ApiResponse, NoResponse, NotSent
+from chaos.sim.configs import DATA, agent_settings, replica_config
 from chaos.sim.effects import EffectStore
-from chaos.sim.handles import SimHandle
-from chaos.sim.host import SimProcess, ProcessHost, SimHost
-from chaos.sim.journal import SANDBOXER_DIRECTORY as JOURNAL
-from chaos.sim.links import MS, US, Impairment
+from chaos.sim.loop.tasks import SimHandle
+from chaos.sim.net.links import MS, US, Impairment
 from chaos.sim.node import SimNode
-from chaos.sim.processes import KernelFeatures, Workload
-from chaos.sim.swarm.configs import DATA, agent_settings, replica_config
-from chaos.sim.swarm.profile import MachineProfile, Profile
-from chaos.sim.syscalls import CRASH_POINTS
-from chaos.sim.world import World
-from cluster.trace import Tracer
-from raft.effects import Role
+from chaos.sim.os.disk import FaultyDisk
+from chaos.sim.os.kernel import KernelFeatures, Workload
+from chaos.sim.os.syscalls import CRASH_POINTS
+from chaos.sim.profile import MachineProfile, Profile
+from chaos.sim.sandboxer import SANDBOXER_DIRECTORY as JOURNAL
+from chaos.sim.world import ProcessHost, SimHost, SimProcess, World
+from cluster.net.interfaces import Client, DialFailed
+from cluster.telemetry.trace import Tracer
+from raft.core.events import Role
 from raft.errors import DiskFull, Removed, StoreError
-from scheduler.assembly import Replica
+from scheduler.server.server import Replica
 
 RESTART_S: Final = 1.0
 SEGMENT_SUFFIX: Final = ".seg"
@@ -375,3 +376,36 @@ def _leaves(error: BaseException | None) -> list[BaseException]:
     if isinstance(error, BaseExceptionGroup):
         return [leaf for each in error.exceptions for leaf in _leaves(each)]
     return [] if error is None else [error]
+
+
+class SimApi:
+    """HTTP client for the simulated replicas. Implements the scenario runner's `Api` protocol.
+
+    Args:
+        client: The calling process's network client.
+        addresses: ``host:port`` by replica id.
+        token: The API bearer token.
+    """
+
+    def __init__(self, client: Client, addresses: Mapping[str, str], token: str) -> None:
+        self._client = client
+        self._addresses = addresses
+        self._headers = {"Authorization": f"Bearer {token}"}
+        self._json_headers = {**self._headers, "Content-Type": "application/json"}
+        self.replicas = tuple(sorted(addresses))
+
+    async def request(self, replica: str, path: str, *, body: Any = None, timeout_s: float) -> ApiResponse:
+        """Send a GET request, or a POST if there is a body."""
+        method = "GET" if body is None else "POST"
+        data = None if body is None else msgspec.json.encode(body)
+        headers = self._headers if data is None else self._json_headers
+        try:
+            async with asyncio.timeout(timeout_s):
+                answer = await self._client.call(self._addresses[replica], method, path, headers=headers, body=data)
+            return ApiResponse(answer.status, msgspec.json.decode(answer.body) if answer.body else None)
+        except DialFailed:
+            raise NotSent("unreachable") from None
+        except TimeoutError:
+            raise NoResponse("timeout") from None
+        except (ConnectionError, msgspec.DecodeError) as error:
+            raise NoResponse(type(error).__name__) from None

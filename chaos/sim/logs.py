@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, MutableMapping
+from collections.abc import Callable, Iterator, MutableMapping
+from contextlib import contextmanager
 from typing import Any, Final
 
 import structlog
 
-from chaos.sim.lives import INCARNATION
+from chaos.sim.loop.incarnation import INCARNATION
 
 LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 SILENT: Final = "silent"
@@ -71,3 +72,14 @@ class LogCapture:
         if not incarnation.dead and self._level != SILENT:
             self.lines.append((self._now_ns(), incarnation.name, method, dict(event)))
         raise structlog.DropEvent
+
+
+@contextmanager
+def quiet_log() -> Iterator[None]:
+    """Suppress all log output inside the context. The trace already records what happens."""
+    before = structlog.get_config()
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
+    try:
+        yield
+    finally:
+        structlog.configure(**before)

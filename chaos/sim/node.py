@@ -13,20 +13,17 @@ from pathlib import Path
 from typing import Any, Final
 
 from agents.agent import Agent
-from agents.home import DataDir
+from agents.data_dir import DataDir
 from agents.logs import Chunk, Cursor
-from agents.sandbox_client import SandboxClient
-from agents.sandbox_launch import CONNECT_TIMEOUT_S, SandboxerUnavailable
+from agents.sandboxer_client import CONNECT_TIMEOUT_S, SandboxClient, SandboxerUnavailable
 from agents.settings import AgentSettings
 from chaos.sim.effects import EffectStore
-from chaos.sim.host import SimProcess, ProcessHost, SimHost
-from chaos.sim.journal import SANDBOXER_DIRECTORY
-from chaos.sim.kernel import Kernel
-from chaos.sim.lives import INCARNATION
-from chaos.sim.processes import KernelFeatures, Workload
-from chaos.sim.sandboxer import SimSandboxer
-from chaos.sim.small_files import SimAgentFiles
-from cluster.trace import Tracer
+from chaos.sim.loop.incarnation import INCARNATION
+from chaos.sim.os.disk import SimAgentFiles
+from chaos.sim.os.kernel import Kernel, KernelFeatures, Workload
+from chaos.sim.sandboxer import SANDBOXER_DIRECTORY, SimSandboxer
+from chaos.sim.world import ProcessHost, SimHost, SimProcess
+from cluster.telemetry.trace import Tracer
 
 AGENT_DIRECTORY: Final = "agent"
 RESTART_S: Final = 1.0

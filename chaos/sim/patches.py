@@ -19,12 +19,12 @@ import aiohappyeyeballs.impl
 import aiohttp.connector
 from aiohttp.client_proto import ResponseHandler
 
-from chaos.sim.handles import HASH_COUNTER, SimTask
-from chaos.sim.lives import INCARNATION
-from chaos.sim.streams import SimSocket
+from chaos.sim.loop.incarnation import INCARNATION
+from chaos.sim.loop.tasks import HASH_COUNTER, SimTask
+from chaos.sim.net.streams import SimSocket
 
 if TYPE_CHECKING:
-    from chaos.sim.loop import SimLoop
+    from chaos.sim.loop.event_loop import SimLoop
 
 BOOT_CLOCKS: Final = frozenset(
     {time.CLOCK_BOOTTIME, time.CLOCK_MONOTONIC, time.CLOCK_MONOTONIC_RAW, getattr(time, "CLOCK_UPTIME_RAW", -1)}

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from cluster.trace import meta_event
+from cluster.telemetry.trace import meta_event
 
 Record = tuple[int, int, int, int, str, dict[str, Any]]
 """(sequence number, Unix nanoseconds, Lamport clock, hybrid clock, kind, fields)."""

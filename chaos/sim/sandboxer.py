@@ -16,16 +16,341 @@ from typing import Any, Final
 from agents.sandboxer import adoption, protocol
 from agents.sandboxer import events as ev
 from agents.sandboxer.core import SandboxCore
-from agents.sandboxer.journal_file import LOCK_WAIT_S
-from agents.sandboxer.requests import RequestHandler
+from agents.sandboxer.journal import (
+    BATCH_MAX,
+    LOCK_WAIT_S,
+    RESTART_S,
+    Contents,
+    Record,
+    encode_record,
+    parse,
+    torn_bytes,
+)
+from agents.sandboxer.linux.network import NetworkAttachment
 from agents.sandboxer.runtime import Runtime
-from chaos.sim.host import SimProcess, ProcessHost
-from chaos.sim.journal import SANDBOXER_DIRECTORY, SimJournal, read_journal, rewrite_journal
-from chaos.sim.kernel import Kernel
-from chaos.sim.lives import Incarnation
-from chaos.sim.local_socket import AgentEnd, SocketEnd, connect
-from chaos.sim.sandbox_parts import HostNetwork, SandboxerLoop, NullOutputs, SandboxTracer
-from chaos.sim.syscalls import SimulatedCrash, Syscalls
+from agents.sandboxer.server import RequestHandler
+from chaos.sim.loop.incarnation import Incarnation
+from chaos.sim.loop.tasks import SimHandle
+from chaos.sim.net.unix_socket import AgentEnd, SocketEnd, connect
+from chaos.sim.os.disk import read_file, replace_file
+from chaos.sim.os.kernel import Kernel
+from chaos.sim.os.syscalls import SimulatedCrash, Syscalls
+from chaos.sim.world import ProcessHost, SimHost, SimProcess
+from cluster.telemetry.trace import Tracer
+from raft.protocols import Disk, File
+
+SANDBOXER_DIRECTORY: Final = "sandboxer"
+JOURNAL_LATENCY_NS: Final = 40_000
+"""One-way latency between the sandboxer and its journal writer."""
+
+
+def read_journal(disk: Disk) -> Contents:
+    """Read and parse the journal on a simulated disk."""
+    return parse(read_file(disk, protocol.JOURNAL_NAME) or b"")
+
+
+def rewrite_journal(disk: Disk, records: list[Record]) -> None:
+    """Atomically replace the journal on a simulated disk."""
+    replace_file(disk, protocol.JOURNAL_NAME, b"".join(encode_record(record) for record in records))
+
+
+class SimJournal:
+    """The sandboxer's side of the journal.
+
+    As in production, a child process does the writing. It finishes the records it has received even if the sandboxer
+    dies. After a write error it exits and is restarted, and the sandboxer rejects new starts in the meantime.
+
+    Args:
+        machine: The machine whose disk holds the journal.
+        context: The sandboxer's context.
+        durable: Called with the highest durable sequence number.
+        failed: Called with the reason when writing fails.
+        recovered: Called when writing works again.
+    """
+
+    pid = 0
+
+    def __init__(
+        self,
+        machine: SimHost,
+        context: Context,
+        *,
+        durable: Callable[[int], None],
+        failed: Callable[[str], None],
+        recovered: Callable[[], None],
+    ) -> None:
+        self._machine = machine
+        self._context = context
+        self._on_durable, self._on_failed, self._on_recovered = durable, failed, recovered
+        self._unacknowledged: deque[tuple[int, bytes]] = deque()
+        self._broken = False
+        self._child: JournalWriter | None = None
+        self.process: SimProcess | None = None
+        """The current or most recent writer process."""
+
+    def append(self, sequence: int, record: Record) -> None:
+        """Queue a record for writing."""
+        item = (sequence, encode_record(record))
+        self._unacknowledged.append(item)
+        if self._child is not None:
+            self._child.send(item)
+
+    def open(self) -> None:
+        """Start a writer and resend all unacknowledged records."""
+        child = self._child = JournalWriter(self)
+        self.process = self._machine.spawn("journal", child.main)
+        for item in self._unacknowledged:
+            child.send(item)
+
+    def close(self) -> None:
+        """Let the writer exit once it has written everything."""
+        if self._child is not None:
+            self._child.on_parent_exit()
+            self._child = None
+
+    def post(self, child: JournalWriter, kind: str, value: Any) -> None:
+        """Deliver a message from the writer to the sandboxer after the IPC latency."""
+        loop = self._machine.world.loop
+        loop.at(loop.now + JOURNAL_LATENCY_NS, self._on_message, child, kind, value, context=self._context)
+
+    def _on_message(self, child: JournalWriter, kind: str, value: Any) -> None:
+        if child is not self._child:
+            return
+        if kind == "durable":
+            while self._unacknowledged and self._unacknowledged[0][0] <= value:
+                self._unacknowledged.popleft()
+            self._on_durable(value)
+        elif kind == "ready" and self._broken:
+            self._broken = False
+            self._on_recovered()
+        elif kind == "failed":
+            self._child = None
+            if not self._broken:
+                self._broken = True
+                self._on_failed(value)
+            self._machine.world.loop.call_later(RESTART_S, self._reopen, context=self._context)
+
+    def _reopen(self) -> None:
+        if self._child is None:
+            self.open()
+
+
+class JournalWriter:
+    """One incarnation of the journal writer process."""
+
+    def __init__(self, parent: SimJournal) -> None:
+        self._parent = parent
+        self._queue: deque[tuple[int, bytes]] = deque()
+        self._parent_gone = False
+        self._file: File | None = None
+        self._size = 0
+        self._busy = False
+        self._host: ProcessHost
+        self._worker: Any = None
+        self._done: Any = None
+
+    async def main(self, host: ProcessHost) -> None:
+        """Write records until the sandboxer exits."""
+        self._host = host
+        self._done = host.machine.world.loop.create_future()
+        self._worker = host.threads.worker("journal", self._write, _noop)
+        self._worker.start()
+        self._worker.submit(True)
+        self._busy = True
+        await self._done
+
+    def send(self, item: tuple[int, bytes]) -> None:
+        """Queue a record. It is written even if the sandboxer dies."""
+        self._queue.append(item)
+        self._advance()
+
+    def on_parent_exit(self) -> None:
+        """Write the remaining records and exit."""
+        self._parent_gone = True
+        self._advance()
+
+    def _advance(self) -> None:
+        if self._worker is None or self._busy or self._done.done():
+            return
+        if self._queue:
+            self._busy = True
+            self._worker.submit(False)
+        elif self._parent_gone:
+            self._end()
+
+    def _write(self, first: bool) -> None:
+        """Open the file or write one batch, in the writer's thread."""
+        self._busy = False
+        try:
+            if first:
+                self._open()
+            elif self._queue:
+                self._batch()
+        except OSError as error:
+            self._parent.post(self, "failed", str(error))
+            self._queue.clear()
+            self._end()
+            return
+        self._advance()
+
+    def _open(self) -> None:
+        disk = self._host.disk(SANDBOXER_DIRECTORY)
+        data = read_file(disk, protocol.JOURNAL_NAME) or b""
+        if torn := torn_bytes(data):
+            replace_file(disk, protocol.JOURNAL_NAME, data[:-torn])
+        self._file = disk.open(protocol.JOURNAL_NAME, create=True)
+        disk.sync_directory()
+        self._size = self._file.size()
+        self._parent.post(self, "ready", None)
+
+    def _batch(self) -> None:
+        assert self._file is not None, "opened first"
+        batch = [self._queue.popleft() for _ in range(min(BATCH_MAX, len(self._queue)))]
+        data = b"".join(line for _, line in batch)
+        self._file.write_at(self._size, data)
+        self._size += len(data)
+        self._file.sync()
+        self._parent.post(self, "durable", batch[-1][0])
+
+    def _end(self) -> None:
+        if not self._done.done():
+            self._done.set_result(None)
+
+
+def _noop() -> None:
+    """Do nothing."""
+
+
+class SandboxerLoop:
+    """The sandboxer's event loop interface, on top of the simulated loop.
+
+    Its timers follow the machine's clock even if the drift changes after they are set, as kernel timers do. Otherwise a
+    lease or timeout could fire seconds early or late.
+    """
+
+    def __init__(
+        self, host: ProcessHost, context: Context, guarded: Callable[[Callable[[], None]], None], calls: Syscalls
+    ) -> None:
+        self._loop = host.machine.world.loop
+        self._clock = host.machine.clock
+        self._context = context
+        self._guarded = guarded
+        self._calls = calls
+        self._timers: dict[int, tuple[int, Callable[[], None], SimHandle]] = {}
+        """(deadline, callback, loop timer) by timer id."""
+        self._last_timer_id = 0
+        self._clock.on_rate = self._reschedule_timers
+
+    def now_ns(self) -> int:
+        """Return the machine's time, including the time spent in the current step."""
+        return self._clock.now_ns() + self._calls.spent_ns
+
+    def add_reader(self, fd: int, callback: Callable[[], None]) -> None:
+        """Invoke `callback` whenever `fd` is readable."""
+        self._calls.watch(fd, callback)
+
+    def remove(self, fd: int) -> None:
+        """Stop watching `fd`."""
+        self._calls.unwatch(fd)
+
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
+        """Run `callback` after a delay."""
+        self.call_at(self.now_ns() + int(delay_s * 1e9), callback)
+
+    def call_at(self, time_ns: int, callback: Callable[[], None]) -> None:
+        """Run `callback` at a time on the machine's clock."""
+        self._last_timer_id += 1
+        self._set_timer(self._last_timer_id, time_ns, callback)
+
+    def _set_timer(self, number: int, time_ns: int, callback: Callable[[], None]) -> None:
+        when_ns = self._loop.now + self._clock.true_delay_ns(max(0, time_ns - self._clock.now_ns()))
+        timer = self._loop.at(when_ns, self._due, number, callback, context=self._context)
+        self._timers[number] = time_ns, callback, timer
+
+    def _due(self, number: int, callback: Callable[[], None]) -> None:
+        del self._timers[number]
+        self._guarded(callback)
+
+    def _reschedule_timers(self) -> None:
+        for number, (time_ns, callback, timer) in list(self._timers.items()):
+            timer.cancel()
+            self._set_timer(number, time_ns, callback)
+
+
+class NullOutputs:
+    """A stub for workload output, which is not simulated. Each directory is named after its cgroup."""
+
+    parent = "/"
+
+    def __init__(self, calls: Syscalls) -> None:
+        self._calls = calls
+
+    def path(self, name: str) -> str:
+        """Return the output directory of an attempt."""
+        return f"/{protocol.OUTPUT_DIRECTORY}/{name}"
+
+    def work_dir(self, name: str) -> str:
+        """Return the working directory of an attempt."""
+        return self.path(name)
+
+    def owners(self) -> dict[str, int]:
+        """Return no directory owners."""
+        return {}
+
+    def open(self, name: str, uid: int) -> tuple[int, int]:
+        """Return dummy descriptors for stdout and stderr."""
+        return self._calls.open_dummy(), self._calls.open_dummy()
+
+    def watch(self, name: str) -> None:
+        """Do nothing."""
+
+    def unwatch(self, name: str) -> None:
+        """Do nothing."""
+
+    def discard(self, name: str) -> None:
+        """Do nothing."""
+
+    def trim_all(self) -> None:
+        """Do nothing."""
+
+
+class HostNetwork:
+    """A stub for workload networking: every workload uses the host's network."""
+
+    helper_pid = 0
+
+    def connect(self, name: str, mode: str, ports: tuple[tuple[int, int], ...]) -> NetworkAttachment:
+        """Return a connection to the host's network."""
+        return NetworkAttachment(own_namespace=False)
+
+    def disconnect(self, name: str) -> None:
+        """Do nothing."""
+
+    def adopt(self, name: str, record: dict[str, Any]) -> None:
+        """Do nothing."""
+
+    def remove_stale(self) -> None:
+        """Do nothing."""
+
+
+class SandboxTracer:
+    """Adapt the cluster's tracer to the sandboxer's tracer interface."""
+
+    def __init__(self, tracer: Tracer) -> None:
+        self._tracer = tracer
+        self.node = tracer.node
+        self.emit = tracer.emit
+
+    def tick(self) -> tuple[int, int]:
+        """Advance and return the (Lamport, hybrid) clocks for an outgoing message."""
+        _, lamport, hybrid = self._tracer.stamp_send()
+        return lamport, hybrid
+
+    def observe(self, lamport: Any, hlc: Any) -> None:
+        """Merge the clocks of a received message."""
+        if isinstance(lamport, int) and isinstance(hlc, int):
+            self._tracer.observe(lamport, hlc)
+
 
 START_S: Final = (0.03, 0.15)
 INCARNATION_BYTES: Final = 8

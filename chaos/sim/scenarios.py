@@ -11,19 +11,16 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
+from chaos.backends.links import LinkMatrix, Pair, proxy_name
+from chaos.backends.protocols import Backend, Emitter
 from chaos.errors import SelectorUnresolved
-from chaos.links import LinkMatrix, Pair, proxy_name
-from chaos.scenario.backend import Backend, Emitter
-from chaos.scenario.model import Scenario
-from chaos.scenario.runner import Run, RunResult, Progress, evaluate_run, silent
-from chaos.sim.api import SimApi
-from chaos.sim.cluster import SimCluster
-from chaos.sim.host import ProcessHost
-from chaos.sim.links import CUT, MS, US, Impairment
-from chaos.sim.quiet import quiet_log
-from chaos.sim.recording import Recording
-from chaos.sim.swarm.configs import API_TOKEN, TRACE, api_address
-from chaos.sim.swarm.profile import (
+from chaos.scenario.runner import Progress, Run, RunResult, evaluate_run, silent
+from chaos.scenario.schema import Scenario
+from chaos.sim.cluster import SimApi, SimCluster
+from chaos.sim.configs import API_TOKEN, TRACE, api_address
+from chaos.sim.logs import quiet_log
+from chaos.sim.net.links import CUT, MS, US, Impairment
+from chaos.sim.profile import (
     MIB,
     ClockProfile,
     LeaseProfile,
@@ -34,9 +31,10 @@ from chaos.sim.swarm.profile import (
     Range,
     Transport,
 )
-from chaos.sim.world import World
-from chaos.trace.records import trace_of
-from cluster.settings import AgentSection, LeaseSection, RaftSection
+from chaos.sim.recording import Recording
+from chaos.sim.world import ProcessHost, World
+from chaos.trace.events import trace_of
+from cluster.config.settings import AgentSection, LeaseSection, RaftSection
 
 CLIENT: Final = "client"
 Toxic = tuple[str, dict[str, float]]

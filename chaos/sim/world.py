@@ -15,21 +15,259 @@ import gc
 import logging
 import sys
 import warnings
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
+from contextvars import copy_context
 from random import Random
 from typing import Any, Final, Literal, Self, TypeVar
 
-from chaos.sim.clocks import SimClock, TrueClock
-from chaos.sim.handles import HASH_COUNTER
-from chaos.sim.host import SimHost
-from chaos.sim.lives import NS_PER_S, ROOT
 from chaos.sim.logs import SILENT, LogCapture
-from chaos.sim.net import LATENCY_NS, SimNetwork
+from chaos.sim.loop.clocks import SimClock, TrueClock
+from chaos.sim.loop.event_loop import Policy
+from chaos.sim.loop.incarnation import INCARNATION, NS_PER_S, ROOT, Incarnation
+from chaos.sim.loop.tasks import HASH_COUNTER
+from chaos.sim.net.direct import DirectNetwork
+from chaos.sim.net.network import EPHEMERAL_PORT, LATENCY_NS, Listener, SimNetwork
+from chaos.sim.net.streams import NetLoop
+from chaos.sim.os.disk import Disks, FaultyDisk
+from chaos.sim.os.threads import SYNC_NS, DiskLatency, SimThreads
 from chaos.sim.patches import Patches
-from chaos.sim.ready import Policy
 from chaos.sim.recording import Recording
-from chaos.sim.sockets import NetLoop
-from chaos.sim.threads import SYNC_NS, DiskLatency
+from cluster.net.interfaces import Network
+from cluster.net.tcp import AiohttpNetwork
+from cluster.runtime.clock import WallClock
+from cluster.runtime.rng import SeededRng
+from cluster.telemetry.trace import Tracer, new_incarnation
+
+
+class SimHost:
+    """One simulated machine, which can spawn, kill and pause processes and lose power.
+
+    Args:
+        world: The simulation it belongs to.
+        name: Its host name.
+        clock: Its clocks.
+        storage: Its disk latency model.
+        torn: On power loss, keep a random subset of the unsynced writes instead of none.
+    """
+
+    def __init__(self, world: World, name: str, *, clock: SimClock, storage: DiskLatency, torn: bool) -> None:
+        self.world = world
+        self.name = name
+        self.clock = clock
+        self.storage = storage
+        self.powered = True
+        self.paused = False
+        self.boots = 1
+        self.incarnations: list[Incarnation] = []
+        """The running processes."""
+        self.listeners: dict[int, Listener] = {}
+        self.stalled: list[Any] = []
+        """Endpoints that received data while the machine was paused, in order of arrival."""
+        self.disks = Disks(lambda directory: world.stream(f"disk:{name}:{directory}"), torn=torn)
+        self.address = world.network.add_host(self)
+        self._port = EPHEMERAL_PORT
+        self._spawned = 0
+
+    @property
+    def boot_id(self) -> str:
+        """An identifier of the current boot."""
+        return f"{self.name}-boot-{self.boots}"
+
+    def spawn(self, name: str, main: Callable[[ProcessHost], Awaitable[Any]]) -> SimProcess:
+        """Start a process that runs `main` with its view of the machine."""
+        assert self.powered, f"{self.name} has no power"
+        self._spawned += 1
+        incarnation = Incarnation(f"{self.name}/{name}#{self._spawned}", self, self.clock)
+        incarnation.halted = self.paused
+        self.incarnations.append(incarnation)
+        return SimProcess(self, incarnation, main)
+
+    def terminate(self, incarnation: Incarnation) -> None:
+        """Terminate a process and close its sockets and files."""
+        if incarnation.dead:
+            return
+        incarnation.end()
+        self.incarnations.remove(incarnation)
+        for each in tuple(incarnation.sockets):
+            each.on_process_exit()
+        self.disks.release(incarnation)
+
+    def power_off(self) -> None:
+        """Kill all processes without closing their connections, and drop unsynced data."""
+        if not self.powered:
+            return
+        self.powered = False
+        self.clear_pause()
+        for incarnation in tuple(self.incarnations):
+            incarnation.end()
+            for each in tuple(incarnation.sockets):
+                each.on_power_loss()
+        self.incarnations.clear()
+        self.listeners.clear()
+        self.storage.clear_blocked()
+        self.disks.lose_power()
+
+    def power_on(self) -> None:
+        """Power the machine on, without starting any process."""
+        if not self.powered:
+            self.powered = True
+            self.boots += 1
+            self.clock.reboot()
+
+    def pause(self) -> None:
+        """Pause all processes. Clocks keep running and incoming segments are queued."""
+        self.paused = True
+        for incarnation in self.incarnations:
+            incarnation.halted = True
+
+    def resume(self) -> None:
+        """Run the callbacks that came due during the pause, then deliver the queued segments."""
+        if not self.paused:
+            return
+        self.paused = False
+        loop = self.world.loop
+        for incarnation in self.incarnations:
+            incarnation.halted = False
+            loop.release(incarnation)
+        stalled, self.stalled = self.stalled, []
+        for end in stalled:
+            loop.call_soon(end.resumed, context=end.context)
+
+    def stop_process(self, incarnation: Incarnation) -> None:
+        """Send SIGSTOP to one process. Resuming the whole machine also continues it."""
+        incarnation.halted = True
+
+    def continue_process(self, incarnation: Incarnation) -> None:
+        """Send SIGCONT to one process."""
+        if incarnation.dead or self.paused or not incarnation.halted:
+            return
+        incarnation.halted = False
+        self.world.loop.release(incarnation)
+        queued = [end for end in self.stalled if end.incarnation is incarnation]
+        self.stalled = [end for end in self.stalled if end.incarnation is not incarnation]
+        for end in queued:
+            self.world.loop.call_soon(end.resumed, context=end.context)
+
+    def clear_pause(self) -> None:
+        """Clear the paused state without running anything."""
+        self.paused = False
+        self.stalled.clear()
+
+    def shut_down(self) -> None:
+        """Mark all processes dead because the simulation is shutting down."""
+        for incarnation in self.incarnations:
+            incarnation.end()
+
+    def power_off_at(self, directory: str, operations: int) -> None:
+        """Lose power in the middle of the n-th operation on a directory from now."""
+        self.disks.lose_power_at(directory, operations, self.power_off)
+
+    def free_port(self) -> int:
+        """Return an unused ephemeral port."""
+        while True:
+            self._port = EPHEMERAL_PORT + (self._port - EPHEMERAL_PORT + 1) % 28_000
+            if self._port not in self.listeners:
+                return self._port
+
+
+class ProcessHost:
+    """A process's view of its machine: clock, RNG, network, disks and threads. Implements the `Host` protocol."""
+
+    def __init__(self, host: SimHost, incarnation: Incarnation) -> None:
+        self.machine = host
+        self.incarnation = incarnation
+        self.clock: WallClock = host.clock
+        self.rng = SeededRng(f"{host.world.seed}/life/{incarnation.name}")
+        self.version = ""
+        self.threads = SimThreads(host.storage)
+        self.network: Network = (
+            DirectNetwork(host.world.network) if host.world.transport == "direct" else AiohttpNetwork()
+        )
+
+    def disk(self, directory: str) -> FaultyDisk:
+        """Open a directory, creating it if needed."""
+        return self.machine.disks.open(directory, self.incarnation)
+
+    def tracer(
+        self, node: str, directory: str, *, roll_bytes: int, heartbeat_sample: int, meta: dict[str, Any]
+    ) -> Tracer:
+        """Create a tracer that records in memory, using true time."""
+        world = self.machine.world
+        incarnation = new_incarnation(self.rng)
+        sink = world.recording.sink(node, incarnation, world.clock.wall_ns(), meta)
+        tracer = Tracer(node, sink, TrueClock(world.loop), incarnation=incarnation, heartbeat_sample=heartbeat_sample)
+        self.incarnation.attach_tracer(tracer)
+        return tracer
+
+    def startup_complete(self) -> None:
+        """Do nothing: the garbage collector is disabled during a simulation."""
+
+
+class SimProcess:
+    """A simulated process: an asyncio task tree on one machine.
+
+    The `exited` future holds the result or exception of `main`, or None after a crash.
+    """
+
+    def __init__(self, host: SimHost, incarnation: Incarnation, main: Callable[[ProcessHost], Awaitable[Any]]) -> None:
+        self.host = host
+        self.incarnation = incarnation
+        self.exited: asyncio.Future[Any] = host.world.loop.create_future()
+        self._main = main
+        self._context = context = copy_context()
+        context.run(INCARNATION.set, incarnation)
+        self.machine = ProcessHost(host, incarnation)
+        self.task = host.world.loop.create_task(self._run(), name=incarnation.name, context=context)
+
+    @property
+    def alive(self) -> bool:
+        """Whether the process is running."""
+        return not self.incarnation.dead
+
+    def crash(self) -> None:
+        """Kill the process. None of its code runs again, not even `finally` blocks."""
+        self.host.terminate(self.incarnation)
+        self._mark_exited()
+
+    def stop(self) -> None:
+        """Send SIGSTOP."""
+        self.host.stop_process(self.incarnation)
+
+    def resume(self) -> None:
+        """Send SIGCONT."""
+        self.host.continue_process(self.incarnation)
+
+    def post(self, callback: Callable[..., object], *args: Any) -> None:
+        """Run a callback in the process, like a signal handler. Does nothing if the process is dead."""
+        self.host.world.loop.call_soon(callback, *args, context=self._context.copy())
+
+    async def _run(self) -> None:
+        try:
+            result = await self._main(self.machine)
+        except asyncio.CancelledError:
+            self._finish(None, None)
+        except SystemExit as exit_request:
+            self._finish(exit_request.code, None)
+        except Exception as error:
+            self._finish(None, error)
+        else:
+            self._finish(result, None)
+
+    def _finish(self, result: Any, error: Exception | None) -> None:
+        """Terminate the process and its remaining tasks after `main` has finished."""
+        self.host.terminate(self.incarnation)
+        if self.exited.done():
+            return
+        if error is None:
+            self.exited.set_result(result)
+        else:
+            self.exited.set_exception(error)
+            self.exited.exception()  # mark the exception as retrieved
+
+    def _mark_exited(self) -> None:
+        if not self.exited.done():
+            self.exited.set_result(None)
+
 
 T = TypeVar("T")
 Transport = Literal["direct", "http"]

@@ -6,7 +6,7 @@ missing, so that checkers know when the absence of an event is evidence.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from operator import attrgetter
 from typing import Any, TypeVar
@@ -263,3 +263,26 @@ def _summarise(
         for earlier, later in pairwise(each):
             earlier.next_hlc = later.first_hlc
     return incarnations
+
+
+Record = tuple[int, int, int, int, str, dict[str, Any]]
+"""An event as a tracer buffers it: (i, wall nanoseconds, Lamport clock, hybrid clock, kind, fields)."""
+
+
+def events_of(incarnation: Incarnation, records: Iterable[Record]) -> list[Event]:
+    """Convert one incarnation's records to events. The field dicts are shared, not copied."""
+    n, inc = incarnation
+    return [Event(hlc, n, inc, i, wall_ns / 1e9, kind, fields, lc) for i, wall_ns, lc, hlc, kind, fields in records]
+
+
+def trace_of(incarnations: Mapping[Incarnation, Iterable[Record]], *, lossless: bool = True) -> Trace:
+    """Build a trace from in-memory records, keyed by (node, incarnation).
+
+    With `lossless`, the records outlive their processes, so a crash loses no events. A trace file declares the same
+    with ``"whole": true`` in its `meta` event.
+    """
+    found = {incarnation: events_of(incarnation, records) for incarnation, records in incarnations.items()}
+    trace = Trace.from_incarnations({incarnation: events for incarnation, events in found.items() if events})
+    for info in trace.incarnations.values():
+        info.lossless = info.lossless or lossless
+    return trace

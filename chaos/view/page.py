@@ -17,10 +17,10 @@ from typing import Any
 import msgspec
 
 from chaos.errors import TraceUnreadable
+from chaos.explain.summary import explain_trace
 from chaos.trace.events import Trace
-from chaos.trace.explain import explain_trace
 from chaos.trace.reader import read_trace
-from chaos.view.model import page_data
+from chaos.view.page_data import page_data
 
 SCRIPTS = (
     "data.js",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from cluster.http import Call
+from cluster.http.server import Call
 from scheduler.api.services import READ_S, Services
 
 BACKUP_MEDIA_TYPE = "application/vnd.skerry.backup"

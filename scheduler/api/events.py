@@ -12,11 +12,11 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
-from cluster.http import Call
-from cluster.network import BodyWriter
+from cluster.http.server import Call
+from cluster.net.interfaces import BodyWriter
 from raft.errors import Overloaded
 from scheduler.api.services import Services
-from scheduler.changelog import encode_lines
+from scheduler.replication.events import encode_lines
 
 STREAMS_MAX = 64
 HEARTBEAT_S = 5.0

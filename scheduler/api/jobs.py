@@ -15,21 +15,27 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from cluster.http import Call
+from cluster.http.server import Call
 from raft.errors import SkerryError
-from scheduler.api.scheduler import check_profile
-from scheduler.api.services import WRITE_S, ReadQuery, Services, session_holders, encode_in_chunks, disconnected_nodes
-from scheduler.commands import PromoteJob, StopJob, SubmitJob
-from scheduler.errors import JobError, JobNotFound, NeverFits, CommandRejected
-from scheduler.explain import has_no_nodes_yet, check_feasible, quarantine_reason, why_not_placed
-from scheduler.jobfile import resolve_object
-from scheduler.lifecycle import JobState
-from scheduler.model import NAME_PATTERN, NO_CRON, RequestId, ResolvedJob, job_id
-from scheduler.proposals import Applied
-from scheduler.rehearsal import dry_run
-from scheduler.state.drains import describe_drain
-from scheduler.state.views import job_summary
-from scheduler.timekeeper import next_run_ms
+from scheduler.api.profiles import check_profile
+from scheduler.api.services import WRITE_S, ReadQuery, Services, disconnected_nodes, encode_in_chunks, session_holders
+from scheduler.controllers.periodic import next_run_ms
+from scheduler.errors import CommandRejected, JobError, JobNotFound, NeverFits
+from scheduler.explain.dry_run import dry_run
+from scheduler.explain.placement import (
+    check_feasible,
+    explain,
+    has_no_nodes_yet,
+    quarantine_reason,
+    reason_only,
+    why_not_placed,
+)
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model.commands import PromoteJob, StopJob, SubmitJob
+from scheduler.model.lifecycle import JobState
+from scheduler.model.types import NAME_PATTERN, NO_CRON, RequestId, ResolvedJob, job_id
+from scheduler.replication.proposals import Applied
+from scheduler.state.views import describe_drain, job_summary
 
 ANY_VERSION = -1
 INLINE_MAX = 256
@@ -312,3 +318,24 @@ def job_path(call: Call) -> tuple[str, str]:
             f"{namespace[:64]}/{name[:64]} is not a valid job name", hint="namespace and name must be DNS labels"
         )
     return namespace, name
+
+
+class ExplainHandler:
+    """Handler for `/v1/explain`."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+
+    async def show(self, call: Call) -> dict[str, Any]:
+        """Explain a job's placement, or why it is pending. Nodes without a session count as disconnected."""
+        await self._services.read_barrier(call.query)
+        sessions = session_holders(await self._services.replica_statuses())
+        state = self._services.state
+        key = job_id(*job_path(call))
+        try:
+            found = explain(state, key, self._services.wall_ms(), disconnected_nodes(state, sessions))
+        except JobError as error:
+            found = reason_only(state, *await self._services.quarantine(error, key))
+        if found is None:
+            raise self._services.job_not_found(key)
+        return {"v": 1, "index": state.index, **found}

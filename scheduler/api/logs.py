@@ -14,12 +14,12 @@ import msgspec
 from msgspec import Meta
 
 from cluster.errors import BadRequest
-from cluster.http import Call
+from cluster.http.server import Call
 from scheduler.api.services import ReadQuery, Services
 from scheduler.errors import AllocationNotFound
-from scheduler.lifecycle import LIVE
-from scheduler.model import AllocationState, job_id
-from scheduler.output import ALLOCATIONS_MAX, LINES_MAX, WAIT_MS_MAX
+from scheduler.model.lifecycle import LIVE
+from scheduler.model.types import AllocationState, job_id
+from scheduler.sessions.logs import ALLOCATIONS_MAX, LINES_MAX, WAIT_MS_MAX
 
 CURSOR_BYTES_MAX = 16 << 10
 RESTART_POLL_MS = 250

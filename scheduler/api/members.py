@@ -7,10 +7,10 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
+from cluster.config.settings import ADDRESS_PATTERN, ID_PATTERN
 from cluster.errors import BadRequest
-from cluster.http import Call
-from cluster.settings import ADDRESS_PATTERN, ID_PATTERN
-from scheduler.members import Add, Members, Promote, Remove
+from cluster.http.server import Call
+from scheduler.replication.members import Add, Members, Promote, Remove
 
 
 class AddMemberRequest(Struct, forbid_unknown_fields=True):

@@ -7,13 +7,13 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
+from cluster.config.quantities import UnitError
 from cluster.errors import BadRequest
-from cluster.http import Call
-from cluster.quantities import UnitError
+from cluster.http.server import Call
 from scheduler.api.services import WRITE_S, Services
-from scheduler.commands import QUOTAS_MAX, WEIGHT_MAX, QuotaName, SetNamespace
-from scheduler.model import NAME_PATTERN
-from scheduler.quotas import parse_amount
+from scheduler.model.commands import QUOTAS_MAX, WEIGHT_MAX, QuotaName, SetNamespace
+from scheduler.model.types import NAME_PATTERN
+from scheduler.state.tables.namespaces import parse_amount
 from scheduler.state.views import namespaces, namespaces_named
 
 _NAME = re.compile(NAME_PATTERN)

@@ -11,12 +11,13 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct
 
-from cluster.http import Call
-from scheduler.api.services import IdempotencyQuery, Services, session_holders, encode_in_chunks
-from scheduler.client_sessions import serial_reused
-from scheduler.commands import Labels, NodeChange, RemoveNode, SetNodeLabels, SetNodeState, SetNodeTaints
-from scheduler.errors import LabelReserved, NodeNotFound, CommandRejected
-from scheduler.model import (
+from cluster.http.server import Call
+from scheduler.api.services import IdempotencyQuery, Services, encode_in_chunks, session_holders
+from scheduler.errors import CommandRejected, LabelReserved, NodeNotFound
+from scheduler.explain.reasons import TAINT_REMEDIES
+from scheduler.leases.clients import serial_reused
+from scheduler.model.commands import Labels, NodeChange, RemoveNode, SetNodeLabels, SetNodeState, SetNodeTaints
+from scheduler.model.types import (
     GPU_LABEL,
     LABELS_MAX,
     NAME_PATTERN,
@@ -28,7 +29,6 @@ from scheduler.model import (
     Taint,
     TaintEffect,
 )
-from scheduler.reasons import TAINT_REMEDIES
 from scheduler.state.results import NodeResult
 
 _SET_BY_AGENTS: Final = {POOL_LABEL: "agent.pool", GPU_LABEL: "agent.gpus"}

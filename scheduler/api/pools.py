@@ -7,14 +7,14 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
+from cluster.config.quantities import UnitError
 from cluster.errors import BadRequest
-from cluster.http import Call
-from cluster.quantities import UnitError
+from cluster.http.server import Call
 from scheduler.api.services import WRITE_S, Services
-from scheduler.commands import RemovePool, SetPool
 from scheduler.errors import PoolNotFound
-from scheduler.model import ALL_POOLS, NAME_PATTERN
-from scheduler.overcommit import parse_factor
+from scheduler.model.commands import RemovePool, SetPool
+from scheduler.model.resources import parse_factor
+from scheduler.model.types import ALL_POOLS, NAME_PATTERN
 from scheduler.state.views import pool, pool_names, pools
 
 _NAME = re.compile(NAME_PATTERN)

@@ -12,19 +12,19 @@ from msgspec import Meta, Struct
 
 from raft.messages import Snapshot
 from raft.protocols import File
-from scheduler.changelog import EventBroker
-from scheduler.client_sessions import ClientSessions
-from scheduler.commands import NodeChange, Serial
 from scheduler.errors import JobError, JobNotFound
-from scheduler.explain import quarantine_reason
-from scheduler.members import Members
-from scheduler.output import LogReader
-from scheduler.proposals import Applied, Proposer
+from scheduler.explain.placement import quarantine_reason
+from scheduler.leases.clients import ClientSessions
+from scheduler.model.commands import NodeChange, Serial
 from scheduler.protocols import Trace
-from scheduler.roster import ClusterHealth, ReplicaStatus
+from scheduler.replication.events import EventBroker
+from scheduler.replication.health import ClusterHealth, ReplicaStatus
+from scheduler.replication.members import Members
+from scheduler.replication.proposals import Applied, Proposer
+from scheduler.sessions.logs import LogReader
 from scheduler.state import FSM
-from scheduler.state.jobs import JobRecord
-from scheduler.state.submission import can_quarantine
+from scheduler.state.apply.job_lifecycle import can_quarantine
+from scheduler.state.tables.jobs import JobRecord
 
 READ_S = 3.0
 WRITE_S = 6.0

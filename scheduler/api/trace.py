@@ -14,8 +14,8 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
-from cluster.http import Call
-from cluster.network import Request
+from cluster.http.server import Call
+from cluster.net.interfaces import Request
 from raft.errors import Overloaded
 from scheduler.errors import TraceNotFound
 

@@ -1,6 +1,6 @@
 """Node selection: filter and score all nodes at once, in integer arithmetic. See DESIGN.md in this directory."""
 
-from scheduler.engine.decision import Decision, place
-from scheduler.engine.world import PlacementRequest, ClusterView
+from scheduler.engine.inputs import ClusterView, PlacementRequest
+from scheduler.engine.selection import Decision, place
 
 __all__ = ["Decision", "PlacementRequest", "ClusterView", "place"]

@@ -12,16 +12,24 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from scheduler.dimensions import RESOURCES
-from scheduler.engine import between, gpus, marks, profiles, resources, spread
-from scheduler.engine import ports as host_ports
-from scheduler.engine.between import NodeMetadata
-from scheduler.engine.groups import WorkloadIndex, DomainFilter, combined_mask
-from scheduler.engine.selectors import ByResource, Mask, Int64s, Topology
-from scheduler.engine.world import PlacementRequest, ClusterView
-from scheduler.model import POOL_LABEL, PodAffinityTerm, NodeTerm, Requirement, SpreadConstraint, Taint
-from scheduler.taints import format_taint
-from scheduler.units import format_gpu
+from scheduler.engine import constraints, profiles
+from scheduler.engine.constraints import NodeMetadata
+from scheduler.engine.inputs import ClusterView, PlacementRequest
+from scheduler.engine.rules import gpus, resources, taints, topology_spread
+from scheduler.engine.rules import resources as host_ports
+from scheduler.engine.rules.domain_counts import DomainFilter, WorkloadIndex, combined_mask
+from scheduler.engine.rules.selectors import ByResource, Int64s, Mask, Topology
+from scheduler.model.resources import RESOURCES
+from scheduler.model.types import (
+    POOL_LABEL,
+    NodeTerm,
+    PodAffinityTerm,
+    Requirement,
+    SpreadConstraint,
+    Taint,
+    format_taint,
+)
+from scheduler.model.units import format_gpu
 
 WORKLOAD_FILTERS: Final = ("topology-spread", "affinity", "anti-affinity")
 FILTERS: Final = (
@@ -124,22 +132,22 @@ def large_enough(view: ClusterView, need: Sequence[int]) -> Mask:
 def static_masks(view: ClusterView, request: PlacementRequest) -> list[Mask]:
     """Return the masks of pool, node selector, node affinity, taints and profile. None depends on allocations."""
     return [
-        marks.in_pool(request.pool, view.labels, len(view)),
-        marks.selector_mask(request.selector, view.labels, len(view)),
-        between.node_affinity_mask(node_metadata(view), request),
-        marks.tolerated_mask(request.tolerations, view.taints, len(view)),
+        taints.in_pool(request.pool, view.labels, len(view)),
+        taints.selector_mask(request.selector, view.labels, len(view)),
+        constraints.node_affinity_mask(node_metadata(view), request),
+        taints.tolerated_mask(request.tolerations, view.taints, len(view)),
         profiles.profile_mask(view, request),
     ]
 
 
 def workload_filters(view: ClusterView, request: PlacementRequest) -> list[list[DomainFilter]]:
     """Return the domain filters for each of `WORKLOAD_FILTERS`. They are empty while no job has such rules."""
-    if view.workloads is None and not between.has_workload_rules(request.rules):
+    if view.workloads is None and not constraints.has_workload_rules(request.rules):
         return [[]] * len(WORKLOAD_FILTERS)
     nodes, workloads = node_metadata(view), view.workloads or WorkloadIndex()
     return [
         rule(nodes, request, workloads)
-        for rule in (between.spread_filters, between.affinity_filters, between.anti_affinity_filters)
+        for rule in (constraints.spread_filters, constraints.affinity_filters, constraints.anti_affinity_filters)
     ]
 
 
@@ -174,7 +182,7 @@ def need_and_have(view: ClusterView, request: PlacementRequest, slot: int, verdi
         return f"a label {', '.join(missing_keys)}", "none"
     if name == "topology-spread":
         return "; ".join(
-            map(format_spread, spread.hard(request.rules.spread))
+            map(format_spread, topology_spread.hard(request.rules.spread))
         ), "too many matching workloads in its domain"
     if name == "affinity":
         return f"near {'; '.join(map(format_pod_term, request.rules.pod_affinity.required))}", "no match in its domain"
@@ -200,13 +208,13 @@ def pool_of(view: ClusterView, slot: int) -> str:
 
 def untolerated_taints(view: ClusterView, request: PlacementRequest, slot: int) -> list[Taint]:
     """Return the node's hard taints that the request does not tolerate."""
-    return [taint for taint in marks.untolerated(request.tolerations, view.taints) if slot in view.taints[taint]]
+    return [taint for taint in taints.untolerated(request.tolerations, view.taints) if slot in view.taints[taint]]
 
 
 def domains_missing(view: ClusterView, request: PlacementRequest, slot: int) -> list[str]:
     """Return the topology keys of hard spread constraints and required pod affinity that the node has no label for."""
     rules, topology = request.rules, node_metadata(view).topology
-    keys = [each.topology_key for each in spread.hard(rules.spread)]
+    keys = [each.topology_key for each in topology_spread.hard(rules.spread)]
     keys += [term.topology_key for term in rules.pod_affinity.required]
     return [key for key in dict.fromkeys(keys) if topology.domains(key)[slot] < 0]
 

@@ -12,11 +12,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from scheduler.engine.normal import SCALE
+from scheduler.engine.inputs import NodeBatch, PlacementRequest, Profile, ScoreParts
 from scheduler.engine.profiles import SPREAD
-from scheduler.engine.scores import JOB_SPREAD_WEIGHT, FREE_WEIGHT, UNIT
-from scheduler.engine.selectors import Mask, Int64s, Topology
-from scheduler.engine.world import ScoreParts, PlacementRequest, Profile, NodeBatch
+from scheduler.engine.rules.selectors import Int64s, Mask, Topology
+from scheduler.engine.scores import FREE_WEIGHT, JOB_SPREAD_WEIGHT, SCALE, UNIT
 
 PLUGIN_FUNCTIONS: Final = ("filter", "score")
 ReportError = Callable[[str], None]

@@ -24,12 +24,12 @@ from typing import Final
 import numpy as np
 from msgspec.structs import replace
 
-from scheduler.engine import gpus, resources, scores
-from scheduler.engine.fragmentation import FragmentationModel
-from scheduler.engine.gpus import WHOLE
-from scheduler.engine.scores import JOB_SPREAD_WEIGHT, FREE_WEIGHT, UNIT
-from scheduler.engine.selectors import ByResource, Mask, Int64s, Topology
-from scheduler.engine.world import PREFERENCE_WEIGHT, ScoreParts, PlacementRequest, Profile, NodeBatch, ClusterView
+from scheduler.engine import scores
+from scheduler.engine.inputs import PREFERENCE_WEIGHT, ClusterView, NodeBatch, PlacementRequest, Profile, ScoreParts
+from scheduler.engine.rules import gpus, resources
+from scheduler.engine.rules.gpus import WHOLE, FragmentationModel
+from scheduler.engine.rules.selectors import ByResource, Int64s, Mask, Topology
+from scheduler.engine.scores import FREE_WEIGHT, JOB_SPREAD_WEIGHT, UNIT
 
 STEP: Final = 40
 """Gradients are rounded to this many thousandths of a GPU. Following the exact gradient packs worse."""

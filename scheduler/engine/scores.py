@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Final
+from zlib import crc32
 
 import numpy as np
 
-from scheduler.engine import marks, resources
-from scheduler.engine.selectors import ByResource, Int32s, Int64s
-from scheduler.engine.world import PlacementRequest, ClusterView
-from scheduler.model import TaintEffect
+from scheduler.engine.inputs import ClusterView, PlacementRequest
+from scheduler.engine.rules import resources, taints
+from scheduler.engine.rules.selectors import ByResource, Int32s, Int64s, Mask
+from scheduler.model.types import TaintEffect
 
 UNIT: Final = 1 << 16
 AMOUNT_MAX: Final = resources.PRODUCT_MAX // UNIT
@@ -83,4 +84,49 @@ def untainted(view: ClusterView, request: PlacementRequest) -> Int64s:
     """Return 1 / (1 + untolerated PreferNoSchedule taints) by node, in fixed point."""
     if not any(taint.effect is TaintEffect.PREFER_NO_SCHEDULE for taint in view.taints):
         return np.full(len(view), UNIT, dtype=np.int64)
-    return UNIT // (1 + marks.count_soft_taints(request.tolerations, view.taints, len(view)))
+    return UNIT // (1 + taints.count_soft_taints(request.tolerations, view.taints, len(view)))
+
+
+SCALE: Final = 100
+"""Kubernetes' score scale. The planner uses the finer `UNIT`."""
+
+
+def normalize(raw: Int64s, unit: int = SCALE) -> Int64s:
+    """Scale the lowest value to 0 and the highest to `unit`, rounding down. Equal values all become 0.
+
+    The ratio is computed in floats first, as in Kubernetes, so 29 of 100 gives 28.
+    """
+    if not len(raw) or (low := int(raw.min())) == (high := int(raw.max())):
+        return np.zeros(len(raw), dtype=np.int64)
+    scaled: Int64s = (unit * ((raw - low) / (high - low))).astype(np.int64)
+    return scaled
+
+
+def normalize_reversed(raw: Int64s, counted: Mask, unit: int = SCALE) -> Int64s:
+    """Score ``unit * (highest + lowest - raw) / highest`` on the `counted` nodes, and 0 elsewhere."""
+    values = raw[counted]
+    if not len(values):
+        return np.zeros(len(raw), dtype=np.int64)
+    high, low = int(values.max()), int(values.min())
+    scaled = np.full(len(raw), unit, dtype=np.int64) if high == 0 else unit * (high + low - raw) // high
+    return np.where(counted, scaled, 0)
+
+
+_MIXER: Final = 0x9E3779B1
+"""2^32 divided by the golden ratio, which maps similar ids far apart (Knuth, volume 3, section 6.4)."""
+
+
+def tie_break_start(allocation: str, count: int) -> int:
+    """Return the slot at which tie-breaking starts. It is seeded by the allocation id, so equal nodes share the
+    load.
+    """
+    return ((crc32(allocation.encode()) * _MIXER & 0xFFFFFFFF) * count) >> 32
+
+
+def first_best(row: Int32s, start: int) -> int:
+    """Return the slot with the highest total. Among equals, take the first from `start` on, wrapping around."""
+    best = int(row.argmax())
+    if best >= start:
+        return best
+    ahead = start + int(row[start:].argmax())
+    return ahead if row.item(ahead) == row.item(best) else best

@@ -1,6 +1,6 @@
 """The scheduler's replicated state machine. See DESIGN.md in this directory."""
 
-from scheduler.state.nodes import Registration
+from scheduler.state.fsm import FSM
 from scheduler.state.results import (
     Change,
     JobResult,
@@ -12,7 +12,7 @@ from scheduler.state.results import (
     StatusResult,
     StopsResult,
 )
-from scheduler.state.state import FSM
+from scheduler.state.tables.nodes import Registration
 
 __all__ = [
     "Change",

@@ -2,28 +2,192 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from itertools import chain
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain, takewhile
 from typing import Any, Final
 
 import msgspec
 import numpy as np
 
-from scheduler.dimensions import amounts_of, capacity_fields, vector
-from scheduler.engine.ports import format_port as shown_port
-from scheduler.engine.resources import Amounts
-from scheduler.engine.shares import UNIT, dominant_share, total_capacity
-from scheduler.engine.world import PlacementRequest, ClusterView
-from scheduler.lifecycle import JobState, job_state
-from scheduler.model import DEFAULT_POOL, NO_RULES, NO_CRON, POOL_LABEL, AllocationState
-from scheduler.quotas import format_amounts
-from scheduler.session import Assignment, StopOrder
-from scheduler.state.allocations import IS_LIVE, NONE, STATE_CODE, STATES
-from scheduler.state.books import StateStore
-from scheduler.state.drains import displaced, drain_blockers
-from scheduler.state.jobs import JobRecord
-from scheduler.state.listing import AllocationListing, describe_attempts
-from scheduler.taints import format_taint
+from scheduler.engine import constraints
+from scheduler.engine.inputs import ClusterView, PlacementRequest
+from scheduler.engine.rules import pod_affinity
+from scheduler.engine.rules.resources import Amounts
+from scheduler.engine.rules.resources import format_port as shown_port
+from scheduler.engine.usage import UNIT, dominant_share, total_capacity
+from scheduler.model.agent_protocol import Assignment, StopOrder
+from scheduler.model.lifecycle import JobState, job_state
+from scheduler.model.resources import amounts_of, capacity_fields, vector
+from scheduler.model.types import (
+    DEFAULT_POOL,
+    NO_CRON,
+    NO_RULES,
+    POOL_LABEL,
+    AllocationState,
+    allocation_id,
+    format_taint,
+)
+from scheduler.state.pages import Int64s
+from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import IS_LIVE, NONE, STATE_CODE, STATES, AttemptTable
+from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.namespaces import format_amounts
+
+
+def drain_blockers(store: StateStore, slot: int) -> list[dict[str, Any]]:
+    """List ``{job, allocations, why}`` for the allocations on a draining node that have no stop order yet."""
+    attempts = store.attempts
+    remaining = Counter(attempts.job[row] for row in store.nodes.rows[slot] if not attempts.stop_index[row])
+    jobs = sorted((store.jobs.by_number[number] for number in remaining), key=lambda job: job.id)
+    return [{"job": job.id, "allocations": remaining[job.number], "why": _drain_reason(store, job)} for job in jobs]
+
+
+def displaced(store: StateStore, slot: int) -> list[dict[str, Any]]:
+    """List ``{job, allocations}`` for service allocations that left a node and have not started anywhere since."""
+    attempts, rows = store.attempts, store.attempts.used_rows()
+    rows = rows[attempts.node.gather(rows) == slot]
+    counts = Counter[str]()
+    for number, ordinal in dict.fromkeys((attempts.job[row], attempts.ordinal[row]) for row in rows.tolist()):
+        job = store.jobs.by_number[number]
+        if job.spec.workload.kind != "service":
+            continue
+        newest = job.newest_row(ordinal)
+        later = list(takewhile(lambda row: attempts.node[row] != slot, attempts.chain(newest)))
+        starting = bool(later) and store.is_live(newest) and not attempts.stop_index[newest]
+        if (ordinal in job.pending or starting) and not any(attempts.started_ms[row] for row in later):
+            counts[job.id] += 1
+    return [{"job": job, "allocations": count} for job, count in sorted(counts.items())]
+
+
+def describe_drain(store: StateStore, job: JobRecord) -> str:
+    """Describe where and why the job still runs on draining nodes, or return ""."""
+    found = []
+    for slot in store.nodes.draining:
+        if slot in job.per_node:
+            count = sum(each["allocations"] for each in drain_blockers(store, slot) if each["job"] == job.id)
+            found += [f"{count} on {store.nodes.names[slot]}"] if count else []
+    return f"{', '.join(found)}, which is draining: {_drain_reason(store, job)}" if found else ""
+
+
+def _drain_reason(store: StateStore, job: JobRecord) -> str:
+    if job.quarantine:
+        return "the job is quarantined"
+    if job.spec.workload.kind == "batch":
+        return "batch jobs are allowed to finish"
+    now, unavailable_max = store.budgets.status(job), job.spec.update.unavailable_max
+    if now.needed and not now.allowed:
+        return f"its disruption budget: {now}"
+    if not unavailable_max:
+        return "it is about to move"
+    if len(job.pending) and pod_affinity.has_self_affinity(job.group, constraints.namespace_labels):
+        bound = "pod affinity keeps them together: with strategy Recreate all would move at once"
+        return f"it moves {unavailable_max} at a time, but {bound}"
+    return f"it moves {unavailable_max} at a time, each after the previous ones are ready"
+
+
+LISTING_BATCH: Final = 128
+"""Allocations encoded at a time. One batch takes a fraction of a millisecond."""
+
+
+class AllocationListing:
+    """The allocations of one job at one moment, including surplus ones that still have an attempt.
+
+    Read it at once, or call `freeze` to read it later or in another thread.
+    """
+
+    def __init__(self, store: StateStore, job: JobRecord) -> None:
+        self._attempts = store.attempts
+        self._names: Sequence[str] = store.nodes.names  # append-only
+        self._job = (job.namespace, job.name)
+        kept = np.flatnonzero((job.newest != NONE) | (np.arange(len(job.newest)) < job.replicas))
+        self._ordinals, self._rows = kept, job.newest[kept]
+        waiting = np.zeros(len(job.newest) + 1, dtype=bool)
+        waiting[list(job.pending.ready())] = True
+        waiting[list(job.pending.in_backoff())] = True
+        self._waiting = waiting[kept]
+
+    def freeze(self) -> None:
+        """Take a snapshot of the attempts."""
+        self._attempts = self._attempts.snapshot()
+
+    def __len__(self) -> int:
+        return len(self._ordinals)
+
+    def part(self, first: int, end: int) -> list[dict[str, Any]]:
+        """Return the entries in ``[first, end)``, in order of their ordinals."""
+        rows = self._rows[first:end]
+        described = iter(describe_attempts(self._attempts, self._names, self._job, rows[rows != NONE]))
+        found = []
+        for ordinal, row, waits in zip(
+            self._ordinals[first:end].tolist(), rows.tolist(), self._waiting[first:end].tolist(), strict=True
+        ):
+            one = next(described) if row != NONE else _unplaced(allocation_id(*self._job, ordinal))
+            one["waiting"] = waits
+            one["previous"] = self._older(row)
+            found.append(one)
+        return found
+
+    def all(self) -> list[dict[str, Any]]:
+        """Return all entries."""
+        return self.part(0, len(self))
+
+    def json(self) -> bytes:
+        """Return all entries as a JSON array, encoded in batches."""
+        return b"[" + b",".join(self._encoded()) + b"]"
+
+    def _encoded(self) -> Iterator[bytes]:
+        for first in range(0, len(self), LISTING_BATCH):
+            yield msgspec.json.encode(self.part(first, first + LISTING_BATCH))[1:-1]
+
+    def _older(self, row: int) -> list[dict[str, Any]]:
+        older = [] if row == NONE else self._attempts.chain(self._attempts.previous(row))
+        if not older:
+            return []
+        return describe_attempts(self._attempts, self._names, self._job, np.array(older, dtype=np.int64))
+
+
+def describe_attempts(
+    attempts: AttemptTable, names: Sequence[str], job: tuple[str, str], rows: Int64s
+) -> list[dict[str, Any]]:
+    """Describe attempts of the job (namespace, name), in the order of `rows`. `names` are the node names."""
+    columns = (attempts.ordinal, attempts.node, attempts.epoch, attempts.attempt, attempts.pid)
+    values = zip(
+        rows.tolist(), attempts.states(rows).tolist(), *(c.gather(rows).tolist() for c in columns), strict=True
+    )
+    found = []
+    for row, code, ordinal, slot, epoch, attempt, pid in values:
+        end = attempts.exits.get(row)
+        found.append({
+            "id": allocation_id(*job, ordinal), "node": names[slot], "epoch": epoch, "attempt": attempt,
+            "state": STATES[code].value, "pid": pid or None, "cgroup": attempts.cgroups.get(row),
+            "exit": None if end is None else msgspec.to_builtins(end),
+        })  # fmt: skip
+        if (gpus := attempts.gpus.get(row)) is not None:
+            found[-1]["gpus"] = list(gpus.devices)
+    return found
+
+
+def allocation(store: StateStore, allocation: str) -> dict[str, Any] | None:
+    """Describe one allocation, or return None if it does not exist."""
+    job, ordinal = store.locate(allocation)
+    if job is None or (ordinal >= job.replicas and job.newest_row(ordinal) == NONE):
+        return None
+    row = job.newest_row(ordinal)
+    rows = store.attempts.chain(row)
+    described = describe_attempts(
+        store.attempts, store.nodes.names, (job.namespace, job.name), np.array(rows, dtype=np.int64)
+    )
+    newest = described[0] if described else _unplaced(allocation)
+    return {**newest, "waiting": ordinal in job.pending, "previous": described[1:]}
+
+
+def _unplaced(allocation: str) -> dict[str, Any]:
+    return {
+        "id": allocation, "node": None, "epoch": 0, "attempt": 0, "state": "pending",
+        "pid": None, "cgroup": None, "exit": None,
+    }  # fmt: skip
+
 
 _STATE_NAMES: Final = tuple(state.value for state in STATES)
 FEW: Final = 4

@@ -18,8 +18,8 @@ import msgspec
 from skerry.cli.common import (
     DEV_DIRECTORY,
     directory_option,
-    prepare_trace_dir,
     output_option,
+    prepare_trace_dir,
     print_findings,
     print_json,
     print_table,
@@ -65,7 +65,7 @@ def chaos() -> None:
 @output_option
 def list_scenarios(output: str) -> int:
     """List the built-in scenarios."""
-    from chaos.scenario.library import builtin_scenarios
+    from chaos.scenario.schema import builtin_scenarios
 
     rows = builtin_scenarios()
     if output == "json":
@@ -123,7 +123,7 @@ def run_scenario(
     Exit codes: 0 all expectations held; 1 one failed; 6 one could not be checked. With --runs, the worst verdict
     counts, and each metric is reported as minimum, median and maximum.
     """
-    from chaos.scenario.library import load_scenario
+    from chaos.scenario.schema import load_scenario
 
     plan = load_scenario(scenario)
     seeds = [(plan.seed if seed is None else seed) + number for number in range(runs)]
@@ -174,8 +174,8 @@ def _print_summary(summary: dict[str, Any]) -> None:
 
 
 def _run_on_dev_cluster(plan: Any, info: dict[str, Any], seeds: list[int]) -> list[Any]:
-    from chaos.scenario.live import run_scenario as run
-    from skerry.dev.target import DevCluster
+    from chaos.backends.live import run_scenario as run
+    from skerry.dev.control import DevCluster
 
     return [run_with_cleanup(run(plan, DevCluster(info), seed=seed, say=progress)) for seed in seeds]
 
@@ -197,7 +197,7 @@ def _run_remote(
     plan: Any, address: str, token: str | None, chaos_api: str | None, seed: int | None, out: Path | None
 ) -> Any:
     """Run the scenario against a remote cluster and download the trace into `out`."""
-    from chaos.scenario.live import run_scenario as run
+    from chaos.backends.live import run_scenario as run
 
     if process_faults := sorted({step.fault for step in plan.at if step.fault in PROCESS_FAULTS}):
         raise NoProcessControl(
@@ -240,7 +240,7 @@ def run_with_cleanup(run: Coroutine[Any, Any, Any]) -> Any:
 
 
 async def _remote_cluster(address: str, token: str | None, chaos_api: str | None, trace_dir: Path) -> Any:
-    from skerry.dev.target import RemoteCluster, find_apis
+    from skerry.dev.control import RemoteCluster, find_apis
 
     secret = token if token is not None else token_from_environment()
     if secret is None:
@@ -288,8 +288,8 @@ def heal(address: str | None, token: str | None, chaos_api: str | None, director
 
     For a remote cluster (--chaos-api), only toxics are removed.
     """
-    from chaos.scenario.live import heal_everything, heal_links
-    from skerry.dev.target import DevCluster
+    from chaos.backends.live import heal_everything, heal_links
+    from skerry.dev.control import DevCluster
 
     if chaos_api is not None:
         secret = os.environ.get("TOXIPROXY_AUTH_TOKEN") or token or token_from_environment()
@@ -337,8 +337,8 @@ def proxy(
 
     A token is required unless the API listens on a loopback address.
     """
-    from chaos.proxy.server import ProxyConfig, main_proxy
-    from cluster.log import configure
+    from chaos.backends.proxy.server import ProxyConfig, main_proxy
+    from cluster.telemetry.log import configure
 
     if token_file is not None:
         token = token_file.read(TOKEN_LENGTH_MAX).strip()

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import click
 from msgspec import Struct
 
-from skerry.client import Client
+from skerry.client.client import Client
 from skerry.dev.detached import read_cluster_info
 from skerry.errors import UsageError
 

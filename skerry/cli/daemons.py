@@ -12,8 +12,8 @@ from typing import Any
 
 import click
 
-from cluster.config import LoadedConfig
-from skerry.cli.settings import load_settings, settings_options
+from cluster.config.loader import LoadedConfig
+from skerry.cli.config import load_settings, settings_options
 from skerry.errors import UsageError
 
 PR_SET_PDEATHSIG = 1
@@ -46,7 +46,7 @@ def break_option(command: Callable[..., Any]) -> Callable[..., Any]:
 
 def configure_logging(loaded: LoadedConfig) -> None:
     """Configure logging from the settings."""
-    from cluster.log import configure
+    from cluster.telemetry.log import configure
 
     configure(level=loaded.config.log.level, form=loaded.config.log.format)
 
@@ -65,8 +65,8 @@ def apply_mutations(breaks: tuple[str, ...], role: str) -> None:
     """
     if not breaks:
         return
-    from chaos.breaks import mutate_process
     from chaos.errors import BreakUnknown
+    from chaos.mutations import mutate_process
 
     try:
         mutate_process(breaks, role)
@@ -82,8 +82,8 @@ def mutations_by_role(breaks: tuple[str, ...]) -> dict[str, list[str]]:
     """
     roles: dict[str, list[str]] = {}
     if breaks:
-        from chaos.breaks import LIVE_ROLES, find_mutations
         from chaos.errors import BreakUnknown
+        from chaos.mutations import LIVE_ROLES, find_mutations
 
         try:
             for each in find_mutations(breaks):
@@ -134,10 +134,10 @@ def replica(
         import asyncio
 
         from skerry.cli.common import progress
-        from skerry.joining import join
+        from skerry.cli.join import join
 
         loaded = asyncio.run(join(loaded, progress))
-    from scheduler.replica import main_replica
+    from scheduler.server.main import main_replica
 
     return main_replica(loaded)
 

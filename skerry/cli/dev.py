@@ -86,7 +86,7 @@ def dev(
 
 def _settings(settings: tuple[str, ...]) -> dict[str, str]:
     """Parse and validate ``--set`` options. A key keeps its ``NAME:`` prefix, if it has one."""
-    from cluster.config import load
+    from cluster.config.loader import load
 
     extra: dict[str, str] = {}
     for setting in settings:
@@ -110,8 +110,8 @@ def _plan(
     directory: Path, replicas: int | None, agents: int | None, cpu: str | None, memory: str | None
 ) -> ClusterLayout:
     """Load the directory's cluster layout, or create one."""
-    from cluster.quantities import UnitError
-    from scheduler.units import parse_cpu_millicores, parse_memory_bytes
+    from cluster.config.quantities import UnitError
+    from scheduler.model.units import parse_cpu_millicores, parse_memory_bytes
 
     try:
         cpu_millicores = None if cpu is None else parse_cpu_millicores(cpu)

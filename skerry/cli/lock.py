@@ -12,11 +12,11 @@ from typing import Any, Final
 
 import click
 
-from agents.sandboxer import linux
-from cluster.quantities import duration
-from scheduler.commands import TTL_MS_MAX, TTL_MS_MIN
+from agents.sandboxer.linux import syscalls
+from cluster.config.quantities import duration
 from scheduler.errors import LockLost
-from scheduler.held_lock import Lock
+from scheduler.leases.lock_client import Lock
+from scheduler.model.commands import TTL_MS_MAX, TTL_MS_MIN
 from skerry.cli import lock_supervisor
 from skerry.cli.common import Target, call, print_json, print_table, progress, target_options
 from skerry.errors import UsageError
@@ -142,7 +142,7 @@ async def _run_under(held: Lock, command: tuple[str, ...], ttl_s: float) -> int:
 
     loop = asyncio.get_running_loop()
     try:
-        linux.prctl(linux.PR_SET_CHILD_SUBREAPER, 1)  # inherit the tree if the supervisor is killed
+        syscalls.prctl(syscalls.PR_SET_CHILD_SUBREAPER, 1)  # inherit the tree if the supervisor is killed
         notify(0)
         for number in lock_supervisor.FORWARDED:
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # respect nohup

@@ -18,7 +18,7 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from agents.sandboxer import linux
+from agents.sandboxer.linux import syscalls
 
 MESSAGE: Final = struct.Struct("di")
 """From the CLI: the lock's deadline in terms of `now_s`, and a signal to forward (0 for none)."""
@@ -63,7 +63,7 @@ def kill_descendants() -> None:
 
 def supervise(pipe: int, command: list[str]) -> int:
     """Run the command until its whole tree has exited or the lock has expired, and return its exit code."""
-    linux.prctl(linux.PR_SET_CHILD_SUBREAPER, 1)
+    syscalls.prctl(syscalls.PR_SET_CHILD_SUBREAPER, 1)
     cli_group = os.getpgid(os.getppid())
     deadline_s, signals = _receive(pipe, 0.0)
     if signals or deadline_s <= now_s():
@@ -127,7 +127,7 @@ def _pass_terminal(from_group: int, to_group: int) -> None:
 
 
 def _die_with_parent() -> None:
-    linux.prctl(linux.PR_SET_PDEATHSIG, signal.SIGKILL)
+    syscalls.prctl(syscalls.PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 if __name__ == "__main__":

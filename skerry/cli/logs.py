@@ -11,8 +11,8 @@ from typing import Any
 
 import click
 
-from skerry.cli.common import Target, call, print_json, progress, escape_controls, target_options
-from skerry.client import Client
+from skerry.cli.common import Target, call, escape_controls, print_json, progress, target_options
+from skerry.client.client import Client
 from skerry.errors import ApiError
 
 FOLLOW_WAIT_MS = 750

@@ -9,12 +9,11 @@ from typing import Any, TypeVar
 
 import click
 
-from cluster.quantities import UnitError
-from scheduler.model import TaintEffect
-from scheduler.taints import parse_label, parse_taint
-from scheduler.units import format_gpu
-from skerry.cli.common import POLL_S, Target, format_resources, call, print_json, print_table, progress, target_options
-from skerry.client import Client
+from cluster.config.quantities import UnitError
+from scheduler.model.types import TaintEffect, parse_label, parse_taint
+from scheduler.model.units import format_gpu
+from skerry.cli.common import POLL_S, Target, call, format_resources, print_json, print_table, progress, target_options
+from skerry.client.client import Client
 from skerry.errors import NotPlaced, UsageError
 
 T = TypeVar("T")

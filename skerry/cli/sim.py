@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from skerry.cli.common import prepare_trace_dir, output_option, print_json, print_table, progress
+from skerry.cli.common import output_option, prepare_trace_dir, print_json, print_table, progress
 from skerry.errors import FAILED, OK, UNKNOWN, UsageError
 
 if TYPE_CHECKING:
-    from chaos.sim.swarm.report import Report
-    from chaos.sim.swarm.repro import RunOptions
+    from chaos.fuzz.campaign import RunOptions
+    from chaos.fuzz.report import Report
 
 SEEDS_DEFAULT = 20
 SEEDS_MAX = 10_000_000
@@ -77,7 +77,7 @@ def sim(
     """
     if ctx.invoked_subcommand is not None:
         return OK
-    from chaos.sim.swarm.repro import RunOptions, parse_faults
+    from chaos.fuzz.campaign import RunOptions, parse_faults
 
     if seed is not None and seeds is not None:
         raise UsageError("give --seeds or --seed, not both", hint="use --from to set the first of --seeds")
@@ -107,8 +107,8 @@ def sim(
 @output_option
 def breaks_command(names: tuple[str, ...], docs: Path | None, starts: int, output: str) -> int:
     """List the mutations (deliberate bugs) and the checker that must catch each, or measure how quickly it does."""
-    from chaos.breaks import MUTATIONS, find_mutations
     from chaos.errors import BreakUnknown
+    from chaos.mutations import MUTATIONS, find_mutations
 
     try:
         rows = find_mutations(names) if names else [each for _, each in sorted(MUTATIONS.items())]
@@ -132,9 +132,9 @@ def _measure(names: list[str], docs: Path, starts: int, output: str) -> int:
     """
     import msgspec
 
-    from chaos.sim.swarm.catching import STARTS, score_mutations, markdown
-    from chaos.sim.swarm.run import runner
-    from skerry.cli.bench import rewrite_table
+    from benchmarks.__main__ import rewrite_table
+    from chaos.fuzz.mutation_score import STARTS, markdown, score_mutations
+    from chaos.fuzz.run import runner
 
     found = []
     for name in names:
@@ -161,8 +161,8 @@ def exhaustive(scopes: tuple[str, ...], states: int, output: str) -> int:
     """
     import msgspec
 
-    from chaos.exhaustive.scopes import DEFAULT_SCOPE, SCOPES
-    from chaos.exhaustive.search import explore_scopes
+    from chaos.modelcheck.search import explore_scopes
+    from chaos.modelcheck.state_space import DEFAULT_SCOPE, SCOPES
 
     if unknown := [name for name in scopes if name not in SCOPES]:
         raise UsageError(f"unknown scope {unknown[0]!r}", hint=f"use one of: {', '.join(SCOPES)}")
@@ -186,10 +186,8 @@ def exhaustive(scopes: tuple[str, ...], states: int, output: str) -> int:
 @run_options
 def digests(seeds: tuple[int, ...], breaks: tuple[str, ...], transport: Any, faults: str | None, policy: Any) -> int:
     """Print the trace digest of each seed, for the determinism check."""
-    from chaos.sim.swarm.campaign import Campaign
-    from chaos.sim.swarm.interruption import defer_interrupt
-    from chaos.sim.swarm.repro import RunOptions, parse_faults
-    from chaos.sim.swarm.run import runner
+    from chaos.fuzz.campaign import Campaign, RunOptions, defer_interrupt, parse_faults
+    from chaos.fuzz.run import runner
 
     overrides = RunOptions(breaks=breaks, transport=transport, faults=parse_faults(faults), policy=policy)
     found: dict[str, str] = {}
@@ -206,9 +204,9 @@ def digests(seeds: tuple[int, ...], breaks: tuple[str, ...], transport: Any, fau
 def _run_campaign(
     overrides: RunOptions, seeds: range, sample: int, out: Path | None, *, fail_fast: bool, shrink: bool
 ) -> Report:
-    from chaos.sim.swarm.campaign import Campaign
-    from chaos.sim.swarm.run import runner
-    from chaos.sim.swarm.twice import SecondRun
+    from chaos.fuzz.campaign import Campaign
+    from chaos.fuzz.determinism import SecondRun
+    from chaos.fuzz.run import runner
 
     compared = _sample_seeds(seeds, sample)
     with ExitStack() as stack:
@@ -231,7 +229,7 @@ def _options(overrides: RunOptions) -> list[str]:
 
 
 def _print_report(report: Report, output: str) -> int:
-    from chaos.sim.swarm.report import as_json, format_report
+    from chaos.fuzz.report import as_json, format_report
 
     if output == "json":
         print_json(as_json(report))
@@ -245,7 +243,7 @@ def _print_report(report: Report, output: str) -> int:
 
 
 def _show_plan(overrides: RunOptions, seed: int, output: str) -> int:
-    from chaos.sim.swarm.plan import draw_plan, plan_to_builtins
+    from chaos.fuzz.plan import draw_plan, plan_to_builtins
 
     plan = overrides.apply(draw_plan(seed, overrides.transport))
     if output == "json":

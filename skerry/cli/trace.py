@@ -35,7 +35,7 @@ def check(directory: Path, output: str, verbose: bool) -> int:
     Exits 1 when an invariant is violated or none could be checked. An invariant without evidence is counted as
     "not checked", never as passed. A trace without faults or operations is reported as weak.
     """
-    from chaos.trace.check import check_directory
+    from chaos.checkers.runner import check_directory
 
     result = check_directory(directory)
     if output == "json":
@@ -62,7 +62,7 @@ def fetch(target: Target, out: Path) -> int:
     """
     import asyncio
 
-    from skerry.trace_fetch import fetch_trace
+    from skerry.client.trace_fetch import fetch_trace
 
     found = asyncio.run(fetch_trace(target.addresses, token=target.token, out=out))
     for url in found.unreachable:
@@ -80,7 +80,7 @@ def fetch(target: Target, out: Path) -> int:
 @verbose_option
 def explain(directory: Path, output: str, verbose: bool) -> int:
     """Summarize the trace in DIRECTORY in plain sentences; --verbose adds the event IDs behind each."""
-    from chaos.trace.explain import explain_directory
+    from chaos.explain.summary import explain_directory
 
     sentences = explain_directory(directory)
     if output == "json":

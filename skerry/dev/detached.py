@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from agents.sandbox_launch import dial
+from agents.sandboxer_client import dial
 from skerry.dev.control import DevControl
 from skerry.errors import DevError
 
@@ -159,7 +159,7 @@ async def _stop_orphans(directories: Sequence[Path]) -> bool:
 
 async def stop_sandboxer(directory: Path) -> bool:
     """Stop an agent's sandboxer and its workloads. Return False if there is none or it does not respond."""
-    from agents.sandbox_client import SandboxClient, SandboxerGone, SandboxerUnavailable
+    from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerUnavailable
 
     try:
         client = await SandboxClient.connect(directory, start_if_absent=False)

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from chaos.scenario.live import run_scenario
-from chaos.scenario.model import parse_scenario
+from chaos.backends.live import run_scenario
 from chaos.scenario.runner import RunResult
-from skerry.dev.target import DevCluster
+from chaos.scenario.schema import parse_scenario
+from skerry.dev.control import DevCluster
 from tests.support.dev_cluster import Cluster
 
 pytestmark = pytest.mark.root

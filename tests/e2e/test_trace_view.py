@@ -12,8 +12,8 @@ from chaos.trace.events import Event, Trace
 from chaos.trace.reader import read_trace
 from chaos.view.page import render
 from tests.support.browser import Page, chromium, tab
-from tests.support.trace_maker import good_run
-from tests.support.view_runs import long_run
+from tests.support.traces.builder import good_run
+from tests.support.traces.view_runs import long_run
 
 pytestmark = pytest.mark.browser
 

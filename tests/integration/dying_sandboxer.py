@@ -12,7 +12,9 @@ from collections.abc import Callable
 from typing import Any
 
 from agents.sandboxer import __main__ as sandboxer
-from agents.sandboxer import events, exit_status, launcher, process, runtime
+from agents.sandboxer import events, process, runtime
+from agents.sandboxer import runtime as exit_status
+from agents.sandboxer import runtime as launcher
 
 
 def die(*_: Any, **__: Any) -> Any:

@@ -15,17 +15,17 @@ from typing import NoReturn
 
 from conformance import Client
 
-from agents.sandboxer import linux
+from agents.sandboxer.linux import syscalls
 
 
 def main(directory: Path) -> None:
     made, mapped = os.pipe(), os.pipe()
     child = os.fork()
     if child == 0:
-        linux.unshare(linux.CLONE_NEWUSER)
+        syscalls.unshare(syscalls.CLONE_NEWUSER)
         os.write(made[1], b"m")
         os.read(mapped[0], 1)
-        linux.unshare(linux.CLONE_NEWPID)
+        syscalls.unshare(syscalls.CLONE_NEWPID)
         first = os.fork()
         if first == 0:
             inside(directory)
@@ -41,9 +41,9 @@ def inside(directory: Path) -> NoReturn:
     """Process 1 of a PID namespace that belongs to the new user namespace, as in a container; all ends with it."""
     status = 1
     try:
-        linux.unshare(linux.CLONE_NEWNS)
-        linux.mount("none", "/", None, linux.MS_REC | linux.MS_PRIVATE)
-        linux.mount("proc", "/proc", "proc", 0)
+        syscalls.unshare(syscalls.CLONE_NEWNS)
+        syscalls.mount("none", "/", None, syscalls.MS_REC | syscalls.MS_PRIVATE)
+        syscalls.mount("proc", "/proc", "proc", 0)
         Path("/proc/sys/user/max_user_namespaces").write_text("0")
         print(json.dumps(run(directory)), flush=True)
         status = 0

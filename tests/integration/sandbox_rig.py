@@ -11,11 +11,11 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
-from agents.sandbox_client import SandboxClient, SandboxerOptions, WorkloadEvent, WorkloadRecord
-from agents.sandboxer import users
 from agents.sandboxer.cgroups import detect
-from scheduler.model import Capacity, Limits, Workload
-from scheduler.session import NO_CAPACITY, Assignment
+from agents.sandboxer.linux import uids
+from agents.sandboxer_client import SandboxClient, SandboxerOptions, WorkloadEvent, WorkloadRecord
+from scheduler.model.agent_protocol import NO_CAPACITY, Assignment
+from scheduler.model.types import Capacity, Limits, Workload
 
 DEADLINE_S = 30.0
 CLUSTER = "rig"
@@ -72,7 +72,7 @@ def trees(node: str) -> list[str]:
 def claims(node: str) -> list[Path]:
     """Claims on users that name the node."""
     name = f"{detect.tree_name(None, CLUSTER, node)} "
-    directory = Path(users.CLAIMS_DIRECTORY)
+    directory = Path(uids.CLAIMS_DIRECTORY)
     return [path for path in directory.iterdir() if path.read_text().startswith(name)] if directory.exists() else []
 
 

@@ -16,7 +16,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from raft.quorum import jointly_agreed, jointly_lost, jointly_won
+from raft.core.quorum import jointly_agreed, jointly_lost, jointly_won
 from tests.peers.raft_changes import confchange_cases
 from tests.peers.raft_interaction import interaction_cases
 

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
-from raft.configuration import (
+from raft.core.confchange import (
     InvalidChange,
     MemberRole,
-    simple_change,
     enter_joint,
     leave_joint,
-    members,
     member_role,
+    members,
+    simple_change,
 )
+from raft.core.progress import Progress, track_members
 from raft.messages import Configuration
-from raft.progress import Progress, track_members
 
 Case = dict[str, Any]
 NOBODY = Configuration("c" * 32, 1, {})

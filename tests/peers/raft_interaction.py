@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raft.configuration import leave_joint, members
+from raft.core.confchange import leave_joint, members
 from tests.peers.raft_changes import configuration_told
 from tests.peers.raft_node import Node
 from tests.peers.raft_world import World

@@ -14,32 +14,31 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raft.configuration import MemberRole, member_role
-from raft.core import RaftMessage, Core, CoreConfig, Recovered
-from raft.effects import (
+from raft.core.confchange import MemberRole, member_role
+from raft.core.core import Core, CoreConfig, RaftMessage, Recovered
+from raft.core.events import (
     Apply,
+    ApplyDone,
     Effect,
+    Event,
     Persist,
+    Persisted,
+    Proposal,
+    Proposed,
+    Received,
     Reconfigured,
     Restore,
     Role,
     RoleChanged,
     Send,
     SendChunk,
-    TakeChunk,
-)
-from raft.events import (
-    ApplyDone,
-    Event,
-    TransferLeadership,
-    Persisted,
-    Proposal,
-    Proposed,
-    Received,
     SnapshotReceived,
+    TakeChunk,
     Tick,
+    TransferLeadership,
 )
-from raft.log import EMPTY_BASE
+from raft.core.log import EMPTY_BASE
+from raft.core.progress import ProgressState
 from raft.messages import (
     CONFIGURATION,
     Admission,
@@ -57,7 +56,6 @@ from raft.messages import (
     VoteRequest,
     decode_configuration,
 )
-from raft.progress import ProgressState
 from tests.peers.raft_changes import NOBODY, configuration_told, number_of, store_of
 
 ELECTION_TICKS = 3

@@ -11,10 +11,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raft.configuration import InvalidChange, simple_change, enter_joint, leave_joint
-from raft.effects import Role
-from raft.events import ApplyDone, Persisted, SnapshotTaken, Tick
-from raft.log import HASH_START
+from raft.core.confchange import InvalidChange, enter_joint, leave_joint, simple_change
+from raft.core.events import ApplyDone, Persisted, Role, SnapshotTaken, Tick
+from raft.core.log import HASH_START
 from raft.messages import (
     CONFIGURATION,
     Append,

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 import raft
-from tests.support.stage import Stage
-from tests.support.transcripts import check, parse, play
+from tests.support.raft.transcript_env import Stage
+from tests.support.raft.transcripts import check, parse, play
 
 FILES = sorted(Path(__file__).parent.glob("*.txt"))
 

@@ -9,15 +9,15 @@ import subprocess
 import sys
 from pathlib import Path
 
-from agents.sandbox_client import SandboxClient
-from tests.support.agent_replica import TOKEN
+from agents.sandboxer_client import SandboxClient
+from tests.support.fake_replica import TOKEN
 
 START = """
 import sys
 from pathlib import Path
 from agents.agent import main_agent
 from cluster.config import load
-from cluster.log import configure
+from cluster.telemetry.log import configure
 loaded = load(Path(sys.argv[1]))
 configure(level=loaded.config.log.level, form=loaded.config.log.format)
 sys.exit(main_agent(loaded))

@@ -16,12 +16,19 @@ from typing import Any
 
 from msgspec import Struct, inspect
 
-from agents import sandbox_client
-from cluster import framing, stream_wire
+from agents import sandboxer_client
+from cluster.http import stream_protocol
+from cluster.transport import framing
 from raft import messages
-from raft.store import frames, identity
-from scheduler import commands, forwarding, members, output, renewals, roster, session
-from scheduler.state import clients, jobs, locks, namespaces, nodes, nominations, pools, reservations, snapshot
+from raft.storage import identity, segments
+from scheduler.leases import renewals
+from scheduler.model import agent_protocol, commands
+from scheduler.replication import health, members, proposals
+from scheduler.sessions import logs
+from scheduler.state import snapshot
+from scheduler.state.tables import jobs, namespaces, nodes, reservations, sessions_locks
+from scheduler.state.tables import nodes as pools
+from scheduler.state.tables import reservations as nominations
 
 _FIELDS = re.compile(r" \| (?=\w+: )")
 """Between them; types have such strokes, too."""
@@ -31,18 +38,18 @@ ROOTS: dict[str, tuple[Any, ...]] = {
     COMMANDS: (commands.Envelope,),
     f"snapshots, format {snapshot.FORMAT}": (
         snapshot.Head, snapshot.Tail, jobs.JobRow, jobs.Revision, nodes.Registration, nominations.Nomination,
-        reservations.Reservation, clients.SessionRow, clients.CachedResponse, locks.LockRow, namespaces.NamespaceRow,
+        reservations.Reservation, sessions_locks.SessionRow, sessions_locks.CachedResponse, sessions_locks.LockRow, namespaces.NamespaceRow,
         pools.PoolRow,
     ),
-    "logs": (identity.Identity, frames.FrameBody, messages.SnapshotHeader),
+    "logs": (identity.Identity, segments.FrameBody, messages.SnapshotHeader),
     "links": (framing.Hello, framing.Welcome, framing.Item, messages.Message),
     "calls": (
-        forwarding.ProposeRequest, forwarding.LeaderResponse, roster.StatusRequest, roster.ReplicaStatus, renewals.RenewRequest, renewals.RenewResponse,
-        members.MembersRequest, members.Membership, output.PeerLogsRequest, output.PeerLogsResponse,
+        proposals.ProposeRequest, proposals.LeaderResponse, health.StatusRequest, health.ReplicaStatus, renewals.RenewRequest, renewals.RenewResponse,
+        members.MembersRequest, members.Membership, logs.PeerLogsRequest, logs.PeerLogsResponse,
     ),
-    "agents": (session.Frame,),
-    "sandboxers": (sandbox_client.SandboxerHello, sandbox_client.WorkloadRecord, sandbox_client.Usage),
-    "clients": (stream_wire.Welcome, stream_wire.StreamRequest, stream_wire.ResponseFrame),
+    "agents": (agent_protocol.Frame,),
+    "sandboxers": (sandboxer_client.SandboxerHello, sandboxer_client.WorkloadRecord, sandboxer_client.Usage),
+    "clients": (stream_protocol.Welcome, stream_protocol.StreamRequest, stream_protocol.ResponseFrame),
 }  # fmt: skip
 
 

@@ -20,8 +20,8 @@ ROOT = Path(__file__).resolve().parents[2]
 PROGRAM = """
 import os, sys
 from cluster.config import load
-from cluster.log import configure
-from scheduler.replica import main_replica
+from cluster.telemetry.log import configure
+from scheduler.server.main import main_replica
 loaded = load(environ=os.environ)
 configure(level=loaded.config.log.level, form=loaded.config.log.format)
 sys.exit(main_replica(loaded))

@@ -7,11 +7,11 @@ from typing import Any
 
 import numpy as np
 
-from scheduler import commands
-from scheduler.engine import gpus
-from scheduler.engine.drafts import make_plan
-from scheduler.model import NO_GPUS, Capacity, Exit, Gpus, Limits, ResolvedJob, RestartPolicy, Workload
-from scheduler.state import JobResult, NodeResult, PlanResult, FSM, StatusResult
+from scheduler.engine.rules import gpus
+from scheduler.model import commands
+from scheduler.model.types import NO_GPUS, Capacity, Exit, Gpus, Limits, ResolvedJob, RestartPolicy, Workload
+from scheduler.planner.planner import make_plan
+from scheduler.state import FSM, JobResult, NodeResult, PlanResult, StatusResult
 from scheduler.state.results import LossResult, PoolResult
 
 GIB = 1 << 30

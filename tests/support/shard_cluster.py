@@ -12,13 +12,13 @@ from typing import Any
 
 import structlog
 
-from cluster.dice import SeededRng
+from cluster.runtime.rng import SeededRng
 from raft.errors import NotLeader, OutcomeUnknown
-from scheduler import commands
-from scheduler.model import Capacity
-from scheduler.placing import SchedulingService
-from scheduler.proposals import Applied
-from scheduler.shards import ShardController
+from scheduler.controllers.shards import ShardController
+from scheduler.controllers.worker import SchedulingService
+from scheduler.model import commands
+from scheduler.model.types import Capacity
+from scheduler.replication.proposals import Applied
 from scheduler.state import FSM
 from tests.support.scheduler_world import GIB, job
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from scheduler.state import FSM
-from scheduler.state.jobs import JobRecord
+from scheduler.state.tables.jobs import JobRecord
 
 
 def whole(state: FSM) -> dict[str, Any]:

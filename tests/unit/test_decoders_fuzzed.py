@@ -24,10 +24,11 @@ import raft
 import scheduler
 from agents.sandboxer import protocol
 from agents.sandboxer.protocol import ProtocolError
-from chaos.disk import FaultyDisk
-from cluster import framing, stream_wire
+from chaos.sim.os.disk import FaultyDisk
 from cluster.errors import BadRequest
-from cluster.http import _decode
+from cluster.http import stream_protocol
+from cluster.http.server import _decode
+from cluster.transport import framing
 from raft.errors import OutcomeUnknown, ProtocolViolation, StoreTooNew
 from raft.messages import (
     DECODE_ERRORS,
@@ -39,14 +40,15 @@ from raft.messages import (
     SnapshotHeader,
     decode_configuration,
 )
-from raft.store.frames import decode_body, decode_header, encode_body, encode_frame
-from raft.store.snapshots import SnapshotDamaged, read_file, write_file
-from scheduler import commands, outcomes
+from raft.storage.segments import decode_body, decode_header, encode_body, encode_frame
+from raft.storage.snapshots import SnapshotDamaged, read_file, write_file
 from scheduler.errors import CommandTooNew, SnapshotTooNew
-from scheduler.proposals import BadRpc, decode_rpc
-from scheduler.state.state import FSM
+from scheduler.model import commands
+from scheduler.replication.proposals import BadRpc, decode_rpc
+from scheduler.state import results
+from scheduler.state.fsm import FSM
 from tests.support.fuzz import example, spoiled
-from tests.support.raft_table import Table
+from tests.support.raft.manual_cluster import Table
 from tests.support.scheduler_world import World, job
 
 SECONDS = float(os.environ.get("SKERRY_FUZZ_S", "0"))
@@ -163,14 +165,14 @@ FRONTS: dict[str, tuple[Make, Take, tuple[type[BaseException], ...]]] = {
     "frame of a link": (frame_of_a_link, take_frame, VIOLATION),
     "hello": (hello, lambda data: framing.decode_hello(data.decode("latin-1")), VIOLATION),
     "welcome": (of(framing.Welcome), framing.decode_welcome, VIOLATION),
-    "calls of a stream": (of(list[stream_wire.StreamRequest]), stream_wire.decode_requests, VIOLATION),
-    "answers of a stream": (of(stream_wire.ResponseFrame), stream_wire.decode_responses, VIOLATION),
+    "calls of a stream": (of(list[stream_protocol.StreamRequest]), stream_protocol.decode_requests, VIOLATION),
+    "answers of a stream": (of(stream_protocol.ResponseFrame), stream_protocol.decode_responses, VIOLATION),
     "configuration": (of(Configuration), decode_configuration, DECODE_ERRORS),
     "frame of the log": (frame_of_the_log, take_log, ()),
     "snapshot file": (snapshot_file, take_snapshot_file, (SnapshotDamaged, StoreTooNew)),
     "state": (state_snapshot, take_state, (ValueError, SnapshotTooNew)),
     "forwarded call": (of(commands.Envelope), lambda data: decode_rpc(commands.decode, data), (BadRpc, CommandTooNew)),
-    "result": (of(tuple[str, int]), outcomes.decode_result, (OutcomeUnknown,)),
+    "result": (of(tuple[str, int]), results.decode_result, (OutcomeUnknown,)),
     "body of an API call": (of(dict[str, int], json=True), lambda data: _decode(NUMBERS, data), (BadRequest,)),
     "sandboxer's protocol": (of(dict[str, int], json=True), protocol.decode, (ProtocolError,)),
 }

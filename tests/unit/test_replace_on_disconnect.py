@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from scheduler.commands import Run, StartRuns
-from scheduler.explain import explain
-from scheduler.model import Exit, RestartPolicy, CronSchedule
+from scheduler.explain.placement import explain
+from scheduler.model.commands import Run, StartRuns
+from scheduler.model.types import CronSchedule, Exit, RestartPolicy
 from scheduler.state import FSM
 from tests.support.scheduler_world import BAD, OK, STOPPED, World, job
-from tests.unit.test_checkers_on_state import Told
+from tests.unit.chaos.checkers.test_against_fsm import Told
 
 WEB = "default/web.0"
 

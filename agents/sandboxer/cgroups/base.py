@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from agents.sandboxer import linux
+from agents.sandboxer.linux import syscalls
 
 IDENTITY_ATTRIBUTES: Final = ("trusted.skerry", "user.skerry")
 LEASE_ATTRIBUTES: Final = ("trusted.skerry-lease", "user.skerry-lease")
@@ -187,7 +187,7 @@ def lock_tree(path: str) -> None:
         TreeLocked: A sandboxer with another data directory holds the lock.
     """
     fd = os.open(f"{path}/cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)  # closing any fd of this file would drop the lock
-    if not linux.lock(fd, LOCK_WAIT_S) or not os.path.isdir(path):  # a clean shutdown removes the tree
+    if not syscalls.lock(fd, LOCK_WAIT_S) or not os.path.isdir(path):  # a clean shutdown removes the tree
         os.close(fd)
         raise TreeLocked(
             f"a sandboxer with another data directory manages {path}: give each agent"
@@ -198,7 +198,7 @@ def lock_tree(path: str) -> None:
 def limit_tree_memory(memory_limit: str) -> None:
     """Limit the total memory of all workloads, so that the OOM killer hits a workload before the system."""
     with contextlib.suppress(OSError):  # usage is already above the limit; the next sandboxer retries
-        total = linux.memory_bytes()
+        total = syscalls.memory_bytes()
         write(memory_limit, str(total - total // MEMORY_RESERVED_SHARE))
 
 

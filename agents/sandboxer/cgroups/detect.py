@@ -2,16 +2,148 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import os
 import re
+import shutil
 from dataclasses import dataclass
 from typing import Final
 
-from agents.sandboxer.cgroups.base import CgroupBackend, CgroupError
-from agents.sandboxer.cgroups.fake import NoCgroups
-from agents.sandboxer.cgroups.hybrid import Hybrid
-from agents.sandboxer.cgroups.v1 import CONTROLLERS, V1
+from agents.sandboxer.cgroups import base
+from agents.sandboxer.cgroups.base import CgroupBackend, CgroupError, Limits
+from agents.sandboxer.cgroups.v1 import CONTROLLERS, V1, Hybrid
 from agents.sandboxer.cgroups.v2 import V2
+from agents.sandboxer.linux import syscalls
+
+
+class NoCgroups(CgroupBackend):
+    """Fallback backend for when cgroups are unavailable, for example without root. It enforces no limits.
+
+    Plain directories under `directory` stand in for cgroups, and process sessions for membership. A process that calls
+    setsid escapes.
+    """
+
+    kind = "no cgroups"
+    enforces_limits = False
+
+    def __init__(self, directory: str) -> None:
+        self._directory = directory
+
+    def prepare(self) -> None:
+        """See `Backend.prepare`."""
+        os.makedirs(self._directory, exist_ok=True)
+
+    def create(self, name: str, limits: Limits, identity: bytes) -> None:
+        """See `Backend.create`."""
+        os.mkdir(self.path(name))
+        self.write_identity(name, identity)
+
+    def join_fds(self, name: str) -> list[int]:
+        """See `Backend.join_fds`."""
+        return []
+
+    def identity(self, name: str) -> bytes | None:
+        """See `Backend.identity`."""
+        with contextlib.suppress(OSError), open(f"{self.path(name)}/identity", "rb") as file:
+            return file.read()
+        return None
+
+    def write_identity(self, name: str, identity: bytes) -> None:
+        """See `Backend.write_identity`."""
+        temporary = f"{self.path(name)}/identity.new"
+        with open(temporary, "wb") as file:
+            file.write(identity)
+        os.rename(temporary, f"{self.path(name)}/identity")
+
+    def names(self) -> list[str]:
+        """See `Backend.names`."""
+        return base.subdirectories(self._directory)
+
+    def members(self, name: str) -> list[int]:
+        """Return the live processes in the main process's session."""
+        session = self._session(name)
+        if not session:
+            return []
+        found = []
+        for entry in os.listdir("/proc"):
+            stat = syscalls.process_stat(entry) if entry.isdigit() else None
+            if stat is not None and stat.session == session and not stat.zombie:
+                found.append(stat.pid)
+        return found
+
+    def _session(self, name: str) -> int:
+        """Return the session ID, which is the main process's PID, or 0 if that PID was reused."""
+        try:
+            identity = json.loads(self.identity(name) or b"{}")
+        except ValueError:
+            return 0
+        pid = int(identity.get("pid", 0))
+        stat = syscalls.process_stat(pid) if pid else None
+        if stat is not None and stat.start_ticks != identity.get("ticks"):
+            return 0
+        return pid
+
+    def kill(self, name: str) -> None:
+        """Kill the session's processes. Passes are limited, because without a cgroup forks can outrun the kill."""
+        for _ in range(16):
+            if not base.kill_members(self, name):
+                return
+
+    def usage(self, name: str) -> tuple[int, int, int]:
+        """Return the summed usage of the processes that are currently alive."""
+        ticks = memory = 0
+        members = self.members(name)
+        for pid in members:
+            with contextlib.suppress(OSError, ValueError, IndexError):
+                with open(f"/proc/{pid}/stat", "rb") as file:
+                    fields = file.read().rpartition(b")")[2].split()
+                ticks += int(fields[11]) + int(fields[12])
+                memory += int(fields[21]) * os.sysconf("SC_PAGE_SIZE")
+        return ticks * (1_000_000_000 // os.sysconf("SC_CLK_TCK")), memory, len(members)
+
+    def oom_kills(self, name: str) -> int:
+        """See `Backend.oom_kills`."""
+        return 0
+
+    def remove(self, name: str) -> bool:
+        """See `Backend.remove`."""
+        if self.members(name):
+            return False
+        shutil.rmtree(self.path(name), ignore_errors=True)
+        return True
+
+    def remove_tree(self) -> bool:
+        """See `Backend.remove_tree`."""
+        if self.names():
+            return False
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(f"{self._directory}/lease")
+        with contextlib.suppress(FileNotFoundError):
+            os.rmdir(self._directory)
+        return True
+
+    def path(self, name: str) -> str:
+        """See `Backend.path`."""
+        return f"{self._directory}/{name}"
+
+    def tree_path(self) -> str:
+        """See `Backend.home`."""
+        return self._directory
+
+    def save_lease(self, lease: bytes) -> None:
+        """Save the lease in a file, because not every file system supports extended attributes."""
+        temporary = f"{self._directory}/lease.new"
+        with open(temporary, "wb") as file:
+            file.write(lease)
+        os.rename(temporary, f"{self._directory}/lease")
+
+    def load_lease(self) -> bytes | None:
+        """See `Backend.load_lease`."""
+        with contextlib.suppress(OSError), open(f"{self._directory}/lease", "rb") as file:
+            return file.read()
+        return None
+
 
 KINDS: Final = ("auto", "v1", "hybrid", "v2", "none")
 FALLBACK_DIRECTORY: Final = "groups"

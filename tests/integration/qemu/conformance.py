@@ -20,8 +20,9 @@ import unittest
 from pathlib import Path
 from typing import Any
 
-from agents.sandboxer import linux, protocol
+from agents.sandboxer import protocol
 from agents.sandboxer.cgroups import detect
+from agents.sandboxer.linux import syscalls
 
 CLUSTER = "conf"
 KIND = "v2"
@@ -92,7 +93,7 @@ def wait(condition: Any, what: str) -> None:
 
 
 def alive(pid: int) -> bool:
-    stat = linux.process_stat(pid)
+    stat = syscalls.process_stat(pid)
     return stat is not None and not stat.zombie
 
 
@@ -185,7 +186,7 @@ class Conformance(unittest.TestCase):
         assert quota.split()[0] == "25000"
         assert self.limit("c1/w.0", "cpu", "cpu.shares", "cpu.weight") == ("200" if KIND == "v2" else "2048")
         together = int(self.limit("c1/w.0", "memory", "../memory.limit_in_bytes", "../memory.max"))
-        assert linux.memory_bytes() * 9 // 10 < together < linux.memory_bytes()
+        assert syscalls.memory_bytes() * 9 // 10 < together < syscalls.memory_bytes()
         assert int(Path(f"/proc/{record['pid']}/oom_score_adj").read_text()) >= 999
         if KIND == "v2":
             assert self.limit("c1/w.0", "", "", "memory.oom.group") == "1"

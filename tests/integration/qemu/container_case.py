@@ -59,7 +59,18 @@ def outside() -> int:
         call(libc.mount(b"none", b"/sys/fs/cgroup", None, BIND | REMOUNT | READ_ONLY, None), "read-only")
         sleeper = subprocess.Popen(["sleep", "100"])
         before = attempt()
-        command = [sys.executable, "-S", "-s", "-m", "agents.container", sys.executable, "-S", "-s", __file__, "inside"]
+        command = [
+            sys.executable,
+            "-S",
+            "-s",
+            "-m",
+            "agents.entrypoint",
+            sys.executable,
+            "-S",
+            "-s",
+            __file__,
+            "inside",
+        ]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         moved = Path(f"/proc/{sleeper.pid}/cgroup").read_text().strip()
         sleeper.kill()

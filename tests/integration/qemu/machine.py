@@ -156,7 +156,7 @@ def overlay(target: Path) -> None:
             ignore=shutil.ignore_patterns("__pycache__"),
         )
         (place / "agents/__init__.py").write_text("")
-        shutil.copy(here.parents[3] / "agents/container.py", place / "agents")
+        shutil.copy(here.parents[3] / "agents/entrypoint.py", place / "agents")
         (place / "tests").mkdir()
         for name in ("conformance.py", "container_case.py"):
             shutil.copy(here.with_name(name), place / "tests")

@@ -1,0 +1,127 @@
+"""Detect the machine's capacity: CPU, memory, PIDs and disk.
+
+The agent's own cgroup limits count too, so an agent in a container offers only what the container may use.
+Configuration can override each value, for example to let several agents share one machine.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+from agents.errors import BadAgentConfig
+from agents.sandboxer.cgroups.base import MEMORY_RESERVED_SHARE
+from scheduler.model.types import Capacity
+
+PIDS_SHARE = 2
+"""Workloads may use 1/N of the machine's PIDs."""
+PIDS_OFFERED_MAX = 4_194_304
+STORAGE_RESERVED_SHARE = 10
+"""1/N of the disk is reserved for the system, like kubelet's eviction threshold."""
+
+
+def boot_id(proc: Path = Path("/proc")) -> str:
+    """Return the kernel's random ID for this boot."""
+    return (proc / "sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+
+
+def capacity(
+    *,
+    cpu_millicores: int = 0,
+    memory_bytes: int = 0,
+    pids: int = 0,
+    storage_bytes: int = 0,
+    extended: Mapping[str, int] | None = None,
+    directory: Path = Path("/"),
+    proc: Path = Path("/proc"),
+    sys: Path = Path("/sys"),
+) -> Capacity:
+    """Return the node's allocatable capacity. A value of 0 is detected; any other value is used as given.
+
+    Args:
+        extended: Counts of extended resources. These are never detected.
+        directory: Where workloads write. Its disk determines the storage capacity.
+
+    Raises:
+        BadAgentConfig: A value is negative.
+    """
+    overrides = {"cpu_millicores": cpu_millicores, "memory_bytes": memory_bytes, "pids": pids, "storage": storage_bytes}
+    for name, value in overrides.items():
+        if value < 0:
+            raise BadAgentConfig(f"agent.{name} is {value}", hint="use 0 for the machine's own capacity")
+    return Capacity(
+        cpu_millicores or machine_cpu_millicores(sys),
+        memory_bytes or machine_memory_bytes(proc, sys),
+        pids or machine_pids(proc, sys),
+        storage_bytes or disk_bytes(directory),
+        dict(extended or {}),
+    )
+
+
+def machine_cpu_millicores(sys: Path = Path("/sys")) -> int:
+    """Return the CPUs available to this process, capped by its cgroup's CPU quota."""
+    count = len(os.sched_getaffinity(0)) * 1000
+    quota = _quota_millicores(sys / "fs/cgroup")
+    return max(1, min(count, quota) if quota else count)
+
+
+def machine_memory_bytes(proc: Path = Path("/proc"), sys: Path = Path("/sys")) -> int:
+    """Return physical memory, capped by this process's cgroup limit, minus the system's reserve."""
+    total = _meminfo_bytes(proc / "meminfo", "MemTotal")
+    for limit in (sys / "fs/cgroup/memory.max", sys / "fs/cgroup/memory/memory.limit_in_bytes"):
+        value = _read_int(limit)
+        if value and value < total:
+            total = value
+    return total - total // MEMORY_RESERVED_SHARE
+
+
+def machine_pids(proc: Path = Path("/proc"), sys: Path = Path("/sys")) -> int:
+    """Return how many PIDs all workloads together may use."""
+    total = _read_int(proc / "sys/kernel/pid_max") or 32_768
+    for limit in (sys / "fs/cgroup/pids.max", sys / "fs/cgroup/pids/pids.max"):
+        value = _read_int(limit)
+        if value and value < total:
+            total = value
+    return max(1, min(total // PIDS_SHARE, PIDS_OFFERED_MAX))
+
+
+def disk_bytes(directory: Path) -> int:
+    """Return the size of the disk that holds `directory`, minus root's and the system's reserves.
+
+    The result ignores current usage and is rounded down to whole GiB. It must be stable across agent restarts, because
+    a capacity change invalidates pending plans for the node.
+    """
+    disk = os.statvfs(directory)
+    total = (disk.f_blocks - disk.f_bfree + disk.f_bavail) * disk.f_frsize
+    offered = total - total // STORAGE_RESERVED_SHARE
+    return offered >> 30 << 30 or offered
+
+
+def _quota_millicores(cgroup: Path) -> int:
+    """Return the cgroup's CPU quota in millicores, or 0 if it has none."""
+    words = _read_text(cgroup / "cpu.max").split()
+    if len(words) == 2 and words[0].isdigit() and int(words[1]) > 0:
+        return int(words[0]) * 1000 // int(words[1])
+    quota, period = _read_int(cgroup / "cpu/cpu.cfs_quota_us"), _read_int(cgroup / "cpu/cpu.cfs_period_us")
+    return quota * 1000 // period if quota > 0 and period > 0 else 0
+
+
+def _meminfo_bytes(path: Path, key: str) -> int:
+    for line in path.read_text(encoding="ascii").splitlines():
+        if line.startswith(f"{key}:"):
+            return int(line.split()[1]) * 1024
+    raise BadAgentConfig(f"{path} has no {key}", hint="set agent.memory_bytes")
+
+
+def _read_int(path: Path) -> int:
+    """Read one integer from a kernel file. Return 0 if the file is missing or holds "max", "-1" or other text."""
+    text = _read_text(path)
+    return int(text) if text.isdigit() else 0
+
+
+def _read_text(path: Path) -> str:
+    try:
+        return path.read_text(encoding="ascii").strip()
+    except OSError:
+        return ""

@@ -1,0 +1,1 @@
+"""Linux isolation primitives: namespaces, UIDs, capabilities, seccomp and networking."""

@@ -1,0 +1,242 @@
+"""Create a workload's Linux namespaces and mounts, and probe whether they work on this machine.
+
+When the sandboxer is root, the user namespace is entered *last* and owns none of the other namespaces. Even a process
+that regained all capabilities in it could not mount anything or change its network. Init creates it. The main process,
+still privileged, writes the UID map and then joins it.
+
+A rootless sandboxer instead enters a user namespace *first*, mapping only its own UID, in order to create the others.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import socket
+import stat
+from typing import Final, NoReturn
+
+from agents.sandboxer.linux import syscalls
+
+_READONLY_PROC_PATHS: Final = ("sys", "sysrq-trigger", "irq", "bus", "fs")
+"""Paths under /proc to make read-only. UID 0 owns them, and so can write them without any capability."""
+HOSTNAME_BYTES_MAX: Final = 63
+_PRIVATE_FLAGS: Final = syscalls.MS_NOSUID | syscalls.MS_NODEV | syscalls.MS_NOEXEC
+SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - a mount point
+MESSAGE_QUEUES: Final = "/dev/mqueue"
+
+
+def hostname_of(allocation: str) -> str:
+    """Return a workload's hostname: ``ticker-0`` for ``default/ticker.0``."""
+    return allocation.rpartition("/")[2].replace(".", "-")[-HOSTNAME_BYTES_MAX:]
+
+
+def enter_rootless_userns(uid: int, gid: int) -> None:
+    """Enter a new user namespace that maps only `uid` and `gid`, each to itself. Raises OSError."""
+    syscalls.unshare(syscalls.CLONE_NEWUSER)
+    write_kernel_file("/proc/self/setgroups", "deny")
+    write_kernel_file("/proc/self/uid_map", f"{uid} {uid} 1")
+    write_kernel_file("/proc/self/gid_map", f"{gid} {gid} 1")
+
+
+def enter(hostname: str, *, network: bool) -> None:
+    """Unshare the mount, UTS, IPC and optionally network namespaces, and set up the mounts. Raises OSError.
+
+    Call this from inside the PID namespace that the new /proc should show.
+    """
+    own_network = syscalls.CLONE_NEWNET if network else 0
+    syscalls.unshare(syscalls.CLONE_NEWNS | syscalls.CLONE_NEWUTS | syscalls.CLONE_NEWIPC | own_network)
+    syscalls.sethostname(hostname)
+    syscalls.mount("none", "/", None, syscalls.MS_REC | syscalls.MS_PRIVATE)
+    syscalls.mount("proc", "/proc", "proc", _PRIVATE_FLAGS)
+    if network:  # allow binding ports below 1024 without capabilities
+        with contextlib.suppress(OSError):
+            write_kernel_file("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")
+    for name in _READONLY_PROC_PATHS:
+        path = f"/proc/{name}"
+        if os.path.exists(path):
+            syscalls.mount(path, path, None, syscalls.MS_BIND | syscalls.MS_REC)
+            syscalls.mount_read_only(path)
+    if os.path.ismount("/sys"):
+        syscalls.mount_read_only("/sys")  # this includes the workload's own cgroup limits
+    if os.path.isdir(SHARED_MEMORY):
+        syscalls.mount("shm", SHARED_MEMORY, "tmpfs", _PRIVATE_FLAGS, "mode=1777")
+    if os.path.isdir(MESSAGE_QUEUES):
+        syscalls.mount("mqueue", MESSAGE_QUEUES, "mqueue", _PRIVATE_FLAGS)
+
+
+def mask_directory(directory: str, keep: str) -> str:
+    """Hide `directory` under a tmpfs, keeping only its descendant `keep` at the same path. Raises OSError.
+
+    Call this after `enter`. If an ancestor of `directory` is not world-searchable, that ancestor is masked instead, so
+    that an unprivileged user can reach `keep`. That user could not have seen its contents anyway.
+
+    Returns:
+        The directory that was masked.
+    """
+    masked = outermost_private_directory(directory)
+    kept = os.open(keep, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    syscalls.mount("skerry", masked, "tmpfs", _PRIVATE_FLAGS, "mode=0755,size=256k")
+    os.makedirs(keep)
+    syscalls.mount(f"/proc/self/fd/{kept}", keep, None, syscalls.MS_BIND)
+    os.close(kept)
+    return masked
+
+
+def outermost_private_directory(directory: str) -> str:
+    """Return the outermost ancestor of `directory` that is not world-searchable, or else `directory`."""
+    ancestors = [directory]
+    while os.path.dirname(ancestors[-1]) not in (ancestors[-1], "/"):
+        ancestors.append(os.path.dirname(ancestors[-1]))
+    return next((path for path in reversed(ancestors) if not os.stat(path).st_mode & stat.S_IXOTH), directory)
+
+
+def probe(*, rootless: bool) -> str:
+    """Try creating the namespaces in a child process. Return an error message, or "" on success."""
+    return syscalls.try_in_child(lambda: _probe_in_child(rootless))
+
+
+def _probe_in_child(rootless: bool) -> None:
+    if rootless:
+        enter_rootless_userns(os.geteuid(), os.getegid())
+    before = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
+    syscalls.unshare(syscalls.CLONE_NEWPID)
+    failure = syscalls.try_in_child(lambda: enter("probe", network=True))
+    if failure:
+        raise OSError(failure)
+    if not rootless:  # in rootless mode a helper unshares, and never switches back
+        syscalls.setns(before, syscalls.CLONE_NEWPID)
+
+
+def write_kernel_file(path: str, text: str) -> None:
+    """Write a kernel file with a single write call. Raises OSError."""
+    fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
+    try:
+        os.write(fd, text.encode())
+    finally:
+        os.close(fd)
+
+
+GO: Final = b"go"
+SYNC_BYTES_MAX: Final = 512
+
+
+class SyncSocket:
+    """Socket pair that synchronizes a workload's init and main process before exec, like runc's sync pipe.
+
+    Create it before forking either. Init exits unless it receives `GO`. Otherwise it could sleep forever after a
+    sandboxer crash, unknown to the next sandboxer.
+    """
+
+    def __init__(self) -> None:
+        self._init, self._main = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._own = self._init
+
+    def close(self) -> None:
+        """Close both ends. Called in the parent."""
+        self._init.close()
+        self._main.close()
+
+    def as_init(self) -> int:
+        """Keep only init's end, and return its file descriptor."""
+        self._main.close()
+        return self._own.fileno()
+
+    def as_main(self) -> None:
+        """Keep only the main process's end."""
+        self._init.close()
+        self._own = self._main
+
+    def send(self, message: bytes) -> None:
+        """Send a message to the other process. Raises OSError."""
+        self._own.send(message[:SYNC_BYTES_MAX])
+
+    def receive(self) -> bytes:
+        """Wait for the other process's next message. Return b"" if it has exited."""
+        return self._own.recv(SYNC_BYTES_MAX)
+
+
+_MADE: Final = b"made"
+_MAPPED: Final = b"mapped"
+_INIT_PID: Final = 1
+
+
+def create_userns(sync: SyncSocket) -> None:
+    """In init: create the user namespace, wait for its UID map, and become root in it. Raises OSError."""
+    try:
+        syscalls.unshare(syscalls.CLONE_NEWUSER)
+    except OSError as error:
+        sync.send(str(error).encode())
+        sync.receive()  # wait: if init exits now, the main process dies before it can report
+        raise
+    sync.send(_MADE)
+    if sync.receive() != _MAPPED:
+        raise OSError("the main process is gone")
+    _become_root()
+
+
+def join_userns(sync: SyncSocket, uid: int) -> None:
+    """In the main process: map root in init's user namespace to host `uid`, and join it. Raises OSError."""
+    message = sync.receive()
+    if message != _MADE:
+        raise OSError(message.decode(errors="replace") or "its init is gone")
+    for kind in ("uid", "gid"):
+        write_kernel_file(f"/proc/{_INIT_PID}/{kind}_map", f"0 {uid} 1")
+    namespace = os.open(f"/proc/{_INIT_PID}/ns/user", os.O_RDONLY | os.O_CLOEXEC)
+    syscalls.setns(namespace, syscalls.CLONE_NEWUSER)
+    os.close(namespace)
+    sync.send(_MAPPED)
+    _become_root()
+
+
+def _become_root() -> None:
+    """Become root in the current user namespace, with no supplementary groups."""
+    os.setgroups([])
+    os.setresgid(0, 0, 0)
+    os.setresuid(0, 0, 0)
+
+
+def probe_userns(uid: int, directory: str) -> str:
+    """Try a user namespace with a scratch directory under `directory`. Return an error message, or ""."""
+    scratch = os.path.join(os.path.realpath(directory), f"trial-{os.getpid()}")
+    try:
+        os.makedirs(scratch)
+        os.chown(scratch, uid, uid)
+        return syscalls.try_in_child(lambda: _probe_userns_in_child(uid, scratch))
+    except OSError as error:
+        return str(error)
+    finally:
+        shutil.rmtree(scratch, ignore_errors=True)
+
+
+def _probe_userns_in_child(uid: int, scratch: str) -> None:
+    syscalls.unshare(syscalls.CLONE_NEWPID)
+    sync = SyncSocket()
+    init = os.fork()
+    if init == 0:
+        _probe_as_init(sync)
+    failure = syscalls.try_in_child(lambda: _probe_as_main(sync, uid, scratch))
+    sync.close()
+    os.waitpid(init, 0)
+    if failure:
+        raise OSError(failure)
+
+
+def _probe_as_main(sync: SyncSocket, uid: int, scratch: str) -> None:
+    sync.as_main()
+    enter("probe", network=False)
+    mask_directory(os.path.dirname(scratch), scratch)
+    os.chdir(scratch)
+    join_userns(sync, uid)
+    os.mkdir(os.path.join(scratch, "own"))
+    if (os.getresuid(), os.getresgid()) != ((0, 0, 0), (0, 0, 0)):
+        raise OSError("the process is not root in its user namespace")
+
+
+def _probe_as_init(sync: SyncSocket) -> NoReturn:
+    try:
+        sync.as_init()
+        create_userns(sync)
+        sync.receive()
+    finally:
+        os._exit(0)

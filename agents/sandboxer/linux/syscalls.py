@@ -1,0 +1,343 @@
+"""Wrappers for Linux system calls that Python 3.11 lacks, for capabilities, and for process data in /proc."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import fcntl
+import os
+import signal
+import struct
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from agents.sandboxer.events import ExitStatus
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+CLONE_NEWNS: Final = 0x0002_0000
+CLONE_NEWUTS: Final = 0x0400_0000
+CLONE_NEWIPC: Final = 0x0800_0000
+CLONE_NEWUSER: Final = 0x1000_0000
+CLONE_NEWPID: Final = 0x2000_0000
+CLONE_NEWNET: Final = 0x4000_0000
+MS_RDONLY: Final = 0x1
+MS_REMOUNT: Final = 0x20
+MS_BIND: Final = 0x1000
+MS_NOSUID: Final = 0x2
+MS_NODEV: Final = 0x4
+MS_NOEXEC: Final = 0x8
+MS_REC: Final = 0x4000
+MS_PRIVATE: Final = 0x4_0000
+PR_SET_PDEATHSIG: Final = 1
+PR_SET_DUMPABLE: Final = 4
+PR_SET_NAME: Final = 15
+PR_SET_CHILD_SUBREAPER: Final = 36
+PR_SET_NO_NEW_PRIVS: Final = 38
+_SYS_MOUNT_SETATTR: Final = 442
+_AT_FDCWD: Final = -100
+_AT_RECURSIVE: Final = 0x8000
+_MOUNT_ATTR_RDONLY: Final = 0x1
+_CAPABILITY_VERSION_3: Final = 0x2008_0522
+CHILD_ERROR_BYTES_MAX: Final = 4096
+FALLOC_FL_KEEP_SIZE: Final = 0x1
+FALLOC_FL_PUNCH_HOLE: Final = 0x2
+TICK_NS: Final = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
+"""Length of one unit of `ProcessStat.start_ticks`, which counts on CLOCK_BOOTTIME."""
+PIDFD_INFO_EXIT: Final = 1 << 3
+_PIDFD_INFO_BYTES: Final = 64
+_PIDFD_GET_INFO: Final = (3 << 30) | (_PIDFD_INFO_BYTES << 16) | (0xFF << 8) | 11
+_PIDFD_INFO_EXIT_CODE_AT: Final = 60
+
+
+def _check(result: int, what: str) -> None:
+    if result < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, f"{what}: {os.strerror(number)}")
+
+
+def prctl(option: int, value: int, more: int = 0) -> None:
+    """prctl(2); raises OSError."""
+    zero = ctypes.c_ulong(0)
+    _check(_libc.prctl(option, ctypes.c_ulong(value), ctypes.c_ulong(more), zero, zero), f"prctl {option}")
+
+
+def prctl_value(option: int, value: int) -> int:
+    """Call prctl(2) and return its result, which is negative on failure."""
+    zero = ctypes.c_ulong(0)
+    result: int = _libc.prctl(option, ctypes.c_ulong(value), zero, zero, zero)
+    return result
+
+
+def memory_bytes() -> int:
+    """Return the machine's physical memory."""
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+
+
+def set_name(name: str) -> None:
+    """Set the process name shown by ``ps``, truncated to 15 bytes."""
+    _check(_libc.prctl(PR_SET_NAME, ctypes.c_char_p(name.encode()[:15]), 0, 0, 0), "prctl PR_SET_NAME")
+
+
+def unshare(flags: int) -> None:
+    """unshare(2); raises OSError."""
+    _check(_libc.unshare(ctypes.c_int(flags)), "unshare")
+
+
+def setns(fd: int, kind: int) -> None:
+    """setns(2); raises OSError."""
+    _check(_libc.setns(ctypes.c_int(fd), ctypes.c_int(kind)), "setns")
+
+
+def sethostname(name: str) -> None:
+    """sethostname(2); raises OSError."""
+    data = name.encode()
+    _check(_libc.sethostname(data, ctypes.c_size_t(len(data))), "sethostname")
+
+
+def mount(source: str, target: str, kind: str | None, flags: int, options: str = "") -> None:
+    """mount(2); raises OSError."""
+    filesystem = None if kind is None else kind.encode()
+    data = options.encode() if options else None
+    result = _libc.mount(source.encode(), target.encode(), filesystem, ctypes.c_ulong(flags), data)
+    _check(result, f"mount {target}")
+
+
+def mount_read_only(target: str) -> None:
+    """Make the mount at `target` and all below it read-only (Linux ≥ 5.12); raises OSError."""
+    attributes = struct.pack("=4Q", _MOUNT_ATTR_RDONLY, 0, 0, 0)
+    path = target.encode()
+    call = ctypes.c_long(_SYS_MOUNT_SETATTR)
+    size = ctypes.c_size_t(len(attributes))
+    result = _libc.syscall(call, ctypes.c_int(_AT_FDCWD), path, ctypes.c_uint(_AT_RECURSIVE), attributes, size)
+    _check(result, f"making {target} read-only")
+
+
+def effective_capabilities() -> int:
+    """Return this process's effective capabilities as a bit mask. Raises OSError."""
+    header = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0)
+    data = (ctypes.c_uint32 * 6)()
+    _check(_libc.capget(header, data), "capget")
+    return int(data[0]) | int(data[3]) << 32
+
+
+def clear_capabilities() -> None:
+    """Clear the permitted, effective and inheritable capability sets. Raises OSError."""
+    header = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0)
+    _check(_libc.capset(header, (ctypes.c_uint32 * 6)()), "capset")
+
+
+def try_in_child(action: Callable[[], object]) -> str:
+    """Run `action` in a throwaway child process. Return an error message, or "" on success."""
+    read, write = os.pipe2(os.O_CLOEXEC)
+    child = os.fork()
+    if child == 0:
+        try:
+            action()
+            os.write(write, b"+")
+        except BaseException as error:
+            os.write(write, (str(error) or repr(error)).encode()[:CHILD_ERROR_BYTES_MAX])
+        finally:
+            os._exit(0)
+    os.close(write)
+    os.waitpid(child, 0)
+    with open(read, "rb") as pipe:
+        result = pipe.read(CHILD_ERROR_BYTES_MAX).decode(errors="replace")
+    return "" if result == "+" else result or "it was killed"
+
+
+def punch_hole(fd: int, offset: int, length: int) -> None:
+    """Deallocate a byte range, keeping the file size. Raises OSError (EOPNOTSUPP on some file systems)."""
+    flags = FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE
+    _check(_libc.fallocate(fd, flags, ctypes.c_int64(offset), ctypes.c_int64(length)), "fallocate")
+
+
+def lock(fd: int, wait_s: float) -> bool:
+    """Take a POSIX file lock, which children do not inherit. Return False if it is still held after `wait_s`."""
+    deadline = time.monotonic() + wait_s
+    while True:
+        try:
+            fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except (BlockingIOError, PermissionError):
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(0.01)
+        else:
+            return True
+
+
+def exit_status_of_pidfd(pidfd: int) -> int | None:
+    """Return a reaped process's wait status through PIDFD_INFO_EXIT (Linux ≥ 6.15).
+
+    Return None if it has not been reaped yet, or if the kernel is too old.
+    """
+    buffer = bytearray(_PIDFD_INFO_BYTES)
+    struct.pack_into("<Q", buffer, 0, PIDFD_INFO_EXIT)
+    try:
+        fcntl.ioctl(pidfd, _PIDFD_GET_INFO, buffer)
+    except OSError:
+        return None
+    (mask,) = struct.unpack_from("<Q", buffer, 0)
+    if not mask & PIDFD_INFO_EXIT:
+        return None
+    status: int = struct.unpack_from("<i", buffer, _PIDFD_INFO_EXIT_CODE_AT)[0]
+    return status
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessStat:
+    """The fields of /proc/PID/stat that identify a process."""
+
+    pid: int
+    name: str
+    """The ``comm`` field: at most 15 bytes, and still readable for a zombie."""
+    state: str
+    parent: int
+    session: int
+    start_ticks: int
+    """Start time in clock ticks since boot. With the boot ID and PID, it identifies a process uniquely."""
+    wait_status: int
+    """Wait status of a zombie, if the reader has ptrace access. Otherwise 0."""
+
+    @property
+    def zombie(self) -> bool:
+        """Whether the process has exited but has not been reaped."""
+        return self.state in "ZX"
+
+
+def process_stat(pid: int | str) -> ProcessStat | None:
+    """Read /proc/PID/stat; None when there is no such process."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            data = file.read()
+    except OSError:
+        return None
+    head, _, tail = data.rpartition(b")")
+    fields = tail.split()
+    return ProcessStat(
+        pid=int(head.split(b" ", 1)[0]),
+        name=head.partition(b"(")[2].decode(errors="replace"),
+        state=fields[0].decode(),
+        parent=int(fields[1]),
+        session=int(fields[3]),
+        start_ticks=int(fields[19]),
+        wait_status=int(fields[49]) if len(fields) > 49 else 0,
+    )
+
+
+def in_other_pid_namespace(pid: int) -> bool:
+    """Return whether `pid` is in another PID namespace, as workloads are, or no longer exists."""
+    try:
+        return os.stat(f"/proc/{pid}/ns/pid").st_ino != os.stat("/proc/self/ns/pid").st_ino
+    except PermissionError:
+        return False  # more privileged than the sandboxer, so not one of its workloads
+    except OSError:
+        return True
+
+
+def boot_id() -> str:
+    """Random id of this boot."""
+    with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
+        return file.read().strip()
+
+
+class LinuxKernel:
+    """The real implementation of the `Kernel` interface, which the simulator replaces."""
+
+    def boot_id(self) -> str:
+        """Random id of this boot."""
+        return boot_id()
+
+    def wall_ms(self) -> int:
+        """Return Unix time in milliseconds, for display only."""
+        return time.time_ns() // 1_000_000
+
+    def stat(self, pid: int) -> ProcessStat | None:
+        """Return the process that currently has `pid`, or None."""
+        return process_stat(pid)
+
+    def open_process(self, pid: int) -> int:
+        """Open a pidfd for the process that currently has `pid`. Raises OSError if there is none."""
+        return os.pidfd_open(pid)
+
+    def signal(self, pidfd: int, number: int) -> bool:
+        """Send a signal (0 only probes). Return False if the process was already reaped."""
+        try:
+            signal.pidfd_send_signal(pidfd, number)
+        except ProcessLookupError:
+            return False
+        return True
+
+    def wait(self, pidfd: int) -> ExitStatus | None:
+        """Reap a child, or return None if it is still running. Raises ChildProcessError if it is not our child."""
+        result = os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOHANG)
+        if result is None:
+            return None
+        code = result.si_status if result.si_code == os.CLD_EXITED else None
+        return ExitStatus(code, None if code is not None else result.si_status)
+
+    def reaped_status(self, pidfd: int) -> int | None:
+        """Return the wait status of any reaped process, or None if it is unreaped or the kernel is too old."""
+        return exit_status_of_pidfd(pidfd)
+
+    def can_read_zombie_status(self) -> bool:
+        """Return whether /proc shows this process the wait status of other processes' zombies."""
+        return os.geteuid() == 0
+
+    def read(self, fd: int, size: int) -> bytes:
+        """Read from a non-blocking pipe. Return b"" at EOF. Raises BlockingIOError if it is empty."""
+        return os.read(fd, size)
+
+    def drain_eventfd(self, fd: int) -> None:
+        """Reset an eventfd's counter."""
+        with contextlib.suppress(OSError):
+            os.eventfd_read(fd)
+
+    def close(self, fd: int) -> None:
+        """Close a descriptor."""
+        os.close(fd)
+
+    def children(self) -> list[int]:
+        """Return the PIDs of our children, including zombies. Raises OSError if /proc lacks the list."""
+        with open(f"/proc/self/task/{os.getpid()}/children", encoding="ascii") as file:
+            return [int(pid) for pid in file.read().split()]
+
+    def reap(self, pid: int) -> None:
+        """Reap a child if it has exited."""
+        with contextlib.suppress(ChildProcessError):
+            os.waitpid(pid, os.WNOHANG)
+
+
+LINUX: Final = LinuxKernel()
+
+_CAPBSET_READ, _CAPBSET_DROP, _SET_SECUREBITS, _CAP_AMBIENT = 23, 24, 28, 47
+_AMBIENT_CLEAR_ALL: Final = 4
+_SECUREBITS_NO_ROOT: Final = 0b10_1111
+"""Set and lock SECBIT_NOROOT and NO_SETUID_FIXUP, and lock KEEP_CAPS off. UID 0 then gains nothing from exec."""
+CAP_SETPCAP: Final = 8
+_CAPABILITY_MAX: Final = 63
+
+
+def drop_bounding_set() -> None:
+    """Clear the bounding and ambient sets and lock the securebits. Does nothing without CAP_SETPCAP."""
+    if not effective_capabilities() >> CAP_SETPCAP & 1:
+        return
+    for number in range(_CAPABILITY_MAX + 1):
+        if prctl_value(_CAPBSET_READ, number) < 0:
+            break
+        prctl(_CAPBSET_DROP, number)
+    prctl(_CAP_AMBIENT, _AMBIENT_CLEAR_ALL)
+    prctl(_SET_SECUREBITS, _SECUREBITS_NO_ROOT)
+
+
+def drop_capabilities() -> None:
+    """Permanently clear all five capability sets. Raises OSError."""
+    drop_bounding_set()
+    clear_capabilities()
+
+
+def probe_capabilities() -> str:
+    """Try dropping capabilities in a child process. Return an error message, or "" on success."""
+    return try_in_child(drop_capabilities)

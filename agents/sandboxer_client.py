@@ -1,0 +1,543 @@
+"""The agent's client for the sandboxer, including launching one if none is running.
+
+Connect, call `list`, then read `events`. A record carries the sequence number of its last change, so older events can
+be ignored. If the connection ends, pending calls and the event stream raise `SandboxerGone`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import subprocess
+import sys
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Any, Protocol, Self
+
+import msgspec
+from msgspec import Struct
+
+from agents.sandboxer import protocol
+from raft.errors import SkerryError
+from scheduler.model.agent_protocol import Assignment
+from scheduler.model.types import Exit
+
+READS_PER_WAKE = 64
+
+
+class Channel(Protocol):
+    """An ordered, two-way message channel to the sandboxer. The simulator has its own implementation."""
+
+    def open(self, on_message: Callable[[dict[str, Any]], None], on_closed: Callable[[str], None]) -> None:
+        """Start receiving. `on_closed` is called once with a reason, unless this side closed the channel."""
+        ...
+
+    def send(self, message: dict[str, Any]) -> None:
+        """Queue a message; never blocks."""
+        ...
+
+    def close(self) -> None:
+        """Close the channel. Idempotent."""
+        ...
+
+
+class SocketChannel:
+    """A channel over a connected, non-blocking SOCK_SEQPACKET socket."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._sock = sock
+        self._loop = asyncio.get_running_loop()
+        self._outbox: deque[bytes] = deque()
+        self._closed = False
+        self._on_message: Callable[[dict[str, Any]], None]
+        self._on_closed: Callable[[str], None]
+
+    def open(self, on_message: Callable[[dict[str, Any]], None], on_closed: Callable[[str], None]) -> None:
+        """See `Channel.open`."""
+        self._on_message, self._on_closed = on_message, on_closed
+        self._loop.add_reader(self._sock.fileno(), self._readable)
+
+    def send(self, message: dict[str, Any]) -> None:
+        """See `Channel.send`."""
+        self._outbox.append(protocol.encode(message))
+        self._writable()
+
+    def close(self) -> None:
+        """See `Channel.close`."""
+        if self._closed:
+            return
+        self._closed = True
+        self._loop.remove_reader(self._sock.fileno())
+        self._loop.remove_writer(self._sock.fileno())
+        self._sock.close()
+
+    def _writable(self) -> None:
+        if self._closed:
+            return
+        try:
+            while self._outbox:
+                protocol.send(self._sock, self._outbox[0])
+                self._outbox.popleft()
+        except BlockingIOError:
+            self._loop.add_writer(self._sock.fileno(), self._writable)
+            return
+        except (OSError, protocol.ProtocolError) as error:
+            self._fail(f"sending failed: {error}")
+            return
+        self._loop.remove_writer(self._sock.fileno())
+
+    def _readable(self) -> None:
+        try:
+            for _ in range(READS_PER_WAKE):
+                if self._closed:
+                    return
+                message = protocol.receive(self._sock)
+                if message is None:
+                    self._fail("the sandboxer closed the connection")
+                    return
+                self._on_message(message)
+        except BlockingIOError:
+            return
+        except (OSError, protocol.ProtocolError) as error:
+            self._fail(f"receiving failed: {error!r}")
+
+    def _fail(self, reason: str) -> None:
+        if not self._closed:
+            self.close()
+            self._on_closed(reason)
+
+
+CONNECT_TIMEOUT_S = 15.0
+
+
+class SandboxerUnavailable(SkerryError):
+    """No sandboxer is listening in the data directory, and none could be started."""
+
+    code = "sandboxer-unavailable"
+    retryable = True
+
+
+class SandboxerOptions(Struct, frozen=True, kw_only=True):
+    """Command-line options for a new sandboxer."""
+
+    node: str
+    cluster: str
+    cgroup_root: str | None = None
+    """Parent of the node's cgroups in each hierarchy, such as ``/my.slice``. None means the root."""
+    cgroups: str = "auto"
+    """auto | v1 | hybrid | v2 | none."""
+    bridge_subnet: str = ""
+    """Subnet for bridge networking, such as ``10.200.4.0/22``. Empty picks a free one."""
+    users: str = ""
+    """Host UIDs for workloads: ``FIRST:COUNT`` or ``off``. Empty uses the default range."""
+    trace_dir: str | None = None
+    output_bytes_max: int = 8 << 20
+    """Disk space per output stream, above which the oldest output is dropped."""
+    revision: str = ""
+
+
+async def open_socket(directory: Path, options: SandboxerOptions | None) -> socket.socket:
+    """Connect to the sandboxer. If none is listening and `options` is given, launch one first."""
+    try:
+        return dial(directory)
+    except OSError as error:
+        reason = str(error)
+    if options is None:
+        raise SandboxerUnavailable(f"no sandboxer is listening in {directory}: {reason}", hint="start an agent there")
+    failure = await asyncio.to_thread(launch, directory, options)
+    try:  # even if the launch failed: a concurrent launch may have won
+        return dial(directory)
+    except OSError as error:
+        raise SandboxerUnavailable(
+            f"the sandboxer of {directory} did not start: {failure or error}",
+            hint=f"see {directory / protocol.LOG_NAME}",
+        ) from error
+
+
+def dial(directory: Path) -> socket.socket:
+    """Connect to the sandboxer socket in `directory`. Raises OSError if nothing is listening."""
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
+    try:
+        fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            sock.connect(protocol.socket_path(str(directory), fd))
+        finally:
+            os.close(fd)
+        sock.setblocking(False)
+    except BaseException:
+        sock.close()
+        raise
+    return sock
+
+
+def launch(directory: Path, options: SandboxerOptions) -> str:
+    """Launch a detached sandboxer with a minimal environment, and block until it listens.
+
+    ``-S`` keeps site-packages off its path, so it can import only the standard library.
+
+    Returns:
+        An error message, or "" on success.
+    """
+    directory.mkdir(parents=True, exist_ok=True)
+    root = Path(__file__).resolve().parent.parent
+    command = [sys.executable, "-S", "-s", "-m", "agents.sandboxer", "--detach", "--dir", str(directory.resolve())]
+    command += ["--node", options.node, "--cluster", options.cluster, "--cgroups", options.cgroups]
+    command += ["--output-bytes-max", str(options.output_bytes_max)]
+    if options.cgroup_root:
+        command += ["--cgroup-root", options.cgroup_root]
+    if options.bridge_subnet:
+        command += ["--bridge-subnet", options.bridge_subnet]
+    if options.users:
+        command += ["--users", options.users]
+    if options.trace_dir:
+        command += ["--trace-dir", str(Path(options.trace_dir).resolve())]
+    if options.revision:
+        command += ["--revision", options.revision]
+    environment = {"PATH": os.environ.get("PATH", os.defpath), "PYTHONPATH": str(root), "LANG": "C.UTF-8"}
+    with (directory / protocol.LOG_NAME).open("ab") as log:
+        try:
+            done = subprocess.run(  # noqa: S603 - our own module
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env=environment,
+                cwd="/",
+                start_new_session=True,
+                timeout=CONNECT_TIMEOUT_S,
+                check=False,
+            )
+        except (OSError, subprocess.TimeoutExpired) as error:
+            return str(error)
+    return "" if done.returncode == 0 else f"exit status {done.returncode}; its log ends with: {_log_tail(directory)}"
+
+
+def _log_tail(directory: Path) -> str:
+    try:
+        lines = (directory / protocol.LOG_NAME).read_text(errors="replace").strip().splitlines()
+    except OSError as error:
+        return f"(unreadable: {error})"
+    return " / ".join(lines[-3:]) or "(empty)"
+
+
+__all__ = [
+    "SandboxClient",
+    "SandboxerGone",
+    "SandboxerHello",
+    "SandboxerOptions",
+    "SandboxerRefused",
+    "SandboxerUnavailable",
+    "Usage",
+    "WorkloadEvent",
+    "WorkloadRecord",
+    "spec_of",
+]
+
+REQUEST_TIMEOUT_S = 30.0
+EVENTS_MAX = 65_536
+"""Maximum unread events. Beyond this, the connection is closed."""
+
+
+class SandboxerGone(SkerryError):
+    """The connection to the sandboxer ended."""
+
+    code = "sandboxer-gone"
+    retryable = True
+    outcome = "unknown"
+
+
+class SandboxerRefused(SkerryError):
+    """The sandboxer rejected a request. `reason` is an error code from `agents.sandboxer.events`."""
+
+    code = "sandboxer-refused"
+
+    def __init__(self, reason: str, message: str, *, hint: str = "", retryable: bool = False) -> None:
+        super().__init__(message, hint=hint, reason=reason, retryable=retryable)
+        self.reason = reason
+        self.retry_may_help = retryable
+
+
+class SandboxerHello(Struct, frozen=True):
+    """The sandboxer's response to ``hello``: its identity and isolation level."""
+
+    protocol: int
+    incarnation: str
+    pid: int
+    boot_id: str
+    node: str
+    cluster: str
+    isolation: str
+    """For example ``cgroup-v2 + pid,mount,uts,ipc,user namespaces + seccomp + network bridge``, or ``degraded``."""
+    isolation_why: str
+    sequence: int
+
+
+class WorkloadRecord(Struct, frozen=True):
+    """The sandboxer's record of one attempt. `state` is starting, running, stopping or exited."""
+
+    allocation: str
+    epoch: int
+    attempt: int
+    job: str
+    state: str
+    pid: int
+    """PID on the host, or 0 before the start."""
+    cgroup: str
+    output: str
+    """Directory of the files ``stdout`` and ``stderr``."""
+    sequence: int
+    adopted: bool
+    oom_kills: int
+    started_unix_ms: int
+    exit: Exit | None
+
+
+class WorkloadEvent(Struct, frozen=True):
+    """A change to an attempt. `kind` is started, stopping, oom, exited or adopted."""
+
+    kind: str
+    sequence: int
+    record: WorkloadRecord
+
+
+class Usage(Struct, frozen=True):
+    """Resource usage: (cumulative cpu_ns, memory_bytes, pids) per allocation, and the node's (cpu_ns, memory_bytes)."""
+
+    workloads: dict[str, tuple[int, int, int]]
+    node: tuple[int, int]
+
+
+class TraceClocks(Protocol):
+    """The part of a tracer that keeps causal order across the socket."""
+
+    def stamp_send(self) -> tuple[str, int, int]:
+        """(message id, Lamport clock, hybrid clock) of a message being sent."""
+        ...
+
+    def observe(self, lc: int, hlc: int) -> None:
+        """Merge the clocks of a received message."""
+        ...
+
+
+def spec_of(assignment: Assignment, generation: int = 0) -> dict[str, Any]:
+    """Build the ``spec`` of a start request, adding the fencing token to the environment."""
+    workload = assignment.workload
+    token = f"{generation}:{assignment.epoch}"
+    hosts = [port for _, port in workload.ports]
+    return {
+        "allocation": assignment.allocation,
+        "epoch": assignment.epoch,
+        "attempt": assignment.attempt,
+        "job": f"{workload.namespace}/{workload.job}",
+        "command": list(workload.command),
+        "env": {**workload.env, **_gpu_environment(assignment.gpus), "SKERRY_FENCING_TOKEN": token},
+        "cpu_millicores": workload.limits.cpu_millicores,
+        "memory_bytes": workload.limits.memory_bytes,
+        "pids": workload.limits.pids,
+        "cpu_booked_millicores": assignment.requests.cpu_millicores,
+        "memory_booked_bytes": assignment.requests.memory_bytes,
+        "grace_ms": workload.grace_s * 1000,
+        "active_deadline_ms": workload.active_deadline_s * 1000,
+        "on_disconnect": workload.on_disconnect,
+        "network": workload.network,
+        "ports": [list(pair) for pair in zip(hosts, workload.container_ports or hosts, strict=True)],
+    }
+
+
+def _gpu_environment(gpus: tuple[int, ...]) -> dict[str, str]:
+    """Return the environment variables that restrict a workload to its assigned GPUs."""
+    listed = ",".join(map(str, gpus))
+    return {"NVIDIA_VISIBLE_DEVICES": listed, "CUDA_VISIBLE_DEVICES": listed} if gpus else {}
+
+
+class SandboxClient:
+    """A connection to the sandboxer. Create it with `connect`."""
+
+    def __init__(self, channel: Channel, clocks: TraceClocks | None) -> None:
+        self._channel = channel
+        self._clocks = clocks
+        self._loop = asyncio.get_running_loop()
+        self._pending: dict[int, asyncio.Future[dict[str, Any]]] = {}
+        self._next_id = 1
+        self._events: asyncio.Queue[WorkloadEvent | None] = asyncio.Queue(EVENTS_MAX)
+        self._close_reason: str | None = None
+        self.hello: SandboxerHello
+        channel.open(self._on_message, self._disconnect)
+
+    @classmethod
+    async def connect(
+        cls,
+        directory: Path,
+        *,
+        start_if_absent: bool,
+        options: SandboxerOptions | None = None,
+        clocks: TraceClocks | None = None,
+    ) -> Self:
+        """Connect to the sandboxer of `directory`. With `start_if_absent`, launch one from `options` if needed.
+
+        Raises:
+            SandboxerUnavailable: No sandboxer is listening, and none could be started.
+            SandboxerRefused: The sandboxer uses another protocol version.
+        """
+
+        async def open_channel() -> Channel:
+            return SocketChannel(await open_socket(directory, options if start_if_absent else None))
+
+        return await cls.connect_with(open_channel, clocks=clocks, retry=start_if_absent)
+
+    @classmethod
+    async def connect_with(
+        cls, open_channel: Callable[[], Awaitable[Channel]], *, clocks: TraceClocks | None = None, retry: bool = True
+    ) -> Self:
+        """Connect over a channel from `open_channel`. With `retry`, reopen it if it closes before the hello.
+
+        Raises:
+            SandboxerGone: The channel closed before the hello. Retries stop after `CONNECT_TIMEOUT_S`.
+            SandboxerRefused: The sandboxer uses another protocol version.
+        """
+        deadline = asyncio.get_running_loop().time() + CONNECT_TIMEOUT_S
+        while True:
+            client = cls(await open_channel(), clocks)
+            try:
+                response = await client._request("hello", protocol=protocol.PROTOCOL_VERSION)
+                client.hello = msgspec.convert(response, SandboxerHello)
+            except SandboxerGone:  # it was shutting down; a retry can launch a new one
+                await client.close()
+                if not retry or asyncio.get_running_loop().time() > deadline:
+                    raise
+            except BaseException:
+                await client.close()
+                raise
+            else:
+                return client
+
+    @property
+    def incarnation(self) -> str:
+        """Random ID of the sandboxer process. It does not change when the agent restarts."""
+        return self.hello.incarnation
+
+    async def start(self, assignment: Assignment, *, generation: int = 0, registration: int = 0) -> WorkloadRecord:
+        """Start an attempt. Idempotent per (allocation, epoch).
+
+        The workload's fencing token is `generation` plus the epoch. `registration` identifies the lease that an
+        ``on_disconnect: stop`` workload needs. Returns after exec, or with a ``start-failed`` exit record.
+
+        Raises:
+            SandboxerRefused: Retryable for epoch-busy, no-lease, journal-failed and shutting-down. Final for
+                stale-epoch, spec-changed and bad-request.
+        """
+        response = await self._request("start", spec=spec_of(assignment, generation), registration=registration)
+        return msgspec.convert(response["record"], WorkloadRecord)
+
+    async def renew(self, deadline_ns: int, registration: int) -> None:
+        """Extend the node's lease to `deadline_ns` (CLOCK_BOOTTIME). Neither value ever decreases."""
+        await self._request("renew", deadline_ns=deadline_ns, registration=registration)
+
+    async def stop(self, allocation: str, epoch: int, grace_s: float | None = None) -> WorkloadRecord | None:
+        """Fence `allocation` up to `epoch` and stop its attempts: SIGTERM, then SIGKILL after the grace period.
+
+        `grace_s` defaults to the workload's own. Returns immediately with the newest record, or None if there is none.
+        The exit arrives later as an event.
+        """
+        grace_ms = None if grace_s is None else int(grace_s * 1000)
+        response = await self._request("stop", allocation=allocation, epoch=epoch, grace_ms=grace_ms)
+        record = response["record"]
+        return None if record is None else msgspec.convert(record, WorkloadRecord)
+
+    async def list(self) -> list[WorkloadRecord]:
+        """Return every attempt that has not been forgotten."""
+        return msgspec.convert((await self._request("list"))["records"], list[WorkloadRecord])
+
+    async def usage(self) -> Usage:
+        """Return the current resource usage of the running workloads."""
+        response = await self._request("usage")
+        return msgspec.convert({"workloads": response["workloads"], "node": response["node"]}, Usage)
+
+    async def forget(self, allocation: str, epoch: int) -> None:
+        """Delete an exited attempt's record and output, if any. Its epoch stays fenced.
+
+        Raises:
+            SandboxerRefused: The attempt has not exited.
+        """
+        await self._request("forget", allocation=allocation, epoch=epoch)
+
+    async def shutdown(self, stop_workloads: bool) -> None:
+        """Shut the sandboxer down.
+
+        With `stop_workloads`, it first stops all workloads and removes its cgroups, network and socket. Otherwise only
+        ``on_disconnect: stop`` workloads die with it.
+        """
+        await self._request("shutdown", timeout_s=None, stop_workloads=stop_workloads)
+
+    async def events(self) -> AsyncIterator[WorkloadEvent]:
+        """Yield events in order, starting from when the connection opened. Ends by raising `SandboxerGone`."""
+        while True:
+            event = await self._events.get()
+            if event is None:
+                self._events.put_nowait(None)
+                raise SandboxerGone(self._close_reason or "the sandboxer's connection ended")
+            yield event
+
+    async def close(self) -> None:
+        """Disconnect. The sandboxer and its workloads keep running."""
+        self._disconnect("closed by this agent")
+
+    async def _request(self, op: str, *, timeout_s: float | None = REQUEST_TIMEOUT_S, **fields: Any) -> dict[str, Any]:
+        if self._close_reason is not None:
+            raise SandboxerGone(self._close_reason)
+        number = self._next_id
+        self._next_id += 1
+        message = {"op": op, "id": number, **fields}
+        if self._clocks is not None:
+            _, message["lc"], message["hlc"] = self._clocks.stamp_send()
+        future: asyncio.Future[dict[str, Any]] = self._loop.create_future()
+        self._pending[number] = future
+        self._channel.send(message)
+        try:
+            async with asyncio.timeout(timeout_s):
+                response = await future
+        except TimeoutError:
+            raise SandboxerGone(f"the sandboxer did not answer {op} within {timeout_s} s") from None
+        finally:
+            self._pending.pop(number, None)
+        if not response.get("ok"):
+            raise SandboxerRefused(
+                str(response.get("code")),
+                str(response.get("message")),
+                hint=str(response.get("hint", "")),
+                retryable=bool(response.get("retryable")),
+            )
+        return response
+
+    def _on_message(self, message: dict[str, Any]) -> None:
+        if self._close_reason is not None:
+            return
+        try:
+            self._dispatch(message)
+        except (msgspec.ValidationError, asyncio.QueueFull) as error:
+            self._disconnect(f"receiving failed: {error!r}")
+
+    def _dispatch(self, message: dict[str, Any]) -> None:
+        if self._clocks is not None and "hlc" in message:
+            self._clocks.observe(*msgspec.convert((message.get("lc", 0), message["hlc"]), tuple[int, int]))
+        if "ev" in message:
+            record = msgspec.convert(message["record"], WorkloadRecord)
+            if self._events.qsize() >= EVENTS_MAX - 1:
+                raise asyncio.QueueFull
+            self._events.put_nowait(WorkloadEvent(str(message["ev"]), int(message["sequence"]), record))
+            return
+        future = self._pending.get(message.get("re", -1))
+        if future is not None and not future.done():
+            future.set_result(message)
+
+    def _disconnect(self, reason: str) -> None:
+        if self._close_reason is not None:
+            return
+        self._close_reason = reason
+        self._channel.close()
+        for future in self._pending.values():
+            if not future.done():
+                future.set_exception(SandboxerGone(reason))
+        self._events.put_nowait(None)

@@ -1,0 +1,286 @@
+"""Run a benchmark: ``python -m benchmarks raft|state|place|submit|openb``.
+
+Results go to ``out/bench/*.json`` and, with ``--docs``, into the generated tables of ``docs/benchmarks.md``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import click
+
+from skerry.cli import main as root
+from skerry.cli.common import output_option, print_json, print_table, progress
+from skerry.errors import UsageError
+
+docs_option = click.option(
+    "--docs",
+    type=click.Path(path_type=Path, exists=True, dir_okay=False, writable=True),
+    help="Rewrite the generated table of this document.",
+)
+
+
+@click.group()
+def bench() -> None:
+    """Measure this build on this machine; figures are medians of several runs."""
+
+
+@bench.command()
+@click.option(
+    "--runs", type=click.IntRange(1, 100), default=5, show_default=True, help="Rounds per figure; the median counts."
+)
+@click.option("--seconds", type=click.FloatRange(0.2, 600), default=1.5, show_default=True, help="Length of one load.")
+@click.option("--outstanding", default="1,64,512", show_default=True, help="Proposals in flight, comma-separated.")
+@click.option(
+    "--strikes",
+    type=click.IntRange(0, 100),
+    default=20,
+    show_default=True,
+    help="Leaders to kill, as many to cut off, and as many to stop.",
+)
+@click.option(
+    "--peers/--no-peers",
+    default=True,
+    show_default=True,
+    help="Measure etcd and PySyncObj in the same rounds. Missing system packages are listed, not installed.",
+)
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path),
+    default=Path("out/bench/raft.json"),
+    show_default=True,
+    help="Where the result goes.",
+)
+@docs_option
+@output_option
+def raft(
+    runs: int, seconds: float, outstanding: str, strikes: int, peers: bool, out: Path, docs: Path | None, output: str
+) -> int:
+    """Measure durable writes, linearizable reads and leader failover on three replicas, next to etcd."""
+    from benchmarks.raft.report import markdown_table
+    from benchmarks.raft.run import Peers, run_bench
+    from benchmarks.raft.setup import prepare
+
+    depths = _numbers("--outstanding", outstanding, 1024)
+
+    async def measure() -> dict[str, Any]:
+        with TemporaryDirectory(prefix="skerry-peers-") as place:
+            found = await prepare(Path(place), progress) if peers else Peers()
+            progress(f"{runs} rounds with loads of {seconds:g} s, then {strikes} leaders killed, cut off and stopped")
+            return await run_bench(runs=runs, seconds=seconds, outstanding=depths, strikes=strikes, peers=found)
+
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no member of a peer outlives this
+    result = asyncio.run(measure())
+    out.parent.mkdir(parents=True, exist_ok=True)
+    out.write_text(json.dumps({"v": 1, **result}, indent=1) + "\n", encoding="utf-8")
+    table = markdown_table(result)
+    if docs is not None:
+        rewrite_table(docs, "bench raft", table)
+    print_json(result) if output == "json" else print(table)
+    return 0
+
+
+@bench.command()
+@click.option("--runs", type=click.IntRange(1, 100), default=5, show_default=True, help="Rounds; the median counts.")
+@click.option(
+    "--allocations", type=click.IntRange(1, 1_000_000), default=100_000, show_default=True, help="Size of the state."
+)
+@click.option("--nodes", type=click.IntRange(1, 10_000), default=1_000, show_default=True, help="Nodes they run on.")
+@click.option("--jobs", default="1,1000", show_default=True, help="In how many jobs, comma-separated.")
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path),
+    default=Path("out/bench/state.json"),
+    show_default=True,
+    help="Where the result goes.",
+)
+@docs_option
+@output_option
+def state(runs: int, allocations: int, nodes: int, jobs: str, out: Path, docs: Path | None, output: str) -> int:
+    """Measure snapshotting and restoring a large state."""
+    from benchmarks.state import markdown_table, run_bench
+
+    counts = _numbers("--jobs", jobs, allocations)
+    results = []
+    for count in counts:
+        progress(f"{allocations} allocations in {count} jobs on {nodes} nodes, {runs} rounds")
+        results.append(run_bench(allocations=allocations, nodes=nodes, jobs=count, runs=runs))
+    out.parent.mkdir(parents=True, exist_ok=True)
+    out.write_text(json.dumps({"v": 1, "results": results}, indent=1) + "\n", encoding="utf-8")
+    table = markdown_table(results)
+    if docs is not None:
+        rewrite_table(docs, "bench state", table)
+    print_json({"results": results}) if output == "json" else print(table)
+    return 0
+
+
+def _numbers(option: str, text: str, most: int) -> list[int]:
+    """Parse a comma-separated list of numbers from 1 to `most`. Raises UsageError."""
+    try:
+        numbers = [int(part) for part in text.split(",")]
+    except ValueError:
+        raise UsageError(f"{option} {text} is not a list of numbers", hint="such as 1,64") from None
+    if min(numbers) < 1 or max(numbers) > most:
+        raise UsageError(f"{option} takes numbers from 1 to {most}", hint="such as 1,64")
+    return numbers
+
+
+@bench.command()
+@click.option(
+    "--nodes", type=click.Path(path_type=Path), required=True, help="List of nodes: sn,cpu_milli,memory_mib,gpu,model."
+)
+@click.option(
+    "--pods",
+    type=click.Path(path_type=Path),
+    required=True,
+    help="List of tasks: name,cpu_milli,memory_mib,num_gpu,gpu_milli, and perhaps gpu_spec.",
+)
+@click.option(
+    "--policy",
+    default="fragmentation",
+    show_default=True,
+    help="Placement profile: fragmentation (or fgd), binpack, spread or balanced.",
+)
+@click.option("--seeds", type=click.IntRange(1, 1000), default=3, show_default=True, help="Orders of arrival.")
+@output_option
+def openb(nodes: Path, pods: Path, policy: str, seeds: int, output: str) -> int:
+    """Measure GPU allocation under a placement policy, on lists in the format of Alibaba's openb trace.
+
+    Tasks arrive in random order until they have requested 130 % of the GPUs. Allocation is measured at the end, and
+    fragmentation when 100 % have been requested.
+    """
+    from benchmarks.openb.lists import read_lists
+    from benchmarks.openb.run import POLICIES, published, run_bench
+
+    if policy not in POLICIES:
+        raise UsageError(f"--policy {policy} is not known", hint=f"one of {', '.join(POLICIES)}")
+    lists = read_lists(nodes, pods)
+    progress(f"{len(lists.tasks)} tasks listed for {len(lists.nodes)} nodes, {seeds} seeds")
+    result = run_bench(lists, policy, seeds)
+    others = published(pods)
+    if output == "json":
+        print_json({**result, "published": others})
+        return 0
+    print_table(
+        ("figure", "mean", "std"), [(name, *row.values()) for name, row in result.items() if isinstance(row, dict)]
+    )
+    for name, row in (others or {}).items():
+        print(f"published {name}: {', '.join(f'{policy} {value}' for policy, value in row.items())}")
+    return 0
+
+
+@bench.command()
+@click.option("--nodes", type=click.IntRange(1, 50_000), default=10_000, show_default=True, help="Size of the cluster.")
+@click.option(
+    "--allocations", type=click.IntRange(1_000, 900_000), default=500_000, show_default=True, help="To be placed."
+)
+@click.option(
+    "--classes", type=click.IntRange(1, 1_000), default=200, show_default=True, help="Distinct requests, by Zipf's law."
+)
+@click.option("--runs", type=click.IntRange(1, 100), default=1, show_default=True, help="Rounds; the median counts.")
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path),
+    default=Path("out/bench/place.json"),
+    show_default=True,
+    help="Where the result goes.",
+)
+@docs_option
+@output_option
+def place(nodes: int, allocations: int, classes: int, runs: int, out: Path, docs: Path | None, output: str) -> int:
+    """Measure the planner's throughput, latency and memory."""
+    from benchmarks.place.run import markdown_table, run_bench
+
+    result = run_bench(nodes=nodes, allocations=allocations, classes=classes, runs=runs, say=progress)
+    out.parent.mkdir(parents=True, exist_ok=True)
+    out.write_text(json.dumps({"v": 1, **result}, indent=1) + "\n", encoding="utf-8")
+    table = markdown_table(result)
+    if docs is not None:
+        rewrite_table(docs, "bench place", table)
+    print_json(result) if output == "json" else print(table)
+    return 0
+
+
+@bench.command()
+@click.option("--owners", default="1,2,3", show_default=True, help="How many replicas place, comma-separated.")
+@click.option("--seconds", type=click.FloatRange(1, 600), default=8, show_default=True, help="Length of one load.")
+@click.option(
+    "--rate", type=click.FloatRange(1, 100_000), default=800, show_default=True, help="Placements offered a second."
+)
+@click.option("--callers", type=click.IntRange(1, 1_000), default=64, show_default=True, help="Jobs kept waiting.")
+@click.option("--nodes", type=click.IntRange(1, 5_000), default=100, show_default=True, help="Nodes with a session.")
+@click.option(
+    "--stuck",
+    type=click.IntRange(0, 50_000),
+    default=0,
+    show_default=True,
+    help="Unschedulable jobs that stay pending.",
+)
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path),
+    default=Path("out/bench/submit.json"),
+    show_default=True,
+    help="Where the result goes.",
+)
+@docs_option
+@output_option
+def submit(
+    owners: str,
+    seconds: float,
+    rate: float,
+    callers: int,
+    nodes: int,
+    stuck: int,
+    out: Path,
+    docs: Path | None,
+    output: str,
+) -> int:
+    """Measure the path from HTTP submission to committed placement on three replica processes.
+
+    A closed loop measures peak throughput and an open loop measures latency. Then the leader is killed.
+    """
+    from benchmarks.submit.run import markdown_table, run_bench
+
+    counts = _numbers("--owners", owners, 3)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
+    result = asyncio.run(
+        run_bench(owners=counts, seconds=seconds, per_s=rate, callers=callers, nodes=nodes, stuck=stuck, say=progress)
+    )
+    out.parent.mkdir(parents=True, exist_ok=True)
+    out.write_text(json.dumps({"v": 1, **result}, indent=1) + "\n", encoding="utf-8")
+    table = markdown_table(result)
+    if docs is not None:
+        rewrite_table(docs, "bench submit", table)
+    print_json(result) if output == "json" else print(table)
+    return 0
+
+
+def rewrite_table(document: Path, name: str, table: str) -> None:
+    """Replace the text between the markers of `name` in `document`.
+
+    Raises:
+        UsageError: The document lacks the markers.
+    """
+    begin, end = f"<!-- begin {name} -->\n", f"<!-- end {name} -->"
+    text = document.read_text(encoding="utf-8")
+    before, found, rest = text.partition(begin)
+    _, found_end, after = rest.partition(end)
+    if not found or not found_end:
+        raise UsageError(f"{document} has no markers {begin.strip()} and {end}", hint="add both, each on its line")
+    document.write_text(before + begin + table.strip() + "\n" + end + after, encoding="utf-8")
+
+
+def main(arguments: list[str]) -> int:
+    """Run the command line and return its exit code."""
+    return root.run(arguments, bench, "python -m benchmarks")
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,1 @@
+"""GPU packing on Alibaba's openb trace."""

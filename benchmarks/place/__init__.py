@@ -1,0 +1,1 @@
+"""Planner throughput on a large cluster."""

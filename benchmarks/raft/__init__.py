@@ -1,0 +1,1 @@
+"""Raft throughput, latency and failover."""

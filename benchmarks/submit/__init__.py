@@ -1,0 +1,1 @@
+"""Latency and throughput from job submission to committed placement."""

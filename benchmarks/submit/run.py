@@ -1,0 +1,368 @@
+"""Measure the path from HTTP submission to committed placement on three replicas with durable logs.
+
+Jobs have 1 to 50 allocations. The closed loop keeps a fixed number of jobs pending. The open loop submits at a fixed
+rate and measures latency from the scheduled submission time. A placement counts when it appears in the leader's event
+stream. One load kills the leader, and every acknowledged job must still be placed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from itertools import pairwise
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+import aiohttp
+import msgspec
+import numpy as np
+from msgspec import Struct
+
+from benchmarks.machine import OtherLoad, machine
+from benchmarks.submit.cluster import REPLICAS, Cluster
+from benchmarks.submit.replica import Reading
+
+SIZE_MAX: Final = 50
+SIZE_MEAN: Final = (1 + SIZE_MAX) / 2
+WARM_S: Final = 2.0
+LATE_S: Final = 15.0
+"""An allocation that is placed later than this counts as not placed."""
+RETRY_S: Final = 0.05
+CLOG_CALLERS: Final = 64
+CLOG_CPUS: Final = 1_000_000
+"""CPUs requested by each blocking job. Only one such job fits on a node."""
+CLOG_KINDS: Final = 50
+"""Number of distinct requests among the blocking jobs."""
+
+
+class Submitted:
+    """The progress of one submitted job. Times are monotonic seconds.
+
+    Attributes:
+        due_s: Scheduled submission time.
+        size: Number of allocations.
+        placed_s: When each allocation was placed.
+        all_placed: Set once every allocation is placed.
+    """
+
+    def __init__(self, due_s: float, size: int) -> None:
+        self.due_s = due_s
+        self.size = size
+        self.acknowledged = False
+        self.placed_s: list[float] = []
+        self.all_placed = asyncio.Event()
+
+
+class _Change(Struct):
+    """The fields of an event that the benchmark reads."""
+
+    k: str
+    index: int = 0
+    do: str = ""
+    job: str = ""
+
+
+class LoadGenerator:
+    """Submit jobs whose names start with `name`, and record when they are placed."""
+
+    def __init__(self, cluster: Cluster, name: str) -> None:
+        self.jobs: dict[str, Submitted] = {}
+        self._cluster = cluster
+        self._name = name
+        self._rng = Random(name)  # noqa: S311  sizes and pauses, no secrets
+        self._decoder = msgspec.json.Decoder(_Change)
+        self._number = 0
+
+    @asynccontextmanager
+    async def following(self, replica: str) -> AsyncIterator[None]:
+        """Record placements from a replica's event stream while the block runs."""
+        task = asyncio.create_task(self._follow(replica))
+        try:
+            yield
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    async def _follow(self, replica: str) -> None:
+        async with self._cluster.http.get(self._cluster.apis[replica] + "/v1/events", timeout=_ENDLESS) as answer:
+            async for line in answer.content:
+                change = self._decoder.decode(line)
+                assert change.k != "dropped", "this process reads too slowly"
+                if change.do == "bind" and (job := self.jobs.get(change.job)) is not None:
+                    job.placed_s.append(time.monotonic())
+                    if len(job.placed_s) >= job.size:
+                        job.all_placed.set()
+
+    async def submit(self, due_s: float, job_file: Mapping[str, Any] | None = None) -> Submitted:
+        """Submit one job, retrying until a replica acknowledges it or `LATE_S` has passed."""
+        self._number += 1
+        name, size = f"{self._name}-{self._number}", self._rng.randint(1, SIZE_MAX)
+        job = self.jobs[f"default/{name}"] = Submitted(due_s, size)
+        wanted = {**(job_file or _JOB), "name": name, "replicas": size}
+        body = msgspec.json.encode({"job": wanted, "request_id": name})
+        turn = self._number
+        while time.monotonic() < due_s + LATE_S:
+            turn += 1
+            url = self._cluster.apis[REPLICAS[turn % len(REPLICAS)]] + "/v1/jobs"
+            try:
+                async with self._cluster.http.post(url, data=body, headers=_JSON) as answer:
+                    await answer.read()
+                    if answer.status < 300:
+                        job.acknowledged = True
+                        return job
+                    assert answer.status >= 500 or answer.status == 429, await answer.text()
+            except (aiohttp.ClientError, TimeoutError):
+                pass
+            await asyncio.sleep(RETRY_S)
+        return job
+
+    async def submit_blockers(self, count: int) -> None:
+        """Submit `count` jobs so large that one fits on each node and the rest stay pending."""
+        left = iter(range(count))
+
+        async def caller() -> None:
+            for number in left:
+                requests = {"cpu": str(CLOG_CPUS + number % CLOG_KINDS), "memory": "1Mi"}
+                await self.submit(time.monotonic(), {**_JOB, "resources": {"requests": requests}})
+
+        async with asyncio.TaskGroup() as group:
+            for _ in range(CLOG_CALLERS):
+                group.create_task(caller())
+
+    async def closed_loop(self, callers: int, seconds: float) -> None:
+        """A closed load: each caller submits the next job once all of its last one is placed."""
+        end_s = time.monotonic() + seconds
+
+        async def caller() -> None:
+            while (now_s := time.monotonic()) < end_s:
+                job = await self.submit(now_s)
+                with suppress(TimeoutError):  # then it counts as not placed
+                    async with asyncio.timeout(LATE_S):
+                        await job.all_placed.wait()
+
+        async with asyncio.TaskGroup() as group:
+            for _ in range(callers):
+                group.create_task(caller())
+
+    async def open_loop(self, per_s: float, seconds: float) -> None:
+        """Submit Poisson arrivals at `per_s` placements a second. Return when all are placed or late."""
+        due_s = time.monotonic()
+        end_s = due_s + seconds
+        async with asyncio.TaskGroup() as group:
+            while (due_s := due_s + self._rng.expovariate(per_s / SIZE_MEAN)) < end_s:
+                await asyncio.sleep(due_s - time.monotonic())
+                group.create_task(self.submit(due_s))
+        waiting = [asyncio.create_task(job.all_placed.wait()) for job in self.jobs.values()]
+        _, late = await asyncio.wait(waiting, timeout=max(0.0, end_s + LATE_S - time.monotonic()))
+        for task in late:
+            task.cancel()
+
+
+_ENDLESS: Final = aiohttp.ClientTimeout(total=None)
+_JSON: Final = {"Content-Type": "application/json"}
+_JOB: Final = {
+    "kind": "batch",
+    "command": ["/bin/true"],
+    "resources": {"requests": {"cpu": "10m", "memory": "1Mi"}},
+}
+
+
+async def run_bench(
+    *, owners: list[int], seconds: float, per_s: float, callers: int, nodes: int, stuck: int, say: Callable[[str], None]
+) -> dict[str, Any]:
+    """Measure each number of shard owners, then a leader failure, then with every callback timed.
+
+    Args:
+        owners: Numbers of replicas that place jobs. The last two loads use the last number.
+        seconds: Duration of one load.
+        per_s: Placements per second offered by the open loop.
+        callers: Concurrency of the closed loop.
+        nodes: Number of nodes with a session.
+        stuck: Number of unschedulable jobs that stay pending throughout.
+        say: Receives progress messages.
+    """
+    shards = {}
+    for count in owners:
+        say(f"{count} of 3 replicas place: {per_s:g} placements a second, then {callers} jobs waiting")
+        async with _cluster(count, nodes, stuck) as cluster:
+            offered = await _measured(
+                cluster, "open", lambda driver: driver.open_loop(per_s, WARM_S + seconds), seconds
+            )
+            closed = await _measured(
+                cluster, "closed", lambda driver: driver.closed_loop(callers, WARM_S + seconds), seconds
+            )
+        shards[str(count)] = {"closed": closed, "open": offered}
+    say(f"{per_s:g} placements a second, and the leader is killed")
+    async with _cluster(owners[-1], nodes, stuck) as cluster:
+        killed = await _killed(cluster, per_s, seconds)
+    say(f"{callers} jobs waiting, and every step of the event loops is timed")
+    async with _cluster(owners[-1], nodes, stuck, steps=True) as cluster:
+        timed = await _measured(
+            cluster, "closed", lambda driver: driver.closed_loop(callers, WARM_S + seconds), seconds
+        )
+    environment = {
+        **machine(),
+        "nodes": nodes,
+        "stuck": stuck,
+        "seconds": seconds,
+        "offered_per_s": per_s,
+        "callers": callers,
+    }
+    return {"environment": environment, "owners": shards, "leader_killed": killed, "steps_timed": timed}
+
+
+@asynccontextmanager
+async def _cluster(owners: int, nodes: int, stuck: int, *, steps: bool = False) -> AsyncIterator[Cluster]:
+    with TemporaryDirectory(prefix="skerry-bench-") as place:
+        async with Cluster(Path(place), owners=owners, nodes=nodes, steps=steps) as cluster:
+            await LoadGenerator(cluster, "stuck").submit_blockers(stuck)
+            yield cluster
+
+
+async def _measured(
+    cluster: Cluster, name: str, load: Callable[[LoadGenerator], Awaitable[None]], seconds: float
+) -> dict[str, Any]:
+    """Run one load. The warm-up counts only for CPU time, conflicts and rejections."""
+    leader, driver = await cluster.leader(), LoadGenerator(cluster, name)
+    before = await cluster.outcomes()
+    async with driver.following(leader):
+        foreign, used, began_s = OtherLoad(cluster.pids), cluster.cpu_s(), time.monotonic() + WARM_S
+        await load(driver)
+        spent = cluster.cpu_s()
+    placed = sum(len(job.placed_s) for job in driver.jobs.values())
+    return {
+        **_figures(list(driver.jobs.values()), began_s, seconds),
+        **_conflicts(await cluster.outcomes() - before),
+        **_loop_latency([cluster.readings(name, began_s, began_s + seconds) for name in REPLICAS]),
+        "cpu_ms_per_placement": {
+            {leader: "leader"}.get(name, name): round(1e3 * (now - used[name]) / placed, 3)
+            for name, now in spent.items()
+        },
+        "others_share": round(foreign.share(), 2),
+    }
+
+
+def _figures(jobs: Sequence[Submitted], began_s: float, seconds: float) -> dict[str, float]:
+    """Compute throughput and latency within the measurement window."""
+    counted = [job for job in jobs if began_s <= job.due_s < began_s + seconds]
+    made = sum(began_s <= at < began_s + seconds for job in jobs for at in job.placed_s)
+    taken_ms = np.array([1e3 * (at - job.due_s) for job in counted for at in job.placed_s])
+    quantiles = np.quantile(taken_ms, [0.5, 0.95, 0.99]) if len(taken_ms) else np.full(3, np.inf)
+    return {
+        "placements_per_s": round(made / seconds, 1),
+        **{f"p{share}_ms": round(float(value), 2) for share, value in zip((50, 95, 99), quantiles, strict=True)},
+        "placed_share": len(taken_ms) / max(1, sum(job.size for job in counted)),
+    }
+
+
+def _conflicts(outcomes: Counter[str]) -> dict[str, float]:
+    """Return the shares of proposed placements that conflicted, and that were rejected."""
+    proposed = max(1, outcomes.total())
+    return {
+        "conflict_share": (outcomes["spare"] + outcomes["refused"]) / proposed,
+        "refused_share": outcomes["refused"] / proposed,
+    }
+
+
+def _loop_latency(replicas: Sequence[Sequence[Reading]]) -> dict[str, float]:
+    """Return the event loop latencies of the worst replica."""
+    replicas = [readings for readings in replicas if readings]
+    found = _tail("timer_late", [[late for each in readings for late in each.late_ms] for readings in replicas])
+    steps_ms = [[took / 1e6 for each in readings for took in each.steps_ns] for readings in replicas]
+    if all(steps_ms):
+        used_ms = [1e3 * sum(each.used_s for each in readings) for readings in replicas]
+        found |= _tail("step", steps_ms)
+        found["in_steps_share"] = min(sum(each) / used for each, used in zip(steps_ms, used_ms, strict=True))
+    return found
+
+
+def _tail(name: str, replicas_ms: Sequence[Sequence[float]]) -> dict[str, float]:
+    return {
+        f"{name}_p99_ms": round(max(float(np.quantile(each, 0.99)) for each in replicas_ms), 2),
+        f"{name}_max_ms": round(max(map(max, replicas_ms)), 2),
+    }
+
+
+async def _killed(cluster: Cluster, per_s: float, seconds: float) -> dict[str, Any]:
+    """Kill the leader halfway through an open-loop load, and observe from another replica."""
+    leader = await cluster.leader()
+    witness = next(name for name in REPLICAS if name != leader)
+    driver = LoadGenerator(cluster, "killed")
+    async with driver.following(witness), asyncio.TaskGroup() as group:
+        began_s = time.monotonic()
+        group.create_task(driver.open_loop(per_s, seconds))
+        await asyncio.sleep(seconds / 2)
+        await cluster.kill(leader)
+    acknowledged = {name: job for name, job in driver.jobs.items() if job.acknowledged}
+    there = {job["job"]: job for job in (await cluster.get(witness, "/v1/jobs"))["jobs"]}
+    moments = sorted(at for job in driver.jobs.values() for at in job.placed_s)
+    return {
+        **_figures(list(driver.jobs.values()), began_s, seconds),
+        "acknowledged_jobs": len(acknowledged),
+        "lost_jobs": sum(name not in there or not job.all_placed.is_set() for name, job in acknowledged.items()),
+        "longest_pause_ms": round(1e3 * max(after - at for at, after in pairwise(moments)), 1),
+    }
+
+
+_ROWS: Final = {
+    "placements_per_s": "placements a second",
+    "p50_ms": "submission to committed placement, p50, ms",
+    "p95_ms": "… p95, ms",
+    "p99_ms": "… p99, ms",
+    "placed_share": "placed, of what was submitted",
+    "conflict_share": "conflicts, of the placements proposed",
+    "refused_share": "… refused, since no spare would do",
+    "step_p99_ms": "event loop held by one step, p99, ms",
+    "step_max_ms": "… longest, ms",
+    "in_steps_share": "… of the loop's processor time, in timed steps",
+    "timer_late_p99_ms": "a timer is served late, p99, ms",
+    "timer_late_max_ms": "… at most, ms",
+    "acknowledged_jobs": "jobs acknowledged",
+    "lost_jobs": "of these lost",
+    "longest_pause_ms": "longest time without a placement, ms",
+}
+
+
+def markdown_table(result: dict[str, Any]) -> str:
+    """Format the result for `docs/benchmarks.md`."""
+    at = result["environment"]
+    columns = {}
+    for count, found in result["owners"].items():
+        columns[f"{count} of 3 place, {at['callers']} jobs waiting"] = found["closed"]
+        columns[f"{count} of 3 place, {at['offered_per_s']:g}/s offered"] = found["open"]
+    columns["the same, leader killed"] = result["leader_killed"]
+    columns[f"{at['callers']} jobs waiting, steps timed"] = result["steps_timed"]
+    lines = [f"| figure | {' | '.join(columns)} |", "| --- |" + " ---: |" * len(columns)]
+    for name, words in _ROWS.items():
+        lines.append(f"| {words} | {' | '.join(_shown(name, found) for found in columns.values())} |")
+    lines.append(f"| CPU ms a placement | {' | '.join(map(_cpu_shown, columns.values()))} |")
+    shares = [found["others_share"] for row in result["owners"].values() for found in row.values()]
+    sentences = (
+        f"{at['nodes']} nodes with a session each, {at['stuck']:,} other jobs that wait for room, "
+        f"jobs of 1 to {SIZE_MAX}, loads of {at['seconds']:g} s "
+        f"({at['cpu']}, {at['cpus']} processors, Python {at['python']}). "
+        f"Others used {min(shares):.0%} to {max(shares):.0%} of the machine."
+    )
+    return "\n".join([*lines, "", sentences])
+
+
+def _shown(name: str, found: Mapping[str, Any]) -> str:
+    value = found.get(name)
+    if value is None:
+        return ""
+    return (
+        f"{value:.2%}"
+        if name.endswith("_share")
+        else f"{value:,.0f}"
+        if value >= 100 or isinstance(value, int)
+        else f"{value:.1f}"
+    )
+
+
+def _cpu_shown(found: Mapping[str, Any]) -> str:
+    return " · ".join(f"{name} {used:.2f}" for name, used in found.get("cpu_ms_per_placement", {}).items())

@@ -1,0 +1,1 @@
+"""Backends that apply a scenario's faults to a cluster."""

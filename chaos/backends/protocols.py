@@ -1,0 +1,112 @@
+"""The interfaces through which a scenario controls a cluster: its API, links, processes and trace.
+
+There are two implementations: one for real processes and one for the simulator.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+from msgspec import Struct
+
+from chaos.backends.links import LinkMatrix, Pair
+
+
+class NotSent(ConnectionError):
+    """The request definitely did not reach a replica."""
+
+
+class NoResponse(ConnectionError):
+    """The request got no response, so its outcome is unknown. `code` names the failure."""
+
+    def __init__(self, code: str) -> None:
+        super().__init__(code)
+        self.code = code
+
+
+class ApiResponse(Struct, frozen=True):
+    """An API response. `document` is the decoded JSON body."""
+
+    status: int
+    document: Any
+
+
+class Emitter(Protocol):
+    """A sink for trace events."""
+
+    def emit(self, kind: str, /, **fields: Any) -> object:
+        """Record one event."""
+        ...
+
+
+class Api(Protocol):
+    """A client for the APIs of all replicas."""
+
+    @property
+    def replicas(self) -> tuple[str, ...]:
+        """The replica IDs, sorted."""
+        ...
+
+    async def request(self, replica: str, path: str, *, body: Any = None, timeout_s: float) -> ApiResponse:
+        """Send a GET request, or a POST if `body` is given.
+
+        Raises:
+            NotSent: The connection could not be established.
+            NoResponse: The request may or may not have taken effect.
+        """
+        ...
+
+
+class Links(Protocol):
+    """Fault injection on directed links. `fault` is an ID to pass to `heal`."""
+
+    async def matrix(self) -> LinkMatrix:
+        """Return the links that exist."""
+        ...
+
+    async def cut(self, fault: str, pairs: Sequence[Pair]) -> None:
+        """Block all traffic on these links until `heal`."""
+        ...
+
+    async def delay(self, fault: str, pairs: Sequence[Pair], *, latency_ms: int, jitter_ms: int) -> None:
+        """Delay messages on these links until `heal`."""
+        ...
+
+    async def heal(self, fault: str) -> None:
+        """Undo the fault with this ID."""
+        ...
+
+
+class Processes(Protocol):
+    """Control of the cluster's processes, which are named by ID (``n1``, ``a2``)."""
+
+    async def kill(self, name: str) -> None:
+        """Send SIGKILL and wait for the process to exit."""
+        ...
+
+    async def start(self, name: str) -> None:
+        """Start a process that is not running."""
+        ...
+
+    async def pause(self, name: str) -> None:
+        """Send SIGSTOP."""
+        ...
+
+    async def resume(self, name: str) -> object:
+        """Send SIGCONT."""
+        ...
+
+    async def pids(self) -> dict[str, int]:
+        """Return the PID of each running process, by name."""
+        ...
+
+
+class Backend(Struct, frozen=True):
+    """The handles that a scenario needs on one cluster."""
+
+    name: str
+    api: Api
+    links: Links
+    processes: Processes
+    tracer: Emitter

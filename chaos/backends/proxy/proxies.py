@@ -1,0 +1,461 @@
+"""Proxies and their registry: listeners, active toxics, byte counters, and ``fault`` and ``heal`` trace events."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from random import Random
+from typing import Any, Protocol
+
+import msgspec
+
+from chaos.backends.proxy.connection import Connection, Counters, Pipe
+from chaos.backends.proxy.toxics import (
+    STAGES,
+    STREAMS,
+    BadRequest,
+    ProxySpec,
+    Stream,
+    Toxic,
+    check_attributes,
+    check_toxicity,
+    parse_address,
+    parse_proxy,
+    parse_toxic,
+)
+
+CONNECTIONS_MAX = 1024
+"""Maximum connections per proxy. Further ones are closed immediately."""
+TOXICS_MAX = 64
+ACCEPTS_AT_ONCE = 64
+BACKLOG = 512
+
+
+class Emitter(Protocol):
+    """Receives trace events."""
+
+    def emit(self, kind: str, /, **fields: Any) -> object:
+        """Record one event."""
+        ...
+
+
+class _ActiveFault:
+    """An active fault: its ID, and the byte counters when it began."""
+
+    def __init__(self, id: str, kind: str, forwarded: int, discarded: int) -> None:
+        self.id = id
+        self.kind = kind
+        self.forwarded = forwarded
+        self.discarded = discarded
+
+
+class Proxy:
+    """One proxy: a listener that forwards to one upstream address, through its toxics."""
+
+    def __init__(self, spec: ProxySpec, emitter: Emitter, rng: Random, run_id: str) -> None:
+        self.spec = spec
+        self.toxics: dict[str, Toxic] = {}
+        self.counters: dict[Stream, Counters] = {stream: Counters() for stream in STREAMS}
+        self.connections_total = 0
+        self.refused_total = 0
+        self._emitter = emitter
+        self._rng = rng
+        self._run_id = run_id
+        self._active_faults: dict[str, _ActiveFault] = {}
+        self._fault_count = 0
+        self._connections: dict[int, Connection] = {}
+        self._dials: set[asyncio.Task[None]] = set()
+        self._listener: socket.socket | None = None
+
+    # -- the listener ---------------------------------------------------------------------
+
+    async def open(self) -> None:
+        """Listen; raises OSError when the address is taken."""
+        if self._listener is not None:
+            return
+        loop = asyncio.get_running_loop()
+        host, port = parse_address(self.spec.listen, "listen")
+        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        family, kind, protocol, _, where = found[0]
+        listener = socket.socket(family, kind, protocol)
+        try:
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listener.setblocking(False)
+            listener.bind(where)
+            listener.listen(BACKLOG)
+        except BaseException:
+            listener.close()
+            raise
+        self._listener = listener
+        self.spec.listen = _text_address(listener)
+        loop.add_reader(listener, self._accept)
+
+    def close(self) -> None:
+        """Stop listening and drop every connection."""
+        if self._listener is not None:
+            asyncio.get_running_loop().remove_reader(self._listener)
+            self._listener.close()
+            self._listener = None
+        for task in list(self._dials):
+            task.cancel()
+        self.drop_connections()
+
+    def drop_connections(self) -> None:
+        """Close every open connection."""
+        for connection in list(self._connections.values()):
+            connection.close()
+
+    async def wait_closed(self) -> None:
+        """Wait for cancelled dials to finish."""
+        await asyncio.gather(*self._dials, return_exceptions=True)
+
+    def _accept(self) -> None:
+        loop = asyncio.get_running_loop()
+        for _ in range(ACCEPTS_AT_ONCE):
+            if self._listener is None:
+                return
+            try:
+                client, _ = self._listener.accept()
+            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+                return
+            except OSError:  # out of file descriptors: pause accepting briefly
+                listener = self._listener
+                loop.remove_reader(listener)
+                loop.call_later(0.1, self._resume_accepting, listener)
+                return
+            if len(self._connections) >= CONNECTIONS_MAX:
+                self.refused_total += 1
+                client.close()
+                continue
+            self._open_connection(loop, client)
+
+    def _resume_accepting(self, listener: socket.socket) -> None:
+        if self._listener is listener:
+            asyncio.get_running_loop().add_reader(listener, self._accept)
+
+    def _open_connection(self, loop: asyncio.AbstractEventLoop, client: socket.socket) -> None:
+        connection = Connection(loop, client, self.counters, self._on_connection_closed)
+        self._connections[id(connection)] = connection
+        self.connections_total += 1
+        for toxic in self.toxics.values():
+            self._attach_toxic(connection, toxic)
+        task = loop.create_task(connection.run(parse_address(self.spec.upstream, "upstream")))
+        self._dials.add(task)
+        task.add_done_callback(self._dials.discard)
+
+    def _on_connection_closed(self, connection: Connection) -> None:
+        self._connections.pop(id(connection), None)
+
+    # -- toxics ---------------------------------------------------------------------------
+
+    def add_toxic(self, toxic: Toxic) -> None:
+        """Apply a toxic to all current and future connections. It is in effect when this returns."""
+        if len(self.toxics) >= TOXICS_MAX:
+            raise BadRequest(f"a proxy has at most {TOXICS_MAX} toxics")
+        self.toxics[toxic.name] = toxic
+        discarded = self._totals(toxic.stream)[1]  # the fault's discard count starts here
+        for connection in list(self._connections.values()):
+            self._attach_toxic(connection, toxic)
+        self._emit_toxic_fault(toxic)
+        self._active_faults[toxic.name].discarded = discarded
+
+    def update_toxic(self, toxic: Toxic, attributes: dict[str, int], toxicity: float) -> None:
+        """Update a toxic. If its toxicity changed, redraw which open connections it affects."""
+        redraw = toxicity != toxic.toxicity
+        self._emit_heal(toxic.name)
+        toxic.attributes, toxic.toxicity = attributes, toxicity
+        for connection in list(self._connections.values()):
+            if redraw:
+                self._detach_toxic(connection, toxic)
+                if not connection.closed:
+                    self._attach_toxic(connection, toxic)
+                continue
+            for stage in connection.pipes[toxic.stream].stages():
+                if stage.toxic is toxic:
+                    stage.update()
+        self._emit_toxic_fault(toxic)
+
+    def remove_toxic(self, name: str) -> None:
+        """Remove a toxic. Blackholed connections are closed, so that peers reconnect."""
+        toxic = self.toxics[name]
+        traffic = self._traffic_since(self._active_faults[name], toxic.stream)
+        for connection in list(self._connections.values()):
+            self._detach_toxic(connection, toxic)
+        self._emit_heal(name, traffic)
+        del self.toxics[name]
+
+    def _attach_toxic(self, connection: Connection, toxic: Toxic) -> None:
+        if toxic.toxicity < 1 and self._rng.random() >= toxic.toxicity:
+            return
+        pipe: Pipe = connection.pipes[toxic.stream]
+        stage = STAGES[toxic.type](toxic, asyncio.get_running_loop(), self._rng, pipe)
+        pipe.add(stage, blackhole=toxic.is_blackhole())
+
+    def _detach_toxic(self, connection: Connection, toxic: Toxic) -> None:
+        pipe = connection.pipes[toxic.stream]
+        for stage in pipe.stages():
+            if stage.toxic is toxic:
+                pipe.remove(stage)
+
+    # -- enabled --------------------------------------------------------------------------
+
+    async def set_enabled(self, enabled: bool) -> None:
+        """Enable or disable the listener. Raises OSError if the port has been taken in the meantime."""
+        if enabled == self.spec.enabled:
+            return
+        if enabled:
+            await self.open()
+            self.spec.enabled = True
+            self._emit_heal("")
+        else:
+            self.spec.enabled = False
+            self.close()
+            self._emit_fault("", "down", {}, None)
+
+    # -- the trace ------------------------------------------------------------------------
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the proxy as the API's JSON object."""
+        spec: dict[str, Any] = msgspec.to_builtins(self.spec)
+        return spec | {"toxics": [toxic.to_json() for toxic in self.toxics.values()]}
+
+    def counters_json(self) -> dict[str, Any]:
+        """Return the byte and connection counters as a JSON object."""
+        streams = {stream: counters.to_json() for stream, counters in self.counters.items()}
+        numbers = {
+            "connections": len(self._connections),
+            "connections_total": self.connections_total,
+            "refused_total": self.refused_total,
+        }
+        return streams | numbers
+
+    def end_faults(self) -> None:
+        """Emit a ``heal`` event for every active fault, before the proxy is deleted."""
+        for name in list(self._active_faults):
+            self._emit_heal(name)
+
+    def _emit_toxic_fault(self, toxic: Toxic) -> None:
+        args = dict(toxic.attributes) | {"toxicity": toxic.toxicity}
+        self._emit_fault(toxic.name, toxic.type, args, toxic.stream)
+
+    def _emit_fault(self, name: str, kind: str, args: dict[str, Any], stream: Stream | None) -> None:
+        self._fault_count += 1
+        forwarded, discarded = self._totals(stream)
+        fault = _ActiveFault(f"{self.spec.name}#{self._run_id}.{self._fault_count}", kind, forwarded, discarded)
+        self._active_faults[name] = fault
+        self._emitter.emit(
+            "fault",
+            id=fault.id,
+            kind=kind,
+            target=self.spec.name,
+            args=args,
+            by=self._fault_source(name, stream),
+            counters={"bytes_forwarded": forwarded},
+        )
+
+    def _emit_heal(self, name: str, traffic: dict[str, int] | None = None) -> None:
+        fault = self._active_faults.pop(name, None)
+        if fault is None:
+            return
+        stream = self.toxics[name].stream if name in self.toxics else None
+        self._emitter.emit(
+            "heal",
+            id=fault.id,
+            kind=fault.kind,
+            target=self.spec.name,
+            by=self._fault_source(name, stream),
+            counters=traffic or self._traffic_since(fault, stream),
+        )
+
+    def _fault_source(self, name: str, stream: Stream | None) -> dict[str, Any]:
+        return {"proxy": self.spec.name, "toxic": name or None, "stream": stream or "both"}
+
+    def _totals(self, stream: Stream | None) -> tuple[int, int]:
+        counted = [self.counters[each] for each in STREAMS if stream in (None, each)]
+        return sum(each.forwarded for each in counted), sum(each.discarded for each in counted)
+
+    def _traffic_since(self, fault: _ActiveFault, stream: Stream | None) -> dict[str, int]:
+        forwarded, discarded = self._totals(stream)
+        return {
+            "bytes_forwarded": forwarded,
+            "bytes_since_fault": forwarded - fault.forwarded,
+            "bytes_discarded": discarded - fault.discarded,
+        }
+
+
+def _text_address(listener: socket.socket) -> str:
+    host, port = listener.getsockname()[:2]
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+PROXIES_MAX = 4096
+
+
+class NotFound(LookupError):
+    """No proxy or toxic has that name."""
+
+
+class AlreadyExists(ValueError):
+    """A proxy or toxic with that name already exists."""
+
+
+class Registry:
+    """All proxies of one server, by name.
+
+    Args:
+        emitter: Receives ``fault`` and ``heal`` trace events.
+        seed: Combined with a proxy's name to seed its RNG.
+        run_id: Makes fault IDs unique across server restarts.
+    """
+
+    def __init__(self, emitter: Emitter, *, seed: int | str = 0, run_id: str = "0") -> None:
+        self._emitter = emitter
+        self._seed = seed
+        self._run_id = run_id
+        self._proxies: dict[str, Proxy] = {}
+
+    def proxies(self) -> dict[str, Proxy]:
+        """Return all proxies in creation order."""
+        return self._proxies
+
+    def get(self, name: str) -> Proxy:
+        """Return a proxy. Raises NotFound."""
+        try:
+            return self._proxies[name]
+        except KeyError:
+            raise NotFound("proxy not found") from None
+
+    async def create(self, body: Any) -> Proxy:
+        """Create and open one proxy; raises BadRequest, Exists or OSError."""
+        spec = parse_proxy(body)
+        if spec.name in self._proxies:
+            raise AlreadyExists("proxy already exists")
+        return await self._create(spec)
+
+    async def _create(self, spec: ProxySpec) -> Proxy:
+        if len(self._proxies) >= PROXIES_MAX:
+            raise BadRequest(f"at most {PROXIES_MAX} proxies")
+        rng = Random(f"{self._seed}:{spec.name}")  # noqa: S311  repeatable on purpose
+        proxy = Proxy(spec, self._emitter, rng, self._run_id)
+        self._proxies[spec.name] = proxy
+        try:
+            if spec.enabled:
+                await proxy.open()
+        except BaseException:
+            del self._proxies[spec.name]
+            raise
+        return proxy
+
+    async def populate(self, body: Any) -> list[Proxy]:
+        """Create or replace the listed proxies. If one fails, delete those that this call created."""
+        if not isinstance(body, list):
+            raise BadRequest("populate takes a list of proxies")
+        specs = [parse_proxy(each) for each in body]
+        if len({spec.name for spec in specs}) != len(specs):
+            raise BadRequest("duplicate proxy name")
+        created: list[str] = []
+        result: list[Proxy] = []
+        try:
+            for spec in specs:
+                existing = self._proxies.get(spec.name)
+                if existing is not None and _same_addresses(existing.spec, spec):
+                    await existing.set_enabled(spec.enabled)
+                    result.append(existing)
+                    continue
+                if existing is not None:
+                    await self.delete(spec.name)
+                created.append(spec.name)
+                result.append(await self._create(spec))
+        except BaseException:
+            for name in created:
+                if name in self._proxies:
+                    await self.delete(name)
+            raise
+        return result
+
+    async def update(self, name: str, body: Any) -> Proxy:
+        """Update ``listen``, ``upstream`` or ``enabled``. Changing an address drops all connections."""
+        proxy = self.get(name)
+        if not isinstance(body, dict):
+            raise BadRequest("a proxy must be an object")
+        spec = proxy.spec
+        wanted = parse_proxy(
+            {
+                "name": name,
+                "listen": body.get("listen") or spec.listen,
+                "upstream": body.get("upstream") or spec.upstream,
+                "enabled": spec.enabled if body.get("enabled") is None else body["enabled"],
+            }
+        )
+        if not _same_addresses(spec, wanted):
+            proxy.close()
+            before = (spec.listen, spec.upstream)
+            spec.listen, spec.upstream = wanted.listen, wanted.upstream
+            if spec.enabled and wanted.enabled:
+                try:
+                    await proxy.open()
+                except OSError:
+                    spec.listen, spec.upstream = before
+                    await proxy.open()
+                    raise
+        await proxy.set_enabled(wanted.enabled)
+        return proxy
+
+    async def delete(self, name: str) -> None:
+        """Close and remove a proxy."""
+        proxy = self.get(name)
+        proxy.end_faults()
+        proxy.close()
+        del self._proxies[name]
+        await proxy.wait_closed()
+
+    async def reset(self) -> None:
+        """Enable every proxy and remove every toxic."""
+        for proxy in list(self._proxies.values()):
+            for toxic in list(proxy.toxics):
+                proxy.remove_toxic(toxic)
+            await proxy.set_enabled(True)
+
+    async def close(self) -> None:
+        """Close every proxy."""
+        for name in list(self._proxies):
+            await self.delete(name)
+
+    # -- toxics ---------------------------------------------------------------------------
+
+    def add_toxic(self, proxy_name: str, body: Any) -> Toxic:
+        """Add a toxic to a proxy. Raises NotFound, BadRequest or AlreadyExists."""
+        proxy = self.get(proxy_name)
+        toxic = parse_toxic(body)
+        if toxic.name in proxy.toxics:
+            raise AlreadyExists("toxic already exists")
+        proxy.add_toxic(toxic)
+        return toxic
+
+    def get_toxic(self, proxy_name: str, name: str) -> Toxic:
+        """Return a toxic. Raises NotFound."""
+        try:
+            return self.get(proxy_name).toxics[name]
+        except KeyError:
+            raise NotFound("toxic not found") from None
+
+    def update_toxic(self, proxy_name: str, name: str, body: Any) -> Toxic:
+        """Update a toxic's attributes and toxicity. Omitted values are unchanged."""
+        toxic = self.get_toxic(proxy_name, name)
+        if not isinstance(body, dict):
+            raise BadRequest("a toxic must be an object")
+        attributes = check_attributes(toxic.type, body.get("attributes"), toxic.attributes)
+        self.get(proxy_name).update_toxic(toxic, attributes, check_toxicity(body.get("toxicity", toxic.toxicity)))
+        return toxic
+
+    def remove_toxic(self, proxy_name: str, name: str) -> None:
+        """Remove a toxic. Raises NotFound."""
+        self.get_toxic(proxy_name, name)
+        self.get(proxy_name).remove_toxic(name)
+
+
+def _same_addresses(one: ProxySpec, other: ProxySpec) -> bool:
+    addresses = [
+        (parse_address(each.listen, "listen"), parse_address(each.upstream, "upstream")) for each in (one, other)
+    ]
+    return addresses[0] == addresses[1]

@@ -1,0 +1,424 @@
+"""Checkers for the processes that actually ran on nodes: capacity, double runs, orphans and unrequested stops.
+
+Simulated runs use the kernel's `run` events as ground truth: `began`, `ended` (main process) and `emptied` (last
+process). Real runs use the sandboxer's `start` and `exit`.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from chaos.checkers.base import Finding, Verdict
+from chaos.trace.attempts import Attempt, attempts, overlap_candidates, overlap_ms, powered_off
+from chaos.trace.capacity import Allocatable
+from chaos.trace.events import Event, Trace
+from chaos.trace.faults import FaultInterval, fault_intervals, timing_fault
+
+SHUTDOWN_NOTE = "sandboxer stops its workloads"
+"""The note that a sandboxer traces before it stops all workloads on shutdown."""
+GRANT_ACTIONS = ("grant", "renew")
+STOPPING_JOB = ("submit", "stop", "collect")
+STOPPING_NODE = ("lost", "state")
+OUT_OF_SERVICE = "skerry/out-of-service"
+"""The taint with which an operator asserts that a lost node's machine is off."""
+SURPLUS_STOP_S = 15.0
+"""Time allowed, on top of the grace period, for an election, a new agent session and delivery of the stop order."""
+
+
+def at_most_one_process(trace: Trace) -> Finding:
+    """Check that two attempts of an allocation never run at once, unless an operator declared the older node off.
+
+    An `on_disconnect: keep` allocation runs without a lease, so it is not replaced until its node returns.
+    An `on_disconnect: replace` attempt may overlap with one that was placed after its node was declared lost.
+    """
+    verdict = Verdict("at-most-one-process")
+    declared_off = _declared_off(trace)
+    for older, newer in overlap_candidates(trace):
+        if older.node in declared_off and declared_off[older.node].hlc < newer.started.hlc:
+            continue
+        overlap = overlap_ms(older, newer)
+        if overlap and _replaced_after_loss(trace, older, newer):
+            verdict.checked += 1
+            continue
+        if older.ended is None and not older.certain:
+            verdict.unknown(f"the end of {older.allocation} epoch {older.epoch} on {older.node} is not in the trace")
+            continue
+        timing = _voiding_fault(trace, older, newer) if overlap else None
+        if timing is not None:
+            verdict.unknown(f"{older.allocation} ran twice at once under {timing.kind}, which voids the guarantee")
+            continue
+        verdict.checked += 1
+        if overlap:
+            evidence = [event for event in (older.started, newer.started, older.ended) if event is not None]
+            verdict.violated(
+                f"{older.allocation} ran on {older.node} (epoch {older.epoch}) and on {newer.node} "
+                f"(epoch {newer.epoch}) at once, for {overlap} ms",
+                *evidence,
+            )
+    if verdict.checked == 0 and not verdict.undecided:
+        verdict.checked = sum(1 for found in attempts(trace).values() if len(found) == 1)
+    return verdict.finding("nothing ran")
+
+
+def _node_changes(trace: Trace) -> dict[tuple[str, str], list[Event]]:
+    """Return committed node changes by (node, action), in log order, each as first applied by any replica."""
+    found: dict[tuple[str, str], dict[int, Event]] = {}
+    for event in trace.kind("node"):
+        found.setdefault((event.text("node"), event.text("do")), {}).setdefault(event.number("index"), event)
+    return {key: [events[index] for index in sorted(events)] for key, events in found.items()}
+
+
+def _replaced_after_loss(trace: Trace, one: Attempt, other: Attempt) -> bool:
+    # Order by epoch: a disconnected node may start its copy after the replacement has started.
+    old, new = sorted((one, other), key=lambda attempt: attempt.epoch)
+    losses = trace.derive(_node_changes).get((old.node, "lost"), ())
+    return old.replaceable and any(old.epoch < loss.number("index") < new.epoch for loss in losses)
+
+
+def surplus_copy_stops(trace: Trace) -> Finding:
+    """An `on_disconnect: replace` attempt that was replaced stops soon after its node reconnects.
+
+    The deadline is the job's grace period plus `SURPLUS_STOP_S`. It restarts after every fault that could delay the
+    stop order.
+    """
+    verdict = Verdict("surplus-copy-stops")
+    binds: dict[str, list[Event]] = {}
+    for event in trace.kind("place"):
+        if event.f.get("do") == "bind":
+            binds.setdefault(event.text("allocation"), []).append(event)
+    grace_s: dict[str, int] = {}
+    for event in trace.kind("job"):
+        grace_s[event.text("job")] = max(event.number("grace_s"), grace_s.get(event.text("job"), 0))
+    for old in (attempt for found in attempts(trace).values() for attempt in found if attempt.replaceable):
+        bind = next((each for each in binds.get(old.allocation, ()) if each.number("epoch") > old.epoch), None)
+        if bind is None:
+            continue
+        registrations = trace.derive(_node_changes).get((old.node, "register"), ())
+        back = next((each for each in registrations if each.number("index") > bind.number("epoch")), None)
+        if back is None or old.end_ms < back.ms:
+            continue
+        allowed_s = SURPLUS_STOP_S + grace_s.get(old.allocation.rpartition(".")[0], 0)
+        deadline_s = _fault_free_until(trace, old.node, max(back.t, old.started.t), allowed_s)
+        overdue = (old.ended or trace.events[-1]).t > deadline_s
+        if not old.certain or (old.ended is None and not overdue):
+            verdict.unknown(f"the end of {old.allocation} epoch {old.epoch} on {old.node} is not in the trace")
+            continue
+        verdict.checked += 1
+        if overdue:
+            text = f"{old.allocation} (epoch {old.epoch}) was replaced, but still ran on {old.node}"
+            verdict.violated(f"{text} {deadline_s - back.t:.0f} s after it reconnected", old.started, bind, back)
+    return verdict.finding("no node reconnected with a surplus copy")
+
+
+def _fault_free_until(trace: Trace, node: str, since_s: float, length_s: float) -> float:
+    """Return the end of the first period of `length_s` after `since_s` without a fault on the node or a replica."""
+    for fault in trace.derive(fault_intervals):
+        relevant = not fault.nodes or any(map(fault.touches, (node, *trace.voters)))
+        if relevant and fault.overlaps(since_s, since_s + length_s):
+            since_s = fault.until_s
+    return since_s + length_s
+
+
+def _declared_off(trace: Trace) -> dict[str, Event]:
+    """Return, by node, the first event in which an operator declared it out of service or removed it."""
+    found: dict[str, Event] = {}
+    for event in trace.kind("node"):
+        off = any(str(taint).startswith(OUT_OF_SERVICE) for taint in event.sequence("taints"))
+        if off or event.f.get("do") == "removed":
+            found.setdefault(event.text("node"), event)
+    return found
+
+
+def _voiding_fault(trace: Trace, older: Attempt, newer: Attempt) -> FaultInterval | None:
+    """Return a timing fault on the older node or on any replica that voids the guarantee, if there is one."""
+    return timing_fault(trace, (older.node, *trace.voters), older.start_ms / 1000, newer.start_ms / 1000)
+
+
+def no_unrequested_stop(trace: Trace) -> Finding:
+    """Check that a node stops a workload only for a committed change, a deadline, lease expiry or shutdown."""
+    verdict = Verdict("no-unrequested-stop")
+    causes = _stop_causes(trace)
+    expired: dict[str, Event] = {}
+    timed_out: set[tuple[str, str, int]] = set()
+    shutdowns = [event for event in trace.kind("note") if event.text("text") == SHUTDOWN_NOTE]
+    reached = max((event.number("index") for event in trace.kind("apply")), default=0)
+    for event in trace.kind("run", "lease"):
+        if event.k == "lease":
+            _note_lease(event, expired)
+            continue
+        attempt = (event.n, event.text("allocation"), event.number("epoch"))
+        if event.f.get("do") == "timeout":
+            timed_out.add(attempt)
+        if event.f.get("do") not in ("stop", "fenced"):
+            continue
+        requested = event.f.get("do") == "stop" and (
+            _was_requested(event, causes) or _is_shutting_down(event, shutdowns)
+        )
+        if requested or event.n in expired or attempt in timed_out:
+            verdict.checked += 1
+            continue
+        if trace.incarnations[event.n, event.inc].gap:
+            verdict.unknown(f"the trace of {event.n} has gaps")
+            continue
+        verdict.checked += 1
+        verdict.violated(
+            f"{event.n} stopped {event.text('allocation')} (epoch {event.number('epoch')}), but up to index {reached} "
+            "no committed change requested it, and its lease had not expired",
+            event,
+        )
+    return verdict.finding("nothing was stopped")
+
+
+def _note_lease(event: Event, expired: dict[str, Event]) -> None:
+    """Update `expired`, the expiry events of the nodes that currently have no lease.
+
+    A renewal in the same millisecond does not clear an expiry, because agent and sandboxer events are not ordered that
+    finely.
+    """
+    if event.f.get("do") == "expire":
+        expired[event.n] = event
+    elif is_lease_granted(event) and event.n in expired and event.ms > expired[event.n].ms:
+        del expired[event.n]
+
+
+def is_lease_granted(event: Event) -> bool:
+    """Return whether the event grants or renews a lease that still has time left."""
+    left_ms = event.f.get("left_ms", 1)
+    return event.f.get("do") in GRANT_ACTIONS and isinstance(left_ms, int) and left_ms > 0
+
+
+def _stop_causes(trace: Trace) -> dict[str, list[Event]]:
+    """Return the committed changes that can cause a stop, by job, node and allocation."""
+    found: dict[str, list[Event]] = {}
+    for event in trace.kind("job"):
+        if event.f.get("do") in STOPPING_JOB and event.f.get("outcome") != "unchanged":
+            found.setdefault(f"job {event.text('job')}", []).append(event)
+    for event in trace.kind("roll"):
+        if event.f.get("phase") == "run":  # a cron run replaces the previous run
+            found.setdefault(f"job {event.text('job')}", []).append(event)
+        for ordinal in event.sequence("replaced"):  # a rollback can come long after any submission
+            found.setdefault(f"allocation {event.text('job')}.{ordinal}", []).append(event)
+    for event in trace.kind("node"):
+        if event.f.get("do") in STOPPING_NODE:
+            found.setdefault(f"node {event.text('node')}", []).append(event)
+        for allocation in event.sequence("evicted"):
+            found.setdefault(f"allocation {allocation}", []).append(event)
+    for event in trace.kind("place"):
+        if event.f.get("do") == "bind":
+            found.setdefault(f"allocation {event.text('allocation')}", []).append(event)
+    for event in trace.kind("preempt"):
+        for victim in event.sequence("victims"):
+            found.setdefault(f"allocation {victim}", []).append(event)
+    return found
+
+
+def _was_requested(stop: Event, causes: dict[str, list[Event]]) -> bool:
+    """Return whether a change committed after the placement and before the stop explains it."""
+    allocation, epoch = stop.text("allocation"), stop.number("epoch")
+    job = allocation.rpartition(".")[0]
+    keys = [f"job {job}", f"node {stop.n}", f"allocation {allocation}"]
+    candidates = [event for key in keys for event in causes.get(key, [])]
+    return any(event.number("index") > epoch and event.hlc <= stop.hlc for event in candidates)
+
+
+def _is_shutting_down(stop: Event, shutdowns: list[Event]) -> bool:
+    """Return whether the sandboxer was already shutting down."""
+    return any((end.n, end.inc) == (stop.n, stop.inc) and end.i < stop.i for end in shutdowns)
+
+
+AttemptId = tuple[str, int]
+"""(allocation, epoch)."""
+
+
+def attempt_of(event: Event) -> AttemptId:
+    """Return the attempt that a `run` or `place` event refers to."""
+    return event.text("allocation"), event.number("epoch")
+
+
+def lifecycle_actions(trace: Trace) -> tuple[str, str]:
+    """Return the (start, end) action names to use: the kernel's if the trace has them, otherwise the sandboxer's."""
+    has_kernel_events = any(event.f.get("do") == "began" for event in trace.kind("run"))
+    return ("began", "emptied") if has_kernel_events else ("start", "exit")
+
+
+def capacity_on_nodes(trace: Trace) -> Finding:
+    """Check that the processes running on a node never exceed the most it has had allocatable."""
+    verdict = Verdict("capacity-on-nodes")
+    begin, end = trace.derive(lifecycle_actions)
+    allocatable, peak = Allocatable(), dict[str, dict[str, int]]()
+    requests: dict[AttemptId, dict[str, Any]] = {}
+    running: dict[str, dict[AttemptId, Event]] = {}
+    off = {id(fault): node for node, faults in trace.derive(powered_off).items() for fault in faults}
+    for event in trace.kind("node", "pool", "place", "run", "fault"):
+        if event.k in ("node", "pool"):
+            for node in allocatable.update(event):
+                limits = peak.setdefault(node, {})
+                limits |= {name: max(limits.get(name, 0), value) for name, value in allocatable.of(node).items()}
+        elif event.k == "place":
+            if event.f.get("do") == "bind":
+                requests.setdefault(attempt_of(event), event.mapping("requests"))
+        elif event.k == "fault":
+            if id(event) in off:
+                running.pop(off[id(event)], None)
+        elif event.f.get("do") == end:
+            running.get(event.n, {}).pop(attempt_of(event), None)
+        elif event.f.get("do") == begin:
+            node_attempts = running.setdefault(event.n, {})
+            node_attempts[attempt_of(event)] = event
+            if trace.incarnations[event.n, event.inc].gap:
+                verdict.unknown(f"the trace of {event.n} has gaps")
+                continue
+            verdict.checked += 1
+            _check_fit(verdict, event, node_attempts, peak.get(event.n, {}), requests)
+    return verdict.finding("nothing ran")
+
+
+def _check_fit(
+    verdict: Verdict,
+    event: Event,
+    node_attempts: dict[AttemptId, Event],
+    limits: dict[str, int],
+    requests: dict[AttemptId, dict[str, Any]],
+) -> None:
+    for resource in limits:
+        requested = sum(requests.get(attempt, {}).get(resource, 0) for attempt in node_attempts)
+        if requested > limits[resource]:
+            verdict.violated(
+                f"{event.n} runs {resource} {requested} of {limits[resource]}",
+                event,
+                *list(node_attempts.values())[-5:],
+            )
+            return
+
+
+ORDER_TOLERANCE_S = 0.001
+"""Events from the kernel, the sandboxer and replicas within one millisecond have no defined order."""
+
+
+def freed_by_exit(trace: Trace) -> Finding:
+    """Check that an attempt's capacity is freed only after it exits or its machine loses power.
+
+    Capacity freed by removing a node is exempt, because the operator asserts that the machine is gone.
+    """
+    verdict = Verdict("freed-only-by-exit")
+    begin, end = trace.derive(lifecycle_actions)
+    began: dict[AttemptId, Event] = {}
+    ended: dict[AttemptId, Event] = {}
+    freed: dict[AttemptId, Event] = {}
+    for event in trace.kind("run", "place"):
+        if event.f.get("do") == "release":
+            freed.setdefault(attempt_of(event), event)
+        elif event.k == "run" and event.f.get("do") == end:
+            ended[attempt_of(event)] = event
+        elif event.k == "run" and event.f.get("do") == begin:
+            began[attempt_of(event)] = event
+    removed = {(e.text("node"), e.number("index")) for e in trace.kind("node") if e.f.get("do") == "removed"}
+    for attempt, release in freed.items():
+        start = began.get(attempt)
+        if start is not None and (start.n, release.number("index")) not in removed:
+            _check_freed(verdict, trace, release, start, ended.get(attempt))
+    return verdict.finding("nothing that ran was freed")
+
+
+def _check_freed(verdict: Verdict, trace: Trace, release: Event, start: Event, exit_event: Event | None) -> None:
+    allocation, epoch = attempt_of(release)
+    off = trace.derive(powered_off).get(start.n, [])
+    if start.t > release.t + ORDER_TOLERANCE_S:
+        verdict.checked += 1
+        verdict.violated(f"{allocation} started on {start.n} after its capacity was freed", release, start)
+    elif (exit_event is not None and exit_event.t <= release.t + ORDER_TOLERANCE_S) or any(
+        start.t <= f.t <= release.t for f in off
+    ):
+        verdict.checked += 1
+    elif start.f.get("do") == "start" and not _trace_is_complete(trace, start):
+        verdict.unknown(f"the end of {allocation} on {start.n} may be missing")
+    else:
+        verdict.checked += 1
+        evidence = [start, release] if exit_event is None else [start, release, exit_event]
+        verdict.violated(
+            f"{allocation} (epoch {epoch}) was freed at index {release.number('index')}, but no event shows it "
+            f"exiting on {start.n}",
+            *evidence,
+        )
+
+
+def _trace_is_complete(trace: Trace, start: Event) -> bool:
+    """Return whether the sandboxer that started the attempt has a complete trace and was never replaced."""
+    info = trace.incarnations[start.n, start.inc]
+    later = any(event.n == start.n and event.f.get("do") == "adopt" for event in trace.kind("run"))
+    return not info.gap and not info.cut_short and not later
+
+
+DEFAULT_LEASE_S = 10.0
+"""Lease duration to assume if the trace has none."""
+SETTLE_S = 5.0
+"""Time allowed beyond two leases for an election, the grace period and committing the reports."""
+SETTLED_NOTE = "final-state: holds"
+"""The note that a simulated run traces once it has converged. No further wait is needed after it."""
+
+
+def no_orphan(trace: Trace) -> Finding:
+    """Check that no unwanted attempt still runs two leases and a grace period after the last heal.
+
+    An attempt is unwanted if its capacity was freed, its job was stopped or its allocation was placed again.
+    """
+    verdict = Verdict("no-orphan")
+    found = trace.derive(fault_intervals)
+    healed_s = max((each.until_s for each in found if each.heal is not None), default=0.0)
+    last_s = max((event.t for event in trace.kind("apply", "run", "role")), default=0.0)
+    leases_ms = [event.number("lease_ms") for event in trace.kind("lease")]
+    settled_s = last_s - 2 * (max(leases_ms, default=0) / 1000 or DEFAULT_LEASE_S) - SETTLE_S
+    settled = any(event.text("text") == SETTLED_NOTE for event in trace.kind("note"))
+    if healed_s > settled_s and not settled:
+        return verdict.finding("the trace ends too soon after the last heal")
+    settled_s = last_s if settled else settled_s
+    unhealed = {node for each in found if each.heal is None for node in each.nodes}
+    terminations, running = _Terminations(), dict[AttemptId, Event]()
+    begin, end = trace.derive(lifecycle_actions)
+    for event in trace.kind("run", "place", "job"):
+        if event.k != "run":
+            terminations.update(event)
+        elif event.f.get("do") == begin:
+            running[attempt_of(event)] = event
+        elif event.f.get("do") == end:
+            running.pop(attempt_of(event), None)
+    off = trace.derive(powered_off)
+    for attempt, start in running.items():
+        if start.n in unhealed or any(start.hlc < fault.hlc for fault in off.get(start.n, ())):
+            continue
+        verdict.checked += 1
+        termination = terminations.of(attempt)
+        if termination is not None and termination.t < settled_s:
+            verdict.violated(f"{attempt[0]} (epoch {attempt[1]}) still runs on {start.n}", termination, start)
+    verdict.checked += len(terminations.freed)
+    return verdict.finding("nothing ran")
+
+
+class _Terminations:
+    """The committed changes that make attempts unwanted."""
+
+    def __init__(self) -> None:
+        self.freed: dict[AttemptId, Event] = {}
+        self._bound: dict[str, Event] = {}
+        self._stopped: dict[str, Event] = {}
+
+    def update(self, event: Event) -> None:
+        """Process an applied change."""
+        do = event.f.get("do")
+        if event.k == "place" and do == "release":
+            self.freed.setdefault(attempt_of(event), event)
+        elif event.k == "place" and do == "bind":
+            before = self._bound.get(event.text("allocation"))
+            if before is None or before.number("epoch") < event.number("epoch"):
+                self._bound[event.text("allocation")] = event
+        elif event.k == "job" and event.f.get("outcome") == "stopped":
+            before = self._stopped.get(event.text("job"))
+            if before is None or before.number("index") < event.number("index"):
+                self._stopped[event.text("job")] = event
+
+    def of(self, attempt: AttemptId) -> Event | None:
+        """Return the change that made the attempt unwanted, if any."""
+        allocation, epoch = attempt
+        later = [self._bound.get(allocation), self._stopped.get(allocation.rpartition(".")[0])]
+        newer = [event for event in later if event is not None and event.number("index") > epoch]
+        return self.freed.get(attempt) or (newer[0] if newer else None)

@@ -1,0 +1,218 @@
+"""Checkers for locks and client sessions: mutual exclusion, FIFO order, exactly-once requests and session TTLs."""
+
+from __future__ import annotations
+
+from chaos.checkers.base import Rule
+from chaos.trace.events import Event, Incarnation, Trace
+from chaos.trace.faults import replica_clock_drifted, timing_fault
+from chaos.trace.raft_state import STATE_REPLACED
+
+END_ACTIONS = ("release", "expired", "closed")
+
+
+class LockExclusive(Rule):
+    """At most one client believes that it holds a lock, and fencing tokens increase from holder to holder.
+
+    A client stops believing so when it starts to release the lock or its own lease timer expires. A store protected by
+    the lock always accepts the current holder's token, and never a token lower than one it has accepted.
+    """
+
+    name = "lock-exclusive"
+    empty_reason = "no lock was held"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._granted: dict[tuple[Incarnation, str], Event] = {}
+        """The current grant of each lock, per replica incarnation."""
+        self._highest: dict[tuple[Incarnation, str], Event] = {}
+        self._client_holders: dict[str, Event] = {}
+        self._accepted: dict[str, Event] = {}
+        self._overlaps: list[tuple[str, Event, Event]] = []
+        """(description, earlier holder, later holder) for each time two clients believed they held a lock."""
+
+    def on_disk(self, event: Event) -> None:
+        """Forget the grants of a replica whose state was replaced by a snapshot."""
+        if event.f.get("op") in STATE_REPLACED:
+            incarnation = (event.n, event.inc)
+            self._granted = {key: grant for key, grant in self._granted.items() if key[0] != incarnation}
+
+    def on_lock(self, event: Event) -> None:
+        """Check a grant, the end of a grant, or a write to the protected store."""
+        do, key = event.f.get("do"), ((event.n, event.inc), event.text("lock"))
+        if do == "write":
+            self._write(event)
+        elif do == "grant":
+            self._grant(key, event)
+        elif do in END_ACTIONS:
+            before = self._granted.pop(key, None)
+            if before is not None and before.f.get("session") != event.f.get("session"):
+                self.verdict.violated(f"{key[1]} was released by a session that did not hold it", before, event)
+
+    def on_op(self, event: Event) -> None:
+        """Track which client believes that it holds each lock."""
+        op, phase, key = event.f.get("op"), event.f.get("ph"), event.text("key")
+        if op == "acquire" and phase == "ok":
+            self.verdict.checked += 1
+            other = self._client_holders.get(key)
+            if other is not None:
+                text = f"{event.text('client')} got {key} while {other.text('client')} held it"
+                self._overlaps.append((text, other, event))
+            self._client_holders[key] = event
+        elif op == "release" and phase == "invoke":
+            holder = self._client_holders.get(key)
+            if holder is not None and holder.f.get("client") == event.f.get("client"):
+                del self._client_holders[key]
+
+    def finish(self, trace: Trace) -> None:
+        """Report the overlaps, unless clock drift on a replica could have expired the first lease early."""
+        for text, before, after in self._overlaps:
+            if replica_clock_drifted(trace, before.t, after.t):
+                self.verdict.retract(text)
+            else:
+                self.verdict.violated(text, before, after)
+
+    def _grant(self, key: tuple[Incarnation, str], event: Event) -> None:
+        holder, highest = self._granted.get(key), self._highest.get(key)
+        if holder is not None:
+            self.verdict.violated(f"{key[1]} was granted twice without a release", holder, event)
+        if highest is not None and highest.number("token") >= event.number("token"):
+            self.verdict.violated(f"a later holder of {key[1]} has no higher token", highest, event)
+        self._granted[key] = self._highest[key] = event
+
+    def _write(self, event: Event) -> None:
+        lock = event.text("lock")
+        before, holder = self._accepted.get(lock), self._client_holders.get(f"lock/{lock}")
+        if event.f.get("accepted") is not True:
+            if holder is not None and holder.f.get("client") == event.f.get("client"):
+                self.verdict.violated(f"the store rejected the token of the holder of {lock}", holder, event)
+            return
+        if before is not None and _token(before) > _token(event):
+            self.verdict.violated(f"the store behind {lock} accepted a stale token", before, event)
+        self._accepted[lock] = event
+
+
+class LockFifo(Rule):
+    """A released lock goes to the session that has waited longest."""
+
+    name = "lock-fifo"
+    empty_reason = "no session waited for a lock"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._queues: dict[tuple[Incarnation, str], dict[str, Event]] = {}
+        """The known waiters for each lock, oldest first, per replica incarnation."""
+
+    def on_disk(self, event: Event) -> None:
+        """Forget the queues of a replica whose state was replaced by a snapshot."""
+        if event.f.get("op") in STATE_REPLACED:
+            self._queues = {key: queue for key, queue in self._queues.items() if key[0] != (event.n, event.inc)}
+
+    def on_session(self, event: Event) -> None:
+        """Remove an ended session from all queues."""
+        for (incarnation, _), queue in self._queues.items():
+            if incarnation == (event.n, event.inc) and event.f.get("do") in END_ACTIONS:
+                queue.pop(event.text("session"), None)
+
+    def on_lock(self, event: Event) -> None:
+        """Track the queue and check each grant against it."""
+        do, session = event.f.get("do"), event.text("session")
+        queue = self._queues.setdefault(((event.n, event.inc), event.text("lock")), {})
+        if do == "wait":
+            queue[session] = event
+        elif do in ("leave", "grant") and (waited := queue.get(session)) is not None:
+            self.verdict.checked += do == "grant"
+            first = next(iter(queue.values()))
+            if do == "grant" and first is not waited:
+                self.verdict.violated(f"{event.text('lock')} was granted out of order", first, waited, event)
+            del queue[session]
+
+
+class SessionRequestOnce(Rule):
+    """A session's request takes effect at one log index, however often it is retried (dissertation §6.3)."""
+
+    name = "session-request-once"
+    empty_reason = "no client session sent a request"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._done: dict[tuple[str, int], Event] = {}
+
+    def on_lock(self, event: Event) -> None:
+        """Check an applied change that carries a session request ID."""
+        request = event.mapping("request")
+        session, serial = request.get("session"), request.get("serial")
+        if not isinstance(session, str) or not isinstance(serial, int):
+            return
+        first = self._done.setdefault((session, serial), event)
+        self.verdict.checked += 1
+        if first.number("index") != event.number("index"):
+            text = f"request {serial} of {session} took effect at two indexes"
+            self.verdict.violated(f"{text}, {first.number('index')} and {event.number('index')}", first, event)
+
+    on_job = on_node = on_lock
+
+
+def _token(event: Event) -> tuple[int, ...]:
+    return tuple(part for part in event.sequence("token") if isinstance(part, int))
+
+
+TTL_MARGIN = 0.95
+"""Fraction of the TTL that is required, allowing for clock drift and disk latency."""
+
+
+class NoEarlySessionExpiry(Rule):
+    """A session expires no sooner than one TTL after it opened, or after the election of the leader that expires it.
+
+    A new leader knows of no renewals, so it must wait a full TTL. Renewals are not traced and are not checked.
+    """
+
+    name = "no-early-session-expiry"
+    empty_reason = "no client session expired"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._opened: dict[str, Event] = {}
+        self._ended: dict[str, Event] = {}
+        self._leaders: dict[Incarnation, Event] = {}
+        self._leader_appends: list[tuple[Event, Event]] = []
+        """(election, append by that leader), in time order."""
+
+    def on_role(self, event: Event) -> None:
+        """Track which incarnations are leaders."""
+        if event.f.get("role") == "leader":
+            self._leaders[event.n, event.inc] = event
+        else:
+            self._leaders.pop((event.n, event.inc), None)
+
+    def on_append(self, event: Event) -> None:
+        """Record which leader wrote the entries."""
+        election = self._leaders.get((event.n, event.inc))
+        if election is not None:
+            self._leader_appends.append((election, event))
+
+    def on_session(self, event: Event) -> None:
+        """Record the first event that opens or expires each session."""
+        if event.f.get("do") == "open":
+            self._opened.setdefault(event.text("session"), event)
+        elif event.f.get("do") == "expired":
+            self._ended.setdefault(event.text("session"), event)
+
+    def finish(self, trace: Trace) -> None:
+        """Check the time of each expiry."""
+        for session, ended in self._ended.items():
+            opened, index = self._opened.get(session), ended.number("index")
+            appends = [
+                pair for pair in self._leader_appends if pair[1].number("first") <= index <= pair[1].number("index")
+            ]
+            if opened is None or not appends:
+                continue
+            leader, entry = max(appends, key=lambda pair: pair[0].number("term"))
+            since = max(opened, leader, key=lambda event: event.t)
+            if timing_fault(trace, [leader.n], since.t, entry.t) is not None:
+                self.verdict.unknown(f"the clock of {leader.n} was out of bounds")
+                continue
+            self.verdict.checked += 1
+            if entry.t - since.t < TTL_MARGIN * opened.number("ttl_ms") / 1000:
+                what = "its election" if since is leader else "it was opened"
+                text = f"{leader.n} expired session {session} {1000 * (entry.t - since.t):.0f} ms after {what}"
+                self.verdict.violated(f"{text}, but its TTL is {opened.number('ttl_ms')} ms", since, entry, ended)

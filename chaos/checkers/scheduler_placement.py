@@ -1,0 +1,441 @@
+"""Checkers for placement: capacity, ports, quotas, eligibility, single binding and deterministic apply."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from itertools import islice
+from operator import eq
+from typing import Any
+
+from chaos.checkers.agent_processes import AttemptId, attempt_of
+from chaos.checkers.base import REFS_MAX, Finding, Rule, Verdict
+from chaos.trace.capacity import Allocatable
+from chaos.trace.events import Event, Incarnation, Trace
+from chaos.trace.raft_state import STATE_REPLACED, AppliedRanges, snapshot_installs
+
+Fields = dict[str, Any]
+
+APPLIED_KINDS = ("job", "status", "place", "node", "preempt", "roll", "pool", "namespace")
+"""Event kinds that a replica traces when it applies an entry."""
+
+
+def _applied(trace: Trace) -> dict[Incarnation, list[Event]]:
+    """Return the changes that each incarnation applied, in order. Incarnations with trace gaps are omitted.
+
+    A snapshot install starts a new stream, keyed "incarnation#event", because entries may then be applied again.
+    """
+    streams: dict[Incarnation, list[Event]] = {}
+    replaced = {event.ref: event for events in snapshot_installs(trace).values() for event in events}
+    now: dict[Incarnation, Incarnation] = {}
+    for event in trace.kind(*APPLIED_KINDS, *(["disk"] if replaced else [])):
+        incarnation = (event.n, event.inc)
+        if event.k == "disk":
+            if event.ref in replaced:
+                now[incarnation] = (event.n, f"{event.inc}#{event.i}")
+        elif event.number("index") > 0 and not trace.incarnations[incarnation].gap:
+            streams.setdefault(now.get(incarnation, incarnation), []).append(event)
+    for events in streams.values():
+        events.sort(key=lambda e: e.i)
+    return streams
+
+
+def _applied_streams(trace: Trace, *kinds: str) -> dict[Incarnation, list[Event]]:
+    """Return the applied changes of these kinds, by incarnation."""
+    assert set(APPLIED_KINDS).issuperset(kinds), "these event kinds are not traced on apply"
+    found = {
+        incarnation: [event for event in events if event.k in kinds]
+        for incarnation, events in trace.derive(_applied).items()
+    }
+    return {incarnation: events for incarnation, events in found.items() if events}
+
+
+def applied_from_start(trace: Trace, *kinds: str) -> list[tuple[Incarnation, list[Event]]]:
+    """Return each incarnation's applied changes from index 1 until it exits or installs a snapshot."""
+    views = _applied_streams(trace, *kinds).items()
+    return sorted((incarnation, events) for incarnation, events in views if "#" not in incarnation[1])
+
+
+class _Node:
+    """The resources and ports allocated on one node."""
+
+    def __init__(self) -> None:
+        self.registered: Event | None = None
+        self.allocated: dict[str, Event] = {}
+        self.totals: Counter[str] = Counter()
+        self.ports: dict[int | str, Event] = {}
+
+    def allocate(self, event: Event) -> None:
+        """Allocate an attempt's resources and ports."""
+        self.release(event)
+        self.allocated[_attempt(event)] = event
+        self._add(event, 1)
+        for port in _ports(event):
+            self.ports[port] = event
+
+    def release(self, event: Event) -> None:
+        """Free an attempt's resources and ports."""
+        allocated = self.allocated.pop(_attempt(event), None)
+        if allocated is not None:
+            self._add(allocated, -1)
+            for port in _ports(allocated):
+                if self.ports.get(port) is allocated:
+                    del self.ports[port]
+
+    def _add(self, event: Event, sign: int) -> None:
+        for resource, value in event.mapping("requests").items():
+            self.totals[resource] += sign * value if isinstance(value, int) else 0
+
+
+def _ports(event: Event) -> list[int | str]:
+    """Return the event's ports: a number for TCP, otherwise a string such as "53/UDP"."""
+    found = event.f.get("ports")
+    ports = (
+        [p[-1] if isinstance(p, list | tuple) and p else p for p in found] if isinstance(found, list | tuple) else []
+    )
+    return [port for port in ports if isinstance(port, int | str)]
+
+
+def _attempt(event: Event) -> str:
+    return f"{event.text('allocation')}@{event.number('attempt')}"
+
+
+def capacity(trace: Trace) -> Finding:
+    """Check that no node or GPU is over-allocated at any index, and that no port is allocated twice.
+
+    The total may reach the node's capacity times its pool's overcommit factor. A single request may not exceed the
+    physical capacity.
+    """
+    verdict = Verdict("capacity")
+    for incarnation, events in applied_from_start(trace, "place", "node", "pool"):
+        nodes, allocatable = dict[str, _Node](), Allocatable()
+        for event in events:
+            if event.k in ("node", "pool"):
+                allocatable.update(event)
+            node = nodes.setdefault(event.text("node"), _Node())
+            if event.k == "node":
+                node.registered = event
+            elif event.f.get("do") == "release":
+                node.release(event)
+            elif event.f.get("do") == "bind":
+                verdict.checked += 1
+                _check_ports(verdict, node, event)
+                node.allocate(event)
+                _check_fit(verdict, incarnation[0], node, event, allocatable)
+                _check_gpus(verdict, node, event)
+    return verdict.finding("nothing was placed")
+
+
+def _check_fit(verdict: Verdict, seen_by: str, node: _Node, event: Event, allocatable: Allocatable) -> None:
+    if node.registered is None:
+        verdict.violated(
+            f"{event.text('allocation')} was placed on {event.text('node')}, which never registered", event
+        )
+        return
+    limits, capacity = allocatable.of(event.text("node")), allocatable.capacity.get(event.text("node"), {})
+    for resource, single in event.mapping("requests").items():
+        requested = node.totals[resource]
+        limit = limits.get(resource, 0 if "/" in resource else None)  # a node may lack an extended resource
+        if single > capacity.get(resource, single):  # overcommit does not apply to a single request
+            requested, limit = single, capacity[resource]
+        if single and limit is not None and requested > limit:
+            others = [other for other in islice(node.allocated.values(), REFS_MAX) if other is not event]
+            verdict.violated(
+                f"{event.text('node')} is over capacity at index {event.number('index')} (as applied by {seen_by}): "
+                f"{resource} {requested} of {limit}",
+                node.registered,
+                event,
+                *others,
+            )
+            return
+
+
+def _check_gpus(verdict: Verdict, node: _Node, event: Event) -> None:
+    """Check that the shares of each GPU add up to at most one device."""
+    for device in _devices(event):
+        sharing = [other for other in node.allocated.values() if device in _devices(other)]
+        if sum(_devices(other)[device] for other in sharing) > 1000:
+            verdict.violated(f"GPU {device} of {event.text('node')} is over-allocated", *sharing[-REFS_MAX:])
+
+
+def _devices(event: Event) -> dict[int, int]:
+    """Return the allocated thousandths by GPU index."""
+    gpus = event.mapping("gpus")
+    listed, share = gpus.get("devices"), gpus.get("thousandths")
+    return dict.fromkeys(listed, share) if isinstance(listed, list | tuple) and isinstance(share, int) else {}
+
+
+def _check_ports(verdict: Verdict, node: _Node, event: Event) -> None:
+    for port in _ports(event):
+        other = node.ports.get(port)
+        if other is not None and _attempt(other) != _attempt(event):
+            verdict.violated(f"port {port} of {event.text('node')} is allocated twice", other, event)
+
+
+def placeable(trace: Trace) -> Finding:
+    """Check that, at the index of each placement, the job is not stopped and the node is ready."""
+    verdict = Verdict("placeable")
+    for incarnation, events in applied_from_start(trace, "place", "node", "job"):
+        ineligible: dict[str, Event] = {}
+        for event in events:
+            do, subject = event.f.get("do"), event.text("node" if event.k == "node" else "job")
+            if event.k == "place":
+                if do != "bind":
+                    continue
+                verdict.checked += 1
+                for cause in [ineligible[name] for name in (subject, event.text("node")) if name in ineligible]:
+                    verdict.violated(
+                        f"{event.text('allocation')} was placed on {event.text('node')} at index "
+                        f"{event.number('index')} (as applied by {incarnation[0]}), though {_ineligible_reason(cause)}",
+                        cause,
+                        event,
+                    )
+            elif do == "stop" or (event.k == "node" and do != "marks" and event.f.get("state") != "ready"):
+                ineligible[subject] = event
+            elif do != "marks":
+                ineligible.pop(subject, None)
+    return verdict.finding("nothing was placed")
+
+
+def _ineligible_reason(event: Event) -> str:
+    at = f"since index {event.number('index')}"
+    return f"the node is {event.text('state')} {at}" if event.k == "node" else f"the job is stopped {at}"
+
+
+def quota(trace: Trace) -> Finding:
+    """Check that no placement takes a namespace over its quota. Lowering a quota does not stop allocations."""
+    verdict = Verdict("quota")
+    for incarnation, events in applied_from_start(trace, "place", "namespace"):
+        quotas: dict[str, dict[str, int]] = {}
+        allocated: dict[str, Event] = {}
+        usage_by_namespace: dict[str, Counter[str]] = {}
+        for event in events:
+            if event.k == "namespace":
+                quotas[event.text("namespace")] = event.mapping("quota")
+                continue
+            name, do = event.text("allocation").partition("/")[0], event.f.get("do")
+            usage = usage_by_namespace.setdefault(name, Counter())
+            if do in ("bind", "release") and (before := allocated.pop(_attempt(event), None)) is not None:
+                usage.subtract(_quota_usage(before))
+            if do != "bind":
+                continue
+            allocated[_attempt(event)] = event
+            added = _quota_usage(event)
+            usage.update(added)
+            for resource, limit in quotas.get(name, {}).items():
+                verdict.checked += 1
+                if resource in added and type(limit) is int and usage[resource] > limit:
+                    verdict.violated(
+                        f"{event.text('allocation')} takes namespace {name} over its quota at index "
+                        f"{event.number('index')} (as applied by {incarnation[0]}): {resource} {usage[resource]} of {limit}",
+                        event,
+                    )
+    return verdict.finding("nothing was placed under a quota")
+
+
+_QUOTAS = {"cpu_millicores": "cpu", "memory_bytes": "memory"}
+
+
+def _quota_usage(bound: Event) -> dict[str, int]:
+    """Return an attempt's usage, keyed by quota name."""
+    requests = bound.mapping("requests").items()
+    usage = {_QUOTAS.get(name, name): value for name, value in requests if value and type(value) is int}
+    return {"allocations": 1, **usage}
+
+
+def one_bind_per_attempt(trace: Trace) -> Finding:
+    """Check that each attempt is bound once, and that an allocation has one live attempt at a time.
+
+    An attempt on a lost node keeps its resources but may be replaced. Attempt numbers restart when a job is garbage
+    collected, or when a submission restores allocations that a scale-down removed.
+    """
+    verdict = Verdict("one-bind-per-attempt")
+    for _, events in applied_from_start(trace, "place", "node", "job"):
+        bound_of: dict[str, dict[str, Event]] = {}
+        """The bound attempts of each job."""
+        live: dict[str, Event] = {}
+        for event in events:
+            bound = bound_of.setdefault(event.text("job"), {})
+            if event.k == "job":
+                if event.f.get("do") in ("collect", "submit"):
+                    for attempt, each in tuple(bound.items()):
+                        if live.get(each.text("allocation")) is not each:
+                            del bound[attempt]
+                continue
+            allocation, attempt = event.text("allocation"), _attempt(event)
+            if event.k == "node":
+                if event.f.get("do") == "lost":
+                    live = {name: each for name, each in live.items() if each.text("node") != event.text("node")}
+                continue
+            if event.f.get("do") == "release" and allocation in live and _attempt(live[allocation]) == attempt:
+                del live[allocation]
+            if event.f.get("do") != "bind":
+                continue
+            verdict.checked += 1
+            if attempt in bound:
+                verdict.violated(f"{attempt} was bound twice", bound[attempt], event)
+            elif allocation in live:
+                verdict.violated(f"{allocation} was bound again while an attempt is live", live[allocation], event)
+            bound[attempt] = live[allocation] = event
+    return verdict.finding("nothing was placed")
+
+
+def deterministic_apply(trace: Trace) -> Finding:
+    """Check that every replica makes the same changes at the same index (Raft paper §5.4.3).
+
+    Between different versions, as during an upgrade, only the fields that both trace are compared.
+    """
+    verdict = Verdict("deterministic-apply")
+    versions = {(event.n, event.inc): event.text("revision") for event in trace.kind("meta")}
+    first_seen: dict[int, tuple[Incarnation, list[Event]]] = {}
+    streams = _applied_streams(trace, "place", "node", "job")
+    ends = {incarnation: max(event.number("index") for event in events) for incarnation, events in streams.items()}
+    for incarnation, events in sorted(streams.items()):
+        by_index: dict[int, list[Event]] = {}
+        for event in events:
+            by_index.setdefault(event.number("index"), []).append(event)
+        for index, own_events in by_index.items():
+            other, theirs = first_seen.setdefault(index, (incarnation, own_events))
+            if other == incarnation:
+                continue
+            verdict.checked += 1
+            # An incarnation may have traced only part of its last index.
+            partial = index in (ends[incarnation], ends[other])
+            equal = eq if _version(versions, incarnation) == _version(versions, other) else _agree
+            _compare(verdict, index, theirs, own_events, equal, tolerant=partial)
+    return verdict.finding("no index was applied twice")
+
+
+def _version(versions: dict[Incarnation, str], incarnation: Incarnation) -> str:
+    """Return the software version of an incarnation, ignoring any "#" suffix."""
+    return versions.get((incarnation[0], incarnation[1].partition("#")[0]), "")
+
+
+def _agree(one: Fields, other: Fields) -> bool:
+    """Return whether the fields that both events have are equal."""
+    return all(other.get(name, value) == value for name, value in one.items())
+
+
+def _compare(
+    verdict: Verdict,
+    index: int,
+    one: list[Event],
+    two: list[Event],
+    equal: Callable[[Fields, Fields], bool],
+    *,
+    tolerant: bool,
+) -> None:
+    for a, b in zip(one, two, strict=False):
+        if a.k != b.k or not equal(a.f, b.f):
+            verdict.violated(f"{a.n} and {b.n} applied different changes at index {index}", a, b)
+            return
+    if len(one) != len(two) and not tolerant:
+        verdict.violated(f"{one[0].n} and {two[0].n} applied a different number of changes at {index}", one[0], two[0])
+
+
+def start_requires_placement(trace: Trace) -> Finding:
+    """Check that a node starts only attempts that were placed on it, under the epoch of that placement."""
+    verdict = Verdict("start-requires-placement")
+    bound: dict[tuple[str, int], Event] = {}
+    applied = trace.derive(AppliedRanges)
+    for event in trace.kind("place"):
+        if event.f.get("do") == "bind":
+            bound.setdefault((event.text("allocation"), event.number("epoch")), event)
+    for event in trace.kind("run"):
+        if event.f.get("do") not in ("start", "began"):
+            continue
+        epoch = event.number("epoch")
+        placement = bound.get((event.text("allocation"), epoch))
+        if placement is None:
+            if not applied.applied_by_any(epoch):
+                verdict.unknown(f"no replica's trace covers index {epoch}")
+                continue
+            verdict.checked += 1
+            verdict.violated(
+                f"{event.n} ran {event.text('allocation')} under epoch {epoch}, which bound nothing", event
+            )
+            continue
+        verdict.checked += 1
+        if placement.text("node") != event.n:
+            verdict.violated(
+                f"{event.n} ran {event.text('allocation')}, which was placed on {placement.text('node')}",
+                placement,
+                event,
+            )
+    return verdict.finding("nothing ran")
+
+
+class AppliedOnce(Rule):
+    """A replica applies each entry once: a plan never finds its own placement already made."""
+
+    name = "applied-once"
+    empty_reason = "nothing was placed"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._bound: dict[Incarnation, tuple[int, dict[str, Event]]] = {}
+
+    def on_disk(self, event: Event) -> None:
+        """Reset after a snapshot replaces the state, because entries are then applied again."""
+        if event.f.get("op") in STATE_REPLACED:
+            self._bound.pop((event.n, event.inc), None)
+
+    def on_place(self, event: Event) -> None:
+        """Check a placement that was bound or rejected."""
+        incarnation, index, do = (event.n, event.inc), event.number("index"), event.f.get("do")
+        if do not in ("bind", "refuse"):
+            return
+        at, bound = self._bound.get(incarnation, (0, {}))
+        if at != index:
+            at, bound = self._bound[incarnation] = (index, {})
+        allocation = event.text("allocation")
+        self.verdict.checked += 1
+        if allocation in bound and bound[allocation].number("attempt") == event.number("attempt"):
+            self.verdict.violated(
+                f"{event.n} applied entry {index} twice: it bound {allocation}, and then processed it again",
+                bound[allocation],
+                event,
+            )
+        elif do == "bind":
+            bound[allocation] = event
+
+
+class NoSlotLeaked(Rule):
+    """Garbage collecting a job frees its table rows: rows in use never outnumber the remaining attempts."""
+
+    name = "no-slot-leaked"
+    empty_reason = "no job was collected"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._bound: dict[Incarnation, dict[str, set[AttemptId]]] = {}
+        self._skipped: set[Incarnation] = set()
+
+    def on_disk(self, event: Event) -> None:
+        """Skip incarnations that install a snapshot, because they do not trace every attempt."""
+        if event.f.get("op") in STATE_REPLACED:
+            self._skipped.add((event.n, event.inc))
+
+    def on_place(self, event: Event) -> None:
+        """Count the row of a new attempt."""
+        if event.f.get("do") == "bind":
+            by_job = self._bound.setdefault((event.n, event.inc), {})
+            by_job.setdefault(event.text("job"), set()).add(attempt_of(event))
+
+    def on_job(self, event: Event) -> None:
+        """Check the row count after a collection. Only the last event of a batch reports it."""
+        incarnation = (event.n, event.inc)
+        if event.f.get("do") != "collect" or incarnation in self._skipped:
+            return
+        by_job = self._bound.setdefault(incarnation, {})
+        by_job.pop(event.text("job"), None)
+        rows = event.number("rows")
+        if rows < 0:
+            return
+        self.verdict.checked += 1
+        left = sum(len(attempts) for attempts in by_job.values())
+        if rows > left:
+            self.verdict.violated(
+                f"{event.n} keeps {rows} rows after {event.text('job')} was collected, but only {left} attempts remain",
+                event,
+            )

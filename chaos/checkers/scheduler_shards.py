@@ -1,0 +1,105 @@
+"""Checkers for shard ownership on the consistent hash ring.
+
+They do not recompute the ring. Each `shard` event records the owners of a fixed set of probe keys, and each placement
+records the owner of its node.
+"""
+
+from __future__ import annotations
+
+from chaos.checkers.base import Rule
+from chaos.trace.events import Event
+
+
+class OneOwnerPerShard(Rule):
+    """All replicas agree on the owners in each ring epoch, and each shard has one owner."""
+
+    name = "one-owner-per-shard"
+    empty_reason = "no two events report the owners of one epoch"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._epochs: dict[int, Event] = {}
+        self._owners: dict[tuple[int, str], Event] = {}
+
+    def on_shard(self, event: Event) -> None:
+        """Compare the epoch's owners with those seen by other replicas."""
+        epoch = event.number("epoch")
+        first = self._epochs.setdefault(epoch, event)
+        self.verdict.checked += first is not event
+        if any(first.f.get(name) != event.f.get(name) for name in ("index", "owners", "probes")):
+            self.verdict.violated(f"{first.n} and {event.n} disagree about epoch {epoch}", first, event)
+
+    def on_place(self, event: Event) -> None:
+        """Check that the placement's node has one owner in the current epoch."""
+        epoch, owner = event.number("ring_now"), event.f.get("owner")
+        if epoch < 0:
+            return
+        first = self._owners.setdefault((epoch, event.text("node")), event)
+        self.verdict.checked += first is not event
+        if first.f.get("owner") != owner:
+            self.verdict.violated(
+                f"{event.text('node')} belongs to {first.f.get('owner')} and to {owner} in epoch {epoch}", first, event
+            )
+
+
+class MinimalShardMovement(Rule):
+    """Keys move only to an owner that joined or from one that left (consistent hashing)."""
+
+    name = "minimal-shard-movement"
+    empty_reason = "owners never changed"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._epochs: dict[int, Event] = {}
+        self._compared: set[int] = set()
+
+    def on_shard(self, event: Event) -> None:
+        """Compare the probe keys' owners with those in the adjacent epochs."""
+        epoch = event.number("epoch")
+        self._epochs.setdefault(epoch, event)
+        for later in (epoch, epoch + 1):
+            if later - 1 in self._epochs and later in self._epochs and later not in self._compared:
+                self._compared.add(later)
+                self._compare(self._epochs[later - 1], self._epochs[later])
+
+    def _compare(self, before: Event, after: Event) -> None:
+        old, new = before.f.get("probes"), after.f.get("probes")
+        if not isinstance(old, list | tuple) or not isinstance(new, list | tuple):
+            return
+        old_owners, new_owners = (event.f.get("owners") for event in (before, after))
+        if not isinstance(old_owners, list | tuple) or not isinstance(new_owners, list | tuple):
+            return
+        left, joined = (
+            [each for each in old_owners if each not in new_owners],
+            [each for each in new_owners if each not in old_owners],
+        )
+        self.verdict.checked += 1
+        for number, (one, other) in enumerate(zip(old, new, strict=False)):
+            if one != other and one not in left and other not in joined:
+                self.verdict.violated(
+                    f"probe {number} moved from {one} to {other} at epoch {after.number('epoch')}, but both were "
+                    "owners before and after",
+                    before,
+                    after,
+                )
+                return
+
+
+class NoStaleOwner(Rule):
+    """A plan is rejected if its node's owner changed after the plan was made."""
+
+    name = "no-stale-owner"
+    empty_reason = "no plan from an earlier epoch was applied"
+
+    def on_place(self, event: Event) -> None:
+        """Check a placement that was planned in an earlier epoch."""
+        if "owner_then" not in event.f:
+            return
+        self.verdict.checked += 1
+        then, now = event.f["owner_then"], event.f.get("owner")
+        if event.f.get("do") == "bind" and then != now:
+            self.verdict.violated(
+                f"{event.text('allocation')} was placed on {event.text('node')} by a plan of epoch "
+                f"{event.number('ring')}, when {then} owned it; since epoch {event.number('ring_now')} {now} does",
+                event,
+            )

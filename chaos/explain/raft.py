@@ -1,0 +1,235 @@
+"""Narrate Raft events: elections, step-downs, membership changes and restarts."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+
+from chaos.checkers.harness import absent_voters
+from chaos.explain.sentence import TimedSentence, elapsed, join_names, pluralise, sentence_at, wall_time
+from chaos.trace.events import Event, Incarnation, IncarnationInfo, Trace
+from chaos.trace.faults import fault_intervals
+from chaos.trace.raft_state import Configuration, configuration_of
+
+
+def overview(trace: Trace) -> list[TimedSentence]:
+    """Describe the trace: its size, duration, processes and scenario."""
+    if not trace.events:
+        return []
+    first, last = trace.events[0], trace.events[-1]
+    metas = trace.kind("meta")
+    others = sorted({n for n, _ in trace.incarnations} - set(trace.voters))
+    replicas = f"the replicas {join_names(trace.voters)}" if trace.voters else "no replica"
+    since = f" from {started}" if (started := wall_time(first)) else ""
+    text = f"The trace has {len(trace.events)} events over {elapsed(first, last)}{since}: {replicas}"
+    text += f", plus {join_names(others)}." if others else "."
+    if absent := absent_voters(trace):
+        text += f" The configuration also names {join_names(absent)}, whose trace is missing."
+    scenario_runs = [(meta.text("scenario"), str(meta.f.get("seed"))) for meta in metas if meta.text("scenario")]
+    for scenario, seed in dict.fromkeys(scenario_runs):
+        text += f" It ran the scenario {scenario} with seed {seed}."
+    return [sentence_at(first, text, metas or [first], rank=-2)]
+
+
+def elections(trace: Trace) -> list[TimedSentence]:
+    """Describe each election, with its votes and any recent fault on the previous leader."""
+    narration: list[TimedSentence] = []
+    votes: dict[tuple[int, str], list[Event]] = {}
+    for vote in trace.kind("vote"):
+        votes.setdefault((vote.number("term"), vote.text("candidate")), []).append(vote)
+    seen: set[tuple[int, str]] = set()
+    led = ""
+    for event in trace.kind("role"):
+        key = (event.number("term"), event.n)
+        if event.f.get("role") != "leader" or key in seen:
+            continue
+        seen.add(key)
+        granted = {vote.n: vote for vote in votes.get(key, [])}
+        text = f"{event.n} became leader of term {key[0]}"
+        if granted:
+            text += f" with the votes of {join_names(sorted(granted))}"
+        text += f" ({event.text('why')})." if event.text("why") else "."
+        refs = [event, *granted.values()]
+        before = [
+            each.fault for each in trace.derive(fault_intervals) if each.touches(led) and each.fault.hlc < event.hlc
+        ]
+        if before and event.ms - before[-1].ms < 10_000:
+            fault = _burst_start(before)
+            text = text[:-1] + f", {elapsed(fault, event)} after the fault on the previous leader {led}."
+            refs.append(fault)
+        led = event.n
+        narration.append(sentence_at(event, text, refs))
+    return narration
+
+
+def _burst_start(faults: list[Event]) -> Event:
+    """Return the first fault of the burst that contains the last one."""
+    start = faults[-1]
+    for fault in reversed(faults):
+        if start.ms - fault.ms > 1000:
+            break
+        start = fault
+    return start
+
+
+def failed_campaigns(trace: Trace) -> list[TimedSentence]:
+    """Describe repeated failed campaigns and how the voters responded."""
+    narration: list[TimedSentence] = []
+    campaigns: dict[Incarnation, Event] = {}
+    for event in trace.kind("role"):
+        incarnation = (event.n, event.inc)
+        if event.f.get("role") in ("pre-candidate", "candidate"):
+            campaigns.setdefault(incarnation, event)
+        elif (
+            event.text("leader")
+            and (began := campaigns.pop(incarnation, None)) is not None
+            and event.text("leader") != event.n
+        ):
+            narration += _not_elected(trace, began, event)
+    for incarnation, began in campaigns.items():
+        last = next(event for event in reversed(trace.events) if (event.n, event.inc) == incarnation)
+        narration += _not_elected(trace, began, last)
+    return narration
+
+
+def _not_elected(trace: Trace, began: Event, ended: Event) -> list[TimedSentence]:
+    votes = [
+        event
+        for event in trace.derive(_vote_messages)
+        if (event.n, event.inc) == (began.n, began.inc) and began.hlc <= event.hlc <= ended.hlc
+    ]
+    requests = Counter(event.text("to") for event in votes if event.k == "send")
+    if max(requests.values(), default=0) < 2:
+        return []  # another candidate won before a second try
+    responses = {event.text("fr"): event for event in votes if event.k == "recv"}
+    voters_by_outcome: dict[str, list[str]] = {}
+    for voter in sorted(requests):
+        voters_by_outcome.setdefault(_vote_outcome(trace, voter, responses.get(voter)), []).append(voter)
+    outcomes = ", ".join(f"{join_names(voters)} {outcome}" for outcome, voters in voters_by_outcome.items())
+    times = f"{max(requests.values())} times in {elapsed(began, ended)}"
+    text = f"{began.n} requested votes {times} and did not get a majority: {outcomes}."
+    return [sentence_at(ended, text, [began, *responses.values(), ended], rank=-1)]
+
+
+def _vote_outcome(trace: Trace, voter: str, response: Event | None) -> str:
+    """Describe a voter's response to a vote request."""
+    if response is None:
+        return "did not respond"
+    if response.f.get("granted"):
+        return "granted it"
+    roles = [event for event in trace.kind("role") if event.n == voter and event.hlc < response.hlc]
+    leader = roles[-1].text("leader") if roles else ""
+    return f"rejected it while following {leader}" if leader not in ("", voter) else "rejected it"
+
+
+def _vote_messages(trace: Trace) -> list[Event]:
+    """Return the sent vote requests and the received vote responses."""
+    wanted = (("send", "vote-request"), ("recv", "vote-reply"))
+    return [event for event in trace.kind("send", "recv") if (event.k, event.f.get("type")) in wanted]
+
+
+def overwritten_entries(trace: Trace) -> list[TimedSentence]:
+    """Describe durable entries that a later leader overwrote."""
+    narration: list[TimedSentence] = []
+    last_append: dict[Incarnation, Event] = {}
+    for event in trace.kind("append"):
+        before, first = last_append.get((event.n, event.inc)), event.number("first")
+        last_append[event.n, event.inc] = event
+        if before is None or event.number("snapshot") >= 0 or not 0 < first <= before.number("index"):
+            continue
+        last = before.number("index")
+        entries = f"entry {first}" if first == last else f"entries {first} to {last}"
+        text = (
+            f"{event.n} replaced {entries} of term {before.number('last_term')} with those of the leader of term "
+            f"{event.number('term')} (only committed entries are guaranteed to survive)."
+        )
+        narration.append(sentence_at(event, text, [before, event]))
+    return narration
+
+
+def memberships(trace: Trace) -> list[TimedSentence]:
+    """Describe membership changes, skipping joint configurations."""
+    configs: dict[int, Configuration] = {}
+    for note in trace.kind("note"):
+        config = configuration_of(note)
+        if config is not None and not config.outgoing:
+            configs.setdefault(config.index, config)
+    narration: list[TimedSentence] = []
+    for before, after in itertools.pairwise(configs[index] for index in sorted(configs)):
+        added = sorted(after.learners.keys() - before.learners.keys())
+        promoted = sorted(after.voters.keys() - before.voters.keys())
+        removed = sorted({*before.voters, *before.learners} - {*after.voters, *after.learners})
+        changes = [f"{join_names(added)} became a learner"] if added else []
+        changes += [f"{join_names(promoted)} became a voter"] if promoted else []
+        changes += [f"{join_names(removed)} was removed"] if removed else []
+        if changes:
+            size = len(after.voters)
+            text = f"{', '.join(changes)} at index {after.index}: {pluralise(size, 'voter')}, a majority is {size // 2 + 1}"
+            narration.append(sentence_at(after.event, f"{text}.", [before.event, after.event]))
+    return narration
+
+
+def step_downs(trace: Trace) -> list[TimedSentence]:
+    """Describe each leader that stepped down without restarting."""
+    narration: list[TimedSentence] = []
+    leading: dict[tuple[str, str], Event] = {}
+    for event in trace.kind("role"):
+        incarnation = (event.n, event.inc)
+        led = leading.get(incarnation)
+        if event.f.get("role") == "leader":
+            leading.setdefault(incarnation, event)
+        elif led is not None:
+            del leading[incarnation]
+            why = event.text("why") or "no reason recorded"
+            text = f"{event.n} stopped leading term {led.number('term')} after {elapsed(led, event)}: {why}."
+            narration.append(sentence_at(event, text, [led, event]))
+    return narration
+
+
+def restarts(trace: Trace) -> list[TimedSentence]:
+    """Describe each replica restart: the recovered log and the time it took to catch up."""
+    narration: list[TimedSentence] = []
+    for voter in trace.voters:
+        incarnations = trace.incarnations_of(voter)
+        for before, after in itertools.pairwise(incarnations):
+            narration += _restart(trace, voter, before, after)
+    return narration
+
+
+def _restart(trace: Trace, voter: str, before: IncarnationInfo, after: IncarnationInfo) -> list[TimedSentence]:
+    own_events = [e for e in trace.kind("meta", "append", "apply", "role") if (e.n, e.inc) == after.incarnation]
+    if not own_events:
+        return []
+    started = own_events[0]
+    text = f"{voter} restarted"
+    refs = [started]
+    recovered = next((e for e in own_events if e.k == "append" and e.f.get("recovered")), None)
+    if recovered is not None:
+        text += f" and recovered its log up to index {recovered.number('index')}"
+        refs.append(recovered)
+    narration = [sentence_at(started, text + ".", refs)]
+    committed = [e for e in trace.kind("commit") if e.hlc < after.first_hlc]
+    if committed:
+        goal = max(committed, key=lambda e: e.number("index"))
+        reached = next((e for e in own_events if e.k == "apply" and e.number("index") >= goal.number("index")), None)
+        if reached is not None:
+            caught_up = (
+                f"{voter} caught up in {elapsed(started, reached)}: it applied index {reached.number('index')}, "
+                f"and the commit index at the restart was {goal.number('index')}."
+            )
+            narration.append(sentence_at(reached, caught_up, [started, goal, reached]))
+    return narration
+
+
+def trace_gaps(trace: Trace) -> list[TimedSentence]:
+    """Describe truncated trace files and dropped events."""
+    narration: list[TimedSentence] = []
+    for info in trace.incarnations.values():
+        if info.truncated:
+            last = next(e for e in reversed(trace.events) if (e.n, e.inc) == info.incarnation)
+            text = f"The trace of {info.incarnation[0]} is truncated, so its last actions are unknown."
+            narration.append(sentence_at(last, text, [last]))
+    for note in trace.kind("note"):
+        if note.number("dropped") > 0:
+            narration.append(sentence_at(note, f"{note.n} dropped {note.number('dropped')} trace events here.", [note]))
+    return narration

@@ -1,0 +1,103 @@
+"""Build the narrative summary that `skerry trace explain` prints.
+
+Each narrator turns one kind of event into sentences that cite their events. This module sorts the sentences by time and
+appends the checkers' results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from chaos.checkers.client_requests import acknowledged_writes
+from chaos.checkers.runner import check_trace
+from chaos.explain.faults import link_faults, process_faults, simulated_faults
+from chaos.explain.raft import (
+    elections,
+    failed_campaigns,
+    memberships,
+    overview,
+    overwritten_entries,
+    restarts,
+    step_downs,
+    trace_gaps,
+)
+from chaos.explain.sentence import Sentence, TimedSentence, sentence_at
+from chaos.explain.workloads import (
+    lease_expiries,
+    moves,
+    node_losses,
+    placements,
+    replacements,
+    workloads,
+    write_outages,
+    write_outcomes,
+    writes_while_partitioned,
+)
+from chaos.trace.events import Trace
+from chaos.trace.reader import read_trace
+
+NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
+    overview,
+    elections,
+    step_downs,
+    failed_campaigns,
+    overwritten_entries,
+    memberships,
+    restarts,
+    trace_gaps,
+    process_faults,
+    link_faults,
+    simulated_faults,
+    write_outages,
+    writes_while_partitioned,
+    placements,
+    moves,
+    workloads,
+    lease_expiries,
+    node_losses,
+    replacements,
+    write_outcomes,
+)
+
+
+def explain_trace(trace: Trace) -> list[Sentence]:
+    """Return the summary in chronological order. Each sentence starts with its time."""
+    if not trace.events:
+        return []
+    entries = [sentence for narrator in NARRATORS for sentence in narrator(trace)]
+    entries.sort(key=lambda each: (each.hlc, each.rank))
+    start = trace.events[0].hlc >> 16
+    story = [_timed(each, start) for each in entries]
+    return story + [each.sentence for each in _closing(trace)]
+
+
+def explain_directory(directory: Path) -> list[Sentence]:
+    """Read and explain a trace directory. Raise TraceUnreadable if it cannot be read."""
+    return explain_trace(read_trace(directory))
+
+
+def _timed(entry: TimedSentence, start_ms: int) -> Sentence:
+    at = max(0, (entry.hlc >> 16) - start_ms) / 1000
+    return Sentence(f"{at:8.3f} s  {entry.sentence.text}", entry.sentence.refs)
+
+
+def _closing(trace: Trace) -> list[TimedSentence]:
+    """Return the closing sentences: any violations, and whether all acknowledged writes survived."""
+    last = trace.events[-1]
+    checked = check_trace(trace)
+    entries = []
+    for finding in checked.invariants:
+        if finding.ok is False:
+            sentence = Sentence(f"VIOLATED {finding.name}: {finding.detail}.", finding.refs)
+            entries.append(TimedSentence(last.hlc, 2, sentence))
+    lost = next(f for f in checked.invariants if f.name == "no-acknowledged-placement-lost")
+    writes = acknowledged_writes(trace)
+    if lost.ok and writes:
+        undecided = f" ({lost.detail})" if lost.detail else ""
+        text = (
+            f"No acknowledged write was lost: of {lost.checked} writes, from {writes[0].text('id')} to "
+            f"{writes[-1].text('id')}, none is missing on any replica that reached its index{undecided}."
+        )
+        entries.append(sentence_at(last, text, [writes[0], writes[-1]], rank=2))
+    return entries

@@ -1,0 +1,231 @@
+"""Run a campaign: many seeds in one process, with progress, shrinking and a determinism check.
+
+The results depend only on the arguments. Ctrl-C ends a campaign after the current seed and reports the results so far.
+"""
+
+from __future__ import annotations
+
+import gc
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from types import FrameType
+
+from chaos.errors import ScenarioInvalid
+from chaos.fuzz.faults import Fault
+from chaos.fuzz.plan import Plan, draw_plan
+from chaos.fuzz.report import DeterminismCheck, Report, ReportBuilder, SeedResult
+from chaos.fuzz.shrink import shrink
+from chaos.sim.profile import Policy, Transport
+
+
+class Interruption:
+    """Records whether Ctrl-C was pressed."""
+
+    def __init__(self) -> None:
+        self.requested = False
+
+    def on_signal(self, number: int, frame: FrameType | None) -> None:
+        """Handle SIGINT: record the first one, and raise KeyboardInterrupt on the second."""
+        if self.requested:
+            raise KeyboardInterrupt
+        self.requested = True
+
+
+@contextmanager
+def defer_interrupt() -> Iterator[Interruption]:
+    """Defer the first Ctrl-C, so that the current seed can finish. Has no effect outside the main thread.
+
+    Otherwise simulated code could catch the KeyboardInterrupt and report it as its own failure.
+    """
+    state = Interruption()
+    if threading.current_thread() is not threading.main_thread():
+        yield state
+        return
+    before = signal.signal(signal.SIGINT, state.on_signal)
+    try:
+        yield state
+    finally:
+        signal.signal(signal.SIGINT, before)
+
+
+class RunOptions:
+    """Command-line options that modify a seed's run: mutations, transport, a subset of faults and scheduling policy."""
+
+    def __init__(
+        self,
+        *,
+        breaks: Sequence[str] = (),
+        transport: Transport | None = None,
+        faults: tuple[int, ...] | None = None,
+        policy: Policy | None = None,
+    ) -> None:
+        self.breaks = tuple(breaks)
+        self.transport = transport
+        self.faults = faults
+        self.policy = policy
+
+    def apply(self, plan: Plan) -> Plan:
+        """Return the plan with the selected faults and scheduling policy.
+
+        Raises:
+            ScenarioInvalid: A fault index is out of range.
+        """
+        if self.faults is not None:
+            out_of_range = [number for number in self.faults if number >= len(plan.faults)]
+            if out_of_range:
+                raise ScenarioInvalid(
+                    f"seed {plan.seed} has no fault number {out_of_range[0]}",
+                    hint=f"`skerry sim --seed {plan.seed} --plan` lists its {len(plan.faults)} faults, numbered from 0",
+                )
+            plan = plan.with_faults(tuple(plan.faults[number] for number in self.faults))
+        return plan.with_policy(self.policy) if self.policy is not None else plan
+
+    def repro_command(self, seed: int) -> str:
+        """Return the ``skerry sim`` command that reproduces this run."""
+        arguments = ["skerry", "sim", "--seed", str(seed)]
+        for name in self.breaks:
+            arguments += ["--break", name]
+        if self.transport is not None:
+            arguments += ["--transport", self.transport]
+        if self.faults is not None:
+            arguments += ["--faults", ",".join(map(str, self.faults)) or "none"]
+        if self.policy is not None:
+            arguments += ["--policy", self.policy]
+        return " ".join(arguments)
+
+
+def parse_faults(text: str | None) -> tuple[int, ...] | None:
+    """Parse the ``--faults`` option, such as ``0,3`` or ``none``. Raises ScenarioInvalid."""
+    if text is None:
+        return None
+    if text == "none":
+        return ()
+    parts = text.split(",")
+    if not all(part.isdecimal() for part in parts):
+        raise ScenarioInvalid(f"{text!r} is not a list of fault numbers", hint="give numbers, such as 0,3, or none")
+    return tuple(sorted({int(part) for part in parts}))
+
+
+PROGRESS_S = 2.0
+RunPlan = Callable[[Plan, bool], SeedResult]
+"""Runs one plan. The flag requests the trace digest."""
+Rerun = Callable[[list[int]], dict[int, str]]
+"""Reruns seeds in another process and returns their trace digests."""
+Progress = Callable[[str], None]
+
+
+class Campaign:
+    """Run a sequence of seeds and collect the results in a report.
+
+    Args:
+        run: Runs one plan.
+        options: Overrides from the command line.
+        say: Called with each line of progress.
+        shrink_trials: Maximum number of extra runs for shrinking the first failure. 0 disables shrinking.
+        fail_fast: Stop at the first failing seed.
+    """
+
+    def __init__(
+        self, run: RunPlan, options: RunOptions, *, say: Progress, shrink_trials: int = 0, fail_fast: bool = False
+    ) -> None:
+        self._run = run
+        self._options = options
+        self._say = say
+        self._trials = shrink_trials
+        self._fail_fast = fail_fast
+        self._tally = ReportBuilder(lambda result: options.repro_command(result.seed))
+        self._last_progress_s = 0.0
+        self._interrupted = Interruption()
+
+    def run_seeds(self, seeds: Iterable[int], *, twice: Iterable[int] = (), again: Rerun | None = None) -> Report:
+        """Run all seeds. Those in `twice` are also rerun by `again`, and their digests are compared."""
+        start, sample = time.perf_counter(), frozenset(twice)
+        compared = None
+        self._last_progress_s = start
+        with defer_interrupt() as self._interrupted:
+            for seed in seeds:
+                result = self.run_seed(seed, digest=seed in sample)
+                self._tally.add(result, self._shrink(result) if result.failed else "")
+                self._progress(start, result)
+                if self._interrupted.requested or (result.failed and self._fail_fast):
+                    break
+            if again is not None and self._tally.digests and not self._interrupted.requested:
+                compared = self._compare(again)
+            interrupted = self._interrupted.requested
+        return self._tally.report(
+            time.perf_counter() - start, compared=None if interrupted else compared, interrupted=interrupted
+        )
+
+    def run_seed(self, seed: int, *, digest: bool = False) -> SeedResult:
+        """Run one seed with the garbage collector disabled."""
+        plan = self._options.apply(draw_plan(seed, self._options.transport))
+        return without_gc(lambda: self._run(plan, digest))
+
+    def _compare(self, again: Rerun) -> DeterminismCheck:
+        first = self._tally.digests
+        second = again(sorted(first))
+        return DeterminismCheck(len(first), tuple(seed for seed in sorted(first) if second.get(seed) != first[seed]))
+
+    def _shrink(self, result: SeedResult) -> str:
+        """Shrink the first failure and return the command that reproduces it, or "" if there is no smaller plan."""
+        if self._trials <= 0 or self._tally.failures:
+            return ""
+        plan = self._options.apply(draw_plan(result.seed, self._options.transport))
+        self._say(f"seed {result.seed} fails {result.failures[0].checker}; shrinking its {len(plan.faults)} faults")
+        checker = result.failures[0].checker
+        found = shrink_plan(plan, lambda each: self._still_fails(each, checker), self._trials)
+        smaller = RunOptions(
+            breaks=self._options.breaks,
+            transport=self._options.transport,
+            faults=_fault_indexes(draw_plan(result.seed, self._options.transport).faults, found.faults),
+            policy=found.profile.policy if found.profile.policy != plan.profile.policy else self._options.policy,
+        )
+        return smaller.repro_command(result.seed) if found != plan else ""
+
+    def _still_fails(self, plan: Plan, checker: str) -> bool:
+        """Return whether a plan still violates `checker`. Always False after Ctrl-C."""
+        if self._interrupted.requested:
+            return False
+        return any(failure.checker == checker for failure in without_gc(lambda: self._run(plan, False)).failures)
+
+    def _progress(self, start: float, last: SeedResult) -> None:
+        now = time.perf_counter()
+        if last.failed:
+            failure = last.failures[0]
+            self._say(f"seed {last.seed} FAILS {failure.checker}: {failure.detail}")
+        if now - self._last_progress_s >= PROGRESS_S:
+            self._last_progress_s = now
+            rate = self._tally.seeds / (now - start)
+            failed = len(self._tally.failures)
+            self._say(f"{self._tally.seeds} seeds, {failed} failing, {rate:.1f} seeds/s")
+
+
+def without_gc(run: Callable[[], SeedResult]) -> SeedResult:
+    """Call `run` with the garbage collector disabled, so that finalisers cannot run in mid-simulation."""
+    enabled = gc.isenabled()
+    gc.disable()
+    try:
+        return run()
+    finally:
+        if enabled:
+            gc.enable()
+
+
+def shrink_plan(plan: Plan, fails: Callable[[Plan], bool], trials_max: int) -> Plan:
+    """Return a plan that still fails, with as few faults as possible and FIFO scheduling if that suffices."""
+    faults = shrink(plan.faults, lambda kept: fails(plan.with_faults(kept)), trials_max)
+    smaller = plan.with_faults(faults)
+    plain = smaller.with_policy("fifo")
+    return plain if plain != smaller and fails(plain) else smaller
+
+
+def _fault_indexes(drawn: tuple[Fault, ...], kept: tuple[Fault, ...]) -> tuple[int, ...]:
+    """Return the indexes of the kept faults in the seed's original schedule."""
+    numbers: list[int] = []
+    for fault in kept:
+        start = numbers[-1] + 1 if numbers else 0
+        numbers.append(drawn.index(fault, start))
+    return tuple(numbers)

@@ -1,0 +1,479 @@
+"""The fuzzer's fault kinds, and drawing a fault schedule from a seed.
+
+A schedule is a plain list of faults, each active from `at_ms` for `for_ms`, so it can be saved, shrunk and replayed.
+Each seed uses only a few kinds (swarm testing). The role ``leader`` is resolved when the fault is injected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from chaos.sim.profile import Profile, stream
+
+SANDBOXER_STEPS: Final = 5
+"""The number of the sandboxer's crash points (`chaos.sim.os.syscalls.CRASH_POINTS`)."""
+EXTRA_REPLICA: Final = "g1"
+QUIET_MS: Final = 2_000
+"""No fault starts before this time, so that the cluster can elect a leader."""
+
+
+class Fault(Struct, frozen=True, omit_defaults=True):
+    """One scheduled fault.
+
+    `nodes` and `others` hold machine names or ``leader``. Their meaning, and the unit of `amount`, depend on the kind.
+    """
+
+    kind: str
+    at_ms: int
+    for_ms: int
+    nodes: tuple[str, ...] = ()
+    others: tuple[str, ...] = ()
+    amount: int = 0
+
+
+class FaultKind(Struct, frozen=True):
+    """A fault kind: its name, group, description for the documentation and generator."""
+
+    name: str
+    group: str
+    description: str
+    draw: Callable[[Random, Profile], Fault]
+
+
+# --- drawing ----------------------------------------------------------------------------------
+
+
+def _window(rng: Random, profile: Profile, min_ms: int, max_ms: int) -> tuple[int, int]:
+    """Draw (start, duration) within the fault phase."""
+    length = rng.randint(min_ms, max_ms)
+    return rng.randint(QUIET_MS, max(QUIET_MS + 1, profile.safety_ms - length)), length
+
+
+def _long_window(rng: Random, profile: Profile) -> tuple[int, int]:
+    """Draw a window long enough for elections and lease expiry."""
+    longest = min(profile.safety_ms // 2, 3 * profile.lease.duration_ms)
+    return _window(rng, profile, 2 * profile.raft.election_timeout_ms, longest)
+
+
+def _replica(rng: Random, profile: Profile) -> str:
+    """Pick a replica by name, or the role ``leader``."""
+    return rng.choice(("leader", *profile.replica_names))
+
+
+def _named_replica(rng: Random, profile: Profile) -> str:
+    return rng.choice(profile.replica_names)
+
+
+def _agent(rng: Random, profile: Profile) -> str:
+    return rng.choice(profile.agent_names)
+
+
+def _any(rng: Random, profile: Profile) -> str:
+    return _replica(rng, profile) if rng.random() < 0.6 else _agent(rng, profile)
+
+
+def _halves(rng: Random, profile: Profile) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Split all machines into two groups, each with at least one replica."""
+    replicas = list(profile.replica_names)
+    rng.shuffle(replicas)
+    cut = rng.randint(1, len(replicas) - 1)
+    left, right = replicas[:cut], replicas[cut:]
+    for agent in profile.agent_names:
+        (left if rng.random() < 0.5 else right).append(agent)
+    return tuple(sorted(left)), tuple(sorted(right))
+
+
+def _partition(kind: str) -> Callable[[Random, Profile], Fault]:
+    def draw(rng: Random, profile: Profile) -> Fault:
+        left, right = _halves(rng, profile)
+        return Fault(kind, *_long_window(rng, profile), left, right)
+
+    return draw
+
+
+def _bridge(rng: Random, profile: Profile) -> Fault:
+    """Draw two halves of the replicas that are connected only through one remaining replica."""
+    replicas = list(profile.replica_names)
+    rng.shuffle(replicas)
+    middle = 1 + (len(replicas) - 1) // 2
+    return Fault("bridge", *_long_window(rng, profile), tuple(replicas[1:middle]), tuple(replicas[middle:]))
+
+
+def _ring(rng: Random, profile: Profile) -> Fault:
+    """Draw a ring in which each replica reaches only its neighbours. With five, each sees a different majority."""
+    order = list(profile.replica_names)
+    rng.shuffle(order)
+    return Fault("ring", *_long_window(rng, profile), tuple(order))
+
+
+def _flap(rng: Random, profile: Profile) -> Fault:
+    left, right = _halves(rng, profile)
+    period = rng.randint(profile.raft.election_timeout_ms // 2, 3 * profile.raft.election_timeout_ms)
+    return Fault("flap", *_long_window(rng, profile), left, right, period)
+
+
+def _long_fault(kind: str, pick_machine: Callable[[Random, Profile], str]) -> Callable[[Random, Profile], Fault]:
+    """Return a generator of long faults on one machine."""
+
+    def draw(rng: Random, profile: Profile) -> Fault:
+        return Fault(kind, *_long_window(rng, profile), (pick_machine(rng, profile),))
+
+    return draw
+
+
+def draw_leader_isolation(rng: Random, profile: Profile) -> Fault:
+    """Draw an isolation of the current leader, whose uncommitted entries will then be overwritten."""
+    return Fault("isolate", *_long_window(rng, profile), ("leader",))
+
+
+def draw_kill_successor(rng: Random, profile: Profile) -> Fault:
+    """Draw a fault in which an isolated leader returns just as its successor loses power.
+
+    This produces an election between a longer log and a newer log.
+    """
+    timeout_ms = profile.raft.election_timeout_ms
+    window = _window(rng, profile, 4 * timeout_ms, 5 * timeout_ms)
+    return Fault("kill-successor", *window, ("leader",), amount=rng.choice((0, 20, 100, 400)))
+
+
+def draw_interrupt_transfer(rng: Random, profile: Profile) -> Fault:
+    """Draw a fault in which the leader transfers leadership and is isolated before it sees the new election.
+
+    The old leader then keeps acting as leader while its successor is already elected.
+    """
+    return Fault("interrupt-transfer", *_long_window(rng, profile), ("leader",))
+
+
+def _cut(rng: Random, profile: Profile) -> Fault:
+    machines = (*profile.replica_names, *profile.agent_names)
+    source = rng.choice(machines)
+    targets = [each for each in machines if each != source]
+    return Fault(
+        "cut", *_long_window(rng, profile), (source,), tuple(sorted(rng.sample(targets, rng.randint(1, len(targets)))))
+    )
+
+
+def _link(kind: str, amounts: Callable[[Random, Profile], int]) -> Callable[[Random, Profile], Fault]:
+    """Return a generator of faults that degrade the links of some machines in both directions."""
+
+    def draw(rng: Random, profile: Profile) -> Fault:
+        machines = (*profile.replica_names, *profile.agent_names)
+        return Fault(
+            kind,
+            *_long_window(rng, profile),
+            tuple(sorted(rng.sample(machines, rng.randint(1, len(machines) // 2)))),
+            amount=amounts(rng, profile),
+        )
+
+    return draw
+
+
+def _outage(kind: str, pick_machine: Callable[[Random, Profile], str]) -> Callable[[Random, Profile], Fault]:
+    """Return a generator of outages that last from 50 ms to two lease durations."""
+
+    def draw(rng: Random, profile: Profile) -> Fault:
+        longest = 2 * profile.lease.duration_ms
+        return Fault(kind, *_window(rng, profile, 50, longest), (pick_machine(rng, profile),))
+
+    return draw
+
+
+def _upgrade(rng: Random, profile: Profile) -> Fault:
+    longest = 2 * profile.lease.duration_ms
+    at, length = _window(rng, profile, 50, longest)
+    return Fault("upgrade", at, length, (_agent(rng, profile),), amount=rng.choice((1_000, 3_000, 5_000, 8_000)))
+
+
+def _power_all(rng: Random, profile: Profile) -> Fault:
+    return Fault("power-all", *_window(rng, profile, 50, 2_000), profile.replica_names)
+
+
+def _kill_sandboxer_midstep(rng: Random, profile: Profile) -> Fault:
+    """Draw a sandboxer crash at a random crash point. It takes effect when that point is next reached."""
+    at, length = _window(rng, profile, 50, 2_000)
+    return Fault("kill-sandboxer-midstep", at, length, (_agent(rng, profile),), amount=rng.randrange(SANDBOXER_STEPS))
+
+
+def _journal(rng: Random, profile: Profile) -> Fault:
+    return Fault("failing-journal", *_window(rng, profile, 50, 2_000), (_agent(rng, profile),))
+
+
+def _stall(rng: Random, profile: Profile) -> Fault:
+    """Draw a pause long enough for the node to be declared lost and its allocations to be replaced."""
+    lease_ms = profile.lease.duration_ms
+    return Fault("stall", *_window(rng, profile, lease_ms + 3_500, 2 * lease_ms + 5_000), (_agent(rng, profile),))
+
+
+def _disk(kind: str, amounts: Callable[[Random], int]) -> Callable[[Random, Profile], Fault]:
+    def draw(rng: Random, profile: Profile) -> Fault:
+        return Fault(kind, *_long_window(rng, profile), (_named_replica(rng, profile),), amount=amounts(rng))
+
+    return draw
+
+
+def _clock_step(rng: Random, profile: Profile) -> Fault:
+    at, length = _window(rng, profile, 500, 8_000)
+    return Fault(
+        "clock-step", at, length, (_any_named(rng, profile),), amount=rng.choice((-1, 1)) * rng.randint(10, 60_000)
+    )
+
+
+def _clock_drift(rng: Random, profile: Profile) -> Fault:
+    at, length = _window(rng, profile, 2_000, 10_000)
+    return Fault(
+        "clock-drift",
+        at,
+        length,
+        (_any_named(rng, profile),),
+        amount=rng.choice((-1, 1)) * rng.randint(50_000, 400_000),
+    )
+
+
+def _any_named(rng: Random, profile: Profile) -> str:
+    return rng.choice((*profile.replica_names, *profile.agent_names))
+
+
+def _isolate_agents(rng: Random, profile: Profile) -> Fault:
+    """Draw an outage between all agents and all replicas, possibly long enough for every lease to expire."""
+    longest = min(profile.safety_ms // 2, 3 * profile.lease.duration_ms)
+    least = rng.choice((200, longest - 1_000))
+    return Fault("isolate-agents", *_window(rng, profile, least, longest), profile.agent_names)
+
+
+def _add_member(rng: Random, profile: Profile) -> Fault:
+    """Draw a temporary extra replica, either a learner or a voter that has time to catch up and lead."""
+    window = _window(rng, profile, 2_000, profile.safety_ms // 2)
+    return Fault("add-member", *window, (EXTRA_REPLICA,), amount=rng.choice((0, 1)))
+
+
+# Seeds draw kinds by their position in this table, so reordering or extending it changes every seed's schedule.
+_ALL: Final = (
+    FaultKind(
+        "interrupt-transfer",
+        "leaders",
+        "the leader is isolated just as the target of its leadership transfer campaigns",
+        draw_interrupt_transfer,
+    ),
+    FaultKind("bridge", "network", "two halves of the replicas are connected only through one replica", _bridge),
+    FaultKind("clock-drift", "clock", "a machine's clocks drift more than leases allow for (ppm)", _clock_drift),
+    FaultKind("clock-step", "clock", "a machine's wall clock jumps, and later jumps back (ms)", _clock_step),
+    FaultKind("cut", "network", "packets from one machine to some others are dropped", _cut),
+    FaultKind("drop-inbound", "network", "all packets to one machine are dropped", _long_fault("drop-inbound", _any)),
+    FaultKind(
+        "delay",
+        "network",
+        "latency and jitter on some machines' links (µs)",
+        _link("delay", lambda d, p: d.randint(5_000, 150_000)),
+    ),
+    FaultKind(
+        "failing-disk",
+        "disk",
+        "a replica's write or sync fails; it exits and is restarted",
+        _disk("failing-disk", lambda d: 0),
+    ),
+    FaultKind("failing-journal", "disk", "a write of a sandboxer's journal fails", _journal),
+    FaultKind("flap", "network", "a partition is repeatedly applied and healed (period, ms)", _flap),
+    FaultKind("full-disk", "disk", "a replica's disk is full", _disk("full-disk", lambda d: 0)),
+    FaultKind(
+        "add-member",
+        "members",
+        "an extra replica joins as a learner (1) or voter (0) and is later removed",
+        _add_member,
+    ),
+    FaultKind(
+        "isolate-agents", "network", "all agents are cut off from all replicas, then reconnect at once", _isolate_agents
+    ),
+    FaultKind("hung-disk", "disk", "a replica's syncs block", _disk("hung-disk", lambda d: 0)),
+    FaultKind(
+        "isolate", "network", "one machine is cut off from all others in both directions", _long_fault("isolate", _any)
+    ),
+    FaultKind("kill", "process", "a replica is killed and later restarted", _outage("kill", _replica)),
+    FaultKind(
+        "kill-agent", "process", "an agent is killed; its sandboxer keeps running", _outage("kill-agent", _agent)
+    ),
+    FaultKind(
+        "kill-node",
+        "process",
+        "a node's agent and sandboxer are killed; the agent is later restarted",
+        _outage("kill-node", _agent),
+    ),
+    FaultKind(
+        "kill-sandboxer",
+        "process",
+        "a sandboxer is killed; its agent starts another",
+        _outage("kill-sandboxer", _agent),
+    ),
+    FaultKind(
+        "loss",
+        "network",
+        "segments are lost on some machines' links (permille)",
+        _link("loss", lambda d, p: d.randint(50, 400)),
+    ),
+    FaultKind(
+        "drop-outbound", "network", "all packets from one machine are dropped", _long_fault("drop-outbound", _any)
+    ),
+    FaultKind(
+        "one-way-partition",
+        "network",
+        "packets from one group to the other are dropped",
+        _partition("one-way-partition"),
+    ),
+    FaultKind("partition", "network", "the cluster is split into two groups", _partition("partition")),
+    FaultKind("pause", "process", "a machine is paused while its clock keeps running", _outage("pause", _any)),
+    FaultKind("power", "machine", "a replica's machine loses power and all unsynced bytes", _outage("power", _replica)),
+    FaultKind(
+        "power-agent", "machine", "a node's machine loses power, killing its workloads", _outage("power-agent", _agent)
+    ),
+    FaultKind("power-all", "machine", "all replicas lose power at once", _power_all),
+    FaultKind(
+        "refuse", "network", "a machine refuses new connections and resets existing ones", _long_fault("refuse", _any)
+    ),
+    FaultKind(
+        "reset",
+        "network",
+        "some machines' connections are reset repeatedly (period, ms)",
+        _link("reset", lambda d, p: d.randint(300, 2_000)),
+    ),
+    FaultKind(
+        "restart",
+        "process",
+        "a replica shuts down gracefully, transferring leadership, and is later restarted",
+        _outage("restart", _replica),
+    ),
+    FaultKind("ring", "network", "each replica reaches only its two neighbours", _ring),
+    FaultKind(
+        "bit-rot",
+        "disk",
+        "a synced byte of a stopped replica's log is corrupted (only a minority per run)",
+        _outage("bit-rot", _named_replica),
+    ),
+    FaultKind(
+        "slow-disk",
+        "disk",
+        "every sync of a replica takes longer (ms)",
+        _disk("slow-disk", lambda d: d.randint(20, 400)),
+    ),
+    FaultKind("stall", "process", "a node is paused for longer than its lease, then its workloads resume", _stall),
+    FaultKind(
+        "kill-successor",
+        "leaders",
+        "the leader is isolated until a successor has led briefly (ms); then the successor loses power",
+        draw_kill_successor,
+    ),
+    FaultKind(
+        "kill-sandboxer-midstep",
+        "process",
+        "a sandboxer is killed at a crash point in a launch or exit (index)",
+        _kill_sandboxer_midstep,
+    ),
+    FaultKind(
+        "throttle",
+        "network",
+        "limited bandwidth on some machines' links (bytes/s)",
+        _link("throttle", lambda d, p: d.randint(8_000, 100_000)),
+    ),
+    FaultKind("upgrade", "process", "an agent is restarted with a different CPU capacity (millicores)", _upgrade),
+    FaultKind(
+        "wipe",
+        "disk",
+        "a replica restarts with an empty disk (only a minority per run)",
+        _outage("wipe", _named_replica),
+    ),
+    FaultKind(
+        "wipe-agent",
+        "disk",
+        "a node's agent and sandboxer restart with an empty data directory",
+        _outage("wipe-agent", _agent),
+    ),
+)
+
+KINDS: Final = {kind.name: kind for kind in _ALL}
+DATA_LOSS_KINDS: Final = ("wipe", "bit-rot")
+TIMING_KINDS: Final = ("clock-drift", "pause", "stall")
+"""With these faults an allocation may briefly have two processes. Fencing still guarantees a single writer."""
+
+FAULTS_MIN: Final = 3
+FAULTS_MAX: Final = 9
+ADD_MEMBER_ONE_IN: Final = 8
+"""One seed in this many adds a replica. More would slow campaigns down."""
+LEADER_ISOLATION_PERCENT: Final = 40
+"""Percentage of seeds that isolate the leader in addition to their other faults, to make logs diverge."""
+KILL_SUCCESSOR_PERCENT: Final = 25
+"""Percentage of those isolations that are ``kill-successor`` faults."""
+INTERRUPT_TRANSFER_PERCENT: Final = 30
+"""Percentage of those isolations that are ``interrupt-transfer`` faults."""
+ADD_MEMBER_DELAY_MS: Final = 100
+"""A replica is added this long after the leader is isolated, so that the leader may accept a change it cannot
+commit.
+"""
+SEPARATE_GROUPS: Final = ("members", "leaders")
+"""Fault groups that are drawn separately from the others."""
+
+
+def draw_faults(profile: Profile) -> tuple[Fault, ...]:
+    """Draw the fault schedule for the profile's seed from a random subset of the kinds, sorted by start time."""
+    rng = stream(profile.seed, "faults")
+    kinds = rng.sample([name for name in KINDS if KINDS[name].group not in SEPARATE_GROUPS], rng.randint(2, 6))
+    count = rng.randint(FAULTS_MIN, FAULTS_MAX)
+    drawn = [KINDS[name] for name in kinds[:count]]
+    drawn += [KINDS[rng.choice(kinds)] for _ in range(count - len(drawn))]
+    faults = [kind.draw(rng, profile) for kind in drawn]
+    leader_faults = _leader_faults(profile)
+    members_rng = stream(profile.seed, "members")
+    if members_rng.randrange(ADD_MEMBER_ONE_IN) == 0:
+        add_member = KINDS["add-member"].draw(members_rng, profile)
+        at_ms = leader_faults[0].at_ms + ADD_MEMBER_DELAY_MS if leader_faults else add_member.at_ms
+        faults.append(replace(add_member, at_ms=at_ms, for_ms=min(add_member.for_ms, profile.safety_ms - at_ms)))
+    faults += leader_faults
+    position = list(KINDS).index
+    return make_survivable(tuple(sorted(faults, key=lambda fault: (fault.at_ms, position(fault.kind)))), profile)
+
+
+def _leader_faults(profile: Profile) -> list[Fault]:
+    """Maybe draw one fault that isolates the leader."""
+    isolation_rng = stream(profile.seed, "islands")
+    if isolation_rng.randrange(100) >= LEADER_ISOLATION_PERCENT:
+        return []
+    variant_rng = stream(profile.seed, "heirs")
+    share = variant_rng.randrange(100)
+    if share < KILL_SUCCESSOR_PERCENT:
+        return [draw_kill_successor(variant_rng, profile)]
+    if share < KILL_SUCCESSOR_PERCENT + INTERRUPT_TRANSFER_PERCENT:
+        return [draw_interrupt_transfer(variant_rng, profile)]
+    return [draw_leader_isolation(isolation_rng, profile)]
+
+
+def make_survivable(faults: tuple[Fault, ...], profile: Profile) -> tuple[Fault, ...]:
+    """Replace faults that no correct cluster could survive with milder ones.
+
+    Only a minority of replicas may lose synced data, once each. Further such faults become power losses. If lease reads
+    are enabled, excessive clock drift on a replica becomes a wall clock step.
+    """
+    allowed = (len(profile.replicas) - 1) // 2
+    victims: list[str] = []
+    kept = []
+    for fault in faults:
+        if fault.kind in DATA_LOSS_KINDS:
+            if fault.nodes[0] in victims or len(victims) >= allowed:
+                fault = Fault("power", fault.at_ms, fault.for_ms, fault.nodes)
+            else:
+                victims.append(fault.nodes[0])
+        if fault.kind == "clock-drift" and profile.raft.read_lease_ms and fault.nodes[0] in profile.replica_names:
+            fault = Fault("clock-step", fault.at_ms, fault.for_ms, fault.nodes, amount=fault.amount // 100)
+        kept.append(fault)
+    return tuple(kept)
+
+
+def replicas_losing_data(faults: tuple[Fault, ...]) -> tuple[str, ...]:
+    """Return the replicas that lose synced data in this schedule."""
+    return tuple(fault.nodes[0] for fault in faults if fault.kind in DATA_LOSS_KINDS)
+
+
+def violates_timing_assumptions(faults: tuple[Fault, ...]) -> bool:
+    """Return whether the schedule violates the timing assumptions behind "at most one process per allocation"."""
+    return any(fault.kind in TIMING_KINDS for fault in faults)

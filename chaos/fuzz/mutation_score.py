@@ -1,0 +1,116 @@
+"""Measure how many seeds the fuzzer needs to catch each mutation (deliberate bug)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
+from statistics import median
+from typing import Final
+
+from msgspec import Struct
+
+from chaos.fuzz.campaign import RunPlan, without_gc
+from chaos.fuzz.plan import draw_plan
+from chaos.fuzz.report import SeedResult
+from chaos.mutations import MUTATIONS
+from chaos.mutations.registry import Mutation
+
+STARTS: Final = (0, 1_000, 2_000, 3_000, 4_000)
+"""The first seed of each campaign in a measurement."""
+_ROW: Final = re.compile(r"^\| `([a-z-]+)` \|.*$", re.MULTILINE)
+SEEDS_MAX: Final = 500
+
+Runner = Callable[[Sequence[str]], AbstractContextManager[RunPlan]]
+"""Returns a function that runs plans with the named mutations applied."""
+
+
+class Detection(Struct, frozen=True):
+    """The result of one campaign against one mutation.
+
+    Attributes:
+        start: The first seed.
+        seed: The first seed that violated the expected invariant, or None.
+        seeds: The number of seeds run.
+        also: Other invariants that this seed violated.
+        clean: Whether the seed passes without the mutation. None if no seed caught it.
+    """
+
+    start: int
+    seed: int | None
+    seeds: int
+    also: tuple[str, ...] = ()
+    clean: bool | None = None
+
+
+class MutationScore(Struct, frozen=True):
+    """The results of all campaigns against one mutation."""
+
+    name: str
+    checker: str
+    lesson: str
+    hunts: tuple[Detection, ...]
+
+    @property
+    def caught(self) -> bool:
+        """Whether every campaign caught the mutation with the expected checker, in a seed that otherwise passes."""
+        return all(
+            run_until_caught.seed is not None and run_until_caught.clean is not False for run_until_caught in self.hunts
+        )
+
+    @property
+    def seeds_median(self) -> int:
+        """The median number of seeds needed to catch the mutation."""
+        return int(median([run_until_caught.seeds for run_until_caught in self.hunts]))
+
+
+def run_until_caught(each: Mutation, start: int, runner: Runner, seeds_max: int) -> Detection:
+    """Run seeds from `start` until the mutation is caught, then rerun that seed without the mutation."""
+    found: SeedResult | None = None
+    with runner((each.name,)) as run:
+        for seed in range(start, start + seeds_max):
+            result = _run(run, seed)
+            if each.checker in _violated(result):
+                found = result
+                break
+    if found is None:
+        return Detection(start, None, seeds_max)
+    with runner(()) as run:
+        clean = not _run(run, found.seed).failed
+    also = tuple(sorted({name for name in _violated(found) if name != each.checker}))
+    return Detection(start, found.seed, found.seed - start + 1, also, clean)
+
+
+def _run(run: RunPlan, seed: int) -> SeedResult:
+    plan = draw_plan(seed, None)
+    return without_gc(lambda: run(plan, False))
+
+
+def _violated(result: SeedResult) -> list[str]:
+    return [failure.checker for failure in result.failures]
+
+
+def score_mutations(
+    names: Iterable[str], runner: Runner, say: Callable[[str], None], starts: Sequence[int] = STARTS
+) -> list[MutationScore]:
+    """Measure each of the named mutations."""
+    found = []
+    for name in names:
+        each = MUTATIONS[name]
+        hunts = tuple([run_until_caught(each, start, runner, SEEDS_MAX) for start in starts])
+        found.append(MutationScore(name, each.checker, each.lesson, hunts))
+        say(f"{name}: {', '.join([str(each.seeds) if each.seed is not None else 'never' for each in hunts])} seeds")
+    return found
+
+
+def markdown(scores: Sequence[MutationScore], before: str = "") -> str:
+    """Render the table for the documentation, keeping the rows in `before` for mutations that were not measured."""
+    rows = {found[1]: found[0] for found in _ROW.finditer(before) if found[1] in MUTATIONS}
+    for each in scores:
+        seeds = str(each.seeds_median) if each.caught else "not always caught"
+        rows[each.name] = f"| `{each.name}` | {each.lesson} | `{each.checker}` | {seeds} | {len(each.hunts)} |"
+    head = [
+        "| break | what it teaches | caught by | seeds until caught, median | campaigns |",
+        "| --- | --- | --- | --- | --- |",
+    ]
+    return "\n".join([*head, *[row for _, row in sorted(rows.items())]])

@@ -1,0 +1,137 @@
+"""Check every placement in a trace against required pod affinity, anti-affinity and topology spread constraints.
+
+The rules are reimplemented here from the job files, independently of the scheduler.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from msgspec import Struct
+
+from chaos.fuzz.report import Failure
+from chaos.fuzz.workloads.generator import Call, qualified_name
+from chaos.sim.profile import Profile
+from chaos.trace.events import Event, Trace
+
+REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
+HARD: Final = "DoNotSchedule"
+Placement = tuple[str, str]
+"""(job, node) of a placed attempt."""
+File = Mapping[str, Any]
+
+
+class AffinityModel(Struct, frozen=True):
+    """A reference model of the affinity rules. It assumes that a job's labels and rules never change.
+
+    Attributes:
+        files: One job file per job, by qualified job name.
+        nodes: The labels of each node.
+    """
+
+    files: Mapping[str, File]
+    nodes: Mapping[str, Mapping[str, str]]
+
+    @property
+    def has_rules(self) -> bool:
+        """Whether any job has an affinity or spread rule."""
+        return any("affinity" in file or "topologySpreadConstraints" in file for file in self.files.values())
+
+    def violation(self, job: str, node: str, placed: Sequence[Placement]) -> str:
+        """Return why `job` may not place another allocation on `node`, given the existing placements, or "" if it
+        may.
+        """
+        return next(self._violations(job, node, placed), "")
+
+    def _violations(self, job: str, node: str, placed: Sequence[Placement]) -> Iterator[str]:
+        for term in self._terms(job, "podAntiAffinity"):
+            for other, place in placed:
+                if self._selects(term, job, other) and self._same_domain(term, node, place):
+                    yield f"it has anti-affinity to {other} on {place}"
+        for other, place in placed:
+            for term in self._terms(other, "podAntiAffinity"):
+                if self._selects(term, other, job) and self._same_domain(term, node, place):
+                    yield f"{other} on {place} has anti-affinity to it"
+        if near := self._terms(job, "podAffinity"):
+            selected = [place for other, place in placed if all(self._selects(term, job, other) for term in near)]
+            first = not selected and all(self._selects(term, job, job) for term in near)
+            if not first and not all(any(self._same_domain(term, node, place) for place in selected) for term in near):
+                yield "no allocation there satisfies its pod affinity"
+        for rule in self.files.get(job, {}).get("topologySpreadConstraints", ()):
+            if rule["whenUnsatisfiable"] == HARD and (skew := self._skew(rule, job, node, placed)) > rule["maxSkew"]:
+                yield f"its skew over {rule['topologyKey']} would be {skew}"
+
+    def _skew(self, rule: Mapping[str, Any], job: str, node: str, placed: Sequence[Placement]) -> int:
+        """Return the topology skew that placing `job` on `node` would cause. Below `minDomains`, the minimum counts as
+        0.
+        """
+        key = rule["topologyKey"]
+        counted = [name for name in self.nodes if self._is_eligible(job, name)]
+        each = Counter({self.nodes[name][key]: 0 for name in counted})
+        matching = [place for other, place in placed if place in counted and self._selects(rule, job, other)]
+        each.update(self.nodes[place][key] for place in matching)
+        fewest = min(each.values()) if len(each) >= rule.get("minDomains", 1) else 0
+        return each[self.nodes[node][key]] + self._selects(rule, job, job) - fewest
+
+    def _is_eligible(self, job: str, node: str) -> bool:
+        """Whether a job's pool and node selector admit a node."""
+        file, labels = self.files[job], self.nodes[node]
+        pool = file.get("pool", "default")
+        return pool in (labels["skerry/pool"], "all") and file.get("nodeSelector", {}).items() <= labels.items()
+
+    def _terms(self, job: str, kind: str) -> Sequence[Mapping[str, Any]]:
+        terms: Sequence[Mapping[str, Any]] = self.files.get(job, {}).get("affinity", {}).get(kind, {}).get(REQUIRED, ())
+        return terms
+
+    def _selects(self, term: Mapping[str, Any], owner: str, other: str) -> bool:
+        """Return whether a term of job `owner` selects the allocations of job `other`."""
+        namespace, _, name = other.partition("/")
+        labels = {**self.files.get(other, {}).get("labels", {}), "skerry/job": name}
+        wanted: dict[str, str] = term["labelSelector"]["matchLabels"]
+        return namespace == owner.partition("/")[0] and wanted.items() <= labels.items()
+
+    def _same_domain(self, term: Mapping[str, Any], one: str, two: str) -> bool:
+        key = term["topologyKey"]
+        return self.nodes[one][key] == self.nodes[two][key]
+
+
+NO_AFFINITY: Final = AffinityModel({}, {})
+"""A model without any rules."""
+
+
+def affinity_model(profile: Profile, load: Iterable[Call]) -> AffinityModel:
+    """Build the model from a plan's profile and calls."""
+    nodes = {
+        name: {**shape.labels, "skerry/node": name, "skerry/pool": shape.pool}
+        for name, shape in zip(profile.agent_names, profile.nodes, strict=True)
+    }
+    return AffinityModel({qualified_name(call.target): call.job for call in load if call.job}, nodes)
+
+
+def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
+    """Return the first placement that violated an affinity or spread rule when it was committed, if any."""
+    if not model.has_rules:
+        return []
+    changes = dict[tuple[int, str, str, int], Event]()
+    for event in trace.kind("place", "node"):  # every replica emits the same event
+        if (do := event.text("do")) in ("bind", "release", "register", "removed"):
+            change = event.number("index"), do, event.text("allocation"), event.number("epoch")
+            changes.setdefault(change, event)
+    placed: dict[tuple[str, int], Placement] = {}
+    nodes = dict(model.nodes)
+    for (index, do, allocation, epoch), event in sorted(changes.items(), key=lambda each: each[0][0]):
+        job, node = allocation.rpartition(".")[0], event.text("node")
+        if do == "removed":  # the node no longer belongs to any topology domain
+            nodes.pop(node, None)
+        elif do == "register":
+            nodes[node] = model.nodes[node]
+        elif do == "release":
+            placed.pop((allocation, epoch), None)
+        elif reason := AffinityModel(model.files, nodes).violation(job, node, list(placed.values())):
+            detail = f"{allocation} was placed on {node} at index {index}, though {reason}"
+            return [Failure("affinity-rules", detail, (event.ref,))]
+        else:
+            placed[allocation, epoch] = job, node
+    return []

@@ -1,0 +1,471 @@
+"""Liveness oracles: conditions that a cluster must reach after its faults are healed.
+
+Each `check_*` function returns "" if its condition holds, and otherwise describes the first problem. They restate the
+user-facing rules instead of calling the scheduler, so that they can catch its mistakes.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any, Final, Protocol
+
+from msgspec import UNSET
+
+from chaos.fuzz.oracles.affinity import NO_AFFINITY, AffinityModel
+from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, Call, plan_name, qualified_name
+from chaos.sim.profile import EVICTING_TAINT, SPECIAL_TAINT, NodeProfile
+from scheduler.model.resources import capacity_fields
+from scheduler.model.types import OUT_OF_SERVICE, AllocationState, NodeState, format_taint
+from scheduler.state import FSM
+from scheduler.state.apply.preemption import valid_nominations_on
+from scheduler.state.tables.allocations import NONE
+from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.nodes import Registration
+
+
+class ReplicaView(Protocol):
+    """A read-only view of a running replica."""
+
+    @property
+    def name(self) -> str:
+        """The replica's id."""
+        ...
+
+    @property
+    def leader(self) -> str | None:
+        """The leader according to this replica."""
+        ...
+
+    @property
+    def term(self) -> int:
+        """The replica's current term."""
+        ...
+
+    @property
+    def applied_index(self) -> int:
+        """The index of the last applied entry."""
+        ...
+
+    @property
+    def digest(self) -> str:
+        """The digest of the replica's state."""
+        ...
+
+    @property
+    def state(self) -> FSM:
+        """The replica's state machine."""
+        ...
+
+    @property
+    def sessions(self) -> Collection[str]:
+        """The nodes that have a session with this replica."""
+        ...
+
+
+def check_leader(views: Sequence[ReplicaView], wanted: int, others: Collection[str] = ()) -> str:
+    """Check that all replicas run and agree on the term and the leader, which is one of them or one of `others`."""
+    if len(views) < wanted:
+        return f"only {len(views)} of {wanted} replicas run"
+    leaders = sorted({(view.term, view.leader or "nobody") for view in views})
+    if len(leaders) > 1 or leaders[0][1] not in {*(view.name for view in views), *others}:
+        return "leader: " + ", ".join(f"{view.name} follows {view.leader} in term {view.term}" for view in views)
+    return ""
+
+
+def check_replicas_equal(views: Sequence[ReplicaView]) -> str:
+    """Check that all replicas have the same applied index and state digest."""
+    if len({view.applied_index for view in views}) > 1:
+        return "applied: " + ", ".join(f"{view.name} {view.applied_index}" for view in views)
+    if len({view.digest for view in views}) > 1:
+        return "digests differ at one index: " + ", ".join(f"{view.name} {view.digest[:12]}" for view in views)
+    return ""
+
+
+def check_sessions(views: Sequence[ReplicaView], nodes: Iterable[str]) -> str:
+    """Check that each node is registered and has a session with some replica."""
+    held = {node for view in views for node in view.sessions}
+    known = views[0].state.store.nodes.slot_of if views else {}
+    missing = [node for node in nodes if node not in held or node not in known]
+    return f"no session for {', '.join(missing)}" if missing else ""
+
+
+def check_acknowledged_writes(
+    state: FSM, acknowledged: Mapping[str, tuple[str, str, int]], files: Mapping[str, Mapping[str, Any]]
+) -> str:
+    """Check that no acknowledged write was lost.
+
+    Args:
+        state: The state of any replica.
+        acknowledged: (job, call kind, log index) by request id.
+        files: The acknowledged job files. Stopped jobs and one-off batch jobs may have been garbage collected.
+    """
+    for request, (job, _, index) in acknowledged.items():
+        record = state.store.jobs.get(qualified_name(job))
+        if record is None:
+            if (file := files.get(job)) is None or (file["kind"] == "batch" and "schedule" not in file):
+                continue
+            return f"{request} was acknowledged at {index}, but there is no job {job}"
+        if record.submitted_index < index and request not in record.requests:
+            return f"{request} was acknowledged at {index}, but {job} does not reflect it"
+    return ""
+
+
+def check_placement(state: FSM, reachable: Collection[str], now_ms: int, affinity: AffinityModel = NO_AFFINITY) -> str:
+    """Check that no allocation or gang is pending although reachable nodes could run it.
+
+    Capacity that could be freed by preemption counts as available.
+    """
+    store = state.store
+    there = [
+        (store.job_of(row).id, node) for node, slot in store.nodes.slot_of.items() for row in store.nodes.rows[slot]
+    ]
+    for record in state.store.jobs:
+        if record.stopped or not len(record.pending):
+            continue
+        due = record.pending.next_due_ms()
+        if not record.pending.ready_count() and (due is None or due > now_ms):
+            continue  # all its pending allocations are in backoff
+        needed = len(record.pending) if record.spec.gang else 1
+        if state.store.namespaces.shortfalls(record.namespace, record.usage, needed):
+            continue
+        entries = {node: _entry(state, node) for node in sorted(reachable)}
+        feasible = [
+            node
+            for node, entry in entries.items()
+            if entry is not None
+            and _fits(state, record, entry, node)
+            and not affinity.violation(record.id, node, there)
+        ]
+        if len(feasible) >= needed:
+            return f"{record.id} is pending, but fits on {', '.join(feasible)}"
+    return ""
+
+
+def _entry(state: FSM, node: str) -> Registration | None:
+    slot = state.store.nodes.slot_of.get(node)
+    return None if slot is None else state.store.nodes.entries[slot]
+
+
+def _fits(state: FSM, record: JobRecord, entry: Registration, node: str) -> bool:
+    """Return whether a node could run one more allocation of a job, according to the documented rules."""
+    if not entry.is_schedulable:
+        return False
+    if record.spec.pool not in (entry.pool, "all"):
+        return False
+    labels = entry.all_labels()
+    if any(labels.get(key) != value for key, value in record.spec.node_selector):
+        return False
+    for taint in entry.all_taints():
+        if taint.effect != "PreferNoSchedule" and not any(
+            (not each.key or each.key == taint.key)
+            and (each.operator == "Exists" or each.value == taint.value)
+            and each.effect in ("", taint.effect)
+            and each.seconds is UNSET
+            for each in record.spec.tolerations
+        ):
+            return False
+    slot, attempts = state.store.nodes.slot_of[node], state.store.attempts
+    if state.store.reservations.withheld_from(record, slot) is not None or slot in state.excluded_nodes(record):
+        return False
+    if any(each.held and job is not record for job, each in valid_nominations_on(state.store, slot)):
+        return False
+    used, devices = Counter[str](), Counter[int]()
+    for row in _unpreemptible(state, record, slot):
+        if not set(record.ports).isdisjoint(attempts.ports.get(row, ())):
+            return False
+        used.update(capacity_fields(attempts.need(row)))
+        if (held := attempts.gpus.get(row)) is not None:
+            devices.update(dict.fromkeys(held.devices, held.thousandths))
+    have, gpu = capacity_fields(entry.capacity), record.spec.gpu_thousandths
+    free = sum(devices[device] + min(gpu, 1000) <= 1000 for device in range(entry.gpus.count))
+    offered = have | capacity_fields(state.store.nodes.offered(entry))
+    return 1000 * free >= gpu and all(
+        need <= have.get(name, 0) and used[name] + need <= offered.get(name, 0)
+        for name, need in capacity_fields(record.need).items()
+    )
+
+
+def _unpreemptible(state: FSM, record: JobRecord, slot: int) -> list[int]:
+    """Return the attempts on a node that this job cannot preempt."""
+    store, staying = state.store, list[int]()
+    for row in sorted(store.nodes.rows[slot]):
+        other = store.job_of(row)
+        important = other.spec.priority >= record.spec.priority or record.spec.preemption == "Never"
+        if important or record.spec.gang or other.spec.available_min:
+            staying.append(row)
+    return staying
+
+
+AttemptKey = tuple[str, int]
+"""(allocation, epoch)."""
+
+
+def check_processes(state: FSM, processes: Mapping[str, Collection[AttemptKey]]) -> str:
+    """Check that every process belongs to a live attempt on its node, and every running attempt has a process.
+
+    Args:
+        state: The state of a fully caught-up replica.
+        processes: The processes on each node, according to its kernel.
+    """
+    for node, running in sorted(processes.items()):
+        allocated = attempts_on(state, node)
+        for key in sorted(running):
+            if key not in allocated:
+                return f"{key[0]} of epoch {key[1]} runs on {node}, but the state has no such attempt there"
+        for key, standing in sorted(allocated.items()):
+            if standing is AllocationState.RUNNING and key not in running:
+                return f"{key[0]} of epoch {key[1]} is marked running on {node}, but has no process there"
+    return ""
+
+
+def check_no_transient_attempts(state: FSM, nodes: Iterable[str]) -> str:
+    """Check that no attempt on these nodes is in a transient state: placed, stopping or unknown."""
+    transient = (AllocationState.PLACED, AllocationState.STOPPING, AllocationState.UNKNOWN)
+    for node in nodes:
+        for key, standing in sorted(attempts_on(state, node).items()):
+            if standing in transient:
+                return f"{key[0]} of epoch {key[1]} on {node} is still {standing.value}"
+    return ""
+
+
+def check_drains(state: FSM) -> str:
+    """Check that no service remains on a draining node when its disruption budget allows a move.
+
+    Services that are in a rollout or have pending allocations are exempt.
+    """
+    store = state.store
+    for node, slot in sorted(store.nodes.slot_of.items()):
+        entry = store.nodes.entries[slot]
+        for row in sorted(store.nodes.rows[slot]) if entry.state is NodeState.DRAINING and not entry.lost_index else ():
+            record = store.job_of(row)
+            busy = record.status.rolling_out or len(record.pending) > 0
+            states = [store.attempts.state(each) for each in record.newest[: record.replicas].tolist() if each >= 0]
+            there = states.count(AllocationState.RUNNING) + states.count(AllocationState.PLACED)
+            if record.spec.workload.kind == "service" and not busy and record.spec.available_min < there:
+                return f"{store.allocation_of(row)} is still on {node}, which is drained"
+    return ""
+
+
+def check_out_of_service(state: FSM) -> str:
+    """Check that allocations on out-of-service nodes were replaced or requeued, unless they tolerate the taint."""
+    store = state.store
+    for node, slot in sorted(store.nodes.slot_of.items()):
+        if all(taint.key != OUT_OF_SERVICE for taint in store.nodes.entries[slot].given_taints):
+            continue
+        for row in sorted(store.nodes.rows[slot]):
+            record, ordinal = store.job_of(row), store.attempts.ordinal[row]
+            wanted = not record.stopped and ordinal < record.replicas and record.newest_row(ordinal) == row
+            tolerates = any(each.key in ("", OUT_OF_SERVICE) for each in record.spec.tolerations)
+            if wanted and not tolerates and ordinal not in record.pending:
+                return f"{record.allocation(ordinal)} was not moved off {node}, which is out of service"
+    return ""
+
+
+def check_locks(state: FSM) -> str:
+    """Check that no closed session holds or waits for a lock."""
+    for _, row in state.store.locks.named.rows.items():
+        closed = [session for session in (row.session, *row.waiting) if session not in state.store.clients]
+        if closed:
+            return f"{row.lock} is held or awaited by the closed session {closed[0]}"
+    return ""
+
+
+def check_accounting(state: FSM) -> str:
+    """Check that node and namespace usage equals the sum over live attempts, and no live allocation is also pending."""
+    store = state.store
+    for node, slot in sorted(store.nodes.slot_of.items()):
+        used, held = Counter(capacity_fields(store.nodes.used(slot))), Counter[str]()
+        for row in store.nodes.rows[slot]:
+            held.update(capacity_fields(store.attempts.need(row)))
+        for name in sorted(used | held):
+            if used[name] != held[name]:
+                return f"{node} has {used[name]} {name} allocated, but its attempts use {held[name]}"
+    live: dict[str, int] = {}
+    for record in store.jobs:
+        live[record.namespace] = live.get(record.namespace, 0) + record.live
+    for namespace, count in sorted(live.items()):
+        if (counted := store.namespaces.usage.of(namespace).get("allocations", 0)) != count:
+            return f"{count} attempts are live in namespace {namespace}, but {counted} count towards its quota"
+    for record in store.jobs:
+        duplicates = [
+            ordinal
+            for ordinal in record.pending.ready()
+            if (row := record.newest_row(ordinal)) != NONE
+            and store.is_live(row)
+            and not store.nodes.entries[store.attempts.node[row]].lost_index
+        ]
+        if duplicates:
+            return f"{record.allocation(duplicates[0])} is pending although it has a live attempt"
+    return ""
+
+
+def attempts_on(state: FSM, node: str) -> dict[AttemptKey, AllocationState]:
+    """Return the states of a node's live attempts, by (allocation, epoch)."""
+    store = state.store
+    slot = store.nodes.slot_of.get(node)
+    if slot is None:
+        return {}
+    found = {}
+    for row in store.nodes.rows[slot]:
+        name = store.job_of(row).allocation(store.attempts.ordinal[row])
+        found[name, store.attempts.epoch[row]] = store.attempts.effective_state(row)
+    return found
+
+
+JobFiles = Mapping[str, Mapping[str, Any]]
+"""The last acknowledged job file of each job, by job name."""
+LATE_MS: Final = 2_000
+"""Allowed lateness of a periodic run: the leader's clock may be 500 ms behind, and commits take time."""
+_SPECIAL = SPECIAL_TAINT.partition("=")[0]
+NODE_STATE_AFTER = {"cordon": "cordoned", "drain": "draining", "uncordon": "ready"}
+
+
+class RunningProcess(Protocol):
+    """A running process, as it was started."""
+
+    @property
+    def command(self) -> tuple[str, ...]:
+        """The command and its arguments."""
+        ...
+
+    @property
+    def env(self) -> Mapping[str, str]:
+        """The environment, including the variables added by the node."""
+        ...
+
+
+def check_job_specs(state: FSM, processes: Mapping[str, Mapping[AttemptKey, RunningProcess]], files: JobFiles) -> str:
+    """Check that every job has the replica count, command and environment of its last acknowledged job file.
+
+    Jobs with a custom rollout strategy, pending allocations or failed attempts may still run an older revision.
+
+    Args:
+        state: The state of a fully caught-up replica.
+        processes: The processes on each node, according to its kernel.
+        files: The acknowledged job files.
+    """
+    for name, wanted in files.items():
+        record = state.store.jobs.get(qualified_name(name))
+        if record is not None and record.replicas != wanted["replicas"]:
+            return f"{record.id} has {record.replicas} allocations, but its job file specifies {wanted['replicas']}"
+    for node, running in sorted(processes.items()):
+        for key, program in sorted(running.items()):
+            record, file = state.store.jobs.get(_job_of(key)), _file_of(key, files)
+            if file is not None and int(key[0].rpartition(".")[2]) >= file["replicas"]:
+                return f"{key[0]} of epoch {key[1]} runs on {node}, but its job file specifies {file['replicas']}"
+            if (
+                record is None
+                or file is None
+                or "strategy" in file
+                or len(record.pending)
+                or _has_failed_attempt(state, record)
+            ):
+                continue
+            env = {name: program.env.get(name) for name in file.get("env", {})}
+            if (list(program.command), env) != (list(file["command"]), file.get("env", {})):
+                return f"{key[0]} of epoch {key[1]} runs on {node} as {program.command} with {env}, unlike its job file"
+    return ""
+
+
+def check_periodic_runs(state: FSM, files: JobFiles, now_ms: int) -> str:
+    """Check that no periodic job missed its most recent scheduled time.
+
+    Args:
+        state: The state of a fully caught-up replica.
+        files: The acknowledged job files. Schedules must have the form "every N seconds".
+        now_ms: True wall time.
+    """
+    for name, file in sorted(files.items()):
+        record = state.store.jobs.get(qualified_name(name))
+        if record is None or "schedule" not in file:
+            continue
+        every_ms = 1_000 * int(file["schedule"].removeprefix("*/").partition(" ")[0])
+        standing = record.status
+        silent_ms = now_ms - max(standing.run_ms, standing.time_ms)
+        if silent_ms > every_ms + LATE_MS:
+            return f"{record.id} should run every {every_ms} ms, but has not run for {silent_ms} ms"
+    return ""
+
+
+def check_anti_affinity(processes: Mapping[str, Iterable[AttemptKey]], files: JobFiles) -> str:
+    """Check that no two mutually anti-affine allocations run on the same node."""
+    for node, running in sorted(processes.items()):
+        exclusive = [
+            key[0] for key in sorted(running) if (_file_of(key, files) or {}).get("labels") == EXCLUSIVE_LABELS
+        ]
+        if len(exclusive) > 1:
+            return f"{' and '.join(exclusive)} run on {node} despite their anti-affinity"
+    return ""
+
+
+def check_node_constraints(
+    processes: Mapping[str, Iterable[AttemptKey]], files: JobFiles, nodes: Mapping[str, NodeProfile]
+) -> str:
+    """Check that every process runs on a node that matches its pool, node selector and tolerations."""
+    for node, running in sorted(processes.items()):
+        node_spec, labels = nodes[node], {**nodes[node].labels, "skerry/node": node}
+        for key in sorted(running):
+            if (file := _file_of(key, files)) is None:
+                continue
+            if file.get("pool", "default") not in (node_spec.pool, "all"):
+                return f"{key[0]} runs on {node}, which is in pool {node_spec.pool}"
+            if any(labels.get(name) != value for name, value in file.get("nodeSelector", {}).items()):
+                return f"{key[0]} runs on {node}, whose labels are {labels}"
+            tolerated = [each for each in file.get("tolerations", ()) if each.get("key", _SPECIAL) == _SPECIAL]
+            if node_spec.taints and not tolerated:
+                return f"{key[0]} runs on {node}, which has the taints {node_spec.taints}"
+    return ""
+
+
+def check_node_records(state: FSM, millicores: Mapping[str, int], operations: Mapping[str, Iterable[Call]]) -> str:
+    """Check that each node's record matches its agent's configuration and the operators' last requests.
+
+    Args:
+        state: The state of a fully caught-up replica.
+        millicores: Each agent's configured CPU capacity.
+        operations: Operator requests per node, in log order. Omits nodes with a request of unknown outcome.
+    """
+    for node, cpu in sorted(millicores.items()):
+        entry = state.registration(node)
+        if entry is None or entry.lost_index:
+            return f"{node} is not registered"
+        if entry.capacity.cpu_millicores != cpu:
+            return f"{node} is registered with {entry.capacity.cpu_millicores} millicores, but its agent has {cpu}"
+        last = {
+            group: call.kind
+            for call in operations.get(node, ())
+            for group, kinds in _GROUPS.items()
+            if call.kind in kinds
+        }
+        if "state" in last and entry.state.value != NODE_STATE_AFTER[last["state"]]:
+            return f"{node} is {entry.state.value}, but the last operation was {last['state']}"
+        if "label" in last and entry.all_labels().get("touched") != "yes":
+            return f"{node} lost the label that it was given"
+        for group, taint in (("taint", SPECIAL_TAINT), ("evict", EVICTING_TAINT)):
+            given = any(format_taint(each) == taint for each in entry.given_taints)
+            if group in last and (last[group] == group) != given:
+                return f"{node} has the taints {entry.given_taints}, but the last operation was {last[group]}"
+    return ""
+
+
+_GROUPS = {
+    "state": tuple(NODE_STATE_AFTER),
+    "label": ("label",),
+    "taint": ("taint", "untaint"),
+    "evict": ("evict", "unevict"),
+}
+
+
+def _job_of(key: AttemptKey) -> str:
+    return key[0].rpartition(".")[0]
+
+
+def _file_of(key: AttemptKey, files: JobFiles) -> Mapping[str, Any] | None:
+    return files.get(plan_name(_job_of(key)))
+
+
+def _has_failed_attempt(state: FSM, record: JobRecord) -> bool:
+    attempts = state.store.attempts
+    rows = [row for ordinal in range(record.replicas) for row in attempts.chain(record.newest_row(ordinal))]
+    return any(attempts.state(row) is AllocationState.FAILED for row in rows)

@@ -1,0 +1,121 @@
+"""Check that attempts were restarted as `restartPolicy`, `backoffLimit` and the restart backoff require.
+
+The rules are recomputed from each allocation's attempt history, independently of the scheduler's counters.
+"""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from typing import Final
+
+from msgspec import Struct
+
+from scheduler.model.lifecycle import LIVE
+from scheduler.model.types import AllocationState, RestartPolicy
+from scheduler.state import FSM
+from scheduler.state.tables.jobs import JobRecord
+
+BACKOFF_FIRST_MS: Final = 1_000
+BACKOFF_MAX_MS: Final = 30_000
+LONG_RUN_MS: Final = 60_000
+"""An attempt that ran this long resets the backoff."""
+
+
+class AttemptRecord(Struct, frozen=True):
+    """One entry in an allocation's attempt history."""
+
+    epoch: int
+    state: AllocationState
+    stopped_index: int
+    """The log index of the decision to stop it, or 0 if it exited on its own."""
+    placed_ms: int
+    started_ms: int
+    ended_ms: int
+
+
+class RestartCounters(Struct, frozen=True):
+    """An allocation's restart counters after a sequence of attempts."""
+
+    failures: int = 0
+    short_runs: int = 0
+
+    @property
+    def backoff_ms(self) -> int:
+        """The backoff before the next attempt, which doubles after each short run."""
+        return min(BACKOFF_FIRST_MS * 2 ** (self.short_runs - 1), BACKOFF_MAX_MS) if self.short_runs else 0
+
+
+def check_restarts(state: FSM, *, check_backoff: bool = True) -> str:
+    """Return the first violation of the restart rules, or "".
+
+    Args:
+        state: A state in which all exits have been reported.
+        check_backoff: Whether to check delays. Pass False if a replica's wall clock was stepped.
+    """
+    for record in state.store.jobs:
+        if record.stopped or record.awaits_first_run or record.gang_failed:
+            continue
+        for ordinal in range(record.replicas):
+            history, complete = _history(state, record, ordinal)
+            if history and (
+                problem := _check_history(record, ordinal, history, complete=complete, check_backoff=check_backoff)
+            ):
+                return f"{record.allocation(ordinal)} {problem}"
+    return ""
+
+
+def _history(state: FSM, record: JobRecord, ordinal: int) -> tuple[list[AttemptRecord], bool]:
+    """Return an allocation's attempts in the current revision and run, oldest first, and whether the list is
+    complete.
+    """
+    attempts = state.store.attempts
+    chain = attempts.chain(record.newest_row(ordinal))
+    rows = [row for row in chain if record.is_current(attempts.version[row], attempts.epoch[row])]
+    history = [
+        AttemptRecord(
+            attempts.epoch[row], attempts.state(row), attempts.stop_index[row],
+            attempts.placed_ms[row], attempts.started_ms[row], attempts.ended_ms[row],
+        )
+        for row in reversed(rows)
+    ]  # fmt: skip
+    return history, len(rows) < len(chain) or (len(chain) > 0 and attempts.attempt[chain[-1]] == 1)
+
+
+def _check_history(
+    record: JobRecord, ordinal: int, history: list[AttemptRecord], *, complete: bool, check_backoff: bool
+) -> str:
+    count, policy, limit = RestartCounters(), record.policy, record.spec.backoff_limit
+    for before, after in pairwise(history):
+        if before.stopped_index == after.epoch:  # replaced because its node was lost
+            continue
+        if before.stopped_index:
+            count = RestartCounters()
+            continue
+        count = _update_counters(count, before)
+        if not _should_restart(policy, before.state, count.failures, limit):
+            return f"was restarted after {count.failures} failures (limit {limit}, last state {before.state.value})"
+        # A negative delay is valid: the replacement was planned for a lost node, which then came back.
+        delay_ms = after.placed_ms - before.ended_ms
+        if check_backoff and before.state is AllocationState.FAILED and 0 <= delay_ms < count.backoff_ms:
+            return f"was restarted after {delay_ms} ms, before its backoff of {count.backoff_ms} ms"
+    last, pending = history[-1], ordinal in record.pending
+    if last.state in LIVE:
+        return ""
+    count = _update_counters(count, last)
+    expected = last.stopped_index > 0 or _should_restart(policy, last.state, count.failures, limit)
+    if pending == expected or not complete:
+        return ""
+    verdict = "is pending a restart" if pending else "was not restarted"
+    return f"{verdict} after {count.failures} failures (limit {limit}, last state {last.state.value})"
+
+
+def _update_counters(count: RestartCounters, ended: AttemptRecord) -> RestartCounters:
+    failed = ended.state is AllocationState.FAILED
+    long_run = ended.started_ms > 0 and ended.ended_ms - ended.started_ms >= LONG_RUN_MS
+    return RestartCounters(count.failures + failed, 1 if long_run else count.short_runs + 1)
+
+
+def _should_restart(policy: RestartPolicy, ended: AllocationState, failures: int, limit: int) -> bool:
+    if policy is RestartPolicy.NEVER or ended is AllocationState.COMPLETE:
+        return policy is RestartPolicy.ALWAYS
+    return ended is not AllocationState.FAILED or limit < 0 or failures <= limit

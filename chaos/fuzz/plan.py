@@ -1,0 +1,281 @@
+"""The test plan: everything that a seed decides, as one value that can be saved as JSON, shrunk and replayed."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any, Final, Literal
+
+import msgspec
+from msgspec import Struct
+
+from chaos.fuzz.faults import KINDS, Fault, draw_faults, replicas_losing_data
+from chaos.fuzz.workloads.generator import START_MS, Call, draw_load
+from chaos.sim.profile import Policy, Profile, Transport, draw_profile, stream
+
+NODE_LOSS_PERCENT: Final = 15
+"""Percentage of seeds that lose a node permanently."""
+WATCH_PERCENT: Final = 25
+"""Percentage of seeds that have an event watcher."""
+BACKUP_PERCENT: Final = 15
+"""Percentage of seeds that take a backup."""
+
+
+class NodeLoss(Struct, frozen=True):
+    """The permanent loss of a node. The operator removes the node if `removed` is set, and taints it otherwise."""
+
+    node: str
+    at_ms: int
+    removed: bool = False
+
+
+class Watch(Struct, frozen=True):
+    """When the event watcher starts, and the replica it connects to first."""
+
+    at_ms: int
+    replica: str
+
+
+class BackupRequest(Struct, frozen=True):
+    """When a backup is requested, and from which replica first."""
+
+    at_ms: int
+    replica: str
+
+
+def draw_node_loss(profile: Profile) -> NodeLoss | None:
+    """Maybe pick a node to lose. The first node is spared, so that unconstrained jobs can always be placed."""
+    rng = stream(profile.seed, "node-loss")
+    if rng.randrange(100) >= NODE_LOSS_PERCENT:
+        return None
+    node, at_ms = rng.choice(profile.agent_names[1:]), rng.randint(4_000, profile.safety_ms - 2_000)
+    return NodeLoss(node, at_ms, rng.random() < 0.5)
+
+
+def draw_watch(profile: Profile) -> Watch | None:
+    """Maybe add an event watcher. Requires the direct transport."""
+    rng = stream(profile.seed, "follower")
+    if rng.randrange(100) >= WATCH_PERCENT or profile.transport != "direct":
+        return None
+    return Watch(rng.randint(1_000, profile.safety_ms // 2), rng.choice(profile.replica_names))
+
+
+def draw_backup(profile: Profile) -> BackupRequest | None:
+    """Maybe add a backup. Requires the direct transport."""
+    rng = stream(profile.seed, "backup")
+    if rng.randrange(100) >= BACKUP_PERCENT or profile.transport != "direct":
+        return None
+    return BackupRequest(rng.randint(profile.safety_ms // 3, profile.safety_ms), rng.choice(profile.replica_names))
+
+
+LOCKS_PERCENT: Final = 30
+"""Percentage of seeds with lock clients."""
+LOCK_CLIENTS: Final = (2, 3)
+LOCK_TTLS_MS: Final = (1_500, 3_000, 3_000)
+LockEnding = Literal["release", "repeat", "vanish"]
+"""How a client finishes. ``repeat`` resends old requests after the release. ``vanish`` stops renewing without one."""
+
+
+class LockUse(Struct, frozen=True):
+    """One client's attempt to acquire, hold and release a lock."""
+
+    at_ms: int
+    name: str
+    lock: str
+    ttl_ms: int
+    wait_ms: int
+    hold_ms: int
+    end: LockEnding
+    replica: str
+    """The replica to try first."""
+
+
+def draw_locks(profile: Profile) -> tuple[LockUse, ...]:
+    """Maybe draw a few clients that compete for one lock, sorted by start time."""
+    rng = stream(profile.seed, "locks")
+    if rng.randrange(100) >= LOCKS_PERCENT:
+        return ()
+    first_ms = rng.randint(START_MS, profile.safety_ms - 9_000)
+    uses = [
+        LockUse(
+            at_ms=first_ms + rng.randrange(1_500),
+            name=f"k{number}",
+            lock="l1",
+            ttl_ms=rng.choice(LOCK_TTLS_MS),
+            wait_ms=rng.choice((0, 300, 4_000, 4_000)),
+            hold_ms=rng.randint(50, 1_000),
+            end=rng.choice(("release", "repeat", "repeat", "vanish")),
+            replica=rng.choice(profile.replica_names),
+        )
+        for number in range(1, rng.randint(*LOCK_CLIENTS) + 1)
+    ]
+    return tuple(sorted(uses, key=lambda use: use.at_ms))
+
+
+PROBES_MAX: Final = 2
+_RANK_NEVER: Final = 2
+"""The rank of a fault that cannot affect a leader."""
+PROBE_BEFORE_MS, PROBE_AFTER_MS = 10, 60
+"""A probe starts in this window around its fault, so its writes are either in flight or never replicated."""
+PROBE_WRITES: Final = (1, 2, 3)
+KILL_SUCCESSOR_WRITE_FACTOR: Final = 4
+"""Write multiplier for ``kill-successor``, so that the old leader returns with the longest log."""
+PROBE_TRANSFER_PERCENT: Final = 30
+"""Percentage of probes that also request a leadership transfer."""
+
+
+class FailoverProbe(Struct, frozen=True):
+    """A burst of writes at the leader as a fault begins, followed after `wait_ms` by a write elsewhere and by reads.
+
+    Without these, a failing leader would rarely have entries that no other replica has.
+    """
+
+    at_ms: int
+    name: str
+    writes: int
+    wait_ms: int
+    other: int
+    """The second replica, as an offset from the leader."""
+    transfer: bool = False
+    to: str = ""
+    """The target of the leadership transfer, or "" for any."""
+
+
+def draw_failover_probes(profile: Profile, faults: tuple[Fault, ...]) -> tuple[FailoverProbe, ...]:
+    """Draw probes for the faults that are most likely to disconnect a leader, sorted by time."""
+    rng = stream(profile.seed, "failover-probes")
+    ranked = sorted(faults, key=lambda fault: (_rank(fault, profile), rng.random()))
+    kept = sorted(
+        [fault for fault in ranked if _rank(fault, profile) < _RANK_NEVER][:PROBES_MAX], key=lambda f: f.at_ms
+    )
+    return tuple(_draw_probe(rng, profile, fault, f"v{number}") for number, fault in enumerate(kept, 1))
+
+
+def _rank(fault: Fault, profile: Profile) -> int:
+    """Rank a fault by how likely it is to disconnect a leader. 0 is the most likely."""
+    hit = (*fault.nodes, *fault.others)
+    if KINDS[fault.kind].group == "clock" or not any(name in hit for name in ("leader", *profile.replica_names)):
+        return _RANK_NEVER
+    return 0 if "leader" in hit or fault.others else 1
+
+
+def _draw_probe(rng: Random, profile: Profile, fault: Fault, name: str) -> FailoverProbe:
+    """Draw the probe for one fault. For ``interrupt-transfer``, it reads while the old leader may still think it
+    leads.
+    """
+    timeout_ms = profile.raft.election_timeout_ms
+    hit = [each for each in (*fault.nodes, *fault.others) if each in profile.replica_names]
+    interrupts_transfer = fault.kind == "interrupt-transfer"
+    soon_ms, at_ms = rng.randint(5, 100), fault.at_ms + rng.randint(-PROBE_BEFORE_MS, PROBE_AFTER_MS)
+    return FailoverProbe(
+        at_ms=max(at_ms, fault.at_ms) if interrupts_transfer else at_ms,
+        name=name,
+        writes=rng.choice(PROBE_WRITES) * (KILL_SUCCESSOR_WRITE_FACTOR if fault.kind == "kill-successor" else 1),
+        wait_ms=soon_ms if interrupts_transfer else rng.choice((soon_ms, rng.randint(timeout_ms // 2, 2 * timeout_ms))),
+        other=rng.randint(1, len(profile.replicas) - 1),
+        transfer=interrupts_transfer or rng.randrange(100) < PROBE_TRANSFER_PERCENT,
+        to=rng.choice(("", *hit)),
+    )
+
+
+Frozen = Literal["off", "cut", "paused", "left"]
+_FROZEN: Final[tuple[Frozen, ...]] = ("off", "cut", "paused", "left")
+SUCCESSOR_PERCENT: Final = 20
+"""Percentage of seeds that end with a leadership transfer to a specific replica."""
+
+
+class Plan(Struct, frozen=True):
+    """The cluster, faults and workloads of one run.
+
+    `core` names the replicas and agents that are healed first. `rest` gives the state of each other machine during that
+    phase: ``off`` (no power), ``cut`` (isolated), ``paused`` or ``left`` (keeps its faults).
+    """
+
+    profile: Profile
+    faults: tuple[Fault, ...]
+    load: tuple[Call, ...]
+    core: tuple[str, ...]
+    rest: tuple[tuple[str, Frozen], ...]
+    locks: tuple[LockUse, ...] = ()
+    failover_probes: tuple[FailoverProbe, ...] = ()
+    successor: str = ""
+    """The replica to transfer leadership to after everything is healed, or "" for no transfer."""
+    node_loss: NodeLoss | None = None
+    watch: Watch | None = None
+    backup: BackupRequest | None = None
+
+    @property
+    def surviving_agents(self) -> tuple[str, ...]:
+        """The agents that are not permanently lost."""
+        return tuple(name for name in self.profile.agent_names if self.node_loss is None or name != self.node_loss.node)
+
+    @property
+    def seed(self) -> int:
+        """The seed that this plan was drawn from."""
+        return self.profile.seed
+
+    def with_faults(self, faults: tuple[Fault, ...]) -> Plan:
+        """Return a copy with a different fault schedule."""
+        return msgspec.structs.replace(self, faults=faults)
+
+    def with_policy(self, policy: Policy) -> Plan:
+        """Return a copy with a different task scheduling policy."""
+        return msgspec.structs.replace(self, profile=msgspec.structs.replace(self.profile, policy=policy))
+
+
+def draw_plan(seed: int, transport: Transport | None = None) -> Plan:
+    """Draw the plan for a seed."""
+    profile = draw_profile(seed, transport)
+    faults = draw_faults(profile)
+    core = draw_core(profile, faults)
+    return Plan(
+        profile,
+        faults,
+        draw_load(profile),
+        core,
+        draw_rest(profile, core),
+        draw_locks(profile),
+        draw_failover_probes(profile, faults),
+        draw_successor(profile),
+        draw_node_loss(profile),
+        draw_watch(profile),
+        draw_backup(profile),
+    )
+
+
+def draw_core(profile: Profile, faults: tuple[Fault, ...]) -> tuple[str, ...]:
+    """Draw a majority of the replicas and at least half of the agents.
+
+    Replicas that lose their disk cannot vote until they rejoin, so they are excluded. `make_survivable` leaves enough
+    others.
+    """
+    rng = stream(profile.seed, "core")
+    lost = replicas_losing_data(faults)
+    intact = [name for name in profile.replica_names if name not in lost]
+    majority = len(profile.replicas) // 2 + 1
+    replicas = rng.sample(intact, rng.randint(majority, len(intact)))
+    agents = rng.sample(profile.agent_names, rng.randint((len(profile.agents) + 1) // 2, len(profile.agents)))
+    return (*sorted(replicas), *sorted(agents))
+
+
+def draw_rest(profile: Profile, core: tuple[str, ...]) -> tuple[tuple[str, Frozen], ...]:
+    """Draw the state of each machine outside the core during the recovery phase."""
+    rng = stream(profile.seed, "rest")
+    machines = (*profile.replica_names, *profile.agent_names)
+    return tuple((name, rng.choice(_FROZEN)) for name in machines if name not in core)
+
+
+def draw_successor(profile: Profile) -> str:
+    """Maybe pick a replica for the final leadership transfer."""
+    rng = stream(profile.seed, "successor")
+    return rng.choice(profile.replica_names) if rng.randrange(100) < SUCCESSOR_PERCENT else ""
+
+
+def plan_to_builtins(plan: Plan) -> dict[str, Any]:
+    """Convert a plan to JSON-compatible data."""
+    built: dict[str, Any] = msgspec.to_builtins(plan)
+    return built
+
+
+def plan_from_builtins(value: Any) -> Plan:
+    """Convert JSON-compatible data to a plan. Raises msgspec.ValidationError."""
+    return msgspec.convert(value, Plan)

@@ -1,0 +1,187 @@
+"""Run one plan: build the simulated cluster, start the workloads and the nemesis, and check the trace."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from chaos.checkers.runner import check_trace
+from chaos.fuzz.campaign import RunPlan
+from chaos.fuzz.knobs import FAST_DEFRAG, override_knobs
+from chaos.fuzz.nemesis import Nemesis
+from chaos.fuzz.oracles.affinity import affinity_model, check_affinity
+from chaos.fuzz.phases import Phases
+from chaos.fuzz.plan import Plan
+from chaos.fuzz.report import Failure, SeedResult
+from chaos.fuzz.workloads.admin import BackupWorkload, MembershipWorkload, NodeLossWorkload, check_backup
+from chaos.fuzz.workloads.clients import Clients, FailoverWorkload
+from chaos.fuzz.workloads.generator import DEFRAG_BLOCKED_JOB, job_names
+from chaos.fuzz.workloads.locks import LockWorkload
+from chaos.fuzz.workloads.watch import EventRange, EventWatcher, OpenStream, check_watch
+from chaos.mutations import apply_mutations
+from chaos.sim.cluster import SimApi, SimCluster, UnexpectedExit
+from chaos.sim.configs import API_TOKEN, TRACE, api_address
+from chaos.sim.logs import quiet_log
+from chaos.sim.loop.event_loop import Deadlock, Livelock
+from chaos.sim.net.direct import DirectClient
+from chaos.sim.net.links import US
+from chaos.sim.recording import Recording
+from chaos.sim.world import ProcessHost, World
+from chaos.trace.coverage import sometimes
+from chaos.trace.events import Trace, trace_of
+
+
+def coverage_reached(trace: Trace) -> dict[str, bool]:
+    """Return whether the run reached each coverage point."""
+    return {name: count > 0 for name, count in sometimes(trace).items()}
+
+
+CLIENT: Final = "client"
+GIVEN_UP: Final = "was given up"
+"""Text in the result of a checker whose search exceeded its step budget."""
+OWN_CHECKERS: Final = frozenset({"internal-assertions"})
+"""Ignored here, because it repeats the failures that the phases already reported."""
+
+Observations = tuple[list[Failure], list[EventRange], int, int]
+"""(failures found during the run, the event watcher's ranges, loop steps, virtual milliseconds)"""
+
+
+@contextmanager
+def runner(breaks: Iterable[str] = (), *, out: Path | None = None) -> Iterator[RunPlan]:
+    """Yield a function that runs plans, with the named mutations applied inside the context.
+
+    Args:
+        breaks: The names of the mutations.
+        out: A directory to write each run's trace to.
+    """
+    names = tuple(breaks)
+
+    def run(plan: Plan, digest: bool) -> SeedResult:
+        return run_plan(plan, digest=digest, out=out, breaks=names)
+
+    gc.collect()
+    gc.freeze()  # exclude existing objects from the collection after each seed
+    try:
+        with quiet_log(), apply_mutations(names):
+            yield run
+    finally:
+        gc.unfreeze()
+
+
+def run_plan(plan: Plan, *, digest: bool = False, out: Path | None = None, breaks: tuple[str, ...] = ()) -> SeedResult:
+    """Run one plan and check the result."""
+    profile = plan.profile
+    meta: dict[str, Any] = {"seed": plan.seed, "backend": "sim", "transport": profile.transport}
+    recording = Recording(meta | ({"breaks": list(breaks)} if breaks else {}))
+    world = World(
+        profile.seed,
+        policy=profile.policy,
+        transport=profile.transport,
+        latency_ns=(profile.latency_us.low * US, profile.latency_us.high * US),
+        loss=profile.loss_permille / 1000,
+        recording=recording,
+    )
+    extra_knobs = FAST_DEFRAG if DEFRAG_BLOCKED_JOB in job_names(plan.load) else ()
+    with override_knobs(plan.seed, *extra_knobs), world:
+        observations = _simulate(world, plan)
+        if out is not None:
+            recording.write(out)
+        result = _check_run(plan, recording, observations, digest=digest)
+        recording.clear()  # makes the final garbage collection cheaper
+    return result
+
+
+def _check_run(plan: Plan, recording: Recording, observations: Observations, *, digest: bool) -> SeedResult:
+    """Run the checkers on the trace, and combine their findings with the failures from the run."""
+    failures, event_ranges, steps, virtual_ms = observations
+    trace = trace_of(recording.records_by_process)
+    found = check_trace(trace).invariants
+    failures = [
+        *failures,
+        *check_affinity(trace, affinity_model(plan.profile, plan.load)),
+        *check_watch(trace, event_ranges),
+    ]
+    violations = [
+        Failure(each.name, each.detail, each.refs)
+        for each in found
+        if each.ok is False and each.name not in OWN_CHECKERS
+    ]
+    return SeedResult(
+        seed=plan.seed,
+        transport=plan.profile.transport,
+        failures=(*failures, *violations),
+        unknown=tuple(each.name for each in found if each.ok is not False and GIVEN_UP in each.detail),
+        sometimes=coverage_reached(trace),
+        events=recording.events,
+        steps=steps,
+        virtual_ms=virtual_ms,
+        replicas=len(plan.profile.replicas),
+        agents=len(plan.profile.agents),
+        jobs=len(job_names(plan.load)),
+        faults=len(plan.faults),
+        digest=recording.digest() if digest else "",
+    )
+
+
+def _simulate(world: World, plan: Plan) -> Observations:
+    client_host = world.host(CLIENT)
+    failures: list[Failure] = []
+    unexpected_exits: list[UnexpectedExit] = []
+    event_ranges: list[EventRange] = []
+
+    async def main(machine: ProcessHost) -> None:
+        trace = machine.tracer(CLIENT, TRACE, roll_bytes=1 << 30, heartbeat_sample=0, meta={"role": "client"})
+        cluster = SimCluster(world, plan.profile, trace)
+        cluster.unexpected_exits = unexpected_exits
+        # pooled connections could all be stale after a power loss
+        async with machine.network.client(reuse=False) as client:
+            api = SimApi(client, {name: api_address(name) for name in cluster.replicas}, API_TOKEN)
+            clients, membership = Clients(plan.load, api, trace), MembershipWorkload(api, cluster)
+            locks = LockWorkload(plan.locks, api, trace, machine.clock.now_ns)
+            failover = FailoverWorkload(plan.failover_probes, clients, cluster.replicas, cluster.leader)
+            nemesis, node_loss = (
+                Nemesis(cluster, trace, membership),
+                NodeLossWorkload(plan.node_loss, api, cluster, trace),
+            )
+            backups = BackupWorkload(plan.backup, clients, cluster.replicas, _stream_opener(world))
+            workloads = (clients, locks, failover, backups)
+            phases = Phases(plan, cluster, clients, workloads, nemesis, membership, node_loss, trace)
+            watcher = EventWatcher(plan.watch, cluster.replicas, _stream_opener(world))
+            watching = asyncio.create_task(watcher.run())
+            cluster.start()
+            try:
+                await phases.run()
+            finally:
+                watching.cancel()
+                event_ranges.extend(watcher.ranges)
+                failures.extend([*phases.failures, *check_backup(backups.saved, clients.job_files(), plan.load)])
+
+    process = client_host.spawn("clients", main)
+    try:
+        world.run(_wait_for(process.exited))
+    except (Deadlock, Livelock) as error:
+        failures.append(Failure("no-deadlock", str(error)))
+    except Exception as error:
+        failures.append(Failure("harness", f"{type(error).__name__}: {error}"))  # one seed must not end a campaign
+    failures[:0] = [
+        Failure("no-unexpected-exit", str(each)) for each in unexpected_exits
+    ]  # listed first, as the likely root cause
+    failures += [
+        Failure("no-uncaught-exception", f"{incarnation}: {message}: {error!r}")
+        for _, incarnation, message, error in world.loop.failures
+    ]
+    return failures, event_ranges, world.loop.steps, world.now_ns // 1_000_000
+
+
+def _stream_opener(world: World) -> OpenStream:
+    """Return a function that opens streaming API requests over the direct transport."""
+    client, headers = DirectClient(world.network), {"Authorization": f"Bearer {API_TOKEN}"}
+    return lambda replica, path: client.stream(api_address(replica), path, headers=headers)
+
+
+async def _wait_for(exited: asyncio.Future[Any]) -> None:
+    await exited

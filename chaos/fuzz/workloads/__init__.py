@@ -1,0 +1,1 @@
+"""The fuzzer's workloads: job and node calls, lock clients, operator actions and event watchers."""

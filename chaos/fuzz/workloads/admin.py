@@ -1,0 +1,219 @@
+"""Operator workloads that run during faults: adding and removing a replica, retiring a node and taking a backup."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine, Iterable, Mapping
+from itertools import cycle
+from typing import Any, Final, Protocol
+
+from msgspec import Struct
+
+from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
+from chaos.fuzz.oracles import convergence
+from chaos.fuzz.plan import BackupRequest, NodeLoss
+from chaos.fuzz.report import Failure
+from chaos.fuzz.workloads.clients import Clients
+from chaos.fuzz.workloads.generator import Call
+from chaos.fuzz.workloads.watch import OpenStream
+from chaos.sim.configs import peer_address
+from chaos.sim.os.disk import FaultyDisk
+from chaos.sim.profile import stream
+from raft.errors import SkerryError
+from scheduler.model.types import OUT_OF_SERVICE
+from scheduler.replication.restore import read_backup
+
+BACKUP_ATTEMPTS_MAX: Final = 4
+BACKUP_TIMEOUT_S: Final = 4.0
+BACKUP_RETRY_S: Final = 0.5
+
+Acknowledged = Mapping[str, tuple[str, str, int]]
+"""(job, call kind, log index) by request id."""
+
+
+class Backup(Struct, frozen=True):
+    """A backup, and the writes that were acknowledged before it was requested."""
+
+    data: bytes
+    acknowledged: Acknowledged
+
+
+class BackupWorkload:
+    """Take one backup while faults are active.
+
+    Attributes:
+        saved: The backup, or None if no replica provided one.
+    """
+
+    def __init__(
+        self, backup: BackupRequest | None, clients: Clients, replicas: tuple[str, ...], open_stream: OpenStream
+    ) -> None:
+        self._backup = backup
+        self._clients = clients
+        self._replicas = replicas
+        self._open_stream = open_stream
+        self.saved: Backup | None = None
+
+    async def run(self) -> None:
+        """Request the backup at its planned time, retrying on other replicas."""
+        if self._backup is None:
+            return
+        await asyncio.sleep(self._backup.at_ms / 1000)
+        first = self._replicas.index(self._backup.replica)
+        for attempt in range(BACKUP_ATTEMPTS_MAX):
+            acknowledged = dict(self._clients.acknowledged)
+            try:
+                async with asyncio.timeout(BACKUP_TIMEOUT_S):
+                    replica = self._replicas[(first + attempt) % len(self._replicas)]
+                    data = b"".join([chunk async for chunk in self._open_stream(replica, "/v1/backup")])
+            except (OSError, EOFError):
+                data = b""
+            if data:
+                self.saved = Backup(data, acknowledged)
+                return
+            await asyncio.sleep(BACKUP_RETRY_S)
+
+
+def check_backup(saved: Backup | None, files: Mapping[str, Mapping[str, Any]], load: Iterable[Call]) -> list[Failure]:
+    """Check that a backup can be restored and contains every write acknowledged before it was requested.
+
+    Args:
+        saved: The backup, if one was taken.
+        files: The acknowledged job files at the end of the run.
+        load: All calls. A job that was ever stopped may be missing from the backup, because of garbage collection.
+    """
+    if saved is None:
+        return []
+    file = FaultyDisk(stream(0, "backup")).open("backup", create=True)
+    file.write_at(0, saved.data)
+    try:
+        _, state = read_backup(file, "backup")
+    except SkerryError as error:
+        return [Failure("backup-restorable", error.message)]
+    stopped = {call.target for call in load if call.kind == "stop"}
+    never_stopped = {job: each for job, each in files.items() if job not in stopped}
+    problem = convergence.check_acknowledged_writes(
+        state, saved.acknowledged, never_stopped
+    ) or convergence.check_accounting(state)
+    return [Failure("backup-restorable", f"restored from a backup: {problem}")] if problem else []
+
+
+MEMBERSHIP_TIMEOUT_S: Final = 3.0
+MEMBERSHIP_RETRY_S: Final = 0.25
+
+
+class ElasticMachines(Protocol):
+    """A cluster to which machines can be added."""
+
+    def add_replica(self, name: str) -> None:
+        """Start a replica on a new machine."""
+        ...
+
+    def retire(self, name: str) -> None:
+        """Power a machine off permanently."""
+        ...
+
+
+class MembershipWorkload:
+    """Add and remove extra replicas, one membership change at a time."""
+
+    def __init__(self, api: Api, machines: ElasticMachines) -> None:
+        self._api = api
+        self._machines = machines
+        self._last: asyncio.Task[None] | None = None
+
+    def add(self, name: str, *, learner: bool = False) -> None:
+        """Queue adding `name` to the cluster. With `learner`, it never becomes a voter."""
+        self._enqueue(self._join(name, learner))
+
+    def remove(self, name: str) -> None:
+        """Queue removing `name`. It keeps running until the removal succeeds."""
+        self._enqueue(self._leave(name))
+
+    async def settled(self, within_s: float) -> bool:
+        """Return whether all queued changes finished within this time."""
+        if self._last is not None:
+            await asyncio.wait([self._last], timeout=within_s)
+        return self._last is None or self._last.done()
+
+    def _enqueue(self, change: Coroutine[Any, Any, None]) -> None:
+        before = self._last
+
+        async def after() -> None:
+            if before is not None:
+                await before
+            await change
+
+        self._last = asyncio.get_running_loop().create_task(after())
+
+    async def _join(self, name: str, learner: bool) -> None:
+        await self._request("/v1/members", {"id": name, "address": peer_address(name), "learner": learner})
+        self._machines.add_replica(name)
+
+    async def _leave(self, name: str) -> None:
+        await self._request(f"/v1/members/{name}/remove", {})
+        self._machines.retire(name)
+
+    async def _request(self, path: str, body: dict[str, Any]) -> None:
+        """Retry a request on each replica in turn. ``no-such-member`` means that an earlier removal succeeded."""
+        for replica in cycle(self._api.replicas):
+            try:
+                response = await self._api.request(replica, path, body=body, timeout_s=MEMBERSHIP_TIMEOUT_S)
+            except (NotSent, NoResponse):
+                await asyncio.sleep(MEMBERSHIP_RETRY_S)
+                continue
+            if response.status == 200 or response.document["code"] == "no-such-member":
+                return
+            await asyncio.sleep(MEMBERSHIP_RETRY_S)
+
+
+NODE_LOSS_TIMEOUT_S: Final = 3.0
+NODE_LOSS_RETRY_S: Final = 0.5
+
+
+class RetirableMachines(Protocol):
+    """A cluster whose machines can be retired."""
+
+    def retire(self, name: str) -> None:
+        """Power a machine off permanently."""
+        ...
+
+
+class NodeLossWorkload:
+    """Power a node off permanently, then remove it or taint it as out of service."""
+
+    def __init__(self, node_loss: NodeLoss | None, api: Api, machines: RetirableMachines, trace: Emitter) -> None:
+        self._node_loss = node_loss
+        self._api = api
+        self._machines = machines
+        self._trace = trace
+        self._reporting: asyncio.Task[None] | None = None
+
+    async def run(self) -> None:
+        """Power the node off at its planned time, and start reporting the loss in the background."""
+        if self._node_loss is None:
+            return
+        await asyncio.sleep(self._node_loss.at_ms / 1000)
+        node = self._node_loss.node
+        self._machines.retire(node)
+        by, args = {"rule": "simulator"}, {"fault": "power-agent"}
+        self._trace.emit("fault", id=f"node-loss:{node}", kind="kill", target=node, args=args, by=by)
+        self._reporting = asyncio.get_running_loop().create_task(self._report(self._node_loss))
+
+    async def settled(self, within_s: float) -> bool:
+        """Return whether the cluster accepted the report within this time."""
+        if self._reporting is not None:
+            await asyncio.wait([self._reporting], timeout=within_s)
+        return self._reporting is None or self._reporting.done()
+
+    async def _report(self, node_loss: NodeLoss) -> None:
+        body: dict[str, Any] = {} if node_loss.removed else {"put": [{"key": OUT_OF_SERVICE, "effect": "NoExecute"}]}
+        path = f"/v1/nodes/{node_loss.node}/{'remove' if node_loss.removed else 'taints'}"
+        for replica in cycle(self._api.replicas):
+            try:
+                response = await self._api.request(replica, path, body=body, timeout_s=NODE_LOSS_TIMEOUT_S)
+                if response.status in (200, 404):  # 404: an earlier attempt removed the node, but its response was lost
+                    return
+            except (NotSent, NoResponse):
+                pass
+            await asyncio.sleep(NODE_LOSS_RETRY_S)

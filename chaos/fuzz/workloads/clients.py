@@ -1,0 +1,281 @@
+"""Simulated API clients that make the planned calls and record a Jepsen-style history of `op` events.
+
+Each attempt is an `invoke` followed by `ok`, `fail` (definitely not applied) or `info` (unknown outcome). Retries reuse
+the request id. Network faults never affect clients, so they also reach isolated replicas, which must not acknowledge
+writes.
+
+`FailoverWorkload` adds writes and reads that are timed to coincide with leader faults.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from itertools import product
+from typing import Any, Final, Protocol
+
+from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
+from chaos.fuzz.plan import FailoverProbe
+from chaos.fuzz.workloads.generator import CLIENT_TIMEOUT_MS, Call, qualified_name
+from chaos.sim.profile import EVICTING_TAINT, SPECIAL_TAINT
+
+RETRY_S: Final = 0.5
+ATTEMPTS_MAX: Final = 4
+"""Attempts per call. A call is retried on the next replica after an unknown outcome or a retryable error."""
+
+PROMOTED: Final = 2
+"""The job version that a `promote` call promotes: the second submission."""
+
+Outcome = tuple[str, dict[str, Any], str]
+"""(phase, value, error code) of one attempt."""
+
+
+class Clients:
+    """Make the calls of a plan and track their outcomes.
+
+    Attributes:
+        acknowledged: (job, call kind, log index) of each acknowledged write, by request id.
+        unknown: Writes with an unknown outcome, by request id.
+        attempts: The number of attempts so far.
+    """
+
+    def __init__(self, calls: tuple[Call, ...], api: Api, trace: Emitter) -> None:
+        self._calls = calls
+        self._api = api
+        self._trace = trace
+        self.acknowledged: dict[str, tuple[str, str, int]] = {}
+        self.unknown: dict[str, Call] = {}
+        self.attempts = 0
+        self._node_operations: dict[str, list[tuple[int, Call]]] = {}
+        self._uncertain_nodes: dict[str, None] = {}
+        """Nodes with an operator request of unknown outcome."""
+
+    async def run(self) -> None:
+        """Make each call at its planned time, and wait for all of them."""
+        loop = asyncio.get_running_loop()
+        start = loop.time()
+        async with asyncio.TaskGroup() as group:
+            for call in self._calls:
+                await asyncio.sleep(start + call.at_ms / 1000 - loop.time())
+                group.create_task(self.execute(call))
+
+    async def resolve_unknown(self) -> int:
+        """Retry every write with an unknown outcome. Return how many remain unknown."""
+        for call in list(self.unknown.values()):
+            await self.execute(call)
+        return len(self.unknown)
+
+    def job_files(self) -> dict[str, dict[str, Any]]:
+        """Return the job file of each job whose last write was an acknowledged submit and that has no unknown
+        writes.
+        """
+        calls = {call.request: call for call in self._calls}
+        last: dict[str, tuple[int, str]] = {}
+        for request, (job, _, index) in self.acknowledged.items():
+            last[job] = max(last.get(job, (0, "")), (index, request))
+        uncertain = {call.target for call in self.unknown.values()}
+        known = {job: calls[request] for job, (_, request) in last.items() if request in calls and job not in uncertain}
+        return {job: call.job for job, call in known.items() if call.kind == "submit"}
+
+    def node_operations(self) -> dict[str, list[Call]]:
+        """Return the operator requests for each node in log order, omitting nodes with an unknown outcome."""
+        known = {node: sorted(orders, key=lambda order: order[0]) for node, orders in self._node_operations.items()}
+        return {
+            node: [call for _, call in orders] for node, orders in known.items() if node not in self._uncertain_nodes
+        }
+
+    async def probe(self, name: str) -> bool:
+        """Submit a job with zero replicas, and return whether it was acknowledged."""
+        job = {"name": name, "kind": "batch", "replicas": 0, "command": ["/bin/sim-run", "0", "0"]}
+        call = Call(0, "submit", name, f"{name}.1", self._api.replicas[0], job)
+        return await self.execute(call)
+
+    async def execute(self, call: Call) -> bool:
+        """Make one call, retrying on other replicas. Return whether it was acknowledged."""
+        replicas = self._api.replicas
+        first = replicas.index(call.replica)
+        done = False
+        for attempt in range(ATTEMPTS_MAX):
+            phase, retry = await self._attempt(call, replicas[(first + attempt) % len(replicas)])
+            done = done or phase == "ok"
+            if not retry and not (call.twice and attempt == 0):
+                break
+            await asyncio.sleep(RETRY_S)
+        return done
+
+    async def _attempt(self, call: Call, replica: str) -> tuple[str, bool]:
+        """Make one attempt and return (phase, whether to retry)."""
+        self.attempts += 1
+        write = call.kind in ("submit", "stop")
+        key = key_of(call)
+        operation = "read" if call.kind == "list" else call.kind
+        common = {"id": call.request, "client": f"client-{call.request}", "op": operation, "key": key}
+        value: dict[str, Any] = {} if call.expected is None else {"expected": call.expected}
+        self._trace.emit("op", ph="invoke", value=value, replica=replica, **common)
+        phase, value, code = await self._send(call, replica)
+        self._trace.emit("op", ph=phase, value=value, code=code, replica=replica, **common)
+        if write:
+            self._record_write(call, phase, value)
+        elif key == f"node/{call.target}":
+            self._record_node_operation(call, phase, value)
+        return phase, phase == "info" or (phase == "fail" and code in RETRYABLE_CODES)
+
+    def _record_write(self, call: Call, phase: str, value: dict[str, Any]) -> None:
+        if phase == "ok":
+            self.acknowledged[call.request] = (call.target, call.kind, value["index"])
+            self.unknown.pop(call.request, None)
+        elif phase == "info" and call.request not in self.acknowledged:
+            self.unknown[call.request] = call  # stays unknown even if a later attempt is rejected
+
+    def _record_node_operation(self, call: Call, phase: str, value: dict[str, Any]) -> None:
+        if phase == "info":
+            self._uncertain_nodes[call.target] = None
+        elif phase == "ok":
+            self._node_operations.setdefault(call.target, []).append((value["index"], call))
+
+    async def _send(self, call: Call, replica: str) -> Outcome:
+        path, body = request_of(call)
+        try:
+            response = await self._api.request(replica, path, body=body, timeout_s=CLIENT_TIMEOUT_MS / 1000)
+        except NotSent:
+            return "fail", {}, "unreachable"
+        except NoResponse as error:
+            return "info", {}, error.code
+        return classify_response(call, response.status, response.document)
+
+
+RETRYABLE_CODES: Final = ("unreachable", "no-quorum", "no-leader", "overloaded", "not-leader", "disk-full", "not-ready")
+"""Error codes that mean the call was not applied and can be retried."""
+
+
+def key_of(call: Call) -> str:
+    """Return the key under which a call appears in the history."""
+    if call.kind in ("submit", "stop", "promote", "read", "list"):
+        return qualified_name(call.target)
+    if call.kind == "transfer-leader":
+        return "members"
+    about = {"quota": "namespace", "unquota": "namespace", "overcommit": "pool", "reset-overcommit": "pool"}
+    return f"{about.get(call.kind, 'node')}/{call.target}"
+
+
+def request_of(call: Call) -> tuple[str, dict[str, Any] | None]:
+    """Return the (path, body) of a call. A body of None means GET."""
+    match call.kind:
+        case "submit":
+            condition = {} if call.expected is None else {"expected_version": call.expected}
+            return "/v1/jobs", {"job": call.job, "request_id": call.request, **condition}
+        case "stop":
+            return f"/v1/jobs/{qualified_name(call.target)}/stop", {"request_id": call.request}
+        case "promote":
+            return f"/v1/jobs/{qualified_name(call.target)}/promote", {"version": PROMOTED}
+        case "read":
+            return f"/v1/jobs/{qualified_name(call.target)}", None
+        case "list":
+            return "/v1/jobs", None
+        case "quota":
+            return f"/v1/namespaces/{call.target}", {"put": {"allocations": str(call.limit)}}
+        case "unquota":
+            return f"/v1/namespaces/{call.target}/remove", {}
+        case "overcommit":
+            return f"/v1/pools/{call.target}", {"overcommit": {"cpu": str(call.limit)}}
+        case "reset-overcommit":
+            return f"/v1/pools/{call.target}/remove", {}
+        case "transfer-leader":
+            return "/v1/members/transfer", {"to": call.target}
+        case "label":
+            return f"/v1/nodes/{call.target}/labels", {"put": {"touched": "yes"}}
+        case "taint" | "untaint" | "evict" | "unevict":
+            taint = SPECIAL_TAINT if call.kind.endswith("taint") else EVICTING_TAINT
+            key, _, rest = taint.partition("=")
+            value, _, effect = rest.partition(":")
+            if call.kind in ("taint", "evict"):
+                return f"/v1/nodes/{call.target}/taints", {"put": [{"key": key, "value": value, "effect": effect}]}
+            return f"/v1/nodes/{call.target}/taints", {"remove": [{"key": key, "effect": effect}]}
+    return f"/v1/nodes/{call.target}/{call.kind}", {}
+
+
+def classify_response(call: Call, status: int, document: Any) -> Outcome:
+    """Classify a response as `ok`, `fail` or `info`."""
+    if not isinstance(document, dict):
+        return "info", {}, "not-understood"
+    if status == 200 and call.kind == "list":
+        found = (each for each in document["jobs"] if each["job"] == qualified_name(call.target))
+        return "ok", {"version": next(found, {"version": 0})["version"]}, ""
+    if status in (200, 201):
+        version = {"version": document.get("version", 0)}
+        return "ok", version if call.kind == "read" else {"index": document.get("index", 0), **version}, ""
+    code = str(document.get("code", status))
+    if call.kind in ("read", "list"):
+        return ("ok", {"version": 0}, code) if code == "no-such-job" else ("fail", {}, code)
+    return ("fail" if document.get("outcome") == "not-done" else "info"), {}, code
+
+
+PROBE_JOB: Final = "watched"
+
+
+class CallExecutor(Protocol):
+    """The part of `Clients` that failover probes use."""
+
+    async def execute(self, call: Call) -> bool:
+        """Make a call with retries, and return whether it was acknowledged."""
+        ...
+
+
+class FailoverWorkload:
+    """Run failover probes: write to the leader as a fault begins, write to another replica, then read from both.
+
+    All calls use one job with zero replicas, so its history exposes stale reads and lost writes.
+
+    Args:
+        leader: Returns the current leader.
+    """
+
+    def __init__(
+        self,
+        probes: tuple[FailoverProbe, ...],
+        clients: CallExecutor,
+        replicas: tuple[str, ...],
+        leader: Callable[[], str | None],
+    ) -> None:
+        self._probes = probes
+        self._clients = clients
+        self._replicas = replicas
+        self._leader = leader
+
+    async def run(self) -> None:
+        """Start each probe at its planned time, and wait for all of them."""
+        loop = asyncio.get_running_loop()
+        start = loop.time()
+        async with asyncio.TaskGroup() as group:
+            for probe in self._probes:
+                await asyncio.sleep(start + probe.at_ms / 1000 - loop.time())
+                group.create_task(self._run_probe(probe))
+
+    async def _run_probe(self, probe: FailoverProbe) -> None:
+        replicas, leader = self._replicas, self._leader()
+        first = replicas.index(leader) if leader in replicas else 0
+        at_leader, elsewhere = replicas[first], replicas[(first + probe.other) % len(replicas)]
+        async with asyncio.TaskGroup() as group:
+            for number in range(probe.writes):
+                group.create_task(self._clients.execute(_probe_write(probe, number, at_leader)))
+            if probe.transfer:
+                group.create_task(
+                    self._clients.execute(Call(0, "transfer-leader", probe.to, f"{probe.name}.to", at_leader))
+                )
+            await asyncio.sleep(probe.wait_ms / 1000)
+            await self._clients.execute(_probe_write(probe, probe.writes, elsewhere))
+            for kind, replica in product(("read", "list"), (at_leader, elsewhere)):
+                read = Call(0, kind, PROBE_JOB, f"{probe.name}.{kind}.{replica}", replica)
+                group.create_task(self._clients.execute(read))
+
+
+def _probe_write(probe: FailoverProbe, number: int, replica: str) -> Call:
+    request = f"{probe.name}.{number}"
+    job: dict[str, Any] = {
+        "name": PROBE_JOB,
+        "kind": "batch",
+        "replicas": 0,
+        "command": ["/bin/sim-run", "0", "0"],
+        "env": {"WRITTEN": request},
+    }
+    return Call(0, "submit", PROBE_JOB, request, replica, job)

@@ -1,0 +1,571 @@
+"""Generate the client workload of a seed: a timed list of API calls.
+
+Every workload has at least 50 batch and service jobs, with varied priorities, selectors and tolerations. Some seeds add
+special cases such as rollouts, preemption, gangs, quotas, cron jobs and affinity rules. Some calls are sent twice with
+the same request id, to test idempotency.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any, Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from chaos.sim.profile import EVICTING_TAINT, FPGA, SPECIAL_TAINT, ZONES, Profile, stream
+
+AFFINITY_PERCENT: Final = 30
+"""Percentage of seeds that have jobs with pod affinity or spread rules."""
+TOPOLOGIES: Final = ("skerry/node", "zone")
+_REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
+
+
+def draw_affinity_jobs(rng: Random, job: dict[str, Any]) -> list[dict[str, Any]]:
+    """Draw job files with affinity and spread rules, based on `job`. Most seeds get none.
+
+    ``host`` has no rules. ``guest`` has affinity to ``host``. ``hermit`` has anti-affinity to ``guest`` and itself.
+    ``flock`` has affinity to itself. ``even`` has a hard spread constraint and possibly a soft one.
+    """
+    if rng.randrange(100) >= AFFINITY_PERCENT:
+        return []
+    common = job | {"nodeSelector": {}}
+    drawn = {
+        "host": _affinity("podAffinity"),
+        "guest": _affinity("podAffinity", _term(rng, "host")),
+        "hermit": _affinity("podAntiAffinity", _term(rng, "hermit"), _term(rng, "guest")),
+        "flock": _affinity("podAffinity", _term(rng, "flock")),
+        "even": {"topologySpreadConstraints": _spread(rng, "even")},
+    }
+    chosen = ["host", "guest", *rng.sample(("hermit", "flock", "even"), rng.randint(1, 3))]
+    rng.shuffle(chosen)
+    return [common | {"name": name, "replicas": rng.randint(1, 4)} | drawn[name] for name in chosen]
+
+
+def _affinity(kind: str, *terms: dict[str, Any]) -> dict[str, Any]:
+    return {"affinity": {kind: {_REQUIRED: list(terms)}}} if terms else {}
+
+
+def _term(rng: Random, about: str) -> dict[str, Any]:
+    return {"topologyKey": rng.choice(TOPOLOGIES), "labelSelector": _job_selector(about)}
+
+
+def _spread(rng: Random, name: str) -> list[dict[str, Any]]:
+    strict, loose = rng.sample(TOPOLOGIES, 2)
+    hard = {"topologyKey": strict, "maxSkew": rng.choice((1, 1, 2)), "whenUnsatisfiable": "DoNotSchedule"}
+    soft = {"topologyKey": loose, "maxSkew": 1, "whenUnsatisfiable": "ScheduleAnyway"}
+    return [each | {"labelSelector": _job_selector(name)} for each in (hard, soft)[: rng.randint(1, 2)]]
+
+
+def _job_selector(name: str) -> dict[str, Any]:
+    return {"matchLabels": {"skerry/job": name}}
+
+
+TEAM: Final = "team"
+"""The second namespace."""
+_DEFAULT_PREFIX: Final = "default/"
+
+
+def qualified_name(target: str) -> str:
+    """Return a job's qualified name: ``web`` becomes ``default/web``."""
+    return target if "/" in target else _DEFAULT_PREFIX + target
+
+
+def plan_name(job: str) -> str:
+    """Return a job's name as plans use it, without the default namespace."""
+    return job.removeprefix(_DEFAULT_PREFIX)
+
+
+CONFLICT_PERCENT: Final = 20
+"""Percentage of seeds with services that cannot share a node."""
+EXCLUSIVE_LABELS: Final = {"loud": "yes"}
+_EXCLUSIVE_TERM: Final = {"topologyKey": "skerry/node", "labelSelector": {"matchLabels": EXCLUSIVE_LABELS}}
+
+
+def draw_conflicting_jobs(rng: Random, job: dict[str, Any]) -> list[dict[str, Any]]:
+    """Maybe draw job files, based on `job`, that conflict through host ports or anti-affinity."""
+    if rng.randrange(100) >= CONFLICT_PERCENT:
+        return []
+    common = job | {"nodeSelector": {}, "replicas": 1, "priority": 0}
+    files = []
+    for number in range(rng.randint(4, 7)):
+        file = common | {"name": f"r{number}"}
+        if rng.random() < 0.5:
+            ports = rng.sample((8080, 8081, 8082), 2)
+            file["ports"] = [{"name": f"p{port}", "hostPort": port} for port in ports]
+        else:
+            file["labels"] = EXCLUSIVE_LABELS
+            file["affinity"] = {
+                "podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [_EXCLUSIVE_TERM]}
+            }
+        files.append(file)
+    return files
+
+
+JOBS: Final = 50
+"""Minimum number of jobs per plan. Ordinary jobs fill whatever the special cases leave."""
+REPLICA_COUNTS: Final = (0, 0, 0, 0, 0, 0, 1, 1, 1, 2)
+"""Replica counts to draw from. A service with zero replicas is scaled up if it is updated."""
+BURSTS: Final = (2, 4)
+BURST_PERCENT: Final = 95
+"""Percentage of calls that arrive in a burst, to exercise batching."""
+BURST_MS: Final = 4
+CONTENTION_PERCENT: Final = 15
+"""Percentage of seeds with a burst of large jobs. Also the percentage with a preemption case."""
+PREEMPTOR_KEPT_SHARE: Final = 0.5
+"""Fraction of preemption cases that leave one whole-node job running, which must be placed by the end."""
+GANG_SHARE: Final = 0.5
+"""Fraction of preemption cases that use a gang, and of two-replica large jobs that are gangs."""
+PERIODIC_PERCENT: Final = 20
+"""Percentage of seeds with a periodic job."""
+DEADLINE_PERCENT: Final = 15
+"""Percentage of batch jobs with an active deadline."""
+SCHEDULERS: Final = ("binpack", "balanced", "fragmentation") * 4
+"""Scheduler profiles. Each entry is used by 1% of the jobs."""
+QUOTA_PERCENT: Final = 20
+"""Percentage of seeds with a quota."""
+OVERCOMMIT_PERCENT: Final = 25
+"""Percentage of seeds that overcommit the nodes and fill them."""
+EVICTED_PERCENT: Final = 20
+"""Percentage of seeds that put a NoExecute taint on a node."""
+EVICTION_TOLERATION: Final = {"key": EVICTING_TAINT.partition("=")[0], "operator": "Exists", "effect": "NoExecute"}
+ROLLOUT_PERCENT: Final = 40
+"""Percentage of seeds with a rolling update."""
+STOPPED_SHARE: Final = 0.3
+"""Fraction of unchanged affinity services that are stopped, which frees their place for others."""
+SCALED_PERCENT: Final = 25
+"""Percentage of seeds in which several clients scale one service concurrently."""
+DEVICES: Final = (None, None, None, ("gpu", "0.5"), ("gpu", "1"), (FPGA, 1))
+"""Device requests to draw from, in clusters that have devices."""
+DEFRAG_PERCENT: Final = 30
+"""Percentage of seeds with a defragmentation case, among those with GPUs on several nodes."""
+DEFRAG_MOVABLE_JOB: Final = "movable"
+DEFRAG_BLOCKED_JOB: Final = "cramped"
+TEAM_PERCENT: Final = 40
+"""Percentage of seeds with a second namespace."""
+TEAM_SHARE: Final = 0.3
+"""Fraction of jobs in the second namespace."""
+DRAINED_SHARE: Final = 0.5
+"""Fraction of drained nodes that are never uncordoned."""
+POOL_PERCENT: Final = 10
+"""Percentage of jobs that may use any pool. The same percentage targets the second pool, if there is one."""
+REPLACE_SHARE: Final = 0.6
+"""Share of the jobs drawn with `on_disconnect: keep` that use `replace` instead."""
+START_MS: Final = 1_200
+CLIENT_TIMEOUT_MS: Final = 4_000
+
+
+class Call(Struct, frozen=True, omit_defaults=True):
+    """One planned API call.
+
+    Attributes:
+        kind: submit, stop, promote, read, list, cordon, drain, uncordon, label, taint, untaint, evict, unevict, quota,
+            unquota, overcommit, reset-overcommit or transfer-leader. `list` reads one job from the job listing.
+        target: The job, node, namespace or pool. For transfer-leader, the new leader, or "" for any.
+        request: The request id.
+        replica: The replica to try first.
+        job: The job file of a submit.
+        limit: The allocation limit of a quota, or the CPU overcommit factor of a pool.
+    """
+
+    at_ms: int
+    kind: str
+    target: str
+    request: str
+    replica: str
+    job: dict[str, Any] = {}
+    limit: int = 0
+    twice: bool = False
+    """Repeat the call on another replica with the same request id, whatever the first response was."""
+    expected: int | None = None
+    """Apply the call only if the job is at this version."""
+
+
+def draw_load(profile: Profile) -> tuple[Call, ...]:
+    """Draw the calls for the profile's seed, sorted by time."""
+    seed, end = profile.seed, profile.safety_ms
+    contention = _contention_calls(stream(seed, "crowd"), profile, end)
+    periodic = _periodic_calls(stream(seed, "clock"), profile, end)
+    overcommit = _overcommit_calls(stream(seed, "overcommit"), profile, end)
+    together = _rollout_calls(stream(seed, "rolled"), profile, end) + _conflict_calls(
+        stream(seed, "rivals"), profile, end
+    )
+    together += _scaling_calls(stream(seed, "scaled"), profile, end) + _affinity_calls(
+        stream(seed, "company"), profile, end
+    )
+    preemption = _preemption_calls(stream(seed, "displaced"), profile, end)
+    special = len(job_names((*contention, *periodic, *overcommit, *together, *preemption)))
+
+    rng = stream(seed, "load")
+    moments = _CallTimes(rng, end)
+    calls: list[Call] = []
+    for number in range(JOBS - special):
+        calls += _job_calls(rng, profile, f"j{number}", moments)
+    calls += _operator_calls(rng, profile, end) + contention
+    _add_deadlines(stream(seed, "deadlines"), calls)
+    calls += periodic + _quota_calls(stream(seed, "quota"), profile, end) + overcommit
+    _resize(profile, calls)
+    calls += together
+    _choose_nodes(profile, calls)
+    calls += _eviction_calls(stream(seed, "evicted"), profile, calls, end)
+    calls += _defrag_calls(stream(seed, "cramped"), profile, end)
+    calls = [_draw_replace(seed, call) for call in calls + preemption]
+    return tuple(sorted(_assign_namespaces(profile, calls), key=lambda call: (call.at_ms, call.request)))
+
+
+def _draw_replace(seed: int, call: Call) -> Call:
+    """Switch some `keep` jobs to `replace`. The RNG is per job, so all versions of a job agree."""
+    if call.job.get("on_disconnect") == "keep" and stream(seed, f"replace {call.target}").random() < REPLACE_SHARE:
+        return replace(call, job=call.job | {"on_disconnect": "replace"})
+    return call
+
+
+def _assign_namespaces(profile: Profile, calls: list[Call]) -> list[Call]:
+    """Maybe move some jobs and the quota to a second namespace, reusing names from the default namespace."""
+    if stream(profile.seed, "namespaces").randrange(100) >= TEAM_PERCENT:
+        return calls
+    moved = []
+    for call in calls:
+        in_team = stream(profile.seed, f"namespace of {call.target}").random() < TEAM_SHARE
+        if in_team and call.kind in ("quota", "unquota"):
+            call = replace(call, target=TEAM)
+        elif in_team and call.target[0] == "j" and call.target[1:].isdigit():
+            name = f"j{int(call.target[1:]) ^ 1}"  # take the name of the adjacent job
+            job = call.job and call.job | {"name": name, "namespace": TEAM}
+            call = replace(call, target=f"{TEAM}/{name}", job=job)
+        moved.append(call)
+    return moved
+
+
+class _CallTimes:
+    """Draw call times, most of them in a few bursts."""
+
+    def __init__(self, rng: Random, end_ms: int) -> None:
+        self._rng = rng
+        self._end_ms = end_ms
+        self._bursts = [rng.randint(START_MS, end_ms - 1_000) for _ in range(rng.randint(*BURSTS))]
+
+    def first(self) -> int:
+        """Draw the time of a job's first call."""
+        if self._rng.randrange(100) < BURST_PERCENT:
+            return self._rng.choice(self._bursts) + self._rng.randrange(BURST_MS)
+        return self._rng.randint(START_MS, self._end_ms - 1_000)
+
+    def later(self, after_ms: int) -> int:
+        """Draw the time of a follow-up call."""
+        bursts = [at for at in self._bursts if at > after_ms]
+        if bursts and self._rng.randrange(100) < BURST_PERCENT:
+            return self._rng.choice(bursts) + self._rng.randrange(BURST_MS)
+        return self._rng.randint(after_ms, self._end_ms)
+
+
+def job_names(calls: tuple[Call, ...]) -> tuple[str, ...]:
+    """Return the submitted jobs in order of first submission."""
+    return tuple(dict.fromkeys(call.target for call in calls if call.kind == "submit"))
+
+
+def _contention_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Maybe submit more large jobs than fit, so that several replicas compete for the remaining capacity."""
+    if rng.randrange(100) >= CONTENTION_PERCENT:
+        return []
+    return _large_jobs(rng, profile, rng.randint(START_MS, end_ms - 4_000), "c0")
+
+
+def _large_jobs(rng: Random, profile: Profile, at_ms: int, prefix: str) -> list[Call]:
+    """Submit several large jobs at almost the same time."""
+    calls: list[Call] = []
+    for number in range(rng.randint(6, 12)):
+        name = f"{prefix}-{number}"
+        job = _job(rng, name, batch=rng.random() < 0.4)
+        job["resources"]["requests"]["cpu"] = rng.choice(("900m", "1300m", "1900m"))
+        job["replicas"] = rng.choice((1, 2))
+        if job["replicas"] > 1 and stream(profile.seed, f"gang of {name}").random() < GANG_SHARE:
+            job["gang"] = True
+        calls.append(_call(rng, profile, at_ms + rng.randrange(40), "submit", name, 1, job=job))
+        if job["kind"] == "service":
+            calls.append(_call(rng, profile, at_ms + rng.randint(500, 4_000), "stop", name, 2))
+    return calls
+
+
+def _add_deadlines(rng: Random, calls: list[Call]) -> None:
+    """Give some batch jobs an active deadline, and make some of them exceed it."""
+    for call in calls:
+        if call.job.get("kind") == "batch" and rng.randrange(100) < DEADLINE_PERCENT:
+            call.job["activeDeadlineSeconds"] = rng.choice((1, 4))
+            if call.job["activeDeadlineSeconds"] > 1:
+                call.job.update(command=["/bin/sim-run", "9000", "0"], replicas=3, backoffLimit=0)
+
+
+def _resize(profile: Profile, calls: list[Call]) -> None:
+    """Change the CPU request in some job updates, to check that the originally allocated amount is released."""
+    for call in calls:
+        if call.kind == "submit" and call.job.get("env"):
+            requests = call.job["resources"]["requests"]
+            cpu = stream(profile.seed, f"size of {call.target}").choice((requests["cpu"], "50m", "400m"))
+            call.job["resources"] = {"requests": {**requests, "cpu": cpu}}
+
+
+def _rollout_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Maybe roll out a service: a plain update, a canary, a broken revision, or a drain limited by a disruption
+    budget.
+    """
+    if rng.randrange(100) >= ROLLOUT_PERCENT:
+        return []
+    job = _job(rng, "rolled", batch=False) | {
+        "replicas": 3,
+        "nodeSelector": {},
+        "minReadySeconds": rng.choice((0, 2)),
+    }
+    variant = rng.choice(("all", "canary", "promoted", "broken", "drained"))
+    moments = [rng.randint(START_MS, 4_000)]
+    for _ in range(3):
+        moments.append(min(end_ms, moments[-1] + rng.randint(1_500, 3_500)))
+    if variant == "drained":
+        job |= {"strategy": {"type": "Recreate"}, "disruptionBudget": {"maxUnavailable": 1}}
+        left = rng.sample(profile.agent_names[1:], 2)
+        drains = [_call(rng, profile, moments[1], "drain", node, 8) for node in left]
+        undone = [_call(rng, profile, moments[3], "uncordon", node, 9) for node in left]
+        return [_call(rng, profile, moments[0], "submit", "rolled", 1, job=job), *drains, *undone]
+    second = {**job, "env": {"VERSION": "2"}, "replicas": rng.choice((3, 3, 4))}
+    if variant == "broken":
+        second |= {"command": ["/bin/sim-run", "50", "1"], "progressDeadlineSeconds": 3}
+        second["strategy"] = {"auto_rollback": True}
+    elif variant != "all":
+        second["strategy"] = {"canary": 1}
+    calls = [_call(rng, profile, moments[0], "submit", "rolled", 1, job=job)]
+    calls.append(_call(rng, profile, moments[1], "submit", "rolled", 2, job=second))
+    if variant == "broken":  # a second broken revision before the first one's progress deadline
+        at_ms, third = min(end_ms, moments[1] + 1_000), second | {"env": {"VERSION": "3"}}
+        calls.append(Call(at_ms, "submit", "rolled", "rolled.3", calls[-1].replica, job=third))
+    if variant == "promoted":
+        calls.append(_call(rng, profile, moments[2], "promote", "rolled", 3))
+        calls.append(_call(rng, profile, moments[3], "submit", "rolled", 4, job=second | {"env": {"VERSION": "3"}}))
+    return calls
+
+
+def _conflict_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Maybe submit services that cannot share a node, and stop some so that others can take their place."""
+    at_ms, calls = rng.randint(START_MS, end_ms - 3_000), list[Call]()
+    for job in draw_conflicting_jobs(rng, _job(rng, "rival", batch=False)):
+        calls.append(_call(rng, profile, at_ms + rng.randrange(BURST_MS), "submit", job["name"], 1, job=job))
+        if rng.random() < 0.3:
+            calls.append(_call(rng, profile, rng.randint(at_ms + 1_000, end_ms), "stop", job["name"], 2))
+    return calls
+
+
+def _affinity_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Maybe submit services with affinity rules in random order, and update, scale or stop some of them."""
+    at_ms, calls = rng.randint(START_MS, end_ms - 4_000), list[Call]()
+    for job in draw_affinity_jobs(rng, _job(rng, "company", batch=False)):
+        name = job["name"]
+        calls.append(_call(rng, profile, at_ms + rng.choice((0, BURST_MS, 1_000)), "submit", name, 1, job=job))
+        then_ms = rng.randint(at_ms + 1_500, end_ms)
+        change = rng.choice(({}, {}, {"env": {"VERSION": "2"}}, {"replicas": rng.randint(0, 5)}))
+        if change:
+            calls.append(_call(rng, profile, then_ms, "submit", name, 2, job=job | change))
+        elif rng.random() < STOPPED_SHARE:
+            calls.append(_call(rng, profile, then_ms, "stop", name, 3))
+    return calls
+
+
+def _scaling_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Maybe scale a service with pairs of concurrent compare-and-set updates, of which only one can succeed."""
+    if rng.randrange(100) >= SCALED_PERCENT:
+        return []
+    job, at_ms, calls = _job(rng, "scaled", batch=False), rng.randint(START_MS, 4_000), list[Call]()
+    for version in range(4):
+        for size in rng.sample(range(5), 2):
+            more = {"job": job | {"replicas": size}, "expected": version}
+            at = at_ms + rng.randrange(BURST_MS)
+            again = len(calls) % 3 == 0  # a retry must not conflict with its own earlier write
+            calls.append(_call(rng, profile, at, "submit", "scaled", len(calls) + 1, twice=again, **more))
+        at_ms = min(end_ms, at_ms + rng.randint(1_000, 3_000))
+    return calls
+
+
+def _periodic_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Maybe submit a periodic job, which may keep running after the fault phase."""
+    if rng.randrange(100) >= PERIODIC_PERCENT:
+        return []
+    job = _job(rng, "clock", batch=True)
+    job["schedule"] = rng.choice(("*/2 * * * * *", "*/3 * * * * *", "*/5 * * * * *"))
+    job["concurrencyPolicy"] = rng.choice(("Forbid", "Replace"))
+    at_ms = rng.randint(START_MS, 4_000)
+    calls = [_call(rng, profile, at_ms, "submit", "clock", 1, job=job)]
+    if rng.random() < 0.5:
+        calls.append(_call(rng, profile, rng.randint(at_ms, end_ms), "stop", "clock", 2))
+    return calls
+
+
+def _quota_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Maybe set a quota that is too small for the workload, and maybe remove it later."""
+    if rng.randrange(100) >= QUOTA_PERCENT:
+        return []
+    at_ms = rng.randint(START_MS, end_ms // 2)
+    calls = [_call(rng, profile, at_ms, "quota", "default", 1, limit=rng.randint(3, 15))]
+    if rng.random() < 0.7:
+        calls.append(_call(rng, profile, rng.randint(at_ms, end_ms), "unquota", "default", 2))
+    return calls
+
+
+def _eviction_calls(rng: Random, profile: Profile, calls: list[Call], end_ms: int) -> list[Call]:
+    """Maybe put a temporary NoExecute taint on a node. Some jobs tolerate it for a few seconds."""
+    if rng.randrange(100) >= EVICTED_PERCENT:
+        return []
+    for call in calls:
+        if call.job and (stays_s := stream(profile.seed, f"stay of {call.target}").choice((0, 0, 1, 3))):
+            own = call.job.get("tolerations", [])
+            call.job["tolerations"] = [*own, {**EVICTION_TOLERATION, "tolerationSeconds": stays_s}]
+    node, at_ms = rng.choice(profile.agent_names[1:]), rng.randint(START_MS + 2_000, end_ms - 6_000)
+    begins = _call(rng, profile, at_ms, "evict", node, 5)
+    return [begins, _call(rng, profile, at_ms + rng.randint(1_000, 6_000), "unevict", node, 6)]
+
+
+def _overcommit_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Maybe overcommit and fill the nodes, then maybe undo the overcommit so that usage exceeds capacity."""
+    if rng.randrange(100) >= OVERCOMMIT_PERCENT:
+        return []
+    at_ms = rng.randint(START_MS, end_ms - 5_000)
+    calls = [_call(rng, profile, at_ms, "overcommit", "default", 3, limit=rng.randint(2, 4))]
+    if rng.random() < 0.7:
+        calls.append(_call(rng, profile, rng.randint(at_ms, end_ms), "reset-overcommit", "default", 4))
+    return calls + _large_jobs(rng, profile, at_ms + 500, "o0")
+
+
+def _choose_nodes(profile: Profile, calls: list[Call]) -> None:
+    """Give some jobs a pool, a scheduler profile or a device. All versions of a job get the same choice."""
+    pools = ["all", *dict.fromkeys(node.pool for node in profile.nodes if node.pool != "default")]
+    has_devices = any(node.gpus for node in profile.nodes)
+    for call in calls:
+        if not call.job:
+            continue
+        chosen = stream(profile.seed, f"pool of {call.target}").randrange(100) // POOL_PERCENT
+        if chosen < len(pools):
+            call.job["pool"] = pools[chosen]
+        wanted = stream(profile.seed, f"profile of {call.target}").randrange(100)
+        if wanted < len(SCHEDULERS):
+            call.job["schedulerName"] = SCHEDULERS[wanted]
+        if has_devices and (device := stream(profile.seed, f"device of {call.target}").choice(DEVICES)):
+            requests = call.job["resources"]["requests"]
+            call.job["resources"] = {"requests": requests | dict([device])}
+
+
+def _defrag_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Maybe place a small GPU service on the node whose GPUs an equal-priority service later needs in full."""
+    nodes = [(name, node.gpus) for name, node in zip(profile.agent_names, profile.nodes, strict=True) if node.gpus]
+    if len(nodes) < 2 or rng.randrange(100) >= DEFRAG_PERCENT:
+        return []
+    node, gpus = rng.choice(nodes)
+    there = {
+        "weight": 100,
+        "preference": {"matchExpressions": [{"key": "skerry/node", "operator": "In", "values": [node]}]},
+    }
+    prefers = {"affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [there]}}}
+    anywhere = {"pool": "all", "nodeSelector": {}, "tolerations": [{"operator": "Exists"}]}
+
+    def submit(at_ms: int, name: str, gpu: str, where: dict[str, Any]) -> Call:
+        asks = {"resources": {"requests": {"cpu": "10m", "memory": "16Mi", "gpu": gpu}}, "replicas": 1, "priority": 15}
+        job = _job(rng, name, batch=False) | anywhere | asks | where | {"schedulerName": "fragmentation"}
+        return _call(rng, profile, at_ms, "submit", name, 1, job=job)
+
+    return [
+        submit(START_MS + 1_000, DEFRAG_MOVABLE_JOB, "0.5", prefers),
+        submit(
+            rng.randint(START_MS + 2_000, end_ms - 6_000),
+            DEFRAG_BLOCKED_JOB,
+            str(gpus),
+            {"nodeSelector": {"skerry/node": node}},
+        ),
+    ]
+
+
+def _preemption_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Maybe run a low-priority service with a disruption budget, then preempt it with whole-node jobs or a gang."""
+    if rng.randrange(100) >= CONTENTION_PERCENT:
+        return []
+    at_ms = rng.randint(START_MS + 2_000, end_ms - 4_000)
+    anywhere = {"pool": "all", "nodeSelector": {}, "tolerations": [{"operator": "Exists"}]}
+    common = _job(rng, "low", batch=False) | anywhere
+    kept = {"priority": -10, "disruptionBudget": {"maxUnavailable": 1}}
+    low = common | kept | {"replicas": len(profile.nodes)}
+    calls = [_call(rng, profile, START_MS, "submit", "low", 1, job=low)]
+    if stream(profile.seed, "gang").random() < GANG_SHARE:
+        sizes = [node.cpu_millicores for node in profile.nodes]
+        gang = {"name": "gang", "gang": True, "replicas": 2 * sizes.count(max(sizes)), "priority": 20}
+        job = common | gang | {"resources": {"requests": {"cpu": f"{max(sizes) // 2 - 20}m", "memory": "16Mi"}}}
+        calls.append(_call(rng, profile, at_ms, "submit", "gang", 1, job=job))
+        return [*calls, _call(rng, profile, at_ms + rng.randint(2_000, 5_000), "stop", "gang", 2)]
+    for name, node in zip(profile.agent_names, profile.nodes, strict=True):
+        requests = {"cpu": f"{node.cpu_millicores - 40}m", "memory": "16Mi"}
+        whole = {"name": f"whole-{name}", "replicas": 1, "priority": 20, "resources": {"requests": requests}}
+        job = common | whole | {"nodeSelector": {"skerry/node": name}}
+        calls.append(_call(rng, profile, at_ms, "submit", job["name"], 1, job=job))
+        calls.append(_call(rng, profile, at_ms + rng.randint(1_000, 3_000), "stop", job["name"], 2))
+    return calls[: -1 if stream(profile.seed, "remains").random() < PREEMPTOR_KEPT_SHARE else None]
+
+
+def _job_calls(rng: Random, profile: Profile, name: str, moments: _CallTimes) -> list[Call]:
+    """Draw the calls for one ordinary job: a submit, and maybe a read, an update and a stop."""
+    at_ms = moments.first()
+    batch = rng.random() < 0.55
+    job = _job(rng, name, batch)
+    calls = [_call(rng, profile, at_ms, "submit", name, 1, job=job, twice=rng.random() < 0.1)]
+    if rng.random() < 0.2:
+        calls.append(_call(rng, profile, moments.later(at_ms), "read", name, 2))
+    if not batch and rng.random() < 0.2:
+        changed = {**job, "env": {"VERSION": "2"}, "replicas": max(1, job["replicas"])}
+        calls.append(_call(rng, profile, moments.later(at_ms), "submit", name, 3, job=changed))
+    if not batch and rng.random() < 0.4:
+        calls.append(_call(rng, profile, moments.later(at_ms), "stop", name, 4, twice=rng.random() < 0.1))
+    return calls
+
+
+def _call(rng: Random, profile: Profile, at_ms: int, kind: str, target: str, number: int, **more: Any) -> Call:
+    return Call(at_ms, kind, target, f"{target}.{number}", rng.choice(profile.replica_names), **more)
+
+
+def _job(rng: Random, name: str, batch: bool) -> dict[str, Any]:
+    """Draw a job file."""
+    job: dict[str, Any] = {
+        "name": name,
+        "kind": "batch" if batch else "service",
+        "replicas": rng.choice(REPLICA_COUNTS),
+        "command": _command(rng, batch),
+        "resources": {"requests": {"cpu": rng.choice(("50m", "100m", "250m")), "memory": rng.choice(("16Mi", "64Mi"))}},
+        "on_disconnect": rng.choice(("keep", "stop", "stop")),
+        "terminationGracePeriodSeconds": rng.choice((0, 1, 2)),
+        "priority": rng.choice((0, 0, 0, 10, -5)),
+    }
+    if rng.random() < 0.15:
+        job["nodeSelector"] = {"zone": rng.choice(ZONES)}
+    if rng.random() < 0.2:
+        key, _, rest = SPECIAL_TAINT.partition("=")
+        value, _, effect = rest.partition(":")
+        job["tolerations"] = [{"key": key, "operator": "Equal", "value": value, "effect": effect}]
+    if batch:
+        job["backoffLimit"] = rng.choice((0, 2))
+    return job
+
+
+def _command(rng: Random, batch: bool) -> list[str]:
+    """Draw a ``/bin/sim-run MS CODE`` command. A service runs until it is stopped."""
+    if batch:
+        return ["/bin/sim-run", str(rng.choice((50, 200, 1_000, 3_000))), rng.choice(("0", "0", "0", "0", "1"))]
+    return ["/bin/sim-run", "forever", "0"]
+
+
+def _operator_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Draw operator calls on nodes. The first node is spared, so that unconstrained jobs can always be placed."""
+    calls: list[Call] = []
+    for number in range(rng.randint(0, 3)):
+        node = rng.choice(profile.agent_names[1:])
+        at_ms = rng.randint(3_000, end_ms - 2_000)
+        until_ms = min(end_ms, at_ms + rng.randint(500, 6_000))
+        done, undone = rng.choice(
+            (("cordon", "uncordon"), ("drain", "uncordon"), ("taint", "untaint"), ("label", "label"))
+        )
+        replica = rng.choice(profile.replica_names)
+        calls.append(Call(at_ms, done, node, f"op{number}.1", replica))
+        if done != "drain" or stream(profile.seed, f"drain {number}").random() >= DRAINED_SHARE:
+            calls.append(Call(until_ms, undone, node, f"op{number}.2", replica))
+    return calls

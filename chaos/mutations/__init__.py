@@ -1,0 +1,90 @@
+"""Mutations: deliberate bugs that prove the checkers catch what they claim to catch.
+
+A mutation monkeypatches exactly one production function or method. Neither production code nor the checkers import this
+package. A module-level function is replaced only for callers that look it up in the patched module.
+"""
+
+from __future__ import annotations
+
+import difflib
+import importlib
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import structlog
+
+from chaos.errors import BreakUnknown
+from chaos.mutations.registry import ALL, Mutation
+from cluster.telemetry.trace import PROCESS_META
+
+LIVE_ROLES = ("replica", "agent")
+"""Process roles that can start with a mutation. The sandboxer cannot, because it imports no other package."""
+
+log = structlog.get_logger(__name__)
+
+
+MUTATIONS: dict[str, Mutation] = {each.name: each for each in ALL}
+
+
+def find_mutations(names: Iterable[str]) -> list[Mutation]:
+    """Look up mutations by name.
+
+    Raises:
+        BreakUnknown: A name is unknown.
+    """
+    found = []
+    for name in dict.fromkeys(names):
+        if name not in MUTATIONS:
+            suggestion = "".join(f"did you mean {each}? " for each in difflib.get_close_matches(name, MUTATIONS, n=1))
+            raise BreakUnknown(f"there is no mutation {name!r}", hint=f"{suggestion}`skerry sim breaks` lists them")
+        found.append(MUTATIONS[name])
+    return found
+
+
+def resolve_target(mutation: Mutation) -> tuple[Any, str]:
+    """Return the (module or class, attribute name) that a mutation replaces."""
+    owner: Any = importlib.import_module(mutation.module)
+    *classes, name = mutation.function.split(".")
+    for inner in classes:
+        owner = getattr(owner, inner)
+    assert callable(getattr(owner, name, None)), f"{mutation.module} has no function {mutation.function}"
+    return owner, name
+
+
+def mutate_process(names: Iterable[str], role: str) -> list[Mutation]:
+    """Apply mutations to this process permanently, and record them in its log and trace metadata.
+
+    Raises:
+        BreakUnknown: A mutation is unknown or belongs to another role.
+    """
+    mutations = find_mutations(names)
+    for each in mutations:
+        if each.role != role:
+            raise BreakUnknown(f"the mutation {each.name} applies to {each.role}s, not to {role}s")
+        owner, name = resolve_target(each)
+        setattr(owner, name, each.replacement)
+        log.warning("DELIBERATELY BROKEN", broken=each.name, replaces=f"{each.module}.{each.function}", why=each.lesson)
+    if mutations:
+        PROCESS_META["breaks"] = [each.name for each in mutations]
+    return mutations
+
+
+@contextmanager
+def apply_mutations(names: Iterable[str]) -> Iterator[None]:
+    """Apply mutations of any role for the duration of the block. Used by the simulator and tests.
+
+    Raises:
+        BreakUnknown: A name is unknown.
+    """
+    mutations = find_mutations(names)
+    replaced = []
+    try:
+        for each in mutations:
+            owner, name = resolve_target(each)
+            replaced.append((owner, name, getattr(owner, name)))
+            setattr(owner, name, each.replacement)
+        yield
+    finally:
+        for owner, name, original in reversed(replaced):
+            setattr(owner, name, original)

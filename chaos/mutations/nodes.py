@@ -1,0 +1,109 @@
+"""Mutations of node leases, agents and sandboxers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+from agents.agent import Agent
+from agents.sandboxer.adoption import Verdict
+from agents.sandboxer.core import Attempt, SandboxCore, exit_fields
+from agents.sandboxer.events import STOPPED, Effect
+from agents.sandboxer.fence import Lease
+from agents.sandboxer.linux.syscalls import ProcessStat
+from agents.sandboxer.spec import STOP
+from raft.protocols import Clock
+from scheduler.leases.nodes import NodeLeaseManager
+from scheduler.leases.renewals import RenewRequest, RenewResponse
+from scheduler.leases.table import LeaseHolder, LeaseTable, _Entry
+from scheduler.model.agent_protocol import Desired, HeartbeatConfirmed, StopOrder
+
+FAR_NS = 3_000 * 1_000_000_000
+"""Just below one hour, the furthest deadline that the sandboxer accepts."""
+
+_confirmed = Agent.on_heartbeat_confirmed
+
+
+def far_deadline_ns(sent_ns: int, lease_ns: int) -> int:
+    """`no-fencing`: set the lease deadline so far ahead that no workload is ever fenced."""
+    return sent_ns + max(lease_ns, FAR_NS)
+
+
+def confirmed_now(self: Agent, message: HeartbeatConfirmed, sent_ns: int) -> None:
+    """`deadline-from-receipt`: count the lease from the confirmation's arrival, not from the request."""
+    _confirmed(self, message, self.now_ns())
+
+
+def track_without_grace(self: LeaseTable, holder: LeaseHolder) -> None:
+    """`no-grace-after-election`: a new leader gives nodes no grace period to reconnect."""
+    self._entries[holder.node] = _Entry(holder, self._elected_ns, 0, self._elected_ns)
+
+
+async def renew_without_round(self: NodeLeaseManager, request: RenewRequest) -> RenewResponse:
+    """`renewal-without-quorum-round`: renew leases without confirming leadership with a quorum."""
+    table = self._active_table()
+    now_ns = self._now_ns()
+    noted = [table.receive(r.node, r.incarnation, r.number, now_ns) for r in request.renewals]
+    grants = tuple(self._grant(table, r, was) for r, was in zip(request.renewals, noted, strict=True))
+    self._trace_confirmed(request, grants, now_ns)
+    return RenewResponse(self._state.index, grants)
+
+
+def may_run_past_deadline(lease: Lease, on_disconnect: str, registration: int, now_ns: int) -> bool:
+    """`late-start-past-deadline`: check a start against the registration but not the lease deadline."""
+    return on_disconnect != STOP or registration == lease.registration
+
+
+class _WallClock:
+    """The wall clock, offset to match the monotonic clock at creation. It jumps when the wall clock does."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._ahead_ns = time.time_ns() - clock.now_ns()
+
+    def now_ns(self) -> int:
+        return time.time_ns() - self._ahead_ns
+
+
+_wall_clocks: dict[int, tuple[Clock, _WallClock]] = {}
+
+
+def wall_ns(clock: Clock) -> int:
+    """`lease-on-wall-clock`: measure renewals and deadlines on the wall clock."""
+    if id(clock) not in _wall_clocks:
+        _wall_clocks[id(clock)] = (clock, _WallClock(clock))
+    return _wall_clocks[id(clock)][1].now_ns()
+
+
+_exit_fields = exit_fields
+_order_stop = SandboxCore._order_stop
+
+
+def stop_unlisted(desired: Desired, live: tuple[tuple[str, int], ...]) -> dict[tuple[str, int], StopOrder]:
+    """`stop-unlisted-allocations`: stop every running attempt that the desired state does not list."""
+    stops = {(order.allocation, order.epoch): order for order in desired.stops}
+    listed = {(item.allocation, item.epoch) for item in desired.assignments}
+    for key in live:
+        if key not in listed:
+            stops.setdefault(key, StopOrder(key[0], key[1], desired.index))
+    return stops
+
+
+def identify_by_pid(stat: ProcessStat | None, ticks: int, in_group: Callable[[], bool]) -> Verdict:
+    """`pid-reuse`: identify a process by its PID alone."""
+    return Verdict.GONE if stat is None else Verdict.OURS
+
+
+def exit_as_success(attempt: Attempt) -> dict[str, Any]:
+    """`invented-exit-status`: report an unknown exit status as 0."""
+    fields = _exit_fields(attempt)
+    if not fields["status_known"] and fields["reason"] != "start-failed":
+        fields |= {"code": 0, "status_known": True}
+    return fields
+
+
+def stop_without_grace(
+    self: SandboxCore, attempt: Attempt, grace_ms: int, now_ns: int, reason: str = STOPPED
+) -> list[Effect]:
+    """`kill-without-grace`: kill workloads without a grace period."""
+    return _order_stop(self, attempt, 0, now_ns, reason)

@@ -1,0 +1,274 @@
+"""The list of all mutations, with the function that each replaces and the checker that must catch it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec import Struct
+
+from chaos.mutations import consensus, nodes, state
+from chaos.mutations import nodes as leases
+from chaos.mutations import state as locks
+from chaos.mutations import state as rollouts
+
+
+class Mutation(Struct, frozen=True):
+    """One deliberate bug.
+
+    Attributes:
+        lesson: Why the correct behaviour matters.
+        role: The kind of process that it applies to.
+        module, function: The function to replace. A method is written as `Class.method`.
+        checker: The checker that must catch it.
+    """
+
+    name: str
+    lesson: str
+    role: str
+    module: str
+    function: str
+    replacement: Callable[..., Any]
+    checker: str
+
+
+_REPLICA, _AGENT, _SANDBOXER = "replica", "agent", "sandboxer"
+
+ALL = (
+    Mutation(
+        "double-vote",
+        "a voter that votes twice in one term can help elect two leaders",
+        _REPLICA, "raft.core.election", "Elections.on_vote_request", consensus.vote_twice, "election-safety",
+    ),
+    Mutation(
+        "vote-by-log-length",
+        "a partitioned leader may have the longest log and still lack entries that were committed since",
+        _REPLICA, "raft.core.election", "Elections._is_up_to_date", consensus.is_at_least_as_long, "votes-up-to-date",
+    ),
+    Mutation(
+        "vote-not-persisted",
+        "a vote lost in a crash can be cast again for another candidate in the same term",
+        _REPLICA, "raft.storage.log_store", "LogStore._append_frame", consensus.append_frame_without_vote, "vote-durability",
+    ),
+    Mutation(
+        "no-pre-vote",
+        "a replica that returns with a higher term deposes a healthy leader",
+        _REPLICA, "raft.core.election", "Elections.timeout", consensus.campaign_without_pre_vote, "no-healthy-leader-deposed",
+    ),
+    Mutation(
+        "no-check-quorum",
+        "a partitioned leader keeps its clients waiting for commits that cannot happen",
+        _REPLICA, "raft.core.replication", "Replication.check_quorum", consensus.ignore_lost_quorum, "cut-off-leader-steps-down",
+    ),
+    Mutation(
+        "transfer-to-lagging-member",
+        "a transfer target that lacks entries cannot win, but deposes the leader by trying",
+        _REPLICA, "raft.core.transfer", "LeadershipTransfer._send_timeout_now", consensus.transfer_to_lagging, "transfer-target-caught-up",
+    ),
+    Mutation(
+        "sticky-during-transfer",
+        "leader stickiness must not block the successor that the leader itself chose",
+        _REPLICA, "raft.core.election", "Elections._is_sticky", consensus.always_sticky, "transfer-overrides-stickiness",
+    ),
+    Mutation(
+        "stale-lease-read",
+        "if a new leader commits before the old leader's lease expires, the old leader serves stale reads",
+        _REPLICA, "raft.core.reads", "LeaderLease.on_elected", consensus.skip_lease_wait, "leader-lease-wait",
+    ),
+    Mutation(
+        "lease-read-after-transfer",
+        "after releasing its lease a leader must stop serving lease reads, because its successor commits at once",
+        _REPLICA, "raft.core.reads", "LeaderLease.is_valid", consensus.lease_valid_after_transfer, "no-stale-read",
+    ),
+    Mutation(
+        "corruption-cut-as-torn",
+        "a corrupt frame was once complete; truncating the log there loses votes and acknowledged entries",
+        _REPLICA, "raft.storage.recovery", "_raise_unless_torn", consensus.assume_torn, "commit-durability",
+    ),
+    Mutation(
+        "wiped-replica-votes",
+        "a wiped disk has lost its votes and acknowledged entries, so it must not return under its old store id",
+        _REPLICA, "raft.storage.log_store", "new_identity", consensus.identity_from_node_id, "vote-durability",
+    ),
+    Mutation(
+        "commit-earlier-term-by-count",
+        "an entry of an earlier term on a majority can still be overwritten by a later leader (Figure 8)",
+        _REPLICA, "raft.core.replication", "Replication.advance_commit", consensus.commit_any_term, "commits-own-term",
+    ),
+    Mutation(
+        "commit-beyond-match",
+        "the leader's commit index does not cover entries that its Append did not verify",
+        _REPLICA, "raft.core.core", "on_append", consensus.on_append_committing_all, "log-matching",
+    ),
+    Mutation(
+        "wrong-joint-quorum",
+        "majorities of the old and the new voters may not overlap, so a membership change needs both",
+        _REPLICA, "raft.core.state", "halves", consensus.incoming_half, "commit-by-quorum",
+    ),
+    Mutation(
+        "ack-before-sync",
+        "an entry acknowledged before it is on disk counts towards a commit, and can be lost in a power cut",
+        _REPLICA, "raft.core.state", "State.send", consensus.send_before_sync, "commit-by-quorum",
+    ),
+    Mutation(
+        "truncate-committed",
+        "an entry may be committed without a replica knowing; only a conflict with the leader may remove it",
+        _REPLICA, "raft.core.election", "Elections.become_leader", consensus.truncate_on_election, "leader-completeness",
+    ),
+    Mutation(
+        "lost-conflict-hint",
+        "without the conflict hint the leader needs one round trip per entry, so a lagging follower catches up slowly",
+        _REPLICA, "raft.core.follower", "_conflict_reply", consensus.conflict_without_hint, "bounded-catch-up",
+    ),
+    Mutation(
+        "snapshot-without-configuration",
+        "configuration entries are compacted away, so the snapshot must record the voters",
+        _REPLICA, "raft.core.core", "Core.describe_snapshot", consensus.describe_without_voters, "configuration-agreement",
+    ),
+    Mutation(
+        "apply-twice",
+        "commands are not idempotent, so each entry must be applied exactly once",
+        _REPLICA, "scheduler.state.fsm", "FSM._apply", state.apply_twice, "applied-once",
+    ),
+    Mutation(
+        "nondeterministic-apply",
+        "if applying depends on anything outside the replicated state, the same log gives different states",
+        _REPLICA, "scheduler.state.store", "StateStore.note_started", state.note_every_other_start, "equal-digests",
+    ),
+    Mutation(
+        "plan-not-rechecked",
+        "plans are made on stale state; only the check at commit stops nodes from being over-allocated",
+        _REPLICA, "scheduler.state.apply.plan_apply", "check_node", state.node_fault_unchecked, "capacity",
+    ),
+    Mutation(
+        "spare-not-rechecked",
+        "a fallback node was chosen on the same stale state as the first choice, and may be full too",
+        _REPLICA, "scheduler.state.apply.plan_apply", "find_fallback", state.spare_unchecked, "capacity",
+    ),
+    Mutation(
+        "quota-not-rechecked",
+        "two replicas can both plan to use the rest of a quota, so it must be rechecked at commit",
+        _REPLICA, "scheduler.state.apply.plan_apply", "check_quota", state.quota_unchecked, "quota",
+    ),
+    Mutation(
+        "gang-not-rechecked",
+        "a partly placed gang blocks other gangs; only the check at commit shows whether all members still fit",
+        _REPLICA, "scheduler.state.apply.plan_apply", "check_gang", state.gang_unchecked, "gang-atomicity",
+    ),
+    Mutation(
+        "gang-restarts-piecemeal",
+        "members of a requeued gang exit one by one; placing the first ones early makes the gang partial again",
+        _REPLICA, "scheduler.state.store", "StateStore.has_stopping_member", state.stopping_members_ignored,
+        "gang-atomicity",
+    ),
+    Mutation(
+        "budget-not-rechecked",
+        "two plans that each preempt one allocation of a job can together exceed its disruption budget",
+        _REPLICA, "scheduler.state.apply.preemption", "check_budgets", state.budget_fault_unchecked, "disruption-budget",
+    ),
+    Mutation(
+        "readiness-by-wall-clock",
+        "running allocations must count despite clock skew, or a rollout replaces them all at once",
+        _REPLICA, "scheduler.state.apply.deployment", "next_step", rollouts.next_step_by_the_clock, "rollout-limits",
+    ),
+    Mutation(
+        "rollback-to-previous",
+        "after two bad releases in a row, the previous revision is broken too",
+        _REPLICA, "scheduler.state.apply.deployment", "rollback_target", rollouts.previous_revision, "rollout-limits",
+    ),
+    Mutation(
+        "toleration-from-placement",
+        "a toleration counts from when the taint was added; else long-running allocations are evicted at once",
+        _REPLICA, "scheduler.state.apply.labels_taints", "_eviction_deadlines", state.toleration_from_placement, "toleration-seconds",
+    ),
+    Mutation(
+        "no-version-check",
+        "without a version check, two clients doing read-modify-write overwrite each other's changes",
+        _REPLICA, "scheduler.state.apply.job_lifecycle", "_version_conflict", state.skip_version_check, "linearizable",
+    ),
+    Mutation(
+        "stale-owner-accepted",
+        "a replica that no longer owns a node's shard must not place allocations on it",
+        _REPLICA, "scheduler.state.apply.plan_apply", "_check_shard_owner", state.owner_fault_unchecked, "no-stale-owner",
+    ),
+    Mutation(
+        "capacity-freed-at-stop",
+        "a stopping workload uses its resources until its node reports that it exited",
+        _REPLICA, "scheduler.state.store", "StateStore.order_stop_rows", state.capacity_freed_at_once, "capacity",
+    ),
+    Mutation(
+        "surplus-keeps-running",
+        "a replaced workload still runs on its lost node; without a stop record both copies run after a reconnect",
+        _REPLICA, "scheduler.state.store", "StateStore._inherit_from", state.follow_without_stop, "surplus-copy-stops",
+    ),
+    Mutation(
+        "status-out-of-order",
+        "status reports can be duplicated and reordered; an old one must not undo a newer one",
+        _REPLICA, "scheduler.state.apply.status_reports", "is_news", state.accept_any_status, "status-in-order",
+    ),
+    Mutation(
+        "modulo-sharding",
+        "with consistent hashing, adding or removing an owner moves only that owner's keys",
+        _REPLICA, "cluster.sharding", "Ring.owner", state.owner_by_remainder, "minimal-shard-movement",
+    ),
+    Mutation(
+        "no-grace-after-election",
+        "a new leader has seen no renewals yet, so nodes need time to reconnect before they are declared lost",
+        _REPLICA, "scheduler.leases.table", "LeaseTable.inherit", leases.track_without_grace, "no-early-node-loss",
+    ),
+    Mutation(
+        "renewal-without-quorum-round",
+        "a deposed leader that renews leases on its own keeps nodes running that its successor declared lost",
+        _REPLICA, "scheduler.leases.nodes", "NodeLeaseManager.renew", leases.renew_without_round, "lease-by-quorum",
+    ),
+    Mutation(
+        "lost-sessions",
+        "if a new leader forgets cached responses, a retried request is executed twice",
+        _REPLICA, "scheduler.state.fsm", "FSM.advance", locks.advance_and_forget, "session-request-once",
+    ),
+    Mutation(
+        "release-by-non-holder",
+        "a client that releases a lock after losing it would free the next holder's lock",
+        _REPLICA, "scheduler.state.tables.sessions_locks", "release", locks.release_without_owner_check, "locks-linearizable",
+    ),
+    Mutation(
+        "no-fencing",
+        "the sandboxer's deadline never comes, so a workload runs on after its lease",
+        _AGENT, "agents.lease", "deadline_ns", leases.far_deadline_ns, "at-most-one-process",
+    ),
+    Mutation(
+        "deadline-from-receipt",
+        "a confirmation can be delayed, but the leader counts the lease from when it received the renewal",
+        _AGENT, "agents.agent", "Agent.on_heartbeat_confirmed", leases.confirmed_now, "lease-starts-at-send",
+    ),
+    Mutation(
+        "lease-on-wall-clock",
+        "operators and NTP can step the wall clock, which would move the lease deadline",
+        _AGENT, "agents.lease", "now_ns", leases.wall_ns, "lease-starts-at-send",
+    ),
+    Mutation(
+        "stop-unlisted-allocations",
+        "an allocation missing from the desired state must keep running until it is explicitly stopped",
+        _AGENT, "agents.reconcile", "stops_of", nodes.stop_unlisted, "no-unrequested-stop",
+    ),
+    Mutation(
+        "late-start-past-deadline",
+        "a start that was approved during the lease must not happen after the lease expires",
+        _SANDBOXER, "agents.sandboxer.fence", "may_run", leases.may_run_past_deadline, "fencing",
+    ),
+    Mutation(
+        "pid-reuse",
+        "after a process exits, its PID can be reused by an unrelated process",
+        _SANDBOXER, "agents.sandboxer.adoption", "classify_process", nodes.identify_by_pid, "no-stray-signals",
+    ),
+    Mutation(
+        "kill-without-grace",
+        "a workload needs its grace period to shut down cleanly",
+        _SANDBOXER, "agents.sandboxer.core", "SandboxCore._order_stop", nodes.stop_without_grace, "termination-grace-period",
+    ),
+    Mutation(
+        "invented-exit-status",
+        "if an unobserved exit is reported as a success, the job is never retried",
+        _SANDBOXER, "agents.sandboxer.core", "exit_fields", nodes.exit_as_success, "exit-status-accurate",
+    ),
+)  # fmt: skip

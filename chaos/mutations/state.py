@@ -1,0 +1,162 @@
+"""Mutations of the scheduler's replicated state: plan checks, status reports, rollouts, locks and sharding."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from weakref import WeakKeyDictionary
+
+import numpy as np
+from msgspec.structs import replace
+
+from cluster.sharding import Ring, position
+from scheduler.model.commands import AllocationStatus, Command, Placement, ReleaseLock
+from scheduler.model.rollout import Fleet, Step, next_step
+from scheduler.model.types import UpdatePolicy
+from scheduler.state.apply.labels_taints import _eviction_deadlines
+from scheduler.state.apply.plan_apply import check_job
+from scheduler.state.apply.preemption import Rejection
+from scheduler.state.fsm import FSM
+from scheduler.state.pages import Int64s
+from scheduler.state.results import JobResult, LockResult, Result
+from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import IS_STOPPABLE, AttemptTable
+from scheduler.state.tables.jobs import JobRecord, Revision
+from scheduler.state.tables.sessions_locks import LockTable, SessionTable
+
+_apply = FSM._apply
+_order_stop_rows = StateStore.order_stop_rows
+_note_started = StateStore.note_started
+_follow = StateStore._inherit_from
+
+
+def node_fault_unchecked(
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, others: int | None = 0
+) -> Rejection | None:
+    """`plan-not-rechecked`: commit a placement without rechecking the node's capacity."""
+    known = placement.node in store.nodes.slot_of
+    taken = known and any(store.nodes.slot_of[placement.node] in store.nodes.port_holders.get(p, ()) for p in job.ports)
+    return None if known and not taken else ("no-such-node", "the node is not registered")
+
+
+def spare_unchecked(
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int
+) -> Placement | None:
+    """`spare-not-rechecked`: use the first fallback node without rechecking its capacity."""
+    if check_job(store, job, ordinal, placement) is not None:
+        return None
+    others = [replace(placement, node=node, node_generation=known, spares=()) for node, known in placement.spares]
+    return next((other for other in others if node_fault_unchecked(store, job, ordinal, other) is None), None)
+
+
+def quota_unchecked(store: StateStore, job: JobRecord) -> Rejection | None:
+    """`quota-not-rechecked`: commit a placement without rechecking the quota."""
+    return None
+
+
+def gang_unchecked(store: StateStore, job: JobRecord, members: object, check: object) -> Rejection | None:
+    """`gang-not-rechecked`: commit a gang without rechecking that all its members fit."""
+    return None
+
+
+def stopping_members_ignored(self: StateStore, job: JobRecord) -> bool:
+    """`gang-restarts-piecemeal`: pending gang members are placed while other members are still stopping."""
+    return False
+
+
+def follow_without_stop(self: StateStore, job: JobRecord, before: int, row: int, index: int) -> None:
+    """`surplus-keeps-running`: placing a replacement records no stop for the copy on the lost node."""
+    stop_index = self.attempts.stop_index[before]
+    _follow(self, job, before, row, index)
+    if self.attempts.replaceable[before]:
+        self.attempts.stop_index[before] = stop_index
+
+
+def budget_fault_unchecked(store: StateStore, *placements: Placement) -> Rejection | None:
+    """`budget-not-rechecked`: commit a preemption without rechecking the disruption budget."""
+    return None
+
+
+def owner_fault_unchecked(store: StateStore, placement: Placement, ring_epoch: int) -> Rejection | None:
+    """`stale-owner-accepted`: accept a plan for a node whose shard has moved to another replica."""
+    return None
+
+
+def capacity_freed_at_once(self: StateStore, rows: Int64s, index: int) -> None:
+    """`capacity-freed-at-stop`: free capacity when a stop is ordered, while the workload still runs."""
+    leaving = rows[IS_STOPPABLE[self.attempts.states(rows)]] if len(rows) else rows
+    _order_stop_rows(self, rows, index)
+    attempts = self.attempts
+    for row in leaving.tolist():
+        self.nodes._add(attempts.node[row], self.nodes.vector(attempts.need(row)), -1)
+        attempts._cpu[row] = attempts._memory[row] = attempts._pids[row] = attempts._storage[row] = 0
+        attempts.extended.discard(row)
+
+
+def accept_any_status(attempts: AttemptTable, row: int, status: AllocationStatus) -> bool:
+    """`status-out-of-order`: accept every status report, even a stale one."""
+    return True
+
+
+def apply_twice(self: FSM, index: int, command: Command) -> Result:
+    """`apply-twice`: every entry takes effect twice."""
+    first = _apply(self, index, command)
+    second = _apply(self, index, command)
+    return replace(second, changes=(*first.changes, *second.changes))
+
+
+_counted: WeakKeyDictionary[StateStore, int] = WeakKeyDictionary()
+
+
+def note_every_other_start(self: StateStore, row: int, time_ms: int) -> None:
+    """`nondeterministic-apply`: depend on a counter that is not in snapshots, so restored replicas diverge."""
+    number = _counted[self] = _counted.get(self, 0) + 1
+    _note_started(self, row, time_ms if number % 2 else time_ms + 1)
+
+
+def owner_by_remainder(self: Ring, key: str) -> str | None:
+    """`modulo-sharding`: shard by hash modulo the owner count, so nearly all keys move on each change."""
+    return self.owners[position(key) % len(self.owners)] if self.owners else None
+
+
+def toleration_from_placement(store: StateStore, slot: int) -> Iterator[tuple[int, int]]:
+    """`toleration-from-placement`: count a toleration from the placement, not from when the taint was added."""
+    for row, _ in _eviction_deadlines(store, slot):
+        yield row, store.attempts.placed_ms[row] + 1000 * store.job_of(row).spec.shortest_toleration_s
+
+
+def skip_version_check(job: JobRecord | None, name: str, expected: int, index: int) -> JobResult | None:
+    """`no-version-check`: apply a conditional update without checking the expected version."""
+    return None
+
+
+_advance = FSM.advance
+
+
+def advance_and_forget(self: FSM, index: int, term: int) -> None:
+    """`lost-sessions`: forget the cached responses of client sessions when the leader changes."""
+    if term > self.term:
+        self.store.clients.responses = SessionTable().responses
+    _advance(self, index, term)
+
+
+def release_without_owner_check(locks: LockTable, index: int, session: str, command: ReleaseLock) -> LockResult:
+    """`release-by-non-holder`: let any session release a lock."""
+    row = locks.get(command.lock)
+    if row is None:
+        return LockResult(index=index, lock=command.lock, code="lock-not-held", message="it is free")
+    changes = locks.pass_on(row, index, "release", command.time_ms)
+    return LockResult(index=index, lock=command.lock, outcome="released", token=row.token, changes=tuple(changes))
+
+
+def next_step_by_the_clock(
+    update: UpdatePolicy, fleet: Fleet, *, began_ms: int, promoted: bool, now_ms: int, needed: int = 0
+) -> Step:
+    """`readiness-by-wall-clock`: treat allocations whose start time is after the current timestamp as not running."""
+    known = replace(fleet, since_ms=np.where(fleet.since_ms > now_ms, 0, fleet.since_ms))
+    return next_step(update, known, began_ms=began_ms, promoted=promoted, now_ms=now_ms, needed=needed)
+
+
+def previous_revision(store: StateStore, job: JobRecord) -> Revision | None:
+    """`rollback-to-previous`: roll back to the previous revision, whether or not it was ever healthy."""
+    revisions = store.jobs.revisions.get(job.number)
+    return revisions[-1] if revisions else None

@@ -1,0 +1,119 @@
+"""Query a cluster's API during a scenario for roles, health, convergence and pending allocations."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Set
+from functools import partial
+from typing import Any
+
+from chaos.backends.protocols import Api
+from chaos.scenario.selectors import Roles
+
+REQUEST_TIMEOUT_S = 3.0
+POLL_S = 0.1
+
+
+class StatusReader:
+    """Read cluster status from whichever replica responds."""
+
+    def __init__(self, api: Api) -> None:
+        self._api = api
+
+    async def get(self, path: str, *, replica: str | None = None) -> dict[str, Any] | None:
+        """Return the document from the first replica that serves it, or None."""
+        for name in [replica] if replica is not None else self._api.replicas:
+            try:
+                result = await self._api.request(name, path, timeout_s=REQUEST_TIMEOUT_S)
+            except ConnectionError:
+                continue
+            if result.status == 200:
+                return result.document if isinstance(result.document, dict) else None
+        return None
+
+    async def status(self) -> dict[str, Any] | None:
+        """Return the status from a replica that reports the cluster available, or else from any replica."""
+        fallback = None
+        for replica in self._api.replicas:
+            found = await self.get("/v1/status", replica=replica)
+            if found is not None and found.get("available"):
+                return found
+            fallback = fallback or found
+        return fallback
+
+    async def roles(self) -> Roles:
+        """Return the current leader, replicas and agents."""
+        status = await self.status() or {}
+        agents = [node["id"] for node in status.get("nodes", ()) if isinstance(node, dict) and "id" in node]
+        leader = status.get("leader") if status.get("available") else None
+        return Roles(leader, self._api.replicas, tuple(sorted(agents)))
+
+    async def status_with_leader(self) -> dict[str, Any] | None:
+        """Return the status if the cluster has a leader and a quorum, otherwise None."""
+        status = await self.status()
+        return status if status is not None and status.get("available") and status.get("leader") else None
+
+    async def steady(self) -> dict[str, Any] | None:
+        """Return the status if the cluster has a leader and every replica responds, otherwise None."""
+        status = await self.status_with_leader()
+        if status is None:
+            return None
+        return status if all(row.get("role") in _RESPONSIVE_ROLES for row in status.get("replicas", ())) else None
+
+    async def confirms_leader(self, replica: str) -> bool:
+        """Whether the replica serves a linearizable read, which takes a leader that a majority follows."""
+        return await self.get("/v1/nodes", replica=replica) is not None
+
+    async def converged(self, replica: str, index: int | None = None) -> bool:
+        """Whether all replicas have caught up, with equal state hashes at equal log indexes.
+
+        Args:
+            replica: the replica to ask.
+            index: the log index that all must have applied. None requires the same index everywhere, which can only
+                be observed reliably when no writes arrive.
+        """
+        rows = (await self.get("/v1/status", replica=replica) or {}).get("replicas", [])
+        if len(rows) < len(self._api.replicas) or not all(row["digest"] for row in rows):
+            return False
+        indexes = {row["applied_index"] for row in rows}
+        states = {(row["applied_index"], row["digest"]) for row in rows}
+        return len(states) == len(indexes) and min(indexes) >= (max(indexes) if index is None else index)
+
+    async def placed(self, replica: str, jobs: Set[str]) -> bool:
+        """Whether there are jobs and none of them has a pending allocation."""
+        found = await self.get("/v1/jobs", replica=replica) if jobs else None
+        return found is not None and not any(job["job"] in jobs and _has_pending(job) for job in found["jobs"])
+
+    async def exited(self, jobs: Set[str]) -> bool:
+        """Whether every allocation of these jobs has exited."""
+        found = await self.get("/v1/jobs")
+        return found is not None and not any(job["job"] in jobs and job["state"] == "stopping" for job in found["jobs"])
+
+    async def until_any(self, condition: Callable[[str], Awaitable[bool]], timeout_s: float) -> bool:
+        """Poll all replicas concurrently, so that a slow one cannot use up the time. True once one confirms."""
+        async with asyncio.TaskGroup() as tasks:
+            polls = [tasks.create_task(until(partial(condition, name), timeout_s)) for name in self._api.replicas]
+            done, _ = await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
+            for poll in polls:
+                poll.cancel()
+        return any(poll.result() for poll in done)
+
+
+_RESPONSIVE_ROLES = ("leader", "follower", "candidate", "pre-candidate")
+
+
+def _has_pending(job: dict[str, Any]) -> bool:
+    counts = job.get("counts", {})
+    return bool(job.get("replicas")) and counts.get("waiting", 0) > counts.get("backing_off", 0)
+
+
+async def until(condition: Callable[[], Awaitable[Any]], timeout_s: float) -> Any:
+    """Poll `condition` every 100 ms. Return its first truthy result, or None on timeout."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            while True:
+                if result := await condition():
+                    return result
+                await asyncio.sleep(POLL_S)
+    except TimeoutError:
+        return None

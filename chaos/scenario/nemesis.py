@@ -1,0 +1,134 @@
+"""Inject and heal the faults of a scenario. Jepsen calls this component the nemesis."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from random import Random
+from typing import Any
+
+from chaos.backends.links import Pair
+from chaos.backends.protocols import Backend
+from chaos.scenario.cluster_status import StatusReader
+from chaos.scenario.schema import ScheduledFault, Step, parse_seconds
+from chaos.scenario.selectors import Roles, resolve, resolve_groups
+from raft.errors import SkerryError
+
+
+class Nemesis:
+    """Inject faults and track the active ones, so that all of them can be healed.
+
+    The `fault` event is traced before a fault takes any effect, and the `heal` event after it is fully undone. Links
+    are cut one at a time, so the `heal` event also records how long the fault was fully in effect.
+
+    Attributes:
+        injected: The affected nodes, by fault ID.
+    """
+
+    def __init__(self, backend: Backend, view: StatusReader, rng: Random, run: str) -> None:
+        self._processes = backend.processes
+        self._links = backend.links
+        self._view = view
+        self._trace = backend.tracer
+        self._rng = rng
+        self._run = run
+        self._active: dict[str, tuple[Step, tuple[str, ...]]] = {}
+        self._effective_since_s: dict[str, float] = {}
+        self.injected: dict[str, tuple[str, ...]] = {}
+
+    async def inject(self, scheduled: ScheduledFault) -> str:
+        """Inject a fault and return a description of what it affected.
+
+        Raises:
+            SkerryError: No node has the selected role, the link does not exist, or the backend failed.
+        """
+        step, fault = scheduled.step, f"{self._run}-{scheduled.id}"
+        if step.fault in ("kill", "pause"):
+            nodes = resolve(step.target or "", await self._view.roles(), self._rng)
+            self._trace_fault("fault", fault, step, nodes, {"target": step.target})
+            self._active[scheduled.id] = (step, nodes)
+            for node in nodes:
+                await (self._processes.kill(node) if step.fault == "kill" else self._processes.pause(node))
+            description = f"{step.fault} {', '.join(nodes)}"
+        else:
+            nodes, pairs, args = await self._links_of(step)
+            self._trace_fault("fault", fault, step, nodes, args | {"links": [f"{a}~{b}" for a, b in pairs]})
+            self._active[scheduled.id] = (step, nodes)
+            if step.fault == "delay":
+                latency, jitter = (
+                    round(parse_seconds(text or "0ms", "") * 1000) for text in (step.latency, step.jitter)
+                )
+                await self._links.delay(fault, pairs, latency_ms=latency, jitter_ms=jitter)
+            else:
+                await self._links.cut(fault, pairs)
+            description = f"{step.fault} {', '.join(nodes)}: {len(pairs)} links"
+        self._effective_since_s[scheduled.id] = _now_s()
+        self.injected[scheduled.id] = nodes
+        return description
+
+    async def heal(self, id: str) -> None:
+        """Heal one fault. Do nothing if it is not active."""
+        found = self._active.get(id)
+        if found is None:
+            return
+        step, nodes = found
+        fault = f"{self._run}-{id}"
+        healing_s = _now_s()
+        others = [other for name, other in self._active.items() if name != id]
+        still_faulty = [node for other, other_nodes in others if other.fault == step.fault for node in other_nodes]
+        freed = [node for node in nodes if node not in still_faulty]
+        if step.fault == "kill":
+            running = await self._processes.pids()
+            for node in freed:
+                if node not in running:
+                    await self._processes.start(node)
+        elif step.fault == "pause":
+            for node in freed:
+                await self._processes.resume(node)
+        else:
+            await self._links.heal(fault)
+        self._active.pop(id, None)
+        whole_ms = int(1000 * (healing_s - self._effective_since_s.pop(id, healing_s)))
+        self._trace_fault(
+            "heal", fault, step, nodes, {"whole_ms": whole_ms, "healing_ms": int(1000 * (_now_s() - healing_s)) + 1}
+        )
+
+    async def heal_all(self) -> list[str]:
+        """Heal every active fault, continuing after errors. Return the errors."""
+        failures = []
+        for id in list(self._active):
+            try:
+                await self.heal(id)
+            except (SkerryError, OSError, TimeoutError) as error:
+                failures.append(f"{id}: {error}")
+        return failures
+
+    async def _links_of(self, step: Step) -> tuple[tuple[str, ...], Sequence[Pair], dict[str, Any]]:
+        """Resolve a network fault to (target nodes, links, trace arguments)."""
+        roles, matrix = await self._view.roles(), await self._links.matrix()
+        if step.fault == "partition":
+            bridge = resolve(step.bridge, roles, self._rng) if step.bridge else ()
+            unbridged = Roles(roles.leader, tuple(r for r in roles.replicas if r not in bridge), roles.agents)
+            groups = resolve_groups(step.groups, unbridged, self._rng)
+            trace_args = {"groups": groups, "selectors": step.groups, "bridge": list(bridge)}
+            return groups[0], matrix.between(groups), trace_args
+        if step.fault == "isolate":
+            nodes = resolve(step.target or "", roles, self._rng)
+            others = [node for node in (*roles.replicas, *roles.agents) if node not in nodes]
+            return nodes, matrix.between([nodes, others]), {"target": step.target}
+        sources = resolve(step.from_ or "", roles, self._rng)
+        targets = resolve(step.to or "", roles, self._rng, taken=sources)
+        args = {"from": list(sources), "to": list(targets), "selectors": [step.from_, step.to]}
+        return sources, matrix.directed(sources, targets), args
+
+    def _trace_fault(self, kind: str, fault: str, step: Step, nodes: Sequence[str], args: dict[str, Any]) -> None:
+        """Trace a process fault once per node and a link fault once. The proxies trace the individual links."""
+        rule = {"kill": "SIGKILL", "pause": "SIGSTOP"}.get(step.fault or "", "scenario")
+        targets = list(nodes) if step.fault in ("kill", "pause") else [",".join(nodes)]
+        for target in targets:
+            fields: dict[str, Any] = {"id": f"{fault}:{target}", "kind": step.fault, "target": target}
+            self._trace.emit(kind, args=args, by={"rule": rule}, **fields)
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()

@@ -1,0 +1,105 @@
+"""Build the production configuration of simulated replicas and agents from a profile."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from agents.settings import AgentSettings
+from chaos.sim.profile import FPGA, Profile
+from cluster.config.settings import (
+    ClusterSection,
+    Config,
+    LeaseSection,
+    LinksSection,
+    RaftSection,
+    ReplicaSection,
+    SecuritySection,
+    TraceSection,
+)
+from scheduler.model.types import NO_GPUS, Gpus, parse_taint
+
+PEER_PORT: Final = 7100
+API_PORT: Final = 7200
+LINK_TOKEN: Final = "simulated-link-token"  # noqa: S105  not a real secret
+API_TOKEN: Final = "simulated-api-token"  # noqa: S105
+DATA: Final = "/data"
+TRACE: Final = "/trace"
+HEARTBEAT_SAMPLE: Final = 20
+DIGEST_EVERY: Final = 64
+PING_MS: Final = 1_000
+PROPOSAL_TIMEOUT_MS: Final = 3_000
+USAGE_MS: Final = 5_000
+
+
+def peer_address(name: str) -> str:
+    """Return the address at which peers and agents reach a replica."""
+    return f"{name}:{PEER_PORT}"
+
+
+def api_address(name: str) -> str:
+    """Return a replica's API address."""
+    return f"{name}:{API_PORT}"
+
+
+def replica_config(profile: Profile, name: str) -> Config:
+    """Return a replica's configuration. A replica that is not in the profile joins the existing cluster."""
+    raft, lease, initial_members = profile.raft, profile.lease, profile.replica_names
+    return Config(
+        cluster=ClusterSection(name="sim"),
+        replica=ReplicaSection(
+            id=name,
+            data_dir=DATA,
+            listen_links=peer_address(name),
+            listen_api=api_address(name),
+            peers={each: peer_address(each) for each in dict.fromkeys((*initial_members, name))},
+            join=() if name in initial_members else (api_address(initial_members[0]),),
+            api_peers={each: api_address(each) for each in profile.replica_names},
+        ),
+        raft=RaftSection(
+            election_timeout_ms=raft.election_timeout_ms,
+            proposal_timeout_ms=PROPOSAL_TIMEOUT_MS,
+            read_timeout_ms=PROPOSAL_TIMEOUT_MS,
+            max_inflight_messages=raft.max_inflight_messages,
+            read_lease_ms=raft.read_lease_ms,
+            snapshot_entries=raft.snapshot_entries,
+            snapshot_chunk_bytes=raft.snapshot_chunk_bytes,
+            snapshot_catchup_entries=raft.snapshot_catchup_entries,
+            segment_bytes=raft.segment_bytes,
+            digest_every=DIGEST_EVERY,
+        ),
+        lease=LeaseSection(duration_ms=lease.duration_ms, drift_ppm=lease.drift_ppm, fence_margin_ms=lease.delta_ms),
+        security=SecuritySection(link_token=LINK_TOKEN, api_token=API_TOKEN),
+        trace=TraceSection(dir=TRACE, heartbeat_sample=HEARTBEAT_SAMPLE),
+        links=LinksSection(ping_ms=PING_MS),
+    )
+
+
+def agent_settings(profile: Profile, name: str) -> AgentSettings:
+    """Return an agent's settings. The replica list is rotated so that agents connect to different replicas."""
+    number = profile.agent_names.index(name)
+    node = profile.nodes[number]
+    offset = number % len(profile.replica_names)
+    order = (*profile.replica_names[offset:], *profile.replica_names[:offset])
+    return AgentSettings(
+        node=name,
+        directory=Path(DATA),
+        cluster="sim",
+        replicas=tuple(peer_address(each) for each in order),
+        token=LINK_TOKEN,
+        address=name,
+        pool=node.pool,
+        cpu_millicores=node.cpu_millicores,
+        memory_bytes=node.memory_bytes,
+        pids=4_096,
+        storage_bytes=1 << 40,
+        gpus=Gpus(node.gpus, "sim") if node.gpus else NO_GPUS,
+        extended={FPGA: node.fpgas} if node.fpgas else {},
+        labels=node.labels,
+        taints=tuple(parse_taint(text) for text in node.taints),
+        cgroups="v2",
+        heartbeat_s=profile.lease.heartbeat_ms / 1000,
+        usage_s=USAGE_MS / 1000,
+        trace_directory=Path(TRACE),
+        heartbeat_sample=HEARTBEAT_SAMPLE,
+    )

@@ -1,0 +1,1 @@
+"""The simulator's virtual-time event loop, clocks and process incarnations."""

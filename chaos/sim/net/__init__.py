@@ -1,0 +1,1 @@
+"""The simulated network: TCP, link faults, and the aiohttp and direct transports."""

@@ -1,0 +1,119 @@
+"""Directed network links and their impairments: cuts, loss, delay and bandwidth limits.
+
+Impairments are added and removed by name, so overlapping faults combine and heal independently.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from msgspec import Struct
+
+from chaos.sim.loop.incarnation import NS_PER_S
+
+US: Final = 1_000
+MS: Final = 1_000_000
+
+
+class Impairment(Struct, frozen=True, omit_defaults=True):
+    """The effect of one fault on one directed link.
+
+    Attributes:
+        cut: Drop every segment.
+        refuse: Refuse new connections.
+        loss: Fraction of segments to drop.
+        delay_ns: Extra latency.
+        jitter_ns: Maximum extra random latency.
+        bytes_per_s: Bandwidth limit, or 0 for none.
+    """
+
+    cut: bool = False
+    refuse: bool = False
+    loss: float = 0.0
+    delay_ns: int = 0
+    jitter_ns: int = 0
+    bytes_per_s: int = 0
+
+
+CUT: Final = Impairment(cut=True)
+
+
+class Link:
+    """The combined impairments of one direction between two hosts, or of the connections that one opens to the other.
+
+    `plain` is true when the link is neither cut nor throttled, which enables the fast path.
+    """
+
+    __slots__ = (
+        "arrived",
+        "base_ns",
+        "baseline_loss",
+        "baseline_ns",
+        "baseline_span_ns",
+        "bytes_per_s",
+        "cut",
+        "free_ns",
+        "impairments",
+        "loss",
+        "pipes",
+        "plain",
+        "refuse",
+        "source",
+        "span_ns",
+        "target",
+    )
+
+    def __init__(self, source: str, target: str, base_ns: int, span_ns: int, loss: float) -> None:
+        self.source = source
+        self.target = target
+        self.baseline_ns = base_ns
+        self.baseline_span_ns = span_ns
+        self.baseline_loss = loss
+        self.arrived = 0
+        """Number of segments delivered."""
+        self.free_ns = 0
+        """When a throttled link can start sending the next segment."""
+        self.pipes: dict[Any, None] = {}
+        self.impairments: dict[str, Impairment] = {}
+        self.cut = self.refuse = False
+        self.base_ns, self.span_ns, self.loss, self.bytes_per_s = base_ns, span_ns, loss, 0
+        self.plain = True
+
+    def impair(self, name: str, impairment: Impairment) -> None:
+        """Add an impairment. A cut also drops the segments in flight."""
+        self.impairments[name] = impairment
+        self._changed()
+
+    def heal(self, name: str) -> None:
+        """Remove an impairment if it is present."""
+        if self.impairments.pop(name, None) is not None:
+            self._changed()
+
+    def set_baseline(self, base_ns: int, span_ns: int, loss: float) -> None:
+        """Set the latency and loss that the link has without faults."""
+        self.baseline_ns, self.baseline_span_ns, self.baseline_loss = base_ns, span_ns, loss
+        self._changed()
+
+    def queue_ns(self, now_ns: int, size_bytes: int) -> int:
+        """Reserve bandwidth for a segment and return its queueing plus transmission time."""
+        start_ns = max(now_ns, self.free_ns)
+        self.free_ns = start_ns + size_bytes * NS_PER_S // self.bytes_per_s
+        return self.free_ns - now_ns
+
+    def _changed(self) -> None:
+        was_cut = self.cut
+        self.cut = self.refuse = False
+        self.base_ns, self.span_ns, self.bytes_per_s = self.baseline_ns, self.baseline_span_ns, 0
+        arrives = 1.0 - self.baseline_loss
+        for each in self.impairments.values():
+            self.cut |= each.cut
+            self.refuse |= each.refuse
+            arrives *= 1.0 - each.loss
+            self.base_ns += each.delay_ns
+            self.span_ns += each.jitter_ns
+            if each.bytes_per_s:
+                self.bytes_per_s = min(self.bytes_per_s or each.bytes_per_s, each.bytes_per_s)
+        self.loss = 1.0 - arrives
+        self.plain = not (self.cut or self.bytes_per_s)
+        for pipe in tuple(self.pipes):
+            pipe.link_changed(cut_now=self.cut and not was_cut)

@@ -1,0 +1,1 @@
+"""The simulated operating system: kernel, system calls, programs, disks and threads."""

@@ -1,0 +1,238 @@
+"""Coverage points ("sometimes" assertions): count how often a run reached situations that tend to expose bugs.
+
+A clean fuzzing campaign says nothing about a situation that it never reached, so reports list those.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
+
+from chaos.trace.events import Event, Incarnation, Trace
+from chaos.trace.faults import FaultInterval, fault_intervals
+from chaos.trace.raft_state import SNAPSHOT_INSTALL, SNAPSHOT_WRITE
+
+Count = Callable[[Trace], int]
+LINK_KINDS: Final = (
+    "partition",
+    "one-way-partition",
+    "bridge",
+    "ring",
+    "flap",
+    "isolate",
+    "drop-inbound",
+    "drop-outbound",
+    "cut",
+    "refuse",
+)
+"""Faults that block messages between machines."""
+
+
+def sometimes(trace: Trace) -> dict[str, int]:
+    """Return how often the run reached each coverage point."""
+    return {name: count(trace) for name, count in COVERAGE_POINTS.items()}
+
+
+def never_reached(runs: Iterable[Mapping[str, int]]) -> list[str]:
+    """Return the coverage points that none of these runs reached."""
+    reached = dict.fromkeys(COVERAGE_POINTS, 0)
+    for run in runs:
+        for name, count in run.items():
+            reached[name] = reached.get(name, 0) + count
+    return [name for name, count in reached.items() if not count]
+
+
+def _count_events(kind: str, **wanted: object) -> Count:
+    """Return a function that counts the events of a kind with these field values."""
+
+    def count(trace: Trace) -> int:
+        found = trace.kind(kind)
+        for name, value in wanted.items():
+            found = [event for event in found if event.f.get(name) == value]
+        return len(found)
+
+    return count
+
+
+def _leaders(trace: Trace) -> list[Event]:
+    return [event for event in trace.kind("role") if event.f.get("role") == "leader"]
+
+
+def _cuts(trace: Trace) -> list[FaultInterval]:
+    return [each for each in trace.derive(fault_intervals) if each.kind in LINK_KINDS]
+
+
+def _leader_changes(trace: Trace) -> int:
+    return max(0, len({event.number("term") for event in _leaders(trace)}) - 1)
+
+
+def _elected_under_partition(trace: Trace) -> int:
+    later = _leaders(trace)[1:]
+    return sum(any(cut.since_s <= event.t <= cut.until_s for cut in _cuts(trace)) for event in later)
+
+
+def _concurrent_leaders(trace: Trace) -> int:
+    """Count the elections during which a deposed leader still believed that it was the leader."""
+    leading: dict[Incarnation, Event] = {}
+    found = 0
+    for event in trace.kind("role"):
+        incarnation = (event.n, event.inc)
+        if event.f.get("role") == "leader":
+            found += any(other != incarnation and not _ended(trace, other, event) for other in leading)
+            leading[incarnation] = event
+        else:
+            leading.pop(incarnation, None)
+    return found
+
+
+def _ended(trace: Trace, incarnation: Incarnation, event: Event) -> bool:
+    info = trace.incarnations[incarnation]
+    return info.last_hlc < event.hlc
+
+
+def _overwrites(trace: Trace) -> int:
+    """Count the appends that overwrote durable entries."""
+    last: dict[Incarnation, int] = {}
+    found = 0
+    for event in trace.kind("append"):
+        incarnation, first = (event.n, event.inc), event.number("first")
+        snapshot = event.number("snapshot") >= 0
+        found += not snapshot and first <= last.get(incarnation, 0)
+        last[incarnation] = event.number("index")
+    return found
+
+
+def _leader_snapshots(trace: Trace) -> int:
+    """Count the installs of a leader's snapshot, excluding a replica's own snapshot at startup."""
+    return sum(event.number("snapshot") == event.number("first") for event in trace.kind("append"))
+
+
+def _completed_during_partition(op: str) -> Count:
+    def count(trace: Trace) -> int:
+        completed = [e for e in trace.kind("op") if e.f.get("op") == op and e.f.get("ph") == "ok"]
+        cuts = _cuts(trace)
+        return sum(any(cut.since_s <= event.t <= cut.until_s for cut in cuts) for event in completed)
+
+    return count
+
+
+def _retried(trace: Trace) -> int:
+    responses: dict[str, int] = {}
+    for event in trace.kind("op"):
+        if event.f.get("ph") == "ok" and event.f.get("op") != "read" and event.text("client").startswith("client"):
+            responses[event.text("id")] = responses.get(event.text("id"), 0) + 1
+    return sum(count > 1 for count in responses.values())
+
+
+def _replaced_elsewhere(trace: Trace) -> int:
+    where: dict[str, str] = {}
+    moved: set[tuple[str, int]] = set()
+    for event in trace.kind("place"):
+        if event.f.get("do") == "bind":
+            before = where.get(event.text("allocation"))
+            if before not in (None, event.text("node")):
+                moved.add((event.text("allocation"), event.number("epoch")))
+            where[event.text("allocation")] = event.text("node")
+    return len(moved)
+
+
+def _overcommitted(trace: Trace) -> int:
+    """Count the placements that left a node with more CPU allocated than it has."""
+    capacity: dict[str, int] = {}
+    requests: dict[tuple[str, int], int] = {}
+    """The CPU request of every attempt seen, or 0 once it is released."""
+    allocated: dict[str, int] = {}
+    count = 0
+    for event in trace.kind("node", "place"):
+        node, attempt = event.text("node"), (event.text("allocation"), event.number("epoch"))
+        if event.k == "node":
+            capacity[node] = event.mapping("capacity").get("cpu_millicores", capacity.get(node, 0))
+        elif event.f.get("do") == "bind" and attempt not in requests:
+            requests[attempt] = event.mapping("requests").get("cpu_millicores", 0)
+            allocated[node] = allocated.get(node, 0) + requests[attempt]
+            count += allocated[node] > capacity.get(node, allocated[node])
+        elif event.f.get("do") == "release" and attempt in requests:
+            allocated[node] -= requests[attempt]
+            requests[attempt] = 0
+    return count
+
+
+def _fenced(trace: Trace) -> int:
+    return sum(event.f.get("do") == "fenced" for event in trace.kind("run"))
+
+
+def _learner_configurations(trace: Trace) -> int:
+    return sum(bool(event.mapping("learners")) for event in trace.kind("note") if "voters" in event.f)
+
+
+def _restarts(trace: Trace) -> int:
+    return sum(event.number("index") > 0 for event in trace.kind("store"))
+
+
+def _owners_changed(trace: Trace) -> int:
+    return max(0, len({event.number("epoch") for event in trace.kind("shard")}) - 1)
+
+
+def _count_notes(start: str) -> Count:
+    return lambda trace: sum(event.text("text").startswith(start) for event in trace.kind("note"))
+
+
+def _count_reasons(kind: str, start: str) -> Count:
+    return lambda trace: sum(event.text("why").startswith(start) for event in trace.kind(kind))
+
+
+COVERAGE_POINTS: Final[dict[str, Count]] = {
+    "leader-changed": _leader_changes,
+    "elected-under-partition": _elected_under_partition,
+    "stale-leader-overlap": _concurrent_leaders,
+    "leader-lost-quorum": _count_reasons("role", "no majority answered within"),
+    "leader-disk-stalled": _count_reasons("role", "its own write hangs"),
+    "leadership-transferred": _count_events("recv", type="timeout-now"),
+    "vote-rejected": _count_reasons("role", "a majority refused its vote"),
+    "entry-overwritten": _overwrites,
+    "snapshot-written": _count_events("disk", op=SNAPSHOT_WRITE),
+    "snapshot-installed": _leader_snapshots,
+    "state-restored-at-start": lambda trace: (
+        _count_events("disk", op=SNAPSHOT_INSTALL)(trace) - _leader_snapshots(trace)
+    ),
+    "replica-restarted": _restarts,
+    "store-retired": _count_notes("store "),
+    "learner-caught-up": _learner_configurations,
+    "append-rejected": _count_events("recv", type="append-reply", accepted=False),
+    "message-dropped": lambda trace: len(trace.kind("drop")),
+    "write-during-partition": _completed_during_partition("submit"),
+    "read-during-partition": _completed_during_partition("read"),
+    "unknown-outcome": _count_events("op", ph="info"),
+    "request-retried": _retried,
+    "version-conflict-seen": _count_events("op", ph="fail", code="version-conflict"),
+    "job-collected": _count_events("job", do="collect"),
+    "cron-run-started": _count_events("roll", phase="run"),
+    "gpu-allocated": lambda trace: sum(
+        "gpus" in event.f for event in trace.kind("place") if event.f.get("do") == "bind"
+    ),
+    "rollout-progressed": lambda trace: sum("replaced" in event.f for event in trace.kind("roll")),
+    "node-overcommitted": _overcommitted,
+    "node-drained": _count_events("node", do="state", state="draining"),
+    "plan-rejected": _count_events("place", do="refuse"),
+    "allocation-preempted": lambda trace: sum(
+        event.f.keys().isdisjoint(("moved_to", "gang")) for event in trace.kind("preempt")
+    ),
+    "allocation-moved": lambda trace: sum("moved_to" in event.f for event in trace.kind("preempt")),
+    "allocation-evicted": lambda trace: sum("evicted" in event.f for event in trace.kind("node")),
+    "disruption-budget-conflict": _count_reasons("place", "budget-used-up"),
+    "shard-owners-changed": _owners_changed,
+    "node-lost": _count_events("lease", do="lost"),
+    "node-loss-rate-limited": _count_events("lease", do="storm"),
+    "lease-expired": _count_events("lease", do="expire"),
+    "workload-fenced": _fenced,
+    "renewal-rejected": _count_events("lease", do="refused"),
+    "placed-elsewhere": _replaced_elsewhere,
+    "workload-adopted": _count_events("run", do="adopt"),
+    "exit-unknown": lambda trace: sum(
+        event.mapping("exit").get("status_known") is False for event in trace.kind("run") if event.f.get("do") == "exit"
+    ),
+    "stale-token-rejected": _count_events("effect", accepted=False),
+    "lock-contended": _count_events("lock", do="wait"),
+    "lock-expired": _count_events("lock", do="expired"),
+    "digests-compared": lambda trace: len(trace.kind("digest")),
+}

@@ -1,0 +1,231 @@
+"""Encode a trace as the compact, column-oriented JSON that the page's `data.js` reads (format version 1)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+from msgspec import Struct, json
+
+from chaos.explain.sentence import Sentence
+from chaos.trace.events import Event, Trace
+from chaos.view.timeline import (
+    DELIVERED,
+    DROPPED,
+    MESSAGE_CLASSES,
+    UNSEEN,
+    Bar,
+    Message,
+    Timeline,
+    absences,
+    bands,
+    lanes_of,
+    message_class,
+    messages_of,
+    operations,
+    roles,
+    time_axis,
+    toxic_bars,
+    toxic_bursts,
+    workloads,
+)
+
+EXACT_MAX = 1 << 53
+
+
+def delta_encode(values: Sequence[int]) -> list[int]:
+    """Delta-encode values, starting from 0."""
+    found, before = [], 0
+    for value in values:
+        found.append(value - before)
+        before = value
+    return found
+
+
+def column(values: list[Any]) -> dict[str, Any]:
+    """Encode a column of values compactly.
+
+    The result is ``{"d": deltas}`` for integers that fit a double, ``{"v": values, "c": indexes}`` if few values are
+    distinct, and ``{"r": values}`` otherwise.
+    """
+    if all(type(value) is int and -EXACT_MAX < value < EXACT_MAX for value in values):
+        return {"d": delta_encode(values)}
+    keys = [json.encode(value) for value in values]  # 1 and True are equal as dict keys but differ in JSON
+    numbers: dict[bytes, int] = {}
+    distinct = []
+    for key, value in zip(keys, values, strict=True):
+        if key not in numbers:
+            numbers[key] = len(numbers)
+            distinct.append(_exact(value))
+    if len(distinct) * 2 <= len(values) or len(distinct) == 1:
+        return {"v": distinct, "c": [numbers[key] for key in keys]}
+    return {"r": [_exact(value) for value in values]}
+
+
+def _exact(value: Any) -> Any:
+    """Convert integers that a double cannot represent exactly to strings."""
+    if type(value) is int and not -EXACT_MAX < value < EXACT_MAX:
+        return str(value)
+    if isinstance(value, dict):
+        return {key: _exact(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return [_exact(each) for each in value]
+    return value
+
+
+def events_table(trace: Trace, lanes: dict[str, int], axis: list[int]) -> dict[str, Any]:
+    """Encode all events as columns. Events with the same field names share a "shape" and its columns.
+
+    `t` is the wall time in microseconds past the hybrid clock's millisecond, or None if it is out of range.
+    """
+    kinds: dict[str, int] = {}
+    incarnations: dict[tuple[str, str], int] = {}
+    shapes: dict[tuple[str, ...], int] = {}
+    rows: list[list[list[Any]]] = []
+    shape_of: list[int] = []
+    latest: dict[tuple[str, str], Event] = {}
+    i, lc = [], []
+    for event in trace.events:
+        shape, incarnation = tuple(event.f), (event.n, event.inc)
+        number = shapes.setdefault(shape, len(shapes))
+        if number == len(rows):
+            rows.append([[] for _ in shape])
+        for values, value in zip(rows[number], event.f.values(), strict=True):
+            values.append(value)
+        shape_of.append(number)
+        before = latest.get(incarnation)
+        i.append(event.i - (before.i + 1 if before is not None else 0))
+        lc.append(event.lc - (before.lc if before is not None else 0))
+        latest[incarnation] = event
+    start = trace.events[0].ms if trace.events else 0
+    return {
+        "count": len(trace.events),
+        "start": start,
+        "kind": [kinds.setdefault(event.k, len(kinds)) for event in trace.events],
+        "kinds": list(kinds),
+        "life": [incarnations.setdefault((event.n, event.inc), len(incarnations)) for event in trace.events],
+        "lives": [[lanes[node], inc] for node, inc in incarnations],
+        "i": i,
+        "lc": lc,
+        "x": delta_encode(axis),
+        "ms": delta_encode([event.ms - start for event in trace.events]),
+        "counter": [event.hlc & 0xFFFF for event in trace.events],
+        "t": [_past_millisecond(event) for event in trace.events],
+        "shape": shape_of,
+        "shapes": [list(shape) for shape in shapes],
+        "columns": [[column(values) for values in each] for each in rows],
+    }
+
+
+def _past_millisecond(event: Event) -> int | None:
+    offset_us = event.t * 1_000_000 - event.ms * 1000
+    return round(offset_us) if abs(offset_us) < EXACT_MAX / 4 else None
+
+
+VERSION = 1
+
+_TIME = re.compile(r"^ *[0-9.]+ s {2}")
+
+
+class Summary(Struct, frozen=True):
+    """The figures shown in the page header."""
+
+    title: str
+    scenarios: tuple[str, ...]
+    events: int
+    messages: int
+    dropped: int
+    unseen: int
+    seconds: float
+
+
+def page_data(trace: Trace, story: Sequence[Sentence] = (), *, title: str = "trace") -> dict[str, Any]:
+    """Build the data for a run's page.
+
+    Args:
+        trace: The trace. It may be empty, and its fields are untrusted.
+        story: Summary sentences to show beside the diagram.
+        title: The name of the run.
+    """
+    lanes = lanes_of(trace)
+    placed = time_axis(trace)
+    timeline = Timeline(trace, lanes, placed)
+    messages = messages_of(trace, lanes)
+    toxic = toxic_bursts(timeline)
+    return {
+        "v": VERSION,
+        "summary": msgspec.to_builtins(_summary(trace, messages, timeline, title)),
+        "lanes": [[lane.name, lane.kind] for lane in lanes],
+        "end": timeline.end,
+        "events": events_table(trace, timeline.number, placed),
+        "messages": _messages(messages),
+        "roles": _bars(roles(timeline)),
+        "absences": _bars(absences(timeline)),
+        "workloads": _bars(workloads(timeline)),
+        "operations": _bars(operations(timeline)),
+        "toxics": _bars(toxic_bars(timeline, toxic)),
+        "bands": [msgspec.to_builtins(band) for band in bands(timeline, toxic)],
+        "story": _story(timeline, story),
+    }
+
+
+def _summary(trace: Trace, messages: list[Message], timeline: Timeline, title: str) -> Summary:
+    states = [message.state for message in messages]
+    runs = [f"{e.text('scenario')} (seed {e.f.get('seed')})" for e in trace.kind("meta") if e.text("scenario")]
+    return Summary(
+        title=title,
+        scenarios=tuple(dict.fromkeys(runs)),
+        events=len(trace.events),
+        messages=len(messages),
+        dropped=states.count(DROPPED),
+        unseen=states.count(UNSEEN),
+        seconds=timeline.end / 1e6,
+    )
+
+
+def _messages(messages: list[Message]) -> dict[str, Any]:
+    types: dict[str, int] = {}
+    rows = [(m.sent, m.received, m.to, types.setdefault(m.type, len(types)), m.state) for m in messages]
+    sent, received, to, type_, state = zip(*rows, strict=True) if rows else ((), (), (), (), ())
+    return {
+        "sent": delta_encode(sent),
+        "flight": [r - s if r >= 0 else 0 for s, r in zip(sent, received, strict=True)],
+        "to": list(to),
+        "type": list(type_),
+        "state": list(state),
+        "types": [[name, message_class(name)] for name in types],
+        "classes": list(MESSAGE_CLASSES),
+        "states": {"delivered": DELIVERED, "dropped": DROPPED, "unseen": UNSEEN},
+    }
+
+
+def _bars(bars: Sequence[Bar]) -> dict[str, list[Any]]:
+    """Encode bars as columns, with interned strings."""
+    words: dict[str, int] = {}
+    return {
+        "lane": [bar.lane for bar in bars],
+        "start": delta_encode([bar.start for bar in bars]),
+        "length": [bar.end - bar.start for bar in bars],
+        "what": [words.setdefault(bar.what, len(words)) for bar in bars],
+        "label": [words.setdefault(bar.label, len(words)) for bar in bars],
+        "first": [bar.first for bar in bars],
+        "last": [bar.last for bar in bars],
+        "row": [bar.row for bar in bars],
+        "number": [bar.number for bar in bars],
+        "words": list(words),
+    }
+
+
+def _story(timeline: Timeline, sentences: Sequence[Sentence]) -> list[dict[str, Any]]:
+    """Encode the summary sentences, converting each time prefix to a position on the axis."""
+    positions = {event.ref: at for at, event in enumerate(timeline.trace.events)}
+    found = []
+    for sentence in sentences:
+        refs = [positions[ref] for ref in sentence.refs if ref in positions]
+        head = _TIME.match(sentence.text)
+        at = round(float(head[0].strip().split(" ")[0]) * 1e6) if head else timeline.end
+        text = sentence.text[head.end() if head else 0 :]
+        found.append({"x": min(at, timeline.end), "timed": head is not None, "text": text, "refs": refs})
+    return found

@@ -1,0 +1,614 @@
+"""Lay out a trace as a timeline: one lane per node, with bars, fault bands and messages.
+
+Bars show roles, downtime, workloads and client operations. Bands show faults that span several lanes.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import re
+from collections.abc import Iterable
+from itertools import pairwise
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from chaos.trace.attempts import powered_off
+from chaos.trace.events import Event, Incarnation, Trace
+
+LANE_KINDS = ("replica", "agent", "client", "proxy", "other")
+AXIS_US_MAX = 1 << 52
+"""The longest run that the page can show with every microsecond exact in a double."""
+
+
+class Lane(Struct, frozen=True):
+    """One row of the page: a node."""
+
+    name: str
+    kind: str
+
+
+def lanes_of(trace: Trace) -> list[Lane]:
+    """Return the lanes, ordered by kind (see `LANE_KINDS`) and then naturally by name."""
+    kinds: dict[str, str] = {event.n: "other" for event in trace}
+    for event in trace.kind("node"):
+        if event.text("node") in kinds:
+            kinds[event.text("node")] = "agent"
+    for event in trace.kind("run"):
+        kinds[event.n] = "agent"
+    for event in trace.kind("op"):
+        kinds[event.n] = "client"
+    for event in trace.kind("fault", "heal"):
+        # a simulated scenario is client and proxy in one
+        if event.mapping("by").get("proxy") and kinds[event.n] != "client":
+            kinds[event.n] = "proxy"
+    for event in trace.kind("meta"):
+        if event.f.get("role") == "replica":
+            kinds[event.n] = "replica"
+        elif event.text("process") in ("agent", "sandboxer"):
+            kinds[event.n] = "agent"
+    for name in trace.voters:
+        kinds[name] = "replica"
+    lanes = [Lane(name, kind) for name, kind in kinds.items()]
+    return sorted(lanes, key=lambda lane: (LANE_KINDS.index(lane.kind), _natural(lane.name)))
+
+
+def _natural(name: str) -> list[tuple[int, int, str]]:
+    """Return a sort key that puts n2 before n10."""
+    parts = re.findall(r"[0-9]{1,15}|[^0-9]+|[0-9]+", name)
+    return [(0, int(part), "") if part.isascii() and part.isdigit() else (1, 0, part) for part in parts]
+
+
+def time_axis(trace: Trace) -> list[int]:
+    """Return each event's time in microseconds since the start of the run, in trace order.
+
+    The hybrid clock gives the millisecond, so a message never arrives before it is sent. The wall clock adds the
+    microseconds. Time never runs backwards within an incarnation.
+    """
+    if not trace.events:
+        return []
+    start = trace.events[0].ms * 1000
+    reached: dict[tuple[str, str], int] = {}
+    placed = []
+    for event in trace.events:
+        at = min(max(_microseconds(event) - start, 0), AXIS_US_MAX)
+        incarnation = (event.n, event.inc)
+        reached[incarnation] = at = max(at, reached.get(incarnation, 0))
+        placed.append(at)
+    return placed
+
+
+def _microseconds(event: Event) -> int:
+    wall = event.t * 1_000_000
+    low = event.ms * 1000
+    return int(wall) if low <= wall < low + 1000 else low
+
+
+ROWS_MAX = 24
+STARTING = "starting"
+
+
+class Bar(Struct, frozen=True):
+    """A time span on a lane, in microseconds on the axis.
+
+    `first` and `last` are the trace positions of the events that open and close it, or -1.
+    """
+
+    lane: int
+    start: int
+    end: int
+    what: str
+    first: int
+    last: int
+    label: str = ""
+    row: int = 0
+    number: int = 0
+
+
+class Timeline:
+    """A trace with its lanes and time axis, indexed for building bars and bands."""
+
+    def __init__(self, trace: Trace, lanes: list[Lane], axis: list[int]) -> None:
+        self.trace = trace
+        self.lanes = lanes
+        self.axis = axis
+        self.end = max(axis, default=0)
+        self.number = {lane.name: number for number, lane in enumerate(lanes)}
+        self.position = {id(event): at for at, event in enumerate(trace.events)}
+        self.heals = {event.text("id"): event for event in reversed(trace.kind("heal"))}
+        self.by_incarnation: dict[Incarnation, list[Event]] = {}
+        for event in trace.events:
+            self.by_incarnation.setdefault((event.n, event.inc), []).append(event)
+
+    def at(self, event: Event | None) -> int:
+        """Return the event's position in the trace, or -1 for None."""
+        return -1 if event is None else self.position[id(event)]
+
+    def us(self, event: Event) -> int:
+        """Return the event's time on the axis, in microseconds."""
+        return self.axis[self.position[id(event)]]
+
+    def lane_of(self, target: str) -> int:
+        """Return the lane of a fault's target (``n1``, ``a1.sandboxer``), or -1."""
+        head = target.replace(":", ".").replace("/", ".").partition(".")[0]
+        return self.number.get(target, self.number.get(head, -1))
+
+    def incarnation_end_us(self, incarnation: Incarnation) -> int:
+        """Return the end of an incarnation: its last event or its kill, whichever is later."""
+        last = max(self.us(event) for event in self.by_incarnation[incarnation])
+        for fault in self.trace.kind("fault"):
+            if fault.text("kind") == "kill" and fault.hlc == self.trace.incarnations[incarnation].killed_hlc:
+                last = max(last, self.us(fault))
+        return last
+
+
+def roles(timeline: Timeline) -> list[Bar]:
+    """Build bars for the role and term of every replica."""
+    found: list[Bar] = []
+    for incarnation, events in timeline.by_incarnation.items():
+        lane = timeline.number[incarnation[0]]
+        if timeline.lanes[lane].kind == "replica":
+            found += _incarnation_roles(timeline, lane, events, timeline.incarnation_end_us(incarnation))
+    return sorted(found, key=lambda bar: (bar.start, bar.lane))
+
+
+def _incarnation_roles(timeline: Timeline, lane: int, events: list[Event], end: int) -> list[Bar]:
+    """Build one incarnation's role bars. A higher term in an append or commit also starts a new bar."""
+    found: list[Bar] = []
+    open_ = Bar(lane, timeline.us(events[0]), end, STARTING, timeline.at(events[0]), -1, number=0)
+    for event in events:
+        role, term = open_.what, max(event.number("term"), open_.number)
+        if event.k == "role":
+            role, term = event.text("role") or STARTING, max(event.number("term"), 0)
+        elif event.k not in ("append", "commit"):
+            continue
+        if (role, term) == (open_.what, open_.number):
+            continue
+        if timeline.us(event) > open_.start:
+            found.append(replace(open_, end=timeline.us(event), last=timeline.at(event)))
+        open_ = Bar(lane, timeline.us(event), end, role, timeline.at(event), -1, number=term)
+    return [*found, open_]
+
+
+def absences(timeline: Timeline) -> list[Bar]:
+    """Build bars for kills, pauses, replica downtime and lost nodes."""
+    found = _declared_lost(timeline)
+    for fault in timeline.trace.kind("fault"):
+        lane = timeline.lane_of(fault.text("target"))
+        if fault.text("kind") in ("kill", "pause") and lane >= 0:
+            heal = timeline.heals.get(fault.text("id"))
+            end = timeline.us(heal) if heal is not None else timeline.end
+            found.append(Bar(lane, timeline.us(fault), end, fault.text("kind"), timeline.at(fault), timeline.at(heal)))
+    for number, replica in enumerate(timeline.lanes):
+        if replica.kind != "replica":
+            continue
+        incarnations = [
+            events for incarnation, events in timeline.by_incarnation.items() if incarnation[0] == replica.name
+        ]
+        for before, after in pairwise(sorted(incarnations, key=lambda events: events[0].hlc)):
+            start, end = timeline.us(before[-1]), timeline.us(after[0])
+            found.append(Bar(number, start, max(start, end), "away", timeline.at(before[-1]), timeline.at(after[0])))
+    return sorted(found, key=lambda bar: (bar.start, bar.lane))
+
+
+def _declared_lost(timeline: Timeline) -> list[Bar]:
+    """Build bars from the first event that declares a node lost until it registers again."""
+    found: list[Bar] = []
+    lost: dict[str, Event] = {}
+    for event in timeline.trace.kind("node"):
+        node = event.text("node")
+        if event.text("do") == "lost" and node in timeline.number:
+            lost.setdefault(node, event)
+        elif event.text("do") == "register" and node in lost and event.number("index") > lost[node].number("index"):
+            start = lost.pop(node)
+            found.append(
+                Bar(
+                    timeline.number[node],
+                    timeline.us(start),
+                    timeline.us(event),
+                    "lost",
+                    timeline.at(start),
+                    timeline.at(event),
+                )
+            )
+    found += [
+        Bar(timeline.number[node], timeline.us(e), timeline.end, "lost", timeline.at(e), -1) for node, e in lost.items()
+    ]
+    return found
+
+
+_SELF_STOP_REASONS = ("oom", "fenced", "timeout")
+"""Reasons for which a node stops an attempt on its own."""
+
+
+def workloads(timeline: Timeline) -> list[Bar]:
+    """Build a bar for each attempt, from its start or adoption until it exits or its node loses power."""
+    open_: dict[tuple[str, str, int], tuple[Event, str]] = {}
+    bars: list[Bar] = []
+    for event in timeline.trace.kind("run"):
+        key, do = (event.n, event.text("allocation"), event.number("epoch")), event.text("do")
+        if do in ("start", "adopt"):
+            open_.setdefault(key, (event, ""))
+        elif key in open_ and do in (*_SELF_STOP_REASONS, "stop"):
+            started, why = open_[key]
+            open_[key] = (started, why if why in _SELF_STOP_REASONS else {"stop": "stopped"}.get(do, do))
+        elif key in open_ and do == "exit":
+            started, why = open_.pop(key)
+            bars.append(_workload_bar(timeline, started, event, why or _exit_label(event.mapping("exit"))))
+    off = timeline.trace.derive(powered_off)
+    for started, why in open_.values():
+        power_loss = next((fault for fault in off.get(started.n, ()) if fault.hlc > started.hlc), None)
+        bars.append(
+            _workload_bar(timeline, started, power_loss, "lost" if power_loss is not None else why or "running")
+        )
+    return _assign_rows(bars)
+
+
+def _workload_bar(timeline: Timeline, started: Event, ended: Event | None, what: str) -> Bar:
+    start, end = timeline.us(started), timeline.us(ended) if ended is not None else timeline.end
+    label, number = started.text("allocation"), started.number("attempt")
+    lane = timeline.number[started.n]
+    return Bar(lane, start, max(start, end), what, timeline.at(started), timeline.at(ended), label, number=number)
+
+
+def _exit_label(exit_: dict[str, Any]) -> str:
+    """Classify an exit as ``ok``, ``failed``, ``oom``, ``lost`` and so on."""
+    reason = exit_.get("reason")
+    if not exit_.get("status_known"):
+        return "lost"
+    if isinstance(reason, str) and reason not in ("exited", "signaled"):
+        return reason
+    return "ok" if exit_.get("code") == 0 else "failed"
+
+
+_PHASES = {"ok": "acked", "fail": "refused", "info": "unknown"}
+
+
+def operations(timeline: Timeline) -> list[Bar]:
+    """Build a bar for each client operation. One without a response lasts until its client exits."""
+    invoked: dict[tuple[str, str], Event] = {}
+    bars: list[Bar] = []
+    for event in timeline.trace.kind("op"):
+        lane = timeline.number[event.n]
+        if timeline.lanes[lane].kind != "client":
+            continue
+        key = (event.n, event.text("id"))
+        if event.f.get("ph") == "invoke":
+            invoked.setdefault(key, event)
+        elif key in invoked:
+            start = invoked.pop(key)
+            bars.append(_operation_bar(timeline, lane, start, event, timeline.us(event)))
+    ends = {
+        incarnation: timeline.incarnation_end_us(incarnation)
+        for incarnation in {(event.n, event.inc) for event in invoked.values()}
+    }
+    bars += [
+        _operation_bar(timeline, timeline.number[event.n], event, None, ends[event.n, event.inc])
+        for event in invoked.values()
+    ]
+    return _assign_rows(bars)
+
+
+def _operation_bar(timeline: Timeline, lane: int, invoked: Event, response: Event | None, end: int) -> Bar:
+    what = _PHASES.get(response.text("ph"), "unknown") if response is not None else "unknown"
+    label = f"{invoked.text('op')} {invoked.text('key')}"
+    return Bar(lane, timeline.us(invoked), end, what, timeline.at(invoked), timeline.at(response), label)
+
+
+def _assign_rows(bars: list[Bar]) -> list[Bar]:
+    """Assign overlapping bars on a lane to different rows. Bars beyond `ROWS_MAX` share the last row."""
+    free: dict[int, list[int]] = {}
+    busy: dict[int, list[tuple[int, int]]] = {}
+    used: dict[int, int] = {}
+    placed = []
+    for bar in sorted(bars, key=lambda each: (each.start, each.first)):
+        rows, running = free.setdefault(bar.lane, []), busy.setdefault(bar.lane, [])
+        while running and running[0][0] <= bar.start:
+            heapq.heappush(rows, heapq.heappop(running)[1])
+        if rows:
+            row = heapq.heappop(rows)
+        else:
+            row = used.get(bar.lane, 0)
+            used[bar.lane] = row + 1
+        heapq.heappush(running, (bar.end, row))
+        placed.append(replace(bar, row=min(row, ROWS_MAX - 1)))
+    return placed
+
+
+TOGETHER_US = 1_500_000
+LINKS_MAX = 4096
+DEGRADING_FAULTS = ("delay", "loss", "throttle", "reset")
+"""Faults that degrade a link without cutting it."""
+
+
+class Band(Struct, frozen=True):
+    """A fault, drawn across lanes from `start` to `end`.
+
+    Attributes:
+        cut: Whether the links are blocked completely.
+        sides: The lanes on each side of a partition; empty if no group is fully separated.
+        links: Directed pairs of lanes; empty if it is not a network fault.
+        tints: A background colour per side. The largest side has 0. The others differ from concurrent partitions.
+    """
+
+    start: int
+    end: int
+    label: str
+    cut: bool
+    sides: tuple[tuple[int, ...], ...]
+    links: tuple[tuple[int, int], ...]
+    first: int
+    last: int
+    tints: tuple[int, ...] = ()
+
+
+class ToxicBurst(Struct, frozen=True):
+    """Proxy faults of one kind that were added and removed together."""
+
+    start: int
+    end: int
+    faults: tuple[Event, ...]
+    last: int
+
+
+def toxic_bursts(timeline: Timeline) -> list[ToxicBurst]:
+    """Group the proxy's faults into bursts."""
+    groups: list[list[tuple[Event, Event | None]]] = []
+    latest: dict[tuple[str, str, str], list[tuple[Event, Event | None]]] = {}
+    for fault in timeline.trace.kind("fault"):
+        if not fault.mapping("by").get("proxy"):
+            continue
+        heal = timeline.heals.get(fault.text("id"))
+        key = (fault.n, fault.text("kind"), repr(fault.f.get("args")))
+        group = latest.get(key)
+        if (
+            group is None
+            or timeline.us(fault) - timeline.us(group[0][0]) > TOGETHER_US
+            or _healed(timeline, group, fault)
+        ):
+            group = latest[key] = []
+            groups.append(group)
+        group.append((fault, heal))
+    found = []
+    for group in groups:
+        heals = [heal for _, heal in group if heal is not None]
+        end = max((timeline.us(heal) for heal in heals), default=timeline.end)
+        last = timeline.at(heals[-1]) if heals else -1
+        found.append(ToxicBurst(timeline.us(group[0][0]), end, tuple(fault for fault, _ in group), last))
+    return found
+
+
+def _healed(timeline: Timeline, group: list[tuple[Event, Event | None]], fault: Event) -> bool:
+    return any(heal is not None and timeline.us(heal) < timeline.us(fault) for _, heal in group)
+
+
+def toxic_bars(timeline: Timeline, found: list[ToxicBurst]) -> list[Bar]:
+    """Build a bar on the proxy's lane for each burst."""
+    return [
+        Bar(
+            timeline.number[each.faults[0].n],
+            each.start,
+            each.end,
+            "toxic",
+            timeline.at(each.faults[0]),
+            each.last,
+            f"{each.faults[0].text('kind')} on {_links_label(each.faults)}",
+            row=number % 3,
+            number=len(each.faults),
+        )
+        for number, each in enumerate(found)
+        if timeline.lanes[timeline.number[each.faults[0].n]].kind == "proxy"
+    ]
+
+
+def _links_label(faults: Iterable[Event]) -> str:
+    links = sorted({fault.text("target") for fault in faults})
+    return links[0] if len(links) == 1 else f"{len(links)} links"
+
+
+def bands(timeline: Timeline, found: list[ToxicBurst]) -> list[Band]:
+    """Build a band for each scenario or simulator fault, and for each burst of toxics outside them."""
+    result = [band for event in timeline.trace.kind("fault") if (band := _of_scenario(timeline, event)) is not None]
+    for burst in found:
+        if not any(_covers(band, burst) for band in result):
+            result.append(_of_toxics(timeline, burst))
+    return _tinted(sorted(result, key=lambda band: band.start))
+
+
+def _tinted(ordered: list[Band]) -> list[Band]:
+    found: list[Band] = []
+    for band in ordered:
+        taken = {tint for other in found if other.end > band.start for tint in other.tints}
+        free = (tint for tint in itertools.count(1) if tint not in taken)
+        largest = max(range(len(band.sides)), key=lambda side: len(band.sides[side]), default=0)
+        tints = tuple(0 if side == largest else next(free) for side in range(len(band.sides)))
+        found.append(msgspec.structs.replace(band, tints=tints))
+    return found
+
+
+def _covers(band: Band, burst: ToxicBurst) -> bool:
+    return band.start - TOGETHER_US <= burst.start <= band.end
+
+
+def _of_scenario(timeline: Timeline, event: Event) -> Band | None:
+    kind, args = event.text("kind"), event.mapping("args")
+    if event.mapping("by").get("proxy") or kind in ("kill", "pause"):
+        return None
+    pairs = _pairs(timeline, args.get("links"))
+    groups = _groups(timeline, args.get("groups")) if kind != "cut" else ()  # a one-way cut is not a partition
+    heal = timeline.heals.get(event.text("id"))
+    end = timeline.us(heal) if heal is not None else timeline.end
+    cut = bool(pairs or groups) and kind not in DEGRADING_FAULTS
+    sides = (groups or _sides(timeline, pairs)) if cut else ()
+    label = _label(timeline, kind, sides, pairs) if cut else f"{kind} {event.text('target')}"
+    return Band(timeline.us(event), end, label, cut, sides, pairs, timeline.at(event), timeline.at(heal))
+
+
+def _of_toxics(timeline: Timeline, burst: ToxicBurst) -> Band:
+    kind = burst.faults[0].text("kind")
+    pairs = _pairs(timeline, sorted({fault.text("target") for fault in burst.faults}))
+    cut = kind in ("timeout", "down")
+    first = timeline.at(burst.faults[0])
+    sides = _sides(timeline, pairs) if cut else ()
+    return Band(burst.start, burst.end, _label(timeline, kind, sides, pairs), cut, sides, pairs, first, burst.last)
+
+
+def _pairs(timeline: Timeline, links: Any) -> tuple[tuple[int, int], ...]:
+    found = []
+    for link in links[:LINKS_MAX] if isinstance(links, list) else []:
+        source, tilde, target = link.partition("~") if isinstance(link, str) else ("", "", "")
+        if tilde and source in timeline.number and target in timeline.number:
+            found.append((timeline.number[source], timeline.number[target]))
+    return tuple(found)
+
+
+def _groups(timeline: Timeline, groups: Any) -> tuple[tuple[int, ...], ...]:
+    if not isinstance(groups, list):
+        return ()
+    sides = []
+    for group in groups:
+        names = [name for name in group if isinstance(name, str)] if isinstance(group, list) else []
+        sides.append(tuple(sorted(timeline.number[name] for name in names if name in timeline.number)))
+    return tuple(side for side in sides if side) if len(sides) > 1 else ()
+
+
+def _sides(timeline: Timeline, pairs: tuple[tuple[int, int], ...]) -> tuple[tuple[int, ...], ...]:
+    """Return the connected components of replicas and agents without these links, or () if there is only one.
+
+    Two replicas are disconnected only if both directions are cut. An agent has a single link to each replica. Agents
+    that reach no replica are grouped into one component.
+    """
+    cut = set(pairs)
+    kinds = [lane.kind for lane in timeline.lanes]
+    members = [lane for lane, kind in enumerate(kinds) if kind in ("replica", "agent")]
+    left = dict.fromkeys(members)
+    parts: list[tuple[int, ...]] = []
+    while left:
+        start = next(iter(left))
+        part, frontier = [start], [start]
+        del left[start]
+        while frontier:
+            here = frontier.pop()
+            for other in [lane for lane in left if _connected(kinds, cut, here, lane)]:
+                del left[other]
+                part.append(other)
+                frontier.append(other)
+        parts.append(tuple(sorted(part)))
+    lone = tuple(lane for part in parts if all(kinds[lane] == "agent" for lane in part) for lane in part)
+    parts = [part for part in parts if part[0] not in lone] + ([lone] if lone else [])
+    parts.sort(key=len)  # the smaller side is the one that is cut off
+    return tuple(parts) if len(parts) > 1 else ()
+
+
+def _connected(kinds: list[str], cut: set[tuple[int, int]], a: int, b: int) -> bool:
+    both_agents = kinds[a] == "agent" == kinds[b]
+    if both_agents:
+        return False
+    if kinds[a] == "replica" == kinds[b]:
+        return (a, b) not in cut or (b, a) not in cut
+    return (a, b) not in cut and (b, a) not in cut
+
+
+def _label(
+    timeline: Timeline, kind: str, sides: tuple[tuple[int, ...], ...], pairs: tuple[tuple[int, int], ...]
+) -> str:
+    """Return a short label for a band."""
+    if sides:
+        word = kind if kind == "flap" else "partition"  # a flapping partition keeps its own name
+        return f"{word} " + " | ".join(" ".join(timeline.lanes[lane].name for lane in side) for side in sides)
+    named = [f"{timeline.lanes[a].name}→{timeline.lanes[b].name}" for a, b in pairs]
+    shown = " ".join(named[:6]) + (f" +{len(named) - 6}" if len(named) > 6 else "")
+    return f"{kind} {shown}"
+
+
+DELIVERED, DROPPED, UNSEEN = 0, 1, 2
+MESSAGE_CLASSES = ("election", "replication", "call", "session", "snapshot", "membership", "other")
+
+_CLASS_BY_KEYWORD = (
+    ("vote", "election"),
+    ("snapshot", "snapshot"),
+    ("bootstrap", "membership"),
+    ("join", "membership"),
+    ("append", "replication"),
+    ("heartbeat", "replication"),
+    ("read", "replication"),
+    ("request", "call"),
+    ("answer", "call"),
+)
+
+
+class Message(Struct, frozen=True):
+    """One message, as the trace positions of its events.
+
+    Attributes:
+        received: -1 if no receive event exists.
+        to: The destination lane, or -1 if unknown.
+        state: `DELIVERED`, `DROPPED` (a `drop` event exists) or `UNSEEN` (neither).
+    """
+
+    sent: int
+    received: int
+    to: int
+    type: str
+    state: int
+
+
+def message_class(type_: str) -> str:
+    """Return the colour class of a message type. Agent session types start with a capital letter."""
+    if type_[:1].isupper() and not type_.startswith(("Snapshot", "Join")):
+        return "session"
+    lower = type_.lower()
+    return next((found for word, found in _CLASS_BY_KEYWORD if word in lower), "other")
+
+
+def messages_of(trace: Trace, lanes: list[Lane]) -> list[Message]:
+    """Pair send and receive events by message ID. Return the messages in send order."""
+    numbers = {lane.name: number for number, lane in enumerate(lanes)}
+    sends: dict[str, int] = {}
+    receipts: dict[str, list[int]] = {}
+    drops: dict[str, int] = {}
+    lost: list[int] = []
+    for at, event in enumerate(trace.events):
+        id = event.text("m")
+        if event.k == "send" and id:
+            sends.setdefault(id, at)
+        elif event.k == "recv" and id:
+            receipts.setdefault(id, []).append(at)
+        elif event.k == "drop":
+            if id:
+                drops.setdefault(id, at)
+            else:
+                lost.append(at)
+    nodes_by_address = _addresses(trace, sends, receipts)
+    found = []
+    for id, sent in sends.items():
+        event = trace.events[sent]
+        to = _target(event, numbers, nodes_by_address)
+        if id in receipts:
+            for received in receipts[id]:
+                lane = numbers[trace.events[received].n]
+                found.append(Message(sent, received, lane, event.text("type"), DELIVERED))
+        else:
+            found.append(Message(sent, -1, to, event.text("type"), DROPPED if id in drops else UNSEEN))
+    for at in [*lost, *(at for id, at in drops.items() if id not in sends)]:
+        event = trace.events[at]
+        found.append(Message(at, -1, _target(event, numbers, nodes_by_address), event.text("type"), DROPPED))
+    return sorted(found, key=lambda message: (message.sent, message.received))
+
+
+def _addresses(trace: Trace, sends: dict[str, int], receipts: dict[str, list[int]]) -> dict[tuple[str, str], str]:
+    """Map (sender, address) to the node that received the messages sent to that address."""
+    nodes_by_address: dict[tuple[str, str], str] = {}
+    for id, sent in sends.items():
+        if id in receipts:
+            event = trace.events[sent]
+            nodes_by_address.setdefault((event.n, event.text("to")), trace.events[receipts[id][0]].n)
+    return nodes_by_address
+
+
+def _target(event: Event, numbers: dict[str, int], nodes_by_address: dict[tuple[str, str], str]) -> int:
+    to = event.text("to")
+    return numbers.get(to, numbers.get(nodes_by_address.get((event.n, to), ""), -1))

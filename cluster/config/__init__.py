@@ -1,0 +1,1 @@
+"""Configuration: the settings schema, the loader, and quantity parsing."""

@@ -1,0 +1,360 @@
+"""The schema of all settings: names, units, defaults and limits. The configuration reference is generated from it.
+
+Precedence, lowest first: defaults, the TOML file, ``SKERRY_<SECTION>_<KEY>`` environment variables, flags. A key ending
+in ``_ms`` or ``_s`` takes a number in that unit or a duration ("150ms"). A key containing ``bytes`` takes a number or a
+size ("64MiB"). Addresses are ``host:port``; port 0 lets the kernel choose.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta, Struct, field
+
+from cluster.config.quantities import cpu_millicores, size_bytes
+
+SECRET_KEYS = frozenset({"security.link_token", "security.api_token"})
+"""Never shown, logged or traced."""
+
+TOKEN_PATTERN = r"^([\x21-\x7e]{8,512})?$"  # noqa: S105  a pattern, not a token
+ID_PATTERN = r"^([a-z][a-z0-9-]{0,30})?$"
+CLUSTER_PATTERN = r"^[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?$"
+_PORT = r"([0-9]{1,4}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5])"
+ADDRESS_PATTERN = rf"^((\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]*):{_PORT})?$"
+SUBNET_PATTERN = r"^([0-9]{1,3}(\.[0-9]{1,3}){3}/([89]|1[0-9]|2[0-8]))?$"
+USERS_PATTERN = r"^(off|[0-9]{1,10}:[0-9]{1,10})?$"
+
+Id = Annotated[str, Meta(pattern=ID_PATTERN, extra={"form": "a letter, then up to 30 of a-z, 0-9 and -"})]
+Address = Annotated[str, Meta(pattern=ADDRESS_PATTERN, extra={"form": "host:port, such as 127.0.0.1:7101"})]
+Token = Annotated[str, Meta(pattern=TOKEN_PATTERN, extra={"form": "8 to 512 printable characters without spaces"})]
+GPUS_PATTERN = r"^([1-9][0-9]?:[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?)?$(?!\n)"
+Gpus = Annotated[str, Meta(pattern=GPUS_PATTERN, extra={"form": "COUNT:MODEL, such as 4:A100"})]
+POOL_PATTERN = r"^(?!all$)[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$(?!\n)"
+Pool = Annotated[str, Meta(pattern=POOL_PATTERN, extra={"form": "a DNS label other than all, such as batch"})]
+Subnet = Annotated[str, Meta(pattern=SUBNET_PATTERN, extra={"form": "an IPv4 network, /8 to /28"})]
+
+Users = Annotated[str, Meta(pattern=USERS_PATTERN, extra={"form": "FIRST:COUNT, such as 1879048192:65536, or off"})]
+
+
+class _Section(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """One table of the TOML file."""
+
+
+class ClusterSection(_Section, frozen=True):
+    """Cluster-wide settings."""
+
+    name: Annotated[
+        str,
+        Meta(
+            pattern=CLUSTER_PATTERN,
+            description="cluster name; processes with different names reject each other",
+            extra={"form": "a DNS label: up to 32 of a-z, 0-9 and -"},
+        ),
+    ] = "skerry"
+    shard_owners_max: Annotated[
+        int, Meta(ge=0, le=15, description="limit on replicas that place jobs; set it the same on all; 0 = no limit")
+    ] = 0
+
+
+class ReplicaSection(_Section, frozen=True):
+    """A scheduler replica."""
+
+    id: Annotated[Id, Meta(description="ID of this replica; must be a key of replica.peers")] = ""
+    data_dir: Annotated[str, Meta(description="directory for the Raft log, snapshots and identity")] = ""
+    listen_links: Annotated[Address, Meta(description="listen address for links from replicas and agents")] = (
+        "127.0.0.1:7100"
+    )
+    listen_api: Annotated[Address, Meta(description="listen address of the HTTP API")] = "127.0.0.1:7200"
+    peers: Annotated[
+        dict[Id, Address],
+        Meta(description="link addresses of the initial replicas by ID, including this one", max_length=15),
+    ] = field(default_factory=dict)
+    join: Annotated[
+        tuple[Address, ...],
+        Meta(description="API addresses of a running cluster to join, instead of replica.peers", max_length=15),
+    ] = ()
+    api_peers: Annotated[
+        dict[Id, Address],
+        Meta(description="API addresses of the replicas by ID, used in hints to clients", max_length=15),
+    ] = field(default_factory=dict)
+
+
+class AgentSection(_Section, frozen=True):
+    """A node agent."""
+
+    id: Annotated[Id, Meta(description="ID of this node")] = ""
+    data_dir: Annotated[str, Meta(description="directory for the sandboxer socket, journal and workload logs")] = ""
+    replicas: Annotated[
+        tuple[Address, ...], Meta(description="link addresses of the replicas to connect to", max_length=64)
+    ] = ()
+    address: Annotated[str, Meta(description="address at which this node's workloads are reachable")] = "127.0.0.1"
+    pool: Annotated[Pool, Meta(description="node pool; jobs run only in the pool that they name")] = "default"
+    cpu: Annotated[str, Meta(description="CPU capacity, such as 4 or 3500m; empty = detect")] = ""
+    memory: Annotated[str, Meta(description="memory capacity, such as 8Gi; empty = detect")] = ""
+    pids: Annotated[int, Meta(ge=0, le=4_194_304, description="process (PID) capacity; 0 = detect")] = 0
+    storage: Annotated[
+        str,
+        Meta(description="disk capacity, such as 100Gi; empty = 90% of the disk that holds agent.data_dir"),
+    ] = ""
+    resources: Annotated[
+        dict[str, int],
+        Meta(
+            description="extended resources of this node, as whole numbers by name",
+            max_length=16,
+            extra={"form": "example.com/fpga=2,… (in the file: a table of names to numbers)"},
+        ),
+    ] = field(default_factory=dict)
+    gpus: Annotated[Gpus, Meta(description="GPU count and model, such as 4:A100; empty = none")] = ""
+    labels: Annotated[dict[str, str], Meta(description="node labels, matched by nodeSelector", max_length=64)] = field(
+        default_factory=dict
+    )
+    taints: Annotated[
+        tuple[str, ...], Meta(description="taints of this node, each key=value:Effect", max_length=64)
+    ] = ()
+    sandbox_root: Annotated[str, Meta(description="parent cgroup of all workloads; empty = detect")] = ""
+    cgroups: Annotated[
+        Literal["auto", "v1", "hybrid", "v2", "none"], Meta(description="cgroup layout used to enforce limits")
+    ] = "auto"
+    bridge_subnet: Annotated[
+        Subnet, Meta(description="subnet for workloads on the bridge network; empty = a free /22 of 10.192.0.0/10")
+    ] = ""
+    workload_users: Annotated[
+        Users, Meta(description="host UID range for workloads when the agent runs as root; empty = an unused range")
+    ] = ""
+    stop_workloads_on_exit: Annotated[
+        bool, Meta(description="stop all workloads and the sandboxer when the agent shuts down cleanly")
+    ] = False
+    heartbeat_ms: Annotated[int, Meta(ge=50, le=60_000, description="interval between lease renewals")] = 1000
+    usage_interval_ms: Annotated[int, Meta(ge=50, le=60_000, description="interval between resource usage samples")] = (
+        1000
+    )
+    confirm_timeout_ms: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=600_000,
+            description="switch replica after this long without a confirmed renewal; 0 = a third of the lease",
+        ),
+    ] = 0
+
+    @property
+    def cpu_millicores(self) -> int:
+        """The CPU capacity in millicores; 0 to detect it."""
+        return cpu_millicores(self.cpu) if self.cpu else 0
+
+    @property
+    def memory_bytes(self) -> int:
+        """The memory capacity in bytes; 0 to detect it."""
+        return size_bytes(self.memory) if self.memory else 0
+
+    @property
+    def storage_bytes(self) -> int:
+        """The disk capacity in bytes; 0 to detect it."""
+        return size_bytes(self.storage) if self.storage else 0
+
+
+class RaftSection(_Section, frozen=True):
+    """Raft. Each election timeout is drawn from [T, 2T], where T adapts to network latency."""
+
+    election_timeout_ms: Annotated[int, Meta(ge=50, le=60_000, description="minimum election timeout")] = 150
+    election_timeout_max_ms: Annotated[
+        int, Meta(ge=0, le=600_000, description="limit on the adaptive election timeout; 0 = 8 times the minimum")
+    ] = 0
+    proposal_timeout_ms: Annotated[int, Meta(ge=100, le=600_000, description="timeout for committing a proposal")] = (
+        10_000
+    )
+    read_timeout_ms: Annotated[int, Meta(ge=100, le=600_000, description="timeout for a linearizable read")] = 5_000
+    read_lease_ms: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=60_000,
+            description="leader lease duration: reads within it skip the quorum check, "
+            "and a new leader delays commits until it expires; 0 = off",
+        ),
+    ] = 0
+    max_inflight_messages: Annotated[
+        int, Meta(ge=1, le=1024, description="limit on unacknowledged appends per follower")
+    ] = 8
+    max_inflight_bytes: Annotated[
+        int, Meta(ge=1 << 16, le=1 << 30, description="limit on unacknowledged bytes per follower")
+    ] = 8 << 20
+    max_message_bytes: Annotated[
+        int, Meta(ge=1 << 12, le=4 << 20, description="size limit for the entries in one append")
+    ] = 1 << 20
+    uncommitted_bytes_max: Annotated[
+        int, Meta(ge=1 << 16, le=1 << 32, description="uncommitted log size at which proposals fail with overloaded")
+    ] = 64 << 20
+    log_entries_max: Annotated[
+        int, Meta(ge=64, le=1 << 32, description="log length at which writes fail with log-full")
+    ] = 4_000_000
+    log_bytes_max: Annotated[
+        int, Meta(ge=1 << 20, le=1 << 40, description="log size at which writes fail with log-full")
+    ] = 4 << 30
+    snapshot_log_bytes: Annotated[
+        int, Meta(ge=1 << 12, le=1 << 40, description="take a snapshot after applying this many bytes of log")
+    ] = 64 << 20
+    snapshot_entries: Annotated[
+        int, Meta(ge=16, le=1 << 32, description="take a snapshot after applying this many entries")
+    ] = 50_000
+    snapshot_chunk_bytes: Annotated[
+        int, Meta(ge=1 << 10, le=1 << 20, description="chunk size for snapshot transfers")
+    ] = 256 << 10
+    snapshot_bytes_per_s: Annotated[
+        int, Meta(ge=1 << 16, le=1 << 40, description="total rate limit for outgoing snapshots")
+    ] = 64 << 20
+    snapshot_catchup_entries: Annotated[
+        int, Meta(ge=0, le=1 << 32, description="entries kept after compaction so that slow followers can catch up")
+    ] = 10_000
+    digest_every: Annotated[
+        int,
+        Meta(
+            ge=16, le=1 << 32, description="entries between state consistency checks; set it the same on all replicas"
+        ),
+    ] = 4096
+    segment_bytes: Annotated[int, Meta(ge=1 << 16, le=1 << 30, description="size of one log segment file")] = 64 << 20
+
+
+class LeaseSection(_Section, frozen=True):
+    """Node leases. Use the same values on all replicas; agents learn the duration from the leader."""
+
+    duration_ms: Annotated[
+        int,
+        Meta(ge=300, le=600_000, description="lease duration; on expiry a node stops workloads with the `stop` policy"),
+    ] = 10_000
+    reconnect_allowance_ms: Annotated[
+        int,
+        Meta(ge=0, le=600_000, description="minimum time that a new leader gives nodes to reconnect; 0 = 1.5 leases"),
+    ] = 0
+    drift_ppm: Annotated[
+        int, Meta(ge=0, le=100_000, description="maximum drift between two clocks, in parts per million")
+    ] = 1_000
+    fence_margin_ms: Annotated[
+        int,
+        Meta(
+            ge=0, le=60_000, description="extra time allowed for a node to stop its workloads after its lease expires"
+        ),
+    ] = 500
+
+
+class SecuritySection(_Section, frozen=True):
+    """Credentials. Give each token either directly or as a file, not both."""
+
+    link_token: Annotated[Token, Meta(description="secret that authenticates replicas and agents")] = ""
+    link_token_file: Annotated[str, Meta(description="file with the link token")] = ""
+    api_token: Annotated[Token, Meta(description="bearer token required by the API")] = ""
+    api_token_file: Annotated[str, Meta(description="file with the API token")] = ""
+
+    def __repr__(self) -> str:
+        return "SecuritySection(***)"
+
+
+class TraceSection(_Section, frozen=True):
+    """The event trace of this process."""
+
+    dir: Annotated[str, Meta(description="directory for trace files; empty = off")] = ""
+    heartbeat_sample: Annotated[int, Meta(ge=0, le=1_000_000, description="trace one in N heartbeats; 0 = none")] = 50
+    roll_bytes: Annotated[
+        int, Meta(ge=1 << 12, le=1 << 34, description="size at which trace files rotate; 16 are kept")
+    ] = 64 << 20
+
+
+class HttpSection(_Section, frozen=True):
+    """Limits of the HTTP API."""
+
+    body_bytes_max: Annotated[int, Meta(ge=1 << 10, le=64 << 20, description="maximum request body size")] = 1 << 20
+    header_timeout_ms: Annotated[int, Meta(ge=100, le=600_000, description="timeout for reading request headers")] = (
+        10_000
+    )
+    body_timeout_ms: Annotated[int, Meta(ge=100, le=600_000, description="timeout for reading a request body")] = 10_000
+    connections_max: Annotated[int, Meta(ge=1, le=100_000, description="limit on open connections")] = 1024
+    requests_max: Annotated[int, Meta(ge=1, le=100_000, description="limit on concurrent requests")] = 512
+
+
+class LinksSection(_Section, frozen=True):
+    """Limits of the links between replicas."""
+
+    connections_max: Annotated[
+        int, Meta(ge=4, le=100_000, description="limit on open connections to the link port")
+    ] = 4096
+    requests_max: Annotated[int, Meta(ge=1, le=100_000, description="limit on concurrent requests from peers")] = 256
+    ping_ms: Annotated[int, Meta(ge=50, le=1_000, description="interval between pings")] = 250
+    routes: Annotated[
+        dict[Address, Address],
+        Meta(description="maps a link address to the address to dial instead, such as a proxy", max_length=64),
+    ] = field(default_factory=dict)
+
+
+class LogSection(_Section, frozen=True):
+    """Logging to standard error."""
+
+    level: Annotated[Literal["debug", "info", "warning", "error"], Meta(description="minimum log level")] = "info"
+    format: Annotated[Literal["console", "json"], Meta(description="log format")] = "console"
+
+
+class Config(_Section, frozen=True):
+    """All settings."""
+
+    cluster: ClusterSection = field(default_factory=ClusterSection)
+    replica: ReplicaSection = field(default_factory=ReplicaSection)
+    agent: AgentSection = field(default_factory=AgentSection)
+    raft: RaftSection = field(default_factory=RaftSection)
+    lease: LeaseSection = field(default_factory=LeaseSection)
+    security: SecuritySection = field(default_factory=SecuritySection)
+    trace: TraceSection = field(default_factory=TraceSection)
+    http: HttpSection = field(default_factory=HttpSection)
+    links: LinksSection = field(default_factory=LinksSection)
+    log: LogSection = field(default_factory=LogSection)
+
+
+class Key(Struct, frozen=True):
+    """The metadata of one setting."""
+
+    name: str
+    section: str
+    field: str
+    type: Any
+    default: Any
+    description: str
+
+    @property
+    def environment(self) -> str:
+        """The name of the environment variable that sets it."""
+        return f"SKERRY_{self.section}_{self.field}".upper()
+
+    @property
+    def form(self) -> str:
+        """A description of the expected format, or "" if the type is enough."""
+        return _extra(self.type, "form")
+
+
+def _extra(annotated: Any, name: str) -> str:
+    for meta in reversed(getattr(annotated, "__metadata__", ())):
+        if isinstance(meta, Meta) and meta.extra and name in meta.extra:
+            return str(meta.extra[name])
+    return ""
+
+
+def _description(annotated: Any) -> str:
+    for meta in reversed(getattr(annotated, "__metadata__", ())):
+        if isinstance(meta, Meta) and meta.description:
+            return meta.description
+    return ""
+
+
+def _section_keys(section: str, struct: type[Struct]) -> dict[str, Key]:
+    keys = {}
+    for item in msgspec.structs.fields(struct):
+        default = item.default if item.default is not msgspec.NODEFAULT else item.default_factory()
+        key = Key(f"{section}.{item.name}", section, item.name, item.type, default, _description(item.type))
+        keys[key.name] = key
+    return keys
+
+
+def all_keys() -> dict[str, Key]:
+    """Return all settings by dotted name, in declaration order."""
+    keys: dict[str, Key] = {}
+    for section in msgspec.structs.fields(Config):
+        keys.update(_section_keys(section.name, section.type))
+    return keys

@@ -1,0 +1,1 @@
+"""The HTTP API framework: routing, OpenAPI, problem documents and multiplexed client streams."""

@@ -1,0 +1,66 @@
+"""The system clock, and `Wakeup`, an interruptible sleep.
+
+Only I/O code holds a clock. Decision code receives the time as an argument.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from math import inf
+from typing import Protocol
+
+
+class WallClock(Protocol):
+    """A source of both monotonic time and wall time."""
+
+    def now_ns(self) -> int:
+        """Return monotonic nanoseconds, including time spent suspended."""
+        ...
+
+    def wall_ns(self) -> int:
+        """Return Unix time in nanoseconds; it may jump."""
+        ...
+
+
+class SystemClock:
+    """CLOCK_BOOTTIME for deadlines and CLOCK_REALTIME for timestamps; implements `raft.protocols.Clock`.
+
+    Unlike CLOCK_MONOTONIC, CLOCK_BOOTTIME advances during suspend. Leases and election timeouts must keep running then,
+    because the rest of the cluster does.
+    """
+
+    __slots__ = ()
+
+    def now_ns(self) -> int:
+        """Return nanoseconds since boot, including time spent suspended."""
+        return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+
+    def wall_ns(self) -> int:
+        """Return Unix time in nanoseconds. Safety must never depend on it."""
+        return time.time_ns()
+
+
+_TIMER_SLACK_S = 0.001
+"""uvloop rounds timers to whole milliseconds. A timer that fires early would make the caller spin."""
+
+
+class Wakeup:
+    """An auto-resetting `asyncio.Event` for one waiting task, used to wake a periodic loop early."""
+
+    def __init__(self) -> None:
+        self._event = asyncio.Event()
+
+    def set(self) -> None:
+        """End the current wait, or the next one if no task is waiting."""
+        self._event.set()
+
+    async def wait(self, timeout_s: float = inf) -> bool:
+        """Wait up to `timeout_s` seconds and return whether the event was set."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None if timeout_s == inf else timeout_s and timeout_s + _TIMER_SLACK_S):
+                await self._event.wait()
+        was_set = self._event.is_set()
+        self._event.clear()
+        return was_set

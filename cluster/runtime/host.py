@@ -1,0 +1,123 @@
+"""`Host`: everything a process gets from its machine, such as clock, RNG, threads, disk and network.
+
+Replicas and agents reach the machine only through a `Host`. That lets the simulator run them unchanged on a simulated
+one.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Protocol
+
+from cluster.net.interfaces import Network
+from cluster.net.tcp import AiohttpNetwork
+from cluster.runtime.clock import SystemClock, WallClock
+from cluster.runtime.rng import SystemRng
+from cluster.runtime.version import build_version
+from cluster.telemetry.trace import Tracer, file_tracer, new_incarnation
+from raft.node.workers import SystemThreads
+from raft.protocols import Disk, Rng, Threads
+from raft.storage.disk import RealDisk
+
+GC_FIRST_GENERATION = 5_000
+"""Generation-0 threshold of the garbage collector. Scanning this many objects takes a few milliseconds."""
+
+
+class Host(Protocol):
+    """A machine, as seen by one process."""
+
+    @property
+    def clock(self) -> WallClock:
+        """The machine's clocks."""
+        ...
+
+    @property
+    def rng(self) -> Rng:
+        """The random number generator."""
+        ...
+
+    @property
+    def threads(self) -> Threads:
+        """Threads for blocking work."""
+        ...
+
+    @property
+    def network(self) -> Network:
+        """Access to the network."""
+        ...
+
+    @property
+    def version(self) -> str:
+        """The version of the running Skerry build."""
+        ...
+
+    def disk(self, directory: str) -> Disk:
+        """Open a directory, creating it if needed; raises StoreError."""
+        ...
+
+    def tracer(
+        self, node: str, directory: str, *, roll_bytes: int, heartbeat_sample: int, meta: dict[str, Any]
+    ) -> Tracer:
+        """Create the tracer for a new incarnation of the process `node`.
+
+        Args:
+            directory: Where to write the trace; "" disables tracing.
+            roll_bytes: File size at which a new trace file is started.
+            heartbeat_sample: Trace one in this many heartbeats.
+            meta: Fields of the first event in each file.
+        """
+        ...
+
+    def startup_complete(self) -> None:
+        """Signal that startup is complete and all long-lived objects exist."""
+        ...
+
+
+class SystemHost:
+    """The real machine; implements `Host`.
+
+    Args:
+        routes: Maps a link address to the address to dial instead.
+    """
+
+    def __init__(self, routes: Mapping[str, str] | None = None) -> None:
+        self.clock: WallClock = SystemClock()
+        self.rng: Rng = SystemRng()
+        self.threads: Threads = SystemThreads()
+        self.network: Network = AiohttpNetwork(routes)
+        self.version = build_version()
+
+    def disk(self, directory: str) -> RealDisk:
+        """Open a directory on the local file system."""
+        return RealDisk(Path(directory))
+
+    def tracer(
+        self, node: str, directory: str, *, roll_bytes: int, heartbeat_sample: int, meta: dict[str, Any]
+    ) -> Tracer:
+        """Create a tracer that writes to files."""
+        return file_tracer(
+            node,
+            Path(directory) if directory else None,
+            self.clock,
+            incarnation=new_incarnation(self.rng),
+            roll_bytes=roll_bytes,
+            heartbeat_sample=heartbeat_sample,
+            meta={**meta, "revision": self.version},
+        )
+
+    def startup_complete(self) -> None:
+        """Tune the garbage collector."""
+        tune_gc()
+
+
+def tune_gc() -> None:
+    """Exclude all existing objects from garbage collection, and collect less often.
+
+    Long-lived data created later should be untracked (`gc=False`, bytes, arrays). Otherwise a full collection scans it
+    each time it grows by a quarter.
+    """
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(GC_FIRST_GENERATION, 10, 10)

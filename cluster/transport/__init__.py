@@ -1,0 +1,1 @@
+"""Replica-to-replica transport for Raft messages and RPCs, over one WebSocket per direction."""

@@ -1,0 +1,328 @@
+"""`PeerTransport`, the entry point for replica-to-replica traffic: manages all links and dispatches received items."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Mapping
+
+import structlog
+from msgspec import Struct
+
+from cluster.net.interfaces import Network, UpgradeHandler
+from cluster.runtime.clock import Wakeup
+from cluster.telemetry.trace import Tracer
+from cluster.transport.framing import LINK_PATH, Consensus, Failure, Identity, Item, Ping, Pong, Request, Response
+from cluster.transport.inbound import LIVE_NS, InboundLink, LinkAcceptor
+from cluster.transport.outbound import PING_NS_DEFAULT, LinkContext, PeerLink
+from cluster.transport.rpc import Rpc, not_reached
+from cluster.transport.tracing import counter_of
+from raft.messages import Message
+from raft.protocols import Clock, Rng
+
+SWEEP_S = 1.0
+NON_MEMBER_LINKS_MAX = 16
+"""Cap on the number of links, above which none is opened to a replica that dials us but is not yet a known member."""
+REQUESTS_MAX_DEFAULT = 256
+
+
+class LinkIdentity(Struct, frozen=True):
+    """This replica's identity as presented to peers.
+
+    The callables are evaluated for every handshake, because their values change. See `Identity` for the fields.
+    """
+
+    node: str
+    store_id: str
+    cluster_name: str
+    cluster_id: Callable[[], str]
+    generation: Callable[[], int] = int
+    retired: Callable[[], tuple[str, ...]] = tuple
+    address: str = ""
+    command_version: int = 0
+
+
+class PeerStatus(Struct, frozen=True):
+    """The state of the links to and from one peer. An age or round-trip time of None means never measured."""
+
+    peer: str
+    address: str
+    outgoing: bool
+    incoming: bool
+    why: str
+    proven_age_ms: float | None
+    heard_age_ms: float | None
+    round_trip_ms: float | None
+    sent_bytes: int
+    received_bytes: int
+    sent_messages: int
+    dropped_messages: int
+
+
+class PeerTransport:
+    """Carries Raft messages and RPCs between replicas; implements `raft.protocols.Transport`.
+
+    Each directed pair of replicas has one WebSocket. A replica sends only on links that it dialed, so each direction
+    can fail independently.
+
+    Args:
+        peers: Maps replica IDs to ``host:port``; see `set_peers`.
+        token: The link token that every dialer must present.
+        deliver: Called with (sender, Raft message, sender's store ID). Must not block.
+        serve: Handles an RPC: (sender, method, body) -> body. A SkerryError reaches the caller as a PeerError.
+        on_peer_down: Called when a peer's process appears to have exited: its links are closed and its port refuses
+            connections. It may be called repeatedly, and may be wrong.
+        requests_max: Limit on concurrent incoming RPCs.
+        ping_ns: The interval between pings.
+        sampled_methods: Frequent RPC methods, which are traced by sampling.
+        on_rejected: Called with (peer, code) when a peer rejects our handshake.
+    """
+
+    def __init__(
+        self,
+        *,
+        identity: LinkIdentity,
+        peers: dict[str, str],
+        token: str,
+        tracer: Tracer,
+        clock: Clock,
+        rng: Rng,
+        deliver: Callable[[str, Message, str], None],
+        serve: Callable[[str, str, bytes], Awaitable[bytes]],
+        network: Network,
+        on_peer_down: Callable[[str], None],
+        requests_max: int = REQUESTS_MAX_DEFAULT,
+        ping_ns: int = PING_NS_DEFAULT,
+        sampled_methods: Collection[str] = (),
+        on_rejected: Callable[[str, str], None] = lambda peer, code: None,
+    ) -> None:
+        assert token, "a link token is required"
+        self._identity = identity
+        self._addresses: dict[str, str] = {}
+        self._tracer = tracer
+        self._clock = clock
+        self._network = network
+        self._deliver = deliver
+        self._on_peer_down = on_peer_down
+        self._log = structlog.get_logger("links").bind(node=identity.node)
+        self._context = LinkContext(self._current_identity, token, clock, rng, tracer, self._log, ping_ns, on_rejected)
+        self._links: dict[str, PeerLink] = {}
+        self._rpc = Rpc(
+            tracer, serve, self._links.get, clock=clock, requests_max=requests_max, sampled_methods=frozenset(sampled_methods),
+            log=self._log,
+        )  # fmt: skip
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._group: asyncio.TaskGroup | None = None
+        self._acceptor = LinkAcceptor(
+            identity=self._current_identity,
+            peers=self._addresses,
+            token=token,
+            on_hello=self._on_hello,
+            clock=clock,
+            tracer=tracer,
+            on_item=self._received,
+            on_silent=self._check_peer_down,
+            log=self._log,
+        )
+        self._stopping = Wakeup()
+        self._stopped: asyncio.Event = asyncio.Event()
+        self._running = False
+        self.set_peers(peers)
+
+    def set_peers(self, replicas: Mapping[str, str]) -> None:
+        """Replace the set of peers, given as replica ID to ``host:port``. The local ID is ignored.
+
+        A peer without an address is dialed at the address that it advertises. A removed peer still gets responses while
+        it stays connected.
+        """
+        self._addresses.clear()  # mutate in place: the acceptor holds a reference
+        self._addresses |= {peer: replicas[peer] for peer in sorted(replicas) if peer != self._identity.node}
+        self._drop_non_members()
+        for peer, address in self._addresses.items():
+            if address:
+                self._connect(peer, address)
+
+    def address(self, peer: str) -> str:
+        """Return the address at which a peer is dialed, or "" if unknown."""
+        link = self._links.get(peer)
+        return link.address if link is not None else self._addresses.get(peer, "")
+
+    def send(self, to: str, message: Message) -> None:
+        """Queue a Raft message without blocking. It is dropped if the link is down or the queue is full."""
+        link = self._links.get(to)
+        if link is not None:
+            link.send(message)
+
+    async def request(self, to: str, method: str, body: bytes, *, timeout_s: float) -> bytes:
+        """Send an RPC to a peer and return the response body.
+
+        Raises:
+            PeerNotReached: The request was definitely not sent (outcome ``not-done``).
+            PeerUnreachable: The request was sent but no response arrived (outcome ``unknown``).
+            PeerError: The peer responded with an error.
+        """
+        link = self._links.get(to)
+        if link is None:
+            raise not_reached(to, method, "no such peer")
+        return await self._rpc.request(link, method, body, timeout_s=timeout_s)
+
+    def sockets(self) -> dict[str, UpgradeHandler]:
+        """Return the upgrade handlers that the link port must serve."""
+        return {LINK_PATH: self._acceptor.handle}
+
+    async def run(self) -> None:
+        """Keep links to all peers connected until cancelled or closed."""
+        assert not self._running, "the transport can only run once"
+        self._running = True
+        try:
+            async with self._network.client() as client:
+                self._context.client = client
+                await self._run_links()
+        finally:
+            self._acceptor.close()
+            await self._rpc.close()
+            self._context.client = None
+            self._stopped.set()
+
+    async def close(self) -> None:
+        """Close all links and wait for `run` to return."""
+        self._stopping.set()
+        if self._running:
+            await self._stopped.wait()
+
+    def linked_peers(self) -> list[str]:
+        """Return the sorted IDs of peers with an open outbound link."""
+        return [peer for peer in self._addresses if peer in self._links and self._links[peer].session is not None]
+
+    def command_versions(self) -> dict[str, int]:
+        """Return the command version advertised by each peer that has an inbound link."""
+        versions = {peer: self._acceptor.command_version(peer) for peer in self._addresses}
+        return {peer: version for peer, version in versions.items() if version is not None}
+
+    def responsive_peers(self, within_ns: int) -> list[str]:
+        """Return the sorted IDs of peers that are linked in both directions and sent a pong in the last `within_ns`."""
+        now_ns, found = self._clock.now_ns(), []
+        for peer in self.linked_peers():
+            session, heard_ns = self._links[peer].session, self._acceptor.heard_ns(peer)
+            if (
+                session is not None
+                and now_ns - session.last_pong_ns < within_ns
+                and heard_ns is not None
+                and now_ns - heard_ns < LIVE_NS
+            ):
+                found.append(peer)
+        return found
+
+    def peers_status(self) -> list[PeerStatus]:
+        """Return the status of every peer, sorted by ID."""
+        return [self._peer_status(peer) for peer in self._addresses]
+
+    async def _run_links(self) -> None:
+        async with asyncio.TaskGroup() as self._group:
+            for link in self._links.values():
+                self._start(link)
+            self._acceptor.sweep()
+            while not await self._stopping.wait(SWEEP_S):
+                self._acceptor.sweep()
+                self._drop_non_members()
+            self._group = None
+            for task in self._tasks.values():
+                task.cancel()
+
+    def _connect(self, peer: str, address: str) -> None:
+        """Create the link to `peer`, or update its address."""
+        link = self._links.get(peer)
+        if link is not None:
+            link.set_address(address)
+            return
+        link = self._links[peer] = PeerLink(
+            self._context, peer, address, on_lost=self._rpc.fail_pending, on_absent=self._check_peer_down
+        )
+        if self._group is not None:
+            self._start(link)
+
+    def _start(self, link: PeerLink) -> None:
+        assert self._group is not None, "the transport is not running"
+        name = f"link {self._identity.node}~{link.peer}"
+        self._tasks[link.peer] = self._group.create_task(link.run(), name=name)
+
+    def _drop_non_members(self) -> None:
+        """Drop the links to non-members that are no longer connected to us."""
+        for peer in [peer for peer in self._links if peer not in self._addresses and self._acceptor.count(peer) == 0]:
+            del self._links[peer]
+            task = self._tasks.pop(peer, None)
+            if task is not None:
+                task.cancel()
+                self._rpc.fail_pending(peer, "it is no longer a member")
+
+    def _on_hello(self, peer: str, address: str) -> None:
+        """Dial a connecting peer back at its advertised address, unless its address is already known."""
+        known = bool(self._addresses.get(peer))
+        if address and not known and (peer in self._addresses or len(self._links) < NON_MEMBER_LINKS_MAX):
+            self._connect(peer, address)
+
+    def _received(self, inbound: InboundLink, item: Item, size_bytes: int) -> None:
+        """Dispatch a received item, testing the most frequent types first."""
+        peer = inbound.peer
+        link = self._links.get(peer)
+        if link is None:
+            return  # no link to respond on
+        if isinstance(item, Consensus):
+            if item.counter:
+                link.trace.received(item.message, f"{peer}/{inbound.incarnation}/{item.counter}", size_bytes)
+            self._deliver(peer, item.message, inbound.store_id)
+        elif isinstance(item, Ping):
+            link.send_pong(Pong(item.link, item.number, self._clock.now_ns()))
+        elif isinstance(item, Pong):
+            link.on_pong(item)
+        else:
+            self._received_call(link, inbound, item, size_bytes)
+
+    def _received_call(
+        self, link: PeerLink, inbound: InboundLink, call: Request | Response | Failure, size_bytes: int
+    ) -> None:
+        if counter := counter_of(call):
+            link.trace.received_call(call, f"{inbound.peer}/{inbound.incarnation}/{counter}", size_bytes)
+        if isinstance(call, Request):
+            self._rpc.serve(inbound.peer, call)
+        else:
+            self._rpc.on_response(inbound.peer, call)
+
+    def _check_peer_down(self, peer: str) -> None:
+        """Report a peer as down if both directions are closed and its port refuses connections."""
+        link = self._links.get(peer)
+        if link is not None and link.absent and not self._acceptor.count(peer):
+            self._on_peer_down(peer)
+
+    def _current_identity(self) -> Identity:
+        me = self._identity
+        return Identity(
+            node=me.node,
+            store_id=me.store_id,
+            incarnation=self._tracer.incarnation,
+            cluster_name=me.cluster_name,
+            cluster_id=me.cluster_id(),
+            generation=me.generation(),
+            retired=me.retired(),
+            address=me.address,
+            command_version=me.command_version,
+        )
+
+    def _peer_status(self, peer: str) -> PeerStatus:
+        link, now_ns = self._links.get(peer), self._clock.now_ns()
+        session = link.session if link is not None else None
+        heard_ns = self._acceptor.heard_ns(peer)
+        heard_age_ns = None if heard_ns is None else now_ns - heard_ns
+        return PeerStatus(
+            peer=peer,
+            address=self._addresses[peer],
+            outgoing=session is not None,
+            incoming=heard_age_ns is not None and heard_age_ns < LIVE_NS,
+            why=link.down_reason if link is not None else "not running",
+            proven_age_ms=(now_ns - session.last_pong_ns) / 1e6 if session is not None else None,
+            heard_age_ms=None if heard_age_ns is None else heard_age_ns / 1e6,
+            round_trip_ms=link.rtt_ns / 1e6 if link is not None and link.rtt_ns else None,
+            sent_bytes=link.sent_bytes if link is not None else 0,
+            received_bytes=self._acceptor.received_bytes(peer),
+            sent_messages=link.sent_messages if link is not None else 0,
+            dropped_messages=link.trace.dropped if link is not None else 0,
+        )

@@ -1,0 +1,1 @@
+"""The Raft protocol as a pure state machine: events in, effects out, with no I/O."""

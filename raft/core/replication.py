@@ -1,0 +1,371 @@
+"""The leader's side of log replication: proposals, heartbeats, the commit rule and check-quorum.
+
+See §5.3, §5.4.2 and dissertation §10.2.
+
+Invariants:
+- Leader Append-Only: a leader never overwrites its own entries.
+- An entry commits only when it, or a later entry, is from the leader's term and durable on a majority (Figure 8).
+- Every acknowledgement triggers sending whatever the follower's window then allows.
+"""
+
+from __future__ import annotations
+
+from raft.core.events import Apply, Committed, Proposal, ProposalAppended, ProposalRefused, Role
+from raft.core.log import entry_bytes
+from raft.core.progress import Progress, ProgressState, track_members
+from raft.core.quorum import jointly_agreed
+from raft.core.snapshots import SnapshotSender
+from raft.core.state import NEVER_NS, State
+from raft.messages import (
+    COMMAND,
+    CONFIGURATION,
+    NO_REPLY,
+    NOOP,
+    Append,
+    AppendReply,
+    Configuration,
+    Entry,
+    SnapshotReply,
+    encode_configuration,
+)
+
+APPLY_ENTRIES_MAX = 1024
+"""Maximum entries per `Apply`, so that applying a long backlog can be interleaved with other work."""
+
+
+class Replication:
+    """Append entries, replicate them to followers and advance the commit index."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self.snapshot_sender = SnapshotSender(state)
+        config = state.config
+        self._messages_max = config.max_inflight_messages
+        self._bytes_max = config.max_inflight_bytes
+        # kept for no-ops, which a new leader needs to commit
+        self._entries_reserved = min(1024, config.log_entries_max // 8)
+        self._bytes_reserved = min(1 << 20, config.log_bytes_max // 8)
+        self.sequence = 0
+        self._cached: tuple[tuple[int, int, int, int, int, int], Append] | None = None
+        self.heartbeat_deadline_ns = NEVER_NS
+        self.commit_deadline_ns = NEVER_NS
+        self._check_quorum_deadline_ns = NEVER_NS
+
+    @property
+    def deadline_ns(self) -> int:
+        """The leader's next deadline: heartbeat, commit, check-quorum, snapshot chunk or disk timeout."""
+        state = self._state
+        return min(
+            self.heartbeat_deadline_ns,
+            self.commit_deadline_ns,
+            self._check_quorum_deadline_ns,
+            self.snapshot_sender.deadline_ns,
+            NEVER_NS if state.is_sole_voter else state.disk_deadline_ns(),
+            state.commits_from_ns if state.commits_from_ns > state.now_ns else NEVER_NS,
+        )
+
+    def start(self) -> None:
+        """Start the term with a no-op, because only a current-term entry can commit earlier ones (§5.4.2, §8)."""
+        state = self._state
+        next_index = state.log.last_index + 1
+        state.progress = track_members({}, self._followers(), next_index, state.now_ns)
+        self.sequence = 0
+        self.commit_deadline_ns = NEVER_NS
+        state.append((Entry(state.term, next_index, NOOP, b""),))
+        self._check_quorum_deadline_ns = self._quorum_deadline_ns()
+        self.heartbeat()
+
+    def append_noop(self) -> None:
+        """Append and replicate a no-op entry."""
+        state = self._state
+        state.append((Entry(state.term, state.log.last_index + 1, NOOP, b""),))
+        self.broadcast_append()
+
+    def reconfigure(self, configuration: Configuration) -> None:
+        """Append and replicate a configuration, which takes effect at once (§6).
+
+        Removed replicas also receive the entry and its commit, so that they learn of their removal and do not campaign.
+        A replica that is added back before then gets a fresh `Progress`.
+        """
+        state = self._state
+        index = state.log.last_index + 1
+        state.append((Entry(state.term, index, CONFIGURATION, encode_configuration(configuration)),))
+        leaving = {peer: one for peer, one in state.progress.items() if peer not in state.members}
+        for progress in leaving.values():
+            progress.removed_index = progress.removed_index or index
+        staying = {peer: one for peer, one in state.progress.items() if not one.removed_index}
+        state.progress = {**track_members(staying, self._followers(), index, state.now_ns), **leaving}
+        self._check_quorum_deadline_ns = self._quorum_deadline_ns()
+        self.broadcast_append()
+
+    def _followers(self) -> dict[str, str]:
+        return {peer: self._state.members[peer] for peer in self._state.peers}
+
+    def _drop_removed(self) -> None:
+        """Stop replicating to removed followers that have been told of their removal, are lagging or are silent."""
+        state = self._state
+        since_ns = state.now_ns - state.timeout_ns
+        state.progress = {
+            peer: one
+            for peer, one in state.progress.items()
+            if not one.removed_index
+            or (
+                one.commit_sent < one.removed_index
+                and one.state is ProgressState.REPLICATE
+                and one.heard_ns >= since_ns
+            )
+        }
+
+    # -- proposals -----------------------------------------------------------------------------
+
+    def propose(self, proposals: tuple[Proposal, ...], rejection_code: str = "") -> None:
+        """Append and replicate a batch of commands, rejecting those that exceed the size limits.
+
+        If `rejection_code` is set, the whole batch is rejected with that code.
+        """
+        state = self._state
+        if not state.is_leader or rejection_code:
+            self._reject(proposals, rejection_code if state.is_leader else "not-leader")
+            return
+        accepted, code = self._fit_to_limits(proposals)
+        if accepted:
+            term, first = state.term, state.log.last_index + 1
+            state.append(
+                [Entry(term, index, COMMAND, p.data) for index, p in enumerate(accepted, first)], commands=True
+            )
+            state.effects += [ProposalAppended(p.id, term, index) for index, p in enumerate(accepted, first)]
+            self.broadcast_append()
+        if code:
+            self._reject(proposals[len(accepted) :], code)
+
+    def _fit_to_limits(self, proposals: tuple[Proposal, ...]) -> tuple[tuple[Proposal, ...], str]:
+        """Return the longest prefix of the batch that fits the limits, and the error code for the rest.
+
+        Uncommitted bytes include entries inherited from earlier terms. If nothing is uncommitted, one proposal may
+        exceed the limit on uncommitted bytes.
+        """
+        config, log, commit_index = self._state.config, self._state.log, self._state.commit_index
+        uncommitted = log.bytes_between(commit_index, log.last_index)
+        uncommitted_free = config.uncommitted_bytes_max - uncommitted
+        log_free = config.log_bytes_max - self._bytes_reserved - log.size_bytes
+        entries_free = config.log_entries_max - self._entries_reserved - len(log)
+        batch_bytes = entry_bytes(0) * len(proposals) + sum([len(p.data) for p in proposals])
+        if batch_bytes <= uncommitted_free and batch_bytes <= log_free and len(proposals) <= entries_free:
+            return proposals, ""
+        taken = 0
+        for count, proposal in enumerate(proposals):
+            taken += entry_bytes(len(proposal.data))
+            if count >= entries_free or taken > log_free:
+                return proposals[:count], "log-full"
+            if taken > uncommitted_free and (uncommitted or count):
+                return proposals[:count], "overloaded"
+        return proposals, ""
+
+    def _reject(self, proposals: tuple[Proposal, ...], code: str) -> None:
+        leader = self._state.leader
+        self._state.effects += [ProposalRefused(proposal.id, code, leader) for proposal in proposals]
+
+    # -- sending -------------------------------------------------------------------------------
+
+    def heartbeat(self) -> None:
+        """Send each follower its pending entries, or else an empty Append.
+
+        The empty Append's `prev_index` is the last entry sent. A follower that missed entries rejects it, so no
+        retransmission timer is needed.
+        """
+        state = self._state
+        self.heartbeat_deadline_ns = state.now_ns + self._heartbeat_interval_ns()
+        self._drop_removed()
+        for peer, progress in state.progress.items():
+            progress.probed_again = False
+            if not self._send_pending(peer, progress):
+                self._send_heartbeat(peer, progress)
+            if progress.snapshot is not None:
+                self.snapshot_sender.on_heartbeat(peer, progress)
+
+    def heartbeat_by(self, deadline_ns: int) -> None:
+        """Schedule the next heartbeat no later than `deadline_ns`."""
+        self.heartbeat_deadline_ns = min(self.heartbeat_deadline_ns, deadline_ns)
+
+    def _heartbeat_interval_ns(self) -> int:
+        """Return the heartbeat interval: a quarter of the shortest election timeout of the leader and followers."""
+        state = self._state
+        if state.config.heartbeat_ns:
+            return state.config.heartbeat_ns
+        reported = [progress.timeout_ns for progress in state.progress.values() if progress.timeout_ns]
+        return max(state.config.election_timeout_ns // 4, min([state.timeout_ns, *reported]) // 4)
+
+    def begin_round(self) -> int:
+        """Send a heartbeat as a new quorum round, and return its sequence number (dissertation §6.4)."""
+        self.sequence += 1
+        self.heartbeat()
+        return self.sequence
+
+    def announce_commit(self) -> None:
+        """Send the commit index to followers that have not received it in another message. They do not reply."""
+        self.commit_deadline_ns = NEVER_NS
+        commit_index = self._state.commit_index
+        for peer, progress in self._state.progress.items():
+            if progress.commit_sent < min(commit_index, progress.match):
+                self._send_heartbeat(peer, progress, expect_reply=False)
+
+    def broadcast_append(self) -> None:
+        """Send every follower as many entries as its window allows."""
+        for peer, progress in self._state.progress.items():
+            self._send_pending(peer, progress)
+
+    def _send_pending(self, peer: str, progress: Progress) -> bool:
+        """Send entries while the window is open, and return whether any were sent."""
+        log, config = self._state.log, self._state.config
+        if progress.next <= log.base_index and progress.state is not ProgressState.SNAPSHOT:
+            self.snapshot_sender.begin(peer, progress)
+        sent = False
+        while progress.next <= log.last_index and progress.may_send(self._messages_max, self._bytes_max):
+            after = progress.next - 1
+            last = log.last_fitting_index(after, 0 if progress.probed_again else config.max_message_bytes)
+            self._send_entries(peer, progress, last)
+            progress.sent(last, log.bytes_between(after, last))
+            sent = True
+        return sent
+
+    def _send_heartbeat(self, peer: str, progress: Progress, *, expect_reply: bool = True) -> None:
+        """Send an empty Append. `prev_index` is at least the log's base, because earlier terms are unknown."""
+        prev = max(progress.next - 1, self._state.log.base_index)
+        self._send_append(peer, progress, prev, 0, self.sequence if expect_reply else NO_REPLY)
+
+    def _send_entries(self, peer: str, progress: Progress, last: int) -> None:
+        """Send entries from `next` to `last`."""
+        self._send_append(peer, progress, progress.next - 1, last, self.sequence)
+
+    def _send_append(self, peer: str, progress: Progress, prev: int, last: int, sequence: int) -> None:
+        state = self._state
+        # a follower commits only what the message covers
+        progress.commit_sent = min(state.commit_index, max(prev, last))
+        sent_ns = 0 if last > prev else state.stamp_ns
+        key = (state.term, prev, last, state.commit_index, sequence, sent_ns)
+        cached = self._cached
+        if cached is None or cached[0] != key:  # up-to-date followers share one message, encoded once
+            entries = state.log.slice(prev + 1, last) if last > prev else ()
+            prev_term = state.log.term_at(prev)
+            message = Append(state.term, prev, prev_term, state.commit_index, sequence, entries, sent_ns)
+            cached = self._cached = (key, message)
+        state.send(peer, cached[1])
+
+    # -- replies --
+
+    def on_reply(self, sender: str, reply: AppendReply) -> None:
+        """Handle an acknowledgement or rejection. Duplicate and reordered replies are harmless."""
+        state = self._state
+        if not state.is_leader or reply.term != state.term:
+            return
+        progress = state.progress[sender]
+        if progress.state is ProgressState.SNAPSHOT:
+            self.snapshot_sender.on_contact(sender, progress)
+        progress.heard_ns = state.now_ns
+        if reply.sent_ns:
+            self._record_timing(sender, progress, reply)
+        progress.sequence_acked = max(progress.sequence_acked, min(reply.sequence, self.sequence))
+        if reply.accepted:
+            match = min(reply.match_index, state.log.last_index)
+            useful = progress.state is not ProgressState.SNAPSHOT or match >= state.log.base_index
+            if useful and progress.acknowledged(match) and match > state.commit_index:
+                self.advance_commit()
+        elif not progress.is_stale_rejection(reply.match_index):
+            progress.become_probe(self._next_probe_index(reply), reply.match_index)
+        self._send_pending(sender, progress)
+
+    def _record_timing(self, sender: str, progress: Progress, reply: AppendReply) -> None:
+        """Record the timing fields of a heartbeat reply. Only voters' round trips affect the election timeout."""
+        state = self._state
+        progress.timeout_ns, progress.write_ns = reply.timeout_ns, reply.write_ns
+        configuration = state.configuration
+        if configuration is not None and configuration.voters.get(sender) == progress.store:
+            state.observe_reply(sender, reply.sent_ns)
+
+    def on_snapshot_reply(self, sender: str, reply: SnapshotReply) -> None:
+        """Handle a follower's report of how much of a snapshot it has."""
+        state = self._state
+        if not state.is_leader or reply.term != state.term:
+            return
+        progress = state.progress.get(sender)
+        if progress is None:
+            return
+        progress.heard_ns = state.now_ns
+        self.snapshot_sender.on_reply(sender, progress, reply)
+
+    def _next_probe_index(self, reply: AppendReply) -> int:
+        """Return the next index to probe, skipping a whole term at a time (§5.3).
+
+        If the leader has entries of the conflicting term, the logs may match up to the last of them. Otherwise they can
+        match only before the follower's first entry of that term.
+        """
+        if reply.hint_term == 0:
+            return reply.hint_index
+        ours = self._state.log.last_index_of_term(reply.hint_term, reply.match_index)
+        return ours + 1 if ours else reply.hint_index
+
+    # -- commit --------------------------------------------------------------------------------
+
+    def advance_commit(self) -> None:
+        """Commit the highest current-term entry that is durable on a majority (§5.3, §5.4.2).
+
+        The leader's own copy counts only once it is on disk. Entries of earlier terms are never committed by counting
+        replicas, because a later leader may still overwrite them (Figure 8).
+        """
+        state = self._state
+        match_indexes = {progress.store: progress.match for progress in state.progress.values()}
+        match_indexes[state.config.store_id] = state.unstable.index
+        index = jointly_agreed(state.halves, match_indexes)
+        if (
+            index <= state.commit_index
+            or state.log.term_at(index) != state.term
+            or state.now_ns < state.commits_from_ns
+        ):
+            return
+        commit(state, index)
+        if state.progress:
+            self.commit_deadline_ns = min(
+                self.commit_deadline_ns, state.now_ns + state.config.heartbeat_interval_ns // 16
+            )
+
+    # -- stepping down --
+
+    def _quorum_deadline_ns(self) -> int:
+        """Return when the leader must step down unless a majority replies first (dissertation §6.2)."""
+        state = self._state
+        if not state.progress:
+            return NEVER_NS
+        heard = {progress.store: progress.heard_ns for progress in state.progress.values()}
+        heard[state.config.store_id] = state.now_ns
+        return jointly_agreed(state.halves, heard) + state.timeout_ns
+
+    def check_quorum(self) -> None:
+        """Step down if no majority has replied within the election timeout (dissertation §6.2).
+
+        A leader that cannot commit must not keep its followers from electing another.
+        """
+        state = self._state
+        self._check_quorum_deadline_ns = self._quorum_deadline_ns()
+        if state.now_ns >= self._check_quorum_deadline_ns:
+            state.become(Role.FOLLOWER, None, "no majority answered within the election timeout (check-quorum)")
+
+    def check_disk(self) -> None:
+        """Step down if a local write has hung for an election timeout. Runs before the event is handled.
+
+        Such a leader must stop sending heartbeats and confirming reads, so that it renews no election timer or node
+        lease. A sole voter stays leader, because no replica could replace it.
+        """
+        state = self._state
+        if not state.is_sole_voter and state.disk_is_hung():
+            state.become(Role.FOLLOWER, None, "its own write hangs longer than the election timeout")
+
+
+def commit(state: State, index: int) -> None:
+    """Advance the commit index and emit the newly committed entries in order."""
+    assert index <= state.log.last_index, "a commit index beyond the log"
+    first = state.commit_index + 1
+    assert first <= index, "a commit index that does not rise"
+    state.commit_index = index
+    state.effects.append(Committed(state.term, first, index, state.log.sample_hashes(first, index)))
+    for start in range(first, index + 1, APPLY_ENTRIES_MAX):
+        state.effects.append(Apply(state.log.slice(start, min(index, start + APPLY_ENTRIES_MAX - 1))))

@@ -1,0 +1,1 @@
+"""Run the Raft core: the asyncio driver, background threads, the state machine and telemetry."""

@@ -1,0 +1,480 @@
+"""Run a Raft node on asyncio. `Driver` is the public entry point for proposals, reads and membership changes.
+
+The driver adds timers, futures and background threads to `RawNode`. Events are processed while a write is in flight,
+and new entries are batched into the next write. A failed write, or an exception from the core or the state machine, is
+raised from `run` and never retried.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from raft.core.confchange import Change
+from raft.core.core import Core, CoreConfig
+from raft.core.events import Proposal, RoleChanged
+from raft.core.progress import ProgressState
+from raft.errors import SkerryError, StoreError
+from raft.messages import Message, Snapshot
+from raft.node.pending import (
+    Outcome,
+    Waiter,
+    no_quorum_error,
+    not_running_error,
+    outcome_unknown_error,
+    snapshot_late_error,
+)
+from raft.node.raw_node import RawNode
+from raft.node.telemetry import ConsistencyStatus, Counters, DriverStatus, status_of
+from raft.node.workers import Job, JobQueue, JobThread, LogWriter, SegmentPreallocator, SystemThreads, WriteResult
+from raft.protocols import Clock, File, Observer, Rng, StateMachine, Threads, Transport
+from raft.storage.log_store import LogStore
+
+_DELAY_MAX_S = 3600.0
+
+
+class TimerHandle(Protocol):
+    """A pending timer."""
+
+    def cancel(self) -> None:
+        """Cancel the timer."""
+        ...
+
+
+class DeadlineTimer:
+    """A timer that calls `callback` at or after the earliest deadline that was set.
+
+    Moving the deadline later does not reset the underlying timer. It fires early, and `callback` sets the next
+    deadline. This makes frequent moves, such as one per heartbeat, cost a single comparison.
+
+    Args:
+        call_later: Starts a timer, given a delay in seconds and a function.
+        callback: Called after the timer has been cleared.
+    """
+
+    def __init__(
+        self, clock: Clock, call_later: Callable[[float, Callable[[], None]], TimerHandle], callback: Callable[[], None]
+    ) -> None:
+        self._clock = clock
+        self._call_later = call_later
+        self._callback = callback
+        self._handle: TimerHandle | None = None
+        self.deadline_ns = 0
+
+    def fire_by(self, deadline_ns: int) -> None:
+        """Make the timer fire no later than `deadline_ns`."""
+        if self._handle is not None:
+            if self.deadline_ns <= deadline_ns:
+                return
+            self._handle.cancel()
+        self.deadline_ns = deadline_ns
+        delay_s = min(max(0.0, (deadline_ns - self._clock.now_ns()) / 1e9), _DELAY_MAX_S)
+        self._handle = self._call_later(delay_s, self._fire)
+
+    def cancel(self) -> None:
+        """Clear the timer."""
+        if self._handle is not None:
+            self._handle.cancel()
+            self._handle = None
+
+    def _fire(self) -> None:
+        self._handle = None
+        self._callback()
+
+
+_PREALLOCATE_S = 1.0
+_REPORT_S = 5.0
+_STOP_S = 10.0
+_TIMER_SLACK_S = 0.001
+"""Added to timer delays. uvloop rounds to milliseconds, and a timer that fires early would be rearmed in a loop."""
+TRANSFER_S_MAX = 120.0
+"""A call deadline longer than any election timeout. The core times a transfer out before this."""
+
+
+class Driver:
+    """A running Raft replica.
+
+    Args:
+        config: Settings for the core.
+        store: This replica's open log store.
+        transport: Sends messages to peers.
+        clock, rng, observer: See `raft.protocols`.
+        machine: The state machine that committed entries are applied to.
+        threads: Runs blocking disk work. Defaults to operating system threads.
+        admit: Validates or transforms each proposal before it is queued, and may raise SkerryError.
+    """
+
+    def __init__(
+        self,
+        *,
+        config: CoreConfig,
+        store: LogStore,
+        transport: Transport,
+        clock: Clock,
+        rng: Rng,
+        machine: StateMachine,
+        observer: Observer,
+        threads: Threads | None = None,
+        admit: Callable[[bytes], bytes] = bytes,
+    ) -> None:
+        self._node = RawNode(
+            config=config,
+            store=store,
+            transport=transport,
+            clock=clock,
+            rng=rng,
+            machine=machine,
+            observer=observer,
+        )
+        self._admit = admit
+        self._store = store
+        self._clock = clock
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._stopped: asyncio.Future[None] | None = None
+        self._turn_due = False
+        self._tick = DeadlineTimer(clock, self._call_later, lambda: self._run_guarded(self._node.tick))
+        self._expiry = DeadlineTimer(clock, self._call_later, self._on_expiry)
+        threads = threads or SystemThreads()
+        self._threads_ended = asyncio.Semaphore(0)
+        self._closed = asyncio.Event()
+        self._writer = LogWriter(store, clock, threads, self._from_writer, self._from_thread_end)
+        self._preallocator = SegmentPreallocator(store, threads, self._from_preallocator, self._from_thread_end)
+        self._job_threads = {
+            name: JobThread(name, clock, threads, self._from_job_thread, self._from_thread_end) for name in JobQueue
+        }
+
+    # -- public interface --
+
+    @property
+    def core(self) -> Core:
+        """The core. Do not step or modify it."""
+        return self._node.core
+
+    @property
+    def counters(self) -> Counters:
+        """Counters for metrics."""
+        return self._node.counters
+
+    @property
+    def on_role(self) -> list[Callable[[RoleChanged], None]]:
+        """Callbacks run on the event loop after each `RoleChanged`. Append to subscribe."""
+        return self._node.on_role
+
+    @property
+    def on_members(self) -> list[Callable[[], None]]:
+        """Callbacks run on the event loop when a new configuration takes effect. Append to subscribe."""
+        return self._node.on_members
+
+    @property
+    def on_consistency(self) -> list[Callable[[], None]]:
+        """Callbacks run on the event loop when `consistency` changes. Append to subscribe."""
+        return self._node.digester.on_consistency
+
+    @property
+    def consistency(self) -> ConsistencyStatus:
+        """The result of comparing this replica's state digest with the others'."""
+        return self._node.digester.consistency
+
+    @property
+    def leader(self) -> str | None:
+        """The leader as far as this replica knows."""
+        return self._node.core.leader
+
+    @property
+    def applied_index(self) -> int:
+        """Index of the last entry the state machine has applied."""
+        return self._node.applier.index
+
+    @property
+    def replicating_followers(self) -> list[str]:
+        """On a leader, the sorted ids of the followers in the REPLICATE state."""
+        return [
+            peer
+            for peer, progress in sorted(self._node.core.progress.items())
+            if progress.state is ProgressState.REPLICATE
+        ]
+
+    def status(self) -> DriverStatus:
+        """Return this replica's status, including follower progress if it is the leader."""
+        return status_of(self._node.core, self._node.applier.index, disk_full=self._store.full)
+
+    def receive(self, sender: str, message: Message, store: str) -> None:
+        """Queue a peer's message, or drop it if the inbox is full. `store` comes from the peer's handshake."""
+        self._node.queue_message(sender, store, message)
+        self._wake()
+
+    def peer_gone(self, peer: str) -> None:
+        """Report that `peer` appears to have exited: its connection closed and reconnecting is refused."""
+        self._run_guarded(self._node.peer_gone, peer)
+
+    async def propose(self, data: bytes, *, timeout_s: float) -> Outcome:
+        """Commit and apply a command. Proposals made in the same loop iteration are batched.
+
+        Raises:
+            NotLeader, Overloaded, LogFull, DiskFull, ProposalDropped: The command was not applied.
+            OutcomeUnknown: The command may still be applied.
+        """
+        data = self._admit(data)
+        self._node.check_proposal(data)
+        waiter = self._future()
+        self._node.queue_proposal(Proposal(self._register_call(waiter, timeout_s, outcome_unknown_error), data))
+        self._wake()
+        outcome: Outcome = await waiter
+        return outcome
+
+    async def read_index(self, *, timeout_s: float, wait_s: float = 0.0) -> int:
+        """Confirm leadership with a new quorum round, and return the read index once it is applied.
+
+        Args:
+            wait_s: How long the round may be delayed to share it with other reads or the next heartbeat.
+
+        Raises:
+            NotLeader, NoQuorum: This replica cannot serve the read now.
+        """
+        waiter = self._future()
+        self._submit_read(waiter, timeout_s=timeout_s, wait_s=wait_s)
+        index: int = await waiter
+        return index
+
+    async def linearizable_read(self, *, timeout_s: float) -> int:
+        """Return a linearizable read index once it is applied. Works on any replica and uses leases if enabled.
+
+        Raises:
+            NotLeader, NoQuorum: This replica cannot serve the read now.
+        """
+        waiter = self._future()
+        self._submit_read(waiter, timeout_s=timeout_s, anywhere=True)
+        index: int = await waiter
+        return index
+
+    def _submit_read(self, waiter: Waiter, *, timeout_s: float, anywhere: bool = False, wait_s: float = 0.0) -> None:
+        call_id = self._register_call(waiter, timeout_s, no_quorum_error)
+        self._node.queue_read(call_id, anywhere=anywhere, wait_ns=int(wait_s * 1e9))
+        self._wake()
+
+    async def transfer_leadership(self, to: str | None = None) -> str:
+        """Transfer leadership to voter `to`, or to the first voter that is ready, and return the new leader.
+
+        This takes at most one election timeout. Proposals fail with `not-leader` meanwhile.
+
+        Raises:
+            NotLeader: This replica is not the leader.
+            NoSuccessor: No voter took over.
+        """
+        waiter = self._future()
+        self._run_guarded(
+            self._node.transfer_leadership, self._register_call(waiter, TRANSFER_S_MAX, no_quorum_error), to
+        )
+        leader: str = await waiter
+        return leader
+
+    async def change_members(self, change: Change, *, timeout_s: float) -> int:
+        """Change the cluster's membership and return the index of the resulting configuration.
+
+        Raises:
+            NotLeader, MembershipRefused: The change was not started.
+            OutcomeUnknown: The change did not finish in time, but still may.
+        """
+        waiter = self._future()
+        self._run_guarded(
+            self._node.change_members, self._register_call(waiter, timeout_s, outcome_unknown_error), change
+        )
+        index: int = await waiter
+        return index
+
+    async def snapshot(self, index: int, *, timeout_s: float) -> tuple[Snapshot, File]:
+        """Return a durable snapshot that covers the applied `index`, and its open file, which the caller closes.
+
+        Raises:
+            SnapshotLate: No snapshot was written in time.
+        """
+        waiter = self._future()
+        self._run_guarded(
+            self._node.request_snapshot, self._register_call(waiter, timeout_s, snapshot_late_error), index
+        )
+        snapshot: Snapshot = await waiter
+        return snapshot, self._store.snapshots.open_file(snapshot)
+
+    async def wait_applied(self, index: int, *, timeout_s: float) -> None:
+        """Return once `index` is applied here; raises NoQuorum when that takes too long."""
+        if index <= self._node.digester.usable_index:
+            return
+        waiter = self._future()
+        self._node.calls.wait_applied(self._register_call(waiter, timeout_s, no_quorum_error), index)
+        await waiter
+
+    async def run(self) -> None:
+        """Drive until `stop`.
+
+        Raises:
+            StoreError: a write failed; the process must end.
+            Exception: core or state machine failed; the process must end.
+        """
+        self._loop = asyncio.get_running_loop()
+        self._stopped = self._loop.create_future()
+        self._writer.start()
+        self._preallocator.start()
+        for job_thread in self._job_threads.values():
+            job_thread.start()
+        self._node.tracer.recovered()
+        tasks = [self._every(_REPORT_S, self._report_disk), self._every(_PREALLOCATE_S, self._preallocate)]
+        periodic = [self._loop.create_task(task) for task in tasks]
+        try:
+            self._preallocate()
+            self._run_guarded(self._turn)
+            await self._stopped
+        finally:
+            for task in periodic:
+                task.cancel()
+            await self._close()
+
+    async def stop(self) -> None:
+        """Stop `run` after the write in flight and close the store. Pending calls fail."""
+        if self._stopped is None:
+            self._store.close()
+            return
+        if not self._stopped.done():
+            self._stopped.set_result(None)
+        await asyncio.wait_for(self._closed.wait(), 2 * _STOP_S)
+
+    # -- turns -----------------------------------------------------------------------------------
+
+    def _future(self) -> asyncio.Future[Any]:
+        if self._loop is None:
+            raise not_running_error()
+        return self._loop.create_future()
+
+    def _register_call(self, waiter: Waiter, timeout_s: float, timeout_error: Callable[[], SkerryError]) -> int:
+        if self._loop is None or self._stopped is None or self._stopped.done():
+            raise not_running_error()
+        deadline_ns = self._clock.now_ns() + int(timeout_s * 1e9)
+        call_id = self._node.calls.add(waiter, deadline_ns, timeout_error)
+        self._expiry.fire_by(deadline_ns)
+        return call_id
+
+    def _wake(self) -> None:
+        """Schedule a turn, unless one is already scheduled."""
+        if not self._turn_due and self._loop is not None:
+            self._turn_due = True
+            self._loop.call_soon(self._run_guarded, self._turn)
+
+    def _turn(self) -> None:
+        self._turn_due = False
+        self._node.turn()
+
+    def _run_guarded(self, work: Callable[..., None], *arguments: Any) -> None:
+        """Run `work`, then submit writes and jobs, apply entries and rearm the timer. Any error stops the driver."""
+        if self._stopped is None or self._stopped.done():
+            return
+        node, now_ns = self._node, self._clock.now_ns
+        started_ns = now_ns()
+        try:
+            work(*arguments)
+            self._submit_write()
+            if not self._turn_due and node.apply_committed(started_ns):  # otherwise the scheduled turn applies
+                self._submit_write()
+            for job in node.jobs():
+                self._job_threads[job.queue].submit(job)
+        except Exception as error:
+            self._fail(error)
+            return
+        if not self._turn_due and node.has_work:
+            self._wake()
+        self._tick.fire_by(node.deadline_ns)
+        node.counters.turns.observe(now_ns() - started_ns)
+
+    def _submit_write(self) -> None:
+        """Submit the pending write batch, if any, so that the disk works while entries are applied."""
+        batch = self._node.next_batch()
+        if batch is not None:
+            self._writer.submit(batch)
+
+    # -- threads ---------------------------------------------------------------------------------
+
+    def _on_written(self, written: WriteResult) -> None:
+        self._node.on_written(written)
+        if not self._store.full:
+            self._preallocate()
+
+    def _preallocate(self) -> None:
+        if self._store.needs_spare:
+            self._preallocator.request()
+
+    def _from_writer(self, written: WriteResult) -> None:
+        """Pass a write result from the writer thread to the event loop."""
+        self._from_thread(self._run_guarded, self._on_written, written)
+
+    def _from_preallocator(self, error: BaseException | None) -> None:
+        if error is not None:
+            self._from_thread(self._fail, error)
+
+    def _from_job_thread(self, job: Job) -> None:
+        """Pass a finished job from its thread to the event loop."""
+        self._from_thread(self._run_guarded, self._node.job_done, job)
+
+    def _from_thread_end(self) -> None:
+        self._from_thread(self._threads_ended.release)
+
+    def _from_thread(self, work: Callable[..., None], *arguments: Any) -> None:
+        assert self._loop is not None, "threads run only while the driver does"
+        try:
+            self._loop.call_soon_threadsafe(work, *arguments)
+        except RuntimeError:  # the loop closed while the disk was busy, so the result is not needed
+            return
+
+    # -- time ------------------------------------------------------------------------------------
+
+    def _call_later(self, delay_s: float, work: Callable[[], None]) -> asyncio.TimerHandle:
+        assert self._loop is not None, "timers are set while the driver runs"
+        return self._loop.call_later(delay_s and delay_s + _TIMER_SLACK_S, work)
+
+    def _on_expiry(self) -> None:
+        calls = self._node.calls
+        calls.expire(self._clock.now_ns())
+        deadline_ns = calls.next_deadline_ns()
+        if deadline_ns is not None:
+            self._expiry.fire_by(deadline_ns)
+
+    async def _every(self, period_s: float, work: Callable[[], None]) -> None:
+        while True:
+            await asyncio.sleep(period_s)
+            work()
+
+    def _report_disk(self) -> None:
+        self._node.tracer.disk_totals(self._node.counters)
+        self._run_guarded(self._node.report_write_latency)
+
+    # -- shutdown --
+
+    def _fail(self, error: BaseException) -> None:
+        if self._stopped is not None and not self._stopped.done():
+            self._stopped.set_exception(error)
+
+    async def _close(self) -> None:
+        """Fail pending calls, wait for the background threads and close the store."""
+        calls = self._node.calls
+        for call_id in self._node.queued_proposal_ids():
+            calls.fail(call_id, not_running_error())
+        calls.fail_all()
+        self._tick.cancel()
+        self._expiry.cancel()
+        self._store.interrupt()
+        self._node.snapshots.interrupt()
+        threads: list[LogWriter | SegmentPreallocator | JobThread] = [
+            self._writer,
+            self._preallocator,
+            *self._job_threads.values(),
+        ]
+        for thread in threads:
+            thread.stop()
+        try:
+            async with asyncio.timeout(_STOP_S):
+                for _ in threads:
+                    await self._threads_ended.acquire()
+        except TimeoutError as error:
+            raise StoreError("the last write did not finish", hint="the disk is not responding; check it") from error
+        else:
+            self._store.close()
+        finally:
+            self._closed.set()

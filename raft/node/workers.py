@@ -1,0 +1,336 @@
+"""Background threads for blocking work, and the queue of pending log writes.
+
+One thread writes the log, one preallocates segments, and three run snapshot and digest jobs. `SystemThreads` is the
+only place where Raft starts a thread, so the simulator can replace it.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from enum import StrEnum
+from queue import SimpleQueue
+from typing import Any, Generic, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from raft.core.events import Persist, Send
+from raft.messages import Append, Base, Entry, HardState
+from raft.protocols import Clock, Threads, Worker
+from raft.storage.log_store import ENTRY_OVERHEAD_BYTES, FRAME_OVERHEAD_BYTES, LogStore
+
+
+class Batch(Struct, frozen=True):
+    """One disk write that covers every `Persist` up to number `write`. With `base`, the log restarts after it."""
+
+    write: int
+    hard_state: HardState | None
+    entries: Sequence[Entry]
+    base: Base | None = None
+
+
+class WriteResult(Struct, frozen=True):
+    """The result of writing a batch.
+
+    `last_term` and `last_index` give the end of the log on disk. `duration_ns` is measured from submission. `error` is
+    None on success.
+    """
+
+    write: int
+    last_term: int
+    last_index: int
+    size_bytes: int
+    duration_ns: int
+    error: BaseException | None
+
+
+def merge(persists: Sequence[Persist]) -> Batch:
+    """Merge `persists` into one batch. Later entries replace the earlier ones that they overlap."""
+    assert persists, "nothing to merge"
+    if len(persists) == 1:
+        only = persists[0]
+        return Batch(only.write, only.hard_state, only.entries, only.base)
+    hard_state: HardState | None = None
+    entries: list[Entry] = []
+    base: Base | None = None
+    for persist in persists:
+        hard_state = persist.hard_state or hard_state
+        if persist.base is not None:
+            base, entries = persist.base, []
+        if not persist.entries:
+            continue
+        if entries:
+            keep = persist.entries[0].index - entries[0].index
+            assert keep <= len(entries), "persisted entries leave a gap"
+            del entries[max(0, keep) :]
+        entries.extend(persist.entries)
+    return Batch(persists[-1].write, hard_state, entries, base)
+
+
+class LogWriter:
+    """The thread that appends to the log, one batch at a time. It calls `done` with each result."""
+
+    def __init__(
+        self,
+        store: LogStore,
+        clock: Clock,
+        threads: Threads,
+        done: Callable[[WriteResult], None],
+        on_exit: Callable[[], None],
+    ) -> None:
+        self._store = store
+        self._clock = clock
+        self._done = done
+        self._submitted_ns = 0
+        self._thread = threads.worker("raft-writer", self._work, on_exit)
+
+    def start(self) -> None:
+        """Start the thread."""
+        self._thread.start()
+
+    def submit(self, batch: Batch) -> None:
+        """Write `batch`. Must not be called until `done` was called for the previous batch."""
+        self._submitted_ns = self._clock.now_ns()
+        self._thread.submit(batch)
+
+    def stop(self) -> None:
+        """Stop the thread after the write in flight, then call `on_exit`."""
+        self._thread.stop()
+
+    def _work(self, batch: Batch) -> None:
+        self._done(self._write(batch))
+
+    def _write(self, batch: Batch) -> WriteResult:
+        store = self._store
+        size, error = 0, None
+        try:
+            size = store.append(batch.hard_state, batch.entries, batch.base)
+        except BaseException as raised:
+            error = raised
+        duration_ns = self._clock.now_ns() - self._submitted_ns
+        return WriteResult(batch.write, store.last_term, store.last_index, size, duration_ns, error)
+
+
+class SegmentPreallocator:
+    """The thread that creates the next log segment while the current one is being written."""
+
+    def __init__(
+        self,
+        store: LogStore,
+        threads: Threads,
+        done: Callable[[BaseException | None], None],
+        on_exit: Callable[[], None],
+    ) -> None:
+        self._store = store
+        self._done = done
+        self._thread = threads.worker("raft-filler", self._work, on_exit)
+        self.busy = False
+
+    def start(self) -> None:
+        """Start the thread."""
+        self._thread.start()
+
+    def request(self) -> None:
+        """Create a spare segment unless one is being created. The thread calls `done` afterwards."""
+        if not self.busy:
+            self.busy = True
+            self._thread.submit(None)
+
+    def stop(self) -> None:
+        """Stop the thread after the current segment, then call `on_exit`."""
+        self._thread.stop()
+
+    def _work(self, _: None) -> None:
+        error: BaseException | None = None
+        try:
+            self._store.prepare_spare()
+        except BaseException as raised:
+            error = raised
+        self.busy = False
+        self._done(error)
+
+
+PROPOSAL_OVERHEAD_BYTES = ENTRY_OVERHEAD_BYTES + FRAME_OVERHEAD_BYTES
+"""Upper bound on a proposal's disk usage beyond its data, even if it is alone in its frame."""
+
+
+class WriteQueue:
+    """Batch pending writes, one in flight at a time, and hold back the messages that depend on them.
+
+    Invariant: a message marked `after_persist` is sent only when every earlier `Persist` is durable (Figure 2).
+
+    Attributes:
+        persists: Writes that have not been submitted yet.
+    """
+
+    def __init__(self, store: LogStore) -> None:
+        self._store = store
+        self.persists: list[Persist] = []
+        self._held: deque[tuple[int, Send]] = deque()
+        self._issued = 0
+        self._durable = 0
+        self._writing = False
+        self._waiting_bytes = 0
+        self._writing_bytes = 0
+
+    def persist(self, effect: Persist) -> None:
+        """Queue a write."""
+        assert effect.write > self._issued, "writes are numbered upwards"
+        self._issued = effect.write
+        self._waiting_bytes += FRAME_OVERHEAD_BYTES
+        for entry in effect.entries:
+            self._waiting_bytes += len(entry.data) + ENTRY_OVERHEAD_BYTES
+        self.persists.append(effect)
+
+    def hold(self, effect: Send) -> bool:
+        """Hold the message if it must wait for a write, and return whether it was held."""
+        if not effect.after_persist or self._durable == self._issued:
+            return False
+        self._held.append((self._issued, effect))
+        return True
+
+    def begin(self) -> Batch | None:
+        """Return the next batch to write, or None if there is none or a write is in flight."""
+        if self._writing or not self.persists:
+            return None
+        batch = merge(self.persists)
+        self.persists = []
+        self._writing = True
+        self._writing_bytes, self._waiting_bytes = self._waiting_bytes, 0
+        return batch
+
+    def written(self, write: int) -> None:
+        """Record that all writes up to number `write` are durable."""
+        self._writing, self._writing_bytes = False, 0
+        self._durable = write
+
+    def released(self) -> Iterator[Send]:
+        """Remove and yield, in order, the held messages whose writes are durable."""
+        while self._held and self._held[0][0] <= self._durable:
+            yield self._held.popleft()[1]
+
+    # -- a full disk -----------------------------------------------------------------------------
+
+    def has_space(self, size_bytes: int) -> bool:
+        """Return whether `size_bytes` fit on disk in addition to all pending writes."""
+        if not self._store.full:
+            return True
+        return self._waiting_bytes + self._writing_bytes + size_bytes <= self._store.headroom_bytes
+
+    def strip_if_full(self, message: Append) -> Append:
+        """Return the Append, stripped to a heartbeat if its entries do not fit on disk.
+
+        A follower with a full disk then falls behind, but keeps following its leader and can still vote.
+        """
+        if not message.entries or self.has_space(
+            sum(len(entry.data) + PROPOSAL_OVERHEAD_BYTES for entry in message.entries)
+        ):
+            return message
+        return replace(message, entries=())
+
+
+class JobQueue(StrEnum):
+    """The background threads for jobs.
+
+    - OWN: Writes local snapshots and deletes obsolete files.
+    - PEERS: Reads and writes snapshot chunks.
+    - DIGEST: Computes state digests.
+    """
+
+    OWN = "own"
+    PEERS = "peers"
+    DIGEST = "digest"
+
+
+class Job:
+    """Blocking work for a background thread. `callback` then gets the job, with `result` or `error`, on the loop."""
+
+    def __init__(self, queue: JobQueue, work: Callable[[], Any], callback: Callable[[Job], None]) -> None:
+        self.queue = queue
+        self.callback = callback
+        self._work = work
+        self.result: Any = None
+        self.error: BaseException | None = None
+        self.duration_ns = 0
+
+    def run(self, clock: Clock) -> None:
+        """Run the work and record its result or exception. Never raises."""
+        started = clock.now_ns()
+        try:
+            self.result = self._work()
+        except BaseException as error:
+            self.error = error
+        self.duration_ns = clock.now_ns() - started
+
+
+class JobThread:
+    """A thread that runs jobs in order. It calls `done` after each job and `on_exit` once after `stop`."""
+
+    def __init__(
+        self, name: JobQueue, clock: Clock, threads: Threads, done: Callable[[Job], None], on_exit: Callable[[], None]
+    ) -> None:
+        self._clock = clock
+        self._done = done
+        self._thread = threads.worker(f"raft-state-{name}", self._work, on_exit)
+
+    def start(self) -> None:
+        """Start the thread."""
+        self._thread.start()
+
+    def submit(self, job: Job) -> None:
+        """Queue a job. The caller must bound the number of queued jobs."""
+        self._thread.submit(job)
+
+    def stop(self) -> None:
+        """Stop the thread after the queued jobs."""
+        self._thread.stop()
+
+    def _work(self, job: Job) -> None:
+        job.run(self._clock)
+        self._done(job)
+
+
+Item = TypeVar("Item")
+
+
+class _Stop:
+    """Sentinel queued after the last item."""
+
+
+class QueueThread(Generic[Item]):
+    """One daemon thread and its queue; satisfies `raft.protocols.Worker`."""
+
+    def __init__(self, name: str, work: Callable[[Item], None], on_exit: Callable[[], None]) -> None:
+        self._work = work
+        self._on_exit = on_exit
+        self._queue: SimpleQueue[Item | _Stop] = SimpleQueue()
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+
+    def start(self) -> None:
+        """Start the thread."""
+        self._thread.start()
+
+    def submit(self, item: Item) -> None:
+        """Queue one item."""
+        self._queue.put(item)
+
+    def stop(self) -> None:
+        """Stop the thread after the queued items."""
+        self._queue.put(_Stop())
+
+    def _run(self) -> None:
+        while not isinstance(item := self._queue.get(), _Stop):
+            self._work(item)
+        self._on_exit()
+
+
+class SystemThreads:
+    """Threads of the operating system; satisfies `raft.protocols.Threads`."""
+
+    __slots__ = ()
+
+    def worker(self, name: str, work: Callable[[Item], None], on_exit: Callable[[], None]) -> Worker[Item]:
+        """Create a worker thread without starting it."""
+        return QueueThread(name, work, on_exit)

@@ -1,0 +1,124 @@
+"""Endpoints for client sessions (open, renew, close) and the locks that they hold (acquire, release, list)."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct
+
+from cluster.http.server import Call
+from scheduler.api.services import WRITE_S, Services
+from scheduler.errors import LockNameError
+from scheduler.model.commands import LOCK_PATTERN, Identity, Serial, TtlMs
+from scheduler.state.tables.sessions_locks import LockRow
+
+WAIT_MS_MAX = 60_000
+
+
+class OpenSessionRequest(Struct, forbid_unknown_fields=True):
+    """Request to open a session. `ttl_ms` is its lifetime without renewal, and `client` is a display name."""
+
+    ttl_ms: TtlMs = 10_000
+    client: Annotated[str, Meta(max_length=128)] = ""
+
+
+class AcquireRequest(Struct, forbid_unknown_fields=True):
+    """Request to acquire a lock. `serial` increases with each request of the session and makes retries safe."""
+
+    session: Identity
+    serial: Serial
+    wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] = 0
+    """How long to wait for the lock. With 0, the request fails at once if another session holds it."""
+
+
+class ReleaseRequest(Struct, forbid_unknown_fields=True):
+    """Request to release a lock."""
+
+    session: Identity
+    serial: Serial
+
+
+class LockHandlers:
+    """Handlers for `/v1/sessions` and `/v1/locks`."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+        self._sessions = services.clients
+
+    async def open(self, call: Call) -> dict[str, Any]:
+        """Open a session."""
+        body: OpenSessionRequest = call.body
+        opened = await self._sessions.open(body.ttl_ms, body.client, timeout_s=WRITE_S)
+        return {"v": 1, "session": opened.session, "ttl_ms": opened.ttl_ms, "index": opened.index}
+
+    async def renew(self, call: Call) -> dict[str, Any]:
+        """Renew a session for `ttl_ms`, measured from when the request was sent."""
+        session = call.path["session"]
+        return {"v": 1, "session": session, "ttl_ms": await self._sessions.renew(session)}
+
+    async def close(self, call: Call) -> dict[str, Any]:
+        """Close a session."""
+        session = call.path["session"]
+        return {"v": 1, "session": session, "index": await self._sessions.close(session, timeout_s=WRITE_S)}
+
+    async def acquire(self, call: Call) -> dict[str, Any]:
+        """Acquire a lock, or queue for it."""
+        lock, body = _lock_path(call), call.body
+        if not self._services.generation():  # still joining: tokens would have generation 0
+            await self._services.proposer.barrier(timeout_s=WRITE_S)
+        result = await self._sessions.acquire(
+            body.session, body.serial, lock, wait_s=body.wait_ms / 1000, timeout_s=WRITE_S
+        )
+        token = self._token(result.token) if result.token else None
+        return {"v": 1, "lock": lock, "state": result.outcome, "session": body.session, "token": token}
+
+    async def release(self, call: Call) -> dict[str, Any]:
+        """Release a lock, or leave its queue."""
+        lock, body = _lock_path(call), call.body
+        result = await self._sessions.release(body.session, body.serial, lock, timeout_s=WRITE_S)
+        return {"v": 1, "lock": lock, "state": result.outcome, "session": body.session, "index": result.index}
+
+    async def ls(self, call: Call) -> dict[str, Any]:
+        """List the locks that are held."""
+        await self._services.read_barrier(call.query)
+        state = self._services.state
+        return {"v": 1, "index": state.index, "locks": [self._describe(row) for row in state.store.locks.named]}
+
+    async def show(self, call: Call) -> dict[str, Any]:
+        """Show one lock. An unknown lock is reported as free."""
+        lock = _lock_path(call)
+        await self._services.read_barrier(call.query)
+        state = self._services.state
+        row = state.store.locks.get(lock)
+        document = (
+            {"lock": lock, "state": "free"} if row is None else {**self._describe(row), "line": list(row.waiting)}
+        )
+        return {"v": 1, "index": state.index, **document}
+
+    def _describe(self, row: LockRow) -> dict[str, Any]:
+        session = self._services.state.store.clients.get(row.session)
+        return {
+            "lock": row.lock,
+            "state": "held",
+            "session": row.session,
+            "client": "" if session is None else session.client,
+            "token": self._token(row.token),
+            "since_ms": row.since_ms,
+            "waiting": len(row.waiting),
+        }
+
+    def _token(self, index: int) -> str:
+        return f"{self._services.generation()}:{index}"
+
+
+_NAME = re.compile(LOCK_PATTERN)
+
+
+def _lock_path(call: Call) -> str:
+    lock = call.path["lock"]
+    if not _NAME.fullmatch(lock):
+        raise LockNameError(
+            f"{lock[:64]!r} is not a valid lock name", hint="use 1 to 128 letters, digits, '.', '_' or '-'"
+        )
+    return lock

@@ -1,0 +1,1 @@
+"""Control loops: the scheduling worker and the leader-only controllers."""

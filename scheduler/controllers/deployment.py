@@ -1,0 +1,36 @@
+"""The controller that advances rolling updates and node drains."""
+
+from __future__ import annotations
+
+import asyncio
+from math import inf
+
+from scheduler.controllers.leader import Controller
+from scheduler.state.apply.deployment import candidates, rollout_due
+
+IDLE_S = 30.0
+PAUSE_S = 0.05
+"""Minimum time between two passes. Reports that arrive in between are handled in one step."""
+JOBS_PER_BATCH = 64
+"""Jobs checked and applied before yielding to the event loop. A batch takes a few milliseconds."""
+
+
+class DeploymentController(Controller):
+    """Propose the next rollout step of each job when it is due."""
+
+    def applied(self, index: int) -> None:
+        """Wake the loop if a rollout or drain is in progress."""
+        if self._state.store.jobs.rolling or self._state.store.nodes.draining:
+            self._woken.set()
+
+    async def run(self) -> None:
+        """Advance rollouts until cancelled."""
+        while True:
+            jobs, soonest_ms = candidates(self._state.store), inf
+            for first in range(0, len(jobs), JOBS_PER_BATCH):
+                command, due_ms = rollout_due(self._state.store, self._wall_ms(), jobs[first : first + JOBS_PER_BATCH])
+                if command is not None:
+                    await self._propose(command, "a rollout step was not committed")
+                soonest_ms = min(soonest_ms, inf if due_ms is None else due_ms)
+                await asyncio.sleep(PAUSE_S)
+            await self._woken.wait(min(IDLE_S, max(0.0, (soonest_ms - self._wall_ms()) / 1000)))

@@ -1,0 +1,35 @@
+"""The controller that garbage-collects finished jobs."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from scheduler.controllers.leader import Controller
+from scheduler.state.apply.gc import gc_due
+from scheduler.state.results import CollectResult
+
+POLL_S = 60.0
+
+
+class GcController(Controller):
+    """Periodically propose the removal of finished jobs.
+
+    Args:
+        poll_s: Seconds between checks. Defaults to `POLL_S`.
+    """
+
+    def __init__(self, *, poll_s: float | None = None, **kwargs: Any) -> None:
+        super().__init__(**kwargs)
+        self._poll_s = POLL_S if poll_s is None else poll_s
+
+    async def run(self) -> None:
+        """Collect while this replica leads, until cancelled."""
+        while True:
+            while (command := gc_due(self._state.store, self._wall_ms())) is not None:
+                committed = await self._propose(command, "finished jobs were not collected")
+                if committed is None:
+                    break
+                if isinstance(committed.result, CollectResult):
+                    self._log.info("collected finished jobs", jobs=len(committed.result.jobs), index=committed.index)
+            await asyncio.sleep(self._poll_s)

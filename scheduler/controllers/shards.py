@@ -1,0 +1,124 @@
+"""The controller that assigns shards to the live replicas.
+
+A replica is live while it has healthy links with the leader and follows the log. It counts as dead after `DEAD_S`
+without that. A new leader gives every current owner the same time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from cluster.sharding import next_owners
+from cluster.telemetry.log import Logger
+from raft.errors import SkerryError
+from scheduler.model.commands import SetOwners, encode
+from scheduler.replication.proposals import Consensus
+from scheduler.state import FSM
+
+POLL_S = 0.1
+HEALTHY_POLL_S = 0.25
+"""Poll interval while every replica is live."""
+DEAD_S = 1.0
+FIRST_ASSIGNMENT_S = 2.0
+"""How long the first assignment waits for replicas that are still starting."""
+PROPOSE_S = 5.0
+
+
+class Liveness:
+    """Track which replicas are live during one leadership term. Does no I/O.
+
+    Args:
+        node: This replica, which is always live.
+        owners: The owners at the start of the term. They have `DEAD_S` to show up.
+    """
+
+    def __init__(self, node: str, owners: Sequence[str], now_s: float) -> None:
+        self._node = node
+        self._seen_s = dict.fromkeys(owners, now_s)
+
+    def live(self, following: Sequence[str], now_s: float) -> tuple[str, ...]:
+        """Record the replicas that follow the log now, and return the live ones, sorted."""
+        for replica in (*following, self._node):
+            self._seen_s[replica] = now_s
+        self._seen_s = {replica: at for replica, at in self._seen_s.items() if now_s - at < DEAD_S}
+        return tuple(sorted(self._seen_s))
+
+
+class ShardController:
+    """Keep the set of shard owners equal to the set of live replicas.
+
+    Args:
+        node: This replica's ID.
+        consensus: The local Raft driver.
+        members: Returns the IDs of all replicas.
+        following: Returns the peers that have healthy links and follow the log.
+        on_live: Called with the live replicas after every poll, and with None when leadership ends.
+        owners_max: Maximum number of owners, or 0 for no limit.
+    """
+
+    def __init__(
+        self,
+        *,
+        node: str,
+        consensus: Consensus,
+        state: FSM,
+        members: Callable[[], Sequence[str]],
+        following: Callable[[], Sequence[str]],
+        on_live: Callable[[tuple[str, ...] | None], None],
+        now_s: Callable[[], float],
+        wall_ms: Callable[[], int],
+        log: Logger,
+        shard_owners_max: int = 0,
+    ) -> None:
+        self._owners_max = shard_owners_max
+        self._node = node
+        self._consensus = consensus
+        self._state = state
+        self._members = members
+        self._following = following
+        self._on_live = on_live
+        self._now_s = now_s
+        self._wall_ms = wall_ms
+        self._log = log
+
+    async def run(self) -> None:
+        """Poll and reassign shards until cancelled."""
+        started_s = self._now_s()
+        liveness = Liveness(self._node, self._state.store.shards.owners, started_s)
+        try:
+            while True:
+                now_s = self._now_s()
+                live = liveness.live(self._following(), now_s)
+                complete = all(member in live for member in self._members())
+                if complete or self._state.store.shards.epoch or now_s - started_s >= FIRST_ASSIGNMENT_S:
+                    await self._reassign(live)
+                # after reassigning, so that the leader does not cover shards that have a new owner
+                self._on_live(live)
+                await asyncio.sleep(HEALTHY_POLL_S if complete else POLL_S)
+        finally:
+            self._on_live(None)
+
+    async def _reassign(self, live: tuple[str, ...]) -> None:
+        """Propose a new owner set if `live` calls for one and the rate limit allows it."""
+        shards = self._state.store.shards
+        if self._owners_max:  # prefer current owners, then the leader, which commits without forwarding
+            ranked = sorted(live, key=lambda replica: (replica not in shards.owners, replica != self._node, replica))
+            live = tuple(ranked[: self._owners_max])
+        owners = next_owners(shards.history, live, self._wall_ms())
+        if owners is None:
+            return
+        command = SetOwners(
+            shards.epoch + 1, owners, self._node, _describe_change(shards.owners, owners), self._wall_ms()
+        )
+        try:
+            await self._consensus.propose(encode(command), timeout_s=PROPOSE_S)
+        except SkerryError as error:  # the next poll tries again
+            self._log.warning("new owners were not committed", code=error.code, why=error.message)
+
+
+def _describe_change(before: Sequence[str], after: Sequence[str]) -> str:
+    removed = [owner for owner in before if owner not in after]
+    added = [owner for owner in after if owner not in before]
+    parts = [f"{', '.join(names)} {verb}" for names, verb in ((removed, "not live"), (added, "live")) if names]
+    return "; ".join(parts)

@@ -1,0 +1,516 @@
+"""The scheduling worker, which runs on every replica and places the pending allocations of the jobs in its shards.
+
+The loop is level-triggered: each pass plans from the whole committed state, so lost or duplicate wake-ups are harmless.
+Up to `PLANS_MAX` plans are in flight, and their placements count as allocated while the next plan is made. Safety rests
+on apply, which checks every placement again. A rejected placement is planned again, with exponential backoff from the
+third rejection on.
+
+A job belongs to the owner of its ID on the hash ring. The leader also takes the jobs whose owner is missing or dead. If
+two replicas place the same attempt, apply rejects the second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from typing import Final, Protocol
+
+from cluster.runtime.clock import Wakeup
+from cluster.telemetry.log import Logger
+from cluster.telemetry.metrics import LATENCY_BUCKETS_S, Durations
+from raft.errors import OutcomeUnknown, SkerryError
+from scheduler.errors import JobError
+from scheduler.model.commands import Placement, Plan, QuarantineJob
+from scheduler.planner.blocked import LONG_QUEUE_JOBS
+from scheduler.planner.planner import Planner, ProposedPlan
+from scheduler.replication.health import ClusterHealth, NodePresence
+from scheduler.replication.proposals import Applied, Consensus, Proposer
+from scheduler.state import FSM, evaluations
+from scheduler.state.apply.preemption import victims_of
+from scheduler.state.results import PlanResult, RejectedPlacement
+from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import NONE
+
+DECISIONS = 16
+"""Decisions per planner call, which blocks the event loop for about half a millisecond. The planner counts an expensive
+decision as several.
+"""
+PLACEMENTS_MAX = 48
+"""Placements per plan. Applying a plan blocks every replica's event loop for 1 to 2 ms."""
+PLANS_MAX = 4
+"""Maximum number of plans in flight."""
+PROPOSE_S = 10.0
+UNKNOWN_OUTCOME_S = 30.0
+"""How long the placements of a plan with an unknown outcome stay in flight."""
+IDLE_S = 5.0
+"""Maximum sleep without a wake-up."""
+BACKOFF_AFTER_REJECTIONS = 3
+BACKOFF_FIRST_S = 1.0
+BACKOFF_MAX_S = 30.0
+BACKOFFS_MAX = 65_536
+
+Key = tuple[str, int]
+"""(allocation, attempt)."""
+
+
+class PlannerResult(Protocol):
+    """The result of one planner call."""
+
+    @property
+    def placements(self) -> tuple[Placement, ...]:
+        """Placements to propose, in order."""
+        ...
+
+    @property
+    def more(self) -> bool:
+        """Whether the limit was reached before all pending allocations were examined."""
+        ...
+
+    @property
+    def ring_epoch(self) -> int:
+        """The shard ownership epoch that the placements were planned under."""
+        ...
+
+
+class Engine(Protocol):
+    """What the worker needs from the planner and the state."""
+
+    def plan(self, *, limit: int, in_flight: Mapping[Key, Placement], skip: frozenset[Key]) -> PlannerResult:
+        """Place due allocations other than `in_flight` and `skip`, counting `in_flight` as allocated."""
+        ...
+
+    def next_due_s(self) -> float | None:
+        """Return the seconds until the earliest restart backoff ends, or None."""
+        ...
+
+    def is_placed(self, key: Key) -> bool:
+        """Return whether this attempt is already committed."""
+        ...
+
+
+class Backoffs:
+    """Per-attempt rejection counts and backoff deadlines."""
+
+    def __init__(self) -> None:
+        self._rejections: dict[Key, tuple[int, float]] = {}
+
+    def rejected(self, key: Key, now_s: float) -> float:
+        """Count a rejection and return the backoff in seconds, which is 0 for the first two."""
+        count = self._rejections.pop(key, (0, 0.0))[0] + 1
+        pause_s = 0.0
+        if count >= BACKOFF_AFTER_REJECTIONS:
+            pause_s = min(BACKOFF_FIRST_S * 2.0 ** min(count - BACKOFF_AFTER_REJECTIONS, 16), BACKOFF_MAX_S)
+        self._rejections[key] = (count, now_s + pause_s)
+        if len(self._rejections) > BACKOFFS_MAX:
+            del self._rejections[next(iter(self._rejections))]
+        return pause_s
+
+    def placed(self, key: Key) -> None:
+        """Forget an attempt."""
+        self._rejections.pop(key, None)
+
+    def waiting(self, now_s: float) -> frozenset[Key]:
+        """Return the attempts that are backing off."""
+        return frozenset(key for key, (_, until_s) in self._rejections.items() if until_s > now_s)
+
+    def next_s(self, now_s: float) -> float | None:
+        """Return the seconds until the next backoff ends, or None."""
+        return min((until_s - now_s for _, until_s in self._rejections.values() if until_s > now_s), default=None)
+
+
+class Worker:
+    """The loop that makes plans and proposes them.
+
+    Args:
+        node: This replica's ID, recorded in every plan.
+        engine: Plans placements against the committed state.
+        propose: Commits a plan and waits until it is applied locally. Raises SkerryError.
+        now_s: Monotonic seconds.
+        wall_ms: Unix milliseconds, for display only.
+        quarantine: Takes a job out of the queue when planning fails on it. Without it the error ends `run`.
+    """
+
+    def __init__(
+        self,
+        *,
+        node: str,
+        engine: Engine,
+        propose: Callable[[Plan, float], Awaitable[Applied]],
+        now_s: Callable[[], float],
+        wall_ms: Callable[[], int],
+        log: Logger,
+        quarantine: Callable[[JobError], Awaitable[None]] | None = None,
+    ) -> None:
+        self._node = node
+        self._engine = engine
+        self._propose = propose
+        self._now_s = now_s
+        self._wall_ms = wall_ms
+        self._log = log
+        self._quarantine = quarantine
+        self._woken = Wakeup()
+        self._backoffs = Backoffs()
+        self._in_flight: dict[Key, Placement] = {}
+        self._plans = 0
+
+    @property
+    def in_flight(self) -> int:
+        """The number of proposed placements whose outcome is not known yet."""
+        return len(self._in_flight)
+
+    def wake(self) -> None:
+        """Trigger a scheduling pass."""
+        self._woken.set()
+
+    async def run(self) -> None:
+        """Place until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            while True:
+                if self._plans < PLANS_MAX and (plan := await self._build_plan()) is not None:
+                    self._plans += 1
+                    group.create_task(self._submit(plan), name="plan")
+                    await asyncio.sleep(0)  # send this plan before making the next
+                else:
+                    await self._idle()
+
+    async def _build_plan(self) -> Plan | None:
+        """Build one plan, or return None if nothing can be placed. Yields to the event loop between planner calls.
+
+        Stops early once a call finds nothing more, so that a long queue does not delay the placements already found.
+        """
+        placements: list[Placement] = []
+        ring_epoch = 0
+        while True:
+            skip = self._backoffs.waiting(self._now_s())
+            try:
+                result = self._engine.plan(limit=DECISIONS, in_flight=self._in_flight, skip=skip)
+            except JobError as error:
+                if self._quarantine is None:
+                    raise
+                await self._quarantine(error)
+                if placements:
+                    break
+                continue
+            for placement in result.placements:
+                key = (placement.allocation, placement.attempt)
+                assert key not in self._in_flight, f"{key} is in flight already"
+                self._in_flight[key] = placement
+            ring_epoch = ring_epoch if placements else result.ring_epoch  # keep the oldest epoch
+            placements += result.placements
+            if not result.more or len(placements) >= PLACEMENTS_MAX or (placements and not result.placements):
+                break
+            await asyncio.sleep(0)
+        if not placements:
+            return None
+        return Plan(tuple(placements), self._node, "filter-score", self._wall_ms(), ring_epoch)
+
+    async def _idle(self) -> None:
+        now_s = self._now_s()
+        due = [wait_s for wait_s in (self._engine.next_due_s(), self._backoffs.next_s(now_s)) if wait_s is not None]
+        timeout_s = min([IDLE_S, *(max(wait_s, 0.005) for wait_s in due)])
+        await self._woken.wait(timeout_s)
+
+    async def _submit(self, plan: Plan) -> None:
+        """Propose `plan` and record its outcome."""
+        try:
+            applied = await self._propose(plan, PROPOSE_S)
+        except SkerryError as error:
+            self._log.warning("a plan was not committed", code=error.code, why=error.message, outcome=error.outcome)
+            if error.outcome == "unknown":  # it may still be applied, so keep it in flight for a while
+                await self._until_placed(plan)
+            self._record_outcome(plan, ())
+            await asyncio.sleep(BACKOFF_FIRST_S / 10)  # avoid a tight loop while overloaded or without a quorum
+        else:
+            result = applied.result
+            self._record_outcome(plan, result.refused if isinstance(result, PlanResult) else ())
+        finally:
+            self._plans -= 1
+            self.wake()
+
+    async def _until_placed(self, plan: Plan) -> None:
+        """Wait up to `UNKNOWN_OUTCOME_S` for all placements of `plan` to be committed.
+
+        Proposing the same attempts again afterwards is safe, because apply rejects duplicates.
+        """
+        ends_s = self._now_s() + UNKNOWN_OUTCOME_S
+        while self._now_s() < ends_s:
+            if all(self._engine.is_placed((p.allocation, p.attempt)) for p in plan.placements):
+                return
+            await asyncio.sleep(BACKOFF_FIRST_S)
+
+    def _record_outcome(self, plan: Plan, rejected: Sequence[RejectedPlacement]) -> None:
+        rejections = {(rejection.allocation, rejection.attempt): rejection for rejection in rejected}
+        now_s = self._now_s()
+        for placement in plan.placements:
+            key = (placement.allocation, placement.attempt)
+            self._in_flight.pop(key, None)
+            rejection = rejections.get(key)
+            if rejection is None:
+                self._backoffs.placed(key)
+                continue
+            pause_s = self._backoffs.rejected(key, now_s)
+            if pause_s:
+                self._log.warning(
+                    "a placement was rejected again", allocation=key[0], node=rejection.node, code=rejection.code,
+                    why=rejection.reason, pause_s=pause_s,
+                )  # fmt: skip
+
+
+OUTCOMES: Final = ("placed", "spare", "nominated", "refused", "error")
+"""Placed on the chosen node; placed on a spare; waiting for preemption; rejected at apply; not known to be
+committed.
+"""
+_WAIT_BUCKETS_S: Final = (*LATENCY_BUCKETS_S[2:], 30.0, 60.0, 300.0, 1800.0)
+
+
+class PlanStats:
+    """Statistics of this replica's plans since it started, exported as metrics.
+
+    The proposer counts a plan, not apply. So the replicas' counts add up, and replaying the log counts nothing.
+
+    Attributes:
+        outcomes: Proposed placements, by `OUTCOMES`.
+        rejections: Rejected placements, by code.
+        victims: Attempts stopped by preemption.
+        latency: From a job's submission or scheduled time to the first placement of each allocation.
+        plans: From proposing a plan until it is applied locally.
+    """
+
+    def __init__(self) -> None:
+        self.outcomes = dict.fromkeys(OUTCOMES, 0)
+        self.rejections = Counter[str]()
+        self.victims = 0
+        self.latency = Durations(_WAIT_BUCKETS_S)
+        self.plans = Durations()
+
+    def failed(self, plan: Plan) -> None:
+        """Count a plan that was not committed, or whose outcome is unknown."""
+        self.outcomes["error"] += len(plan.placements)
+
+    def applied(self, store: StateStore, plan: Plan, result: PlanResult, now_ms: int) -> None:
+        """Count an applied plan. The store may have advanced since. `now_ms` is in Unix milliseconds."""
+        spare = sum(_is_on_spare(store, each, result.index) for each in plan.placements if each.spares)
+        nominated = len(plan.placements) - len(result.placed) - len(result.refused)
+        self.outcomes["placed"] += len(result.placed) - spare
+        self.outcomes["spare"] += spare
+        self.outcomes["nominated"] += nominated
+        self.outcomes["refused"] += len(result.refused)
+        for rejection in result.refused:
+            self.rejections[rejection.code] += 1
+        if nominated:
+            rows = {row for each in plan.placements for row in victims_of(store, each) if row != NONE}
+            self.victims += sum(store.attempts.stop_index[row] == result.index for row in rows)
+        first = Counter([allocation.rpartition(".")[0] for allocation, attempt, _ in result.placed if attempt == 1])
+        for name, count in first.items():
+            if (job := store.jobs.get(name)) is not None and job.submitted_ms:
+                # measured across two replicas' clocks
+                waited_ms = max(0, now_ms - max(job.submitted_ms, job.status.run_ms))
+                self.latency.observe(waited_ms / 1000, now_ms / 1000, count)
+
+
+def _is_on_spare(store: StateStore, placement: Placement, index: int) -> bool:
+    row = store.find(placement.allocation, index)
+    return row != NONE and store.nodes.names[store.attempts.node[row]] != placement.node
+
+
+READY_S = 5.0
+RETRY_S = 0.1
+APPLIED_S = 10.0
+"""How long a committed plan may take to be applied locally."""
+
+
+class StateEngine:
+    """Run the planner on the jobs that `is_responsible` selects. Plans nothing unless `fresh` returns true."""
+
+    def __init__(
+        self,
+        node: str,
+        state: FSM,
+        *,
+        absent: Callable[[], Sequence[str]],
+        is_responsible: Callable[[str], bool],
+        ownership: Callable[[], Hashable],
+        fresh: Callable[[], bool],
+        wall_ms: Callable[[], int],
+    ) -> None:
+        self._node = node
+        self._state = state
+        self._planner = Planner(state)
+        self._absent = absent
+        self._is_responsible = is_responsible
+        self._ownership = ownership
+        self._fresh = fresh
+        self._wall_ms = wall_ms
+
+    def plan(self, *, limit: int, in_flight: Mapping[Key, Placement], skip: frozenset[Key]) -> ProposedPlan:
+        """Run the planner once. See `Engine.plan`."""
+        if not self._fresh():
+            return ProposedPlan((), (), more=False)
+        try:
+            return self._planner.plan(
+                self._wall_ms(), limit=limit, absent=self._absent(), in_flight=in_flight, skip=skip,
+                owner=self._node, is_local=self._is_responsible, ownership=self._ownership(),
+            )  # fmt: skip
+        except JobError:
+            self._planner = Planner(self._state)  # the old one still holds the allocations of the abandoned plan
+            raise
+
+    def next_due_s(self) -> float | None:
+        """Return the seconds until the earliest restart backoff ends, or None."""
+        due_ms = evaluations.next_due_ms(self._state)
+        return None if due_ms is None else (due_ms - self._wall_ms()) / 1000
+
+    def is_placed(self, key: Key) -> bool:
+        """Return whether attempt `key` is committed."""
+        allocation = self._state.allocation(key[0])
+        return allocation is None or int(allocation["attempt"]) >= key[1]
+
+
+class SchedulingService:
+    """Connect a replica's worker to Raft, shard ownership and node presence.
+
+    Args:
+        node: This replica's ID.
+        consensus: The local Raft driver.
+        proposer: Commits plans through the leader.
+        now_s: Monotonic seconds.
+        wall_ms: Unix milliseconds.
+    """
+
+    def __init__(
+        self,
+        *,
+        node: str,
+        consensus: Consensus,
+        proposer: Proposer,
+        state: FSM,
+        health: ClusterHealth,
+        now_s: Callable[[], float],
+        wall_ms: Callable[[], int],
+        log: Logger,
+    ) -> None:
+        self._node = node
+        self._consensus = consensus
+        self._proposer = proposer
+        self._state = state
+        self._now_s = now_s
+        self._wall_ms = wall_ms
+        self._log = log
+        self.stats = PlanStats()
+        self._live: tuple[str, ...] | None = None
+        self._fresh = False
+        self._leader_changed = asyncio.Event()
+        self._presence = NodePresence(
+            health=health,
+            registered=lambda: sorted(state.store.nodes.slot_of),
+            now_s=now_s,
+            on_change=self.wake,
+        )
+        engine = StateEngine(
+            node, state, absent=self.absent, is_responsible=self.is_responsible,
+            ownership=lambda: self._live, fresh=lambda: self._fresh, wall_ms=wall_ms,
+        )  # fmt: skip
+        self._worker = Worker(
+            node=node,
+            engine=engine,
+            propose=self._propose,
+            now_s=now_s,
+            wall_ms=wall_ms,
+            log=log,
+            quarantine=self.quarantine,
+        )
+
+    @property
+    def in_flight(self) -> int:
+        """The number of proposed placements whose outcome is not known yet."""
+        return self._worker.in_flight
+
+    def absent(self) -> Sequence[str]:
+        """Return the nodes without a session, which get no new allocations."""
+        return self._presence.absent
+
+    def is_responsible(self, job: str) -> bool:
+        """Return whether this replica schedules the job (``namespace/name``)."""
+        owner = self._state.store.shards.owner(job)
+        return owner == self._node or (self._live is not None and owner not in self._live)
+
+    def set_live_replicas(self, live: tuple[str, ...] | None) -> None:
+        """Set the replicas that the leader considers live. None means that this replica is not the leader."""
+        if live != self._live:
+            self._live = live
+            self.wake()
+
+    def record_sessions(self, replica: str, nodes: Sequence[str]) -> None:
+        """Record the nodes that are connected to another replica."""
+        self._presence.record(replica, nodes)
+
+    def wake(self) -> None:
+        """Trigger a scheduling pass."""
+        self._worker.wake()
+
+    def applied(self, index: int) -> None:
+        """Wake the worker if one of this replica's jobs is pending. With a long queue, wake it without checking."""
+        waiting = self._state.store.jobs.pending
+        if waiting and (len(waiting) > LONG_QUEUE_JOBS or any(map(self.is_responsible, waiting))):
+            self.wake()
+
+    def leader_changed(self) -> None:
+        """Handle a change of role, term or leader: pause planning until a read barrier succeeds."""
+        self._fresh = False
+        self._leader_changed.set()
+
+    async def run(self) -> None:
+        """Place until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._presence.run(), name="presence")
+            group.create_task(self._catch_up(), name="catch-up")
+            group.create_task(self._worker.run(), name="worker")
+
+    async def quarantine(self, error: JobError) -> None:
+        """Quarantine a job and wait until that is applied here. A failed commit is retried when the error recurs."""
+        self._log.warning("quarantining a job", job=error.job, why=error.reason, exc_info=error)
+        try:
+            await self._commit(QuarantineJob(error.job, error.version, error.reason, self._wall_ms()), READY_S)
+        except SkerryError as failure:
+            self._log.warning("the job was not quarantined", code=failure.code, why=failure.message)
+            await asyncio.sleep(RETRY_S)
+
+    async def _catch_up(self) -> None:
+        """After each leader change, apply everything committed so far before planning again."""
+        while True:
+            self._leader_changed.clear()
+            if self._consensus.leader is not None:
+                try:
+                    await self._proposer.barrier(timeout_s=READY_S)
+                except SkerryError:
+                    await asyncio.sleep(RETRY_S)
+                    continue
+                if self._leader_changed.is_set():
+                    continue
+                self._fresh = True
+                self.wake()
+            await self._leader_changed.wait()
+
+    async def _propose(self, plan: Plan, timeout_s: float) -> Applied:
+        """Commit a plan and update the statistics."""
+        started_s = self._now_s()
+        try:
+            applied = await self._commit(plan, timeout_s)
+        except SkerryError:
+            self.stats.failed(plan)
+            raise
+        now_ms = self._wall_ms()
+        self.stats.plans.observe(self._now_s() - started_s, now_ms / 1000)
+        if isinstance(applied.result, PlanResult):
+            self.stats.applied(self._state.store, plan, applied.result, now_ms)
+        return applied
+
+    async def _commit(self, command: Plan | QuarantineJob, timeout_s: float) -> Applied:
+        """Commit a command and wait until it is applied locally. Until then its allocations still look pending."""
+        applied = await self._proposer.propose(command, timeout_s=timeout_s)
+        try:
+            await self._consensus.wait_applied(applied.index, timeout_s=APPLIED_S)
+        except SkerryError as error:
+            raise OutcomeUnknown(f"committed at {applied.index}, but not applied here: {error.message}") from error
+        return applied

@@ -1,0 +1,326 @@
+"""A planner's view of node capacity: the applied state plus assumed placements, like kube-scheduler's cache.
+
+Amounts are stored twice: as arrays for operations on all nodes, and as Python integers for single nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from operator import add, lt, sub
+from typing import Final
+
+import numpy as np
+from msgspec import Struct
+
+from scheduler.engine import scores
+from scheduler.engine.capacity import NodeCapacities, NodeChangeLog
+from scheduler.engine.inputs import ClusterView, PlacementRequest
+from scheduler.engine.rules import gpus
+from scheduler.engine.rules.domain_counts import DomainCounter, WorkloadIndex
+from scheduler.engine.rules.selectors import Int64s, Mask
+from scheduler.model.types import GpuShare
+
+
+class AssumedWorkloads:
+    """A planner's assumed allocations, counted by topology domain.
+
+    Apply shares the `WorkloadIndex` with the planner and must not see assumed allocations. So they are counted here and
+    added to the index's answers only during a scheduling cycle.
+
+    Args:
+        workloads: The committed workloads.
+        counts: Job -> node slot -> assumed allocations. The owner calls `record_change` after each update.
+    """
+
+    def __init__(self, workloads: WorkloadIndex, counts: Mapping[str, Mapping[int, int]]) -> None:
+        self._workloads = workloads
+        self._counts = counts
+        self._sums: dict[DomainCounter, Int64s] = {}
+        """Sums by domain for each counter that was requested."""
+        self._generation = workloads.generation
+
+    def record_change(self, job: str, slot: int, number: int) -> None:
+        """Update the sums after `counts` changed by `number` for a job on a node."""
+        if self._sums and self._validate_cache():
+            for counter, weight in self._workloads.counters_of(job):
+                if (sums := self._sums.get(counter)) is not None:
+                    sums[counter.domain(slot)] += number * weight
+
+    def sums_with(self, counter: DomainCounter) -> Int64s:
+        """Return a counter's sums including the assumed allocations. The result is read-only."""
+        sums = self._sums.get(counter) if self._validate_cache() else None
+        if sums is None:
+            sums = self._sums[counter] = np.zeros_like(counter.sums)
+            for job, counts in self._counts.items():
+                if weight := self._workloads.weight(counter, job):
+                    for slot, number in counts.items():
+                        sums[counter.domain(slot)] += number * weight
+        total: Int64s = counter.sums + sums
+        total[-1] = 0
+        return total
+
+    def _validate_cache(self) -> bool:
+        """Return whether the cached sums are still valid, and drop them if not."""
+        if self._generation != self._workloads.generation:
+            self._sums.clear()
+            self._generation = self._workloads.generation
+            return False
+        return True
+
+
+_NO_PEERS: Final[Mapping[int, int]] = {}
+
+
+class Assumption(Struct, frozen=True):
+    """An allocation that is assumed to be on a node."""
+
+    job: str
+    request: PlacementRequest
+    slot: int
+
+
+class AssumeCache:
+    """The free capacity of all nodes, with assumed placements subtracted.
+
+    Attributes:
+        view: The nodes as first read. Only `ready` and `present` are kept up to date.
+        capacity, left: Total and remaining amounts by resource and node. `left` may be negative.
+        free, skew: The results of `scores.free`, or `NO_FIT` and `NO_SKEW` on unschedulable nodes.
+        log: The nodes on which any of these changed.
+        gains: Counts the changes that may have freed capacity.
+        ports: (port, slot) -> number of assumptions. A nomination and an in-flight placement may share a port.
+    """
+
+    def __init__(self, view: ClusterView) -> None:
+        self.view = view
+        self.capacity = np.array(view.capacity)
+        used = np.array(view.used)
+        self.left: Int64s = self.capacity - used
+        free, skew = scores.free(self.capacity, used)
+        is_schedulable = view.ready & view.present
+        self.free = np.where(is_schedulable, free, np.int32(scores.NO_FIT))
+        self.skew = np.where(is_schedulable, skew, np.int32(scores.NO_SKEW))
+        self._left_of = [row.data for row in self.left]
+        self._free_of, self._skew_of = self.free.data, self.skew.data
+        """Memory views of the same arrays, which are much faster for single nodes."""
+        self.log = NodeChangeLog()
+        self.gains = 0
+        self.ports: dict[tuple[int, int], int] = {}
+        self._read, self._resizes = (
+            (view.capacities.changes.end, view.capacities.resizes) if view.capacities else (0, 0)
+        )
+        self._present: Mask | None = None
+        """The last mask passed to `sync`. The same object means no change."""
+        self._ended = 0
+        """Counts retired assumptions. They may free ports and GPUs even if no amount changes."""
+        self._gpus = view.gpus
+        """Free GPUs in the applied state."""
+        self._gpus_left: Int64s | None = None
+        self._gpus_reported: Int64s | None = None
+        """Free GPUs at the last call of `gpus`."""
+        self._on_gpus: dict[int, Assumption] = {}
+        """Assumptions with GPUs by `id`, oldest first."""
+        self._sizes = [tuple(sizes) for sizes in self.capacity.T.tolist()]
+        self._used: list[list[int]] = used.T.tolist()
+        self._assumed_amounts: dict[int, tuple[int, ...]] = {}
+        """The assumed part of `_used`, by node."""
+        self._peers: dict[str, dict[int, int]] = {}
+        self._assumed = None if view.workloads is None else AssumedWorkloads(view.workloads, self._peers)
+
+    @property
+    def state_version(self) -> int:
+        """A number that changes whenever the applied state changes a node's capacity or usage."""
+        return self._read
+
+    @property
+    def changes(self) -> int:
+        """A number that changes with every change to a node, including assumptions."""
+        return self._read + self.log.end + self._ended
+
+    def gpus(self) -> Int64s | None:
+        """Return the free thousandths as (nodes, devices), less assumptions. None if no node has GPUs.
+
+        Nodes whose free devices differ from the last call are added to `log`.
+        """
+        if self._gpus is None or self._gpus_left is not None:
+            return self._gpus_left
+        self._gpus_left = self._gpus.copy()
+        for assumption in self._on_gpus.values():
+            self._take_gpus(self._gpus_left, assumption)
+        if self._gpus_reported is not None:
+            slots = np.flatnonzero(self._gpus_left != self._gpus_reported) // _devices(self._gpus)
+            self.log.extend(list(dict.fromkeys(slots.tolist())))
+        self._gpus_reported = self._gpus_left
+        return self._gpus_left
+
+    def _take_gpus(self, left: Int64s, assumption: Assumption) -> None:
+        """Take the devices that apply will assign."""
+        left[assumption.slot] = gpus.left_after(left[assumption.slot], assumption.request.gpu_thousandths)
+
+    def devices(self, slot: int, leaving: Iterable[GpuShare]) -> Int64s:
+        """Return one node's free GPUs, less assumptions, after the `leaving` shares are released."""
+        assert self._gpus is not None, "only called if some node has GPUs"
+        left: Int64s = self._gpus[slot].copy()
+        for held in leaving:
+            left[list(held.devices)] += held.thousandths
+        for assumption in self._on_gpus.values():
+            if assumption.slot == slot:
+                left = gpus.left_after(left, assumption.request.gpu_thousandths)
+        return left
+
+    def sync(
+        self, capacities: NodeCapacities, present: Mask, free_gpus: Int64s | None, ended: Sequence[Assumption] = ()
+    ) -> bool:
+        """Catch up with the applied state. Return False if the cache must be rebuilt.
+
+        Args:
+            capacities: The current capacity and usage of the nodes.
+            present: The nodes with a live session.
+            free_gpus: Free thousandths as (nodes, devices).
+            ended: Assumptions that were applied or abandoned.
+        """
+        changed = capacities.changes.since(self._read)
+        if capacities is not self.view.capacities or capacities.resources is not self.view.resources or changed is None:
+            return False
+        if capacities.resizes != self._resizes or _devices(free_gpus) != _devices(self._gpus):
+            return False
+        self._read = capacities.changes.end
+        self._gpus, self._gpus_left = free_gpus, None
+        self._ended += len(ended)
+        for assumption in ended:
+            self._track(assumption, -1)
+        # Most changes are plans that were applied as assumed, so the totals stay the same.
+        assumed_amounts, cached_used, was_ready = self._assumed_amounts, self._used, self.view.ready
+        for slot in dict.fromkeys([*changed, *[assumption.slot for assumption in ended]]):
+            held, used = assumed_amounts.get(slot), capacities.allocated[slot]
+            if held is not None:
+                used = list(map(add, held, used))
+            if used != cached_used[slot] or capacities.ready[slot] != was_ready.item(slot):
+                self._update_node(slot, used, ready=capacities.ready[slot])
+        if present is not self._present:
+            self._present = present
+            for slot in np.flatnonzero(present != self.view.present).tolist():
+                self.view.present[slot] = present[slot]
+                self._update_node(slot, self._used[slot], ready=capacities.ready[slot])
+        return True
+
+    def _update_node(self, slot: int, used: list[int], *, ready: bool) -> None:
+        """Record a node's new usage and readiness."""
+        before, had, total = self._used[slot], self._free_of[slot], self._sizes[slot]
+        self._used[slot] = list(used)
+        for left, size, now in zip(self._left_of, total, used, strict=True):
+            left[slot] = size - now
+        self.view.ready[slot] = ready
+        is_schedulable = ready and self.view.present.item(slot)
+        free, skew = scores.free_of(total, used) if is_schedulable else (scores.NO_FIT, scores.NO_SKEW)
+        self._free_of[slot], self._skew_of[slot] = free, skew
+        self.gains += free > had or any(map(lt, used, before))
+        self.log.append(slot)
+
+    def assume(self, assumption: Assumption, sign: int = 1) -> None:
+        """Assume an allocation on a node, or forget it if `sign` is -1."""
+        slot, left_of = assumption.slot, self._left_of
+        total, used = self._sizes[slot], self._used[slot]
+        for resource, amount in enumerate(assumption.request.need):
+            if amount:
+                used[resource] = now = used[resource] + sign * amount
+                left_of[resource][slot] = total[resource] - now
+        if self._free_of[slot] != scores.NO_FIT:
+            self._free_of[slot], self._skew_of[slot] = scores.free_of(total, used)
+        self.log.append(slot)
+        self._track(assumption, sign)
+        if assumption.request.gpu_thousandths and self._gpus_reported is not None:
+            self._update_reported_gpus(self._gpus_reported, assumption, sign)
+
+    def _update_reported_gpus(self, shown: Int64s, assumption: Assumption, sign: int) -> None:
+        """Update `shown`, so that `gpus` does not log the assumption's node a second time."""
+        if sign < 0:
+            shown[assumption.slot] = self.devices(assumption.slot, ())
+        elif self._gpus_left is None:
+            self._take_gpus(shown, assumption)
+
+    def discount_changes(self, count: int) -> None:
+        """Exclude `count` recent assumptions from `changes`, so that they do not wake unschedulable jobs.
+
+        Call this before `changes` is read again. Otherwise the number could go down and repeat a value.
+        """
+        self._ended -= count
+
+    def fits(self, slot: int, need: Sequence[tuple[int, int]]) -> bool:
+        """Return whether the (resource, amount) pairs fit on a node."""
+        total, used = self._sizes[slot], self._used[slot]
+        for resource, amount in need:  # noqa: SIM110  hot path: a generator would dominate the cost
+            if total[resource] - used[resource] < amount:
+                return False
+        return True
+
+    def is_within_capacity(self, slot: int) -> bool:
+        """Return whether all allocations on a node, including assumed ones, fit its capacity."""
+        enough = all(used <= total for used, total in zip(self._used[slot], self._sizes[slot], strict=True))
+        return enough and self._has_gpus(slot)
+
+    def _has_gpus(self, slot: int) -> bool:
+        """Return whether the GPUs of all assumptions on a node are free."""
+        left = None
+        for assumption in self._on_gpus.values():
+            if assumption.slot == slot and self._gpus is not None:
+                left = self._gpus[slot] if left is None else left
+                if not gpus.fits_node(left, assumption.request.gpu_thousandths):
+                    return False
+                left = gpus.left_after(left, assumption.request.gpu_thousandths)
+        return True
+
+    def _track(self, assumption: Assumption, sign: int) -> None:
+        """Add an assumption to the indexes, or remove it if `sign` is -1."""
+        job, slot, request = assumption.job, assumption.slot, assumption.request
+        held = self._assumed_amounts.get(slot)
+        if held is None:
+            self._assumed_amounts[slot] = request.need
+        elif held is request.need and sign < 0:  # the common case: it was the only one on the node
+            del self._assumed_amounts[slot]
+        else:
+            held = self._assumed_amounts[slot] = tuple(map(add if sign > 0 else sub, held, request.need))
+            if not any(held):
+                del self._assumed_amounts[slot]
+        peers = self._peers.get(job)
+        if peers is None:
+            peers = self._peers[job] = {}
+        count = peers.get(slot, 0) + sign
+        if count:
+            peers[slot] = count
+        else:
+            del peers[slot]
+            if not peers:
+                del self._peers[job]
+        if request.gpu_thousandths:
+            self._track_gpus(assumption, sign)
+        for port in request.ports:
+            holders = self.ports.pop((port, slot), 0) + sign
+            if holders:
+                self.ports[port, slot] = holders
+        if self._assumed is not None:
+            self._assumed.record_change(job, slot, sign)
+
+    def _track_gpus(self, assumption: Assumption, sign: int) -> None:
+        if sign < 0:
+            del self._on_gpus[id(assumption)]
+            self._gpus_left = None
+            return
+        self._on_gpus[id(assumption)] = assumption
+        if self._gpus_left is not None:
+            self._take_gpus(self._gpus_left, assumption)
+
+    def peers(self, job: str) -> Mapping[int, int]:
+        """Return the job's assumed allocations by node."""
+        return self._peers.get(job, _NO_PEERS)
+
+    def counting_assumed(self) -> AbstractContextManager[None]:
+        """Return a context in which affinity and spread rules count the assumed allocations."""
+        workloads = self.view.workloads
+        return nullcontext() if workloads is None or self._assumed is None else workloads.assuming(self._assumed)
+
+
+def _devices(free: Int64s | None) -> int:
+    """Return the largest number of GPUs on any node."""
+    return 0 if free is None else free.shape[1]

@@ -1,0 +1,165 @@
+"""The inputs of node selection: the cluster as arrays over node slots, the placement request and the scoring
+profile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from functools import reduce
+from operator import add
+from typing import Any, Final
+
+from msgspec import Struct
+
+from scheduler.engine.capacity import NodeCapacities
+from scheduler.engine.rules.domain_counts import WorkloadIndex
+from scheduler.engine.rules.gpus import FragmentationModel
+from scheduler.engine.rules.pod_affinity import IncomingWorkload
+from scheduler.engine.rules.selectors import ByResource, Int32s, Int64s, Mask, Topology
+from scheduler.model.resources import RESOURCES
+from scheduler.model.types import ALL_POOLS, NO_RULES, PlacementRules, Taint, Toleration
+
+PREFERENCE_WEIGHT: Final = 256
+"""The weight of each kind of preference. It counts only for requests that have such a preference."""
+
+NO_WORKLOAD: Final = IncomingWorkload("", {})
+
+
+class ClusterView(Struct, frozen=True):
+    """All nodes, indexed by slot. The arrays and mappings belong to the state and are read-only."""
+
+    names: Sequence[str]
+    capacity: ByResource
+    """Allocatable amounts, in the order of `resources`."""
+    used: ByResource
+    generations: Sequence[int]
+    ready: Mask
+    present: Mask
+    """Whether each node has a live session. This is not replicated."""
+    ports: Mapping[int, Mapping[int, int]]
+    """Port key -> the slots on which it is in use. Valid until the state changes."""
+    resources: tuple[str, ...] = RESOURCES
+    """The resource names: `RESOURCES`, then the named resources that nodes have or had."""
+    gpus: Int64s | None = None
+    """(nodes, devices): thousandths left of each GPU; None where no node has any."""
+    labels: Mapping[tuple[str, str], Mapping[int, object]] = {}
+    """(key, value) -> the slots with that label."""
+    taints: Mapping[Taint, Mapping[int, object]] = {}
+    """Taint -> the slots with that taint."""
+    workloads: WorkloadIndex | None = None
+    """The existing workloads. None while no job has pod affinity or spread rules."""
+    topology: Topology | None = None
+    """The cached topology of `labels`. None means that it must be computed."""
+    capacities: NodeCapacities | None = None
+    """The live amounts, for incremental updates. None for a static view."""
+    largest: ByResource = ()
+    """The physical capacity for `RESOURCES`, which limits a single request. Empty means the same as `capacity`."""
+    local: Mask | None = None
+    """The nodes of the planner's own shard, which are preferred. None for no preference."""
+    profile_names: Mapping[str, str] = {}
+    """Namespace -> profile name. The key "" is the cluster default."""
+    profiles: Mapping[str, Profile] = {}
+    """The available profiles by name, including plugins."""
+    gpu_demand: Sequence[tuple[int, int, int]] = ()
+    """Typical GPU requests as (millicores, thousandths of a GPU, count)."""
+    removed: int = 0
+    """The number of slots of removed nodes."""
+
+    def __len__(self) -> int:
+        return len(self.names)
+
+    @property
+    def node_count(self) -> int:
+        """The number of nodes, without removed ones. Thresholds for small clusters use this."""
+        return len(self) - self.removed
+
+
+class PlacementRequest(Struct, frozen=True):
+    """One allocation to place."""
+
+    allocation: str
+    need: tuple[int, ...]
+    """Amounts in the order of `ClusterView.resources`."""
+    ports: tuple[int, ...] = ()
+    peers: Mapping[int, int] = {}
+    """Node slot -> live attempts of the same job."""
+    selector: tuple[tuple[str, str], ...] = ()
+    """Labels that the node must have."""
+    tolerations: tuple[Toleration, ...] = ()
+    rules: PlacementRules = NO_RULES
+    incoming: IncomingWorkload = NO_WORKLOAD
+    """The allocation as affinity and spread rules see it."""
+    gpu_thousandths: int = 0
+    """Whole GPUs, or a share of one."""
+    extended: Mapping[str, int] = {}
+    """Named resources. Those that the view knows are in `need` too."""
+    pool: str = ALL_POOLS
+    profile: str = ""
+    """The job's own profile. Empty means that of its namespace or the cluster."""
+
+    def needs_unknown_resource(self, view: ClusterView) -> bool:
+        """Return whether the request needs a named resource that no node has."""
+        return any(name not in view.resources for name in self.extended)
+
+
+class NodeBatch(Struct, frozen=True):
+    """The capacity and usage of a subset of the nodes."""
+
+    capacity: ByResource
+    used: ByResource
+    gpus: Int64s | None = None
+    """(nodes, devices): thousandths left of each GPU; None where no node has any."""
+    fragmentation: FragmentationModel | None = None
+    """Set if the nodes have GPUs and the profile scores them."""
+    resources: Sequence[str] = ()
+    """The resource names."""
+    topology: Topology | None = None
+    """The topology of all nodes. `slots` selects this batch."""
+    slots: slice | Int64s = slice(None)
+
+
+ScoreParts = dict[str, Int64s]
+
+
+class Profile(Struct, frozen=True):
+    """A way to score feasible nodes."""
+
+    name: str
+    weights: Mapping[str, int]
+    """The weights of all parts. Their sum must stay below 2,800, so that totals fit in 28 bits
+    (`scores.FIT_THRESHOLD`).
+    """
+    score_nodes: Callable[[NodeBatch, PlacementRequest], ScoreParts]
+    """Computes the parts that depend on free capacity. Each node is scored independently."""
+    local_bonus: int
+    """The hidden bonus for nodes in the planner's own shard. It is less than the cost of a soft taint. With job-spread,
+    it applies only to nodes without an attempt of the job.
+    """
+    dynamic_total: Callable[[Any, Any, Any], Any] | None = None
+    """A fast form of `score_nodes`, less `static_total`, for arrays or scalars. Takes both results of `scores.free` and
+    the request's own skew. None means that `score_nodes` must be called.
+    """
+    static_total: Callable[[Int32s], Int32s] | None = None
+    """The part of the total that no allocation changes, from the request's weighted size."""
+    packs: bool = False
+    """Whether the profile fills nodes. On small clusters, all planners then ignore shards and fill the same nodes."""
+    scores_gpus: bool = False
+    """Whether `score_nodes` scores GPUs."""
+    cache_key: Callable[[PlacementRequest], Hashable] = lambda request: None
+    """Returns what `score_nodes` and `filter_nodes` read from a request, apart from its amounts."""
+    filter_nodes: Callable[[NodeBatch, PlacementRequest], Mask] | None = None
+    """Returns the nodes that may be used, regardless of free capacity. None allows all."""
+
+    @property
+    def spreads(self) -> bool:
+        """Whether the profile spreads a job's allocations over nodes."""
+        return "job-spread" in self.weights
+
+    def total(self, parts: ScoreParts) -> Int64s:
+        """Return the weighted sum of some parts."""
+        total: Int64s = reduce(add, (self.weights[name] * values for name, values in parts.items()))
+        return total
+
+    def divisor(self, preferred: int) -> int:
+        """Return the sum of all weights, given the number of preferences."""
+        return sum(self.weights.values()) + PREFERENCE_WEIGHT * preferred

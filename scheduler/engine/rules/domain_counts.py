@@ -1,0 +1,368 @@
+"""Count existing workloads by topology domain, for pod affinity and topology spread.
+
+Workloads that no rule can tell apart, usually the attempts of one job, form a `WorkloadGroup`. A rule reads a
+`DomainCounter`, which is computed once and then updated whenever a workload starts or ends. So the cost of a rule
+depends on the number of domains, not of workloads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Final, Protocol
+
+import numpy as np
+from msgspec import Struct
+
+from scheduler.engine.rules.selectors import Int32s, Int64s, Mask
+from scheduler.model.types import LabelSelector, PodAffinityRules
+
+NO_POD_AFFINITY: Final = PodAffinityRules()
+HAS_RULES: Final = "ruled"
+"""The index key of groups that have pod affinity rules."""
+CELLS_MAX: Final = 1 << 22
+"""The most domains in all counters together. Beyond it, the counters are dropped."""
+
+
+class NodeCounts(dict[int, int]):
+    """Node slot -> number of workloads. Nodes without any are absent."""
+
+    __slots__ = ("_dense", "_value")
+
+    def __init__(self) -> None:
+        self._dense: Int32s | None = None
+        self._value: Callable[[int], int] = int
+
+    def add(self, slot: int, number: int) -> None:
+        """Add `number`, which may be negative, to a node's count."""
+        after = self.get(slot, 0) + number
+        assert after >= 0, "workloads on a node cannot be negative"
+        if after:
+            self[slot] = after
+        else:
+            del self[slot]
+        if self._dense is not None:
+            if slot < len(self._dense):
+                self._dense[slot] = self._value(after)
+            else:
+                self._dense = None
+
+    def dense(self, count: int, value: Callable[[int], int]) -> Int32s:
+        """Return `value(count)` for every node. The array is read-only and is kept up to date from now on.
+
+        Args:
+            count: The number of nodes.
+            value: Maps a node's count to a value, and 0 to 0. Must be the same function on every call.
+        """
+        if self._dense is None or len(self._dense) != count:
+            self._value = value
+            self._dense = np.zeros(count, dtype=np.int32)
+            self._dense[list(self)] = [value(number) for number in self.values()]
+        return self._dense
+
+
+class WorkloadGroup(Struct, frozen=True, gc=False):
+    """Workloads with the same namespace, labels and pod affinity rules."""
+
+    namespace: str
+    labels: Mapping[str, str]
+    counts: Mapping[int, int]
+    """Node slot -> number of workloads."""
+    rules: PodAffinityRules = PodAffinityRules()
+
+    def index_keys(self) -> list[Hashable]:
+        """Return the group's index keys: its labels, `HAS_RULES` and one `anti_affinity_key` per term."""
+        if self.rules == NO_POD_AFFINITY:
+            return [*self.labels.items()]
+        terms = (term.label_selector for term in self.rules.required_anti)
+        return [
+            *self.labels.items(),
+            HAS_RULES,
+            *dict.fromkeys(anti_affinity_key(required_label(selector)) for selector in terms),
+        ]
+
+
+def required_label(selector: LabelSelector | None) -> tuple[str, str] | None:
+    """Return a label that every selected workload must have, if there is one."""
+    rows = () if selector is None else selector.requirements()
+    return next(((row.key, row.values[0]) for row in rows if row.operator == "In" and len(row.values) == 1), None)
+
+
+def anti_affinity_key(label: tuple[str, str] | None) -> Hashable:
+    """Return the index key of groups with anti-affinity to `label`. None stands for selectors without a fixed label."""
+    return "against", label
+
+
+Weigh = Callable[[WorkloadGroup], int]
+"""Returns the weight of each workload of a group. 0 means that the group is not counted."""
+
+
+class CountQuery(Struct, frozen=True):
+    """Describes which workloads a rule counts."""
+
+    name: Hashable
+    """The cache key. It may contain `id(subject)`."""
+    subject: object
+    """Kept alive as long as the counter, so that its `id` is not reused."""
+    weigh: Weigh
+    index_keys: Sequence[Hashable] | None = None
+    """Only groups with one of these index keys can count. None means any group."""
+
+
+class DomainCounter:
+    """The result of a `CountQuery`: weighted workloads by domain."""
+
+    def __init__(self, query: CountQuery, domain_of: Int64s, counted: Mask | None) -> None:
+        self.query = query
+        self.domain_of = domain_of
+        domains = int(domain_of.max(initial=-1)) + 1
+        self.sums = np.zeros(domains + 1, dtype=np.int64)
+        """By domain. The extra last entry is always 0 and is indexed by the -1 of nodes without a domain."""
+        inside = domain_of if counted is None else domain_of[counted]
+        self.present = np.flatnonzero(np.bincount(inside[inside >= 0], minlength=domains))
+        """Domains with at least one eligible node."""
+        self._counted = counted
+
+    def domain(self, slot: int) -> int:
+        """Return the domain in which a node's workloads count, or -1."""
+        # A node that is newer than the counter invalidates the topology, and the counter with it.
+        if slot < len(self.domain_of) and (self._counted is None or self._counted.item(slot)):
+            return self.domain_of.item(slot)
+        return -1
+
+    def add(self, slot: int, weight: int) -> None:
+        """Add `weight`, which may be negative, to a node's domain."""
+        domain = self.domain(slot)
+        if domain >= 0:
+            self.sums[domain] += weight
+
+
+class ExtraWorkloads(Protocol):
+    """Workloads that only one planner counts (`AssumedWorkloads`)."""
+
+    def sums_with(self, counter: DomainCounter) -> Int64s:
+        """Return a counter's sums including these workloads."""
+        ...
+
+
+class WorkloadIndex:
+    """All workload groups, and the counters that rules have requested.
+
+    Attributes:
+        generation: Changes whenever jobs may count towards different counters than before.
+    """
+
+    def __init__(self, groups: Mapping[str, WorkloadGroup] | None = None) -> None:
+        self._groups: dict[str, WorkloadGroup] = {}
+        self._jobs_by_key: dict[Hashable, dict[str, None]] = {}
+        """Index key -> jobs."""
+        self._anti_affinity_terms: dict[str, int] = {}
+        """Topology key -> number of anti-affinity terms that use it."""
+        self._hypothetical: dict[str, dict[int, int]] = {}
+        """Hypothetical workloads, which the groups do not count: job -> slot -> number."""
+        self._counters: dict[Hashable, DomainCounter] = {}
+        self._cells = 0
+        self._counters_by_job: dict[str, list[tuple[DomainCounter, int]]] = {}
+        """Job -> (counter, weight) for each counter that its workloads count in."""
+        self._counters_by_key: dict[Hashable, list[DomainCounter]] = {}
+        """Index key -> the counters restricted to it. Unrestricted counters are under None."""
+        self._others: ExtraWorkloads | None = None
+        self.generation = 0
+        for job, group in (groups or {}).items():
+            self.put(job, group)
+
+    def put(self, job: str, group: WorkloadGroup) -> None:
+        """Add or replace a job's group. The caller keeps the group's counts up to date."""
+        old = self._groups.get(job)
+        if old is not None and (old.namespace, old.labels, old.rules) == (group.namespace, group.labels, group.rules):
+            self._groups[job] = group
+            return
+        if old is not None:
+            if old.counts:
+                self._drop_counters()
+            self.drop(job)
+        self._groups[job] = group
+        for key in group.index_keys():
+            self._jobs_by_key.setdefault(key, {})[job] = None
+        for term in group.rules.required_anti:
+            self._anti_affinity_terms[term.topology_key] = self._anti_affinity_terms.get(term.topology_key, 0) + 1
+
+    def drop(self, job: str) -> None:
+        """Remove a group that has no workloads left."""
+        group = self._groups.pop(job, None)
+        self._counters_by_job.pop(job, None)
+        self.generation += 1
+        for key in () if group is None else group.index_keys():
+            del self._jobs_by_key[key][job]
+            if not self._jobs_by_key[key]:
+                del self._jobs_by_key[key]
+        for term in () if group is None else group.rules.required_anti:
+            self._anti_affinity_terms[term.topology_key] -= 1
+            if not self._anti_affinity_terms[term.topology_key]:
+                del self._anti_affinity_terms[term.topology_key]
+
+    def anti_affinity_topologies(self) -> list[str]:
+        """Return the topology keys used by any anti-affinity term."""
+        return list(self._anti_affinity_terms)
+
+    def has_group(self, job: str) -> bool:
+        """Return whether the job has a group."""
+        return job in self._groups
+
+    def groups_with_rules(self) -> Iterable[WorkloadGroup]:
+        """Return the groups that have pod affinity rules."""
+        return (self._groups[job] for job in self._jobs_by_key.get(HAS_RULES, ()))
+
+    def record_change(self, job: str, slot: int, number: int = 1) -> None:
+        """Update the counters after a group's own count on a node changed by `number`."""
+        if self._counters:
+            for counter, weight in self.counters_of(job):
+                counter.add(slot, number * weight)
+
+    def counters_of(self, job: str) -> Sequence[tuple[DomainCounter, int]]:
+        """Return (counter, weight) for each counter that the job's workloads count in."""
+        counters = self._counters_by_job.get(job)
+        if counters is None:
+            if job not in self._groups:
+                return ()
+            counters = self._counters_by_job[job] = self._find_counters(self._groups[job])
+        return counters
+
+    def weight(self, counter: DomainCounter, job: str) -> int:
+        """Return the weight of each of the job's workloads in a counter."""
+        group = self._groups.get(job)
+        return 0 if group is None else counter.query.weigh(group)
+
+    @contextmanager
+    def assuming(self, others: ExtraWorkloads | None) -> Iterator[None]:
+        """Count these assumed workloads, and no other assumed ones, inside the context."""
+        before, self._others = self._others, others
+        try:
+            yield
+        finally:
+            self._others = before
+
+    def sums(self, counter: DomainCounter) -> Int64s:
+        """Return a counter's sums by domain. The array is read-only and its last entry is 0."""
+        return counter.sums if self._others is None else self._others.sums_with(counter)
+
+    def add(self, job: str, slot: int, number: int = 1) -> None:
+        """Count hypothetical workloads of a job on a node. `number` may be negative."""
+        hypothetical = self._hypothetical.setdefault(job, {})
+        hypothetical[slot] = hypothetical.get(slot, 0) + number
+        if not hypothetical[slot]:
+            del hypothetical[slot]
+            if not hypothetical:
+                del self._hypothetical[job]
+        self.record_change(job, slot, number)
+
+    @contextmanager
+    def without(self, job: str, slot: int) -> Iterator[None]:
+        """Ignore one workload inside the context."""
+        self.add(job, slot, -1)
+        try:
+            yield
+        finally:
+            self.add(job, slot)
+
+    def get_counter(
+        self, query: CountQuery, domain_of: Int64s, counted: Callable[[], Mask] | None = None
+    ) -> DomainCounter:
+        """Return the counter for a query, computing it if necessary.
+
+        Args:
+            query: What to count.
+            domain_of: The domain of each node, or -1. Must be the same array until a node changes its domain.
+            counted: Returns the eligible nodes. Called at most once.
+        """
+        found = self.cached_counter(query.name, domain_of)
+        if found is None:
+            if query.name in self._counters:
+                self._drop_counters()
+            found = self._build_counter(query, domain_of, None if counted is None else counted())
+        return found
+
+    def cached_counter(self, name: Hashable, domain_of: Int64s) -> DomainCounter | None:
+        """Return the cached counter with this name, unless a node has changed its domain since."""
+        found = self._counters.get(name)
+        return found if found is not None and found.domain_of is domain_of else None
+
+    def _build_counter(self, query: CountQuery, domain_of: Int64s, counted: Mask | None) -> DomainCounter:
+        counter = DomainCounter(query, domain_of, counted)
+        if self._cells + len(counter.sums) > CELLS_MAX:
+            self._drop_counters()
+        self._cells += len(counter.sums)
+        self._counters[query.name] = counter
+        for key in dict.fromkeys([None] if query.index_keys is None else query.index_keys):
+            self._counters_by_key.setdefault(key, []).append(counter)
+        for job in self._candidate_jobs(query):
+            weight = query.weigh(self._groups[job])
+            if weight:
+                for counts in (self._groups[job].counts, self._hypothetical.get(job, {})):
+                    for slot, number in counts.items():
+                        counter.add(slot, weight * number)
+                if job in self._counters_by_job:
+                    self._counters_by_job[job].append((counter, weight))
+        return counter
+
+    def _candidate_jobs(self, query: CountQuery) -> Iterable[str]:
+        """Return the jobs whose workloads may count."""
+        keys = query.index_keys
+        return self._groups if keys is None else {job: None for key in keys for job in self._jobs_by_key.get(key, ())}
+
+    def counted_jobs(self, counter: DomainCounter) -> Iterator[tuple[str, int]]:
+        """Yield (job, weight) for each job that counts in a counter."""
+        for job in self._candidate_jobs(counter.query):
+            for other, weight in self.counters_of(job):
+                if other is counter:
+                    yield job, weight
+
+    def _find_counters(self, group: WorkloadGroup) -> list[tuple[DomainCounter, int]]:
+        candidates = {
+            id(counter): counter
+            for key in (None, *group.index_keys())
+            for counter in self._counters_by_key.get(key, ())
+        }
+        return [(counter, weight) for counter in candidates.values() if (weight := counter.query.weigh(group))]
+
+    def reset(self) -> None:
+        """Drop cached counters and hypothetical workloads, which an exception may have left half updated."""
+        self._hypothetical.clear()
+        self._drop_counters()
+
+    def _drop_counters(self) -> None:
+        self._counters.clear()
+        self._counters_by_key.clear()
+        self._counters_by_job.clear()
+        self._cells = 0
+        self.generation += 1
+
+
+class DomainFilter(Struct, frozen=True):
+    """The topology domains that a rule allows."""
+
+    domain_of: Int64s
+    """The domain of each node, or -1."""
+    passes: Mask
+    """By domain, with an extra last entry for nodes without a domain."""
+    counter: DomainCounter | None = None
+    """The counter that exceeds `limit` in rejected domains. None if the rule is not an upper limit."""
+    limit: int = 0
+    """The highest count that passes."""
+
+    def node_mask(self) -> Mask:
+        """Return the nodes that pass."""
+        mask: Mask = self.passes[self.domain_of]
+        return mask
+
+    def admits(self, slot: int) -> bool:
+        """Return whether one node passes."""
+        return self.passes.item(self.domain_of.item(slot))
+
+
+def combined_mask(domain_filters: Sequence[DomainFilter], count: int) -> Mask:
+    """Return the nodes that pass all filters."""
+    mask = np.ones(count, dtype=bool)
+    for domain_filter in domain_filters:
+        mask &= domain_filter.node_mask()
+    return mask

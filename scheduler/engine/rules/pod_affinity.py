@@ -1,0 +1,227 @@
+"""Kubernetes' inter-pod affinity and anti-affinity, in both directions, for all nodes at once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+
+import numpy as np
+from msgspec import Struct
+
+from scheduler.engine.rules.domain_counts import (
+    CountQuery,
+    DomainFilter,
+    Weigh,
+    WorkloadGroup,
+    WorkloadIndex,
+    anti_affinity_key,
+    required_label,
+)
+from scheduler.engine.rules.selectors import Int64s, Mask, Topology, matches
+from scheduler.model.types import PodAffinityRules, PodAffinityTerm
+
+Namespaces = Callable[[str], Mapping[str, str] | None]
+"""Returns the labels of a namespace, or None if it does not exist."""
+
+
+class IncomingWorkload(Struct, frozen=True, gc=False):
+    """The workload to place, as affinity and spread rules see it."""
+
+    namespace: str
+    labels: Mapping[str, str]
+    rules: PodAffinityRules = PodAffinityRules()
+
+
+class AffinityContext(Struct, frozen=True):
+    """The topology, the existing workloads and the namespaces."""
+
+    topology: Topology
+    workloads: WorkloadIndex
+    namespaces: Namespaces
+
+
+def term_matches(
+    term: PodAffinityTerm, owner: str, namespace: str, labels: Mapping[str, str], namespace_labels: Namespaces
+) -> bool:
+    """Return whether a term declared in namespace `owner` selects a workload with this namespace and labels."""
+    if term.label_selector is None or not matches(term.label_selector.requirements(), labels):
+        return False
+    if not term.namespaces and term.namespace_selector is None:
+        return namespace == owner
+    if namespace in term.namespaces:
+        return True
+    chosen = () if term.namespace_selector is None else term.namespace_selector.requirements()
+    if not chosen:
+        return term.namespace_selector is not None
+    its_labels = namespace_labels(namespace)
+    return its_labels is not None and matches(chosen, its_labels)
+
+
+def affinity_filters(new: IncomingWorkload, context: AffinityContext) -> list[DomainFilter]:
+    """Return the filters of required affinity.
+
+    The node's domain must contain a workload that matches all terms. If none exists anywhere and the incoming workload
+    matches its own terms, any node with a domain passes.
+    """
+    found = _matching_domains(new, context)
+    if _is_first(new, context, found):
+        found = [(domain_of, np.arange(len(occupied)) < len(occupied) - 1) for domain_of, occupied in found]
+    return [DomainFilter(domain_of, occupied) for domain_of, occupied in found]
+
+
+def colocation_domains(new: IncomingWorkload, context: AffinityContext) -> list[Int64s]:
+    """Return the topologies in which this first replica picks the domain for all. Empty if it is not the first."""
+    found = _matching_domains(new, context)
+    return [domain_of for domain_of, _ in found] if _is_first(new, context, found) else []
+
+
+def preferred_colocation_domains(new: IncomingWorkload, context: AffinityContext) -> list[Int64s]:
+    """Like `colocation_domains`, for preferred affinity. The topology with the smallest domains comes first."""
+    found = []
+    for number, term in enumerate(each.pod_affinity_term for each in new.rules.preferred):
+        if term_matches(term, new.namespace, new.namespace, new.labels, context.namespaces):
+            query = CountQuery(
+                ("rather", id(new), number), new, _weigh_matches(term, new, context.namespaces), _index_keys(term)
+            )
+            empty = _empty_domains(query, term.topology_key, context)
+            if empty.passes.all() and (empty.domain_of >= 0).any():
+                found.append(empty.domain_of)
+    return sorted(found, key=lambda domain_of: np.count_nonzero(domain_of >= 0) / (int(domain_of.max()) + 1))
+
+
+def exclusive_domains(new: IncomingWorkload, context: AffinityContext) -> list[Int64s]:
+    """Return the topologies in which the workload has anti-affinity to itself."""
+    own = (new.namespace, new.namespace, new.labels, context.namespaces)
+    return [context.topology.domains(term.topology_key) for term in new.rules.required_anti if term_matches(term, *own)]
+
+
+def _matching_domains(new: IncomingWorkload, context: AffinityContext) -> list[tuple[Int64s, Mask]]:
+    """For each topology, return the nodes' domains and the domains with a workload that matches all required terms."""
+    terms, namespace_labels, found = new.rules.required, context.namespaces, []
+    for key in dict.fromkeys(term.topology_key for term in terms):
+        query = CountQuery(
+            ("near", id(new), key),
+            new,
+            lambda group: int(_all_match(terms, new, group, namespace_labels)),
+            _index_keys(terms[0]),
+        )
+        domain_of = context.topology.domains(key)
+        found.append((domain_of, context.workloads.sums(context.workloads.get_counter(query, domain_of)) > 0))
+    return found
+
+
+def _is_first(new: IncomingWorkload, context: AffinityContext, found: list[tuple[Int64s, Mask]]) -> bool:
+    """Return whether no existing workload matches the required terms, but the incoming one does."""
+    if not found or any(occupied.any() for _, occupied in found):
+        return False
+    return has_self_affinity(new, context.namespaces)
+
+
+def has_self_affinity(new: IncomingWorkload | WorkloadGroup, namespace_labels: Namespaces) -> bool:
+    """Return whether the workload has required affinity and matches all its own terms."""
+    terms = new.rules.required
+    return bool(terms) and all(
+        term_matches(term, new.namespace, new.namespace, new.labels, namespace_labels) for term in terms
+    )
+
+
+def anti_affinity_filters(new: IncomingWorkload, context: AffinityContext) -> list[DomainFilter]:
+    """Return the filters of the incoming workload's required anti-affinity."""
+    found = []
+    for number, term in enumerate(new.rules.required_anti):
+        query = CountQuery(
+            ("apart", id(new), number), new, _weigh_matches(term, new, context.namespaces), _index_keys(term)
+        )
+        found.append(_empty_domains(query, term.topology_key, context))
+    return found
+
+
+def existing_anti_affinity_filters(new: IncomingWorkload, context: AffinityContext) -> list[DomainFilter]:
+    """Return the filters of existing workloads' anti-affinity to the incoming one."""
+    found = []
+    index_keys = [anti_affinity_key(None), *map(anti_affinity_key, new.labels.items())]
+    for key in context.workloads.anti_affinity_topologies():
+        query = CountQuery(
+            ("opposed", id(new), key), new, _weigh_anti_affinity(new, key, context.namespaces), index_keys
+        )
+        found.append(_empty_domains(query, key, context))
+    return found
+
+
+def preference_score(new: IncomingWorkload, context: AffinityContext) -> Int64s:
+    """Return each node's raw score: preferred affinity weights minus anti-affinity weights, in both directions.
+
+    An existing workload's required affinity to the incoming one has weight 1.
+    """
+    total = np.zeros(len(context.topology), dtype=np.int64)
+    for key in dict.fromkeys(term.topology_key for _, term in _scoring_terms(new, context.workloads)):
+        weigh = _weigh_preferences(new, key, context.namespaces)
+        domain_of = context.topology.domains(key)
+        counter = context.workloads.get_counter(CountQuery(("liked", id(new), key), new, weigh), domain_of)
+        total += context.workloads.sums(counter)[domain_of]
+    return total
+
+
+def _scoring_terms(new: IncomingWorkload, workloads: WorkloadIndex) -> Iterable[tuple[int, PodAffinityTerm]]:
+    """Yield every weighted term that may affect the score."""
+    yield from _preferred_terms(new.rules)
+    for group in workloads.groups_with_rules():
+        yield from _preferred_terms(group.rules)
+        yield from ((1, term) for term in group.rules.required)
+
+
+def _preferred_terms(rules: PodAffinityRules) -> Iterable[tuple[int, PodAffinityTerm]]:
+    """Yield the preferred terms with signed weights."""
+    yield from ((each.weight, each.pod_affinity_term) for each in rules.preferred)
+    yield from ((-each.weight, each.pod_affinity_term) for each in rules.preferred_anti)
+
+
+def _weigh_matches(term: PodAffinityTerm, new: IncomingWorkload, namespace_labels: Namespaces) -> Weigh:
+    return lambda group: int(term_matches(term, new.namespace, group.namespace, group.labels, namespace_labels))
+
+
+def _weigh_anti_affinity(new: IncomingWorkload, key: str, namespace_labels: Namespaces) -> Weigh:
+    """Weigh a group by the number of its anti-affinity terms over `key` that select the incoming workload."""
+    return lambda group: sum(
+        term.topology_key == key and term_matches(term, group.namespace, new.namespace, new.labels, namespace_labels)
+        for term in group.rules.required_anti
+    )
+
+
+def _weigh_preferences(new: IncomingWorkload, key: str, namespace_labels: Namespaces) -> Weigh:
+    """Weigh a group by the preferred terms over `key` that match in either direction."""
+
+    def weigh(group: WorkloadGroup) -> int:
+        total = 0
+        for weight, term in _preferred_terms(new.rules):
+            if term.topology_key == key and term_matches(
+                term, new.namespace, group.namespace, group.labels, namespace_labels
+            ):
+                total += weight
+        theirs = [*_preferred_terms(group.rules), *((1, term) for term in group.rules.required)]
+        for weight, term in theirs:
+            if term.topology_key == key and term_matches(
+                term, group.namespace, new.namespace, new.labels, namespace_labels
+            ):
+                total += weight
+        return total
+
+    return weigh
+
+
+def _all_match(
+    terms: Sequence[PodAffinityTerm], new: IncomingWorkload, group: WorkloadGroup, namespace_labels: Namespaces
+) -> bool:
+    return all(term_matches(term, new.namespace, group.namespace, group.labels, namespace_labels) for term in terms)
+
+
+def _empty_domains(query: CountQuery, key: str, context: AffinityContext) -> DomainFilter:
+    """Return a filter for the domains where the query counts nothing. Nodes without a domain pass."""
+    domain_of = context.topology.domains(key)
+    counter = context.workloads.get_counter(query, domain_of)
+    return DomainFilter(domain_of, context.workloads.sums(counter) == 0, counter)
+
+
+def _index_keys(term: PodAffinityTerm) -> list[Hashable] | None:
+    """Return the `CountQuery.index_keys` for a term."""
+    label = required_label(term.label_selector)
+    return None if label is None else [label]

@@ -1,0 +1,221 @@
+"""Label selectors, node affinity and topology domains.
+
+Requirements use Kubernetes' six operators and can be matched against one set of labels or all nodes at once.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from scheduler.model.types import LABEL_KEY_PATTERN, LABEL_VALUE_PATTERN, NodeTerm, Requirement, WeightedNodeTerm
+from scheduler.model.units import whole_number
+
+Mask = NDArray[np.bool_]
+Int64s = NDArray[np.int64]
+Int32s = NDArray[np.int32]
+ByResource = Sequence[Int64s] | Int64s
+"""One array over the nodes for each resource."""
+NodeSlots = Mapping[int, object]
+"""The slots of the nodes that have a label or taint."""
+LabelIndex = Mapping[tuple[str, str], NodeSlots]
+"""(key, value) -> the nodes with that label."""
+
+NODE_NAME: Final = "metadata.name"
+_KEY: Final = re.compile(LABEL_KEY_PATTERN)
+_VALUE: Final = re.compile(LABEL_VALUE_PATTERN)
+
+
+def requirement_error(requirement: Requirement) -> str:
+    """Return why a requirement is invalid, or "" if it is valid."""
+    key, operator, values = requirement.key, requirement.operator, requirement.values
+    if not _KEY.fullmatch(key):
+        return f'Invalid value: "{key}"'
+    if operator in ("In", "NotIn") and not values:
+        return f"{operator} needs at least one value"
+    if operator in ("Exists", "DoesNotExist") and values:
+        return f"{operator} takes no values"
+    if operator in ("Gt", "Lt") and (len(values) != 1 or whole_number(values[0]) is None):
+        return f"{operator} needs one whole number"
+    if operator not in ("In", "NotIn", "Exists", "DoesNotExist", "Gt", "Lt"):
+        return f"{operator} is no operator"
+    wrong = [value for value in values if not _VALUE.fullmatch(value)]
+    return f'Invalid value: "{wrong[0]}"' if wrong else ""
+
+
+def first_requirement_error(requirements: Sequence[Requirement]) -> str:
+    """Return the error of the first invalid requirement, or ""."""
+    return next((error for requirement in requirements if (error := requirement_error(requirement))), "")
+
+
+def accepts(requirement: Requirement, value: str | None) -> bool:
+    """Return whether a label value satisfies the requirement. None stands for a missing label."""
+    operator, values = requirement.operator, requirement.values
+    if operator == "In":
+        return value is not None and value in values
+    if operator == "NotIn":
+        return value is None or value not in values
+    if operator == "Exists":
+        return value is not None
+    if operator == "DoesNotExist":
+        return value is None
+    have = None if value is None else whole_number(value)
+    bound = whole_number(values[0]) if values else None
+    if have is None or bound is None:
+        return False
+    return have > bound if operator == "Gt" else have < bound
+
+
+def matches(requirements: Sequence[Requirement] | None, labels: Mapping[str, str]) -> bool:
+    """Return whether the labels meet all requirements. `None` matches nothing, an empty selector everything."""
+    if requirements is None:
+        return False
+    return all(accepts(requirement, labels.get(requirement.key)) for requirement in requirements)
+
+
+def mask_of(slots_with: NodeSlots, count: int) -> Mask:
+    """Convert slots to a mask over `count` nodes."""
+    mask = np.zeros(count, dtype=bool)
+    if slots_with:
+        mask[np.fromiter(slots_with, dtype=np.int64, count=len(slots_with))] = True
+    return mask
+
+
+def match_requirement(requirement: Requirement, labels: LabelIndex, count: int) -> Mask:
+    """Return the nodes that satisfy the requirement."""
+    chosen = np.full(count, accepts(requirement, None))
+    for value, slots_with in _values(requirement, labels):
+        chosen[np.fromiter(slots_with, dtype=np.int64, count=len(slots_with))] = accepts(requirement, value)
+    return chosen
+
+
+class Topology:
+    """The domain of each node by label key. Results are cached, so create a new topology when a label changes."""
+
+    def __init__(self, labels: LabelIndex, count: int) -> None:
+        self.labels = labels
+        self._count = count
+        self._domains: dict[str, Int64s] = {}
+        self._values: dict[str, NDArray[np.str_]] = {}
+        self._masks: dict[Hashable, Mask] = {}
+        self._members: dict[int, tuple[Int64s, list[Int64s]]] = {}
+        """`id` of a result of `domains` -> (that result, the nodes of each domain)."""
+        self._per_node = np.arange(count, dtype=np.int64)
+
+    def __len__(self) -> int:
+        return self._count
+
+    def per_node(self) -> Int64s:
+        """Like `domains`, with each node as its own domain."""
+        return self._per_node
+
+    def domains(self, key: str) -> Int64s:
+        """Return each node's domain for a label key, numbered from 0. Nodes without the label get -1."""
+        domain_of = self._domains.get(key)
+        if domain_of is None:
+            domain_of = self._domains[key] = domains(self.labels, key, self._count)
+        return domain_of
+
+    def cached_mask(self, name: Hashable, make: Callable[[], Mask]) -> Mask:
+        """Return the read-only mask that `make` computes from node labels, cached under `name`."""
+        mask = self._masks.get(name)
+        if mask is None:
+            mask = self._masks[name] = make()
+        return mask
+
+    def nodes_in(self, domain_of: Int64s, chosen: Sequence[int]) -> Int64s:
+        """Return the nodes in the `chosen` domains, ascending. `domain_of` is a result of `domains`."""
+        kept = self._members.get(id(domain_of))
+        if kept is None:
+            order = np.argsort(domain_of, kind="stable")
+            ends = np.searchsorted(domain_of[order], np.arange(int(domain_of.max(initial=-1)) + 1))
+            kept = self._members[id(domain_of)] = domain_of, np.split(order, ends)[1:]
+        if len(chosen) == 1:
+            return kept[1][chosen[0]]
+        return np.sort(np.concatenate([kept[1][domain] for domain in chosen] or [np.zeros(0, dtype=np.int64)]))
+
+    def values(self, key: str) -> NDArray[np.str_]:
+        """Return each node's value for a label key, or "" if it has none."""
+        found = self._values.get(key)
+        if found is None:
+            values = [""] * self._count
+            for (name, value), slots_with in self.labels.items():
+                if name == key:
+                    for slot in slots_with:
+                        values[slot] = value
+            found = self._values[key] = np.array(values, dtype=np.str_)
+        return found
+
+
+def domains(labels: LabelIndex, key: str, count: int) -> Int64s:
+    """See `Topology.domains`."""
+    slots: list[int] = []
+    numbers: list[int] = []
+    for number, slots_with in enumerate(slots_with for (name, _), slots_with in labels.items() if name == key):
+        slots.extend(slots_with)
+        numbers.extend([number] * len(slots_with))
+    found = np.full(count, -1, dtype=np.int64)
+    found[slots] = numbers
+    return found
+
+
+def _values(requirement: Requirement, labels: LabelIndex) -> Iterator[tuple[str, NodeSlots]]:
+    """Yield the values of the requirement's key that may match differently than a missing label."""
+    if requirement.operator in ("In", "NotIn"):
+        for value in dict.fromkeys(requirement.values):
+            yield value, labels.get((requirement.key, value), {})
+        return
+    for (key, value), slots_with in labels.items():
+        if key == requirement.key:
+            yield value, slots_with
+
+
+def match_term(term: NodeTerm, names: Sequence[str], labels: LabelIndex) -> Mask:
+    """Return the nodes that match all expressions of a term. An empty or invalid term matches none."""
+    count = len(names)
+    if not (term.match_expressions or term.match_fields) or _term_error(term):
+        return np.zeros(count, dtype=bool)
+    mask = np.ones(count, dtype=bool)
+    for requirement in term.match_expressions:
+        mask &= match_requirement(requirement, labels, count)
+    for field in term.match_fields:
+        mask &= _match_field(field, names)
+    return mask
+
+
+def required_node_affinity(terms: Sequence[NodeTerm] | None, names: Sequence[str], labels: LabelIndex) -> Mask:
+    """Return the nodes that match any term. `None` matches all nodes, an empty list none."""
+    if terms is None:
+        return np.ones(len(names), dtype=bool)
+    mask = np.zeros(len(names), dtype=bool)
+    for term in terms:
+        mask |= match_term(term, names, labels)
+    return mask
+
+
+def preferred_node_affinity(terms: Sequence[WeightedNodeTerm], names: Sequence[str], labels: LabelIndex) -> Int64s:
+    """Return, for each node, the total weight of the terms that it matches."""
+    total = np.zeros(len(names), dtype=np.int64)
+    for weighted in terms:
+        total += weighted.weight * match_term(weighted.preference, names, labels)
+    return total
+
+
+def _term_error(term: NodeTerm) -> str:
+    fields = (
+        f"{field.key} takes In or NotIn, with one value"
+        for field in term.match_fields
+        if len(field.values) != 1 or field.operator not in ("In", "NotIn")
+    )
+    return first_requirement_error(term.match_expressions) or next(fields, "")
+
+
+def _match_field(requirement: Requirement, names: Sequence[str]) -> Mask:
+    """Match a `matchFields` requirement. Every field other than the node name is empty."""
+    known = names if requirement.key == NODE_NAME else [""] * len(names)
+    same = np.array([name == requirement.values[0] for name in known], dtype=bool)
+    return same if requirement.operator == "In" else ~same

@@ -1,0 +1,163 @@
+"""Kubernetes' topology spread constraints: hard ones filter nodes, soft ones score them.
+
+The skew of a domain is its number of matching workloads, including the incoming one, minus that of the emptiest domain.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from decimal import Context, Decimal
+from functools import lru_cache
+from typing import Final
+
+import numpy as np
+
+from scheduler.engine.rules.domain_counts import CountQuery, DomainFilter, WorkloadIndex, required_label
+from scheduler.engine.rules.selectors import Int64s, Mask, Topology, matches
+from scheduler.model.types import SpreadConstraint
+
+HOSTNAME: Final = "kubernetes.io/hostname"
+_FIXED: Final = 1 << 32
+
+
+class SpreadNodes:
+    """The nodes for a spread calculation. The masks are computed only if a counter has to be built.
+
+    Args:
+        topology: The nodes' domains.
+        matching: Returns the nodes that match the request's node affinity, selector and pool.
+        tolerable: Returns the nodes without an untolerated hard taint.
+    """
+
+    def __init__(self, topology: Topology, matching: Callable[[], Mask], tolerable: Callable[[], Mask]) -> None:
+        self.topology = topology
+        self.matching = matching
+        self.tolerable = tolerable
+
+
+def hard(constraints: Sequence[SpreadConstraint]) -> tuple[SpreadConstraint, ...]:
+    """Return the DoNotSchedule constraints."""
+    return tuple(each for each in constraints if each.when_unsatisfiable == "DoNotSchedule")
+
+
+def soft(constraints: Sequence[SpreadConstraint]) -> tuple[SpreadConstraint, ...]:
+    """Return the ScheduleAnyway constraints."""
+    return tuple(each for each in constraints if each.when_unsatisfiable == "ScheduleAnyway")
+
+
+def spread_filters(
+    constraints: Sequence[SpreadConstraint],
+    namespace: str,
+    labels: Mapping[str, str],
+    workloads: WorkloadIndex,
+    nodes: SpreadNodes,
+) -> list[DomainFilter]:
+    """Return one filter per hard constraint, for the domains within `maxSkew`. Nodes without a domain fail."""
+    constraints = hard(constraints)
+    topologies = [nodes.topology.domains(each.topology_key) for each in constraints]
+    found = []
+    for each, domain_of in zip(constraints, topologies, strict=True):
+
+        def counted(constraint: SpreadConstraint = each) -> Mask:
+            return _eligible(constraint, nodes) & _in_all_topologies(topologies, len(nodes.topology))
+
+        counter = workloads.cached_counter(_query_name("hard", each, namespace), domain_of)
+        if counter is None:
+            counter = workloads.get_counter(_query("hard", each, namespace), domain_of, counted)
+        sums = workloads.sums(counter)
+        limit = _min_count(each, sums, counter.present) + each.max_skew - int(_selects(each, labels))
+        passes = sums <= limit
+        passes[-1] = False
+        found.append(DomainFilter(domain_of, passes, counter, limit))
+    return found
+
+
+def spread_score(
+    constraints: Sequence[SpreadConstraint],
+    namespace: str,
+    workloads: WorkloadIndex,
+    nodes: SpreadNodes,
+    candidates: Mask,
+) -> tuple[Int64s, Mask]:
+    """Return each node's raw score, where lower is better, and the mask of the nodes that are scored.
+
+    A constraint is weighted by ln(domains + 2), because more domains have fewer workloads each.
+
+    Args:
+        constraints: Only the soft ones are used.
+        namespace: The namespace of the incoming workload.
+        workloads: The existing workloads.
+        nodes: All nodes.
+        candidates: The feasible nodes.
+    """
+    constraints = soft(constraints)
+    topologies = [nodes.topology.domains(each.topology_key) for each in constraints]
+    inside = _in_all_topologies(topologies, len(nodes.topology))
+    scored = candidates & inside
+    total = np.zeros(len(nodes.topology), dtype=np.int64)
+    for each, domain_of in zip(constraints, topologies, strict=True):
+        if each.topology_key == HOSTNAME:
+            matches_in_domain = workloads.sums(
+                workloads.get_counter(_query("hosts", each, namespace), nodes.topology.per_node())
+            )[:-1]
+            size = int(scored.sum())
+        else:
+
+            def counted(constraint: SpreadConstraint = each) -> Mask:
+                return _eligible(constraint, nodes) & inside
+
+            matches_in_domain = workloads.sums(
+                workloads.get_counter(_query("soft", each, namespace), domain_of, counted)
+            )[domain_of]
+            size = int(np.count_nonzero(np.bincount(domain_of[scored] + 1)))
+        total += np.where(domain_of >= 0, matches_in_domain * _weight(size) + (each.max_skew - 1) * _FIXED, 0)
+    return total // _FIXED, scored
+
+
+@lru_cache(maxsize=1024)
+def _weight(size: int) -> int:
+    """Return ln(size + 2) in fixed point. `decimal` gives the same digits on every machine."""
+    return int(Decimal(size + 2).ln(Context(prec=30)) * _FIXED)
+
+
+def _min_count(constraint: SpreadConstraint, sums: Int64s, present: Int64s) -> int:
+    """Return the smallest count of any domain, or 0 if there are fewer than `minDomains` domains."""
+    return int(sums.take(present).min()) if len(present) >= (constraint.min_domains or 1) else 0
+
+
+def _in_all_topologies(topologies: Sequence[Int64s], count: int) -> Mask:
+    """Return the nodes that have a domain for every constraint."""
+    inside = np.ones(count, dtype=bool)
+    for domain_of in topologies:
+        inside &= domain_of >= 0
+    return inside
+
+
+def _eligible(constraint: SpreadConstraint, nodes: SpreadNodes) -> Mask:
+    """Return the nodes that count under the constraint's inclusion policies."""
+    counted = np.ones(len(nodes.topology), dtype=bool)
+    if constraint.node_affinity_policy == "Honor":
+        counted &= nodes.matching()
+    if constraint.node_taints_policy == "Honor":
+        counted &= nodes.tolerable()
+    return counted
+
+
+def _selects(constraint: SpreadConstraint, labels: Mapping[str, str]) -> bool:
+    selector = constraint.label_selector
+    return selector is not None and matches(selector.requirements(), labels)
+
+
+def _query_name(kind: str, constraint: SpreadConstraint, namespace: str) -> Hashable:
+    return kind, id(constraint), namespace
+
+
+def _query(kind: str, constraint: SpreadConstraint, namespace: str) -> CountQuery:
+    """Return the query for the workloads that the constraint selects."""
+    label = required_label(constraint.label_selector)
+    return CountQuery(
+        _query_name(kind, constraint, namespace),
+        constraint,
+        lambda group: int(group.namespace == namespace and _selects(constraint, group.labels)),
+        None if label is None else [label],
+    )

@@ -1,0 +1,351 @@
+"""Select the best node for an allocation: filter, score and break ties.
+
+`place` computes everything from scratch. `NodePicker` reaches the same decision from a cached `ScoreTable` row, by
+adding what is specific to one job: its other attempts, ports, GPUs, pod affinity and spread. Most of these adjustments
+only lower totals. So if the row's best node is unaffected, the other nodes need no adjustment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from typing import Final
+
+import numpy as np
+from msgspec import Struct
+from msgspec.structs import replace
+
+from scheduler.engine import constraints, filters, profiles, scores
+from scheduler.engine import scores as ties
+from scheduler.engine.assume_cache import Assumption
+from scheduler.engine.inputs import PREFERENCE_WEIGHT, ClusterView, PlacementRequest
+from scheduler.engine.rules.domain_counts import DomainFilter, NodeCounts, WorkloadIndex
+from scheduler.engine.rules.selectors import Int32s, Int64s, Mask
+from scheduler.engine.score_table import ScoreTable
+from scheduler.engine.scores import FIT_THRESHOLD, NO_FIT
+
+
+class Decision(Struct, frozen=True):
+    """The chosen node. `slot` and `node` are None if no node fits."""
+
+    slot: int | None
+    node: str | None
+    score: int
+
+
+NO_NODE: Final = Decision(None, None, -1)
+
+
+def place(view: ClusterView, request: PlacementRequest) -> Decision:
+    """Choose the best node for one request, without any cache."""
+    fits = filters.verdicts(view, request, view.used) == filters.FITS
+    if not fits.any():
+        return NO_NODE
+    preferred = preference_scores(view, request, fits)
+    total = profiles.totals(view, request, view.used, preferred)
+    slot = ties.first_best(np.where(fits, total, scores.NO_FIT), ties.tie_break_start(request.allocation, len(view)))
+    divisor = profiles.profile_of(view, request).divisor(len(preferred))
+    return Decision(slot, view.names[slot], int(total[slot]) // divisor)
+
+
+def preference_scores(view: ClusterView, request: PlacementRequest, fits: Mask) -> dict[str, Int64s]:
+    """Return the score parts for the request's own preferences. Most requests have none."""
+    nodes = filters.node_metadata(view)
+    found = constraints.node_preference_scores(nodes, request, scores.UNIT) | profiles.gpu_packing(view, request)
+    if constraints.has_workload_rules(request.rules):
+        found |= constraints.workload_preference_scores(
+            nodes, request, view.workloads or WorkloadIndex(), fits, scores.UNIT
+        )
+    return found
+
+
+SPARES_MAX: Final = 2
+_SETUP_COST = 2
+"""The cost of starting on a job, in decisions."""
+_RULES_COST, _ADJUST_COST, _NEW_ROW_COST, _SMALL = 3, 5, 8, 1_000
+"""Costs in decisions: evaluating workload rules, adjusting a whole row and building a new row. They apply only to
+clusters with more than `_SMALL` nodes.
+"""
+_TRIES: Final = 8
+"""Checking this many nodes one by one is cheaper than filtering all."""
+_FEW: Final = 4
+"""If fewer than one in this many domains pass, only their nodes are examined."""
+_NO_LIMIT: Final = np.iinfo(np.int32).max
+_MANY: Final = 64
+"""For a job on more nodes than this, the job-spread penalty is vectorized."""
+
+
+def decide(table: ScoreTable, job: str, request: PlacementRequest) -> Decision:
+    """Return the best node for `request` without assuming it."""
+    picker = NodePicker(table, job, request)
+    slot = picker.best(request.allocation)
+    return NO_NODE if slot is None else Decision(slot, table.view.names[slot], picker.score(slot))
+
+
+class NodePicker:
+    """Pick nodes for the allocations of one job in sequence. Nothing else may be assumed in the meantime."""
+
+    def __init__(
+        self, table: ScoreTable, job: str, request: PlacementRequest, within: Sequence[DomainFilter] = (),
+        withheld: Sequence[Assumption] = (),
+    ) -> None:  # fmt: skip
+        self._withheld = withheld
+        """Assumptions for capacity that is only nominated or reserved."""
+        self._table = table
+        self._within = within
+        """Additional filters. They apply only to requests with workload rules."""
+        self._job = job
+        self._request = request
+        rows_before = table.rows_built
+        self._entry = table.row_for(request)
+        self._spreads = self._entry.profile.spreads
+        self._on_devices = request.gpu_thousandths > 0 and not self._entry.profile.scores_gpus
+        """Whether the row must be adjusted for free GPUs."""
+        self._preferred = self._entry.static.preferred
+        self._has_rules = table.has_workload_rules(request)
+        self._count = len(table.view)
+        self.setup_cost = _SETUP_COST + (
+            _NEW_ROW_COST * (table.rows_built - rows_before) if self._count > _SMALL else 0
+        )
+        """The cost of this setup, in decisions."""
+        self._readjusts = self._has_rules or self._on_devices
+        """Whether an assumption changes the adjustments on more than one node."""
+        self._filters: Sequence[DomainFilter] = ()
+        """The most recent filters from pod affinity and spread."""
+        has_preferences = constraints.has_workload_preferences(request.rules)
+        self._only_lowers = not request.ports and not self._on_devices and not has_preferences
+        """Whether adjustments can only lower totals, so that an unaffected best node stays the best."""
+        self._row: Int32s | None = None
+        """The row with this job's adjustments. None if it must be computed."""
+        if has_preferences:  # preferences are normalized over the feasible nodes
+            table.filter_by_capacity(self._entry)
+
+    @property
+    def cost(self) -> int:
+        """The cost of the last decision. A plain table lookup costs 1."""
+        if not self._readjusts or self._count <= _SMALL:
+            return 1
+        return _RULES_COST if self._row is None else _ADJUST_COST
+
+    def best(self, allocation: str) -> int | None:
+        """Return the slot of the best node for the next allocation, or None. Nothing is assumed."""
+        if not self._count:
+            return None
+        slot = self._best(allocation)
+        if (
+            slot is not None
+            and not self._entry.capacity_filtered
+            and not self._table.cache.fits(slot, self._entry.need)
+        ):
+            self._table.filter_by_capacity(self._entry)
+            self._row = None
+            slot = self._best(allocation)
+        return slot
+
+    def least_penalized(
+        self, allocation: str, penalties: Mapping[int, int], excluded: Sequence[int] = ()
+    ) -> int | None:
+        """Like `best`, among the feasible nodes with the lowest penalty.  Every `excluded` node has a penalty."""
+        slot = self.best(allocation)
+        if slot is None or slot not in penalties:
+            return slot
+        self._table.filter_by_capacity(self._entry)
+        self._row = None
+        row = self._adjusted_row().copy()
+        row[list(excluded)] = NO_FIT
+        if not (fits := row > FIT_THRESHOLD).any():
+            return None
+        penalty = np.zeros(self._count, dtype=np.int64)
+        penalty[list(penalties)] = list(penalties.values())
+        row[penalty > penalty[fits].min()] = NO_FIT
+        return ties.first_best(row, ties.tie_break_start(allocation, self._count))
+
+    def _best(self, allocation: str) -> int | None:
+        """Like `best`, but the node may lack capacity if the row is not filtered by capacity."""
+        row, start = self._row, ties.tie_break_start(allocation, self._count)
+        if row is None:
+            self._filters = self._workload_filters() if self._has_rules else ()
+            if self._only_lowers:
+                slot = self._best_unadjusted(start)
+                if slot is None or self._has_no_peers(slot):
+                    return slot
+            row = self._row = self._adjusted_row()
+        slot = ties.first_best(row, start)
+        return slot if row.item(slot) > FIT_THRESHOLD else None
+
+    def _best_unadjusted(self, start: int) -> int | None:
+        """Return the best node of the unadjusted row that passes the domain filters."""
+        slot = ties.first_best(self._entry.row, start)
+        if self._filters and not _admits(self._filters, slot):
+            return self._best_passing(start)
+        return slot if self._entry.row.item(slot) > FIT_THRESHOLD else None
+
+    def _best_passing(self, start: int) -> int | None:
+        """Return the best node that passes the domain filters, given that the overall best does not."""
+        row, domain_filters = self._entry.row, self._filters
+        for domain_filter in domain_filters:
+            passing = np.flatnonzero(domain_filter.passes)
+            if _FEW * len(passing) < len(domain_filter.passes) and not domain_filter.passes.item(-1):
+                return self._best_in(domain_filter, passing.tolist(), start)
+        row = row.copy()
+        for _ in range(_TRIES):
+            slot = ties.first_best(row, start)
+            if _admits(domain_filters, slot):
+                break
+            row[slot] = NO_FIT
+        else:
+            row = _filtered(row, domain_filters)
+            slot = ties.first_best(row, start)
+        return slot if row.item(slot) > FIT_THRESHOLD else None
+
+    def _best_in(self, domain_filter: DomainFilter, domains: Sequence[int], start: int) -> int | None:
+        """Return the best passing node within the few `domains` that one filter allows."""
+        topology = self._table.view.topology
+        assert topology is not None, "the table has one"
+        nodes = topology.nodes_in(domain_filter.domain_of, domains)
+        for other in self._filters:
+            if other is not domain_filter:
+                nodes = nodes[other.passes[other.domain_of[nodes]]]
+        if not len(nodes):
+            return None
+        row = self._entry.row[nodes]
+        best = ties.first_best(row, int(np.searchsorted(nodes, start)) % len(nodes))
+        return nodes.item(best) if row.item(best) > FIT_THRESHOLD else None
+
+    def _workload_filters(self) -> list[DomainFilter]:
+        """Return the filters of pod affinity and spread, evaluated both with and without the withheld capacity.
+
+        kube-scheduler also evaluates twice: a nominated allocation can repel others, but cannot satisfy their affinity.
+        """
+        view, rules = self._table.view, self._request.rules
+        by_rule = filters.workload_filters(view, self._request)
+        if self._withheld and view.workloads is not None and (rules.pod_affinity.required or rules.spread):
+            with ExitStack() as away:
+                for each in self._withheld:
+                    away.enter_context(view.workloads.without(each.job, each.slot))
+                by_rule += filters.workload_filters(view, self._request)
+        return [*self._within, *(domain_filter for rule in by_rule for domain_filter in rule)]
+
+    def _has_no_peers(self, slot: int) -> bool:
+        """Return whether the node has no job-spread penalty."""
+        peers, assumed = self._request.peers, self._table.cache.peers(self._job)
+        return not self._spreads or (slot not in peers and slot not in assumed)
+
+    def spares(self, slot: int) -> list[int]:
+        """Return the next best nodes, for apply to use if another planner fills `slot` first."""
+        row = self._row
+        if row is None:
+            row = self._adjusted_row() if self._filters else self._entry.row
+        row = row.copy()
+        row[slot], found = NO_FIT, list[int]()
+        while len(found) < SPARES_MAX and row.item(best := int(row.argmax())) > FIT_THRESHOLD:
+            if self._table.cache.fits(best, self._entry.need):
+                found.append(best)
+            row[best] = NO_FIT
+        return found
+
+    def score(self, slot: int) -> int:
+        """Return a feasible node's score, from 0 to `scores.UNIT`. Call it before `assume`."""
+        row = self._entry.row if self._row is None else self._row
+        total = row.item(slot)
+        if self._has_no_peers(slot):
+            total -= self._entry.static.local_bonus.item(slot)
+        return total // self._entry.profile.divisor(self._preferred)
+
+    def assume(self, assumption: Assumption) -> None:
+        """Assume the allocation that was just picked."""
+        table, entry, row, slot = self._table, self._entry, self._row, assumption.slot
+        table.cache.assume(assumption)
+        total = table.refresh_node(entry, slot)
+        if row is None or self._readjusts:
+            self._row = None
+            return
+        if self._request.ports or total < FIT_THRESHOLD:
+            total = NO_FIT
+        elif self._spreads:
+            total -= self._peer_penalty(slot, self._request.peers.get(slot, 0) + table.cache.peers(self._job)[slot])
+        row[slot] = total
+
+    def _adjusted_row(self) -> Int32s:
+        """Return the row with this job's adjustments. It is a copy unless there are none."""
+        row = self._with_peer_penalties(self._entry.row)
+        if self._request.ports:
+            row = row.copy()
+            row[self._table.taken_ports(self._request)] = NO_FIT
+        self._preferred = self._entry.static.preferred
+        if self._on_devices:
+            row = self._with_gpus(row)
+        return self._with_workload_rules(row) if self._has_rules else row
+
+    def _with_peer_penalties(self, row: Int32s) -> Int32s:
+        """Return the row less the job-spread penalties, or the row itself if there are none."""
+        peers, assumed = self._request.peers, self._table.cache.peers(self._job)
+        if not self._spreads or (not peers and not assumed):
+            return row
+        if isinstance(peers, NodeCounts) and len(peers) > _MANY:
+            penalties = peers.dense(len(row), scores.peer_penalty_of)
+            row = row - penalties
+            row -= np.minimum(
+                penalties, self._entry.static.local_bonus
+            )  # a node with an attempt loses the local shard bonus
+        else:
+            row = row.copy()
+            for slot, count in peers.items():
+                row[slot] = row.item(slot) - self._peer_penalty(slot, count)
+        for slot, count in assumed.items():
+            before = peers.get(slot, 0)
+            row[slot] = row.item(slot) + self._peer_penalty(slot, before) - self._peer_penalty(slot, before + count)
+        return row
+
+    def _peer_penalty(self, slot: int, peers: int) -> int:
+        """Return a node's job-spread penalty, including the loss of the local shard bonus.
+
+        Each further attempt costs less than the one before, so the bonus would otherwise pile attempts onto local
+        nodes.
+        """
+        return scores.peer_penalty_of(peers) + self._entry.static.local_bonus.item(slot) if peers else 0
+
+    def _with_gpus(self, row: Int32s) -> Int32s:
+        """Adjust a row for a GPU request."""
+        view = replace(self._table.view, gpus=self._table.cache.gpus())
+        row = np.where(filters.gpu_free(view, self._request.gpu_thousandths), row, np.int32(NO_FIT))
+        return (
+            self._with_preferences(profiles.gpu_packing(view, self._request), row)
+            if row.item(row.argmax()) > FIT_THRESHOLD
+            else row
+        )
+
+    def _with_workload_rules(self, row: Int32s) -> Int32s:
+        """Adjust a row for pod affinity and spread."""
+        row = _filtered(row, self._filters)
+        if not constraints.has_workload_preferences(self._request.rules):
+            return row
+        view, fits = self._table.view, row > FIT_THRESHOLD
+        assert view.workloads is not None, "a job with rules makes workloads be counted"
+        preferred = constraints.workload_preference_scores(
+            filters.node_metadata(view), self._request, view.workloads, fits, scores.UNIT
+        )
+        return np.where(fits, self._with_preferences(preferred, row), np.int32(NO_FIT))
+
+    def _with_preferences(self, preferred: Mapping[str, Int64s], row: Int32s) -> Int32s:
+        """Add preference parts to a row."""
+        self._preferred += len(preferred)
+        for values in preferred.values():
+            row = row + PREFERENCE_WEIGHT * values.astype(np.int32)
+        return row
+
+
+def _admits(domain_filters: Sequence[DomainFilter], slot: int) -> bool:
+    for domain_filter in domain_filters:  # noqa: SIM110  a generator costs more than the rest
+        if not domain_filter.admits(slot):
+            return False
+    return True
+
+
+def _filtered(row: Int32s, domain_filters: Sequence[DomainFilter]) -> Int32s:
+    """Return the row with `NO_FIT` where a filter fails, or the row itself if there are no filters."""
+    for domain_filter in domain_filters:
+        row = np.minimum(
+            row, np.where(domain_filter.passes, _NO_LIMIT, NO_FIT).astype(np.int32)[domain_filter.domain_of]
+        )
+    return row

@@ -1,0 +1,1 @@
+"""Explanations of scheduling decisions, and dry runs of submissions."""

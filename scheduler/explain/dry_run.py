@@ -1,0 +1,191 @@
+"""Dry-run a job submission (``skerry job plan``) on a copy of the state.
+
+The dry run uses the real state machine and planner, because a separate estimate would drift from them. Simulated nodes
+obey at once, started workloads keep running, and nothing else happens in the cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from scheduler.engine.inputs import Profile
+from scheduler.engine.profiles import BUILT_IN
+from scheduler.errors import NeverFits
+from scheduler.explain.placement import check_feasible, why_not_placed
+from scheduler.jobspec.cron import next_ms
+from scheduler.jobspec.diff import diff_jobs
+from scheduler.model import commands
+from scheduler.model.commands import AllocationStatus, Command, Plan, ReportStatus, Run, StartRuns, SubmitJob
+from scheduler.model.types import NO_CRON, Exit, ExitReason, job_id
+from scheduler.planner.planner import Planner
+from scheduler.state import FSM
+from scheduler.state.apply.deployment import rollout_due
+from scheduler.state.results import JobResult, Result, StatusResult
+from scheduler.state.snapshot import FrozenState
+
+ROUNDS_MAX: Final = 1_000
+"""Enough to replace this many allocations one at a time. A larger rollout is reported as far as it got."""
+_STOPPED: Final = Exit(code=None, signal=15, reason=ExitReason.STOPPED, status_known=True)
+
+
+def dry_run(
+    frozen: FrozenState, command: SubmitJob, absent: Sequence[str] = (), profiles: Mapping[str, Profile] = BUILT_IN
+) -> dict[str, Any]:
+    """Return what would happen if `command` were committed next.
+
+    Args:
+        frozen: A snapshot of the state. It may be read from any thread.
+        command: The submission. Its time is the start of the dry run.
+        absent: The nodes without a session, which get no allocations.
+        profiles: The available scheduling profiles.
+
+    Returns:
+        outcome, version: As for a real submission.
+        changes: [{field, before, after}].
+        steps: The number of rounds in which allocations of the job were stopped.
+        stops, places: [{allocation, node}]. A replaced allocation is in both, and stops include preemption victims.
+        waiting, reason: How many allocations stay pending, and why.
+        next_run_ms: Only for a periodic job, whose places describe a run starting now.
+        code, reason, hint: Set instead of the simulation's results if the submission would be rejected.
+
+    Raises:
+        ValueError: The snapshot cannot be restored.
+    """
+    return _DryRun(frozen, absent, profiles).run(command)
+
+
+class _DryRun:
+    """A private copy of the state, with simulated nodes."""
+
+    def __init__(self, frozen: FrozenState, absent: Sequence[str], profiles: Mapping[str, Profile]) -> None:
+        self.state = FSM(profiles)
+        self.state.restore(frozen.index, frozen.term, frozen.chunks())
+        self._planner = Planner(self.state)
+        self._absent = absent
+        self._preempted: dict[str, str] = {}
+        """Preempted allocations of other jobs, mapped to their nodes."""
+
+    def run(self, command: SubmitJob) -> dict[str, Any]:
+        """See `dry_run`."""
+        job, now_ms = job_id(command.job.workload.namespace, command.job.workload.job), command.time_ms
+        record = self.state.store.jobs.get(job)
+        before, spec = self._placed(job), None if record is None else record.spec
+        infeasible = check_feasible(self.state, command.job)
+        result = self._apply(command) if infeasible is None else _rejected(job, infeasible)
+        assert isinstance(result, JobResult), "a submission returns a JobResult"
+        summary: dict[str, Any] = {
+            "job": job, "outcome": result.outcome, "version": result.version, "code": result.code,
+            "changes": [] if spec is None else diff_jobs(spec, command.job),
+        }  # fmt: skip
+        if result.code:
+            return summary | {"reason": result.message, "hint": result.hint}
+        if command.job.cron != NO_CRON:  # simulate one run
+            summary["next_run_ms"] = next_ms(command.job.cron, now_ms)
+            self._apply(StartRuns((Run(job, result.version, now_ms),), now_ms))
+        steps = self._simulate(job, now_ms, max(1, command.job.update.ready_ms))
+        after = self._placed(job)
+        return summary | {
+            "steps": steps,
+            "stops": [
+                *(_pair(name, node) for name, (node, epoch) in before.items() if after.get(name) != (node, epoch)),
+                *(_pair(name, node) for name, node in self._preempted.items()),
+            ],
+            "places": [_pair(name, node) for name, (node, epoch) in after.items() if before.get(name) != (node, epoch)],
+            "waiting": len(self.state.store.jobs.by_id[job].pending),
+            "reason": why_not_placed(self.state, job, now_ms, self._absent),
+        }
+
+    def _simulate(self, job: str, now_ms: int, ready_ms: int) -> int:
+        """Simulate nodes and rollouts until nothing changes. Returns the number of rounds that stopped allocations."""
+        steps = 0
+        for _ in range(ROUNDS_MAX):
+            ended = self._finish_stops(job, now_ms)
+            placed = self._place(job, now_ms)
+            steps += ended > 0
+            now_ms += ready_ms
+            rolled = self._advance_rollout(job, now_ms)
+            if not (ended or placed or rolled):
+                break
+        return steps
+
+    def _finish_stops(self, job: str, now_ms: int) -> int:
+        """Report the job's stopping attempts as exited."""
+        store, record = self.state.store, self.state.store.jobs.by_id[job]
+        reports: dict[str, list[AllocationStatus]] = {}
+        for slot in sorted(record.per_node):
+            node = store.nodes.names[slot]
+            stops = self.state.desired_for(node)[1]
+            for stop in stops:
+                if stop.allocation.rpartition(".")[0] == job and store.is_live(store.find(stop.allocation, stop.epoch)):
+                    reports.setdefault(node, []).append(self._report(stop.allocation, stop.epoch, "exited", _STOPPED))
+        return self._apply_reports(reports, now_ms)
+
+    def _place(self, job: str, now_ms: int) -> int:
+        """Place the pending allocations, report them as running and report their victims as exited."""
+        planned = self._planner.plan(now_ms, absent=self._absent, is_local=lambda name: name == job)
+        if not planned.placements:
+            return 0
+        self._apply(Plan(planned.placements, "dry-run", "", now_ms, planned.ring_epoch))
+        reports: dict[str, list[AllocationStatus]] = {}
+        victims = dict[tuple[str, int], str]()
+        for placement in planned.placements:
+            if placement.victims is not None:
+                victims.update(dict.fromkeys(placement.victims, placement.node))
+                continue
+            row = self.state.store.jobs.by_id[job].newest_row(int(placement.allocation.rpartition(".")[2]))
+            epoch = self.state.store.attempts.epoch[row]
+            reports.setdefault(placement.node, []).append(self._report(placement.allocation, epoch, "running", None))
+        for (allocation, epoch), node in victims.items():
+            if self.state.store.attempts.stop_index[self.state.store.find(allocation, epoch)] == self.state.index:
+                self._preempted[allocation] = node
+            reports.setdefault(node, []).append(self._report(allocation, epoch, "exited", _STOPPED))
+        return self._apply_reports(reports, now_ms)
+
+    def _advance_rollout(self, job: str, now_ms: int) -> bool:
+        command, _ = rollout_due(self.state.store, now_ms)
+        if command is None or all(named.job != job for named in command.jobs):
+            return False
+        self._apply(command)
+        return True
+
+    def _report(self, allocation: str, epoch: int, state: str, end: Exit | None) -> AllocationStatus:
+        sequence = self.state.store.attempts.sequence[self.state.store.find(allocation, epoch)] + 1
+        return AllocationStatus(allocation, epoch, sequence, state, 0, "", end)
+
+    def _apply_reports(self, reports: dict[str, list[AllocationStatus]], now_ms: int) -> int:
+        """Apply status reports and return how many took effect. Those of a lost node do not."""
+        counted = 0
+        for node, statuses in reports.items():
+            entry = self.state.registration(node)
+            assert entry is not None, "a placed attempt has a registered node"
+            result = self._apply(ReportStatus(node, entry.incarnation, tuple(statuses), now_ms))
+            counted += result.applied if isinstance(result, StatusResult) else 0
+        return counted
+
+    def _apply(self, command: Command) -> Result:
+        return self.state.apply(self.state.index + 1, self.state.term, commands.encode(command, commands.RULES))
+
+    def _placed(self, job: str) -> dict[str, tuple[str, int]]:
+        """Return allocation → (node, epoch) for the live attempts that are not stopping."""
+        store, record = self.state.store, self.state.store.jobs.get(job)
+        if record is None:
+            return {}
+        found = {}
+        for ordinal, row in enumerate(record.newest.tolist()):
+            if store.is_live(row) and not store.attempts.stop_index[row]:
+                found[record.allocation(ordinal)] = (
+                    store.nodes.names[store.attempts.node[row]],
+                    store.attempts.epoch[row],
+                )
+        return found
+
+
+def _rejected(job: str, infeasible: dict[str, Any]) -> JobResult:
+    """Build the result of a submission that no node could ever run."""
+    error = NeverFits.because(job, infeasible)
+    return JobResult(index=0, job=job, code=error.code, message=error.message, hint=error.hint)
+
+
+def _pair(allocation: str, node: str) -> dict[str, str]:
+    return {"allocation": allocation, "node": node}

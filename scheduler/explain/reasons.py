@@ -1,0 +1,315 @@
+"""Human-readable reasons: why a job is in its current state, which budgets block it, and why allocations were
+replaced.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import numpy as np
+
+from scheduler.engine import filters
+from scheduler.engine.constraints import has_workload_rules
+from scheduler.engine.filters import FITS, Verdicts
+from scheduler.engine.inputs import ClusterView, PlacementRequest
+from scheduler.model.resources import RESOURCES
+from scheduler.model.types import DISK_PRESSURE, LEAVING, NO_CRON, Exit, ExitReason, RestartPolicy
+from scheduler.planner.preemption import passing_without
+from scheduler.state.apply.labels_taints import describe_evictions
+from scheduler.state.apply.migration import check_rate_limit, may_trigger_move
+from scheduler.state.apply.preemption import valid_nominations
+from scheduler.state.fsm import FSM
+from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import NONE, UNKNOWN_CODE
+from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.namespaces import over_quota
+from scheduler.state.views import count_unfinished, describe_drain
+from scheduler.state.views import counts as job_counts
+
+NODES_NAMED: Final = 4
+TAINT_REMEDIES: Final = {DISK_PRESSURE: "free disk space on {}", LEAVING: "start the agent of {} again"}
+"""How to clear each taint that an agent sets automatically, by key."""
+
+
+def reason(
+    state: FSM, job: JobRecord, row: int, nodes: dict[str, int], nearest: dict[str, Any] | None, now_ms: int,
+    blocking_budgets: str = "", gang_capacity: tuple[int, int] = (0, 0),
+) -> str:  # fmt: skip
+    """Summarise a job's scheduling state in one line.
+
+    Args:
+        state: The applied state.
+        job: The job to describe.
+        row: The newest attempt of the explained allocation, or -1.
+        nodes: Node counts for that allocation: total, fitting, and by first failing filter.
+        nearest: The node that comes closest to fitting, and the change it needs.
+        now_ms: Unix milliseconds.
+        blocking_budgets: A description of the disruption budgets that prevent preemption.
+        gang_capacity: How many members of a gang fit at once: now, and on empty nodes.
+    """
+    store = state.store
+    counts = job_counts(store, job)
+    surplus = _surplus(state, job)
+    eviction_note = (
+        "".join(f"; {why}" for why in (describe_drain(store, job), describe_evictions(store, job, now_ms)) if why)
+        + surplus
+    )
+    notes = f"; {lost}{eviction_note}" if (lost := unknown(state, job)) else eviction_note
+    if job.stopped:
+        left = count_unfinished(store, job)
+        return (
+            f"the job was stopped; {left} attempts have not exited yet" if left else "the job was stopped"
+        ) + surplus
+    if job.gang_failed:
+        return "a member of the gang failed and will not be retried, so the other members were stopped"
+    if not len(job.pending):
+        placed = "" if job.live == counts["running"] else f", {job.live} attempts are placed"
+        live = f"{counts['running']} of {job.replicas} allocations run{placed}{notes}"
+        ended = ", ".join(
+            f"{counts[name]} {name}" for name in ("complete", "failed", "lost", "stopped") if counts[name]
+        )
+        stopping = "; stopping allocations are placed again once their exit is reported" if counts["stopping"] else ""
+        past = f"; ended: {ended}" if ended else ""
+        return f"{_schedule_note(state, job)}{live}{past}{stopping}{_last_exit(state, row)}"
+    if not job.pending.ready_count():
+        wait_s = max(0, (job.pending.next_due_ms() or now_ms) - now_ms) / 1000
+        backoff_note = (
+            f"{counts['backing_off']} of {job.replicas} allocations back off, the next for {wait_s:.1f} s more"
+        )
+        return f"{backoff_note}{_last_exit(state, row)}"
+    fitting = nodes["fit"]
+    others = f"{_priority_note(state, job)}{_reservation_note(state, job)}{_held_for_gang(state, job)}{eviction_note}"
+    waiting = f"{job.pending.ready_count()} of {job.replicas} allocations wait{others}"
+    held = f"; {blocking_budgets}" if blocking_budgets else ""
+    if leaving := _preemption_note(state, job):
+        return f"{waiting}; {leaving}"
+    if reached := blocking_quota(state, job):
+        return f"{waiting}; {reached['reason']}; {reached['change']}"
+    if job.spec.gang and store.has_stopping_member(job):
+        return f"{waiting}, all or none; they are placed together with the members that are still stopping"
+    if excluded := state.excluded_nodes(job):
+        names = ", ".join(store.nodes.names[slot] for slot in excluded[:NODES_NAMED])
+        return f"{waiting}; the job keeps failing on {names}, so it waits for capacity on another node"
+    if 0 < gang_capacity[1] < job.pending.ready_count():
+        return f"{waiting}, all or none; even if nothing else ran, the nodes would have room for {gang_capacity[1]} at once"
+    if fitting and job.spec.gang:
+        one = f"{waiting}, all or none; {fitting} of {nodes['nodes']} nodes have room for one"
+        if gang_capacity[0] < job.pending.ready_count():
+            return f"{one}, and together for {gang_capacity[0]}{held}"
+        if has_workload_rules(job.spec.rules):
+            return f"{one}, and together for all, unless its rules allow fewer at once{held}"
+        then = "once no member is in backoff" if job.pending.backing_off() else "so the next plan places them"
+        return f"{one}, and together for all, {then}"
+    if fitting:
+        return f"{waiting}; {fitting} of {nodes['nodes']} nodes fit, so the next plan places one"
+    near = f"; nearest is {nearest['node']}: {nearest['change']}" if nearest else ""
+    return f"{waiting}; 0 of {nodes['nodes']} nodes fit: {describe_failures(nodes)}{near}{held}{_migration_limit_note(state, job, now_ms)}"
+
+
+def blocking_quota(state: FSM, job: JobRecord) -> dict[str, Any] | None:
+    """Return the quota that blocks the next allocation, or all pending members of a gang, if any."""
+    count = job.pending.ready_count() if job.spec.gang else min(1, job.pending.ready_count())
+    return over_quota(state.store.namespaces, job.namespace, job.usage, count) if count else None
+
+
+def _schedule_note(state: FSM, job: JobRecord) -> str:
+    """Describe the schedule that an idle periodic job is waiting for."""
+    cron = job.spec.cron
+    idle = cron != NO_CRON and not count_unfinished(state.store, job)
+    return f"waiting for its next run, {cron.schedule} ({cron.zone}); " if idle else ""
+
+
+def _reservation_note(state: FSM, job: JobRecord) -> str:
+    """Describe a reservation that affects this job."""
+    reservation = state.store.reservations.active()
+    if reservation is None or reservation[0].spec.priority < job.spec.priority:
+        return ""
+    nodes = list(dict.fromkeys(state.store.nodes.names[seat.slot] for seat in reservation[1].nodes_reserved))
+    shown = ", ".join(nodes[:NODES_NAMED]) + (", …" if len(nodes) > NODES_NAMED else "")
+    return (
+        f"; {shown} reserved for {'it' if reservation[0] is job else reservation[0].id + ', which has waited longer'}"
+    )
+
+
+def _held_for_gang(state: FSM, job: JobRecord) -> str:
+    """Describe capacity that looks free but is held for another job's gang member."""
+    for holder, each in valid_nominations(state.store):
+        if each.held and holder is not job:
+            return f"; capacity on {state.store.nodes.names[each.slot]} is held for {holder.allocation(each.ordinal)}"
+    return ""
+
+
+def _preemption_note(state: FSM, job: JobRecord) -> str:
+    """Describe the preemptions or migrations that are freeing capacity for this job."""
+    store, names = state.store, state.store.nodes.names
+    nominations = [each for holder, each in valid_nominations(store) if holder is job and each.ordinal in job.pending]
+    if all(each.held for each in nominations):
+        return ""
+    for move in store.moves.all()[-1:]:
+        if any((job.allocation(each.ordinal), each.slot) == (move.beneficiary, move.source) for each in nominations):
+            return f"another allocation is migrating from {names[move.source]} to {names[move.target]} to free GPUs"
+        if any((job.number, each.ordinal, each.slot) == (move.job, move.ordinal, move.target) for each in nominations):
+            return f"capacity is reserved on {names[move.target]}"
+    nodes = [names[each.slot] for each in nominations]
+    shown = ", ".join(nodes[:NODES_NAMED]) + (", …" if len(nodes) > NODES_NAMED else "")
+    return f"lower-priority allocations are being preempted for {len(nodes)} ({shown})"
+
+
+def _migration_limit_note(state: FSM, job: JobRecord, now_ms: int) -> str:
+    """Describe the limit that prevents a migration for this job."""
+    limit = check_rate_limit(state.store, now_ms) if may_trigger_move(state.store, job) else None
+    return "" if limit is None else f"; no migration is possible now: {limit[1]}"
+
+
+def _priority_note(state: FSM, job: JobRecord) -> str:
+    """Describe the higher-priority allocations that are queued ahead of this job."""
+    jobs = state.store.jobs
+    others = [jobs.by_id[name] for name in jobs.pending]
+    before = sum(other.pending.ready_count() for other in others if other.spec.priority > job.spec.priority)
+    return f" with priority {job.spec.priority}, after {before} of higher priority" if before else ""
+
+
+def unknown(state: FSM, job: JobRecord) -> str:
+    """Describe the allocations on lost nodes that are not replaced, or return "" if there are none."""
+    attempts = state.store.attempts
+    rows = job.newest[: job.replicas]
+    rows = rows[rows != NONE]
+    unknown_rows = rows[attempts.states(rows) == UNKNOWN_CODE].tolist()
+    kept = [row for row in unknown_rows if not attempts.fence[row] and not attempts.replaceable[row]]
+    nodes = sorted(dict.fromkeys(state.store.nodes.entries[attempts.node[row]].node for row in kept))
+    if not kept:
+        return ""
+    shown = ", ".join(nodes[:NODES_NAMED]) + (", …" if len(nodes) > NODES_NAMED else "")
+    where = "its node is lost" if len(nodes) == 1 else "their nodes are lost"
+    return f"{len(kept)} unknown, not replaced: {where}; on_disconnect keep ({shown})"
+
+
+def _surplus(state: FSM, job: JobRecord) -> str:
+    """Describe the job's `replace` attempts on lost nodes, or return "" if there are none."""
+    attempts = state.store.attempts
+    rows = [row for row in attempts.abandoned(job.newest) if not attempts.fence[row]]
+    if not rows:
+        return ""
+    nodes = sorted(dict.fromkeys(state.store.nodes.names[attempts.node[row]] for row in rows))
+    shown = ", ".join(nodes[:NODES_NAMED]) + (", …" if len(nodes) > NODES_NAMED else "")
+    text = f"; {len(rows)} may still be running on lost nodes ({shown})"
+    if stopping := sum(attempts.stop_index[row] > 0 for row in rows):
+        return f"{text}, {stopping} will be stopped on reconnect"
+    return f"{text}, not replaced: restartPolicy Never" if job.policy is RestartPolicy.NEVER else text
+
+
+def _last_exit(state: FSM, row: int) -> str:
+    end = state.store.attempts.exits.get(row)
+    if end is None:
+        return ""
+    return f"; the last attempt ended: {describe_exit(end)}, {state.store.attempts.failures[row]} failures so far"
+
+
+def describe_exit(end: Exit) -> str:
+    """Describe how a workload exited."""
+    signal = end.detail if end.signal is None else f"signal {end.signal}"
+    how = signal if end.code is None else f"code {end.code}"
+    return f"{end.reason} ({how})" if how else end.reason
+
+
+def describe_failures(nodes: dict[str, int]) -> str:
+    """Describe how many nodes fail each filter."""
+    failing = {name: count for name, count in nodes.items() if name not in ("nodes", "fit")}
+    listed = ", ".join(f"{count} fail {name}" for name, count in failing.items() if count)
+    return listed or "no node is registered"
+
+
+REPLACEMENTS_SHOWN: Final = 10
+
+
+def replacements(store: StateStore, job: JobRecord) -> list[dict[str, Any]]:
+    """List the most recently replaced or stopping allocations, newest first.
+
+    Each item has the keys allocation, from, to (None until it is placed again) and why. Stop causes are not part of
+    snapshots, so a replica that learned of a stop from a snapshot reports its log index instead.
+    """
+    attempts, rows = store.attempts, job.newest[: job.replicas]
+    rows = rows[rows != NONE]
+    if job.stopped or not len(rows):
+        return []
+    placed_again = np.where(attempts.attempt.gather(rows) > 1, attempts.epoch.gather(rows), 0)
+    indexes = np.maximum(attempts.stop_index.gather(rows), placed_again)
+    rows, indexes = rows[indexes > 0], indexes[indexes > 0]
+    items = []
+    for row in rows[np.argsort(-indexes, kind="stable")[:REPLACEMENTS_SHOWN]].tolist():
+        old, new = (row, NONE) if attempts.stop_index[row] else (attempts.previous(row), row)
+        if attempts.epoch[old] < job.status.run_index:
+            continue  # ignore attempts from earlier runs of a periodic job
+        source = store.nodes.names[attempts.node[old]]
+        target = None if new == NONE else store.nodes.names[attempts.node[new]]
+        items.append(
+            {
+                "allocation": store.allocation_of(row),
+                "from": source,
+                "to": target,
+                "why": _replacement_reason(store, old, new),
+            }
+        )
+    return items
+
+
+def _replacement_reason(store: StateStore, old: int, new: int) -> str:
+    """Describe why the attempt in row `old` was replaced. `new` is its successor's row, or NONE if not yet placed."""
+    attempts, job = store.attempts, store.job_of(old)
+    for move in store.moves.all():
+        if (move.job, move.ordinal, move.epoch) == (job.number, attempts.ordinal[old], attempts.epoch[old]):
+            return f"it was migrated to free GPUs for {move.beneficiary}"
+    if cause := attempts.causes.get(old):
+        return cause
+    end, stop_index = attempts.exits.get(old), attempts.stop_index[old]
+    if new != NONE and stop_index == attempts.epoch[new]:  # only an unknown attempt is stopped by its successor's plan
+        return "its node was lost"
+    if end is not None and not stop_index:
+        return "its node's lease ran out" if end.reason == ExitReason.LEASE else f"it ended: {describe_exit(end)}"
+    if attempts.version[old] < job.revision_start <= (job.version if new == NONE else attempts.version[new]):
+        return f"the job was updated to version {job.revision_start}"
+    return f"it was stopped at log index {stop_index}"
+
+
+BUDGETS_NAMED: Final = 4
+
+
+def describe_blocking_budgets(
+    state: FSM, job: JobRecord, world: ClusterView, request: PlacementRequest, verdicts: Verdicts
+) -> str:
+    """Describe the disruption budgets that keep a job from preempting others, or return "" if they are not the cause.
+
+    Args:
+        state: The applied state.
+        job: The pending job.
+        world: The cluster snapshot.
+        request: The request of the unschedulable allocation or gang member.
+        verdicts: The first failing filter of each node.
+    """
+    store, count, priority = state.store, len(world), job.spec.priority
+    wanted = job.pending.ready_count() if job.spec.gang else 1
+    held = store.budgets.protected_below(priority, anywhere=wanted > 1)
+    levels = list(store.nodes.by_priority.below(priority, count))
+    if held is None or not levels or job.spec.preemption == "Never":
+        return ""
+    _, freed = levels[-1]
+    names = filters.filter_names(request)
+    eligible = np.isin(
+        verdicts, [FITS, *(names.index(name) for name in (*RESOURCES, *filters.WORKLOAD_FILTERS) if name in names)]
+    )
+    # How many allocations fit on each node if all lower priorities are preempted, and if budgets are respected.
+    ignoring_budgets = np.where(eligible, wanted, 0)
+    within_budgets = ignoring_budgets.copy()
+    for sieve in [sieve for sieves in filters.workload_filters(world, request) for sieve in sieves]:
+        ignoring_budgets[~passing_without(store.jobs, sieve, priority, None)] = 0
+        within_budgets[~passing_without(store.jobs, sieve, priority, held)] = 0
+    for resource, protected in enumerate(held.up_to(priority - 1, count)):
+        if need := request.need[resource]:
+            free = world.capacity[resource] - world.used[resource] + freed[resource]
+            np.minimum(ignoring_budgets, np.maximum(free // need, 0), out=ignoring_budgets)
+            np.minimum(within_budgets, np.maximum((free - protected) // need, 0), out=within_budgets)
+    if within_budgets.sum() >= wanted or ignoring_budgets.sum() < wanted:
+        return ""
+    jobs = [store.jobs.by_number[number] for number in held.jobs_on(np.flatnonzero(ignoring_budgets), priority - 1)]
+    descriptions = [f"{each.id} ({store.budgets.status(each)})" for each in jobs[:BUDGETS_NAMED]]
+    return f"disruption budgets prevent preemption: {', '.join(descriptions)}{' …' if jobs[BUDGETS_NAMED:] else ''}"

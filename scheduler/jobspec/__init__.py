@@ -1,0 +1,1 @@
+"""Job files: schema, parsing, validation, defaults, cron schedules and diffs."""

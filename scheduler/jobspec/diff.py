@@ -1,0 +1,92 @@
+"""Compare two versions of a job field by field, using the job file's field names and units."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+
+from scheduler.model.types import ResolvedJob
+from scheduler.model.units import format_cpu, format_gpu, format_memory
+
+_INLINE: Final = ("workload", "rules", "update", "cron")
+"""Structs whose own name does not appear in job file paths."""
+
+
+def _seconds(milliseconds: int) -> int:
+    return milliseconds // 1000
+
+
+def _backoff_limit(failures: int) -> int | None:
+    return None if failures < 0 else failures
+
+
+_FORMATTED: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
+    "cpu_millicores": ("resources.requests.cpu", format_cpu),
+    "memory_bytes": ("resources.requests.memory", format_memory),
+    "pids": ("resources.requests.pids", int),
+    "storage_bytes": ("resources.requests.ephemeral-storage", format_memory),
+    "gpu_thousandths": ("resources.requests.gpu", format_gpu),
+    "limits.cpu_millicores": ("resources.limits.cpu", format_cpu),
+    "limits.memory_bytes": ("resources.limits.memory", format_memory),
+    "limits.pids": ("resources.limits.pids", int),
+    "grace_s": ("terminationGracePeriodSeconds", int),
+    "active_deadline_s": ("activeDeadlineSeconds", int),
+    "restart_policy": ("restartPolicy", str),
+    "backoff_limit": ("backoffLimit", _backoff_limit),
+    "preemption": ("preemptionPolicy", str),
+    "profile": ("schedulerName", str),
+    "available_min": ("disruptionBudget.minAvailable", int),
+    "unavailable_max": ("strategy.rollingUpdate.maxUnavailable", int),
+    "ready_ms": ("minReadySeconds", _seconds),
+    "deadline_ms": ("progressDeadlineSeconds", _seconds),
+    "canary": ("strategy.canary", int),
+    "auto_rollback": ("strategy.auto_rollback", bool),
+    "zone": ("timeZone", str),
+    "overlap": ("concurrencyPolicy", str),
+}
+"""Fields with another name or unit in the job file: (name, formatter)."""
+_RENAMED: Final = {
+    "extended": "resources.requests",
+    "container_ports": "ports.containerPort",
+    "protocols": "ports.protocol",
+    "node_selector": "nodeSelector",
+    "node_terms": "affinity.nodeAffinity",
+    "node_preferences": "affinity.nodeAffinity",
+    "pod_affinity.required": "affinity.podAffinity",
+    "pod_affinity.preferred": "affinity.podAffinity",
+    "pod_affinity.required_anti": "affinity.podAntiAffinity",
+    "pod_affinity.preferred_anti": "affinity.podAntiAffinity",
+    "spread": "topologySpreadConstraints",
+}
+"""Path prefixes with another name in the job file. The rest of the path is kept."""
+
+
+def diff_jobs(before: ResolvedJob, after: ResolvedJob) -> list[dict[str, Any]]:
+    """Return ``{field, before, after}`` for each changed field, in declaration order."""
+    return list(_diff("", before, after))
+
+
+def _diff(path: str, before: Any, after: Any) -> Iterator[dict[str, Any]]:
+    if before == after:
+        return
+    if isinstance(before, Struct) and type(before) is type(after):
+        for field in before.__struct_fields__:
+            inner = path if field in _INLINE else f"{path}{field}."
+            yield from _diff(inner, getattr(before, field), getattr(after, field))
+    elif isinstance(before, dict) and isinstance(after, dict):
+        for key in sorted({**before, **after}):
+            yield from _diff(f"{path}{key}.", before.get(key), after.get(key))
+    else:
+        name, formatter = _FORMATTED.get(path.rstrip("."), ("", msgspec.to_builtins))
+        yield {"field": name or _renamed(path.rstrip(".")), "before": formatter(before), "after": formatter(after)}
+
+
+def _renamed(path: str) -> str:
+    """Return the job file's name for a path that is not in `_FORMATTED`."""
+    for internal, external in _RENAMED.items():
+        if path == internal or path.startswith(f"{internal}."):
+            return external + path[len(internal) :]
+    return path

@@ -1,0 +1,507 @@
+"""Parse TOML, YAML or JSON job files into plain data, and turn schema errors into messages with hints.
+
+The parser rejects oversized files, duplicate keys, YAML aliases and tags, NUL characters and deep nesting.
+"""
+
+from __future__ import annotations
+
+import difflib
+import json
+import re
+import tomllib
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import msgspec
+import yaml
+
+from scheduler.errors import JobFileError
+from scheduler.jobspec.cron import SCHEDULE_HINT
+from scheduler.jobspec.schema import (
+    PREFERRED,
+    REQUIRED,
+    Affinity,
+    DisruptionBudget,
+    JobSpec,
+    NodeAffinity,
+    NodeTerms,
+    Port,
+    Requests,
+    Resources,
+    ResourceSet,
+    RollingUpdate,
+    Strategy,
+    WorkloadAffinity,
+)
+from scheduler.model.types import (
+    JOB_FILE_BYTES_MAX,
+    LabelSelector,
+    NodeTerm,
+    PodAffinityTerm,
+    Requirement,
+    SpreadConstraint,
+    Toleration,
+    WeightedNodeTerm,
+    WeightedPodAffinityTerm,
+)
+
+_PATH: Final = re.compile(r" - at (?:`key` in )?`(?:key in )?\$?([^`]*)`$")
+_UNKNOWN: Final = re.compile(r"Object contains unknown field `([^`]*)`")
+_MISSING: Final = re.compile(r"Object missing required field `([^`]*)`")
+
+HINTS: Final = {
+    "name": "add a name of lowercase letters, digits and hyphens, such as: name: my-job",
+    "namespaces": "write a list of names of lowercase letters, digits and hyphens",
+    "namespace": "use lowercase letters, digits and hyphens, 63 at most",
+    "pool": "name a pool of nodes (`skerry pool ls`), or use all",
+    "kind": "use service (runs until stopped) or batch (runs until it has finished)",
+    "command": 'add the program and its arguments as a list, such as: command: ["/bin/sleep", "60"]',
+    "replicas": "use a whole number from 0 to 100000",
+    "env": 'write names with text values, such as: env: {LEVEL: "3"}',
+    "cpu": "write cores or millicores, such as 2, 0.5 or 250m",
+    "memory": "write bytes with a suffix, such as 64Mi, 1Gi or 500M",
+    "pids": "use a whole number from 1 to 4194304",
+    "ephemeral-storage": "write bytes with a suffix, such as 10Gi",
+    "ports": "write a list such as: ports: [{name: http, hostPort: 8080}]",
+    "hostPort": "use a whole number from 1 to 65535",
+    "containerPort": "use a whole number from 1 to 65535",
+    "protocol": "use TCP (the default) or UDP",
+    "network": "use host, none or bridge",
+    "restartPolicy": "use Always, OnFailure or Never",
+    "backoffLimit": "use a whole number from 0 to 1000",
+    "terminationGracePeriodSeconds": "use whole seconds from 0 to 3600",
+    "activeDeadlineSeconds": "use whole seconds from 1 to 31536000, or omit it for no limit",
+    "on_disconnect": "use replace, keep or stop",
+    "priority": "use a whole number from -1000000000 to 1000000000; higher is placed first",
+    "preemptionPolicy": "use PreemptLowerPriority or Never",
+    "nodeSelector": 'write labels that a node must have, such as: nodeSelector: {disk: "ssd"}',
+    "tolerations": "write a list such as: tolerations: [{key: dedicated, value: db, effect: NoSchedule}]",
+    "operator": "use Equal (the default), Exists, Gt or Lt",
+    "effect": "use NoSchedule, PreferNoSchedule or NoExecute, or leave it out for all three",
+    "tolerationSeconds": "use whole seconds from 1 to 1000000000; for none, leave the toleration out",
+    "labels": 'write labels of the workloads, such as: labels: {app: "web"}',
+    "affinity": "write nodeAffinity, podAffinity or podAntiAffinity, as in Kubernetes",
+    "nodeAffinity": "write required… or preferredDuringSchedulingIgnoredDuringExecution, as in Kubernetes",
+    "nodeSelectorTerms": "write terms such as: [{matchExpressions: [{key: disk, operator: In, values: [ssd]}]}]",
+    "matchExpressions": "write a list such as: [{key: disk, operator: In, values: [ssd]}]",
+    "values": 'write a list of label values, such as: values: ["ssd", "nvme"]',
+    "weight": "use a whole number from 1 to 100",
+    "topologyKey": "name the node label that identifies the domain, such as zone",
+    "topologySpreadConstraints": "write a list: [{topologyKey: zone, labelSelector: {matchLabels: {app: web}}}]",
+    "labelSelector": "write matchLabels or matchExpressions, such as: labelSelector: {matchLabels: {app: web}}",
+    "maxSkew": "use a whole number from 1 to 1000000",
+    "minDomains": "use a whole number from 1 to 1000000",
+    "whenUnsatisfiable": "use DoNotSchedule (the default) or ScheduleAnyway",
+    "resources": "write requests and limits, such as: resources: {requests: {cpu: 250m, memory: 64Mi}}",
+    "requests": "write amounts such as: requests: {cpu: 250m, memory: 64Mi, pids: 64, gpu: 0.5}",
+    "limits": "write amounts such as: limits: {cpu: 250m, memory: 64Mi, pids: 64}",
+    "strategy": "write how it is updated, such as: strategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1}}",
+    "type": "use RollingUpdate (the default) or Recreate",
+    "rollingUpdate": "write rollingUpdate: {maxUnavailable: 1}",
+    "maxUnavailable": "use a whole number, or a percentage such as 25%",
+    "minAvailable": "use a whole number, or a percentage such as 75%",
+    "disruptionBudget": "write how many must stay available, such as: disruptionBudget: {minAvailable: 2}",
+    "canary": "use the number of allocations that are replaced first, then wait for `skerry job promote`",
+    "auto_rollback": "use true or false",
+    "minReadySeconds": "use whole seconds from 0 to 3600",
+    "progressDeadlineSeconds": "use whole seconds from 1 to 86400",
+    "schedule": SCHEDULE_HINT,
+    "timeZone": "name a zone of the tz database, such as Europe/Zurich; UTC is the default",
+    "schedulerName": "name a profile, such as binpack; `skerry scheduler show` lists them",
+    "concurrencyPolicy": "use Forbid (the default: skip a run while the previous one is active) or Replace",
+}
+
+_LABEL_KEYS_HINT: Final = (
+    "all allocations of a job have its labels, whatever their revision: write them into labelSelector"
+)
+
+ALIASES: Final = {
+    "image": "Skerry runs programs of the node, not images: use command",
+    "args": "put the arguments into command",
+    "limit": "it is called limits",
+    "request": "it is called requests",
+    "networkMode": "it is called network",
+    "hostNetwork": 'write network: "host"',
+    "port": "it is called hostPort",
+    "priorityClassName": "there are no classes: write the number as priority",
+    "node_pool": "it is called pool",
+    "nodeName": 'use nodeSelector: {"skerry/node": "a1"}',
+    "timeout": "it is called activeDeadlineSeconds",
+    "maxSurge": "an allocation is replaced only after it has exited, so there is no surge: use maxUnavailable",
+    "update": "it is called strategy",
+    "updateStrategy": "it is called strategy",
+    "podDisruptionBudget": "it is called disruptionBudget",
+    "autoRollback": "it is called auto_rollback",
+    "cron": "it is called schedule",
+    "successfulJobsHistoryLimit": "each allocation keeps its newest attempt; runs do not create separate jobs",
+    "startingDeadlineSeconds": "a missed run is started once, as soon as possible",
+    "nvidia.com/gpu": "it is called gpu, under requests",
+    "gpu": "GPUs can only be requested, not limited: write gpu under resources.requests",
+    "ephemeral-storage": "storage can only be requested, not limited: write it under resources.requests",
+    "storage": "it is called ephemeral-storage, under resources.requests",
+    "initContainers": "an allocation runs one program: prepare in its command, and request what its largest step needs",
+    "overhead": "an allocation runs one program, without a sandbox of its own to pay for: add it to requests",
+    "containers": "an allocation runs one program: write command, env, resources and ports in the job itself",
+    "template": "there is no template: put its fields in the job itself",
+    "spec": "put its fields in the job itself",
+    "completions": "each replica of a batch runs to completion once: it is called replicas",
+    "parallelism": "all replicas run at once, as far as capacity allows",
+    "matchLabelKeys": _LABEL_KEYS_HINT,
+    "mismatchLabelKeys": _LABEL_KEYS_HINT,
+}
+
+
+def _fields(kind: type[msgspec.Struct]) -> list[str]:
+    return [field.encode_name for field in msgspec.structs.fields(kind) if field.encode_name != "/"]
+
+
+_FIELDS_BY_LAST: Final = {
+    "": _fields(JobSpec),
+    "resources": _fields(Resources),
+    "requests": _fields(Requests),
+    "limits": _fields(ResourceSet),
+    "ports": _fields(Port),
+    "strategy": _fields(Strategy),
+    "rollingUpdate": _fields(RollingUpdate),
+    "disruptionBudget": _fields(DisruptionBudget),
+    "tolerations": _fields(Toleration),
+    "affinity": _fields(Affinity),
+    "nodeAffinity": _fields(NodeAffinity),
+    "podAffinity": _fields(WorkloadAffinity),
+    "podAntiAffinity": _fields(WorkloadAffinity),
+    "nodeSelectorTerms": _fields(NodeTerm),
+    "preference": _fields(NodeTerm),
+    "matchExpressions": _fields(Requirement),
+    "matchFields": _fields(Requirement),
+    "labelSelector": _fields(LabelSelector),
+    "namespaceSelector": _fields(LabelSelector),
+    "podAffinityTerm": _fields(PodAffinityTerm),
+    "topologySpreadConstraints": _fields(SpreadConstraint),
+    f"nodeAffinity.{REQUIRED}": _fields(NodeTerms),
+    f"nodeAffinity.{PREFERRED}": _fields(WeightedNodeTerm),
+    f"podAffinity.{REQUIRED}": _fields(PodAffinityTerm),
+    f"podAffinity.{PREFERRED}": _fields(WeightedPodAffinityTerm),
+    f"podAntiAffinity.{REQUIRED}": _fields(PodAffinityTerm),
+    f"podAntiAffinity.{PREFERRED}": _fields(WeightedPodAffinityTerm),
+}
+"""The known fields of each object, keyed by the last segment of its path, or the last two if that is ambiguous."""
+
+
+def validation_error(message: str, value: object) -> JobFileError:
+    """Convert a msgspec validation message to an error with field path and hint."""
+    where = _PATH.search(message)
+    text = message[: where.start()] if where else message
+    path = where.group(1).lstrip(".") if where else ""
+    if unknown := _UNKNOWN.match(text):
+        field = unknown.group(1)
+        full = f"{path}.{field}" if path else field
+        return JobFileError(f"{full} is not a job field", hint=_unknown_field_hint(field, path), field=full)
+    if missing := _MISSING.match(text):
+        field = missing.group(1)
+        full = f"{path}.{field}" if path else field
+        return JobFileError(f"{full} is missing", hint=HINTS.get(field, "add it"), field=full)
+    if path.endswith("[...]"):
+        path = _resolve_key(path, value)
+    problem = text[0].lower() + text[1:].replace("`", "")
+    return JobFileError(f"{path or 'the job'}: {problem}", hint=_hint(path), field=path)
+
+
+def _last(path: str, count: int = 1) -> str:
+    return ".".join(re.sub(r"\[[^\]]*\]", "", path).split(".")[-count:])
+
+
+def _unknown_field_hint(field: str, path: str) -> str:
+    known = _FIELDS_BY_LAST.get(_last(path), []) or _FIELDS_BY_LAST.get(_last(path, 2), [])
+    folded = {name.lower().replace("_", ""): name for name in known}
+    if "/" in field and _last(path) == "limits":
+        return "extended resources can only be requested, not limited: write it under resources.requests"
+    if field in ALIASES:
+        return ALIASES[field]
+    close = difflib.get_close_matches(field.lower().replace("_", "")[:64], list(folded), n=1, cutoff=0.6)
+    if close:
+        return f"did you mean {folded[close[0]]}?"
+    elsewhere = [owner for owner, names in _FIELDS_BY_LAST.items() if field in names]
+    if elsewhere:
+        return f"{field} belongs " + (f"under {elsewhere[0]}" if elsewhere[0] else "to the job itself")
+    named = ", and extended resources such as example.com/fpga" if _last(path) == "requests" else ""
+    return f"known fields here: {', '.join(known)}{named}"
+
+
+def _hint(path: str) -> str:
+    parts = re.sub(r"\[[^\]]*\]", "", path).split(".")
+    if parts[-1] == "operator" and parts[0] != "tolerations":
+        return "use In, NotIn, Exists or DoesNotExist; for nodes also Gt or Lt"
+    for part in reversed(parts):
+        if part in HINTS:
+            return HINTS[part]
+    return "see the job file reference"
+
+
+def _resolve_key(path: str, value: object) -> str:
+    """Replace msgspec's ``[...]`` in a path with the key of the invalid mapping value."""
+    owner = path[: -len("[...]")]
+    mapping = value.get(owner) if isinstance(value, Mapping) else None
+    if isinstance(mapping, Mapping):
+        for key, inner in mapping.items():
+            if not isinstance(inner, str) or len(inner) > 32_768:
+                return f"{owner}.{key}"
+    return owner
+
+
+FORMATS: Final = ("toml", "yaml", "json")
+_EXTENSIONS: Final = {".toml": "toml", ".yaml": "yaml", ".yml": "yaml", ".json": "json"}
+DEPTH_MAX: Final = 32
+_INTEGER_BITS_MAX: Final = 1024
+"""Far above the limit of any field. Python refuses to format much larger integers, even for an error message."""
+_PLAIN: Final = ("null", "bool", "int", "float", "str", "seq")
+"""The YAML types accepted besides mappings: those that TOML and JSON also have."""
+_NOMAD_HCL: Final = re.compile(r'^job[ \t]+"[^"\n]*"[ \t]*\{', re.M)
+
+
+def parse_text(text: str | bytes, *, name: str | None = None, format: str | None = None) -> dict[str, Any]:
+    """Parse a job file into a mapping.
+
+    Args:
+        text: The file's contents, at most `JOB_FILE_BYTES_MAX` bytes of UTF-8.
+        name: The file name. Its extension selects the format.
+        format: ``toml``, ``yaml`` or ``json``, overriding the extension. With neither, the format is detected.
+
+    Raises:
+        JobFileError: The format is unknown, or the text is too long, malformed or not a mapping.
+    """
+    plain = _decoded(text)
+    try:
+        return _parse(plain, name, format)
+    except JobFileError:
+        if _NOMAD_HCL.search(plain):
+            raise _foreign("a Nomad job") from None
+        raise
+
+
+def _parse(plain: str, name: str | None, format: str | None) -> dict[str, Any]:
+    chosen = _detect_format(plain) if name is None and format is None else _format(name, format)
+    loaders: dict[str, Callable[[str], Any]] = {"toml": tomllib.loads, "yaml": _load_yaml, "json": _load_json}
+    try:
+        loaded = loaders[chosen](plain)
+    except JobFileError:
+        raise
+    except RecursionError:
+        raise _too_deep("") from None
+    except (ValueError, LookupError, yaml.YAMLError) as error:  # PyYAML raises KeyError for `!!bool x`
+        raise JobFileError(
+            f"this is not valid {chosen.upper()}: {_one_line(error)}",
+            hint=f"fix the {chosen.upper()}, or use the matching file extension: {', '.join(_EXTENSIONS)}",
+            field="",
+        ) from None
+    if not isinstance(loaded, dict):
+        raise JobFileError(
+            f"a job file holds fields with values, this one holds {_kind(loaded)}",
+            hint="begin with: name: my-job",
+            field="",
+        )
+    check_plain(loaded)
+    return loaded
+
+
+def reject_foreign(document: object) -> None:
+    """Raise JobFileError if the document is a Kubernetes manifest, a Compose file or a Nomad job."""
+    if not isinstance(document, Mapping) or "command" in document:
+        return
+    if "apiVersion" in document:
+        raise _foreign("a Kubernetes manifest")
+    if "services" in document:
+        raise _foreign("a Compose file")
+    if "Job" in document or "TaskGroups" in document:
+        raise _foreign("a Nomad job")
+
+
+def _foreign(what: str) -> JobFileError:
+    return JobFileError(
+        f"this looks like {what}, not a Skerry job",
+        hint='to convert it, see "Coming from Kubernetes or Nomad" in docs/jobs.md',
+        field="",
+    )
+
+
+def check_plain(value: object, path: str = "", depth: int = 0) -> None:
+    """Reject non-string keys, NUL characters, huge integers and deep nesting.
+
+    Raises:
+        JobFileError: With the path of the first violation.
+    """
+    if depth > DEPTH_MAX:
+        raise _too_deep(path)
+    if isinstance(value, str):
+        _check_text(value, path)
+    elif isinstance(value, int) and value.bit_length() > _INTEGER_BITS_MAX:
+        raise JobFileError(f"{path}: the number is too large", hint="see Limits in docs/jobs.md", field=path)
+    elif isinstance(value, dict):
+        for key, inner in value.items():
+            if not isinstance(key, str):
+                raise JobFileError(f"the key {key!r} is not a string", hint=f'write it in quotes: "{key}"', field=path)
+            _check_text(key, path)
+            check_plain(inner, f"{path}.{key}" if path else key, depth + 1)
+    elif isinstance(value, list | tuple):
+        for position, inner in enumerate(value):
+            check_plain(inner, f"{path}[{position}]", depth + 1)
+
+
+def _check_text(text: str, path: str) -> None:
+    if "\0" in text:
+        raise JobFileError("a NUL character cannot be passed to a program", hint="remove it", field=path)
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise JobFileError("the text contains an unpaired surrogate", hint="write valid Unicode", field=path) from None
+
+
+def _format(name: str | None, format: str | None) -> str:
+    if format is not None:
+        if format.lower() in FORMATS:
+            return format.lower()
+        raise JobFileError(f"{format!r} is not a job file format", hint=f"use one of: {', '.join(FORMATS)}", field="")
+    for extension, known in _EXTENSIONS.items():
+        if name is not None and name.lower().endswith(extension):
+            return known
+    raise JobFileError(
+        f"the extension of {name!r} is not a known format",
+        hint=f"use one of {', '.join(_EXTENSIONS)}",
+        field="",
+    )
+
+
+def _detect_format(text: str) -> str:
+    """Detect the format from the first significant line: ``key =`` is TOML, anything else YAML, which includes JSON."""
+    lines = (line for line in text.splitlines() if line.strip() and not line.lstrip().startswith("#"))
+    return "toml" if "=" in next(lines, "").partition(":")[0] else "yaml"
+
+
+def _decoded(text: str | bytes) -> str:
+    size = len(text.encode("utf-8", "surrogatepass")) if isinstance(text, str) else len(text)
+    if size > JOB_FILE_BYTES_MAX:
+        raise JobFileError(
+            f"the job file has {size} bytes, more than {JOB_FILE_BYTES_MAX}",
+            hint="keep data out of the job file; let the command read it from elsewhere",
+            field="",
+        )
+    if isinstance(text, str):
+        return text
+    try:
+        return text.decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        raise JobFileError(
+            f"the job file is not UTF-8 at byte {error.start}", hint="save it as UTF-8", field=""
+        ) from None
+
+
+def _load_json(text: str) -> Any:
+    return json.loads(text, object_pairs_hook=_pairs, parse_constant=_reject_constant)
+
+
+def _pairs(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    mapping: dict[str, Any] = {}
+    for key, value in pairs:
+        if key in mapping:
+            raise _duplicate_key(key)
+        mapping[key] = value
+    return mapping
+
+
+def _reject_constant(name: str) -> Any:
+    raise ValueError(f"{name} is not a JSON number")
+
+
+class _Loader(yaml.SafeLoader):
+    """A safe YAML loader without aliases, merges and duplicate keys. Dates stay strings."""
+
+    def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
+        """Reject an alias before it is expanded."""
+        if self.check_event(yaml.AliasEvent):
+            event = self.get_event()  # type: ignore[no-untyped-call]
+            raise JobFileError(
+                f"line {event.start_mark.line + 1} uses a YAML alias",
+                hint="write the value out; aliases are not supported, because they can expand exponentially",
+                field="",
+            )
+        return super().compose_node(parent, index)
+
+
+def _mapping(loader: _Loader, node: yaml.MappingNode) -> dict[Any, Any]:
+    mapping: dict[Any, Any] = {}
+    for key_node, value_node in node.value:
+        key = loader.construct_object(key_node, deep=True)
+        if not isinstance(key, str):
+            raise JobFileError(
+                f"line {key_node.start_mark.line + 1}: the key {_quote(key)} is not a string",
+                hint="put keys in quotes",
+                field="",
+            )
+        if key in mapping:
+            raise _duplicate_key(key)
+        mapping[key] = loader.construct_object(value_node, deep=True)
+    return mapping
+
+
+_Loader.yaml_constructors = {
+    **{f"tag:yaml.org,2002:{plain}": getattr(yaml.SafeLoader, f"construct_yaml_{plain}") for plain in _PLAIN},
+    "tag:yaml.org,2002:map": _mapping,
+    None: yaml.SafeLoader.construct_undefined,
+}
+_Loader.yaml_implicit_resolvers = {
+    first: [(tag, pattern) for tag, pattern in resolvers if tag != "tag:yaml.org,2002:timestamp"]
+    for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
+}
+
+
+def _load_yaml(text: str) -> Any:
+    loader = _Loader(text)
+    try:
+        documents = []
+        while loader.check_data():  # type: ignore[no-untyped-call]
+            if (document := loader.get_data()) is not None:
+                reject_foreign(document)
+                documents.append(document)
+    except yaml.constructor.ConstructorError as error:
+        line = error.problem_mark.line + 1 if error.problem_mark is not None else 0
+        raise JobFileError(
+            f"line {line} of this YAML uses a tag or a merge, or a value that cannot be read: {_one_line(error)[:120]}",
+            hint="write plain values; tags (!…) and merges (<<) are not supported",
+            field="",
+        ) from None
+    finally:
+        loader.dispose()
+    if len(documents) > 1:
+        raise JobFileError(
+            f"a job file holds one job, but this one has {len(documents)} YAML documents",
+            hint="put each job in its own file",
+            field="",
+        )
+    return documents[0] if documents else None
+
+
+def _duplicate_key(key: str) -> JobFileError:
+    return JobFileError(f"the key {_quote(key)} is written twice", hint="keep one of the two", field=key)
+
+
+def _too_deep(path: str) -> JobFileError:
+    return JobFileError(
+        f"values are nested deeper than {DEPTH_MAX}", hint="no field of a job needs that", field=path[:100]
+    )
+
+
+def _one_line(error: Exception) -> str:
+    text = str(error)
+    if isinstance(error, yaml.MarkedYAMLError) and (mark := error.problem_mark) is not None:
+        problem = ", ".join(filter(None, (error.context, error.problem)))
+        text = f"{problem} (at line {mark.line + 1}, column {mark.column + 1})"
+    return " ".join(text.split())[:300]
+
+
+def _quote(value: object) -> str:
+    return repr(value)[:60]
+
+
+def _kind(value: object) -> str:
+    if value is None:
+        return "nothing"
+    return "a list" if isinstance(value, list) else "a single value"

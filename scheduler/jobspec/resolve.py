@@ -1,0 +1,513 @@
+"""Load a job file: validate it, apply defaults and resolve it to the `ResolvedJob` that the log carries.
+
+Defaults:
+  requests           the limit, if set; else cpu 100m, memory 64Mi, pids 64
+  limits             cpu, memory: none; pids: 512, or the request if that is higher
+  restartPolicy      service: Always; batch: OnFailure
+  backoffLimit       service: none; batch: 6 failed attempts per allocation
+  namespace, pool    default
+  strategy           service: RollingUpdate, 25% at a time, ready after 5 s, stalled after 10 min; batch: none
+  schedule           none (run once); timeZone UTC; concurrencyPolicy Forbid
+  network            bridge if the node has one, else host; bridge if a containerPort differs from its hostPort;
+                     host if a port uses UDP
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import msgspec
+from msgspec import UNSET
+
+from cluster.config.quantities import UnitError
+from scheduler.errors import JobFileError
+from scheduler.jobspec.affinity import resolve_rules
+from scheduler.jobspec.cron import resolve_schedule
+from scheduler.jobspec.parse import ALIASES, HINTS, check_plain, parse_text, reject_foreign, validation_error
+from scheduler.jobspec.schema import (
+    DEFAULT_MIN_READY_S,
+    ENV_NAME_MAX,
+    ENV_NAME_PATTERN,
+    QUANTITY_RANGES,
+    JobSpec,
+    Port,
+    Resources,
+    RollingUpdate,
+    Strategy,
+)
+from scheduler.model.types import (
+    AT_ONCE,
+    EXTENDED_MAX,
+    GANG_MAX,
+    JOB_FILE_BYTES_MAX,
+    RESOURCE_PATTERN,
+    UNITS_MAX,
+    Limits,
+    ResolvedJob,
+    RestartPolicy,
+    Toleration,
+    UpdatePolicy,
+    Workload,
+)
+from scheduler.model.units import (
+    format_cpu,
+    format_memory,
+    parse_cpu_millicores,
+    parse_gpu_thousandths,
+    parse_memory_bytes,
+    whole_number,
+)
+
+
+def resolve_budget(spec: JobSpec) -> int:
+    """Return how many allocations must stay available, or 0 without a disruption budget.
+
+    Percentages refer to the replica count and round up, as in a Kubernetes PodDisruptionBudget.
+
+    Raises:
+        JobFileError: The budget sets both or neither of its fields.
+    """
+    budget = spec.disruption_budget
+    if budget is None:
+        return 0
+    min_available, max_unavailable = budget.min_available, budget.max_unavailable
+    if (min_available is None) is (max_unavailable is None):
+        fields = "neither minAvailable nor" if min_available is None else "both minAvailable and"
+        raise JobFileError(
+            f"disruptionBudget has {fields} maxUnavailable",
+            hint="set one of them, such as minAvailable: 2 or maxUnavailable: 25%", field="disruptionBudget",
+        )  # fmt: skip
+    if min_available is not None:
+        return _count_rounded_up(min_available, spec.replicas)
+    return max(0, spec.replicas - _count_rounded_up(max_unavailable or 0, spec.replicas))
+
+
+def _count_rounded_up(limit: int | str, replicas: int) -> int:
+    return limit if isinstance(limit, int) else -(-replicas * int(limit[:-1]) // 100)
+
+
+def check_network(spec: JobSpec) -> None:
+    """Raise JobFileError if ports collide or do not suit the network mode."""
+    _check_ports(spec.ports)
+    if spec.network == "none" and spec.ports:
+        raise JobFileError(
+            "a job with network none cannot have ports", hint="leave the ports out, or use network bridge",
+            field="ports",
+        )  # fmt: skip
+    for position, port in enumerate(spec.ports):
+        if port.protocol == "UDP" and network_mode(spec) != "host":
+            raise JobFileError(
+                f"ports[{position}].protocol: a bridge network publishes only TCP ports",
+                hint="use network host, and leave containerPort out", field=f"ports[{position}].protocol",
+            )  # fmt: skip
+        if spec.network == "host" and _container_port(port) != port.host_port:
+            raise JobFileError(
+                f"ports[{position}].containerPort: a job with network host listens directly on hostPort",
+                hint="leave containerPort out, or use network bridge",
+                field=f"ports[{position}].containerPort",
+            )
+
+
+def network_mode(spec: JobSpec) -> str:
+    """Return the network mode that the job sets or needs. "" leaves the choice to the node."""
+    return spec.network or ("bridge" if _maps_ports(spec) else "host" if _uses_udp(spec) else "")
+
+
+def container_ports(spec: JobSpec) -> tuple[int, ...]:
+    """Return the container ports, or () if each equals its host port."""
+    return tuple(map(_container_port, spec.ports)) if _maps_ports(spec) else ()
+
+
+def protocols(spec: JobSpec) -> tuple[str, ...]:
+    """Return the protocol of each port, or () if all are TCP."""
+    return tuple(port.protocol for port in spec.ports) if _uses_udp(spec) else ()
+
+
+def _check_ports(ports: tuple[Port, ...]) -> None:
+    names: dict[str, int] = {}
+    numbers: dict[tuple[int, str], int] = {}
+    for position, port in enumerate(ports):
+        if port.name in names:
+            raise JobFileError(
+                f"ports[{position}].name {port.name!r} is taken by ports[{names[port.name]}]",
+                hint="give each port its own name", field=f"ports[{position}].name",
+            )  # fmt: skip
+        number = port.host_port, port.protocol
+        if number in numbers:
+            raise JobFileError(
+                f"ports[{position}].hostPort {port.host_port} is taken by ports[{numbers[number]}]",
+                hint="give each port its own number", field=f"ports[{position}].hostPort",
+            )  # fmt: skip
+        names[port.name] = numbers[number] = position
+
+
+def _container_port(port: Port) -> int:
+    return port.host_port if port.container_port is None else port.container_port
+
+
+def _maps_ports(spec: JobSpec) -> bool:
+    return any(_container_port(port) != port.host_port for port in spec.ports)
+
+
+def _uses_udp(spec: JobSpec) -> bool:
+    return any(port.protocol == "UDP" for port in spec.ports)
+
+
+DEFAULT_PROGRESS_DEADLINE_S: Final = 600
+
+
+def resolve_update(spec: JobSpec) -> UpdatePolicy:
+    """Resolve the update strategy's units, defaults and percentages.
+
+    Raises:
+        JobFileError: A field would have no effect, or the progress deadline can never be met.
+    """
+    _check_strategy(spec)
+    strategy = spec.strategy or Strategy()
+    if spec.kind == "batch" or strategy.type == "Recreate":
+        return AT_ONCE
+    ready_s = DEFAULT_MIN_READY_S if spec.min_ready_seconds is None else spec.min_ready_seconds
+    deadline_s = spec.progress_deadline_seconds or DEFAULT_PROGRESS_DEADLINE_S
+    if deadline_s <= ready_s:
+        raise JobFileError(
+            f"progressDeadlineSeconds ({deadline_s}) must be greater than minReadySeconds ({ready_s})",
+            hint="a rollout would always stall: allow for minReadySeconds plus the startup time",
+            field="progressDeadlineSeconds",
+        )  # fmt: skip
+    return UpdatePolicy(
+        unavailable_max=_count_rounded_down(strategy.rolling_update.max_unavailable, spec.replicas),
+        ready_ms=ready_s * 1000,
+        # otherwise promotion would have nothing left to replace
+        canary=min(strategy.canary, max(0, spec.replicas - 1)),
+        deadline_ms=deadline_s * 1000,
+        auto_rollback=strategy.auto_rollback,
+    )
+
+
+def _count_rounded_down(limit: int | str, replicas: int) -> int:
+    """Resolve a count or percentage, rounding down but to at least 1, so that a rollout can progress."""
+    return limit if isinstance(limit, int) else max(1, replicas * int(limit[:-1]) // 100)
+
+
+def _check_strategy(spec: JobSpec) -> None:
+    fields = {
+        "strategy": spec.strategy,
+        "minReadySeconds": spec.min_ready_seconds,
+        "progressDeadlineSeconds": spec.progress_deadline_seconds,
+    }
+    if spec.kind == "batch":
+        for name, value in fields.items():
+            if value is not None:
+                raise JobFileError(
+                    f"{name} has no meaning for a batch, which is always restarted as a whole",
+                    hint="leave it out, or use kind: service", field=name,
+                )  # fmt: skip
+    strategy = spec.strategy or Strategy()
+    rolling_only = {
+        "canary": strategy.canary,
+        "auto_rollback": strategy.auto_rollback,
+        "rollingUpdate": strategy.rolling_update != RollingUpdate(),
+    }
+    for name, value in rolling_only.items():
+        if value and strategy.type == "Recreate":
+            raise JobFileError(
+                f"strategy.{name} has no meaning with Recreate, which replaces everything at once",
+                hint="use type: RollingUpdate", field=f"strategy.{name}",
+            )  # fmt: skip
+
+
+DEFAULT_CPU_MILLICORES: Final = 100
+DEFAULT_MEMORY_BYTES: Final = 64 << 20
+DEFAULT_PIDS: Final = 64
+DEFAULT_PIDS_LIMIT: Final = 512
+DEFAULT_BACKOFF_LIMIT: Final = {"service": -1, "batch": 6}
+TEXT_BYTES_MAX: Final = 128 << 10
+"""Limit on command and environment together. It equals the kernel's limit for a single argument."""
+
+_RESOURCE: Final = re.compile(RESOURCE_PATTERN)
+_QUOTED_MAX: Final = 60
+"""Maximum number of characters of an invalid name or value to quote in an error."""
+_ENV_NAME: Final = re.compile(ENV_NAME_PATTERN)
+
+
+def parse_job(text: str | bytes, *, name: str | None = None, format: str | None = None) -> JobSpec:
+    """Parse a job file and validate it against the schema.
+
+    Args:
+        text: The file's contents.
+        name: The file name. Its extension (.toml, .yaml, .yml, .json) selects the format.
+        format: ``toml``, ``yaml`` or ``json``, overriding the extension. With neither, the format is detected.
+
+    Raises:
+        JobFileError: The file is invalid. ``details["field"]`` names the field.
+    """
+    return _spec(parse_text(text, name=name, format=format))
+
+
+def job_from_object(value: object) -> JobSpec:
+    """Like `parse_job`, for a job that arrived as JSON in an API request."""
+    if not isinstance(value, Mapping):
+        raise JobFileError("a job is an object with fields", hint='begin with {"name": "my-job"}', field="")
+    spec = _spec(value)  # first, because it rejects oversized input quickly
+    check_plain(value)
+    return spec
+
+
+def load_job(text: str | bytes, *, name: str | None = None, format: str | None = None) -> ResolvedJob:
+    """Parse and resolve a job file."""
+    return resolve(parse_job(text, name=name, format=format))
+
+
+def resolve_object(value: object) -> ResolvedJob:
+    """Validate and resolve a job given as decoded JSON."""
+    return resolve(job_from_object(value))
+
+
+def resolve(spec: JobSpec) -> ResolvedJob:
+    """Convert units, apply defaults and check the rules that span several fields.
+
+    Raises:
+        JobFileError: A rule is violated.
+    """
+    _check_command(spec)
+    _check_environment(spec)
+    check_network(spec)
+    limits, requests = _amounts(spec.resources)
+    requested = spec.resources.requests
+    policy = spec.restart_policy or _default_policy(spec.kind)
+    _check_policy(spec, policy)
+    _check_gang(spec)
+    _check_tolerations(spec.tolerations)
+    workload = Workload(
+        job=spec.name,
+        namespace=spec.namespace,
+        kind=spec.kind,
+        command=spec.command,
+        env=dict(sorted(spec.env.items())),
+        limits=limits,
+        ports=tuple((port.name, port.host_port) for port in spec.ports),
+        grace_s=spec.termination_grace_period_seconds,
+        on_disconnect=spec.on_disconnect,
+        network=network_mode(spec),
+        container_ports=container_ports(spec),
+        protocols=protocols(spec),
+        active_deadline_s=spec.active_deadline_seconds or 0,
+    )
+    backoff = DEFAULT_BACKOFF_LIMIT[spec.kind] if spec.backoff_limit is None else spec.backoff_limit
+    job = ResolvedJob(
+        workload,
+        spec.replicas,
+        *requests,
+        policy,
+        backoff,
+        spec.priority,
+        tuple(sorted(spec.node_selector.items())),
+        spec.tolerations,
+        resolve_rules(spec),
+        resolve_update(spec),
+        _parse_quantity(requested.gpu, "resources.requests.gpu", parse_gpu_thousandths),
+        spec.preemption_policy,
+        spec.gang,
+        resolve_schedule(spec),
+        _parse_quantity(requested.storage, "resources.requests.ephemeral-storage", parse_memory_bytes),
+        dict(sorted(requested.extended.items())),
+        spec.pool,
+        spec.scheduler_name or "",
+        resolve_budget(spec),
+    )
+    if (size := len(msgspec.msgpack.encode(job))) > JOB_FILE_BYTES_MAX:
+        raise JobFileError(
+            f"the encoded job has {size} bytes, more than {JOB_FILE_BYTES_MAX}",
+            hint="shorten command, env or the placement rules",
+            field="",
+        )
+    return job
+
+
+def _spec(value: Mapping[str, Any]) -> JobSpec:
+    reject_foreign(value)
+    try:
+        return msgspec.convert(_quantities_as_text(value), JobSpec, strict=True)
+    except msgspec.ValidationError as error:
+        raise validation_error(str(error), value) from None
+
+
+def _quantities_as_text(value: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Allow ``cpu: 2``, ``cpu: 0.5`` and ``memory: 1048576`` without quotes, as Kubernetes does."""
+    resources = value.get("resources")
+    if not isinstance(resources, Mapping):
+        return value
+    normalised = {part: _stringify(amounts) for part, amounts in resources.items()}
+    if isinstance(requests := normalised.get("requests"), Mapping):
+        normalised["requests"] = _group_extended(requests)
+    return {**value, "resources": normalised}
+
+
+def _group_extended(requests: Mapping[str, Any]) -> dict[str, Any]:
+    """Move extended resources, such as ``example.com/fpga``, into their own field of the requests.
+
+    A serialised `JobSpec` already has them there.
+    """
+    grouped = requests.get("/")
+    if isinstance(grouped, Mapping):
+        requests = {name: amount for name, amount in requests.items() if name != "/"} | dict(grouped)
+    names = [name for name in requests if "/" in name and name not in ALIASES]
+    if len(names) > EXTENDED_MAX:
+        raise JobFileError(
+            f"resources.requests has {len(names)} extended resources, more than {EXTENDED_MAX}",
+            hint="advertise related resources under one name", field="resources.requests",
+        )  # fmt: skip
+    extended, built_in = {}, dict(requests)
+    for name in names:
+        field, amount = f"resources.requests.{name[:_QUOTED_MAX]}", built_in.pop(name)
+        if _RESOURCE.fullmatch(name) is None or "kubernetes.io/" in name:
+            raise JobFileError(
+                f"{field}: invalid resource name",
+                hint="write a domain and a name, as the nodes advertise it, such as example.com/fpga", field=field,
+            )  # fmt: skip
+        if isinstance(amount, str) and amount.isascii() and amount.isdigit() and len(amount) <= _QUOTED_MAX:
+            amount = int(amount)
+        if type(amount) is not int or not 1 <= amount <= UNITS_MAX:
+            raise JobFileError(
+                f"{field}: {str(amount)[:_QUOTED_MAX]!r} is not a whole number from 1 to {UNITS_MAX}",
+                hint="extended resources are requested in whole units; omit those you do not need", field=field,
+            )  # fmt: skip
+        extended[name] = amount
+    return {**built_in, "/": extended} if extended else built_in
+
+
+def _stringify(amounts: object) -> object:
+    if not isinstance(amounts, Mapping):
+        return amounts
+    return {
+        name: str(amount) if name in QUANTITY_RANGES and type(amount) in (int, float) else amount
+        for name, amount in amounts.items()
+    }
+
+
+def _check_command(spec: JobSpec) -> None:
+    if not spec.command[0]:
+        raise JobFileError("command[0], the program, is empty", hint=HINTS["command"], field="command[0]")
+    size = sum(len(part.encode()) + 1 for part in spec.command)
+    size += sum(len(name.encode()) + len(text.encode()) + 2 for name, text in spec.env.items())
+    if size > TEXT_BYTES_MAX:
+        raise JobFileError(
+            f"command and env have {size} bytes, more than {TEXT_BYTES_MAX}",
+            hint="pass large data in a file",
+            field="command" if len("".join(spec.command)) > size // 2 else "env",
+        )
+
+
+def _check_environment(spec: JobSpec) -> None:
+    for name in spec.env:
+        if _ENV_NAME.fullmatch(name) is None or len(name) > ENV_NAME_MAX:
+            raise JobFileError(
+                f"env.{name[:60]} is not a valid environment variable name",
+                hint="use letters, digits and underscores, not beginning with a digit",
+                field=f"env.{name[:60]}",
+            )
+        if name.startswith("SKERRY_"):
+            raise JobFileError(
+                f"env.{name[:60]} is reserved", hint="names that begin with SKERRY_ are set by the agent",
+                field=f"env.{name[:60]}",
+            )  # fmt: skip
+
+
+def _amounts(resources: Resources) -> tuple[Limits, tuple[int, int, int]]:
+    """Return (limits, requests), with the requests in the order cpu, memory, pids."""
+    requested, limited = resources.requests, resources.limits
+    limit_cpu = _cpu(limited.cpu, "limits")
+    limit_memory = _memory(limited.memory, "limits")
+    cpu = _cpu(requested.cpu, "requests") or limit_cpu or DEFAULT_CPU_MILLICORES
+    memory = _memory(requested.memory, "requests") or limit_memory or DEFAULT_MEMORY_BYTES
+    pids = requested.pids or (
+        min(limited.pids, DEFAULT_PIDS) if requested.pids is None and limited.pids else DEFAULT_PIDS
+    )
+    limit_pids = limited.pids or max(DEFAULT_PIDS_LIMIT, pids)
+    _check_within_limit("cpu", cpu, limit_cpu, format_cpu)
+    _check_within_limit("memory", memory, limit_memory, format_memory)
+    _check_within_limit("pids", pids, limit_pids, str)
+    return Limits(limit_cpu, limit_memory, limit_pids), (cpu, memory, pids)
+
+
+def _check_tolerations(tolerations: tuple[Toleration, ...]) -> None:
+    for position, toleration in enumerate(tolerations):
+        if toleration.operator == "Exists" and toleration.value:
+            raise JobFileError(
+                f"tolerations[{position}].value: Exists matches every value",
+                hint="leave the value out, or use operator Equal", field=f"tolerations[{position}].value",
+            )  # fmt: skip
+        if toleration.seconds is not UNSET and toleration.effect != "NoExecute":
+            raise JobFileError(
+                f"tolerations[{position}].tolerationSeconds: only NoExecute taints evict running workloads",
+                hint="write effect: NoExecute, or leave tolerationSeconds out",
+                field=f"tolerations[{position}].tolerationSeconds",
+            )
+        if toleration.operator in ("Gt", "Lt") and whole_number(toleration.value) is None:
+            raise JobFileError(
+                f"tolerations[{position}].value: {toleration.operator} compares whole numbers of at most 18 digits",
+                hint='write the value as a number in quotes, such as value: "950"',
+                field=f"tolerations[{position}].value",
+            )
+        if toleration.operator != "Exists" and not toleration.key:
+            raise JobFileError(
+                f"tolerations[{position}].key is missing",
+                hint="name the taint's key; only operator Exists may leave it out, and then tolerates every key",
+                field=f"tolerations[{position}].key",
+            )
+
+
+def _check_within_limit(name: str, request: int, limit: int, formatter: Callable[[int], str]) -> None:
+    if limit and request > limit:
+        raise JobFileError(
+            f"resources.requests.{name} ({formatter(request)}) is more than resources.limits.{name} ({formatter(limit)})",
+            hint="request at most the limit, or raise the limit",
+            field=f"resources.requests.{name}",
+        )
+
+
+def _cpu(text: str | None, part: str) -> int:
+    return _parse_quantity(text, f"resources.{part}.cpu", parse_cpu_millicores)
+
+
+def _memory(text: str | None, part: str) -> int:
+    return _parse_quantity(text, f"resources.{part}.memory", parse_memory_bytes)
+
+
+def _parse_quantity(text: str | None, field: str, parse: Any) -> int:
+    if text is None:
+        return 0
+    try:
+        return int(parse(text))
+    except UnitError as error:
+        raise JobFileError(f"{field}: {error}", hint=error.hint, field=field) from None
+
+
+def _default_policy(kind: str) -> RestartPolicy:
+    return RestartPolicy.ALWAYS if kind == "service" else RestartPolicy.ON_FAILURE
+
+
+def _check_gang(spec: JobSpec) -> None:
+    if spec.gang and spec.replicas > GANG_MAX:
+        raise JobFileError(
+            f"a gang has at most {GANG_MAX} replicas, not {spec.replicas}",
+            hint="leave gang out, or divide the job",
+            field="replicas",
+        )
+
+
+def _check_policy(spec: JobSpec, policy: RestartPolicy) -> None:
+    if spec.kind == "batch" and policy is RestartPolicy.ALWAYS:
+        raise JobFileError(
+            "a batch job that always restarts never finishes",
+            hint="use restartPolicy OnFailure or Never, or kind service",
+            field="restartPolicy",
+        )
+    if policy is RestartPolicy.NEVER and spec.backoff_limit:
+        raise JobFileError(
+            "backoffLimit says how often to restart, restartPolicy Never says not to",
+            hint="leave backoffLimit out, or use restartPolicy OnFailure",
+            field="backoffLimit",
+        )

@@ -1,0 +1,1 @@
+"""Node leases, client sessions and distributed locks."""

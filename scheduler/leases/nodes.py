@@ -1,0 +1,327 @@
+"""Leader-side management of node leases: grant renewals, declare nodes lost and taint flapping nodes.
+
+A lease table is valid for one Raft term only, because another leader may have granted leases in between.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec import Struct
+
+from cluster.telemetry.trace import lease_sample
+from scheduler.errors import NodeInUse
+from scheduler.leases.renewals import (
+    GRANTED,
+    IDLE_NS,
+    RETRY_S,
+    WITHHELD,
+    Grant,
+    LeaseManager,
+    Renewal,
+    RenewRequest,
+    RenewResponse,
+    batch_delay_s,
+)
+from scheduler.leases.table import FLAPPING, MS_NS, FlapDetector, LeaseHolder, LeaseTable, Overdue
+from scheduler.model.commands import Loss, NodeSettled, NodesLost, RegisterNode, SetNodeTaints
+from scheduler.protocols import Trace
+from scheduler.state.apply.node_lifecycle import reject_if_in_use
+from scheduler.state.results import LossResult
+from scheduler.state.tables.nodes import Registration
+
+LOSSES_MAX = 64
+"""Maximum number of nodes per `NodesLost` command."""
+DUPLICATE_ALERT_NS = 15_000 * MS_NS
+"""How long the alert outlasts a duplicate agent's last attempt; several times the agent's longest retry interval."""
+DUPLICATE_ALERTS_MAX = 16
+TRACED_RENEWALS_MAX = 64
+"""Maximum number of renewals listed in one trace event."""
+
+
+class _Duplicate(Struct, frozen=True):
+    """Rejected attempts to register under the node ID that incarnation `holder` has."""
+
+    holder: str
+    address: str
+    first_ns: int
+    last_ns: int
+
+
+class NodeLeaseManager(LeaseManager):
+    """Grant and expire node leases while this replica is the leader."""
+
+    def __init__(self, *, trace: Trace, **kwargs: Any) -> None:
+        super().__init__(**kwargs)
+        self._trace = trace
+        self._table: LeaseTable | None = None
+        self._unsettled: dict[str, None] = {}
+        self._settling: dict[str, None] = {}
+        self._flaps = FlapDetector(0)
+        self._untainting: asyncio.Task[None] | None = None
+        self._rejected: dict[str, int] = {}
+        self._duplicates: dict[str, _Duplicate] = {}
+        self._confirmed_rounds = 0
+        self.alert = ""
+        """Why node loss detection is paused, or "" if it is not."""
+
+    # -- renewals ----------------------------------------------------------------------------------
+
+    async def renew(self, request: RenewRequest) -> RenewResponse:
+        """Record the renewals, then confirm them with a quorum round that starts afterwards.
+
+        Raises:
+            NotLeader: This replica is not the leader, or has not caught up yet.
+            NoQuorum: No majority responded.
+        """
+        table = self._active_table()
+        now_ns = self._now_ns()
+        recorded = [table.receive(r.node, r.incarnation, r.number, now_ns) for r in request.renewals]
+        wait_s = batch_delay_s(self._rules.lease_ns, request)
+        index = await self._consensus.read_index(timeout_s=request.timeout_ms / 1000, wait_s=wait_s)
+        if self._active_table() is not table:
+            raise self._not_leader()
+        grants = tuple(self._grant(table, r, was) for r, was in zip(request.renewals, recorded, strict=True))
+        self._trace_confirmed(request, grants, now_ns)
+        return RenewResponse(index, grants)
+
+    def _trace_confirmed(self, request: RenewRequest, grants: tuple[Grant, ...], received_ns: int) -> None:
+        """Trace a sample of the confirmation rounds, always including the first."""
+        sample = lease_sample(self._trace.heartbeat_sample)
+        self._confirmed_rounds += 1
+        if sample < 1 or self._confirmed_rounds % sample != 1 % sample:
+            return
+        granted = [(r.node, r.number) for r, grant in zip(request.renewals, grants, strict=True) if not grant.code]
+        if granted:
+            self._trace.emit(
+                "lease", do="confirm", node=self._node, number=0, deadline_ns=0, term=self._term,
+                nodes=granted[:TRACED_RENEWALS_MAX], lease_ms=self._rules.lease_ns // MS_NS,
+                waited_us=(self._now_ns() - received_ns) // 1000,
+            )  # fmt: skip
+
+    def _active_table(self) -> LeaseTable:
+        if self._table is None or self._term != self._current_term():
+            raise self._not_leader()
+        return self._table
+
+    def _grant(self, table: LeaseTable, renewal: Renewal, recorded: bool) -> Grant:
+        registration = self._state.registration(renewal.node)
+        code = _registration_error(registration, renewal)
+        confirmed = table.confirm(renewal.node, renewal.incarnation) if recorded else None
+        if not code and (
+            registration is None or confirmed is None or confirmed.registration != registration.registered_index
+        ):
+            code = WITHHELD
+        if code or confirmed is None:
+            self._trace_rejection(renewal, code)
+            return Grant(code, 0, 0)
+        self._rejected.pop(renewal.node, None)
+        return Grant(GRANTED, self._rules.lease_ns // MS_NS, confirmed.registration)
+
+    def _trace_rejection(self, renewal: Renewal, code: str) -> None:
+        """Trace only the first of a node's consecutive rejections."""
+        if renewal.node not in self._rejected:
+            self._rejected[renewal.node] = renewal.number
+            self._trace.emit("lease", do="refused", node=renewal.node, number=renewal.number, deadline_ns=0, why=code)
+
+    # -- duplicate agents --------------------------------------------------------------------------
+
+    def check_registration(self, command: RegisterNode) -> None:
+        """Reject a second agent for a live node before its registration is appended to the log.
+
+        A clone of a whole disk differs from the original only in its boot ID, so the state machine takes it for a
+        reboot. The leader can tell them apart: after a real reboot, the previous agent no longer renews its lease.
+
+        Raises:
+            NodeInUse: the registered agent may still be alive.
+            NotLeader: this replica does not track the leases.
+        """
+        registration = self._state.registration(command.node)
+        if registration is None or registration.lost_index:
+            return
+        conflict = reject_if_in_use(self._state.store, self._state.index, registration, command)
+        if conflict is None and command.boot_id == registration.boot_id:
+            return
+        table, now_ns = self._active_table(), self._now_ns()
+        if conflict is None and now_ns - table.last_seen_ns(registration.node) >= self._rules.lease_ns // 2:
+            return
+        earlier = self._recent_duplicate(registration.node)
+        first_ns = earlier.first_ns if earlier else now_ns
+        self._duplicates[registration.node] = _Duplicate(registration.incarnation, command.address, first_ns, now_ns)
+        if conflict is not None:
+            raise NodeInUse(conflict.message, hint=conflict.hint)
+        raise NodeInUse(
+            f"an agent with another boot ID holds the lease of node {registration.node}",
+            hint="after a reboot, wait a few seconds; give a cloned machine its own node ID and an empty directory",
+        )
+
+    def duplicate_alerts(self) -> list[str]:
+        """One alert per node that renewed its lease after a second agent was rejected, which shows that both run."""
+        self._duplicates = {node: each for node, each in self._duplicates.items() if self._recent_duplicate(node)}
+        return [
+            f"duplicate agent for node {node} rejected (address {each.address!r}): "
+            "stop it, or give it its own node ID and an empty directory"
+            for node, each in self._duplicates.items()
+            if self._table is not None and self._table.last_seen_ns(node) > each.first_ns
+        ][:DUPLICATE_ALERTS_MAX]
+
+    def _recent_duplicate(self, node: str) -> _Duplicate | None:
+        duplicate, registration = self._duplicates.get(node), self._state.registration(node)
+        if duplicate is None or registration is None or registration.incarnation != duplicate.holder:
+            return None
+        return duplicate if self._now_ns() - duplicate.last_ns < DUPLICATE_ALERT_NS else None
+
+    # -- leader loop -------------------------------------------------------------------------------
+
+    def applied(self, index: int) -> None:
+        """Update the lease table with newly registered and newly lost nodes."""
+        table = self._table
+        if table is None:
+            return
+        now_ns = self._now_ns()
+        for node in self._state.changed_nodes(self._seen_index):
+            self._sync_node(table, node, now_ns)
+        self._seen_index = index
+
+    async def run(self) -> None:
+        """Expire node leases until cancelled. All entries from earlier terms must be applied already."""
+        table = self._start_term()
+        try:
+            async with asyncio.TaskGroup() as group:
+                while True:
+                    wake_ns = self._expire_due(table, group)
+                    await self._woken.wait(max(0.001, (wake_ns - self._now_ns()) / 1e9))
+        finally:
+            self._table = None
+            self.alert = ""
+
+    def _start_term(self) -> LeaseTable:
+        self._term = self._current_term()
+        now_ns = self._now_ns()
+        table, self._flaps = LeaseTable(self._rules, now_ns), FlapDetector(now_ns)
+        self._unsettled, self._settling, self._rejected, self._duplicates = {}, {}, {}, {}
+        self._seen_index = self._state.index
+        for node in sorted(self._state.store.nodes.slot_of):
+            registration = self._state.registration(node)
+            if registration is not None and not registration.lost_index:
+                table.inherit(LeaseHolder(node, registration.incarnation, registration.registered_index))
+                if not registration.settled:
+                    self._unsettled[node] = None
+        self._table = table
+        return table
+
+    def _sync_node(self, table: LeaseTable, node: str, now_ns: int) -> None:
+        registration = self._state.registration(node)
+        if registration is None or registration.lost_index:
+            table.remove(node)
+            self._unsettled.pop(node, None)
+            return
+        table.registered(LeaseHolder(node, registration.incarnation, registration.registered_index), now_ns)
+        if registration.settled:
+            self._unsettled.pop(node, None)
+        elif node not in self._unsettled:
+            self._unsettled[node] = None
+            self._woken.set()
+
+    def _expire_due(self, table: LeaseTable, group: asyncio.TaskGroup) -> int:
+        """Declare overdue nodes lost and return when to check again, in nanoseconds."""
+        now_ns = self._now_ns()
+        if self._term != self._current_term():
+            return now_ns + int(RETRY_S * 1e9)  # the leader loop is about to cancel this task
+        expiry = table.check_expiry(now_ns, self._grace_ns)
+        self._report_pause(expiry.paused)
+        for batch in _batches(expiry.lost):
+            for overdue in batch:
+                table.begin_loss(overdue, now_ns)
+            group.create_task(self._declare_lost(table, batch), name="loss")
+        if (self._untainting is None or self._untainting.done()) and (recovered := self._recovered_nodes(now_ns)):
+            self._untainting = group.create_task(self._untaint(recovered), name="untaint")
+        wakes = [now_ns + IDLE_NS, *self._settle(table, group, now_ns)]
+        if expiry.next_ns is not None:
+            wakes.append(expiry.next_ns)
+        return min(wakes)
+
+    def _grace_ns(self, node: str) -> int:
+        grace_s = self._state.stop_grace_s(node)
+        return 0 if grace_s is None else grace_s * 1000 * MS_NS
+
+    def _report_pause(self, paused: str) -> None:
+        if paused and not self.alert:
+            self._log.warning("declaring nodes lost is paused", why=paused)
+            self._trace.emit("lease", do="storm", node="", number=0, deadline_ns=0, why=paused)
+        self.alert = f"declaring nodes lost is paused: {paused}" if paused else ""
+
+    # -- proposing ---------------------------------------------------------------------------------
+
+    async def _declare_lost(self, table: LeaseTable, batch: tuple[Overdue, ...]) -> None:
+        """Propose that these nodes are lost until the outcome is known. Their renewals are rejected in the meantime."""
+        for overdue in batch:
+            silent_ms = overdue.silent_ns // MS_NS
+            self._log.warning("declaring a node lost", node=overdue.node, silent_ms=silent_ms)
+            self._trace.emit(
+                "lease", do="lost", node=overdue.node, number=overdue.number, deadline_ns=0, silent_ms=silent_ms,
+                term=self._term, lease_ms=self._rules.lease_ns // MS_NS, delta_ms=self._rules.fence_margin_ns // MS_NS,
+                drift_ppm=self._rules.drift_ppm, grace_ms=self._grace_ns(overdue.node) // MS_NS,
+            )  # fmt: skip
+        losses = tuple(
+            Loss(overdue.node, overdue.incarnation, overdue.registration, overdue.silent_ns // MS_NS)
+            for overdue in batch
+        )
+        result = await self._propose_until_applied(NodesLost(losses, self._node, self._wall_ms()))
+        refused = {node for node, _ in result.refused} if isinstance(result, LossResult) else set()
+        for overdue in batch:
+            if overdue.node in refused:
+                table.cancel_loss(overdue.node)
+        self._woken.set()
+        for node in result.lost if isinstance(result, LossResult) else ():
+            if self._flaps.record_loss(node, self._now_ns()):
+                self._log.warning("a node is flapping", node=node)
+                await self._propose_until_applied(SetNodeTaints(node, (FLAPPING,), (), self._wall_ms()))
+
+    def _recovered_nodes(self, now_ns: int) -> list[str]:
+        """Return the nodes that have the flapping taint but no longer flap."""
+        nodes = self._state.store.nodes
+        entries = (nodes.entries[slot] for slot in nodes.label_index.taints.get(FLAPPING, ()))
+        return self._flaps.recovered((entry.node for entry in entries if FLAPPING in entry.given_taints), now_ns)
+
+    async def _untaint(self, nodes: list[str]) -> None:
+        for node in nodes:
+            await self._propose_until_applied(
+                SetNodeTaints(node, (), ((FLAPPING.key, FLAPPING.effect.value),), self._wall_ms())
+            )
+
+    def _settle(self, table: LeaseTable, group: asyncio.TaskGroup, now_ns: int) -> Iterator[int]:
+        """Make nodes schedulable once their previous incarnation's lease has expired. Yields the pending expiry
+        times.
+        """
+        for node in list(self._unsettled):
+            due_ns = table.settled_at_ns(node, self._grace_ns(node))
+            if due_ns > now_ns:
+                yield due_ns
+            elif node not in self._settling:
+                self._settling[node] = None
+                group.create_task(self._propose_settled(node), name="settle")
+
+    async def _propose_settled(self, node: str) -> None:
+        registration = self._state.registration(node)
+        try:
+            if registration is not None and not registration.settled:
+                await self._propose_until_applied(NodeSettled(node, registration.registered_index, self._wall_ms()))
+        finally:
+            self._settling.pop(node, None)
+
+
+def _registration_error(registration: Registration | None, renewal: Renewal) -> str:
+    """Return the error code that requires the node to register again, or ""."""
+    if registration is None:
+        return "no-such-node"
+    if registration.lost_index:
+        return "node-lost"
+    return "" if registration.incarnation == renewal.incarnation else "stale-incarnation"
+
+
+def _batches(overdue: tuple[Overdue, ...]) -> Iterator[tuple[Overdue, ...]]:
+    for first in range(0, len(overdue), LOSSES_MAX):
+        yield overdue[first : first + LOSSES_MAX]

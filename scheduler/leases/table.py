@@ -1,0 +1,267 @@
+"""The leader's in-memory lease table: when a silent node may be declared lost, and which nodes flap.
+
+Pure logic. Times are nanoseconds of the leader's CLOCK_BOOTTIME. Each new leader starts with a fresh table.
+
+Safety: a node counts its lease from *sending* a confirmed renewal, and the table counts from *receiving* it, which is
+later. A renewal is recorded before the quorum round that confirms it starts. Leases granted by a former leader predate
+this leader's election, because the majority that confirmed them voted afterwards. So if clock rates differ by at most
+the configured drift, and a node stops its fenced workloads within their grace period plus the fence margin, none of
+them is still running at `lost_at_ns`.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from msgspec import Struct
+
+from scheduler.model.types import Taint, TaintEffect
+
+MS_NS: Final = 1_000_000
+STORM_WINDOW_NS: Final = 60_000 * MS_NS
+STORM_NODES: Final = 3
+STORM_PERCENT: Final = 20
+PAUSED_POLL_NS: Final = 1_000 * MS_NS
+"""How often to check again while node loss detection is paused."""
+
+
+class LeaseTiming(Struct, frozen=True, kw_only=True):
+    """Lease duration and safety margins, in nanoseconds and parts per million."""
+
+    lease_ns: int
+    reconnect_ns: int
+    """How long nodes have to find a new leader after an election. They always get at least `lease_ns`."""
+    drift_ppm: int
+    fence_margin_ns: int
+
+    def horizon_ns(self, duration_ns: int, grace_ns: int) -> int:
+        """Return how long after a renewal a node's fenced workloads are certain to have exited.
+
+        Clock drift applies to both the lease and the grace period, since the node measures both.
+        """
+        counted = duration_ns + grace_ns
+        return counted + -(-counted * self.drift_ppm // 1_000_000) + self.fence_margin_ns
+
+
+class LeaseHolder(Struct, frozen=True):
+    """A registered node or client session. `registration` is the log index of its latest registration."""
+
+    node: str
+    incarnation: str
+    registration: int
+
+
+class Overdue(Struct, frozen=True):
+    """A node that may be declared lost."""
+
+    node: str
+    incarnation: str
+    registration: int
+    number: int
+    """The number of its last renewal, or 0 if this leader has received none."""
+    silent_ns: int
+
+
+class ExpiryCheck(Struct, frozen=True):
+    """The result of an expiry check.
+
+    Attributes:
+        lost: The nodes to declare lost now.
+        paused: Why loss detection is paused, or "".
+        next_ns: The latest time for the next check.
+    """
+
+    lost: tuple[Overdue, ...]
+    paused: str
+    next_ns: int | None
+
+
+class _Entry(Struct, eq=False):
+    """One node's registration and the time it was last seen."""
+
+    holder: LeaseHolder
+    seen_ns: int
+    duration_ns: int
+    previous_seen_ns: int
+    """When the previous incarnation was last seen."""
+    number: int = 0
+
+
+class LeaseTable:
+    """The leases of one leadership term.
+
+    Invariant: `_entries` is ordered by `seen_ns`, oldest first, so an expiry check only visits the silent nodes.
+
+    Args:
+        rules: The lease timing.
+        elected_ns: When this leader was elected.
+        pauses: Whether to pause loss detection while too many nodes are silent at once (a "storm").
+    """
+
+    def __init__(self, rules: LeaseTiming, elected_ns: int, *, pauses: bool = True) -> None:
+        self.rules = rules
+        self._pauses = pauses
+        self._elected_ns = elected_ns
+        self._entries: OrderedDict[str, _Entry] = OrderedDict()
+        self._proposed: dict[str, int] = {}
+        """Nodes with a pending loss proposal, mapped to the registration that it names."""
+        self._declared: dict[str, int] = {}
+        """Nodes proposed as lost within the last minute, mapped to the time, oldest first."""
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    # -- registrations -----------------------------------------------------------------------------
+
+    def inherit(self, holder: LeaseHolder) -> None:
+        """Add a node that was registered before this term. Its lease counts from the election."""
+        duration_ns = max(self.rules.lease_ns, self.rules.reconnect_ns)
+        self._entries[holder.node] = _Entry(holder, self._elected_ns, duration_ns, self._elected_ns)
+
+    def registered(self, holder: LeaseHolder, now_ns: int) -> None:
+        """Record a committed registration. A changed one restarts the lease.
+
+        It also ends any loss proposal for an earlier registration, which was either applied before or will be rejected.
+        """
+        if self._proposed.get(holder.node, holder.registration) != holder.registration:
+            self._proposed.pop(holder.node)
+        entry = self._entries.get(holder.node)
+        if entry is None:
+            self._entries[holder.node] = _Entry(holder, now_ns, self.rules.lease_ns, self._elected_ns)
+        elif entry.holder != holder:
+            if entry.holder.incarnation != holder.incarnation:
+                entry.previous_seen_ns, entry.number = entry.seen_ns, 0
+            entry.holder = holder
+            self._touch(entry, now_ns)
+
+    def remove(self, node: str) -> None:
+        """Remove a lost or deregistered node. It has no lease until it registers again."""
+        self._entries.pop(node, None)
+        self._proposed.pop(node, None)
+
+    # -- renewals ----------------------------------------------------------------------------------
+
+    def receive(self, node: str, incarnation: str, number: int, now_ns: int) -> bool:
+        """Record a renewal before its quorum round starts. Returns False if it must not be confirmed.
+
+        Only the registered incarnation can renew, and not while its loss is being proposed.
+        """
+        entry = self._entries.get(node)
+        if entry is None or entry.holder.incarnation != incarnation or node in self._proposed:
+            return False
+        entry.number = max(entry.number, number)
+        self._touch(entry, now_ns)
+        return True
+
+    def confirm(self, node: str, incarnation: str) -> LeaseHolder | None:
+        """Return the registration for which a recorded renewal is confirmed after its quorum round, or None.
+
+        Confirmations are withheld while the node's loss is being proposed.
+        """
+        entry = self._entries.get(node)
+        if entry is None or entry.holder.incarnation != incarnation or node in self._proposed:
+            return None
+        return entry.holder
+
+    def last_seen_ns(self, node: str) -> int:
+        """When the node last renewed or registered; the time of the election if it has done neither since."""
+        entry = self._entries.get(node)
+        return self._elected_ns if entry is None else entry.seen_ns
+
+    def _touch(self, entry: _Entry, now_ns: int) -> None:
+        entry.seen_ns = max(entry.seen_ns, now_ns)
+        entry.duration_ns = self.rules.lease_ns
+        self._entries.move_to_end(entry.holder.node)
+
+    # -- losses ------------------------------------------------------------------------------------
+
+    def lost_at_ns(self, node: str, grace_ns: int) -> int:
+        """Return when `node` may be declared lost, given its longest grace period. The node must be in the table."""
+        entry = self._entries[node]
+        # After an election, `duration_ns` covers any lease that the former leader granted.
+        return entry.seen_ns + self.rules.horizon_ns(entry.duration_ns, grace_ns)
+
+    def settled_at_ns(self, node: str, grace_ns: int) -> int:
+        """Return when the lease of the node's previous incarnation is certain to have expired."""
+        previous_seen_ns = self._entries[node].previous_seen_ns
+        duration_ns = self.rules.lease_ns
+        if previous_seen_ns == self._elected_ns:
+            duration_ns = max(duration_ns, self.rules.reconnect_ns)
+        return previous_seen_ns + self.rules.horizon_ns(duration_ns, grace_ns)
+
+    def check_expiry(self, now_ns: int, grace_ns: Callable[[str], int]) -> ExpiryCheck:
+        """Find the nodes that are overdue at `now_ns`. `grace_ns` returns a node's longest grace period."""
+        due: list[Overdue] = []
+        silent = 0
+        next_ns: int | None = None
+        for node, entry in self._entries.items():
+            silent_ns = now_ns - entry.seen_ns
+            if silent_ns < self.rules.lease_ns // 2:
+                wake_ns = entry.seen_ns + self.rules.lease_ns // 2
+                next_ns = wake_ns if next_ns is None else min(next_ns, wake_ns)
+                break
+            if node in self._proposed:
+                continue
+            at_ns = self.lost_at_ns(node, grace_ns(node))
+            if at_ns > now_ns - STORM_WINDOW_NS:
+                silent += 1
+            if at_ns <= now_ns:
+                due.append(Overdue(node, entry.holder.incarnation, entry.holder.registration, entry.number, silent_ns))
+            else:
+                next_ns = at_ns if next_ns is None else min(next_ns, at_ns)
+        paused = self._pause_reason(silent, now_ns) if self._pauses else ""
+        if due and paused:
+            return ExpiryCheck((), paused, now_ns + PAUSED_POLL_NS)
+        return ExpiryCheck(tuple(due), "", next_ns)
+
+    def begin_loss(self, overdue: Overdue, now_ns: int) -> None:
+        """Mark a node's loss as proposed. Its renewals are rejected from now on."""
+        self._proposed[overdue.node] = overdue.registration
+        self._declared.pop(overdue.node, None)
+        self._declared[overdue.node] = now_ns
+
+    def cancel_loss(self, node: str) -> None:
+        """Clear a rejected loss proposal, so that the node can renew again."""
+        self._proposed.pop(node, None)
+        self._declared.pop(node, None)
+
+    def _pause_reason(self, silent: int, now_ns: int) -> str:
+        """Return why loss detection must pause, or "". When many nodes go silent at once, the network is the likely
+        cause.
+        """
+        for node in [node for node, at_ns in self._declared.items() if at_ns <= now_ns - STORM_WINDOW_NS]:
+            del self._declared[node]
+        losing = silent + len(self._declared)
+        total = len(self._entries) + sum(1 for node in self._declared if node not in self._entries)
+        if losing <= STORM_NODES or losing * 100 <= STORM_PERCENT * total:
+            return ""
+        return f"{losing} of {total} nodes would be lost within a minute"
+
+
+FLAPPING: Final = Taint("skerry/flapping", "", TaintEffect.PREFER_NO_SCHEDULE)
+FLAP_LOSSES: Final = 3
+FLAP_WINDOW_NS: Final = 600 * 10**9
+"""A node flaps after `FLAP_LOSSES` losses within this window, until it has had none for a whole window."""
+
+
+class FlapDetector:
+    """Detect nodes that are lost repeatedly, within the leadership term that began at `elected_ns`.
+
+    A returning node is empty, so it would attract new allocations and then lose those too. The flapping taint makes it
+    the last choice instead. A new leader keeps existing taints and restarts their timers.
+    """
+
+    def __init__(self, elected_ns: int) -> None:
+        self._elected_ns = elected_ns
+        self._lost_ns: dict[str, list[int]] = {}
+
+    def record_loss(self, node: str, now_ns: int) -> bool:
+        """Record a loss and return whether the node is flapping."""
+        times = self._lost_ns[node] = [*self._lost_ns.get(node, ()), now_ns][-FLAP_LOSSES:]
+        return len(times) == FLAP_LOSSES and now_ns - times[0] < FLAP_WINDOW_NS
+
+    def recovered(self, nodes: Iterable[str], now_ns: int) -> list[str]:
+        """Return those of `nodes` that no longer flap."""
+        return [node for node in nodes if now_ns - self._lost_ns.get(node, [self._elected_ns])[-1] >= FLAP_WINDOW_NS]

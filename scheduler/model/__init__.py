@@ -1,0 +1,1 @@
+"""Shared data types: jobs, resources, log commands, lifecycle rules and the agent protocol."""

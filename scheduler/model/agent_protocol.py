@@ -1,0 +1,239 @@
+"""The messages that an agent and a replica exchange over their WebSocket session, as tagged MessagePack arrays.
+
+The agent connects to ``/v1/agents`` on any replica's peer port and sends `AgentHello`. The replica responds with
+`SessionAccepted` or `SessionRefused`. It then sends the node's full desired state, followed by deltas. A workload is
+stopped only by a `StopOrder`, never because it is missing from a message. The agent ignores a `Desired` message with an
+older (generation, index).
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+
+from scheduler.model.commands import AllocationStatus, Epoch, Identity, Labels, Serial, ShortText, Taints
+from scheduler.model.types import DEFAULT_POOL, NO_GPUS, Capacity, Gpus, PoolName, Workload
+
+SESSION_PATH = "/v1/agents"
+FRAME_BYTES_MAX = 4 << 20
+PROTOCOL_VERSION = 1
+
+
+LogicalClock = Annotated[int, Meta(ge=0, lt=1 << 62)]
+Key = tuple[str, int]
+"""(allocation, epoch): one attempt."""
+
+
+NO_CAPACITY = Capacity(0, 0, 0)
+
+
+class AgentHello(Struct, frozen=True, gc=False, array_like=True, tag=1):
+    """The agent's first message, which describes its node."""
+
+    protocol: int
+    node: ShortText
+    incarnation: str
+    boot_id: str
+    cluster_id: ShortText
+    """The cluster that this node last belonged to, or "". A node of another cluster is rejected."""
+    capacity: Capacity
+    isolation: str
+    isolation_why: str
+    address: str
+    labels: Labels = {}
+    taints: Taints = ()
+    installation: str = ""
+    """The random ID of the agent's data directory. Two directories cannot act as the same node at once."""
+    gpus: Gpus = NO_GPUS
+    takes_changes: bool = False
+    """Whether the agent supports deltas (`Desired.since`). If not, it gets the full set each time."""
+    pool: PoolName = DEFAULT_POOL
+
+
+class SessionAccepted(Struct, frozen=True, gc=False, array_like=True, tag=2):
+    """The replica has accepted the session."""
+
+    cluster_id: str
+    replica: str
+    leader: str | None
+    lease_ms: int = 0
+    """The lease duration, from which the agent derives its heartbeat interval. Each confirmation repeats it."""
+
+
+class SessionRefused(Struct, frozen=True, gc=False, array_like=True, tag=3):
+    """The replica rejects or ends the session, and then closes the WebSocket."""
+
+    code: str
+    message: str
+    hint: str
+
+
+class Heartbeat(Struct, frozen=True, gc=False, array_like=True, tag=4):
+    """A lease renewal. `number` increases per agent process. `usage` maps allocations to (cpu_ns, memory_bytes,
+    pids).
+    """
+
+    number: Serial
+    usage: dict[str, tuple[int, int, int]]
+    node_usage: tuple[int, int]
+    """(cpu_ns, memory_bytes) of all workloads of the node."""
+
+
+class HeartbeatConfirmed(Struct, frozen=True, gc=False, array_like=True, tag=5):
+    """Confirms renewal `number`: a quorum round that the leader started after receiving it has succeeded.
+
+    The lease lasts `lease_ms` from when the agent *sent* that heartbeat, and is valid for the registration with log
+    index `registration`. A `lease_ms` of 0 means that the session is healthy but no lease is granted.
+    """
+
+    number: int
+    index: int
+    lease_ms: int = 0
+    registration: int = 0
+    replicas: tuple[str, ...] = ()
+    """The addresses of replicas that joined after bootstrap, or () if unchanged in this session."""
+
+
+class Assignment(Struct, frozen=True, gc=False, array_like=True):
+    """An allocation that the node must run. `epoch`, the log index of its placement, is the fencing token."""
+
+    allocation: str
+    epoch: int
+    attempt: int
+    workload: Workload
+    gpus: tuple[int, ...] = ()
+    """The GPU devices assigned to it, exclusively or shared."""
+    requests: Capacity = NO_CAPACITY
+    """Its resource requests, which determine its share under contention."""
+
+
+class StopOrder(Struct, frozen=True, gc=False, array_like=True):
+    """A committed stop record."""
+
+    allocation: str
+    epoch: int
+    index: int
+
+
+class Desired(Struct, frozen=True, gc=False, array_like=True, tag=6):
+    """The node's desired state at log `index`, in full or as a delta. Sent only after a read barrier.
+
+    A message too large for one frame is split into consecutive parts with the same generation and index.
+    """
+
+    generation: int
+    index: int
+    assignments: tuple[Assignment, ...]
+    stops: tuple[StopOrder, ...]
+    registration: int = 0
+    """The log index of the node's registration. Fenced workloads start only under a lease for the same one."""
+    unsure: tuple[Key, ...] = ()
+    """The attempts that the node must report again because it was lost."""
+    more: bool = False
+    """Whether another part of this message follows."""
+    since: int = 0
+    """For a delta, the index of the previous message. 0 for a full set."""
+    gone: tuple[Key, ...] = ()
+    """The attempts removed since the previous message, because the node reported their exit."""
+
+
+class Status(Struct, frozen=True, gc=False, array_like=True, tag=7):
+    """Status reports to commit. The agent resends the message until it is acknowledged.
+
+    `known_index` is the highest `Desired.index` that the agent has seen. `unknown` lists the (allocation, epoch) pairs
+    that run on the node but are not in its desired state. The replica first applies up to `known_index`, and then
+    responds to each with a stop order or an assignment.
+    """
+
+    number: int
+    known_index: int
+    reports: tuple[AllocationStatus, ...]
+    unknown: tuple[tuple[Identity, Epoch], ...]
+
+
+class StatusCommitted(Struct, frozen=True, gc=False, array_like=True, tag=8):
+    """Acknowledges that status `number` was committed and applied at `index`."""
+
+    number: int
+    index: int
+
+
+class LogsRequest(Struct, frozen=True, gc=False, array_like=True, tag=9):
+    """A request for workload logs. `cursor` is "" to read from the start, or the cursor last returned."""
+
+    id: int
+    allocation: str
+    cursor: str
+    lines_max: Annotated[int, Meta(ge=1, le=10_000)]
+    wait_ms: int
+    """How long to wait for new lines if there are none."""
+
+
+class LogLine(Struct, frozen=True, gc=False, array_like=True):
+    """One log line. `t` is when the node read it, in Unix seconds."""
+
+    t: float
+    stream: str
+    text: str
+
+
+class LogsReply(Struct, frozen=True, gc=False, array_like=True, tag=10):
+    """The response to a `LogsRequest`. `ended` means that no more lines will come. `error` is a code or ""."""
+
+    id: int
+    lines: tuple[LogLine, ...]
+    cursor: str
+    ended: bool
+    error: str
+    current: bool = False
+    """Whether everything written so far has been read."""
+
+
+REDIRECT_PREFIX = "owner is "
+"""The prefix of a `Goodbye.why` that redirects the agent. The ID of its shard's owner follows."""
+
+
+class Goodbye(Struct, frozen=True, gc=False, array_like=True, tag=11):
+    """A graceful close. An agent that receives it reconnects to another replica."""
+
+    why: str
+
+
+SessionMessage = (
+    AgentHello
+    | SessionAccepted
+    | SessionRefused
+    | Heartbeat
+    | HeartbeatConfirmed
+    | Desired
+    | Status
+    | StatusCommitted
+    | LogsRequest
+    | LogsReply
+    | Goodbye
+)
+
+
+class Frame(Struct, frozen=True, gc=False, array_like=True):
+    """One WebSocket binary message: trace id, Lamport clock, hybrid logical clock, message."""
+
+    m: ShortText
+    lc: LogicalClock
+    hlc: LogicalClock
+    body: SessionMessage
+
+
+_encoder = msgspec.msgpack.Encoder()
+_decoder = msgspec.msgpack.Decoder(Frame)
+
+
+def encode_frame(frame: Frame) -> bytes:
+    """Wire bytes of a frame."""
+    return _encoder.encode(frame)
+
+
+def decode_frame(data: bytes) -> Frame:
+    """Inverse of `encode_frame`; raises msgspec.DecodeError or ValidationError."""
+    return _decoder.decode(data)

@@ -1,0 +1,568 @@
+"""The commands in the Raft log, with their versioning and encoding. Every change of replicated state is one of them.
+
+A command carries all times, IDs and choices, so that apply is deterministic. `time_ms` is the proposer's Unix time in
+milliseconds. It is used for display and backoff, never for safety.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+
+from raft.messages import DECODE_ERRORS
+from scheduler.errors import REASON_MAX, BadCommand, CommandTooNew
+from scheduler.model.resources import CpuPercent, MemoryPercent
+from scheduler.model.types import (
+    AT_ONCE,
+    DEFAULT_POOL,
+    LABELS_MAX,
+    NO_CRON,
+    NO_GPUS,
+    NO_RULES,
+    OUT_OF_SERVICE,
+    TAINTS_MAX,
+    Capacity,
+    Exit,
+    Gpus,
+    LabelKey,
+    LabelValue,
+    Name,
+    NodeState,
+    PoolName,
+    ResolvedJob,
+    Taint,
+)
+
+VERSION = 9
+"""The newest command version that this build supports."""
+RULES = 7
+"""The newest version that changed the behaviour of an existing command.
+
+The leader stamps it on every entry once all replicas support it. Entries with a lower version keep the old behaviour.
+"""
+COMMAND_BYTES_MAX = 1 << 20
+
+TimeMs = Annotated[int, Meta(ge=0, le=1 << 47)]
+"""Up to the year 6429, which `datetime` can represent."""
+ShortText = Annotated[str, Meta(max_length=262)]
+Text = Annotated[str, Meta(max_length=4096)]
+Identity = Annotated[str, Meta(min_length=1, max_length=253)]
+Sequence = Annotated[int, Meta(ge=-1, le=1 << 62)]
+Epoch = Annotated[int, Meta(ge=0, le=1 << 62)]
+Serial = Annotated[int, Meta(ge=0, le=1 << 62)]
+LOCK_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$"
+LockName = Annotated[str, Meta(pattern=LOCK_PATTERN)]
+TTL_MS_MIN, TTL_MS_MAX = 1_000, 3_600_000
+TtlMs = Annotated[int, Meta(ge=TTL_MS_MIN, le=TTL_MS_MAX)]
+Labels = Annotated[dict[LabelKey, LabelValue], Meta(max_length=LABELS_MAX)]
+QUOTAS_MAX = 64
+QuotaName = Annotated[str, Meta(min_length=1, max_length=253)]
+Quota = Annotated[dict[QuotaName, Annotated[int, Meta(ge=0, le=1 << 60)]], Meta(max_length=QUOTAS_MAX)]
+"""Limits by resource name."""
+WEIGHT_MAX = 1_000_000
+Taints = Annotated[tuple[Taint, ...], Meta(max_length=TAINTS_MAX)]
+
+
+class RegisterNode(Struct, frozen=True, gc=False, array_like=True, tag=1):
+    """Register or re-register a node. `incarnation` is a random ID of its sandboxer process."""
+
+    node: Identity
+    incarnation: Identity
+    boot_id: Identity
+    capacity: Capacity
+    isolation: ShortText
+    isolation_why: Text
+    address: ShortText
+    time_ms: TimeMs
+    labels: Labels = {}
+    taints: Taints = ()
+    installation: ShortText = ""
+    """The random ID of the agent's data directory, or "" if it has none."""
+    gpus: Gpus = NO_GPUS
+    pool: PoolName = DEFAULT_POOL
+
+
+class SubmitJob(Struct, frozen=True, gc=False, array_like=True, tag=2):
+    """Create or update a job. Idempotent by (namespace, job, request ID)."""
+
+    job: ResolvedJob
+    request_id: ShortText
+    expected_version: int
+    """Compare-and-set on the job's version: -1 accepts any, and 0 requires a new job."""
+    time_ms: TimeMs
+
+
+class StopJob(Struct, frozen=True, gc=False, array_like=True, tag=3):
+    """Stop a job and all its live allocations."""
+
+    namespace: str
+    name: str
+    request_id: ShortText
+    time_ms: TimeMs
+
+
+class QuarantineJob(Struct, frozen=True, gc=False, array_like=True, tag=70):
+    """Suspend scheduling of a job after an internal error. Ignored unless the job is still at `version`."""
+
+    job: Identity
+    version: Serial
+    reason: Annotated[str, Meta(min_length=1, max_length=REASON_MAX)]
+    time_ms: TimeMs
+
+
+class Placement(Struct, frozen=True, gc=False, array_like=True):
+    """The decision to run one attempt of an allocation on `node`."""
+
+    allocation: str
+    attempt: int
+    job_version: int
+    node: str
+    node_generation: int
+    victims: tuple[tuple[str, Epoch], ...] | None = None
+    """The (allocation, epoch) pairs to preempt first, in which case the node is only nominated. None if it fits now."""
+    spares: tuple[tuple[str, int], ...] = ()
+    """Fallback (node, generation) pairs, best first, in case `node` no longer fits."""
+
+
+class Plan(Struct, frozen=True, gc=False, array_like=True, tag=4):
+    """A batch of placements. Apply checks each one again and rejects them individually."""
+
+    placements: tuple[Placement, ...]
+    decided_by: str
+    why: str
+    time_ms: TimeMs
+    ring_epoch: Epoch = 0
+    """The shard ownership epoch that the planner saw. See `SetOwners`."""
+
+
+class AllocationStatus(Struct, frozen=True, gc=False, array_like=True):
+    """A node's report on one attempt. Reports with an older epoch, incarnation or sequence number are ignored."""
+
+    allocation: Identity
+    epoch: Epoch
+    sequence: Sequence
+    state: ShortText
+    """running | exited"""
+    pid: Annotated[int, Meta(ge=0, le=1 << 31)]
+    cgroup: str
+    exit: Exit | None
+
+
+class ReportStatus(Struct, frozen=True, gc=False, array_like=True, tag=5):
+    """A node's status reports, in order. `incarnation` identifies its sandboxer."""
+
+    node: str
+    incarnation: str
+    reports: tuple[AllocationStatus, ...]
+    time_ms: TimeMs
+
+
+class StopUnknown(Struct, frozen=True, gc=False, array_like=True, tag=6):
+    """Create stop records for workloads that a node reported but the state does not know."""
+
+    node: str
+    allocations: tuple[tuple[Identity, Epoch], ...]
+    """(allocation, epoch) pairs."""
+    time_ms: TimeMs
+
+
+class Loss(Struct, frozen=True, gc=False, array_like=True):
+    """A node whose lease has expired, according to the proposing leader."""
+
+    node: str
+    incarnation: str
+    registered_index: int
+    """The registration whose lease expired. A node that has registered again since is not lost."""
+    silent_ms: int
+    """For display only."""
+
+
+class NodesLost(Struct, frozen=True, gc=False, array_like=True, tag=40):
+    """Mark nodes as lost. The state of their attempts becomes unknown."""
+
+    losses: tuple[Loss, ...]
+    declared_by: str
+    time_ms: TimeMs
+
+
+class NodeSettled(Struct, frozen=True, gc=False, array_like=True, tag=41):
+    """Make a node schedulable now that the lease of its previous incarnation has expired."""
+
+    node: str
+    registered_index: int
+    time_ms: TimeMs
+
+
+class SetNodeState(Struct, frozen=True, gc=False, array_like=True, tag=7):
+    """Cordon, uncordon or drain a node."""
+
+    node: str
+    state: str
+    time_ms: TimeMs
+
+
+class SetOwners(Struct, frozen=True, gc=False, array_like=True, tag=20):
+    """Assign the shards to these replicas. `epoch` must be the current epoch plus one."""
+
+    epoch: Epoch
+    owners: tuple[Identity, ...]
+    decided_by: str
+    why: str
+    time_ms: TimeMs
+
+
+class Collect(Struct, frozen=True, gc=False, array_like=True, tag=25):
+    """Garbage-collect finished jobs, oldest first. The state machine selects them.
+
+    A job is removed if it finished before `finished_before_ms`, or while more than `keep_max` finished allocations
+    remain. One command removes about `allocations_max` allocations at most.
+    """
+
+    finished_before_ms: TimeMs
+    keep_max: Annotated[int, Meta(ge=0, le=1 << 40)]
+    allocations_max: Annotated[int, Meta(ge=1, le=1 << 20)]
+    time_ms: TimeMs
+
+
+class SetNodeLabels(Struct, frozen=True, gc=False, array_like=True, tag=26):
+    """Add or remove operator-set node labels. The labels that the agent declares are not affected."""
+
+    node: str
+    put: Labels
+    remove: Annotated[tuple[str, ...], Meta(max_length=LABELS_MAX)]
+    time_ms: TimeMs
+
+
+class SetNodeTaints(Struct, frozen=True, gc=False, array_like=True, tag=27):
+    """Add or remove operator-set node taints. The taints that the agent declares are not affected.
+
+    Allocations that do not tolerate a NoExecute taint are stopped.
+    """
+
+    node: str
+    put: Taints
+    remove: Annotated[tuple[tuple[str, str], ...], Meta(max_length=TAINTS_MAX)]
+    """(key, effect) pairs. An empty effect removes every taint with that key."""
+    time_ms: TimeMs
+
+
+class Evict(Struct, frozen=True, gc=False, array_like=True, tag=28):
+    """Stop the allocations on these nodes whose ``tolerationSeconds`` has run out."""
+
+    nodes: tuple[Identity, ...]
+    time_ms: TimeMs
+
+
+class RemoveNode(Struct, frozen=True, gc=False, array_like=True, tag=29):
+    """Remove a lost node for good, at an operator's request, and end its attempts."""
+
+    node: str
+    time_ms: TimeMs
+
+
+class OpenSession(Struct, frozen=True, gc=False, array_like=True, tag=50):
+    """Open a client session, which provides exactly-once requests and can hold locks.
+
+    The session lasts until it is closed or is not renewed for `ttl_ms`. The state machine assigns its ID.
+    """
+
+    ttl_ms: TtlMs
+    client: Annotated[str, Meta(max_length=128)]
+    """A description of the client, for display."""
+    time_ms: TimeMs
+
+
+class EndSessions(Struct, frozen=True, gc=False, array_like=True, tag=51):
+    """End closed or expired client sessions and release their locks."""
+
+    sessions: tuple[Identity, ...]
+    why: str
+    """closed | expired"""
+    time_ms: TimeMs
+
+
+class AcquireLock(Struct, frozen=True, gc=False, array_like=True, tag=52):
+    """Acquire a lock for the session. If it is held and `waits` is set, join its queue."""
+
+    lock: LockName
+    waits: bool
+    time_ms: TimeMs
+
+
+class ReleaseLock(Struct, frozen=True, gc=False, array_like=True, tag=53):
+    """Release the session's lock, or leave its queue."""
+
+    lock: LockName
+    time_ms: TimeMs
+
+
+NodeChange = SetNodeState | SetNodeLabels | SetNodeTaints | RemoveNode
+"""The operator commands that change a node."""
+
+
+class Once(Struct, frozen=True, gc=False, array_like=True, tag=54):
+    """A command within a client session, applied exactly once. Duplicates get the first result."""
+
+    session: Identity
+    serial: Serial
+    """The client's request number, which increases within the session."""
+    command: SubmitJob | StopJob | NodeChange | AcquireLock | ReleaseLock
+
+
+class SetNamespace(Struct, frozen=True, gc=False, array_like=True, tag=60):
+    """Change a namespace's quota or fair-share weight. A namespace with no quota and weight 1 is not stored."""
+
+    namespace: Name
+    put: Quota
+    remove: Annotated[tuple[QuotaName, ...], Meta(max_length=QUOTAS_MAX)]
+    weight: Annotated[int, Meta(ge=0, le=WEIGHT_MAX)]
+    """The fair-share weight, or 0 to keep the current one."""
+    time_ms: TimeMs
+    reset: bool = False
+    """Reset to no quota and weight 1 first."""
+
+
+class SetPool(Struct, frozen=True, gc=False, array_like=True, tag=64):
+    """Create a node pool, or change its overcommit factors."""
+
+    pool: PoolName
+    cpu_percent: CpuPercent | None
+    """None keeps the current value."""
+    memory_percent: MemoryPercent | None
+    time_ms: TimeMs
+
+
+class RemovePool(Struct, frozen=True, gc=False, array_like=True, tag=65):
+    """Remove a pool's settings, so that its nodes are no longer overcommitted."""
+
+    pool: PoolName
+    time_ms: TimeMs
+
+
+class Reserve(Struct, frozen=True, gc=False, array_like=True, tag=61):
+    """Update reservations, failure records and incomplete gangs as of this time."""
+
+    time_ms: TimeMs
+
+
+class Move(Struct, frozen=True, gc=False, array_like=True, tag=66):
+    """Migrate a running allocation so that a GPU request fits, reserving capacity for both."""
+
+    helped: Placement
+    """The placement of the pending allocation. Its only victim is the allocation to migrate."""
+    moved: Placement
+    """The placement of the migrated allocation's next attempt."""
+    time_ms: TimeMs
+
+
+class SetProfile(Struct, frozen=True, gc=False, array_like=True, tag=62):
+    """Select the scheduling profile of the cluster or of a namespace."""
+
+    namespace: Annotated[str, Meta(max_length=63)]
+    """Empty for the whole cluster."""
+    profile: Annotated[str, Meta(max_length=63)]
+    """Empty to remove the setting."""
+    time_ms: TimeMs
+
+
+class RolloutTarget(Struct, frozen=True, gc=False, array_like=True):
+    """A job whose rollout may advance. Ignored unless the job is still at `version`."""
+
+    job: str
+    version: int
+
+
+class RollOut(Struct, frozen=True, gc=False, array_like=True, tag=44):
+    """Advance the rollouts of these jobs. The state machine selects the allocations to replace."""
+
+    jobs: tuple[RolloutTarget, ...]
+    time_ms: TimeMs
+
+
+class PromoteJob(Struct, frozen=True, gc=False, array_like=True, tag=45):
+    """Promote the canaries of this job version, so that its rollout continues."""
+
+    namespace: str
+    name: str
+    version: int
+    time_ms: TimeMs
+
+
+class Run(Struct, frozen=True, gc=False, array_like=True):
+    """A run of a periodic job, scheduled for `due_ms`. Ignored unless the job is still at `version`."""
+
+    job: str
+    version: int
+    due_ms: TimeMs
+    rewind: bool = False
+    """The clock was set back: start nothing, and continue the schedule from `due_ms`."""
+
+
+class StartRuns(Struct, frozen=True, gc=False, array_like=True, tag=46):
+    """Start the due runs of periodic jobs."""
+
+    runs: tuple[Run, ...]
+    time_ms: TimeMs
+
+
+Command = (
+    RegisterNode
+    | SubmitJob
+    | StopJob
+    | QuarantineJob
+    | Plan
+    | ReportStatus
+    | StopUnknown
+    | SetNodeState
+    | SetOwners
+    | NodesLost
+    | NodeSettled
+    | Collect
+    | SetNodeLabels
+    | SetNodeTaints
+    | Evict
+    | OpenSession
+    | EndSessions
+    | Once
+    | RollOut
+    | PromoteJob
+    | SetNamespace
+    | SetPool
+    | RemovePool
+    | RemoveNode
+    | StartRuns
+    | Reserve
+    | SetProfile
+    | Move
+)
+
+
+class Envelope(Struct, frozen=True, gc=False, array_like=True):
+    """The data of a log entry: a command and its version."""
+
+    version: int
+    command: Command
+
+
+_encoder = msgspec.msgpack.Encoder()
+_decoder = msgspec.msgpack.Decoder(Envelope)
+_version_decoder = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
+
+
+def encode(command: Command, rules: int = 1) -> bytes:
+    """Encode a command with the lowest version that can express it, but at least `rules`.
+
+    Older replicas can therefore apply every command that uses no new feature. The leader raises `rules` before it
+    appends the entry. Callers that apply a command to a private state pass `RULES`.
+
+    Raises:
+        BadCommand: A number or string cannot be encoded.
+    """
+    try:
+        return _encoder.encode(Envelope(max(version_of(command), rules), command))
+    except (OverflowError, UnicodeEncodeError) as error:
+        raise BadCommand.because(error) from None
+
+
+def version_of(command: Command | AcquireLock | ReleaseLock) -> int:
+    """Return the lowest version that supports a command.
+
+    - 2: affinity and spread rules, Gt and Lt tolerations.
+    - 3: client sessions, rollouts, drains.
+    - 4: GPUs.
+    - 5: preemption, gangs.
+    - 6: namespaces, reservations, periodic jobs, spares, storage, extended resources, UDP ports, active deadlines,
+      pools, profiles, disruption budgets, the out-of-service taint.
+    - 7: ``tolerationSeconds``. From these rules on, preemption victims no longer count for pod affinity, and taint
+      evictions use the tolerations of the allocation's own revision.
+    - 8: node removal.
+    - 9: migrations.
+    """
+    match command:
+        case Once(command=inner):
+            return max(3, version_of(inner))
+        case Move():
+            return 9
+        case RemoveNode():
+            return 8
+        case Evict():
+            return 7
+        case SubmitJob(job=job) if job.shortest_toleration_s:
+            return 7
+        case RegisterNode(capacity=capacity, pool=pool) if (
+            capacity.storage_bytes or capacity.extended or pool != DEFAULT_POOL
+        ):
+            return 6
+        case SubmitJob(job=job) if (
+            job.storage_bytes
+            or job.extended
+            or job.workload.protocols
+            or job.workload.active_deadline_s
+            or job.pool != DEFAULT_POOL
+            or job.profile
+            or job.available_min
+        ):
+            return 6
+        case Plan(placements=placements) if any(placement.spares for placement in placements):
+            return 6
+        case Plan(placements=placements) if any(placement.victims is not None for placement in placements):
+            return 5
+        case SetNamespace() | StartRuns() | Reserve() | SetPool() | RemovePool() | SetProfile():
+            return 6
+        case SubmitJob(job=job) if job.cron != NO_CRON:
+            return 6
+        case SubmitJob(job=job) if job.gang or job.preemption == "Never":
+            return 5
+        case RegisterNode(gpus=gpus) if gpus != NO_GPUS:
+            return 4
+        case SubmitJob(job=job):
+            if job.gpu_thousandths:
+                return 4
+            if job.update != AT_ONCE:
+                return 3
+            compares = any(toleration.operator in ("Gt", "Lt") for toleration in job.tolerations)
+            return 2 if compares or job.rules != NO_RULES else 1
+        case SetNodeTaints(put=put) if any(taint.key == OUT_OF_SERVICE for taint in put):
+            return 6
+        case SetNodeState(state=NodeState.DRAINING) | RollOut() | PromoteJob() | OpenSession() | EndSessions():
+            return 3
+    return 1
+
+
+def decode(data: bytes) -> Command:
+    """Inverse of `encode`. Raises like `decode_envelope`."""
+    return decode_envelope(data).command
+
+
+def decode_envelope(data: bytes) -> Envelope:
+    """Decode a command together with the version whose rules apply to it.
+
+    Raises:
+        CommandTooNew: A newer version wrote it, so decoding could drop fields that matter.
+        msgspec.DecodeError, msgspec.ValidationError: The data is not a command.
+    """
+    try:
+        envelope = _decoder.decode(data)
+    except DECODE_ERRORS:
+        _check_version(_version_in(data))
+        raise
+    _check_version(envelope.version)
+    return envelope
+
+
+def _version_in(data: bytes) -> int:
+    """Return the version of an undecodable command, or 0 if the data is not a command."""
+    try:
+        return _version_decoder.decode(data)[0]
+    except DECODE_ERRORS:
+        return 0
+
+
+def _check_version(version: int) -> None:
+    if version > VERSION:
+        raise CommandTooNew(
+            f"the log holds a command of version {version}, but this replica supports up to {VERSION}",
+            hint="start a newer version of Skerry on this data directory",
+        )

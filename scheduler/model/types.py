@@ -1,0 +1,465 @@
+"""The core data types: jobs, workloads, placement rules, node capacity and allocation states, with their limits.
+
+Fields that mean the same as in Kubernetes have Kubernetes' names. Fields specific to Skerry use snake case. CPU is in
+millicores, memory in bytes, and times in the unit that their name ends with.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Annotated, Final, Literal
+
+from msgspec import UNSET, Meta, Struct, UnsetType, field
+
+from cluster.config.quantities import UnitError
+from scheduler.model.units import GPUS_MAX
+
+NAME_PATTERN = r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$(?!\n)"
+"""``$`` alone would let a trailing newline pass."""
+Name = Annotated[str, Meta(pattern=NAME_PATTERN, max_length=63, description="DNS label, RFC 1123")]
+PoolName = Annotated[str, Meta(pattern=rf"^(?!all$){NAME_PATTERN[1:]}", description="DNS label other than all")]
+Quantity = Annotated[str, Meta(max_length=32, description="Kubernetes quantity, such as 250m or 64Mi")]
+RequestId = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._:-]{1,128}$(?!\n)")]
+
+KEY_MAX = 253 + 1 + 63
+"""Characters in a label key or resource name: prefix, slash and name."""
+LABEL_KEY_PATTERN = r"^([a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/)?[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$(?!\n)"
+LABEL_VALUE_PATTERN = r"^([A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?)?$(?!\n)"
+LabelKey = Annotated[
+    str, Meta(pattern=LABEL_KEY_PATTERN, max_length=KEY_MAX, description="label key, such as disk or example.org/disk")
+]
+LabelValue = Annotated[
+    str, Meta(pattern=LABEL_VALUE_PATTERN, max_length=63, description="label value, at most 63 characters")
+]
+
+RESOURCE_PATTERN = r"^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$(?!\n)"
+ResourceName = Annotated[
+    str, Meta(pattern=RESOURCE_PATTERN, max_length=KEY_MAX, description="named resource, such as example.com/fpga")
+]
+
+EXTENDED_MAX = 16
+"""Maximum number of extended resources per node or job."""
+UNITS_MAX = 1_000_000_000
+"""Maximum amount of one extended resource."""
+REPLICAS_MAX = 100_000
+GANG_MAX = 256
+LABELS_MAX = 64
+TAINTS_MAX = 64
+TOLERATIONS_MAX = 64
+TOLERATION_S_MAX = 1_000_000_000
+TERMS_MAX = 32
+REQUIREMENTS_MAX = 32
+VALUES_MAX = 256
+PRIORITY_MAX = 1_000_000_000
+GRACE_S_MAX = 3_600
+ACTIVE_DEADLINE_S_MAX = 31_536_000
+MIN_READY_S_MAX = 3_600
+PROGRESS_DEADLINE_S_MAX = 86_400
+BACKOFF_LIMIT_MAX = 1_000
+SPREAD_MAX = 1_000_000
+"""Limit of maxSkew and minDomains. `TERMS_MAX` such skews in 32-bit fixed point fit in int64."""
+COMMAND_ARGUMENTS_MAX = 256
+ENVIRONMENT_MAX = 256
+PORTS_MAX = 64
+JOB_FILE_BYTES_MAX = 256 << 10
+DEFAULT_POOL = "default"
+"""The pool of nodes and jobs that do not name one."""
+ALL_POOLS = "all"
+"""The pool name that lets a job run in any pool."""
+POOL_LABEL = "skerry/pool"
+"""The label that holds each node's pool."""
+NAMESPACE_NAME = "kubernetes.io/metadata.name"
+"""The only label of a namespace. Its value is the namespace's name."""
+OUT_OF_SERVICE = "skerry/out-of-service"
+"""The taint by which an operator asserts that a lost node is powered off."""
+LEAVING = "skerry/leaving"
+"""The taint of a node whose agent is shutting down and stopping its workloads."""
+DISK_PRESSURE = "skerry/disk-pressure"
+"""A taint of a node whose disk is full."""
+
+
+Amount = Annotated[int, Meta(ge=0, le=1 << 60)]
+"""A resource amount. The sum of two fits in int64."""
+PortNumber = Annotated[int, Meta(ge=1, le=65535)]
+Extended = Annotated[dict[ResourceName, Annotated[int, Meta(ge=1, le=UNITS_MAX)]], Meta(max_length=EXTENDED_MAX)]
+"""Extended resources: whole-number amounts by name."""
+
+
+class RestartPolicy(StrEnum):
+    """When an exited workload is started again."""
+
+    ALWAYS = "Always"
+    ON_FAILURE = "OnFailure"
+    NEVER = "Never"
+
+
+class TaintEffect(StrEnum):
+    """The effect of a taint on workloads that do not tolerate it."""
+
+    NO_SCHEDULE = "NoSchedule"
+    PREFER_NO_SCHEDULE = "PreferNoSchedule"
+    NO_EXECUTE = "NoExecute"
+
+
+class Taint(Struct, frozen=True, gc=False, array_like=True):
+    """Keeps workloads off a node. A node has at most one taint per key and effect."""
+
+    key: LabelKey
+    value: LabelValue
+    effect: TaintEffect
+
+
+class Toleration(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """The taints that a job tolerates. An empty key (with Exists) or an empty effect matches all.
+
+    ``Gt`` and ``Lt`` match if the taint's value is an integer greater or less than `value`.
+    """
+
+    key: Annotated[str, Meta(pattern=rf"(^$(?!\n))|{LABEL_KEY_PATTERN}", max_length=KEY_MAX)] = ""
+    operator: Literal["Equal", "Exists", "Gt", "Lt"] = "Equal"
+    value: LabelValue = ""
+    effect: Literal["", "NoSchedule", "PreferNoSchedule", "NoExecute"] = ""
+    seconds: Annotated[int, Meta(ge=1, le=TOLERATION_S_MAX)] | UnsetType = field(
+        default=UNSET, name="tolerationSeconds"
+    )
+    """How long a running workload may stay after the taint is added. Unset means forever, and is not encoded."""
+
+
+class Requirement(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """A condition on one label, as in Kubernetes' ``matchExpressions``.
+
+    ``NotIn`` and ``DoesNotExist`` match if the label is missing. ``Gt`` and ``Lt`` compare integers.
+    """
+
+    key: LabelKey
+    operator: Literal["In", "NotIn", "Exists", "DoesNotExist", "Gt", "Lt"]
+    values: Annotated[tuple[LabelValue, ...], Meta(max_length=VALUES_MAX)] = ()
+
+
+class NodeTerm(Struct, frozen=True, gc=False, forbid_unknown_fields=True, rename="camel"):
+    """Matches the nodes that meet all requirements. An empty term matches no node."""
+
+    match_expressions: Annotated[tuple[Requirement, ...], Meta(max_length=REQUIREMENTS_MAX)] = ()
+    match_fields: Annotated[tuple[Requirement, ...], Meta(max_length=REQUIREMENTS_MAX)] = ()
+    """Requirements on node fields. Only ``metadata.name`` is supported."""
+
+
+class WeightedNodeTerm(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """A preferred node term and its weight."""
+
+    weight: Annotated[int, Meta(ge=1, le=100)]
+    preference: NodeTerm
+
+
+class LabelSelector(Struct, frozen=True, gc=False, forbid_unknown_fields=True, rename="camel"):
+    """Selects workloads by label. An empty selector matches all."""
+
+    match_labels: Annotated[dict[LabelKey, LabelValue], Meta(max_length=REQUIREMENTS_MAX)] = field(default_factory=dict)
+    match_expressions: Annotated[tuple[Requirement, ...], Meta(max_length=REQUIREMENTS_MAX)] = ()
+
+    def requirements(self) -> tuple[Requirement, ...]:
+        """Return the whole selector as a tuple of requirements."""
+        equal = [Requirement(key, "In", (value,)) for key, value in sorted(self.match_labels.items())]
+        return (*equal, *self.match_expressions)
+
+
+class PodAffinityTerm(Struct, frozen=True, gc=False, forbid_unknown_fields=True, rename="camel"):
+    """Selects the workloads in the same `topology_key` domain. Without a label selector it matches none."""
+
+    topology_key: LabelKey
+    label_selector: LabelSelector | None = None
+    namespaces: Annotated[tuple[Name, ...], Meta(max_length=TERMS_MAX)] = ()
+    namespace_selector: LabelSelector | None = None
+    """If neither this nor `namespaces` is set, the term applies to the workload's own namespace."""
+
+
+class WeightedPodAffinityTerm(Struct, frozen=True, gc=False, forbid_unknown_fields=True, rename="camel"):
+    """A preferred pod affinity or anti-affinity term and its weight."""
+
+    weight: Annotated[int, Meta(ge=1, le=100)]
+    pod_affinity_term: PodAffinityTerm
+
+
+class PodAffinityRules(Struct, frozen=True, gc=False, array_like=True):
+    """A workload's required and preferred pod affinity and anti-affinity terms."""
+
+    required: tuple[PodAffinityTerm, ...] = ()
+    required_anti: tuple[PodAffinityTerm, ...] = ()
+    preferred: tuple[WeightedPodAffinityTerm, ...] = ()
+    preferred_anti: tuple[WeightedPodAffinityTerm, ...] = ()
+
+
+class SpreadConstraint(Struct, frozen=True, gc=False, forbid_unknown_fields=True, rename="camel"):
+    """How evenly workloads are to be spread over the domains of `topology_key`."""
+
+    topology_key: LabelKey
+    max_skew: Annotated[int, Meta(ge=1, le=SPREAD_MAX)] = 1
+    when_unsatisfiable: Literal["DoNotSchedule", "ScheduleAnyway"] = "DoNotSchedule"
+    label_selector: LabelSelector | None = None
+    min_domains: Annotated[int, Meta(ge=1, le=SPREAD_MAX)] | None = None
+    node_affinity_policy: Literal["Honor", "Ignore"] = "Honor"
+    node_taints_policy: Literal["Honor", "Ignore"] = "Ignore"
+
+
+class Limits(Struct, frozen=True, gc=False, array_like=True):
+    """The limits that the cgroup enforces. 0 means no limit."""
+
+    cpu_millicores: Amount
+    memory_bytes: Amount
+    pids: Amount
+
+
+class Workload(Struct, frozen=True, gc=False, array_like=True):
+    """Everything a node needs to start one allocation."""
+
+    job: str
+    namespace: str
+    kind: str
+    command: tuple[str, ...]
+    env: dict[str, str]
+    limits: Limits
+    ports: tuple[tuple[str, PortNumber], ...]
+    grace_s: Annotated[int, Meta(ge=0, le=GRACE_S_MAX)]
+    on_disconnect: str
+    network: str = ""
+    """host | none | bridge; empty: bridge where the node has one, else host."""
+    container_ports: tuple[PortNumber, ...] = ()
+    """One for each of `ports`, or empty if they equal the host ports."""
+    protocols: tuple[str, ...] = ()
+    """TCP | UDP, one for each of `ports`; empty: all TCP."""
+    active_deadline_s: Annotated[int, Meta(ge=0, le=ACTIVE_DEADLINE_S_MAX)] = 0
+    """How long one attempt may run, or 0 for no limit."""
+
+    def __post_init__(self) -> None:
+        """Raise ValueError if the port fields are inconsistent. This also runs on decoding."""
+        count = len(self.ports)
+        if len(self.protocols) not in (0, count) or len(self.container_ports) not in (0, count):
+            raise ValueError("protocols and container ports must be empty or have one entry per port")
+        if count > 1 and len(dict.fromkeys(self.host_ports())) < count:
+            raise ValueError("a workload's ports must be unique")
+
+    def host_ports(self) -> tuple[tuple[int, str], ...]:
+        """Return (number, protocol) for each host port."""
+        protocols = self.protocols or ("TCP",) * len(self.ports)
+        return tuple((number, protocol) for (_, number), protocol in zip(self.ports, protocols, strict=True))
+
+
+class PlacementRules(Struct, frozen=True, gc=False, array_like=True):
+    """A job's labels, affinity and topology spread constraints."""
+
+    labels: tuple[tuple[str, str], ...] = ()
+    """The sorted labels of its workloads, which other jobs' rules can select."""
+    node_terms: tuple[NodeTerm, ...] | None = None
+    """Required node affinity: one term must match. None means no requirement."""
+    node_preferences: tuple[WeightedNodeTerm, ...] = ()
+    pod_affinity: PodAffinityRules = PodAffinityRules()
+    spread: tuple[SpreadConstraint, ...] = ()
+
+
+NO_RULES = PlacementRules()
+
+
+class UpdatePolicy(Struct, frozen=True, gc=False, array_like=True):
+    """How allocations are replaced during a rolling update or a drain."""
+
+    unavailable_max: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
+    """How many allocations may be unavailable at a time. 0 replaces all at once."""
+    ready_ms: Annotated[int, Meta(ge=0, le=1000 * MIN_READY_S_MAX)] = 0
+    """How long a new allocation must run before it counts as ready."""
+    canary: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
+    deadline_ms: Annotated[int, Meta(ge=0, le=1000 * PROGRESS_DEADLINE_S_MAX)] = 0
+    """How long a rollout may go without an allocation becoming ready, or 0 for no limit."""
+    auto_rollback: bool = False
+
+
+AT_ONCE = UpdatePolicy()
+
+
+class CronSchedule(Struct, frozen=True, gc=False, array_like=True):
+    """The schedule of a periodic batch job. With an empty schedule the job runs once."""
+
+    schedule: str = ""
+    """Minute, hour, day, month and weekday, as in crontab(5)."""
+    zone: str = "UTC"
+    """The time zone, by its tz database name."""
+    overlap: Literal["Forbid", "Replace"] = "Forbid"
+    """If the previous run is still active: skip the new run (Forbid) or stop the previous one (Replace)."""
+
+
+NO_CRON = CronSchedule()
+
+
+class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
+    """A job with its defaults applied and units converted, as `SubmitJob` carries it."""
+
+    workload: Workload
+    replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)]
+    cpu_millicores: Amount
+    memory_bytes: Amount
+    pids: Amount
+    restart_policy: RestartPolicy
+    backoff_limit: Annotated[int, Meta(ge=-1, le=BACKOFF_LIMIT_MAX)]
+    """How many failed attempts of one allocation are retried, or -1 for no limit."""
+    priority: Annotated[int, Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
+    """Higher is placed first."""
+    node_selector: tuple[tuple[str, str], ...] = ()
+    """Labels that a node must have, sorted."""
+    tolerations: tuple[Toleration, ...] = ()
+    rules: PlacementRules = NO_RULES
+    update: UpdatePolicy = AT_ONCE
+    gpu_thousandths: Annotated[int, Meta(ge=0, le=1000 * GPUS_MAX)] = 0
+    """A whole number of GPUs, or a fraction of one."""
+    preemption: Literal["PreemptLowerPriority", "Never"] = "PreemptLowerPriority"
+    """Whether the job may preempt lower-priority allocations."""
+    gang: bool = False
+    """Place all pending allocations in one plan, or none."""
+    cron: CronSchedule = NO_CRON
+    storage_bytes: Amount = 0
+    extended: Extended = {}
+    pool: str = DEFAULT_POOL
+    """The node pool, or `ALL_POOLS`."""
+    profile: str = ""
+    """The scheduling profile. Empty selects that of the namespace or the cluster."""
+    available_min: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
+    """The disruption budget: how many allocations preemption and drains must leave available."""
+
+    @property
+    def shortest_toleration_s(self) -> int:
+        """The shortest ``tolerationSeconds`` of the job, or 0 if it has none."""
+        return min((each.seconds for each in self.tolerations if each.seconds is not UNSET), default=0)
+
+
+class Gpus(Struct, frozen=True, gc=False, array_like=True):
+    """The GPUs of a node, which are all of one model."""
+
+    count: Annotated[int, Meta(ge=0, le=GPUS_MAX)] = 0
+    model: LabelValue = ""
+
+
+NO_GPUS = Gpus()
+GPU_LABEL = "skerry/gpu"
+"""The label that holds a node's GPU model."""
+
+
+class GpuShare(Struct, frozen=True, gc=False, array_like=True):
+    """The GPUs assigned to an attempt."""
+
+    devices: tuple[int, ...]
+    """Device indexes, starting at 0."""
+    thousandths: int
+    """The share of each device."""
+
+
+class Capacity(Struct, frozen=True, gc=False, array_like=True):
+    """Resource amounts: a node's capacity, or a request."""
+
+    cpu_millicores: Amount
+    memory_bytes: Amount
+    pids: Amount
+    storage_bytes: Amount = 0
+    """Ephemeral disk storage."""
+    extended: Extended = {}
+
+
+class AllocationState(StrEnum):
+    """The committed state of an attempt. `lifecycle.TRANSITIONS` lists the transitions."""
+
+    PLACED = "placed"
+    RUNNING = "running"
+    STOPPING = "stopping"
+    COMPLETE = "complete"
+    FAILED = "failed"
+    STOPPED = "stopped"
+    LOST = "lost"
+    UNKNOWN = "unknown"
+
+
+class ExitReason(StrEnum):
+    """Why a workload exited, as its node observed it."""
+
+    EXITED = "exited"
+    SIGNALED = "signaled"
+    OOM = "oom"
+    STOPPED = "stopped"
+    START_FAILED = "start-failed"
+    LOST = "lost"
+    LEASE = "lease"
+    """The node stopped it because the node's lease expired."""
+    TIMEOUT = "timeout"
+    """The node stopped it because it exceeded its active deadline."""
+
+
+class Exit(Struct, frozen=True, gc=False):
+    """How a workload exited. `code` and `signal` are None unless `status_known`."""
+
+    code: int | None
+    signal: int | None
+    reason: str
+    status_known: bool
+    detail: str = ""
+
+
+class NodeState(StrEnum):
+    """Whether a node accepts new allocations."""
+
+    READY = "ready"
+    CORDONED = "cordoned"
+    DRAINING = "draining"
+    """Accepts no new allocations, and existing ones move away as their jobs' budgets allow."""
+
+
+def job_id(namespace: str, name: str) -> str:
+    """Return a job's ID, ``namespace/name``."""
+    return f"{namespace}/{name}"
+
+
+def allocation_id(namespace: str, name: str, index: int) -> str:
+    """Return an allocation's ID, ``namespace/name.index``."""
+    return f"{namespace}/{name}.{index}"
+
+
+_KEY: Final = re.compile(LABEL_KEY_PATTERN)
+_VALUE: Final = re.compile(LABEL_VALUE_PATTERN)
+
+
+def parse_taint(text: str) -> Taint:
+    """Parse ``key=value:Effect`` or ``key:Effect``. Raises UnitError."""
+    pair, colon, effect = text.rpartition(":")
+    if not colon or effect not in tuple(TaintEffect):
+        raise UnitError(
+            f"{text[:80]!r} is not a taint", hint=f"write key=value:EFFECT, one of {', '.join(TaintEffect)}"
+        )
+    key, value = _split_pair(pair)
+    return Taint(key, value, TaintEffect(effect))
+
+
+def parse_label(text: str) -> tuple[str, str]:
+    """Parse ``key=value``. Raises UnitError."""
+    if "=" not in text:
+        raise UnitError(f"{text[:80]!r} is not a label", hint="write key=value, or key- to remove it")
+    return _split_pair(text)
+
+
+def check_labels(labels: Mapping[str, str]) -> None:
+    """Raise UnitError if a label key or value is invalid."""
+    for key, value in labels.items():
+        _split_pair(f"{key}={value}")
+
+
+def format_taint(taint: Taint) -> str:
+    """Format a taint as ``key=value:Effect``, or ``key:Effect`` if it has no value."""
+    return f"{taint.key}={taint.value}:{taint.effect}" if taint.value else f"{taint.key}:{taint.effect}"
+
+
+def _split_pair(text: str) -> tuple[str, str]:
+    key, _, value = text.partition("=")
+    if not _KEY.fullmatch(key):
+        raise UnitError(
+            f"{key[:80]!r} is not a label key",
+            hint="use letters, digits, - _ . and optionally a prefix such as example.org/",
+        )
+    if not _VALUE.fullmatch(value):
+        raise UnitError(f"{value[:80]!r} is not a label value", hint="use at most 63 letters, digits, - _ .")
+    return key, value

@@ -1,0 +1,1 @@
+"""Turn pending allocations into plans: queueing, fair sharing, gangs, preemption and repacking."""

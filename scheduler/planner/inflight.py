@@ -1,0 +1,122 @@
+"""Track placements that are planned but not yet applied. They stay assumed until they are applied or abandoned."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from scheduler.engine.assume_cache import Assumption
+from scheduler.model.commands import Placement
+from scheduler.model.types import PRIORITY_MAX
+
+if TYPE_CHECKING:
+    from scheduler.state.fsm import FSM
+    from scheduler.state.tables.jobs import JobRecord
+
+AttemptKey = tuple[str, int]
+"""(allocation, attempt)."""
+
+
+class InFlightPlacement(Assumption, frozen=True):
+    """The assumption for one in-flight placement."""
+
+    record: JobRecord
+    ordinal: int
+    version: int
+    """The job's version when the placement was assumed."""
+
+    def is_valid(self, migrating: tuple[JobRecord, int] | None) -> bool:
+        """Return whether the job is unchanged and the allocation is still pending or `migrating`."""
+        is_due = self.ordinal in self.record.pending or migrating == (self.record, self.ordinal)
+        return is_due and self.version == self.record.version
+
+
+class InFlightTracker:
+    """In-flight placements by key and by job."""
+
+    def __init__(self, state: FSM) -> None:
+        self._state = state
+        self._by_key: dict[AttemptKey, InFlightPlacement] = {}
+        self._ordinals: dict[str, dict[int, int]] = {}
+        """Job -> ordinal -> count. While one attempt's outcome is unknown, the next may already be nominated."""
+        self.changes = 0
+        """Counts additions and removals."""
+        self._index = -1
+        """The log index at which the entries were last validated."""
+
+    def add(self, key: AttemptKey, entry: InFlightPlacement) -> None:
+        """Add a placement."""
+        self.changes += 1
+        self._by_key[key] = entry
+        ordinals = self._ordinals.get(entry.job)
+        if ordinals is None:
+            ordinals = self._ordinals[entry.job] = {}
+        ordinals[entry.ordinal] = ordinals.get(entry.ordinal, 0) + 1
+
+    def withdraw(self, key: AttemptKey) -> None:
+        """Remove held capacity that a placement replaces. It is assumed again if the placement is not proposed."""
+        self.remove(key)
+        self._index = -1
+
+    def get(self, key: AttemptKey) -> InFlightPlacement | None:
+        """Return the placement with this key, if any."""
+        return self._by_key.get(key)
+
+    def remove(self, key: AttemptKey) -> InFlightPlacement:
+        """Remove and return a placement."""
+        self.changes += 1
+        entry = self._by_key.pop(key)
+        ordinals = self._ordinals[entry.job]
+        ordinals[entry.ordinal] -= 1
+        if not ordinals[entry.ordinal]:
+            del ordinals[entry.ordinal]
+        if not ordinals:
+            del self._ordinals[entry.job]
+        return entry
+
+    def clear(self) -> None:
+        """Remove all placements, after the score table that assumed them was discarded."""
+        self._by_key.clear()
+        self._ordinals.clear()
+
+    def counts(self) -> list[tuple[str, int]]:
+        """Return (job id, number of allocations in flight) pairs."""
+        return [(job, len(ordinals)) for job, ordinals in self._ordinals.items()]
+
+    def lowest_priority(self) -> int:
+        """Return the lowest priority in flight, or `PRIORITY_MAX` if there is none."""
+        return min((entry.record.spec.priority for entry in self._by_key.values()), default=PRIORITY_MAX)
+
+    def of(self, job: str) -> Mapping[int, int]:
+        """Return the job's ordinals that are in flight."""
+        return self._ordinals.get(job, {})
+
+    def retire(self, in_flight: Mapping[AttemptKey, Placement]) -> list[InFlightPlacement]:
+        """Remove and return the entries that were applied, became obsolete or are no longer in `in_flight`."""
+        index = self._state.index
+        if index == self._index and self._by_key.keys() <= in_flight.keys():
+            return []  # entries become invalid only when the state changes
+        self._index = index
+        jobs, names, ended = self._state.store.jobs.by_id, self._state.store.nodes.names, list[AttemptKey]()
+        migrating = self._state.store.moves.in_progress()
+        for key, entry in self._by_key.items():
+            placement = in_flight.get(key)
+            is_in_flight = placement is not None and placement.node == names[entry.slot]
+            if not is_in_flight or not entry.is_valid(migrating) or jobs.get(entry.job) is not entry.record:
+                ended.append(key)
+        return [self.remove(key) for key in ended]
+
+    def untracked(
+        self, in_flight: Mapping[AttemptKey, Placement]
+    ) -> list[tuple[AttemptKey, Placement, JobRecord, int]]:
+        """Return the placements of `in_flight` that are not tracked yet and whose allocation is pending or
+        migrating.
+        """
+        found = []
+        if len(self._by_key) < len(in_flight):
+            migrating = self._state.store.moves.in_progress()
+            for key, placement in in_flight.items():
+                job, ordinal = self._state.store.locate(placement.allocation) if key not in self._by_key else (None, 0)
+                if job is not None and (ordinal in job.pending or migrating == (job, ordinal)):
+                    found.append((key, placement, job, ordinal))
+        return found

@@ -1,0 +1,709 @@
+"""Turn pending allocations into a plan.
+
+`Planner` lives as long as its replica and holds the caches. Each call of `Planner.plan` runs one `SchedulingCycle`
+against the applied state. The caller proposes the result, and apply checks it again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final
+
+import numpy as np
+from msgspec import Struct
+from msgspec.structs import replace
+
+from scheduler.engine import filters
+from scheduler.engine.assume_cache import Assumption
+from scheduler.engine.inputs import PlacementRequest
+from scheduler.engine.profiles import BUILT_IN, profile_name
+from scheduler.engine.rules.domain_counts import DomainFilter
+from scheduler.engine.rules.resources import Amounts
+from scheduler.engine.rules.selectors import Mask
+from scheduler.engine.score_table import ScoreTable
+from scheduler.engine.selection import NodePicker
+from scheduler.engine.usage import total_capacity
+from scheduler.model.commands import Placement
+from scheduler.planner import gang
+from scheduler.planner.blocked import CAUSES, LONG_QUEUE_JOBS, BlockCause, BlockedEvals
+from scheduler.planner.drf import NamespaceShares, namespace_turns
+from scheduler.planner.inflight import AttemptKey, InFlightPlacement, InFlightTracker
+from scheduler.planner.preemption import Preemption, find_preemption, lacks_capacity
+from scheduler.planner.repack import Repacker
+from scheduler.state import evaluations
+from scheduler.state.evaluations import next_attempt
+from scheduler.state.views import request_for
+
+if TYPE_CHECKING:
+    from scheduler.state.fsm import FSM
+    from scheduler.state.tables.budgets import ProtectedAttempts
+    from scheduler.state.tables.jobs import JobRecord
+    from scheduler.state.tables.reservations import Reservation
+
+
+_PREEMPTION_COST = 16
+"""The cost of a preemption search, in placement decisions."""
+_BLOCKED_PER_CYCLE_MAX: Final = 64
+"""Jobs that may be blocked in one cycle: finding that a job's class is blocked takes time too."""
+_SMALL_CLUSTER_NODES: Final = 64
+"""Placements name fallback nodes on clusters up to this size, where planners often collide."""
+Victims = tuple[tuple[str, int], ...]
+
+
+class Unschedulable(Struct, frozen=True):
+    """An unschedulable job in a short queue."""
+
+    version: int
+    capacity_only: bool
+    """Whether only freed capacity or a relaxed disruption budget could help it."""
+    stamp: tuple[int, int]
+    """Changes when a retry is worthwhile."""
+
+
+class SchedulingCycle:
+    """One scheduling cycle: jobs take turns, and each placement is assumed before the next is made.
+
+    Attributes:
+        budget: Remaining decisions. Failed decisions and other expensive steps count too.
+    """
+
+    def __init__(
+        self, planner: Planner, table: ScoreTable, skip: Collection[AttemptKey], limit: int, stopping: dict[int, None],
+        withheld: list[Assumption],
+    ) -> None:  # fmt: skip
+        self.table = table
+        self.budget = limit
+        self.placements: list[Placement] = []
+        self.blocked: dict[str, None] = {}
+        self._planner = planner
+        self._state = planner.state
+        self._skip = skip
+        self._stopping = stopping
+        self._withheld = withheld
+        """Assumptions for capacity that is only nominated or reserved."""
+        self._shares = NamespaceShares(planner.state.store, planner.tracker, planner.total_capacity)
+        self._repacker = Repacker(table)
+        self._reserved: list[Assumption] = []
+        self._gang_holds: dict[str, dict[AttemptKey, InFlightPlacement]] = {}
+        """By job, the capacity that is held for gang members between two attempts."""
+        self._ownership: Hashable = None
+        """Identifies the current assignment of jobs to planners. None unless the queue is long."""
+        self._blocked_count = 0
+
+    def enter_long_queue_mode(self, ownership: Hashable) -> None:
+        """Block unschedulable jobs in this cycle, and requeue those that a cluster change may have helped."""
+        self._ownership = ownership
+        jobs, blocked_evals = self._state.store.jobs, self._planner.blocked_evals
+        for cause in CAUSES:
+            jobs.requeue(blocked_evals.unblock(cause, self._blocked_stamp(cause), LONG_QUEUE_JOBS - len(jobs.queue)))
+
+    def has_unblockable_jobs(self) -> bool:
+        """Return whether a blocked job may fit by now."""
+        return any(self._planner.blocked_evals.is_outdated(cause, self._blocked_stamp(cause)) for cause in CAUSES)
+
+    def _blocked_stamp(self, cause: BlockCause) -> Hashable:
+        """Return a stamp that changes whenever jobs blocked for `cause` may have become schedulable."""
+        if cause == "foreign":
+            return self._ownership
+        cache, planner, eased = self.table.cache, self._planner, self._state.store.jobs.unblock_events
+        # A failed attempt must change none of these, or each cycle would trigger another.
+        counters = (cache.gains,) if cause == "full" else (cache.state_version, planner.tracker.changes)
+        return planner.generation, eased, counters
+
+    def _block(self, job: JobRecord, cause: BlockCause) -> None:
+        """Move a job from the queue to `BlockedEvals`, if the queue is long."""
+        if self._ownership is not None:
+            self._planner.blocked_evals.block(
+                job, cause, self._equivalence_class(job, cause), self._blocked_stamp(cause)
+            )
+            self._state.store.jobs.queue.remove(job.id)
+            self._blocked_count += 1
+            if self._blocked_count >= _BLOCKED_PER_CYCLE_MAX:
+                self.budget = 0
+
+    def _equivalence_class(self, job: JobRecord, cause: BlockCause) -> Hashable:
+        """Return a key that is equal for jobs that fit on the same nodes.
+
+        A job is a class of its own if affinity rules, plugins (which see its labels) or recent failures apply.
+        """
+        spec, view = job.spec, self.table.view
+        has_plugin = profile_name(view.profile_names, spec.profile, job.namespace) not in BUILT_IN
+        if (
+            spec.gang
+            or cause == "foreign"
+            or view.workloads is not None
+            or has_plugin
+            or self._state.store.failures.of(job)
+        ):
+            return job.id, job.version
+        return job.namespace, spec.priority, spec.preemption, spec.profile, job.feasibility_key
+
+    def place_nominated(self, nominated: Sequence[Placement], is_local: Callable[[str], bool] | None) -> None:
+        """Place nominated allocations whose victims have exited. A gang is placed as a whole."""
+        gangs: dict[int, list[Placement]] = {}
+        for placement in nominated:
+            job, ordinal = self._state.store.locate(placement.allocation)
+            if job is None or (is_local is not None and not is_local(job.id)):
+                continue
+            if ordinal not in job.pending:  # it is being migrated and has not exited yet
+                continue
+            key = placement.allocation, placement.attempt
+            if key in self._skip:
+                continue
+            nominations = self._state.store.nominations.of(job.number) if job.spec.gang else ()
+            if any(each.held and each.ordinal == ordinal for each in nominations):
+                if (entry := self._planner.tracker.get(key)) is not None:
+                    self._gang_holds.setdefault(job.id, {})[key] = entry
+                continue
+            if job.spec.gang:
+                gangs.setdefault(job.number, []).append(placement)
+            elif self._victims_have_exited(job, placement) and self._shares.charge_nominated(job, 1):
+                self.placements.append(placement)
+        for number, members in gangs.items():
+            job = self._state.store.jobs.by_number[number]
+            if self._state.store.has_stopping_member(job):
+                continue
+            # If a higher priority took one member's node, propose the rest: apply rejects them and drops their
+            # nominations.
+            partial = len(members) < len(job.pending)
+            if partial or (
+                all(self._victims_have_exited(job, each) for each in members)
+                and self._shares.charge_nominated(job, len(members))
+            ):
+                self.placements += members
+        self.budget -= len(self.placements)
+
+    def _victims_have_exited(self, job: JobRecord, placement: Placement) -> bool:
+        """Return whether all victims of a nominated placement have exited."""
+        nodes = self._state.store.nodes
+        slot = nodes.slot_of[placement.node]
+        with self._state.store.jobs.guard(job, "planning"):
+            taken = any(slot in nodes.port_holders.get(port, ()) for port in job.ports)
+            return not taken and self.table.cache.is_within_capacity(slot) and not self._violates_constraints(job, slot)
+
+    def _violates_constraints(self, job: JobRecord, slot: int) -> bool:
+        """Return whether a workload that is still stopping keeps the job off a node by affinity or spread rules."""
+        store, view = self._state.store, self.table.view
+        if view.workloads is None or not any(store.attempts.stop_index[row] for row in store.nodes.rows[slot]):
+            return False
+        with view.workloads.assuming(None):  # do not count the job's own assumed allocation
+            return not filters.passes_workload_filters(view, self._request_for(job), slot)
+
+    def schedule_priority(self, priority: int, is_local: Callable[[str], bool] | None) -> None:
+        """Let the namespaces of one priority, and their jobs, take turns until nothing more can be placed."""
+        jobs, shares = self._state.store.jobs, self._shares
+        counts = jobs.queue.counts(priority)
+        longest = self.budget if sum(counts.values()) == 1 else evaluations.FAIR_SHARE
+        for namespace, share_limit in namespace_turns(counts, shares, self.placements):
+            if self.budget <= 0:
+                return
+            name = jobs.queue.next_job(priority, namespace)
+            if name is None:
+                continue
+            job = jobs.by_id[name]
+            with jobs.guard(job, "planning"):
+                if is_local is not None and not is_local(name):
+                    self._block(job, "foreign")
+                elif not self._is_unschedulable(job):
+                    self._schedule_job(job, longest, share_limit, movable=len(counts) == 1 and self._ownership is None)
+
+    def hold_reservation(
+        self, job: JobRecord, reservation: Reservation, is_local: Callable[[str], bool] | None
+    ) -> None:
+        """Try the job with the reservation first. If it does not fit yet, withhold its capacity from later jobs."""
+        if self._planner.tracker.of(job.id):
+            return
+        if (is_local is None or is_local(job.id)) and not self._is_unschedulable(job):
+            self._schedule_job(job, 1, None, movable=False)
+            if self._planner.tracker.of(job.id):
+                return
+        request = replace(self._request_for(job), ports=())
+        self._reserved = [Assumption(job.id, request, seat.slot) for seat in reservation.nodes_reserved]
+        self._withheld += self._reserved
+        for assumption in self._reserved:
+            self.table.cache.assume(assumption)
+        self.table.cache.discount_changes(len(self._reserved))
+
+    def release_reservation(self) -> None:
+        """Undo `hold_reservation`. Each cycle reads the reservation from the state again."""
+        for assumption in self._reserved:
+            self.table.cache.assume(assumption, -1)
+        self.table.cache.discount_changes(len(self._reserved))
+
+    def _schedule_job(self, job: JobRecord, limit: int, share_limit: int | None, *, movable: bool) -> None:
+        """Place up to `limit` allocations of a job, within its quota and fair share. A gang is placed as a whole."""
+        quota_left, before = self._shares.quota_left(job), len(self.placements)
+        held = len(self._gang_holds.get(job.id, ()))  # these already count against the quota
+        if quota_left is not None and quota_left + held < (job.pending.ready_count() if job.spec.gang else 1):
+            self.blocked[job.id] = None
+            self._block(job, "held")
+            return
+        if job.spec.gang:
+            self._place_gang(job)
+        else:
+            limit = min(limit, self.budget if share_limit is None else self._shares.count_until(share_limit, job))
+            limit = min(limit, self.budget if quota_left is None else min(quota_left, self.budget))
+            self._place_allocations(job, limit, movable=movable and quota_left is None)
+        self._shares.charge(job, max(0, len(self.placements) - before - held))
+
+    def _is_unschedulable(self, job: JobRecord) -> bool:
+        """Return whether the job was unschedulable and nothing relevant has changed since."""
+        if self._ownership is not None:
+            return self._is_class_blocked(job)
+        unschedulable = self._planner.unschedulable.get(job.id)
+        if unschedulable is None:
+            return False
+        if unschedulable.version != job.version or unschedulable.stamp != self._stamp(
+            capacity_only=unschedulable.capacity_only
+        ):
+            del self._planner.unschedulable[job.id]
+            return False
+        self.blocked[job.id] = None
+        return True
+
+    def _is_class_blocked(self, job: JobRecord) -> bool:
+        """Like `_is_unschedulable`, for a long queue, where one job stands for its whole class."""
+        for cause in ("full", "held"):
+            if self._planner.blocked_evals.is_blocked(
+                cause, self._equivalence_class(job, cause), self._blocked_stamp(cause)
+            ):
+                self.blocked[job.id] = None
+                self._block(job, cause)
+                return True
+        return False
+
+    def _place_allocations(self, job: JobRecord, limit: int, *, movable: bool) -> None:
+        """Place up to `limit` ready allocations of a job. If `movable`, they may be repacked later in the cycle."""
+        request, picker = self._request_for(job), None
+        movable, is_small_cluster = (
+            movable and self._repacker.can_repack(request),
+            self.table.view.node_count <= _SMALL_CLUSTER_NODES,
+        )
+        excluded = self._state.excluded_nodes(job)
+        for key, ordinal in self._unplaced(job):
+            if picker is None:
+                picker = NodePicker(self.table, job.id, request, (), self._withheld)
+                self.budget -= picker.setup_cost
+            penalties = self._state.store.failures.penalties(job, ordinal)
+            movable = movable and not penalties  # repacking ignores penalties
+            slot = picker.least_penalized(key[0], penalties, excluded)
+            self.budget -= picker.cost
+            victims = None
+            if slot is None:
+                preempted = self._preempt(job, request, within=gang.excluding(self.table, excluded))
+                if preempted is None:
+                    self._mark_unschedulable(job, request)
+                    if movable:
+                        self._repacker.unschedulable.append(job)
+                    return
+                slot, victims = preempted.slot, self._victim_ids(preempted)
+            spares = picker.spares(slot) if is_small_cluster and victims is None else ()
+            if penalties:
+                spares = [spare for spare in spares if spare not in penalties]
+            entry = InFlightPlacement(job.id, request, slot, job, ordinal, job.version)
+            picker.assume(entry)
+            if movable and victims is None:
+                self._repacker.placed[key] = entry
+            self._add(key, entry, victims, spares)
+            limit -= 1
+            if limit == 0 or self.budget <= 0:
+                return
+
+    def _place_gang(self, job: JobRecord) -> None:
+        """Place all pending members of a gang, or none. The cycle's budget does not limit a gang.
+
+        If any member needs preemption, all members are nominated until the victims have exited.
+        """
+        tracker, request = self._planner.tracker, self._request_for(job)
+        keys = {
+            ordinal: (job.allocation(ordinal), evaluations.next_attempt(self._state, job, ordinal))
+            for ordinal in job.pending.ready()
+        }
+        holds, cache = list[Assumption](self._gang_holds.get(job.id, {}).values()), self.table.cache
+        if sum(tracker.of(job.id).values()) > len(holds) or any(key in self._skip for key in keys.values()):
+            return
+        if job.pending.backing_off() or self._state.store.has_stopping_member(job):
+            return
+        # Held capacity is free for this gang only, and takes precedence over another job's reservation on its node.
+        reserved = [each for each in self._reserved if any(each.slot == hold.slot for hold in holds)]
+        for assumption in (*holds, *reserved):
+            cache.assume(assumption, -1)
+            self._withheld = [each for each in self._withheld if each is not assumption]
+            self._reserved = [each for each in self._reserved if each is not assumption]
+        placed = bool(request.rules.pod_affinity.preferred) and self._place_gang_in_domain(job, request, keys)
+        if not placed:
+            within = gang.domains_with_capacity(self._state, self.table, job, request, len(keys))
+            placed = self._place_all(job, request, keys, within, preempts=True)
+        self._reserved += reserved
+        for assumption in reserved if placed else (*holds, *reserved):
+            cache.assume(assumption)
+            cache.discount_changes(2)
+            self._withheld.append(assumption)
+        if not placed:
+            self._mark_unschedulable(job, request)
+
+    def _place_gang_in_domain(self, job: JobRecord, request: PlacementRequest, keys: dict[int, AttemptKey]) -> bool:
+        """Try to place a gang within one preferred domain, smallest topology first. Return whether it worked."""
+        for domain_of, with_capacity in gang.preferred(self.table, request, len(keys)):
+            picker = NodePicker(self.table, job.id, request, [with_capacity], self._withheld)
+            slot = picker.least_penalized(job.id, self._state.store.failures.penalties(job, min(keys, default=0)))
+            self.budget -= picker.cost
+            if slot is not None and self._place_all(
+                job, request, keys, [with_capacity, gang.same_domain(domain_of, slot)]
+            ):
+                return True
+        return False
+
+    def _place_all(
+        self, job: JobRecord, request: PlacementRequest, keys: dict[int, AttemptKey], within: Sequence[DomainFilter],
+        *, preempts: bool = False,
+    ) -> bool:  # fmt: skip
+        """Place these allocations on nodes that pass `within`. Place none and return False unless all fit."""
+        cache, picker = self.table.cache, NodePicker(self.table, job.id, request, within, self._withheld)
+        found, victims = list[InFlightPlacement](), list[Victims]()
+        stopping, slot, freed_for = dict(self._stopping), None, 0
+        for ordinal, key in keys.items():
+            leaving: Victims = ()
+            if freed_for:  # the last preemption freed capacity for this member too
+                freed_for -= 1
+            else:
+                slot = picker.least_penalized(key[0], self._state.store.failures.penalties(job, ordinal))
+                self.budget -= picker.cost
+            if slot is None:
+                preempted = self._preempt(job, request, len(keys) - len(found), within) if preempts else None
+                if preempted is None:
+                    for entry in reversed(found):
+                        cache.assume(entry, -1)
+                    cache.discount_changes(2 * len(found))
+                    self._stopping = stopping
+                    return False
+                slot, leaving, freed_for = preempted.slot, self._victim_ids(preempted), preempted.count - 1
+            found.append(InFlightPlacement(job.id, request, slot, job, ordinal, job.version))
+            victims.append(leaving)
+            picker.assume(found[-1])
+        for key in self._gang_holds.pop(job.id, ()):
+            self._planner.tracker.withdraw(key)
+        for entry, key, leaving in zip(found, keys.values(), victims, strict=True):
+            self._add(key, entry, leaving if any(victims) else None)
+        return True
+
+    def _add(
+        self, key: AttemptKey, entry: InFlightPlacement, victims: Victims | None = None, spares: Sequence[int] = ()
+    ) -> None:
+        """Add a placement that is already assumed to the plan."""
+        self._planner.tracker.add(key, entry)
+        if victims is not None:
+            self._withheld.append(entry)
+        view = self.table.view
+        names, generations = view.names, view.generations
+        slot = entry.slot
+        others = tuple([(names[spare], generations[spare]) for spare in spares]) if spares else ()
+        self.placements.append(Placement(*key, entry.record.version, names[slot], generations[slot], victims, others))
+
+    def repack_if_needed(self, now_ms: int) -> None:
+        """If a job did not fit, rearrange this cycle's movable placements so that more allocations fit."""
+        repacker, tracker = self._repacker, self._planner.tracker
+        if not repacker.unschedulable:
+            return
+        with self._state.store.jobs.guard(repacker.unschedulable[0], "repacking to fit it"):
+            found = repacker.find_better(self._unplaced, now_ms)
+        if found is None:
+            return
+        for key, entry in repacker.placed.items():
+            self.table.cache.assume(entry, -1)
+            tracker.remove(key)
+        self.placements = [each for each in self.placements if (each.allocation, each.attempt) not in repacker.placed]
+        for key, entry in found.items():
+            self.table.cache.assume(entry)
+            self._add(key, entry)
+        for job in dict.fromkeys([*repacker.unschedulable, *(entry.record for entry in repacker.placed.values())]):
+            self.blocked.pop(job.id, None)
+            self._planner.unschedulable.pop(job.id, None)
+            if next(self._unplaced(job), None) is not None:
+                with self._state.store.jobs.guard(job, "planning"):
+                    self._mark_unschedulable(job, self._request_for(job))
+
+    def _request_for(self, job: JobRecord) -> PlacementRequest:
+        return request_for(job, self.table.view.resources)
+
+    def _unplaced(self, job: JobRecord) -> Iterator[tuple[AttemptKey, int]]:
+        """Yield (key, ordinal) for the job's ready allocations that are neither in flight nor skipped."""
+        in_flight = self._planner.tracker.of(job.id)
+        for ordinal in job.pending.ready():
+            if ordinal not in in_flight:
+                key = job.allocation(ordinal), evaluations.next_attempt(self._state, job, ordinal)
+                if key not in self._skip:
+                    yield key, ordinal
+
+    def _preempt(
+        self, job: JobRecord, request: PlacementRequest, limit: int = 1, within: Sequence[DomainFilter] = ()
+    ) -> Preemption | None:
+        """Find victims whose capacity fits one to `limit` allocations of the job. Return None if preemption cannot
+        help.
+        """
+        if job.spec.preemption == "Never":
+            return None
+        if not self._state.store.nodes.by_priority.any_below(job.spec.priority):
+            return None
+        self.budget -= _PREEMPTION_COST
+        if self._fits_soon(job, request, within):
+            return None
+        preempted = find_preemption(
+            self._state, self.table, job, request, self._stopping, self._protected, limit, within
+        )
+        if preempted is not None:
+            self._stopping.update(dict.fromkeys(preempted.rows))
+        return preempted
+
+    def _fits_soon(self, job: JobRecord, request: PlacementRequest, within: Sequence[DomainFilter]) -> bool:
+        """Return whether affinity will admit the job to free capacity once the nominated allocations are placed.
+
+        Reservations are not waited for, because they may take too long.
+        """
+        if not self._withheld or not (request.rules.pod_affinity.required or request.rules.spread):
+            return False
+        return NodePicker(self.table, job.id, request, within, self._reserved).best(job.id) is not None
+
+    def _victim_ids(self, preempted: Preemption) -> Victims:
+        """Return the victims as (allocation, epoch) pairs."""
+        store = self._state.store
+        return tuple((store.allocation_of(row), store.attempts.epoch[row]) for row in preempted.rows)
+
+    def _mark_unschedulable(self, job: JobRecord, request: PlacementRequest) -> None:
+        self.blocked[job.id] = None
+        # Lower-priority placements in flight become possible victims once applied, although no capacity is freed.
+        capacity_only = job.spec.priority <= self._lowest_in_flight_priority and self._needs_capacity_only(job, request)
+        if self._ownership is not None:
+            self._block(job, "full" if capacity_only else "held")
+            return
+        self._planner.unschedulable[job.id] = Unschedulable(
+            job.version, capacity_only, self._stamp(capacity_only=capacity_only)
+        )
+
+    def _needs_capacity_only(self, job: JobRecord, request: PlacementRequest) -> bool:
+        """Return whether only freed capacity can help the job, whatever happens to affinity and spread."""
+        if request.ports or request.gpu_thousandths or self._state.store.failures.repeated(job):
+            return False
+        return not self.table.has_workload_rules(request) or lacks_capacity(
+            self._state, self.table, job.spec.priority, request
+        )
+
+    def _stamp(self, *, capacity_only: bool) -> tuple[int, int]:
+        return self.table.change_stamp(capacity_only=capacity_only), self._state.store.jobs.unblock_events
+
+    @cached_property
+    def _protected(self) -> ProtectedAttempts | None:
+        """Attempts that disruption budgets protect. The state does not change during a cycle."""
+        return self._state.store.budgets.protected()
+
+    @cached_property
+    def _lowest_in_flight_priority(self) -> int:
+        """The lowest priority of any placement in flight."""
+        return self._planner.tracker.lowest_priority()
+
+
+PLACEMENTS_PER_CYCLE_MAX: Final = 256
+_RETIRED_PER_DECISION: Final = 4
+"""Retiring this many in-flight placements costs as much as one decision."""
+NO_PLACEMENTS: Final[Mapping[AttemptKey, Placement]] = {}
+
+
+class ProposedPlan(Struct, frozen=True):
+    """The outcome of one scheduling cycle.
+
+    Attributes:
+        placements: The placements to propose.
+        blocked: Ids of the jobs with unschedulable allocations. `scheduler.explain` computes the reasons on demand.
+        more: The cycle reached its limit with work left, so plan again.
+        ring_epoch: The epoch of the shard assignment that the plan is based on.
+    """
+
+    placements: tuple[Placement, ...]
+    blocked: tuple[str, ...]
+    more: bool
+    ring_epoch: int = 0
+
+
+class Planner:
+    """Make plans against one FSM, and cache what does not change between cycles.
+
+    The caches never affect a decision: a new planner makes the same plan.
+    """
+
+    def __init__(self, state: FSM) -> None:
+        self.state = state
+        self.tracker = InFlightTracker(state)
+        self.unschedulable: dict[str, Unschedulable] = {}
+        self.blocked_evals = BlockedEvals()
+        state.store.jobs.requeue(state.store.jobs.pending)  # requeue the jobs that an earlier planner blocked
+        self.generation = object()
+        """Replaced whenever all unschedulable jobs must be retried."""
+        self._table: ScoreTable | None = None
+        self._reserved: Reservation | None = None
+        self._nominated: tuple[int, Mapping[AttemptKey, Placement]] = (-1, NO_PLACEMENTS)
+        """(log index, the nominations at that index)."""
+        self._victims: tuple[int, dict[tuple[str, int], int | None]] = (-1, {})
+        """(log index, the rows of in-flight victims by allocation and epoch at that index)."""
+        self._present: tuple[object, Mask] = (None, np.zeros(0, dtype=bool))
+        self.total_capacity: Amounts = {}  # the total capacity of all nodes
+
+    def plan(
+        self,
+        now_ms: int,
+        *,
+        limit: int = PLACEMENTS_PER_CYCLE_MAX,
+        absent: Sequence[str] = (),
+        in_flight: Mapping[AttemptKey, Placement] = NO_PLACEMENTS,
+        skip: Collection[AttemptKey] = (),
+        owner: str = "",
+        is_local: Callable[[str], bool] | None = None,
+        ownership: Hashable = None,
+    ) -> ProposedPlan:
+        """Run one scheduling cycle over the allocations that are ready.
+
+        Args:
+            now_ms: Unix milliseconds. Decides which back-offs have ended.
+            limit: The most placements in the plan.
+            absent: Nodes without a live session. They get no placements.
+            in_flight: Placements that are proposed but not yet applied. They are assumed first and not planned again.
+            skip: (allocation, attempt) pairs that were rejected too often to retry now.
+            owner: This replica, whose shard is preferred. Empty for no preference.
+            is_local: Whether this planner is responsible for a job. None means all jobs.
+            ownership: Changes whenever `is_local` may answer differently within one shard epoch.
+
+        Raises:
+            JobError: Planning failed on one job. Discard this planner: its caches may be half updated.
+        """
+        jobs = self.state.store.jobs
+        jobs.promote(now_ms)
+        is_long_queue = len(jobs.pending) > LONG_QUEUE_JOBS
+        if self.blocked_evals and not is_long_queue:
+            jobs.requeue(self.blocked_evals.clear())
+        if not jobs.queue.priorities() and not self.blocked_evals:
+            return ProposedPlan((), (), more=False)
+        if self._nominated[0] != self.state.index:
+            self._nominated = self.state.index, self.state.nominations()
+        nominated = self._nominated[1]
+        if not nominated and not is_long_queue and self._is_idle(in_flight, skip, is_local):
+            return ProposedPlan((), (), more=False)
+        changes = self.tracker.changes
+        table = self._synced_table(absent, owner, {**nominated, **in_flight} if nominated else in_flight)
+        reserved = self._reservation()
+        limit = max(1, limit - (self.tracker.changes - changes) // _RETIRED_PER_DECISION)
+        cycle = SchedulingCycle(
+            self, table, skip, limit, self._stopping_rows(in_flight), self._withheld(nominated, in_flight)
+        )
+        if is_long_queue:
+            cycle.enter_long_queue_mode((self.state.store.shards.epoch, ownership))
+        with table.cache.counting_assumed():
+            cycle.place_nominated([placement for key, placement in nominated.items() if key not in in_flight], is_local)
+            for priority in jobs.queue.priorities():
+                if reserved is not None and priority <= reserved[0].spec.priority:
+                    with jobs.guard(reserved[0], "planning"):
+                        cycle.hold_reservation(*reserved, is_local)
+                    reserved = None
+                cycle.schedule_priority(priority, is_local)
+            cycle.repack_if_needed(now_ms)
+            cycle.release_reservation()
+        more = cycle.budget <= 0 or (is_long_queue and cycle.has_unblockable_jobs())
+        return ProposedPlan(tuple(cycle.placements), tuple(cycle.blocked), more, self.state.store.shards.epoch)
+
+    def _retry_all(self) -> None:
+        """Make all unschedulable jobs eligible for a retry."""
+        self.unschedulable.clear()
+        self.generation = object()
+
+    def _is_idle(
+        self,
+        in_flight: Mapping[AttemptKey, Placement],
+        skip: Collection[AttemptKey],
+        is_local: Callable[[str], bool] | None,
+    ) -> bool:
+        """Return whether every ready allocation is in flight, skipped or another planner's."""
+        jobs = self.state.store.jobs
+        for name in jobs.queue:
+            if is_local is None or is_local(name):
+                job = jobs.by_id[name]
+                if job.pending.ready_count() > len(in_flight) + len(skip):
+                    return False
+                for ordinal in job.pending.ready():
+                    key = job.allocation(ordinal), next_attempt(self.state, job, ordinal)
+                    if key not in in_flight and key not in skip:
+                        return False
+        return True
+
+    def _reservation(self) -> tuple[JobRecord, Reservation] | None:
+        """Return the active reservation. If it changed, unschedulable jobs are retried."""
+        reserved = self.state.store.reservations.active()
+        now = None if reserved is None else reserved[1]
+        if now is not self._reserved:
+            self._reserved = now
+            self._retry_all()
+        return reserved
+
+    def _stopping_rows(self, in_flight: Mapping[AttemptKey, Placement]) -> dict[int, None]:
+        """Return the rows of live attempts whose preemption is in flight. A plan with an unknown outcome may outlast
+        them.
+        """
+        if self._victims[0] != self.state.index:
+            self._victims = self.state.index, {}
+        rows, store = self._victims[1], self.state.store
+        victims = [victim for placement in in_flight.values() if placement.victims for victim in placement.victims]
+        for victim in victims:
+            if victim not in rows:
+                found = store.find(*victim)
+                rows[victim] = found if store.is_live(found) else None
+        return {row: None for victim in victims if (row := rows[victim]) is not None}
+
+    def _withheld(self, nominated: Iterable[AttemptKey], in_flight: Mapping[AttemptKey, Placement]) -> list[Assumption]:
+        """Return the assumptions that wait for victims to exit. Only affinity and spread rules need them."""
+        if not self.state.store.jobs.with_workload_rules:
+            return []
+        keys = dict.fromkeys([*nominated, *[key for key, each in in_flight.items() if each.victims is not None]])
+        return [entry for key in keys if (entry := self.tracker.get(key)) is not None]
+
+    def _synced_table(self, absent: Sequence[str], owner: str, in_flight: Mapping[AttemptKey, Placement]) -> ScoreTable:
+        """Return the score table for the current state, with the in-flight placements assumed."""
+        if self._table is None or not self._sync(self._table, absent, owner, in_flight):
+            self._table = ScoreTable(self.state.cluster_view(absent, owner))
+            view, nodes = self._table.view, self.state.store.nodes
+            self.total_capacity = total_capacity(view.resources, view.capacity, nodes.gpus.total(len(nodes)))
+            self.tracker.clear()
+            self._retry_all()
+        self._table.set_gpu_demand(self.state.store.jobs.gpu_demand.sizes())
+        for key, placement, job, ordinal in self.tracker.untracked(in_flight):
+            slot = self.state.store.nodes.last_slot(placement.node)
+            with self.state.store.jobs.guard(job, "planning"):
+                entry = InFlightPlacement(
+                    job.id, request_for(job, self._table.view.resources), slot, job, ordinal, job.version
+                )
+                self._table.cache.assume(entry)
+            self.tracker.add(key, entry)
+        return self._table
+
+    def _sync(
+        self, table: ScoreTable, absent: Sequence[str], owner: str, in_flight: Mapping[AttemptKey, Placement]
+    ) -> bool:
+        """Update the table incrementally. Return False if it must be rebuilt."""
+        store, view = self.state.store, table.view
+        same = (
+            store.nodes.topology() is view.topology
+            and (store.jobs.workloads if store.jobs.with_workload_rules else None) is view.workloads
+            and (store.shards.owned_by(owner, store.nodes.names) if owner else None) is view.local
+            and store.profiles.selected is view.profile_names
+        )
+        nodes, retired = store.nodes, self.tracker.retire(in_flight)
+        if any(job.spec.gpu_thousandths for _, _, job, _ in self.tracker.untracked(in_flight)):
+            return False  # the free devices depend on the order of the assumptions
+        presence_key = (nodes, len(nodes), tuple(absent))  # restoring a snapshot replaces the node table
+        if self._present[0] != presence_key:
+            self._present = presence_key, nodes.present(absent)
+            self.generation = object()
+        return same and table.cache.sync(nodes.capacities, self._present[1], nodes.gpus.free(len(nodes)), retired)
+
+
+def make_plan(state: FSM, now_ms: int, *, in_flight: Sequence[Placement] = (), **options: Any) -> ProposedPlan:
+    """Make one plan with a new planner. `options` are those of `Planner.plan`."""
+    by_key = {(placement.allocation, placement.attempt): placement for placement in in_flight}
+    return Planner(state).plan(now_ms, in_flight=by_key, **options)

@@ -1,0 +1,637 @@
+"""Choose the node and the victims for an allocation that fits only by preemption.
+
+Usage sums by priority shortlist the nodes that are closest to fitting. On those, victims are selected one by one as in
+kube-scheduler. A port counts as a resource of which each node has one. If capacity is not the obstacle, a second search
+considers workloads that block the allocation by pod anti-affinity or topology spread. Victims always come from the
+chosen node.
+
+`scheduler.state.apply.preemption` checks and commits the result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from operator import add, sub
+from typing import TYPE_CHECKING, Final, Protocol
+
+import numpy as np
+from msgspec import Struct
+
+from scheduler.engine import filters, scores
+from scheduler.engine.constraints import has_workload_rules
+from scheduler.engine.inputs import ClusterView, PlacementRequest
+from scheduler.engine.rules import gpus
+from scheduler.engine.rules.domain_counts import DomainFilter, combined_mask
+from scheduler.engine.rules.selectors import Int64s, Mask, matches
+from scheduler.engine.score_table import ScoreTable
+from scheduler.engine.scores import FIT_THRESHOLD
+from scheduler.model.types import PRIORITY_MAX, GpuShare, Requirement
+
+if TYPE_CHECKING:
+    from scheduler.state.fsm import FSM
+    from scheduler.state.tables.budgets import ProtectedAttempts
+    from scheduler.state.tables.jobs import JobRecord, JobTable
+
+
+PRIORITY_LOWEST: Final = -(1 << 31)
+
+
+class Running(Struct, frozen=True):
+    """A running workload that may become a victim."""
+
+    name: str
+    namespace: str
+    labels: Mapping[str, str]
+    priority: int
+    started: int = 0
+    """The start time. Among equal priorities, later ones are preempted first."""
+
+
+class Budget(Struct, frozen=True):
+    """How many more of the workloads that match `selector` may be disrupted."""
+
+    namespace: str
+    selector: tuple[Requirement, ...]
+    allowed: int
+
+
+class TrialNode(Protocol):
+    """A node on which workloads can be hypothetically removed and restored."""
+
+    def fits(self) -> bool:
+        """Return whether the incoming allocation fits now."""
+        ...
+
+    def remove(self, each: int) -> None:
+        """Remove a workload."""
+        ...
+
+    def restore(self, each: int) -> None:
+        """Restore a workload."""
+        ...
+
+
+class Candidate(Struct, frozen=True):
+    """A node and the victims whose removal lets the incoming allocation fit."""
+
+    slot: int
+    victims: tuple[int, ...]
+    violations: int
+    """The number of victims that exceed a budget."""
+
+
+def importance(workload: Running) -> tuple[int, int]:
+    """Return a sort key that puts the highest priority first, and then the longest running."""
+    return -workload.priority, workload.started
+
+
+def over_budget(order: Sequence[int], running: Sequence[Running], budgets: Sequence[Budget]) -> list[int]:
+    """Return the workloads that exceed a budget when disrupted in this order."""
+    left = [budget.allowed for budget in budgets]
+    violating = []
+    for each in order:
+        over = False
+        for number, budget in enumerate(budgets):
+            if _budget_applies(budget, running[each]):
+                left[number] -= 1
+                over = over or left[number] < 0
+        if over:
+            violating.append(each)
+    return violating
+
+
+def select_victims(
+    slot: int,
+    on_node: Sequence[int],
+    running: Sequence[Running],
+    priority: int,
+    budgets: Sequence[Budget],
+    trial: TrialNode,
+) -> Candidate | None:
+    """Return a minimal set of victims on one node, or None if preemption does not help there.
+
+    All lower-priority workloads are removed, and then as many as possible are reprieved: first those that would exceed
+    a budget, then the others, each in order of importance.
+
+    Args:
+        slot: The node.
+        on_node: Its workloads, as positions in `running`.
+        running: All workloads.
+        priority: The priority of the incoming allocation.
+        budgets: Disruption budgets.
+        trial: The node's capacity. The victims stay removed from it.
+    """
+    lower = sorted(
+        (each for each in on_node if running[each].priority < priority), key=lambda i: importance(running[i])
+    )
+    for each in lower:
+        trial.remove(each)
+    if not lower or not trial.fits():
+        return None
+    violating = dict.fromkeys(over_budget(lower, running, budgets))
+    victims = []
+    violations = 0
+    for each in (*violating, *(other for other in lower if other not in violating)):
+        trial.restore(each)
+        if not trial.fits():
+            trial.remove(each)
+            victims.append(each)
+            violations += each in violating
+    return Candidate(slot, tuple(victims), violations)
+
+
+def best_candidate(candidates: Sequence[Candidate], running: Sequence[Running]) -> Candidate | None:
+    """Return the least harmful candidate, the first among equals.
+
+    The criteria, in order: fewest budget violations, lowest top victim priority, lowest sum of priorities, fewest
+    victims, latest start of the top-priority victims.
+    """
+    return min(candidates, key=lambda candidate: _harm(candidate, running), default=None)
+
+
+def _harm(candidate: Candidate, running: Sequence[Running]) -> tuple[int, int, int, int, int]:
+    victims = [running[each] for each in candidate.victims]
+    if not victims:
+        return candidate.violations, PRIORITY_LOWEST - 1, 0, 0, 0
+    highest = max(victim.priority for victim in victims)
+    earliest = min(victim.started for victim in victims if victim.priority == highest)
+    total = sum(victim.priority - PRIORITY_LOWEST for victim in victims)
+    return candidate.violations, highest, total, len(victims), -earliest
+
+
+def _budget_applies(budget: Budget, workload: Running) -> bool:
+    """Return whether disrupting the workload counts against the budget."""
+    return (
+        budget.namespace == workload.namespace
+        and bool(workload.labels)
+        and bool(budget.selector)
+        and matches(budget.selector, workload.labels)
+    )
+
+
+_BELOW_ALL: Final = -PRIORITY_MAX - 1
+_ABOVE_ALL: Final = PRIORITY_MAX + 1
+
+
+class PortAndGpuHolders:
+    """The attempts that hold the ports and GPUs that a request needs.
+
+    Args:
+        state: The applied state. In-flight placements are ignored.
+        request: The allocation to place.
+        protected: Attempts that disruption budgets protect.
+        count: The number of nodes.
+    """
+
+    def __init__(self, state: FSM, request: PlacementRequest, protected: ProtectedAttempts | None, count: int) -> None:
+        self._state = state
+        self._protected = protected
+        self._gpus = request.gpu_thousandths
+        self._highest = np.full(count, _BELOW_ALL)
+        """By node, the highest priority that holds one of the ports."""
+        for port in request.ports:
+            holders = state.store.nodes.port_holders.get(port, {})
+            slots, rows = (np.array(list(each), dtype=np.int64) for each in (holders.keys(), holders.values()))
+            self._highest[slots] = np.maximum(self._highest[slots], self._priorities(rows))
+        if self._gpus:
+            self._find_users(count)
+
+    def free_without(self, level: int) -> Mask:
+        """Return the nodes whose ports and GPUs suffice once all priorities up to `level` are preempted."""
+        free: Mask = self._highest <= level
+        if not self._gpus:
+            return free
+        left, preempted = self._left.copy(), self._users[2] <= level
+        node, device, _, thousandths = self._users[:, preempted]
+        np.add.at(left, (node, device), thousandths)
+        return free & gpus.fit_mask(left, self._gpus)
+
+    def _find_users(self, count: int) -> None:
+        attempts, left = self._state.store.attempts, self._state.store.nodes.gpus.free(count)
+        self._left = np.zeros((count, 1), dtype=np.int64) if left is None else left
+        shares = [(row, device, had.thousandths) for row, had in attempts.gpus.items() for device in had.devices]
+        row, device, thousandths = np.array(shares, dtype=np.int64).reshape(-1, 3).T
+        users = np.array([attempts.node.gather(row), device, self._priorities(row), thousandths])
+        self._users = users[:, attempts.ended_ms.gather(row) == 0]
+        """Rows: node, device, priority, thousandths. One column per GPU share."""
+
+    def _priorities(self, rows: Int64s) -> Int64s:
+        """Return the attempts' priorities. Stopping attempts get the lowest, protected ones the highest."""
+        if not len(rows):
+            return rows
+        attempts = self._state.store.attempts
+        found = np.where(attempts.stop_index.gather(rows) > 0, _BELOW_ALL, attempts.priority.gather(rows))
+        if self._protected is not None:
+            found[self._protected.contains(rows)] = _ABOVE_ALL
+        return found
+
+
+CANDIDATE_NODES: Final = 4
+"""The number of nodes on which victims are computed."""
+CONSTRAINT_CANDIDATE_NODES: Final = 16
+"""The same for affinity and spread conflicts, where nodes cannot be ranked beforehand."""
+JOB_LABEL: Final = "skerry/job"
+
+
+class AttemptUsage(Struct, frozen=True):
+    """The resources that one attempt holds on its node."""
+
+    amounts: Sequence[int]
+    gpus: GpuShare | None
+
+
+class ConstraintTrial:
+    """Evaluate affinity and spread on one node while some of its workloads are hypothetically removed."""
+
+    def __init__(self, view: ClusterView, request: PlacementRequest, slot: int, running: Sequence[Running]) -> None:
+        assert view.workloads is not None, "some job has such rules"
+        self.running = running
+        self._view, self._workloads = view, view.workloads
+        self._request = request
+        self._slot = slot
+        self._removed: dict[str, int] = {}
+
+    def remove(self, job: str, number: int = 1) -> None:
+        """Remove `number` workloads of a job, or restore them if it is negative."""
+        self._removed[job] = self._removed.get(job, 0) + number
+        self._workloads.add(job, self._slot, -number)
+
+    def admits(self) -> bool:
+        """Return whether the request is now allowed on the node."""
+        return filters.passes_workload_filters(self._view, self._request, self._slot)
+
+    def restore_all(self) -> None:
+        """Restore all removed workloads."""
+        for job, number in list(self._removed.items()):
+            self.remove(job, -number)
+
+
+class CapacityTrial:
+    """The free capacity of one node while victims are removed and restored. Implements `TrialNode`.
+
+    Args:
+        left, need: Free and requested amounts. Each port is an amount of 1.
+        devices: Free thousandths of each GPU. None if the request needs no GPU.
+        gpus: The requested thousandths.
+        taken: The resources of each attempt.
+        constraints: Set if affinity or spread rules apply.
+    """
+
+    def __init__(
+        self, left: Sequence[int], need: Sequence[int], devices: Int64s | None, gpus: int, taken: Sequence[AttemptUsage],
+        constraints: ConstraintTrial | None = None,
+    ) -> None:  # fmt: skip
+        self._constraints = constraints
+        self._left = list(left)
+        self._need = need
+        self._devices = devices
+        self._gpus = gpus
+        self._taken = taken
+        self.count = 1
+        """The number of allocations that must fit."""
+
+    def fits(self) -> bool:
+        """Return whether `count` allocations fit now."""
+        count = self.count
+        for want, left in zip(self._need, self._left, strict=True):
+            if want and count * want > left:
+                return False
+        if self._devices is not None and gpus.fit_count(self._devices, self._gpus, count) < count:
+            return False
+        return self._constraints is None or self._constraints.admits()
+
+    def fit_count(self, count: int) -> int:
+        """Return how many allocations fit now, up to `count`."""
+        limit = min((left // want for want, left in zip(self._need, self._left, strict=True) if want), default=count)
+        limit = min(count, max(0, limit))
+        return limit if self._devices is None else gpus.fit_count(self._devices, self._gpus, limit)
+
+    def remove(self, each: int) -> None:
+        """Remove a workload."""
+        taken = self._taken[each]
+        self._left = list(map(add, self._left, taken.amounts))
+        self._release_gpus(taken.gpus, 1)
+        if self._constraints is not None:
+            self._constraints.remove(self._constraints.running[each].name)
+
+    def restore(self, each: int) -> None:
+        """Restore a workload."""
+        taken = self._taken[each]
+        self._left = list(map(sub, self._left, taken.amounts))
+        self._release_gpus(taken.gpus, -1)
+        if self._constraints is not None:
+            self._constraints.remove(self._constraints.running[each].name, -1)
+
+    def _release_gpus(self, gpu_share: GpuShare | None, sign: int) -> None:
+        if self._devices is not None and gpu_share is not None:
+            self._devices[list(gpu_share.devices)] += sign * gpu_share.thousandths
+
+
+class Preemption(Struct, frozen=True):
+    """The node to nominate, the rows of the attempts that must exit first, and how many allocations then fit."""
+
+    slot: int
+    rows: list[int]
+    count: int
+
+
+def find_preemption(
+    state: FSM,
+    table: ScoreTable,
+    job: JobRecord,
+    request: PlacementRequest,
+    stopping: Collection[int],
+    protected: ProtectedAttempts | None,
+    limit: int = 1,
+    within: Sequence[DomainFilter] = (),
+) -> Preemption | None:
+    """Find the least harmful preemption for one allocation of a job. Return None if there is none.
+
+    Args:
+        state: The applied state.
+        table: The score table, with all in-flight and nominated placements assumed.
+        job: The unschedulable job.
+        request: Its placement request.
+        stopping: Rows of the attempts whose preemption is in flight.
+        protected: Attempts that disruption budgets protect. None if no job has a budget.
+        limit: Free capacity for up to this many allocations on the node, if that violates no further budget.
+        within: Additional filters for the node.
+    """
+    best = None
+    for up_to, slots in _shortlist(state, table, job.spec.priority, request, protected, within):
+        search = _VictimSearch(state, table, up_to + 1, stopping, request)
+        candidates = [search.evaluate(slot) for slot in slots]
+        best = best_candidate(
+            [candidate for candidate in candidates if candidate and search.is_admitted(candidate)], search.running
+        )
+        if best is not None and not best.violations:
+            break
+    if best is None and table.view.workloads is not None:
+        search = _VictimSearch(state, table, job.spec.priority, stopping, request)
+        slots = _constraint_shortlist(state, table, job.spec.priority, request, protected)
+        slots = [slot for slot in slots if all(domain_filter.admits(slot) for domain_filter in within)]
+        candidates = [search.evaluate_with_constraints(slot) for slot in slots]
+        best = best_candidate(
+            [candidate for candidate in candidates if candidate and search.is_admitted(candidate)], search.running
+        )
+    if best is None:
+        return None
+    if limit > 1 and not request.ports and not has_workload_rules(request.rules):
+        has_rules = table.view.workloads is not None
+        more = search.evaluate_with_constraints(best.slot, limit) if has_rules else search.evaluate(best.slot, limit)
+        if more is not None and more.violations <= best.violations:
+            return Preemption(best.slot, search.leaving(more), search.count)
+    return Preemption(best.slot, search.leaving(best), 1)
+
+
+def lacks_capacity(state: FSM, table: ScoreTable, priority: int, request: PlacementRequest) -> bool:
+    """Return whether the request fits on no eligible node, even with all lower priorities preempted."""
+    cache, admits = table.cache, _eligible_nodes(table, request)
+    levels = list(state.store.nodes.by_priority.below(priority, len(admits)))
+    freed = levels[-1][1] if levels else np.zeros(len(cache.left), dtype=np.int64)
+    return not np.count_nonzero(_with_capacity(admits, cache.left, freed, table.row_for(request).need))
+
+
+class _VictimSearch:
+    """Compute the victims on one candidate node after another."""
+
+    def __init__(
+        self, state: FSM, table: ScoreTable, priority: int, stopping: Collection[int], request: PlacementRequest
+    ) -> None:
+        self._state = state
+        self._view = table.view
+        self._cache = table.cache
+        self._priority = priority
+        self._stopping = stopping
+        self._request = request
+        self._ports = request.ports
+        self._gpus = request.gpu_thousandths
+        self._need = (*request.need, *[1 for _ in request.ports])
+        self._rows: list[int] = []
+        self._taken: list[AttemptUsage] = []
+        self._ending: dict[int, list[int]] = {}
+        """By node, the rows of the attempts that are stopping anyway."""
+        self.running: list[Running] = []
+        self.count = 1
+        """The number of allocations that fit on the last node evaluated."""
+
+    def evaluate_with_constraints(self, slot: int, limit: int = 1) -> Candidate | None:
+        """Like `evaluate`, but also satisfy affinity and spread rules."""
+        constraints = ConstraintTrial(self._view, self._request, slot, self.running)
+        try:
+            return self.evaluate(slot, limit, constraints)
+        finally:
+            constraints.restore_all()
+
+    def evaluate(self, slot: int, limit: int = 1, constraints: ConstraintTrial | None = None) -> Candidate | None:
+        """Return the fewest victims on a node that let as many allocations as possible fit, up to `limit`."""
+        store, attempts = self._state.store, self._state.store.attempts
+        lower: list[int] = []
+        ending = self._ending[slot] = list[int]()
+        left = self._cache.left[:, slot].tolist() + [
+            int(slot not in store.nodes.port_holders.get(port, ())) for port in self._ports
+        ]
+        rows = sorted(store.nodes.rows[slot])
+        stops, priorities = attempts.stop_index.values_at(rows), attempts.priority.values_at(rows)
+        for row, stop_index, priority in zip(rows, stops, priorities, strict=True):
+            if stop_index > 0 or row in self._stopping:
+                ending.append(row)
+                left = list(map(add, left, self._usage_of(row).amounts))
+                if constraints is not None:
+                    constraints.remove(store.job_of(row).id)
+            elif priority < self._priority:
+                job = store.job_of(row)
+                lower.append(len(self._rows))
+                self._rows.append(row)
+                self._taken.append(self._usage_of(row))
+                self.running.append(
+                    Running(job.id, job.namespace, {JOB_LABEL: job.name}, priority, attempts.placed_ms[row])
+                )
+        leaving = [gpu_share for row in ending if (gpu_share := attempts.gpus.get(row)) is not None]
+        devices = self._cache.devices(slot, leaving) if self._gpus else None
+        trial = CapacityTrial(left, self._need, devices, self._gpus, self._taken, constraints)
+        if limit > 1:
+            for each in lower:
+                trial.remove(each)
+            self.count = trial.count = max(1, trial.fit_count(limit))
+            for each in lower:
+                trial.restore(each)
+        if trial.fits():
+            return Candidate(slot, (), 0)
+        free = self._preemptible(lower, trial)
+        return select_victims(slot, free, self.running, self._priority, self._budgets(free), trial)
+
+    def _usage_of(self, row: int) -> AttemptUsage:
+        store, attempts = self._state.store, self._state.store.attempts
+        amounts = store.nodes.vector(attempts.need(row))
+        if self._ports:
+            amounts += tuple([int(port in attempts.ports.get(row, ())) for port in self._ports])
+        return AttemptUsage(amounts, attempts.gpus.get(row))
+
+    def leaving(self, candidate: Candidate) -> list[int]:
+        """Return the rows of the attempts that must exit before the allocation fits."""
+        return self._ending[candidate.slot] + [self._rows[each] for each in candidate.victims]
+
+    def is_admitted(self, candidate: Candidate) -> bool:
+        """Return whether affinity and spread still allow the node once all victims are gone.
+
+        Otherwise a job could preempt the workloads that it needs to be near, and again each time they return. Nominated
+        allocations do not satisfy affinity yet.
+        """
+        if not has_workload_rules(self._request.rules):
+            return True
+        store, slot, attempts = self._state.store, candidate.slot, self._state.store.attempts
+        nominated = [row for each in store.nominations.slots() for row in store.nodes.rows[each]]
+        leave = [*self.leaving(candidate), *self._stopping, *(row for row in nominated if attempts.stop_index[row])]
+        with store.jobs.workloads.assuming(None), ExitStack() as gone:
+            for row in dict.fromkeys(leave):
+                gone.enter_context(store.jobs.workloads.without(store.job_of(row).id, attempts.node[row]))
+            return filters.passes_workload_filters(self._view, self._request, slot)
+
+    def _preemptible(self, lower: Sequence[int], trial: CapacityTrial) -> Sequence[int]:
+        """Return the candidates without those that disruption budgets protect, or none if a budget would be exceeded.
+
+        Of each job, the most important attempts that can stay are protected. The choice matters with shared GPUs.
+        """
+        budgets, jobs = self._state.store.budgets, self._state.store.jobs
+        guarded = budgets.charged_rows([self._rows[each] for each in lower])
+        if not guarded:
+            return lower
+        leaving, protected = budgets.charged_rows(self._stopping), dict[int, None]()
+        for each in lower:
+            trial.remove(each)
+        for number, rows in guarded.items():
+            allowed = max(0, budgets.status(jobs.by_number[number]).allowed - len(leaving.get(number, ())))
+            stay = len(rows) - allowed
+            ours = [each for each in lower if self._rows[each] in rows]
+            for each in sorted(ours, key=lambda each: importance(self.running[each])):
+                if stay > 0:
+                    trial.restore(each)
+                    if trial.fits():
+                        protected[each], stay = None, stay - 1
+                    else:
+                        trial.remove(each)
+            if stay > 0:
+                return ()
+        free = [each for each in lower if each not in protected]
+        for each in free:
+            trial.restore(each)
+        return free
+
+    def _budgets(self, lower: Sequence[int]) -> list[Budget]:
+        """Return soft budgets from the jobs' `maxUnavailable`, for those jobs whose candidates could exceed it."""
+        budgets, counts = list[Budget](), dict[str, int]()
+        for each in lower:
+            name = self.running[each].name
+            counts[name] = counts.get(name, 0) + 1
+        for name, count in counts.items():
+            job = self._state.store.jobs.by_id[name]
+            limit = job.spec.update.unavailable_max
+            allowed = limit - (job.replicas - min(job.live, job.replicas))
+            if limit and allowed < count:
+                budgets.append(Budget(job.namespace, (Requirement(JOB_LABEL, "In", (job.name,)),), allowed))
+        return budgets
+
+
+def _shortlist(
+    state: FSM,
+    table: ScoreTable,
+    priority: int,
+    request: PlacementRequest,
+    protected: ProtectedAttempts | None,
+    within: Sequence[DomainFilter],
+) -> Iterator[tuple[int, list[int]]]:
+    """Yield (highest priority to preempt, the nodes closest to fitting), lowest priority first."""
+    cache, kind, admits = table.cache, table.row_for(request), _eligible_nodes(table, request)
+    if not np.count_nonzero(admits):
+        return
+    # Most resources are plentiful on every node and need no check.
+    scarce = [(resource, need) for resource, need in kind.need if cache.left[resource].min() < need]
+    holders = PortAndGpuHolders(state, request, protected, len(admits))
+    for domain_filters in (within, *filters.workload_filters(table.view, request)):
+        admits &= combined_mask(domain_filters, len(admits))
+    for level, freed in state.store.nodes.by_priority.below(priority, len(admits)):
+        helps = _with_capacity(admits, cache.left, freed, scarce)
+        if not np.count_nonzero(helps):  # the common case; the remaining checks cost more
+            continue
+        if protected is not None:
+            freed = freed.copy()
+            for resource, amounts in enumerate(protected.up_to(level, len(admits))):
+                freed[resource] -= amounts
+            helps = _with_capacity(helps, cache.left, freed, kind.need)
+        slots = np.flatnonzero(helps & holders.free_without(level))
+        if len(slots):
+            shortfall = np.zeros(len(slots), dtype=np.int64)
+            for resource, need in scarce:
+                shortfall += np.maximum(need - cache.left[resource][slots], 0) * scores.UNIT // need
+            yield level, slots[_smallest(shortfall)].tolist()
+
+
+def _constraint_shortlist(
+    state: FSM, table: ScoreTable, priority: int, request: PlacementRequest, protected: ProtectedAttempts | None
+) -> list[int]:
+    """Return the nodes that affinity or spread rules reject only because of lower-priority workloads on them."""
+    domain_filters = [
+        domain_filter
+        for domain_filters in filters.workload_filters(table.view, request)
+        for domain_filter in domain_filters
+    ]
+    if not domain_filters:
+        return []
+    admits = _eligible_nodes(table, request)
+    admits &= ~combined_mask(domain_filters, len(admits))
+    levels = list(state.store.nodes.by_priority.below(priority, len(admits))) if np.count_nonzero(admits) else []
+    if not levels:
+        return []
+    level, freed = levels[-1]
+    helps = _with_capacity(admits & freed.any(axis=0), table.cache.left, freed, table.row_for(request).need)
+    for domain_filter in domain_filters:
+        if not np.count_nonzero(helps):
+            return []
+        helps = helps & passing_without(state.store.jobs, domain_filter, priority, protected)
+    free = PortAndGpuHolders(state, request, protected, len(admits)).free_without(level)
+    slots: list[int] = np.flatnonzero(helps & free)[:CONSTRAINT_CANDIDATE_NODES].tolist()
+    return slots
+
+
+def passing_without(
+    jobs: JobTable, domain_filter: DomainFilter, priority: int, protected: ProtectedAttempts | None
+) -> Mask:
+    """Return the nodes that pass a filter once their own preemptible workloads are removed."""
+    passes, domain_of = domain_filter.node_mask(), domain_filter.domain_of
+    if domain_filter.counter is None or passes.all():
+        return passes
+    stays, removable = jobs.workloads.sums(domain_filter.counter)[domain_of], [0] * len(domain_of)
+    for job, weight in jobs.workloads.counted_jobs(domain_filter.counter):
+        record = jobs.by_id[job]
+        if record.spec.priority < priority:
+            for slot, number in record.group.counts.items():
+                removable[slot] += weight * number
+            if protected is not None:
+                np.add.at(stays, protected.nodes_of(record.number), weight)
+    return passes | ((domain_of >= 0) & (stays - removable <= domain_filter.limit))
+
+
+def _eligible_nodes(table: ScoreTable, request: PlacementRequest) -> Mask:
+    """Return the nodes that are feasible apart from their free capacity."""
+    admits = (table.row_for(request).base > FIT_THRESHOLD) & (table.cache.free > FIT_THRESHOLD)
+    if request.ports:
+        admits[[slot for port, slot in table.cache.ports if port in request.ports]] = False
+    return admits
+
+
+def _smallest(shortfall: Int64s) -> Int64s:
+    """Return the positions of `CANDIDATE_NODES` nodes with the smallest shortfalls."""
+    found = np.flatnonzero(shortfall == shortfall.min())
+    if len(found) < CANDIDATE_NODES:
+        last = min(CANDIDATE_NODES, len(shortfall)) - 1
+        found = np.flatnonzero(shortfall <= np.partition(shortfall, last)[last])
+    return found[:CANDIDATE_NODES]
+
+
+def _with_capacity(nodes: Mask, left: Int64s, freed: Int64s, need: Sequence[tuple[int, int]]) -> Mask:
+    """Return those `nodes` on which the (resource, amount) pairs fit into `left` plus `freed`."""
+    for resource, amount in need:
+        nodes = nodes & (left[resource] + freed[resource] >= amount)
+    return nodes

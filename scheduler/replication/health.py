@@ -1,0 +1,286 @@
+"""Cluster health: collect each replica's status, evaluate the quorum and track which nodes are connected.
+
+Works without a quorum. Each replica is queried with a short timeout and shown as ``unreachable`` if it does not
+respond.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Sequence
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from raft.core.quorum import majority
+from raft.errors import SkerryError
+from raft.node.telemetry import LEARNER, ConsistencyStatus
+from scheduler.replication.proposals import Peers, decode_rpc
+
+STATUS_RPC = "row"
+UNREACHABLE = "unreachable"
+LEADER = "leader"
+
+
+class StatusRequest(Struct, frozen=True, array_like=True):
+    """A request for a replica's status. The digest is optional, because it hashes the changed part of the state.
+
+    `sessions` lists the nodes connected to the sender, which saves the receiver a request of its own.
+    """
+
+    digest: bool
+    sessions: tuple[str, ...] | None = None
+
+
+class ReplicaStatus(Struct, frozen=True, array_like=True):
+    """A replica's own report of its status.
+
+    `sessions` maps each connected node to its last reported usage: (cumulative CPU nanoseconds, memory bytes).
+    """
+
+    id: str
+    role: str
+    term: int = 0
+    leader: str | None = None
+    commit_index: int = 0
+    applied_index: int = 0
+    digest: str = ""
+    sessions: dict[str, tuple[int, int]] = {}
+    alert: str = ""
+    """Alerts for operators, one per line. "" if there are none."""
+    voter_sets: tuple[tuple[str, ...], ...] = ()
+    """The voters as this replica knows them. During joint consensus: the new set and the old set."""
+    consistency: str = ConsistencyStatus.OK.value
+    """The result of the state consistency check."""
+    election_timeout_ms: int = 0
+    """The current adaptive election timeout."""
+    version: str = ""
+    """The Skerry version, or "" if the replica does not report it."""
+    warning: str = ""
+    """Advice that does not make the cluster degraded, such as a slow disk."""
+
+
+class QuorumHealth(Struct, frozen=True):
+    """The health of the quorum.
+
+    Attributes:
+        available: Whether writes can be committed now.
+        survives: How many more replica failures the cluster tolerates.
+        why: Why the cluster is unavailable, or "" if it is available.
+    """
+
+    available: bool
+    survives: int
+    leader: str | None
+    term: int
+    why: str = ""
+
+
+_status_decoder = msgspec.msgpack.Decoder(ReplicaStatus)
+_request_decoder = msgspec.msgpack.Decoder(StatusRequest)
+
+
+class ClusterHealth:
+    """Collect the status of all replicas.
+
+    Args:
+        node: This replica's ID.
+        members: Returns the IDs of all replicas, including this one.
+        own: Returns this replica's status without the digest.
+        digest: Computes (index, digest) of the local state.
+        peers: The transport to the other replicas.
+        linked: Returns the IDs of the connected peers. Others are not queried.
+        on_sessions: Called with the nodes that another replica reports as connected.
+    """
+
+    def __init__(
+        self,
+        *,
+        node: str,
+        members: Callable[[], Sequence[str]],
+        own: Callable[[], ReplicaStatus],
+        digest: Callable[[], Awaitable[tuple[int, str]]],
+        peers: Peers,
+        linked: Callable[[], Sequence[str]],
+        on_sessions: Callable[[str, Sequence[str]], None],
+    ) -> None:
+        self._node = node
+        self._members = members
+        self._own = own
+        self._digest = digest
+        self._peers = peers
+        self._linked = linked
+        self._on_sessions = on_sessions
+
+    def own(self) -> ReplicaStatus:
+        """Return this replica's status without the digest."""
+        return self._own()
+
+    async def serve(self, sender: str, body: bytes) -> bytes:
+        """Handle the ``row`` (status) RPC. Raises BadRpc."""
+        request = decode_rpc(_request_decoder.decode, body)
+        if request.sessions is not None:
+            self._on_sessions(sender, request.sessions)
+        return msgspec.msgpack.encode(await self._local_status(digest=request.digest))
+
+    async def sessions(self, *, known: Collection[str], timeout_s: float) -> dict[str, Collection[str]]:
+        """Return the connected nodes of this replica and of each responding peer that is not in `known`."""
+        held = self._own().sessions
+        body = msgspec.msgpack.encode(StatusRequest(digest=False, sessions=tuple(held)))
+        queried = [member for member in self._linked() if member not in known]
+        rows = await asyncio.gather(*(self._query(member, body, timeout_s) for member in queried))
+        return {self._node: held, **{row.id: row.sessions for row in rows if row.role != UNREACHABLE}}
+
+    async def gather(self, *, timeout_s: float, digest: bool) -> list[ReplicaStatus]:
+        """Return the status of every member, sorted by ID, within `timeout_s`."""
+        body = msgspec.msgpack.encode(StatusRequest(digest))
+        linked = self._linked()
+
+        async def row(member: str) -> ReplicaStatus:
+            if member == self._node:
+                return await self._local_status(digest=digest)
+            return (
+                await self._query(member, body, timeout_s) if member in linked else ReplicaStatus(member, UNREACHABLE)
+            )
+
+        return list(await asyncio.gather(*(row(member) for member in sorted(self._members()))))
+
+    async def _local_status(self, *, digest: bool) -> ReplicaStatus:
+        """Return this replica's status. With a digest, `applied_index` is the index that the digest covers."""
+        if not digest:
+            return self._own()
+        index, text = await self._digest()
+        return replace(self._own(), applied_index=index, digest=text)
+
+    async def _query(self, member: str, body: bytes, timeout_s: float) -> ReplicaStatus:
+        try:
+            return _status_decoder.decode(await self._peers.request(member, STATUS_RPC, body, timeout_s=timeout_s))
+        except (SkerryError, msgspec.DecodeError, msgspec.ValidationError):
+            return ReplicaStatus(member, UNREACHABLE)
+
+
+def quorum_health(rows: Sequence[ReplicaStatus]) -> QuorumHealth:
+    """Evaluate the quorum from the replicas' statuses.
+
+    The cluster is available if a replica reports that it leads the highest known term, and a majority of the voters
+    follow it. During joint consensus this must hold for both voter sets.
+    """
+    reachable = [row for row in rows if row.role != UNREACHABLE]
+    term = max((row.term for row in reachable), default=0)
+    leader = next((row for row in reachable if row.role == LEADER and row.term == term), None)
+    voter_sets = _voter_sets(rows, leader)
+    following = [
+        row.id for row in reachable
+        if leader is not None and row.leader == leader.id and row.term == term and row.role != LEARNER
+    ]  # fmt: skip
+    survives = min(sum(voter in following for voter in voters) - majority(len(voters)) for voters in voter_sets)
+    if leader is None or survives < 0:
+        why = _unavailable_reason(rows, voter_sets, leader.id if leader else None, following)
+        return QuorumHealth(False, 0, leader.id if leader else None, term, why)
+    if leader.consistency == ConsistencyStatus.SPLIT:
+        return QuorumHealth(
+            False, 0, leader.id, term, "the replicas' states differ, no majority agrees: writes are halted"
+        )
+    return QuorumHealth(True, survives, leader.id, term)
+
+
+def _voter_sets(rows: Sequence[ReplicaStatus], leader: ReplicaStatus | None) -> tuple[tuple[str, ...], ...]:
+    """Return the voter sets known to the leader, else to the most up-to-date replica, else all replicas."""
+    best = leader or max(rows, key=lambda row: (row.term, row.commit_index), default=None)
+    return (best.voter_sets if best else ()) or (tuple(row.id for row in rows),)
+
+
+def _unreachable(rows: Sequence[ReplicaStatus]) -> list[str]:
+    return [row.id for row in rows if row.role == UNREACHABLE]
+
+
+def _unavailable_reason(
+    rows: Sequence[ReplicaStatus], voter_sets: tuple[tuple[str, ...], ...], leader: str | None, following: Sequence[str]
+) -> str:
+    if _unreachable(rows) and not any(row.term for row in rows):
+        return (
+            f"bootstrap is waiting for {', '.join(_unreachable(rows))}: a new cluster needs all of its initial replicas"
+        )
+    voting = [row.id for row in rows if row.role not in (UNREACHABLE, LEARNER)]
+    for voters in voter_sets:
+        quorum, responding = majority(len(voters)), sum(voter in voting for voter in voters)
+        if responding < quorum:
+            why = f"no quorum: {responding} of {len(voters)} {_voter_noun(rows, voters)} answer, {quorum} are needed"
+            return f"{why}; not reached: {', '.join(_unreachable(rows))}" if _unreachable(rows) else why
+    if leader is None:
+        return "no leader: an election is under way"
+    voters = min(voter_sets, key=lambda each: sum(voter in following for voter in each) - majority(len(each)))
+    count = sum(voter in following for voter in voters)
+    return f"no quorum: {count} of {len(voters)} {_voter_noun(rows, voters)} follow {leader}, {majority(len(voters))} are needed"
+
+
+def _voter_noun(rows: Sequence[ReplicaStatus], voters: Sequence[str]) -> str:
+    return "replicas" if len(voters) == len(rows) else "voters"
+
+
+POLL_S = 2.0
+POLL_TIMEOUT_S = 0.5
+ABSENT_S = 6.0
+
+
+class NodePresence:
+    """Track which nodes have a session with any replica.
+
+    This knowledge is local and never committed. A node without a session for `ABSENT_S` is absent: it gets no new
+    allocations, but those it has are left alone. Replicas exchange their session lists, so only one of each pair polls.
+
+    Args:
+        health: Queries the other replicas.
+        registered: Returns the sorted IDs of the registered nodes.
+        now_s: Monotonic seconds.
+        on_change: Called when the set of absent nodes changes.
+    """
+
+    def __init__(
+        self,
+        *,
+        health: ClusterHealth,
+        registered: Callable[[], Sequence[str]],
+        now_s: Callable[[], float],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._health = health
+        self._registered = registered
+        self._now_s = now_s
+        self._on_change = on_change
+        self._seen_s: dict[str, float] = {}
+        self._reported_s: dict[str, float] = {}
+        """When each replica last reported its sessions."""
+        self._absent: tuple[str, ...] = ()
+
+    @property
+    def absent(self) -> tuple[str, ...]:
+        """Registered nodes without a session, sorted."""
+        return self._absent
+
+    async def run(self) -> None:
+        """Poll until cancelled."""
+        while True:
+            await self.poll()
+            await asyncio.sleep(POLL_S)
+
+    def record(self, replica: str, nodes: Collection[str]) -> None:
+        """Record that `replica` has sessions with these nodes."""
+        self._reported_s[replica] = now_s = self._now_s()
+        self._seen_s.update(dict.fromkeys(nodes, now_s))
+
+    async def poll(self) -> None:
+        """Query the replicas that have not reported recently, and update the absent nodes."""
+        now_s = self._now_s()
+        known = [replica for replica, reported_s in self._reported_s.items() if now_s - reported_s < POLL_S / 2]
+        for replica, nodes in (await self._health.sessions(known=known, timeout_s=POLL_TIMEOUT_S)).items():
+            self.record(replica, nodes)
+        now_s = self._now_s()
+        registered = self._registered()
+        for node in registered:
+            self._seen_s.setdefault(node, now_s)
+        absent = tuple(node for node in registered if now_s - self._seen_s[node] >= ABSENT_S)
+        if absent != self._absent:
+            self._absent = absent
+            self._on_change()

@@ -1,0 +1,233 @@
+"""Offline disaster recovery: restore a cluster from a backup, or recover it from one surviving replica.
+
+A backup is an ordinary Raft snapshot file. It records its cluster, generation, index and format versions, and carries
+per-record checksums, a file checksum and the state's digest.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+from msgspec import Struct
+
+from raft.core.confchange import ConfigurationHistory
+from raft.core.log import Log
+from raft.errors import SkerryError, StoreCorrupt, StoreError
+from raft.messages import COMMAND, Base, Configuration, Snapshot, decode_configuration
+from raft.protocols import File, Frozen, Rng
+from raft.storage.disk import LOCK_NAME, RealDisk, RealFile
+from raft.storage.log_store import LogStore, PreviousGeneration, force_new_cluster
+from raft.storage.snapshots import Reader
+from scheduler.state import FSM
+
+_IGNORED_FILES = (LOCK_NAME, "lost+found")
+"""Files allowed in an "empty" directory: the lock of a replica that never started, and ext4's lost+found."""
+_BAD_BACKUP_HINT = "take another backup"
+
+
+class DirectoryOwner(Struct, frozen=True):
+    """The replica that a data directory belongs to."""
+
+    node: str
+    cluster: str
+    segment_bytes: int
+
+
+class RestoreResult(Struct, frozen=True):
+    """The result of a restore. `index` is the last log index kept from the previous generation."""
+
+    cluster_id: str
+    generation: int
+    index: int
+    members_before: tuple[str, ...]
+
+
+class RestoreError(SkerryError):
+    """The restore or recovery is not possible. Nothing was changed."""
+
+    code = "restore-refused"
+
+
+def inspect(backup: Path) -> tuple[Snapshot, FSM]:
+    """Verify a whole backup file and return its metadata and state.
+
+    Raises:
+        StoreCorrupt: The file is corrupt or truncated.
+        StoreTooNew, SnapshotTooNew: A newer version wrote it.
+        RestoreError: The file cannot be read.
+    """
+    try:
+        file = RealFile(os.open(backup, os.O_RDONLY | os.O_CLOEXEC))
+    except OSError as error:
+        raise RestoreError(f"{backup} cannot be read: {error.strerror}", hint="check the path") from None
+    try:
+        return read_backup(file, str(backup))
+    finally:
+        file.close()
+
+
+def read_backup(file: File, name: str) -> tuple[Snapshot, FSM]:
+    """Like `inspect`, for an open file. `name` is used in error messages."""
+    try:
+        reader, state = Reader(file, name.rpartition("/")[2]), FSM()
+        state.restore(reader.header.base.index, reader.header.base.term, reader.records())
+    except StoreCorrupt as error:
+        raise StoreCorrupt(error.message, hint=_BAD_BACKUP_HINT) from None
+    except OSError as error:
+        raise RestoreError(f"{name} cannot be read: {error.strerror}", hint="is it a file?") from None
+    except ValueError as error:
+        raise RestoreError(f"{name} is not a complete snapshot: {error}", hint=_BAD_BACKUP_HINT) from None
+    assert reader.snapshot is not None, "the state was read to its end"
+    return reader.snapshot, state
+
+
+def restore(backup: Path, directory: Path, owner: DirectoryOwner, rng: Rng, wall_us: int) -> RestoreResult:
+    """Restore `backup` into `directory`, as the only replica of a new cluster generation.
+
+    The directory is filled in place, because it may be a mount point and a store is bound to its inode. It looks like
+    an empty replica until the last step, and is emptied again after a failure.
+
+    Raises:
+        RestoreError: `directory` is not empty.
+        StoreLocked: A replica was started there in the meantime.
+        SkerryError: See `inspect`; also raised for disk errors.
+    """
+    snapshot, state = inspect(backup)
+    if directory.exists() and (
+        not directory.is_dir() or any(each.name not in _IGNORED_FILES for each in directory.iterdir())
+    ):
+        raise RestoreError(
+            f"{directory} is not empty", hint="restore into a new directory; an old store is never overwritten"
+        )
+    ancestry = PreviousGeneration(decode_configuration(snapshot.header.configuration), snapshot.header.base)
+    store = _open(directory, owner, rng)
+    try:
+        configuration = force_new_cluster(store, owner.node, ancestry, _freezer(state), wall_us)
+    except BaseException:
+        _empty(directory)
+        raise
+    finally:
+        store.close()
+    _sync(directory.parent)
+    return _result(ancestry, configuration)
+
+
+def open_survivor(
+    directory: Path, owner: DirectoryOwner, rng: Rng, until_index: int | None = None
+) -> tuple[LogStore, PreviousGeneration]:
+    """Open the data directory of a surviving replica. The caller closes the store.
+
+    The returned history ends at `until_index`, by default at the end of the log.
+
+    Raises:
+        RestoreError: It never joined a cluster, its state has diverged, or `until_index` is out of range.
+        StoreLocked: Its replica is running.
+        StoreError: It is corrupt or belongs to another replica.
+    """
+    if not (directory / "identity.json").exists():
+        raise RestoreError(f"{directory} holds no replica", hint="name the data directory of the survivor")
+    store = _open(directory, owner, rng)
+    try:
+        return store, _ancestry(store, directory, until_index)
+    except BaseException:
+        store.close()
+        raise
+
+
+def recover(store: LogStore, ancestry: PreviousGeneration, owner: DirectoryOwner, wall_us: int) -> RestoreResult:
+    """Make a survivor the only replica of a new generation.
+
+    All entries up to the end of `ancestry` are applied, including unacknowledged ones. Later entries are discarded.
+
+    Raises:
+        RestoreError: an entry cannot be applied; nothing was changed.
+    """
+    state = _replay(store, ancestry.end.index)
+    configuration = force_new_cluster(store, owner.node, ancestry, _freezer(state), wall_us)
+    return _result(ancestry, configuration)
+
+
+def _ancestry(store: LogStore, directory: Path, until_index: int | None) -> PreviousGeneration:
+    recovered, configurations = store.recovered, ConfigurationHistory()
+    configurations.appended(recovered.entries)
+    if recovered.snapshot is not None:
+        header = recovered.snapshot.header
+        configurations.rebase(header.configuration_index, decode_configuration(header.configuration))
+    if configurations.current is None:
+        raise RestoreError(f"{directory} holds an empty replica: there is nothing to recover", hint="use another one")
+    if store.diverged:
+        raise RestoreError(
+            f"the state in {directory} is known to be wrong", hint="recover from another survivor, or from a backup"
+        )
+    log = Log(recovered.entries, recovered.base)
+    first = recovered.snapshot.index if recovered.snapshot else 1
+    end = log.last_index if until_index is None else until_index
+    if not first <= end <= log.last_index:
+        raise RestoreError(
+            f"cannot recover until index {end}: {directory} covers indexes {first} to {log.last_index}",
+            hint="choose an index in that range, use another replica, or restore a backup",
+        )
+    return PreviousGeneration(configurations.current, Base(end, log.term_at(end), log.hash_at(end)))
+
+
+def _replay(store: LogStore, until_index: int) -> FSM:
+    """Return the state after applying the log up to and including `until_index`."""
+    recovered, state = store.recovered, FSM()
+    if recovered.snapshot is not None:
+        state.restore(recovered.snapshot.index, recovered.snapshot.term, store.snapshots.chunks(recovered.snapshot))
+    for entry in recovered.entries:
+        if not state.index < entry.index <= until_index:
+            continue
+        if entry.kind != COMMAND:
+            state.advance(entry.index, entry.term)
+            continue
+        try:
+            state.apply(entry.index, entry.term, entry.data)
+        except Exception as error:
+            raise RestoreError(
+                f"log entry {entry.index} cannot be applied: {error!r}",
+                hint=f"pass --until-index {entry.index - 1} to discard it and all later entries",
+            ) from error
+    return state
+
+
+def _freezer(state: FSM) -> Callable[[int, int], Frozen]:
+    def freeze_at(index: int, term: int) -> Frozen:
+        state.advance(index, term)
+        return state.freeze()
+
+    return freeze_at
+
+
+def _result(ancestry: PreviousGeneration, configuration: Configuration) -> RestoreResult:
+    before = tuple(sorted(ancestry.configuration.voters))
+    return RestoreResult(configuration.cluster_id, configuration.generation, ancestry.end.index, before)
+
+
+def _open(directory: Path, owner: DirectoryOwner, rng: Rng) -> LogStore:
+    return LogStore.open(
+        RealDisk(directory),
+        node_id=owner.node,
+        cluster_name=owner.cluster,
+        rng=rng,
+        segment_bytes=owner.segment_bytes,
+    )
+
+
+def _empty(directory: Path) -> None:
+    """Remove a partly written store while its lock is still held."""
+    for each in directory.iterdir():
+        if each.name not in _IGNORED_FILES:
+            each.unlink()
+
+
+def _sync(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        raise StoreError(f"{directory} could not be synced: {error}", hint="check the disk") from error
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,94 @@
+"""The adapter between Raft and the FSM: apply committed entries, then publish events and notify listeners.
+
+Every replica rejects an undecodable entry in the same way and continues. An exception from the FSM ends the process,
+because a half-applied command must be neither served nor snapshotted. So does a command from a newer version, because
+guessing its meaning would make the replicas diverge.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+from cluster.telemetry.log import Logger
+from raft.messages import COMMAND, Entry
+from raft.protocols import Observer
+from scheduler.errors import CommandTooNew
+from scheduler.replication.events import EventBroker
+from scheduler.state import FSM
+from scheduler.state.results import Result
+from scheduler.state.snapshot import FrozenState
+
+
+class RaftStateMachine:
+    """The state machine that Raft drives. Implements `raft.protocols.StateMachine`.
+
+    Attributes:
+        state: The replicated state, read-only for all other components.
+        event_broker: Receives the changes.
+        on_applied: Listeners, called once per batch with the last applied index.
+    """
+
+    def __init__(self, state: FSM, *, observer: Observer, event_broker: EventBroker, log: Logger) -> None:
+        self.state = state
+        self.event_broker = event_broker
+        self.on_applied: list[Callable[[int], None]] = []
+        self._observer = observer
+        self._log = log
+
+    def apply(self, entries: Sequence[Entry]) -> list[Result | None]:
+        """Apply committed entries in order and return one result each, None for entries without a command.
+
+        Raises:
+            CommandTooNew: The log holds a command from a newer version of Skerry.
+            Exception: Applying failed. The state must not be used any more.
+        """
+        results = [self._apply_one(entry) for entry in entries]
+        self.event_broker.wake()
+        for listener in self.on_applied:
+            listener(self.state.index)
+        return results
+
+    def freeze(self) -> FrozenState:
+        """Return a point-in-time snapshot that later entries do not change."""
+        return self.state.freeze()
+
+    def restore(self, index: int, term: int, chunks: Iterable[bytes]) -> None:
+        """Replace the state with a snapshot taken at `index`. Event subscribers see a gap.
+
+        The snapshot may be older than a diverged state that it replaces. Entries applied again are not published again.
+
+        Raises:
+            ValueError: `chunks` is not a complete snapshot of that index and term. Nothing was changed.
+            SnapshotTooNew: A newer version wrote the snapshot.
+        """
+        self.state.restore(index, term, chunks)
+        self.event_broker.skip(max(index, self.event_broker.last_index))
+        self.event_broker.wake()
+        for listener in self.on_applied:
+            listener(index)
+
+    def _apply_one(self, entry: Entry) -> Result | None:
+        published = entry.index <= self.event_broker.last_index  # by a state that has since been replaced
+        if entry.kind != COMMAND:
+            self.state.advance(entry.index, entry.term)
+            if not published:
+                self.event_broker.add(entry.index, ())
+            return None
+        result = self._apply_command(entry)
+        if not published:
+            for kind, fields in (*result.changes, *result.traced):
+                self._observer.emit(kind, **fields)
+            self.event_broker.add(entry.index, result.changes)
+        return result
+
+    def _apply_command(self, entry: Entry) -> Result:
+        try:
+            return self.state.apply(entry.index, entry.term, entry.data)
+        except CommandTooNew as error:
+            error.details["index"] = entry.index
+            raise
+        except Exception as error:
+            hint = f"if every replica fails here, see `skerry recover --until-index {entry.index - 1}`"
+            self._log.error("cannot apply a log entry", index=entry.index, error=repr(error), hint=hint, exc_info=True)
+            self._observer.emit("inv", name="apply", ok=False, index=entry.index, why=repr(error))
+            raise

@@ -1,0 +1,1 @@
+"""The replica process: entry point, wiring and metrics."""

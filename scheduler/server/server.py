@@ -1,0 +1,621 @@
+"""Wire up the components of one replica and run them.
+
+A replica listens on two ports: the peer port serves other replicas and agents, and the API port serves clients. Raft
+starts last, once everything it calls exists. If any component fails, the whole replica stops with that error: a crash
+is easier to detect than a partly working replica.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+import structlog
+
+from cluster.auth import Authorizer, Scope
+from cluster.config.settings import Config
+from cluster.net.interfaces import Listening, ListenLimits
+from cluster.runtime.host import Host, SystemHost
+from cluster.telemetry.metrics import Metrics
+from cluster.transport.framing import RETIRED_STORE
+from cluster.transport.transport import LinkIdentity, PeerTransport
+from raft.core.confchange import banned_stores
+from raft.core.confchange import members as configuration_members
+from raft.core.core import CoreConfig
+from raft.core.events import Role, RoleChanged
+from raft.errors import Removed, SkerryError, StoreCorrupt
+from raft.messages import Message
+from raft.node.driver import Driver
+from raft.node.telemetry import describe_slow_disks
+from raft.storage.log_store import LogStore
+from scheduler.api.events import EventStreamHandler
+from scheduler.api.routes import api_limits, make_api, make_streams, problem
+from scheduler.api.services import Services
+from scheduler.controllers.deployment import DeploymentController
+from scheduler.controllers.eviction import EvictionController
+from scheduler.controllers.gc import GcController
+from scheduler.controllers.leader import LeaderLoop
+from scheduler.controllers.periodic import PeriodicController
+from scheduler.controllers.reservation import ReservationController
+from scheduler.controllers.shards import ShardController
+from scheduler.controllers.worker import SchedulingService
+from scheduler.engine.inputs import Profile
+from scheduler.engine.profiles import BUILT_IN
+from scheduler.leases import renewals
+from scheduler.leases.clients import ClientLeaseManager, ClientSessions
+from scheduler.leases.nodes import NodeLeaseManager
+from scheduler.leases.renewals import RenewalForwarder
+from scheduler.leases.table import MS_NS, LeaseTiming
+from scheduler.model.commands import VERSION, Command, RegisterNode
+from scheduler.replication import health, members, proposals
+from scheduler.replication.consistency import ConsistencyGuard, StateDigester
+from scheduler.replication.events import EventBroker
+from scheduler.replication.health import ClusterHealth, ReplicaStatus
+from scheduler.replication.members import Members
+from scheduler.replication.proposals import BadRpc, Proposals
+from scheduler.replication.state_machine import RaftStateMachine
+from scheduler.replication.versions import VersionGate
+from scheduler.server.metrics import add_metrics
+from scheduler.sessions import logs
+from scheduler.sessions.logs import LogReader
+from scheduler.sessions.redirect import Redirector
+from scheduler.sessions.registry import SessionRegistry
+from scheduler.state import FSM
+from scheduler.state.results import decode_result, encode_result
+
+
+def core_config(config: Config, store_id: str, *, bootstrap: bool = True) -> CoreConfig:
+    """Build the Raft configuration. `bootstrap` says whether this store may help to bootstrap a new cluster."""
+    raft = config.raft
+    return CoreConfig(
+        id=config.replica.id,
+        store_id=store_id,
+        may_bootstrap=bootstrap,
+        peers=tuple(sorted(config.replica.peers)),
+        election_timeout_ns=raft.election_timeout_ms * 1_000_000,
+        election_timeout_ns_max=raft.election_timeout_max_ms * 1_000_000,
+        max_inflight_messages=raft.max_inflight_messages,
+        max_inflight_bytes=raft.max_inflight_bytes,
+        max_message_bytes=raft.max_message_bytes,
+        uncommitted_bytes_max=raft.uncommitted_bytes_max,
+        log_entries_max=raft.log_entries_max,
+        log_bytes_max=raft.log_bytes_max,
+        snapshot_log_bytes=raft.snapshot_log_bytes,
+        snapshot_entries=raft.snapshot_entries,
+        snapshot_chunk_bytes=raft.snapshot_chunk_bytes,
+        snapshot_bytes_per_s=raft.snapshot_bytes_per_s,
+        snapshot_catchup_entries=raft.snapshot_catchup_entries,
+        digest_every=raft.digest_every,
+        lease_ns=raft.read_lease_ms * 1_000_000,
+        lease_drift_ppm=config.lease.drift_ppm,
+    )
+
+
+def lease_timing(config: Config) -> LeaseTiming:
+    """Build the lease timing from the configuration."""
+    lease = config.lease
+    allowance_ms = lease.reconnect_allowance_ms or lease.duration_ms * 3 // 2
+    return LeaseTiming(
+        lease_ns=lease.duration_ms * MS_NS,
+        reconnect_ns=allowance_ms * MS_NS,
+        drift_ppm=lease.drift_ppm,
+        fence_margin_ns=lease.fence_margin_ms * MS_NS,
+    )
+
+
+STOP_S = 1.8
+TRANSFER_S = 1.0
+LINK_HEALTHY_NS = 1_500_000_000
+"""A peer link counts as healthy only if it was verified within this time."""
+LINKS_REQUESTS_MIN = 1024
+"""Lower bound of the limit on concurrent forwarded requests."""
+
+
+class Replica:
+    """One scheduler server with all its components.
+
+    Args:
+        config: The validated configuration.
+        log: The logger.
+        host: Provides clock, RNG, disk and network. Defaults to the real machine.
+        profiles: The available scheduling profiles.
+
+    Raises:
+        StoreError: The data directory is locked, corrupt, too new or belongs to another replica.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        log: structlog.stdlib.BoundLogger,
+        host: Host | None = None,
+        profiles: Mapping[str, Profile] = BUILT_IN,
+    ) -> None:
+        settings = config.replica
+        self._host = host = host or SystemHost(config.links.routes)
+        self.config = config
+        self.node = settings.id
+        self._log = log
+        self._clock = host.clock
+        self._stop = asyncio.Event()
+        self._removed: Removed | None = None
+        self._listeners: list[Listening] = []
+        store = LogStore.open(
+            host.disk(settings.data_dir),
+            node_id=settings.id,
+            cluster_name=config.cluster.name,
+            rng=host.rng,
+            segment_bytes=config.raft.segment_bytes,
+            retire_damaged=len(settings.peers) > 1
+            or bool(settings.join),  # a single replica has no peer to recover from
+        )
+        self.tracer = host.tracer(
+            settings.id,
+            config.trace.dir,
+            roll_bytes=config.trace.roll_bytes,
+            heartbeat_sample=config.trace.heartbeat_sample,
+            meta={"nodes": sorted(settings.peers), "backend": "process", "role": "replica"},
+        )
+        self._report_retired_store(store)
+        self.state = FSM(profiles)
+        self.event_broker = EventBroker()
+        self.machine = RaftStateMachine(self.state, observer=self.tracer, event_broker=self.event_broker, log=log)
+        self.links = PeerTransport(
+            identity=LinkIdentity(
+                settings.id,
+                store.store_id,
+                config.cluster.name,
+                self._cluster_id,
+                generation=self._generation,
+                retired=self._retired_stores,
+                address=settings.peers[settings.id],
+                command_version=VERSION,
+            ),
+            peers=dict(settings.peers),
+            token=config.security.link_token,
+            tracer=self.tracer,
+            clock=self._clock,
+            rng=host.rng,
+            deliver=self._deliver,
+            serve=self._serve,
+            network=host.network,
+            on_peer_down=lambda peer: self.driver.peer_gone(peer),
+            requests_max=max(config.links.requests_max, LINKS_REQUESTS_MIN),
+            ping_ns=config.links.ping_ms * MS_NS,
+            sampled_methods=(health.STATUS_RPC, renewals.RENEW, renewals.RENEW_CLIENTS),
+            on_rejected=self._link_rejected,
+        )
+        self.driver = Driver(
+            config=core_config(config, store.store_id, bootstrap=not store.replaces and not settings.join),
+            store=store,
+            transport=self.links,
+            clock=self._clock,
+            rng=host.rng,
+            machine=self.machine,
+            observer=self.tracer,
+            threads=host.threads,
+            admit=VersionGate(settings.id, self.links.command_versions, check=self._check_command).admit,
+        )
+        self.proposals = Proposals(
+            node=settings.id,
+            consensus=self.driver,
+            term=lambda: self.driver.core.term,
+            peers=self.links,
+            encode_result=encode_result,
+            decode_result=decode_result,
+        )
+        self.health = ClusterHealth(
+            node=settings.id,
+            members=lambda: sorted(self._replicas()),
+            own=self._status,
+            digest=StateDigester(self.state).digest,
+            peers=self.links,
+            linked=self.links.linked_peers,
+            on_sessions=lambda replica, nodes: self.scheduling.record_sessions(replica, nodes),
+        )
+        self._add_leases()
+        self._add_controllers()
+        self._add_services()
+        self.machine.on_applied += [
+            self.sessions.applied,
+            self.scheduling.applied,
+            self.node_leases.applied,
+            self.client_leases.applied,
+            self.clients.applied,
+            self.deployment_controller.applied,
+            self.periodic_controller.applied,
+            self.eviction_controller.applied,
+        ]
+        self.driver.on_role.append(self._role_changed)
+        self.driver.on_members.append(self._members_changed)
+        self._members_changed()
+
+    def _report_retired_store(self, store: LogStore) -> None:
+        """Log and trace that a corrupt log store was retired."""
+        retired = store.retired
+        if retired is None:
+            return
+        text = f"store {retired.store} is corrupt and was retired: {retired.reason}"
+        self._log.error(
+            text,
+            code=StoreCorrupt.code,
+            hint=f"its files are kept in {retired.directory} of the data directory; delete them when no longer needed",
+            store=store.store_id,
+        )
+        self.tracer.emit("note", text=f"{text}; restarting empty as store {store.store_id}")
+
+    def _add_leases(self) -> None:
+        """Create the lease managers, which run on the leader, and the forwarders that send renewals to them."""
+        self.node_leases = NodeLeaseManager(
+            node=self.node,
+            consensus=self.driver,
+            term=lambda: self.driver.core.term,
+            state=self.state,
+            rules=lease_timing(self.config),
+            trace=self.tracer,
+            log=self._log,
+            now_ns=self._clock.now_ns,
+            wall_ms=self._wall_ms,
+        )
+        self.renewals = RenewalForwarder(
+            node=self.node, leader=self._leader, peers=self.links, manager=self.node_leases
+        )
+        self.client_leases = ClientLeaseManager(
+            node=self.node,
+            consensus=self.driver,
+            term=lambda: self.driver.core.term,
+            state=self.state,
+            rules=lease_timing(self.config),
+            log=self._log,
+            now_ns=self._clock.now_ns,
+            wall_ms=self._wall_ms,
+        )
+        self.client_renewals = RenewalForwarder(
+            node=self.node,
+            leader=self._leader,
+            peers=self.links,
+            manager=self.client_leases,
+            method=renewals.RENEW_CLIENTS,
+        )
+
+    def _add_controllers(self) -> None:
+        """Create the scheduling worker and the leader-only controllers."""
+        now_s = self._now_s
+        self.scheduling = SchedulingService(
+            node=self.node,
+            consensus=self.driver,
+            proposer=self.proposals,
+            state=self.state,
+            health=self.health,
+            now_s=now_s,
+            wall_ms=self._wall_ms,
+            log=self._log,
+        )
+        self.shard_controller = ShardController(
+            node=self.node,
+            consensus=self.driver,
+            state=self.state,
+            members=lambda: sorted(self._replicas()),
+            following=self._replicating_peers,
+            on_live=self.scheduling.set_live_replicas,
+            now_s=now_s,
+            wall_ms=self._wall_ms,
+            log=self._log,
+            shard_owners_max=self.config.cluster.shard_owners_max,
+        )
+        self.gc_controller = GcController(consensus=self.driver, state=self.state, wall_ms=self._wall_ms, log=self._log)
+        self.deployment_controller = DeploymentController(
+            consensus=self.driver, state=self.state, wall_ms=self._wall_ms, log=self._log
+        )
+        self.periodic_controller = PeriodicController(
+            consensus=self.driver, state=self.state, wall_ms=self._wall_ms, log=self._log
+        )
+        self.eviction_controller = EvictionController(
+            consensus=self.driver, state=self.state, wall_ms=self._wall_ms, log=self._log
+        )
+        self.reservation_controller = ReservationController(
+            consensus=self.driver, state=self.state, wall_ms=self._wall_ms, log=self._log
+        )
+        self.leader_loop = LeaderLoop(
+            consensus=self.driver,
+            tasks=(
+                self.shard_controller.run,
+                self.node_leases.run,
+                self.client_leases.run,
+                self.gc_controller.run,
+                lambda: self.deployment_controller.supervise(self.deployment_controller.run),
+                lambda: self.periodic_controller.supervise(self.periodic_controller.run),
+                lambda: self.eviction_controller.supervise(self.eviction_controller.run),
+                lambda: self.reservation_controller.supervise(
+                    lambda: self.reservation_controller.run(self.scheduling.absent)
+                ),
+            ),
+        )
+
+    def _add_services(self) -> None:
+        """Create the components that serve agents and API clients."""
+        config, log = self.config, self._log
+        link_authority = Authorizer({config.security.link_token: Scope.OPERATE})
+        self.sessions = SessionRegistry(
+            replica=self.node,
+            state=self.state,
+            proposer=self.proposals,
+            trace=self.tracer,
+            log=log,
+            authorize=lambda authorization: void(link_authority.check(authorization, Scope.OPERATE)),
+            error_response=lambda error: problem(error, self._leader()),
+            cluster=lambda: (self._cluster_id(), self._generation()),
+            leader=self._leader,
+            wait_applied=self.driver.wait_applied,
+            wall_ms=self._wall_ms,
+            renewals=self.renewals,
+            added=self._added_addresses,
+            lease_ms=config.lease.duration_ms,
+        )
+        self.consistency_guard = ConsistencyGuard(
+            node=self.node,
+            status=lambda: self.driver.consistency,
+            sessions=self.sessions,
+            pause=self.scheduling.leader_changed,
+            log=log,
+        )
+        self.driver.on_consistency.append(self.consistency_guard.changed)
+        self.redirector = Redirector(
+            sessions=self.sessions.by_node,
+            owner_of=lambda node: self.state.store.shards.owner(node),
+            targets=self._linked_peers,
+            now_s=self._now_s,
+        )
+        self.output = LogReader(others=self._peer_ids, sessions=self.sessions, peers=self.links)
+        self.members = Members(
+            node=self.node,
+            driver=self.driver,
+            proposer=self.proposals,
+            address=lambda peer: config.replica.peers[peer] if peer == self.node else self.links.address(peer),
+            now_ns=self._clock.now_ns,
+        )
+        self.clients = ClientSessions(
+            state=self.state, proposer=self.proposals, renewals=self.client_renewals, wall_ms=self._wall_ms
+        )
+        self.services = Services(
+            node=self.node,
+            state=self.state,
+            proposer=self.proposals,
+            roster=self.health,
+            output=self.output,
+            members=self.members,
+            snapshot=self.driver.snapshot,
+            event_broker=self.event_broker,
+            trace=self.tracer,
+            leader=self._leader,
+            wall_ms=self._wall_ms,
+            check_usable=self.consistency_guard.check,
+            clients=self.clients,
+            quarantine=self.scheduling.quarantine,
+            generation=self._generation,
+        )
+        self.events = EventStreamHandler(self.services)
+        self.metrics = Metrics()
+        add_metrics(
+            self.metrics,
+            node=self.node,
+            driver=self.driver,
+            state=self.state,
+            sessions=self.sessions,
+            proposals=self.proposals,
+            scheduling=self.scheduling,
+            reservations=self.reservation_controller,
+            wall_ms=self._wall_ms,
+        )
+        self.api = make_api(config, self.services, self.events, self.metrics, self._leader)
+        self.streams = make_streams(config, self.api, self._leader)
+
+    # --- running ------------------------------------------------------------------------------
+
+    def stop(self, reason: str) -> None:
+        """Request a graceful shutdown."""
+        if not self._stop.is_set():
+            self._log.info("stopping", why=reason)
+            self._stop.set()
+
+    async def run(self) -> None:
+        """Serve until `stop` is called. Re-raises the error of any component that fails."""
+        try:
+            await self._listen()
+            async with asyncio.TaskGroup() as group:
+                tasks = [
+                    group.create_task(task, name=name)
+                    for name, task in (
+                        ("links", self.links.run()),
+                        ("proposals", self.proposals.run()),
+                        ("renewals", self.renewals.run()),
+                        ("client-renewals", self.client_renewals.run()),
+                        ("placing", self.scheduling.run()),
+                        ("redirector", self.redirector.run()),
+                        ("guard", self.consistency_guard.run()),
+                        ("leader-loop", self.leader_loop.run()),
+                        ("driver", self.driver.run()),
+                    )
+                ]
+                self._host.startup_complete()
+                await self._stop.wait()
+                await self._close()
+                for task in tasks:
+                    task.cancel()
+            if self._removed is not None:
+                raise self._removed
+        finally:
+            for listener in self._listeners:
+                await listener.close()
+            await self.driver.stop()
+            self.tracer.close()
+
+    async def _listen(self) -> None:
+        limits = ListenLimits(connections_max=self.config.links.connections_max)
+        settings = self.config.replica
+        sockets = {**self.links.sockets(), **self.sessions.sockets()}
+        network = self._host.network
+        self._listeners.append(
+            await network.listen(settings.listen_links, sockets=sockets, key="replica.listen_links", limits=limits)
+        )
+        self._listeners.append(
+            await network.listen(
+                settings.listen_api,
+                api=self.api,
+                sockets=self.streams.sockets(),
+                key="replica.listen_api",
+                limits=api_limits(self.config),
+            )
+        )
+        links, api = (listener.address for listener in self._listeners)
+        self._log.info("listening", links=links, api=api)
+
+    async def _close(self) -> None:
+        """Shut down in order: transfer leadership, close clients, stop Raft, close peer links."""
+        await self._transfer_leadership()
+        try:
+            async with asyncio.timeout(STOP_S):
+                self.events.close()
+                self.streams.close()
+                await self.sessions.close()
+                await self.driver.stop()
+                await self.links.close()
+        except TimeoutError:
+            self._log.warning("graceful shutdown timed out; exiting anyway")
+
+    async def _transfer_leadership(self) -> None:
+        """Try briefly to transfer leadership, so that the shutdown does not cause an election."""
+        if self.driver.core.role is not Role.LEADER:
+            return
+        try:
+            async with asyncio.timeout(TRANSFER_S):
+                leader = await self.driver.transfer_leadership()
+        except (SkerryError, TimeoutError) as error:
+            self._log.info("leadership transfer failed", why=str(error))
+        else:
+            self._log.info("transferred leadership", leader=leader)
+
+    # --- wiring -------------------------------------------------------------------------------
+
+    def _check_command(self, command: Command) -> None:
+        if isinstance(command, RegisterNode):
+            self.node_leases.check_registration(command)
+
+    def _deliver(self, sender: str, message: Message, store: str) -> None:
+        self.driver.receive(sender, message, store)
+
+    async def _serve(self, sender: str, method: str, body: bytes) -> bytes:
+        """Dispatch an RPC from another replica."""
+        match method:
+            case proposals.PROPOSE:
+                return await self.proposals.serve(method, body)
+            case renewals.RENEW:
+                return await self.renewals.serve(body)
+            case renewals.RENEW_CLIENTS:
+                return await self.client_renewals.serve(body)
+            case health.STATUS_RPC:
+                return await self.health.serve(sender, body)
+            case logs.SESSION_LOGS:
+                return await self.output.serve(body)
+            case members.MEMBERS:
+                return await self.members.serve(body)
+        raise BadRpc(f"replica {sender} called unknown method {method!r}", hint="check the replicas' versions")
+
+    def _role_changed(self, change: RoleChanged) -> None:
+        self._log.info("role", role=change.role.value, term=change.term, leader=change.leader, why=change.why)
+        self.proposals.leader_changed()
+        self.streams.leader_changed()
+        self.scheduling.leader_changed()
+        self.leader_loop.role_changed(change)
+
+    def _members_changed(self) -> None:
+        self.links.set_peers(self._replicas())
+
+    def _replicas(self) -> dict[str, str]:
+        """Return each replica's address: the one in the Raft configuration, else the locally configured one.
+
+        The address is "" if neither is known. That replica then announces it when it connects.
+        """
+        configured, configuration = self.config.replica.peers, self.driver.core.configuration
+        if configuration is None:
+            return configured
+        known = {member: configured.get(member, "") for member in configuration_members(configuration)}
+        return known | configuration.addresses
+
+    def _added_addresses(self) -> tuple[str, ...]:
+        configuration = self.driver.core.committed_configuration
+        return tuple(sorted(configuration.addresses.values())) if configuration else ()
+
+    def _peer_ids(self) -> list[str]:
+        return [peer for peer in sorted(self._replicas()) if peer != self.node]
+
+    def _link_rejected(self, peer: str, code: str) -> None:
+        """Stop if a peer reports that this replica was removed from the cluster (Raft dissertation §4.2.3)."""
+        if code == RETIRED_STORE and self._removed is None:
+            self._removed = Removed(
+                f"{peer} reports that this store of {self.node} was removed from the cluster",
+                hint="to rejoin, start with an empty directory; add --join unless the ID is still a member",
+            )
+            self.stop(self._removed.message)
+
+    def _status(self) -> ReplicaStatus:
+        status = self.driver.status()
+        alerts = (
+            self.consistency_guard.alert,
+            self.node_leases.alert,
+            *self.node_leases.duplicate_alerts(),
+            self._disk_alert(),
+        )
+        return ReplicaStatus(
+            status.id,
+            status.role,
+            status.term,
+            status.leader,
+            status.commit_index,
+            status.applied_index,
+            "",
+            self.sessions.usage(),
+            "\n".join(alert for alert in alerts if alert),
+            (status.voters, status.outgoing) if status.outgoing else (status.voters,) if status.voters else (),
+            self.driver.consistency.value,
+            status.election_timeout_ms,
+            self._host.version,
+            describe_slow_disks(self.driver.core.slow_disks),
+        )
+
+    def _disk_alert(self) -> str:
+        return f"the disk of replica {self.node} is full" if self.driver.status().disk_full else ""
+
+    def _leader(self) -> str | None:
+        return self.driver.leader
+
+    def _cluster_id(self) -> str:
+        configuration = self.driver.core.configuration
+        return configuration.cluster_id if configuration else ""
+
+    def _generation(self) -> int:
+        configuration = self.driver.core.configuration
+        return configuration.generation if configuration else 0
+
+    def _retired_stores(self) -> tuple[str, ...]:
+        configuration = self.driver.core.committed_configuration
+        return banned_stores(configuration) if configuration else ()
+
+    def _now_s(self) -> float:
+        return self._clock.now_ns() / 1e9
+
+    def _linked_peers(self) -> list[str]:
+        """Return the peers whose links are healthy in both directions."""
+        return self.links.responsive_peers(LINK_HEALTHY_NS)
+
+    def _replicating_peers(self) -> list[str]:
+        """Return the linked peers to which this leader replicates normally, without probing."""
+        linked = self._linked_peers()
+        return [peer for peer in self.driver.replicating_followers if peer in linked]
+
+    def _wall_ms(self) -> int:
+        return self._clock.wall_ns() // 1_000_000
+
+
+def void(_: object) -> None:
+    """Discard a value, for callbacks that must return None."""

@@ -1,0 +1,1 @@
+"""The replica's side of agent sessions: admission, desired state, heartbeats and logs."""

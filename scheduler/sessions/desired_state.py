@@ -1,0 +1,158 @@
+"""Compute the desired-state messages that a replica sends to an agent.
+
+The first message of a session holds the node's full set of allocations. Later ones hold only the changes, so their cost
+does not depend on how much runs on the node. An attempt is listed as *gone* only after the node itself has reported its
+exit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+from msgspec.structs import replace
+
+from scheduler.model.agent_protocol import FRAME_BYTES_MAX, Assignment, Desired, Key, StopOrder
+from scheduler.model.commands import COMMAND_BYTES_MAX
+from scheduler.state.apply.node_lifecycle import unknown_attempts
+from scheduler.state.fsm import FSM
+from scheduler.state.store import StateStore
+from scheduler.state.views import instruction_for
+
+DESIRED_BYTES_MAX = FRAME_BYTES_MAX * 3 // 4
+
+
+class DesiredStateTracker:
+    """Track what one agent has been sent, and compute the next delta.
+
+    Args:
+        state: The replicated state.
+        node: The agent's node, which must be registered.
+        generation: The cluster generation. With the log index, it orders the messages.
+        takes_changes: Whether the agent supports deltas. If not, it gets the full set each time.
+    """
+
+    def __init__(self, state: FSM, node: str, generation: int, *, takes_changes: bool) -> None:
+        self._state = state
+        self._node = node
+        self._generation = generation
+        self._takes_changes = takes_changes
+        self._store: StateStore | None = None
+        """The store that the sent rows refer to. A snapshot restore replaces it and renumbers the rows."""
+        self.reset()
+
+    def reset(self) -> None:
+        """Make the next message a full set."""
+        self._index = 0
+        """The log index of the last message, or 0 if none was sent."""
+        self._registration = 0
+        self._sent: dict[int, Assignment | StopOrder] = {}
+        """Sent assignments and stop orders, by attempt row."""
+        self._records: dict[Key, int] = {}
+        """Sent stop records for workloads that the state does not know."""
+        self._unsure: tuple[Key, ...] = ()
+
+    def has_changes(self) -> bool:
+        """Return whether the agent has anything new to do.
+
+        Exited attempts do not count: the agent reported them itself, and they are listed as gone in the next message.
+        """
+        store = self._state.store
+        if store is not self._store or not self._index:
+            return True
+        nodes, slot = store.nodes, store.nodes.slot_of[self._node]
+        if nodes.changed_at(slot) <= self._index:
+            return False
+        newest = next(reversed(nodes.rows[slot]), None)
+        return (
+            nodes.stops_index[slot] > self._index
+            or nodes.entries[slot].registered_index != self._registration
+            or not (newest is None or self._was_sent(newest, nodes.rows[slot][newest]))
+            or any(self._records.get(key) != at for key, at in nodes.stops.of(slot).items())
+        )
+
+    def _was_sent(self, row: int, epoch: int) -> bool:
+        order = self._sent.get(row)
+        return order is not None and order.epoch == epoch
+
+    def next(self) -> Desired | None:
+        """Return the next message and record it as sent, or None if nothing changed."""
+        if self._state.store is not self._store:
+            self._store = self._state.store
+            self.reset()
+        desired = self._delta(self._store)
+        if desired is None or self._takes_changes or not desired.since:
+            return desired
+        self.reset()
+        return self._delta(self._store)
+
+    def _delta(self, store: StateStore) -> Desired | None:
+        nodes, since = store.nodes, self._index
+        slot = nodes.slot_of[self._node]
+        registration = nodes.entries[slot].registered_index
+        gone, changed = self._attempt_changes(store, slot)
+        records = nodes.stops.of(slot)
+        if records or self._records:
+            self._stop_records(records, gone, changed)
+        if since and not gone and not changed and registration == self._registration:
+            return None
+        if self._unsure or not since:  # attempts become unknown only when the node is lost, which ends the session
+            self._unsure = unknown_attempts(store, slot)
+        self._index, self._registration = self._state.index, registration
+        return Desired(
+            self._generation,
+            self._index,
+            tuple([each for each in changed if isinstance(each, Assignment)]),
+            tuple([each for each in changed if isinstance(each, StopOrder)]),
+            registration,
+            self._unsure,
+            since=since,
+            gone=tuple(gone),
+        )
+
+    def _attempt_changes(self, store: StateStore, slot: int) -> tuple[list[Key], list[Assignment | StopOrder]]:
+        """Return the attempts that are gone, and those that are new or must now stop. Attempts change in no other
+        way.
+        """
+        rows, sent, new = store.nodes.rows[slot], self._sent, []
+        # rows are in creation order, so all rows after the last sent one are new
+        for row, epoch in reversed(rows.items()):
+            if self._was_sent(row, epoch):
+                break
+            new.append(row)
+        gone: list[Key] = []
+        if len(rows) - len(new) < len(sent):
+            ended = [row for row, order in sent.items() if rows.get(row) != order.epoch]
+            gone = [(order.allocation, order.epoch) for order in map(sent.pop, ended)]
+        stopped: list[int] = []
+        if store.nodes.stops_index[slot] > self._index:
+            stopped = [row for row in sent if store.attempts.stop_index[row] > self._index]
+        changed = []
+        for row in (*stopped, *reversed(new)):
+            sent[row] = current = instruction_for(store, row)
+            changed.append(current)
+        return gone, changed
+
+    def _stop_records(self, records: dict[Key, int], gone: list[Key], changed: list[Assignment | StopOrder]) -> None:
+        """Add the changes in stop records for workloads that the state does not know."""
+        before, self._records = self._records, records
+        gone += [key for key in before if key not in self._records]
+        changed += [StopOrder(*key, at) for key, at in self._records.items() if before.get(key) != at]
+
+
+def split_frames(desired: Desired) -> Iterator[Desired]:
+    """Split a message that is too large for one frame. All parts but the last have `more` set."""
+    few = len(desired.assignments) * COMMAND_BYTES_MAX <= DESIRED_BYTES_MAX  # each assignment fitted in a command
+    if few or len(msgspec.msgpack.encode(desired.assignments)) <= DESIRED_BYTES_MAX:
+        yield desired
+        return
+    part: list[Assignment] = []
+    size, since = 0, desired.since
+    for assignment in desired.assignments:
+        length = len(msgspec.msgpack.encode(assignment))
+        if part and size + length > DESIRED_BYTES_MAX:
+            yield replace(desired, assignments=tuple(part), more=True, since=since)
+            part, size, since = [], 0, since and desired.index
+        part.append(assignment)
+        size += length
+    yield replace(desired, assignments=tuple(part), since=since)

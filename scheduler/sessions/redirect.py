@@ -1,0 +1,109 @@
+"""Redirect agents to the replica that owns their node's shard.
+
+This is only a preference: any replica can serve any node. A session is redirected after `SETTLED_S`, provided that the
+owner is reachable. An agent that comes back probably cannot reach its owner, so the delay doubles each time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from typing import Protocol
+
+from scheduler.model.agent_protocol import REDIRECT_PREFIX
+
+POLL_S = 1.0
+SETTLED_S = 10.0
+SETTLED_S_MAX = 640.0
+REDIRECTS_MAX = 50
+"""Maximum number of redirects per poll, so that a large shard moves gradually."""
+REDIRECT_INTERVAL_S = POLL_S / REDIRECTS_MAX
+"""Delay between two redirects. Each makes the owner send a node's full desired state."""
+
+
+class Closable(Protocol):
+    """An agent session on this replica."""
+
+    async def end(self, reason: str) -> None:
+        """Send `Goodbye` and close."""
+        ...
+
+
+class RedirectPolicy:
+    """Decide which sessions to redirect, with exponential backoff per node. Does no I/O."""
+
+    def __init__(self) -> None:
+        self._since: dict[str, tuple[object, float]] = {}
+        """Node to (session, time first seen in seconds)."""
+        self._redirected: dict[str, tuple[str, int]] = {}
+        """Node to (owner it was redirected to, number of redirects)."""
+
+    def due(
+        self,
+        sessions: Mapping[str, object],
+        owner_of: Callable[[str], str | None],
+        targets: Sequence[str],
+        now_s: float,
+    ) -> list[tuple[str, str]]:
+        """Return up to `REDIRECTS_MAX` (node, owner) pairs that are due for a redirect.
+
+        Args:
+            sessions: This replica's sessions, by node.
+            owner_of: Returns the owner of a node.
+            targets: The peers that are reachable now.
+        """
+        self._drop_closed(sessions)
+        redirects: list[tuple[str, str]] = []
+        for node, session in sessions.items():
+            known = self._since.get(node)
+            if known is None or known[0] is not session:
+                self._since[node] = known = (session, now_s)
+            owner = owner_of(node)
+            if owner is None or owner not in targets:
+                continue
+            before, times = self._redirected.get(node, ("", 0))
+            times = times if before == owner else 0
+            if now_s - known[1] >= min(SETTLED_S * 2.0 ** min(times, 16), SETTLED_S_MAX):
+                self._redirected[node] = (owner, times + 1)
+                redirects.append((node, owner))
+                if len(redirects) >= REDIRECTS_MAX:
+                    break
+        return redirects
+
+    def _drop_closed(self, sessions: Mapping[str, object]) -> None:
+        self._since = {node: since for node, since in self._since.items() if node in sessions}
+
+
+class Redirector:
+    """Periodically redirect this replica's sessions to their owners.
+
+    Args:
+        sessions: Returns this replica's sessions, by node.
+        owner_of: Returns the committed owner of a node.
+        targets: Returns the peers with healthy links in both directions.
+        now_s: Monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        *,
+        sessions: Callable[[], Mapping[str, Closable]],
+        owner_of: Callable[[str], str | None],
+        targets: Callable[[], Sequence[str]],
+        now_s: Callable[[], float],
+    ) -> None:
+        self._sessions = sessions
+        self._owner_of = owner_of
+        self._targets = targets
+        self._now_s = now_s
+        self._policy = RedirectPolicy()
+
+    async def run(self) -> None:
+        """Redirect sessions until cancelled."""
+        while True:
+            await asyncio.sleep(POLL_S)
+            sessions = dict(self._sessions())
+            async with asyncio.TaskGroup() as group:
+                for node, owner in self._policy.due(sessions, self._owner_of, self._targets(), self._now_s()):
+                    group.create_task(sessions[node].end(REDIRECT_PREFIX + owner))
+                    await asyncio.sleep(REDIRECT_INTERVAL_S)

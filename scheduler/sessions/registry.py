@@ -1,0 +1,302 @@
+"""Admit agents and track this replica's sessions, at most one per node.
+
+A registration is committed only if it differs from the stored one, so reconnecting after an election writes nothing to
+the log. A node's new session replaces its old one, which is probably a half-open connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+from cluster.net.interfaces import NotAnUpgrade, Response, UpgradeHandler, UpgradeRequest
+from cluster.telemetry.log import Logger
+from raft.errors import SkerryError
+from scheduler.leases.renewals import Renewer
+from scheduler.model.agent_protocol import FRAME_BYTES_MAX, PROTOCOL_VERSION, SESSION_PATH, AgentHello, SessionAccepted
+from scheduler.model.commands import RegisterNode
+from scheduler.model.resources import vector
+from scheduler.model.types import NAME_PATTERN
+from scheduler.protocols import Trace
+from scheduler.replication.proposals import Proposer
+from scheduler.sessions.session import AgentSession, BadFrame, SessionConnection, SessionLost, Throttle
+from scheduler.state import FSM
+
+SESSIONS_MAX = 10_000
+HELLO_S = 5.0
+BARRIER_S = 3.0
+REGISTER_S = 5.0
+GOODBYE_S = 1.0
+CLOSE_S = 1.0
+AMOUNT_MAX = 1 << 50
+REPORT_INTERVAL_S = 0.05
+"""Minimum interval between batches of status reports, which make up most of the log."""
+
+_NODE = re.compile(NAME_PATTERN)
+
+
+class SessionDenied(SkerryError):
+    """An agent was not admitted. The code gives the reason."""
+
+    def __init__(self, code: str, message: str, hint: str) -> None:
+        super().__init__(message, hint=hint)
+        self.code = code  # type: ignore[misc]  # per refusal, not per class
+
+
+class SessionRegistry:
+    """All agent sessions of this replica.
+
+    Args:
+        replica: This replica's ID.
+        state: The replicated state, read-only here.
+        proposer: Commits commands and runs read barriers.
+        authorize: Raises SkerryError unless the Authorization header carries the peer token.
+        error_response: Converts an error to an HTTP response.
+        cluster: Returns (cluster ID, generation). The ID is "" before bootstrap.
+        leader: Returns the current leader, if known.
+        wait_applied: Waits until an index is applied locally.
+        wall_ms: Unix milliseconds, for display only.
+        renewals: Forwards lease renewals to the leader.
+        added: Returns the addresses of the replicas that joined after bootstrap.
+        lease_ms: The lease duration, from which agents derive their heartbeat interval.
+    """
+
+    def __init__(
+        self,
+        *,
+        replica: str,
+        state: FSM,
+        proposer: Proposer,
+        trace: Trace,
+        log: Logger,
+        authorize: Callable[[str], None],
+        error_response: Callable[[SkerryError], Response],
+        cluster: Callable[[], tuple[str, int]],
+        leader: Callable[[], str | None],
+        wait_applied: Callable[..., Awaitable[None]],
+        wall_ms: Callable[[], int],
+        renewals: Renewer,
+        added: Callable[[], tuple[str, ...]],
+        lease_ms: int,
+        sessions_max: int = SESSIONS_MAX,
+    ) -> None:
+        self._replica = replica
+        self._state = state
+        self._proposer = proposer
+        self._trace = trace
+        self._log = log
+        self._authorize = authorize
+        self._error_response = error_response
+        self._cluster = cluster
+        self._leader = leader
+        self._wait_applied = wait_applied
+        self._wall_ms = wall_ms
+        self._renewals = renewals
+        self._added = added
+        self._lease_ms = lease_ms
+        self._sessions_max = sessions_max
+        self._reports = Throttle(REPORT_INTERVAL_S)
+        self._by_node: dict[str, AgentSession] = {}
+        self._open = 0
+        self._seen_index = 0
+        self._stopping = False
+        self._suspended = ""
+
+    def sockets(self) -> dict[str, UpgradeHandler]:
+        """Return the WebSocket handlers for the peer listener."""
+        return {SESSION_PATH: self._handle}
+
+    def usage(self) -> dict[str, tuple[int, int]]:
+        """Return each connected node's last reported (CPU nanoseconds, memory bytes)."""
+        return {node: session.node_usage for node, session in sorted(self._by_node.items())}
+
+    def by_node(self) -> Mapping[str, AgentSession]:
+        """Return all sessions by node."""
+        return self._by_node
+
+    def get(self, node: str) -> AgentSession | None:
+        """Return the session of `node`, if it is connected to this replica."""
+        return self._by_node.get(node)
+
+    def applied(self, index: int) -> None:
+        """Mark the sessions of nodes that changed up to `index` as dirty."""
+        if self._by_node:
+            for node in self._state.changed_nodes(self._seen_index):
+                if (session := self._by_node.get(node)) is not None:
+                    session.mark_dirty()
+        self._seen_index = index
+
+    async def close(self) -> None:
+        """Disconnect all agents because the replica is stopping."""
+        self._stopping = True
+        await self._end_all("stopping")
+
+    async def suspend(self, why: str) -> None:
+        """Disconnect all agents and admit none until `resume`."""
+        self._suspended = why
+        await self._end_all(why)
+
+    async def _end_all(self, why: str) -> None:
+        try:
+            async with asyncio.timeout(GOODBYE_S):
+                await asyncio.gather(*(session.end(why) for session in self._by_node.values()))
+        except TimeoutError:
+            pass
+
+    def resume(self) -> None:
+        """Admit agents again."""
+        self._suspended = ""
+
+    # --- one connection -------------------------------------------------------------------------
+
+    async def _handle(self, request: UpgradeRequest) -> Response | None:
+        try:
+            self._authorize(request.header("Authorization"))
+            self._check_admission(more=0)
+        except SkerryError as error:
+            return self._error_response(error)
+        self._open += 1
+        try:
+            channel = await request.accept(frame_bytes_max=FRAME_BYTES_MAX, close_s=CLOSE_S)
+            await self._serve(SessionConnection(channel, self._trace))
+        except NotAnUpgrade:
+            return self._error_response(
+                SessionDenied("bad-hello", "not a WebSocket upgrade", "this path is only for agents")
+            )
+        except (ConnectionError, TimeoutError, SessionLost) as error:
+            self._log.info("an agent's connection broke", why=repr(error))
+            return Response(400)  # the connection is gone, so this is never sent
+        finally:
+            self._open -= 1
+        return None
+
+    def _check_admission(self, more: int = 1) -> None:
+        """Raise SessionDenied unless this replica can accept `more` additional agents."""
+        if self._suspended:
+            raise SessionDenied(
+                "state-diverged", f"replica {self._replica}: {self._suspended}", "connect to another replica"
+            )
+        if self._stopping or self._open + more > self._sessions_max:
+            raise SessionDenied(
+                "overloaded", f"replica {self._replica} accepts no more agents", "connect to another replica"
+            )
+
+    async def _serve(self, wire: SessionConnection) -> None:
+        try:
+            hello = await self._hello(wire)
+            await self._register(hello)
+            self._check_admission(more=0)
+        except SkerryError as error:
+            self._log.warning("an agent was not admitted", node=wire.peer, code=error.code, why=error.message)
+            await wire.reject(error.code, error.message, error.hint)
+            return
+        cluster_id, generation = self._cluster()
+        session = AgentSession(
+            wire=wire,
+            hello=hello,
+            generation=generation,
+            state=self._state,
+            proposer=self._proposer,
+            log=self._log,
+            wall_ms=self._wall_ms,
+            wait_applied=self._wait_applied,
+            renewals=self._renewals,
+            added=self._added,
+            reports=self._reports,
+        )
+        previous = self._by_node.get(hello.node)
+        self._by_node[hello.node] = session
+        why = "broken"
+        try:
+            if previous is not None:
+                await previous.end("replaced")
+            await wire.send(SessionAccepted(cluster_id, self._replica, self._leader(), self._lease_ms))
+            self._trace.emit("conn", peer=hello.node, what="opened", why="session")
+            self._log.info("a session started", node=hello.node, incarnation=hello.incarnation)
+            why = await session.serve()
+        finally:
+            if self._by_node.get(hello.node) is session:
+                del self._by_node[hello.node]
+            self._trace.emit("conn", peer=hello.node, what="closed", why=why)
+            self._log.info("a session ended", node=hello.node, why=why)
+
+    async def _hello(self, wire: SessionConnection) -> AgentHello:
+        """Receive and validate the first frame."""
+        try:
+            async with asyncio.timeout(HELLO_S):
+                hello = await wire.receive()
+        except BadFrame as error:
+            raise SessionDenied(
+                "bad-frame", f"the hello cannot be read: {error}", "upgrade the replicas before the agents"
+            ) from None
+        if not isinstance(hello, AgentHello):
+            raise SessionDenied("bad-frame", "a session begins with AgentHello", "this path is only for agents")
+        wire.peer = hello.node
+        await self._check(hello)
+        return hello
+
+    async def _check(self, hello: AgentHello) -> None:
+        if hello.protocol != PROTOCOL_VERSION:
+            raise SessionDenied(
+                "protocol-version",
+                f"the agent speaks session protocol {hello.protocol}, this replica {PROTOCOL_VERSION}",
+                "upgrade the replicas first, then the agents",
+            )
+        cluster_id, _ = self._cluster()
+        if not cluster_id:
+            cluster_id = await self._wait_for_bootstrap()
+        if hello.cluster_id not in ("", cluster_id):
+            raise SessionDenied(
+                "wrong-cluster",
+                f"the agent belongs to cluster {hello.cluster_id}, but this is {cluster_id}",
+                "point it at its own cluster, or give it a fresh directory",
+            )
+        if not _NODE.fullmatch(hello.node) or not all(0 <= amount < AMOUNT_MAX for amount in vector(hello.capacity)):
+            raise SessionDenied("bad-hello", "node name or capacity is out of range", "names are DNS labels")
+
+    async def _wait_for_bootstrap(self) -> str:
+        """Wait for bootstrap and return the cluster ID. Agents often start together with the first replicas."""
+        with contextlib.suppress(SkerryError):
+            await self._proposer.barrier(timeout_s=BARRIER_S)
+        cluster_id, _ = self._cluster()
+        if not cluster_id:
+            raise SessionDenied("not-formed", "the cluster is not formed yet", "try again shortly")
+        return cluster_id
+
+    async def _register(self, hello: AgentHello) -> None:
+        """Commit the hello's registration unless it is already stored."""
+        await self._proposer.barrier(timeout_s=BARRIER_S)
+        registration = self._state.registration(hello.node)
+        if registration is not None and not registration.lost_index and _matches(registration, hello):
+            return
+        command = RegisterNode(
+            hello.node,
+            hello.incarnation,
+            hello.boot_id,
+            hello.capacity,
+            hello.isolation,
+            hello.isolation_why,
+            hello.address,
+            self._wall_ms(),
+            labels=hello.labels,
+            taints=hello.taints,
+            installation=hello.installation,
+            gpus=hello.gpus,
+            pool=hello.pool,
+        )
+        applied = await self._proposer.propose(command, timeout_s=REGISTER_S)
+        if applied.result.code:
+            raise SessionDenied(applied.result.code, applied.result.message, applied.result.hint)
+        await self._wait_applied(applied.index, timeout_s=REGISTER_S)
+
+
+def _matches(registration: Any, hello: AgentHello) -> bool:
+    """Return whether the stored registration matches the hello."""
+    fields = (
+        "incarnation", "boot_id", "capacity", "isolation", "isolation_why", "address", "labels", "taints",
+        "installation", "gpus", "pool",
+    )  # fmt: skip
+    return all(getattr(registration, field) == getattr(hello, field) for field in fields)

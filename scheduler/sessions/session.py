@@ -1,0 +1,423 @@
+"""The replica's side of one agent session: its WebSocket and the loops that serve it.
+
+After the hello, a session pushes desired state, confirms heartbeats, commits status reports and fetches logs. Pushing
+is level-triggered: `mark_dirty` signals a possible change, and the push loop takes a read barrier and sends whatever is
+new. Anything that cannot be confirmed gets no response. The agent resends it, and switches to another replica after a
+third of its lease.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+
+from cluster.net.interfaces import Channel, ChannelClosed
+from cluster.runtime.clock import Wakeup
+from cluster.telemetry.log import Logger
+from raft.errors import Overloaded, ProtocolViolation, SkerryError
+from raft.messages import DECODE_ERRORS
+from scheduler.errors import NodeUnreachable
+from scheduler.leases.renewals import GRANTED, REREGISTER_CODES, Renewal, Renewer
+from scheduler.model.agent_protocol import (
+    AgentHello,
+    Frame,
+    Goodbye,
+    Heartbeat,
+    HeartbeatConfirmed,
+    LogsReply,
+    LogsRequest,
+    SessionMessage,
+    SessionRefused,
+    Status,
+    StatusCommitted,
+    decode_frame,
+    encode_frame,
+)
+from scheduler.model.commands import AllocationStatus, ReportStatus, StopUnknown
+from scheduler.protocols import Trace
+from scheduler.replication.proposals import Proposer
+from scheduler.sessions.desired_state import DesiredStateTracker, split_frames
+from scheduler.state import FSM
+
+
+class Throttle:
+    """Let the first caller through at once, and release later callers in batches, at most once per `interval_s`."""
+
+    def __init__(self, interval_s: float) -> None:
+        self._interval_s = interval_s
+        self._next_s = 0.0
+        self._released: asyncio.Event | None = None
+
+    async def wait(self) -> None:
+        """Wait for the next release."""
+        if self._released is None:
+            loop = asyncio.get_running_loop()
+            now_s = loop.time()
+            if now_s >= self._next_s:
+                self._next_s = now_s + self._interval_s
+                return
+            self._released = asyncio.Event()
+            loop.call_at(self._next_s, self._release, loop)
+        await self._released.wait()
+
+    def _release(self, loop: asyncio.AbstractEventLoop) -> None:
+        assert self._released is not None, "the first waiter creates the event"
+        self._released.set()
+        self._released, self._next_s = None, loop.time() + self._interval_s
+
+
+SEND_S = 5.0
+"""The session is closed if a send blocks for this long."""
+CLOSE_S = 1.0
+
+
+class SessionLost(Exception):
+    """The WebSocket is closed or stalled."""
+
+
+class BadFrame(Exception):
+    """The agent sent a malformed frame."""
+
+
+class SessionConnection:
+    """Send, receive and trace the frames of one agent's WebSocket.
+
+    Heartbeats outside the trace sample carry no message ID. Neither they nor their confirmations are traced.
+
+    Args:
+        channel: The accepted WebSocket.
+        trace: This process's tracer.
+        peer: The node ID, once known.
+    """
+
+    def __init__(self, channel: Channel, trace: Trace, peer: str = "?") -> None:
+        self.peer = peer
+        self._channel = channel
+        self._trace = trace
+        self._traced_heartbeat = 0
+
+    async def send(self, body: SessionMessage) -> None:
+        """Send one message; raises SessionLost."""
+        message, lamport, hybrid = self._trace.stamp_send()
+        traced = not isinstance(body, HeartbeatConfirmed) or body.number == self._traced_heartbeat
+        data = encode_frame(Frame(message if traced else "", lamport, hybrid, body))
+        if traced:
+            self._trace.emit("send", m=message, to=self.peer, type=message_type(body), bytes=len(data))
+        try:
+            if not self._channel.try_send(data):
+                async with asyncio.timeout(SEND_S):
+                    await self._channel.send_bytes(data)
+        except (TimeoutError, ConnectionError) as error:
+            await self.close("send-failed")
+            raise SessionLost(f"{self.peer} is not accepting data: {error!r}") from None
+
+    async def receive(self) -> SessionMessage | None:
+        """Return the next message, or None if the agent closed the connection. Raises BadFrame."""
+        try:
+            data = await self._channel.receive()
+        except ChannelClosed:
+            return None
+        except ProtocolViolation as error:
+            raise BadFrame(error.message) from None
+        try:
+            frame = decode_frame(data)
+        except DECODE_ERRORS as error:
+            raise BadFrame(str(error)) from None
+        self._trace.observe(frame.lc, frame.hlc)
+        if frame.m:
+            if isinstance(frame.body, Heartbeat):
+                self._traced_heartbeat = frame.body.number
+            self.peer = getattr(frame.body, "node", self.peer)
+            size = len(data)
+            self._trace.emit("recv", m=frame.m, fr=self.peer, type=message_type(frame.body), bytes=size)
+        return frame.body
+
+    async def reject(self, code: str, message: str, hint: str) -> None:
+        """Send an error and close."""
+        await self._send_and_close(SessionRefused(code, message, hint), code)
+
+    async def goodbye(self, why: str) -> None:
+        """Send `Goodbye` and close."""
+        await self._send_and_close(Goodbye(why), why)
+
+    async def close(self, why: str) -> None:
+        """Close without sending a message."""
+        try:
+            async with asyncio.timeout(CLOSE_S):
+                await self._channel.close(why)
+        except (TimeoutError, ConnectionError):
+            pass
+
+    async def _send_and_close(self, body: SessionMessage, why: str) -> None:
+        try:
+            await self.send(body)
+        except SessionLost:
+            return
+        await self.close(why)
+
+
+def message_type(body: SessionMessage) -> str:
+    """Return the name of a message's type."""
+    return type(body).__name__
+
+
+IDLE_S = 15.0
+"""A session without a frame for this long is closed."""
+BARRIER_S = 2.0
+PROPOSE_S = 5.0
+RETRY_S = 0.2
+STATUSES_MAX = 16
+REPORTS_MAX = 256
+"""Maximum number of status reports per command."""
+LOGS_MAX = 64
+"""Maximum number of concurrent log requests per session."""
+
+
+class AgentSession:
+    """An accepted agent session.
+
+    Args:
+        wire: The connection, whose hello has been read.
+        hello: The agent's first message.
+        generation: The cluster generation. With the log index, it orders `Desired` messages.
+        wall_ms: Unix milliseconds, for display only.
+        added: Returns the addresses of the replicas that joined after bootstrap.
+        reports: Throttles status commits across all sessions of this replica.
+    """
+
+    def __init__(
+        self,
+        *,
+        wire: SessionConnection,
+        hello: AgentHello,
+        generation: int,
+        state: FSM,
+        proposer: Proposer,
+        log: Logger,
+        wall_ms: Callable[[], int],
+        wait_applied: Callable[..., Awaitable[None]],
+        renewals: Renewer,
+        added: Callable[[], tuple[str, ...]],
+        reports: Throttle,
+    ) -> None:
+        self.node = hello.node
+        self.hello = hello
+        self.usage: dict[str, tuple[int, int, int]] = {}
+        self.node_usage: tuple[int, int] = (0, 0)
+        self._wire = wire
+        self._state = state
+        self._proposer = proposer
+        self._log = log
+        self._wall_ms = wall_ms
+        self._wait_applied = wait_applied
+        self._renewals = renewals
+        self._added = added
+        self._reports = reports
+        self._dirty = Wakeup()
+        self._dirty.set()
+        self._desired = DesiredStateTracker(state, hello.node, generation, takes_changes=hello.takes_changes)
+        self._heartbeat = 0
+        self._heartbeat_received = Wakeup()
+        self._statuses: asyncio.Queue[Status] = asyncio.Queue(STATUSES_MAX)
+        self._log_requests: dict[int, asyncio.Future[LogsReply]] = {}
+        self._requests = 0
+
+    def mark_dirty(self) -> None:
+        """Signal that the node's desired state may have changed."""
+        self._dirty.set()
+
+    async def serve(self) -> str:
+        """Run the session until it ends and return the reason."""
+        async with asyncio.TaskGroup() as group:
+            loops = [group.create_task(loop()) for loop in (self._push, self._confirm, self._commit)]
+            try:
+                return await self._read()
+            finally:
+                for loop in loops:
+                    loop.cancel()
+                for future in self._log_requests.values():
+                    if not future.done():
+                        future.set_exception(NodeUnreachable(f"the session of {self.node} ended", node=self.node))
+
+    async def end(self, reason: str) -> None:
+        """Send `Goodbye` and close the connection, which makes `serve` return."""
+        await self._wire.goodbye(reason)
+
+    async def logs(self, allocation: str, cursor: str, lines_max: int, wait_ms: int, *, timeout_s: float) -> LogsReply:
+        """Request an allocation's logs from the agent.
+
+        Raises:
+            NodeUnreachable: The agent did not respond in time, or the session ended.
+            Overloaded: Too many requests are pending.
+        """
+        if len(self._log_requests) >= LOGS_MAX:
+            raise Overloaded(f"node {self.node} already has {LOGS_MAX} pending log requests", hint="retry later")
+        self._requests += 1
+        number = self._requests
+        future: asyncio.Future[LogsReply] = asyncio.get_running_loop().create_future()
+        self._log_requests[number] = future
+        try:
+            await self._wire.send(LogsRequest(number, allocation, cursor, lines_max, wait_ms))
+            async with asyncio.timeout(timeout_s + wait_ms / 1000):
+                return await future
+        except (TimeoutError, SessionLost):
+            raise NodeUnreachable(
+                f"node {self.node} did not answer in time", hint="is its agent running?", node=self.node
+            ) from None
+        finally:
+            self._log_requests.pop(number, None)
+
+    # --- frames -------------------------------------------------------------------------------
+
+    async def _read(self) -> str:
+        """Receive messages until the session ends and return the reason."""
+        try:
+            async with asyncio.timeout(IDLE_S) as idle:
+                while (body := await self._wire.receive()) is not None:
+                    if (ended := self._received(body)) is not None:
+                        return ended
+                    idle.reschedule(asyncio.get_running_loop().time() + IDLE_S)
+        except TimeoutError:
+            await self._wire.close("idle")
+            return "idle"
+        except BadFrame as error:
+            self._log.warning("an agent sent a malformed frame", node=self.node, why=str(error))
+            await self._wire.reject(
+                "bad-frame", f"a frame cannot be read: {error}", "upgrade the replicas before the agents"
+            )
+            return "bad-frame"
+        return "closed"
+
+    def _received(self, body: SessionMessage) -> str | None:
+        """Handle one message. Returns a reason if it ends the session."""
+        match body:
+            case Heartbeat():
+                self._heartbeat = body.number
+                self.usage, self.node_usage = body.usage, body.node_usage
+                self._heartbeat_received.set()
+            case Status():
+                if not self._statuses.full():  # otherwise the agent resends it
+                    self._statuses.put_nowait(body)
+            case LogsReply():
+                future = self._log_requests.get(body.id)
+                if future is not None and not future.done():
+                    future.set_result(body)
+            case Goodbye():
+                return f"agent left: {body.why}"
+            case _:
+                return f"unexpected {message_type(body)}"
+        return None
+
+    # --- desired set --------------------------------------------------------------------------
+
+    async def _push(self) -> None:
+        """Send changes of the desired state, each after a read barrier."""
+        while True:
+            await self._dirty.wait()
+            if not (self._is_current() and self._desired.has_changes()):
+                continue  # any entry applied later marks the session dirty again
+            try:
+                await self._proposer.barrier(timeout_s=BARRIER_S)
+            except SkerryError:
+                self._dirty.set()
+                await asyncio.sleep(RETRY_S)
+                continue
+            desired = self._desired.next() if self._is_current() else None
+            if desired is None:
+                continue
+            try:
+                for frame in split_frames(desired):
+                    await self._wire.send(frame)
+            except SessionLost:
+                return
+
+    def _is_current(self) -> bool:
+        """Return whether this agent is still the node's registered incarnation and the node is not lost."""
+        known = self._state.registration(self.node)
+        return known is not None and known.incarnation == self.hello.incarnation and not known.lost_index
+
+    async def _confirm(self) -> None:
+        """Forward the latest heartbeat to the leader as a lease renewal, and confirm it to the agent."""
+        sent: tuple[str, ...] = ()
+        while True:
+            await self._heartbeat_received.wait()
+            number = self._heartbeat
+            try:
+                async with asyncio.timeout(BARRIER_S):
+                    index, grant = await self._renewals.renew(Renewal(self.node, self.hello.incarnation, number))
+            except (SkerryError, TimeoutError):
+                continue
+            if grant.code in REREGISTER_CODES:
+                await self._wire.reject(grant.code, "the node has to register again", "open a new session")
+                return
+            if grant.code != GRANTED:
+                continue
+            added = self._added()
+            changed, sent = added if added != sent else (), added
+            try:
+                await self._wire.send(HeartbeatConfirmed(number, index, grant.lease_ms, grant.registration, changed))
+            except SessionLost:
+                return
+
+    # --- reports --------------------------------------------------------------------------------
+
+    async def _commit(self) -> None:
+        """Commit status reports in order and acknowledge each with its applied index."""
+        while True:
+            status = await self._statuses.get()
+            try:
+                await self._wait_applied(status.known_index, timeout_s=PROPOSE_S)
+                await self._reports.wait()
+                index = await self._commit_reports(status.reports)
+                index = max(index, await self._stop_unknown(status.unknown))
+                if not index:
+                    index = await self._proposer.barrier(timeout_s=BARRIER_S)
+            except StaleIncarnation as error:
+                await self._wire.reject("stale-incarnation", str(error), "open a new session")
+                return
+            except SkerryError as error:
+                self._log.warning("a status could not be committed", node=self.node, code=error.code, why=error.message)
+                continue
+            try:
+                await self._wire.send(StatusCommitted(status.number, index))
+            except SessionLost:
+                return
+
+    async def _commit_reports(self, reports: Sequence[AllocationStatus]) -> int:
+        index = 0
+        for first in range(0, len(reports), REPORTS_MAX):
+            batch = tuple(reports[first : first + REPORTS_MAX])
+            command = ReportStatus(self.node, self.hello.incarnation, batch, self._wall_ms())
+            applied = await self._proposer.propose(command, timeout_s=PROPOSE_S)
+            if applied.result.code in REREGISTER_CODES:
+                raise StaleIncarnation(applied.result.message)
+            index = applied.index
+            unknown = getattr(applied.result, "unknown", ())
+            if unknown:
+                await self._wait_applied(index, timeout_s=PROPOSE_S)
+                await self._stop_unknown(unknown)
+        return index
+
+    async def _stop_unknown(self, pairs: Sequence[tuple[str, int]]) -> int:
+        """Commit stop records for unknown workloads on the node, and resend the full desired state."""
+        if not pairs:
+            return 0
+        assignments, stops = self._state.desired_for(self.node)
+        known = {(item.allocation, item.epoch) for item in assignments}
+        known.update((item.allocation, item.epoch) for item in stops)
+        orphans = tuple(pair for pair in pairs if pair not in known)
+        self._desired.reset()  # resend even if nothing changed
+        self.mark_dirty()
+        if not orphans:
+            return 0
+        command = StopUnknown(self.node, orphans, self._wall_ms())
+        applied = await self._proposer.propose(command, timeout_s=PROPOSE_S)
+        self.mark_dirty()
+        return applied.index
+
+
+class StaleIncarnation(SkerryError):
+    """The node has registered with another sandboxer incarnation in the meantime."""
+
+    code = "stale-incarnation"
+    retryable = True

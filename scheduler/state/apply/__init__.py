@@ -1,0 +1,1 @@
+"""The handlers of committed commands, grouped by subject."""

@@ -1,0 +1,390 @@
+"""Apply RollOut and PromoteJob, and keep each job's revision history.
+
+A revision is a job's specification apart from its replicas, priority and disruption budget. A running attempt is
+described by the revision that it was placed with, so attempts are stopped when their revision leaves the history.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+import numpy as np
+from msgspec.structs import replace
+
+from scheduler.errors import JobError
+from scheduler.jobspec.diff import diff_jobs
+from scheduler.jobspec.schema import DEFAULT_MIN_READY_S
+from scheduler.model.commands import PromoteJob, RollOut, RolloutTarget
+from scheduler.model.rollout import NO_STEP, Fleet, Phase, Step, next_step
+from scheduler.model.types import AT_ONCE, NO_CRON, ResolvedJob, job_id
+from scheduler.state.pages import Int64s
+from scheduler.state.results import Change, JobResult, Result
+from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import IS_STOPPABLE, NONE, RUNNING_CODE, UNKNOWN_CODE
+from scheduler.state.tables.jobs import JobRecord, JobStatus, Revision
+
+REVISIONS_KEPT: Final = 10
+
+
+def roll_out(store: StateStore, index: int, command: RollOut) -> Result:
+    """Advance the rollout of each named job as far as the command's time allows."""
+    changes: list[Change] = []
+    for named in command.jobs:
+        job = store.jobs.get(named.job)
+        if job is not None and job.version == named.version and not job.stopped:
+            changes += advance(store, job, index, command.time_ms)
+    return Result(index=index, changes=tuple(changes))
+
+
+def promote(store: StateStore, index: int, command: PromoteJob) -> JobResult:
+    """Let a rollout continue past its canaries."""
+    name = job_id(command.namespace, command.name)
+    job = store.jobs.get(name)
+    if job is None:
+        return JobResult(
+            index=index, job=name, code="no-such-job", message=f"there is no job {name}", hint="see `skerry job ls`"
+        )
+    if job.version != command.version:
+        return JobResult(
+            index=index, job=name, version=job.version, code="version-conflict",
+            message=f"{name} is at version {job.version}, not {command.version}",
+            hint="read the job again, and retry with its version",
+        )  # fmt: skip
+    if not job.status.rolling_out or job.status.promoted:
+        return JobResult(index=index, job=name, version=job.version, outcome="unchanged")
+    job.status = replace(job.status, promoted=True)
+    store.jobs.save(job)
+    event: Change = ("roll", {"index": index, "job": job.id, "version": job.version, "phase": "promoted"})
+    changes = (event, *advance(store, job, index, command.time_ms))
+    return JobResult(index=index, job=name, version=job.version, outcome="promoted", changes=changes)
+
+
+def rollout_limits(job: JobRecord) -> dict[str, int]:
+    """Return the limits of the job's rollout, for the trace."""
+    update = job.spec.update
+    return {
+        "replicas": job.replicas,
+        "unavailable_max": update.unavailable_max,
+        "ready_ms": update.ready_ms,
+        "canary": update.canary,
+    }
+
+
+def rollout_status(store: StateStore, job: JobRecord, now_ms: int) -> dict[str, Any]:
+    """Describe the progress of the job's rollout. A drain does not count as a rollout."""
+    step = step_of(store, job, now_ms)
+    rolling_out = job.status.rolling_out and min(step.updated, step.ready) < job.replicas
+    phase = step.phase if rolling_out else Phase.DONE
+    revision = _all_revisions(store, job)[-1].version
+    return {"phase": phase.value, "revision": revision, "updated": step.updated, "ready": step.ready}
+
+
+def history(store: StateStore, job: JobRecord) -> list[dict[str, Any]]:
+    """Describe the retained revisions, newest first."""
+    revisions = _all_revisions(store, job)
+    return [
+        _describe_revision(*pair) for pair in zip(reversed(revisions), [*reversed(revisions[:-1]), None], strict=True)
+    ]
+
+
+def _all_revisions(store: StateStore, job: JobRecord) -> tuple[Revision, ...]:
+    """Return the retained revisions, oldest first, followed by the current one."""
+    before, status = store.jobs.revisions.get(job.number) or (), job.status
+    first = max(job.revision_start, before[-1].last_version + 1 if before else 0)
+    return *before, Revision(first, job.version, job.spec, status.time_ms, status.rolled_back_from, status.stable)
+
+
+def archive_revision(store: StateStore, job: JobRecord, index: int) -> None:
+    """Add the current revision to the history, and stop the attempts of revisions that drop out of it.
+
+    The newest stable revision never drops out.
+    """
+    kept = list(_all_revisions(store, job))
+    if len(kept) > REVISIONS_KEPT:
+        pinned = kept[0].stable and not any(revision.stable for revision in kept[1:])
+        dropped = kept.pop(1 if pinned else 0)
+        store.order_stop_rows(_rows_of(store, job, dropped), index)
+    store.jobs.revisions[job.number] = tuple(kept)
+
+
+def _rows_of(store: StateStore, job: JobRecord, revision: Revision) -> Int64s:
+    """Return the newest attempts of a job that belong to a revision."""
+    rows = job.newest[job.newest != NONE]
+    versions = store.attempts.version.gather(rows)
+    selected: Int64s = rows[(revision.version <= versions) & (versions <= revision.last_version)]
+    return selected
+
+
+def mark_stable(store: StateStore, job: JobRecord, index: int, time_ms: int) -> list[Change]:
+    """Mark a service's current revision as stable if all its allocations are ready. The caller saves the job.
+
+    Called when a rollout ends, and before a job is changed or stopped: a first revision has no rollout.
+    """
+    if job.status.stable or job.stopped or job.spec.workload.kind != "service" or not 0 < job.replicas <= job.live:
+        return []
+    fleet, update = _fleet(store, job), job.spec.update
+    ready_ms = update.ready_ms if update.unavailable_max else DEFAULT_MIN_READY_S * 1000
+    if fleet.old.any() or not fleet.since_ms.all() or int(fleet.since_ms.max()) + ready_ms > time_ms:
+        return []
+    job.status = replace(job.status, stable=True)
+    return [("roll", {"index": index, "job": job.id, "version": job.version, "phase": "stable"})]
+
+
+def _describe_revision(revision: Revision, before: Revision | None) -> dict[str, Any]:
+    return {
+        "version": revision.version,
+        "time_ms": revision.time_ms,
+        "stable": revision.stable,
+        "rolled_back_from": revision.rolled_back_from or None,
+        "changes": [] if before is None else diff_jobs(before.spec, revision.spec),
+    }
+
+
+def step_of(store: StateStore, job: JobRecord, now_ms: int) -> Step:
+    """Return the next step of the job's rollout, or of drains that affect it, at `now_ms`."""
+    if job.stopped or not job.replicas:
+        return NO_STEP
+    began_ms = max(1, job.status.time_ms) if job.status.rolling_out else 0
+    with store.jobs.guard(job, "reconciling its deployment"):
+        return next_step(
+            job.spec.update, _fleet(store, job), began_ms=began_ms, promoted=job.status.promoted, now_ms=now_ms,
+            needed=job.spec.available_min,
+        )  # fmt: skip
+
+
+def rollout_due(
+    store: StateStore, now_ms: int, numbers: Iterable[int] | None = None
+) -> tuple[RollOut | None, int | None]:
+    """Return the RollOut command to propose at `now_ms` (Unix milliseconds), if any, and when to check again.
+
+    `numbers` selects the jobs, some of which may be gone. None means all `candidates`.
+    """
+    found: list[RolloutTarget] = []
+    times = []
+    for number in candidates(store) if numbers is None else numbers:
+        job = store.jobs.by_number.get(number)
+        if job is None or job.quarantine:
+            continue
+        step = step_of(store, job, now_ms)
+        if step.stop and (started_ms := int(_fleet(store, job).since_ms.max(initial=0))) > now_ms:
+            now_ms = started_ms  # this clock is behind the one that recorded the start
+            step = step_of(store, job, now_ms)
+        ends = step.phase is Phase.DONE and job.status.rolling_out
+        if step.stop or ends or (step.phase is Phase.STALLED and _may_roll_back(store, job)):
+            found.append(RolloutTarget(job.id, job.version))
+        if step.due_ms is not None:
+            times.append(step.due_ms)
+    command = RollOut(tuple(found), now_ms) if found else None
+    return command, min(times, default=None)
+
+
+def candidates(store: StateStore) -> list[int]:
+    """Return the jobs that have a rollout in progress or an allocation on a draining node."""
+    found = dict.fromkeys(store.jobs.rolling)
+    for slot in store.nodes.draining:
+        found.update(dict.fromkeys(store.attempts.job[row] for row in sorted(store.nodes.rows[slot])))
+    return list(found)
+
+
+def advance(store: StateStore, job: JobRecord, index: int, time_ms: int) -> list[Change]:
+    """Carry out the job's next rollout step, and return its trace events."""
+    if job.quarantine:
+        return []
+    try:
+        step = step_of(store, job, time_ms)
+    except JobError:  # nothing has changed yet; the leader's controller hits the same error and quarantines the job
+        return []
+    if step.phase is Phase.STALLED and _may_roll_back(store, job):
+        return _roll_back(store, job, index, time_ms)
+    stable_events: list[Change] = []
+    if step.stop:
+        store.attempts.note_cause(map(job.newest_row, step.moved), "its node was drained")
+        replace_allocations(store, job, step.stop, index)
+    elif step.phase is Phase.DONE and job.status.rolling_out:
+        job.status = replace(job.status, rolling_out=False)
+        stable_events = mark_stable(store, job, index, time_ms)
+        store.jobs.save(job)
+    else:
+        return []
+    return [_event(job, index, step.phase, step), *stable_events]
+
+
+def replace_allocations(store: StateStore, job: JobRecord, ordinals: tuple[int, ...], index: int) -> None:
+    """Stop the attempts of these allocations so that they are replaced."""
+    store.order_stop_rows(job.newest[list(ordinals)], index)
+    for ordinal in ordinals:
+        store.update_pending(job, ordinal)  # an unknown attempt on a lost node may be replaced at once
+
+
+def reconcile(
+    store: StateStore, job: JobRecord, index: int, time_ms: int, *, before: ResolvedJob | None, in_place: bool
+) -> list[Change]:
+    """Reconcile a job with its new version: stop surplus allocations, replace outdated ones and queue missing ones.
+
+    Args:
+        store: The state.
+        job: The job, with its new specification.
+        index: The command's log index.
+        time_ms: The command's time in Unix milliseconds.
+        before: The previous specification, or None for a new job.
+        in_place: Whether the running attempts already match the new specification.
+    """
+    changes: list[Change] = []
+    old_replicas = 0 if before is None else before.replicas
+    was_service = before is not None and before.workload.kind == "service"
+    is_periodic = job.spec.cron != NO_CRON or (before is not None and before.cron != NO_CRON)
+    store.order_stops(job, job.replicas, index)
+    if before is not None and before.priority != job.spec.priority:
+        store.update_priority(job)
+    if not in_place:
+        if job.status.rolling_out:
+            changes = advance(store, job, index, time_ms)
+        elif job.spec.cron == NO_CRON or was_service:  # otherwise the next periodic run uses the new specification
+            store.order_stops(job, 0, index)
+    for ordinal in store.idle_ordinals(job, job.replicas, len(job.newest)):
+        store.forget(job, ordinal)
+        job.pending.discard(ordinal)
+    if old_replicas == 0 and job.live == 0 and not job.awaits_first_run:
+        job.pending.clear()
+        job.pending.add_range(0, job.replicas)
+    else:
+        for ordinal in store.idle_ordinals(job, old_replicas if in_place and not is_periodic else 0, job.replicas):
+            store.update_pending(job, ordinal)
+    store.jobs.update_queue(job)
+    return changes
+
+
+def runtime_spec(spec: ResolvedJob) -> ResolvedJob:
+    """Return the specification without the fields that can change without restarting attempts."""
+    return replace(
+        spec,
+        replicas=0,
+        priority=0,
+        update=AT_ONCE,
+        preemption="PreemptLowerPriority",
+        cron=NO_CRON,
+        profile="",
+        available_min=0,
+    )
+
+
+def revise(
+    store: StateStore, job: JobRecord, spec: ResolvedJob, index: int, time_ms: int, *, rolled_back_from: int = 0
+) -> None:
+    """Make `spec` the job's next version and current revision. The caller saves and reconciles the job.
+
+    The previous revision is archived, unless the job only restarts with the same specification.
+    """
+    rolling_out = job.version > 0 and not job.stopped and bool(spec.update.unavailable_max)
+    changed = job.version > 0 and (runtime_spec(job.spec) != runtime_spec(spec) or job.spec.cron != spec.cron)
+    if changed:
+        archive_revision(store, job, index)
+    job.version += 1
+    store.nominations.drop_all(job.number)
+    job.put(spec)
+    job.revision_start = job.version
+    before = job.status
+    job.status = JobStatus(
+        time_ms,
+        rolled_back_from,
+        rolling_out,
+        promoted=rolled_back_from > 0,  # nobody is there to promote the canaries of an automatic rollback
+        run_ms=before.run_ms,
+        cursor_ms=0 if spec.cron == NO_CRON else max(before.cursor_ms, time_ms),
+        recent_runs_ms=before.recent_runs_ms,
+        stable=before.stable and not changed,
+    )
+    job.stopped = False
+    _adopt(store, job)
+
+
+def _adopt(store: StateStore, job: JobRecord) -> None:
+    """Assign attempts of an identical earlier revision to the current one, so that a rollback does not restart them."""
+    revisions = store.jobs.revisions.get(job.number)
+    if not revisions:
+        return
+    rows = job.newest[job.newest != NONE]
+    rows = rows[IS_STOPPABLE[store.attempts.states(rows)]] if len(rows) else rows
+    versions = store.attempts.version.gather(rows)
+    for revision in revisions:
+        if runtime_spec(revision.spec) == runtime_spec(job.spec):
+            same = (revision.version <= versions) & (versions <= revision.last_version)
+            store.attempts.version.scatter(rows[same], job.version)
+
+
+def _fleet(store: StateStore, job: JobRecord) -> Fleet:
+    rows = job.newest[: job.replicas]
+    (tried,) = (rows != NONE).nonzero()
+    rows = rows[tried]
+    attempts = store.attempts
+    codes = attempts.states(rows)
+    wanted, unknown = IS_STOPPABLE[codes], codes == UNKNOWN_CODE
+    if np.count_nonzero(unknown):  # an unreported attempt probably runs, so do not replace it as if it were down
+        wanted |= unknown & (attempts.stop_index.gather(rows) == 0) & ~attempts.unreported(rows)
+    old, leaving = np.zeros(job.replicas, dtype=bool), np.zeros(job.replicas, dtype=bool)
+    since_ms = np.zeros(job.replicas, dtype=np.int64)
+    old[tried] = wanted & (attempts.version.gather(rows) < job.revision_start)
+    since_ms[tried] = np.where(codes == RUNNING_CODE, np.maximum(attempts.started_ms.gather(rows), 1), 0)
+    if store.nodes.draining and job.spec.workload.kind == "service":
+        drained = np.zeros(len(store.nodes), dtype=bool)
+        drained[list(store.nodes.draining)] = True
+        leaving[tried] = wanted & drained[attempts.node.gather(rows)]
+    return Fleet(old, leaving, since_ms)
+
+
+def _may_roll_back(store: StateStore, job: JobRecord) -> bool:
+    """Return whether to roll back automatically. An automatic rollback is never rolled back in turn."""
+    return job.spec.update.auto_rollback and not job.status.rolled_back_from and rollback_target(store, job) is not None
+
+
+def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
+    """Return the newest stable revision that differs from the current one.
+
+    If no revision ever became stable, return the newest that still runs: it has outlasted the stalled rollout.
+    """
+    revisions = store.jobs.revisions.get(job.number) or ()
+    usable = [each for each in revisions if each.stable] or [
+        each
+        for each in revisions
+        if each.spec.workload.kind == "service" and RUNNING_CODE in store.attempts.states(_rows_of(store, job, each))
+    ]
+    return next((each for each in reversed(usable) if runtime_spec(each.spec) != runtime_spec(job.spec)), None)
+
+
+def earlier_spec(store: StateStore, job: JobRecord, version: int | None) -> ResolvedJob | None:
+    """Return an earlier revision (by default the last) with the job's current replicas, priority and budget."""
+    for revision in reversed(store.jobs.revisions.get(job.number) or ()):
+        if version is None or revision.version <= version <= revision.last_version:
+            now = job.spec
+            return replace(revision.spec, replicas=job.replicas, priority=now.priority, available_min=now.available_min)
+    return None
+
+
+def rollback_spec(store: StateStore, job: JobRecord, version: int | None) -> ResolvedJob | None:
+    """Like `earlier_spec`, but keep the current update strategy, which was computed for the current replicas."""
+    spec, now = earlier_spec(store, job, version), job.spec
+    return spec if spec is None or spec.workload.kind != now.workload.kind else replace(spec, update=now.update)
+
+
+def _roll_back(store: StateStore, job: JobRecord, index: int, time_ms: int) -> list[Change]:
+    """Submit the `rollback_target` as the job's next version."""
+    failed, stalled, before = job.version, job.spec, rollback_target(store, job)
+    assert before is not None, "the caller checked for a target"
+    spec = rollback_spec(store, job, before.version)
+    assert spec is not None, "a revision that is kept can be found"
+    revise(store, job, spec, index, time_ms, rolled_back_from=failed)
+    store.jobs.save(job)
+    event = _event(job, index, Phase.STALLED, NO_STEP, back_to=before.version)
+    return [event, *reconcile(store, job, index, time_ms, before=stalled, in_place=False)]
+
+
+def _event(job: JobRecord, index: int, phase: Phase, step: Step, back_to: int = 0) -> Change:
+    fields: dict[str, Any] = {"index": index, "job": job.id, "version": job.version, "phase": phase.value}
+    if step.stop:
+        fields["replaced"] = list(step.stop)
+    if step.moved:
+        fields["moved"] = list(step.moved)
+    if back_to:
+        fields["back_to"] = back_to
+    return "roll", fields

@@ -1,0 +1,305 @@
+"""Apply job commands: submit, stop, quarantine and start periodic runs.
+
+Changes to `replicas`, `priority`, the disruption budget or the update strategy take effect in place. A new schedule
+creates a revision but stops nothing. Most other changes create a revision whose rollout replaces the live attempts
+(`scheduler.state.apply.deployment`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from hashlib import blake2b
+from itertools import chain
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import astuple, replace
+
+from scheduler.engine.usage import allocation_usage
+from scheduler.model.commands import QuarantineJob, Run, StartRuns, StopJob, SubmitJob
+from scheduler.model.lifecycle import BACKOFF_MAX_MS
+from scheduler.model.resources import requests_of
+from scheduler.model.types import AT_ONCE, DEFAULT_POOL, NO_CRON, NO_RULES, ResolvedJob, job_id
+from scheduler.state.apply import deployment
+from scheduler.state.evaluations import due_ms
+from scheduler.state.results import Change, JobResult, Result
+from scheduler.state.store import StateStore
+from scheduler.state.tables.jobs import ALLOCATIONS_MAX, JOBS_MAX, AcceptedRequest, JobRecord
+from scheduler.state.tables.namespaces import format_amount
+
+
+def submit(store: StateStore, index: int, command: SubmitJob) -> JobResult:
+    """Create or replace a job; idempotent by (namespace, job, request id)."""
+    workload = command.job.workload
+    name = job_id(workload.namespace, workload.job)
+    digest = _digest("submit", [_body(command.job), command.expected_version])
+    job = store.jobs.get(name)
+    repeated = _repeated(job, name, command.request_id, digest, index)
+    if repeated is not None:
+        return repeated
+    rejected = _version_conflict(job, name, command.expected_version, index) or _too_many(
+        store, job, command.job, index
+    )
+    if rejected is not None:
+        return rejected
+    if job is not None and not job.stopped and not job.quarantine and job.spec == command.job:
+        return _accept(store, job, index, command, digest, "unchanged")
+    rejected = _over_quota(store, job, command.job, index)
+    if rejected is not None:
+        return rejected
+    outcome = "created" if job is None else "replaced"
+    created, job = job is None, job or store.jobs.create(command.job)
+    if job.quarantine:
+        store.jobs.set_quarantine(job, "")
+        for ordinal in store.idle_ordinals(job, 0, job.replicas):
+            store.update_pending(job, ordinal)
+    rollout_events = [] if created else deployment.mark_stable(store, job, index, command.time_ms)
+    rollout_events += _put_version(store, job, command, index, created=created)
+    return _accept(store, job, index, command, digest, outcome, rollout_events)
+
+
+def stop(store: StateStore, index: int, command: StopJob) -> JobResult:
+    """Stop a job and order all its live attempts to stop."""
+    name = job_id(command.namespace, command.name)
+    digest = _digest("stop", [name])
+    job = store.jobs.get(name)
+    repeated = _repeated(job, name, command.request_id, digest, index)
+    if repeated is not None:
+        return repeated
+    if job is None:
+        return JobResult(
+            index=index, job=name, code="no-such-job", message=f"there is no job {name}", hint="see `skerry job ls`"
+        )
+    outcome = "unchanged" if job.stopped else "stopped"
+    stable_events = deployment.mark_stable(store, job, index, command.time_ms)
+    if not job.stopped:
+        job.stopped = True
+        if job.quarantine:
+            store.jobs.set_quarantine(job, "")
+        store.nominations.drop_all(job.number)
+        job.status = replace(job.status, rolling_out=False)  # otherwise the leader would propose rollout steps forever
+        job.pending.clear()
+        store.jobs.update_queue(job)
+        store.order_stops(job, 0, index)
+    return _accept(store, job, index, command, digest, outcome, stable_events)
+
+
+def quarantine(store: StateStore, index: int, command: QuarantineJob) -> JobResult:
+    """Take a job out of every queue until it is resubmitted or stopped. Its allocations keep running."""
+    job = store.jobs.get(command.job)
+    if job is None or job.version != command.version or not can_quarantine(store, job):
+        return JobResult(index=index, job=command.job, outcome="unchanged")
+    store.jobs.set_quarantine(job, command.reason)
+    store.nominations.drop_all(job.number)
+    store.reservations.end(job)
+    job.pending.clear()
+    store.jobs.update_queue(job)
+    change: Change = ("quarantine", {"index": index, "job": job.id, "version": job.version, "why": command.reason})
+    return JobResult(index=index, job=job.id, version=job.version, outcome="quarantined", changes=(change,))
+
+
+def can_quarantine(store: StateStore, job: JobRecord) -> bool:
+    """Return whether the job is still being scheduled."""
+    return not (job.stopped or job.quarantine or job.number in store.jobs.finished)
+
+
+def _put_version(store: StateStore, job: JobRecord, command: SubmitJob, index: int, *, created: bool) -> list[Change]:
+    """Make the specification the job's next version, and return the trace events of its first rollout step."""
+    spec, before = command.job, None if created else job.spec
+    in_place = not created and not job.stopped and deployment.runtime_spec(job.spec) == deployment.runtime_spec(spec)
+    in_place = in_place and not job.gang_failed  # any change restarts a failed gang as a whole
+    run_is_pending = before is not None and before.cron != NO_CRON and len(job.pending) == job.replicas > 0
+    job.submitted_index, job.submitted_ms = index, command.time_ms
+    store.jobs.replicas_total += spec.replicas - (0 if before is None else before.replicas)
+    if in_place:
+        if job.spec.cron != spec.cron:
+            deployment.archive_revision(store, job, index)
+            cursor_ms = max(job.status.cursor_ms, command.time_ms)  # earlier times of a new schedule were not missed
+            job.status = replace(job.status, time_ms=command.time_ms, cursor_ms=cursor_ms)
+        job.version += 1
+        job.put(spec)
+    else:
+        deployment.revise(store, job, spec, index, command.time_ms)
+    # the pending run may need this very change, so restart it with the new specification
+    if run_is_pending and spec.cron != NO_CRON:
+        job.status = replace(job.status, run_index=index)
+    return deployment.reconcile(store, job, index, command.time_ms, before=before, in_place=in_place)
+
+
+def _accept(
+    store: StateStore, job: JobRecord, index: int, command: SubmitJob | StopJob, digest: bytes, outcome: str,
+    rollout_events: Sequence[Change] = (),
+) -> JobResult:  # fmt: skip
+    job.remember(command.request_id, AcceptedRequest(digest, index, job.version, outcome))
+    store.jobs.save(job)
+    store.note_finished(job, command.time_ms)
+    change: Change = ("job", {
+        "do": "submit" if isinstance(command, SubmitJob) else "stop", "index": index, "job": job.id,
+        "version": job.version, "request_id": command.request_id, "outcome": outcome,
+        **({"needed": job.spec.available_min} if job.spec.available_min and not job.stopped else {}),
+        **({"together": job.replicas} if job.spec.gang and not job.stopped else {}),
+        **({"stays_s": job.spec.shortest_toleration_s} if job.spec.shortest_toleration_s else {}),
+        **({"grace_s": job.spec.workload.grace_s} if job.spec.workload.grace_s else {}),
+        **({"overlap": job.spec.cron.overlap} if job.spec.cron != NO_CRON else {}),
+        **({"rolls": deployment.rollout_limits(job)} if job.status.rolling_out else {}),
+    })  # fmt: skip
+    return JobResult(index=index, job=job.id, version=job.version, outcome=outcome, changes=(change, *rollout_events))
+
+
+def _repeated(job: JobRecord | None, name: str, request_id: str, digest: bytes, index: int) -> JobResult | None:
+    first = None if job is None else job.requests.get(request_id)
+    if first is None:
+        return None
+    if first.digest != digest:
+        return JobResult(
+            index=index,
+            job=name,
+            code="request-id-reused",
+            message=f"request id {request_id} was used for another request on {name}, at index {first.index}",
+            hint="use a new request id for a new request; repeat an old one with the same body only",
+        )
+    return JobResult(index=first.index, job=name, version=first.version, outcome=first.outcome, repeated=True)
+
+
+def _version_conflict(job: JobRecord | None, name: str, expected: int, index: int) -> JobResult | None:
+    version = 0 if job is None else job.version
+    if expected < 0 or expected == version:
+        return None
+    return JobResult(
+        index=index,
+        job=name,
+        version=version,
+        code="version-conflict",
+        message=f"{name} is at version {version}, not {expected}",
+        hint="read the job again and repeat with its version, or leave expected_version out",
+    )
+
+
+def _too_many(store: StateStore, job: JobRecord | None, spec: ResolvedJob, index: int) -> JobResult | None:
+    total = store.jobs.replicas_total - (0 if job is None else job.replicas) + spec.replicas
+    if total <= ALLOCATIONS_MAX and (job is not None or len(store.jobs) < JOBS_MAX):
+        return None
+    return JobResult(
+        index=index,
+        job=job_id(spec.workload.namespace, spec.workload.job),
+        code="too-many-allocations",
+        message=f"that would be {total} allocations in {len(store.jobs)} jobs",
+        hint=f"at most {ALLOCATIONS_MAX} allocations and {JOBS_MAX} jobs are kept; stop jobs that are not needed",
+    )
+
+
+def _over_quota(store: StateStore, job: JobRecord | None, spec: ResolvedJob, index: int) -> JobResult | None:
+    """Reject a job that exceeds its quota on its own: a whole service or gang, or one allocation of a batch job.
+
+    A job that requests no more than before may stay above a quota that was lowered.
+    """
+    namespace = spec.workload.namespace
+    if namespace not in store.namespaces.named:
+        return None
+    name = job_id(namespace, spec.workload.job)
+    together = spec.replicas if spec.gang or spec.workload.kind == "service" else min(spec.replicas, 1)
+    each = allocation_usage(requests_of(spec), spec.gpu_thousandths)
+    for shortfall in store.namespaces.shortfalls(namespace, each, together, empty=True):
+        if job is None or shortfall.need > job.usage.get(shortfall.resource, 0) * job.replicas:
+            need, limit = (
+                format_amount(shortfall.resource, shortfall.need),
+                format_amount(shortfall.resource, shortfall.quota),
+            )
+            return JobResult(
+                index=index, job=name, code="over-quota",
+                message=f"{name} needs {need} {shortfall.resource} at once, the quota of namespace {namespace} is {limit}",
+                hint=f"ask for less, or raise it: skerry namespace set {namespace} {shortfall.resource}={need}",
+            )  # fmt: skip
+    return None
+
+
+_JOB_TRAILING_DEFAULTS: Final[tuple[object, ...]] = (
+    *(0, "", DEFAULT_POOL, {}, 0, NO_CRON, False, "PreemptLowerPriority", 0, AT_ONCE, NO_RULES),
+)
+"""The defaults of the trailing fields of `ResolvedJob`, last field first."""
+_WORKLOAD_TRAILING_DEFAULTS: Final[tuple[object, ...]] = (0, ())
+
+
+def _body(job: ResolvedJob) -> list[object]:
+    """Return the fields to hash. Trailing defaults are omitted, so adding a field does not change old digests."""
+    _, *fields = _without_trailing_defaults(job, _JOB_TRAILING_DEFAULTS)
+    return [_without_trailing_defaults(job.workload, _WORKLOAD_TRAILING_DEFAULTS), *fields]
+
+
+def _without_trailing_defaults(struct: Struct, defaults: tuple[object, ...]) -> list[object]:
+    fields = list(astuple(struct))
+    for default in defaults:
+        if fields[-1] != default:
+            break
+        fields.pop()
+    return fields
+
+
+def _digest(kind: str, body: list[object]) -> bytes:
+    encoded = msgspec.msgpack.encode([kind, body], order="deterministic")
+    return blake2b(encoded, digest_size=16).digest()
+
+
+CLOCK_SKEW_MS: Final = 60_000
+"""A schedule waits for a clock that is up to this far behind it. Beyond that, the schedule is rewound."""
+RECENT_RUNS_KEPT: Final = 4
+
+
+def must_rewind(cursor_ms: int, now_ms: int) -> bool:
+    """Return whether a schedule is further ahead of the clock than skew between replicas explains."""
+    return cursor_ms > now_ms + CLOCK_SKEW_MS
+
+
+def start_runs(store: StateStore, index: int, command: StartRuns) -> Result:
+    """Apply StartRuns: start the periodic runs that are still due. A repeated command changes nothing.
+
+    A run executes all allocations of the job like a batch job. Attempts of earlier runs no longer count.
+    """
+    changes: list[Change] = []
+    for run in command.runs:
+        job = store.jobs.get(run.job)
+        if job is None or not _is_due(job, run):
+            continue
+        job.status = replace(job.status, cursor_ms=run.due_ms)
+        if run.rewind or run.due_ms in job.status.recent_runs_ms:
+            store.jobs.save(job)
+            changes.append(_run_event(job, run, index, "schedule-rewound" if run.rewind else "run-left-out"))
+        else:
+            changes.append(_start_run(store, job, run, index, command.time_ms))
+    return Result(index=index, changes=tuple(changes))
+
+
+def _is_due(job: JobRecord, run: Run) -> bool:
+    is_scheduled = job.spec.cron != NO_CRON and not job.stopped and not job.quarantine
+    cursor_ms = job.status.cursor_ms
+    moves = must_rewind(cursor_ms, run.due_ms) if run.rewind else run.due_ms > cursor_ms
+    return is_scheduled and job.version == run.version and moves
+
+
+def _has_pending(store: StateStore, job: JobRecord, now_ms: int) -> bool:
+    """Return whether allocations are pending, ignoring retries that a wrong clock put off into the far future."""
+    ordinals = chain(job.pending.ready(), job.pending.in_backoff())
+    limit_ms = now_ms + BACKOFF_MAX_MS + CLOCK_SKEW_MS
+    return any((due_ms(job, store.attempts, ordinal) or 0) <= limit_ms for ordinal in ordinals)
+
+
+def _start_run(store: StateStore, job: JobRecord, run: Run, index: int, now_ms: int) -> Change:
+    is_running = job.live > len(store.attempts.abandoned(job.newest)) or _has_pending(store, job, now_ms)
+    skips = is_running and job.spec.cron.overlap == "Forbid"
+    job.status = replace(
+        job.status,
+        run_ms=run.due_ms,
+        recent_runs_ms=(*job.status.recent_runs_ms, run.due_ms)[-RECENT_RUNS_KEPT:],
+        run_index=job.status.run_index if skips else index,
+    )
+    store.jobs.save(job)
+    if not skips:
+        store.order_stops(job, 0, index)
+        for ordinal in range(job.replicas):
+            store.update_pending(job, ordinal)
+    return _run_event(job, run, index, "run-left-out" if skips else "run")
+
+
+def _run_event(job: JobRecord, run: Run, index: int, phase: str) -> Change:
+    return "roll", {"index": index, "job": job.id, "version": job.version, "phase": phase, "due_ms": run.due_ms}

@@ -1,0 +1,325 @@
+"""Apply node commands: register, cordon, drain, declare lost, settle and remove.
+
+When a known node registers again:
+
+- Same boot id, incarnation and attributes: nothing changes, and plans stay valid.
+- Same boot id, new incarnation: the sandboxer was replaced. Attempts stay until the agent reports each of them.
+- New boot id: all attempts are lost and their capacity is freed.
+
+A lost node keeps its slot and its allocated capacity, and its attempts become unknown. Their `on_disconnect` policy
+decides whether they are replaced. Replacement stops once the node registers again, because it may restart them. The
+leader decides when a lease has expired; nothing here reads a clock.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from scheduler.engine.capacity import NAMES_MAX
+from scheduler.model.commands import Loss, NodeSettled, NodesLost, RegisterNode, RemoveNode, SetNodeState
+from scheduler.model.lifecycle import AttemptEvent, next_state
+from scheduler.model.resources import capacity_fields
+from scheduler.model.types import AllocationState, Exit, NodeState
+from scheduler.state.apply.labels_taints import evict, labels_taints_event, no_such_node, with_taint_times
+from scheduler.state.results import Change, LossResult, NodeResult
+from scheduler.state.store import LOST_EXIT, StateStore
+from scheduler.state.tables.allocations import NONE
+from scheduler.state.tables.nodes import NODES_MAX, Registration
+
+
+def mark_lost(store: StateStore, index: int, command: NodesLost) -> LossResult:
+    """Apply NodesLost. A node that has registered again in the meantime is rejected individually."""
+    lost: list[str] = []
+    refused: list[tuple[str, str]] = []
+    changes: list[Change] = []
+    for loss in command.losses:
+        entry = store.nodes.entry(loss.node)
+        code = _check_loss(entry, loss)
+        if code or entry is None:
+            refused.append((loss.node, code))
+            continue
+        lost.append(loss.node)
+        changes.append(_mark_node_lost(store, entry, index, command.declared_by, loss.silent_ms))
+    return LossResult(index=index, lost=tuple(lost), refused=tuple(refused), changes=tuple(changes))
+
+
+def settle(store: StateStore, index: int, command: NodeSettled) -> NodeResult:
+    """Apply NodeSettled: the previous incarnation's lease has expired, so the node may get work."""
+    entry = store.nodes.entry(command.node)
+    if entry is None or entry.registered_index != command.registered_index or entry.settled:
+        code = "no-such-node" if entry is None else "node-changed"
+        return NodeResult(index=index, node=command.node, code=code, message=f"{command.node} is not waiting for it")
+    entry = replace(entry, settled=True, generation=entry.generation + 1)
+    slot = store.nodes.slot_of[command.node]
+    store.nodes.put(slot, entry)
+    store.nodes.touch(slot, index)
+    return NodeResult(index=index, node=command.node, generation=entry.generation, outcome="settled")
+
+
+def reject_if_in_use(store: StateStore, index: int, old: Registration, command: RegisterNode) -> NodeResult | None:
+    """Reject a registration whose node id may still be in use, until the old node is declared lost.
+
+    A different data directory may be a different machine. So may a different boot id, which matters if the node has
+    fenced workloads: they could run until the old lease expires.
+    """
+    if old.lost_index:
+        return None
+    other = bool(old.installation) and command.installation != old.installation
+    rebooted = command.boot_id != old.boot_id
+    if not other and not (rebooted and stop_grace_s(store, store.nodes.slot_of[old.node]) is not None):
+        return None
+    what = "from another directory" if other else "before its last boot"
+    return NodeResult(
+        index=index,
+        node=old.node,
+        generation=old.generation,
+        code="node-in-use",
+        message=f"an agent of node {old.node} {what} may still be alive",
+        hint="it is admitted once that one is declared lost; if two agents run, give each a node id of its own",
+    )
+
+
+def has_returned(old: Registration, command: RegisterNode) -> bool:
+    """Return whether a lost node has returned with the same sandboxer and boot id."""
+    same = (command.incarnation, command.boot_id) == (old.incarnation, old.boot_id)
+    return same and old.lost_index > 0
+
+
+def is_settled(store: StateStore, slot: int, old: Registration, outcome: str) -> bool:
+    """Return whether the previous incarnation's lease no longer matters.
+
+    That is the case if the node was declared lost or has no workload that depends on a lease.
+    """
+    if outcome == "replaced" and not old.lost_index:
+        return stop_grace_s(store, slot) is None
+    return old.settled or old.lost_index > 0 or outcome == "rebooted"
+
+
+def reset_attempts(store: StateStore, slot: int) -> None:
+    """Reset the attempts of a returned node, which must report each of them again."""
+    attempts = store.attempts
+    for row in sorted(store.nodes.rows[slot]):
+        attempts.sequence[row] = NONE
+        attempts.lost_index[row] = 0
+        if attempts.state(row) is AllocationState.UNKNOWN:
+            store.update_pending(store.job_of(row), attempts.ordinal[row])
+
+
+def unknown_attempts(store: StateStore, slot: int) -> tuple[tuple[str, int], ...]:
+    """Return (allocation, epoch) for the node's unknown attempts."""
+    attempts = store.attempts
+    return tuple(
+        (store.allocation_of(row), attempts.epoch[row])
+        for row in sorted(store.nodes.rows[slot])
+        if attempts.state(row) is AllocationState.UNKNOWN
+    )
+
+
+def stop_grace_s(store: StateStore, slot: int) -> int | None:
+    """Return the longest stop grace period of the node's fenced workloads, or None if it has none."""
+    fences = [store.attempts.fence[row] for row in store.nodes.rows[slot]]
+    largest = max(fences, default=0)
+    return largest - 1 if largest else None
+
+
+def _check_loss(entry: Registration | None, loss: Loss) -> str:
+    if entry is None:
+        return "no-such-node"
+    if entry.lost_index:
+        return "node-lost"
+    same = (entry.incarnation, entry.registered_index) == (loss.incarnation, loss.registered_index)
+    return "" if same else "node-changed"
+
+
+def _mark_node_lost(store: StateStore, entry: Registration, index: int, by: str, silent_ms: int) -> Change:
+    nodes, attempts = store.nodes, store.attempts
+    slot = nodes.slot_of[entry.node]
+    entry = replace(entry, lost_index=index, generation=entry.generation + 1)
+    nodes.put(slot, entry)
+    nodes.touch(slot, index)
+    rows = sorted(nodes.rows[slot])
+    for row in rows:
+        after = next_state(attempts.state(row), AttemptEvent.NODE_LOST)
+        assert after is not None, "only live attempts are on a node"
+        attempts.set_state(row, after)
+        attempts.sequence[row] = NONE  # not needed, but the value is part of the state digest
+        attempts.lost_index[row] = index
+        store.update_pending(store.job_of(row), attempts.ordinal[row])
+    return "node", {
+        "do": "lost", "index": index, "node": entry.node, "incarnation": entry.incarnation, "state": "lost",
+        "by": by, "silent_ms": silent_ms, "unknown": len(rows),
+        "capacity": capacity_fields(entry.capacity),
+    }  # fmt: skip
+
+
+def register(store: StateStore, index: int, command: RegisterNode) -> NodeResult:
+    """Apply RegisterNode for a new or known node."""
+    nodes = store.nodes
+    old = nodes.entry(command.node)
+    if old is None:
+        return _join(store, index, command)
+    rejected = reject_if_in_use(store, index, old, command) or _too_many_names(store, index, command)
+    if rejected is not None:
+        return rejected
+    outcome = "returned" if has_returned(old, command) else _outcome(old, command)
+    if outcome == "unchanged":
+        return NodeResult(index=index, node=command.node, generation=old.generation, outcome=outcome)
+    slot = nodes.slot_of[command.node]
+    changes: list[Change] = []
+    if outcome == "rebooted":
+        changes = _end_all_attempts(store, slot, index, command.time_ms)
+    elif outcome == "replaced":
+        for row in nodes.rows[slot]:
+            store.attempts.sequence[row] = NONE
+    entry = _registration(command, old.state, old.generation + 1, index)
+    settled = is_settled(store, slot, old, outcome)
+    entry = replace(entry, given_labels=old.given_labels, given_taints=old.given_taints, settled=settled)
+    entry = with_taint_times(store, old, entry, command.time_ms)
+    nodes.put(slot, entry)
+    if old.lost_index:
+        reset_attempts(store, slot)
+    evicted = evict(store, slot, index)
+    changes.append(_node_event("register", entry, index))
+    if slot in nodes.evicting:
+        changes.append(labels_taints_event(entry, index, command.time_ms, evicted))
+    return NodeResult(
+        index=index, node=command.node, generation=entry.generation, outcome=outcome, changes=tuple(changes)
+    )
+
+
+def set_state(store: StateStore, index: int, command: SetNodeState) -> NodeResult:
+    """Cordon, drain or uncordon."""
+    slot = store.nodes.slot_of.get(command.node)
+    if slot is None:
+        return NodeResult(
+            index=index,
+            node=command.node,
+            code="no-such-node",
+            message=f"there is no node {command.node}",
+            hint="list nodes with: node ls",
+        )
+    if command.state not in tuple(NodeState):
+        return NodeResult(
+            index=index,
+            node=command.node,
+            code="bad-node-state",
+            message=f"{command.state!r} is no state of a node",
+            hint=f"use one of: {', '.join(NodeState)}",
+        )
+    entry = store.nodes.entries[slot]
+    wanted = NodeState(command.state)
+    if entry.state is wanted:
+        return NodeResult(index=index, node=command.node, generation=entry.generation, outcome="unchanged")
+    entry = store.nodes.set_state(slot, wanted, index)
+    return NodeResult(
+        index=index,
+        node=command.node,
+        generation=entry.generation,
+        outcome=wanted.value,
+        changes=(_node_event("state", entry, index),),
+    )
+
+
+def remove(store: StateStore, index: int, command: RemoveNode) -> NodeResult:
+    """Remove a lost node for good, so that its allocations are placed elsewhere."""
+    slot = store.nodes.slot_of.get(command.node)
+    if slot is None:
+        return no_such_node(index, command.node)
+    if not store.nodes.entries[slot].lost_index:
+        return NodeResult(
+            index=index, node=command.node, code="node-not-lost",
+            message=f"{command.node} is not lost, and may run work",
+            hint="stop its agent and its workloads first; it is declared lost a few seconds later",
+        )  # fmt: skip
+    changes = _end_all_attempts(store, slot, index, command.time_ms, replace(LOST_EXIT, detail="the node was removed"))
+    entry = store.nodes.remove(slot, index)
+    event = _node_event("removed", entry, index)
+    return NodeResult(
+        index=index, node=command.node, generation=entry.generation, outcome="removed", changes=(*changes, event)
+    )
+
+
+def _join(store: StateStore, index: int, command: RegisterNode) -> NodeResult:
+    if len(store.nodes) >= NODES_MAX:
+        return NodeResult(
+            index=index,
+            node=command.node,
+            code="too-many-nodes",
+            message=f"{NODES_MAX} nodes are registered",
+            hint="start another cluster",
+        )
+    if (rejected := _too_many_names(store, index, command)) is not None:
+        return rejected
+    entry = _registration(command, NodeState.READY, 1, index)
+    slot = store.nodes.add(entry)
+    changes = [_node_event("register", entry, index)]
+    if slot in store.nodes.evicting:
+        changes.append(labels_taints_event(entry, index, command.time_ms, ()))
+    return NodeResult(index=index, node=command.node, generation=1, outcome="registered", changes=tuple(changes))
+
+
+def _too_many_names(store: StateStore, index: int, command: RegisterNode) -> NodeResult | None:
+    if store.nodes.capacities.can_track(store.nodes.slot_of.get(command.node), command.capacity.extended):
+        return None
+    return NodeResult(
+        index=index,
+        node=command.node,
+        code="too-many-resources",
+        message=f"with those of {command.node} there would be more than {NAMES_MAX} named resources",
+        hint="use one name per kind of resource on all nodes (agent.resources), and labels for variants",
+    )
+
+
+def _outcome(old: Registration, command: RegisterNode) -> str:
+    if command.boot_id != old.boot_id:
+        return "rebooted"
+    if command.incarnation != old.incarnation:
+        return "replaced"
+    fields = ("capacity", "isolation", "isolation_why", "address", "labels", "taints", "installation", "gpus", "pool")
+    same = all(getattr(command, field) == getattr(old, field) for field in fields)
+    return "unchanged" if same else "updated"
+
+
+def _registration(command: RegisterNode, state: NodeState, generation: int, index: int) -> Registration:
+    return Registration(
+        node=command.node,
+        incarnation=command.incarnation,
+        boot_id=command.boot_id,
+        capacity=command.capacity,
+        isolation=command.isolation,
+        isolation_why=command.isolation_why,
+        address=command.address,
+        state=state,
+        generation=generation,
+        registered_index=index,
+        labels=command.labels,
+        taints=command.taints,
+        installation=command.installation,
+        gpus=command.gpus,
+        pool=command.pool,
+    )
+
+
+def _end_all_attempts(store: StateStore, slot: int, index: int, time_ms: int, end: Exit = LOST_EXIT) -> list[Change]:
+    rows = sorted(store.nodes.rows[slot])  # the order decides which rows are reused, so it must survive a restart
+    changes = [store.end(row, end, index=index, time_ms=time_ms) for row in rows]
+    assert not store.nodes.rows[slot], "nothing is left there"
+    store.nodes.stops.clear(slot)
+    return changes
+
+
+def _node_event(do: str, entry: Registration, index: int) -> Change:
+    fields: dict[str, Any] = {
+        "do": do,
+        "index": index,
+        "node": entry.node,
+        "incarnation": entry.incarnation,
+        "boot": entry.boot_id,
+        "installation": entry.installation,
+        "capacity": capacity_fields(entry.capacity),
+        "pool": entry.pool,
+        "state": entry.display_state,
+    }
+    return "node", fields

@@ -1,0 +1,280 @@
+"""Apply Plan: check every placement again before committing it.
+
+The planner saw an older state, so it is these checks that keep nodes from being overallocated. Each `check_*` function
+returns a `Rejection` or None.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from cluster.sharding import ring_of
+from scheduler.engine import constraints
+from scheduler.engine.constraints import NodeMetadata
+from scheduler.engine.rules.taints import untolerated
+from scheduler.model.commands import Placement, Plan
+from scheduler.model.types import ALL_POOLS, format_taint
+from scheduler.state.apply.gang_lifecycle import check_gang
+from scheduler.state.apply.preemption import Rejection, check_capacity, check_gpus, check_victims, nominate, victims_of
+from scheduler.state.results import Change, PlanResult, RejectedPlacement
+from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import NONE
+from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.nodes import Registration
+from scheduler.state.views import request_for
+
+
+@contextmanager
+def ignoring_attempts(store: StateStore, gone: Iterable[int]) -> Iterator[None]:
+    """Hide these attempts, the victims of a placement, from affinity and spread rules inside the context."""
+    with ExitStack() as stack:
+        for row in dict.fromkeys(gone) if store.jobs.with_workload_rules else ():
+            if store.is_live(row):
+                stack.enter_context(store.jobs.workloads.without(store.job_of(row).id, store.attempts.node[row]))
+        yield
+
+
+def check_constraints(store: StateStore, job: JobRecord, node: str) -> tuple[str, str] | None:
+    """Check node affinity, topology spread and pod affinity for one more allocation of the job on a node."""
+    rules, nodes = job.spec.rules, store.nodes
+    if rules.node_terms is None and not store.jobs.with_workload_rules:
+        return None
+    request, slot = request_for(job, store.nodes.capacities.resources), nodes.slot_of[node]
+    nodes_meta = NodeMetadata(nodes.names, nodes.topology(), nodes.label_index.taints)
+    if rules.node_terms is not None and not constraints.node_affinity_mask(nodes_meta, request)[slot]:
+        return "node-affinity", "the node matches no term of the job's required node affinity"
+    if not store.jobs.with_workload_rules:
+        return None
+    for filters_for, code, reason in (
+        (
+            constraints.spread_filters,
+            "topology-spread",
+            "the node's domain would exceed the maxSkew of a spread constraint",
+        ),
+        (
+            constraints.affinity_filters,
+            "affinity",
+            "the node's domain has no workload that the job's pod affinity requires",
+        ),
+        (
+            constraints.anti_affinity_filters,
+            "anti-affinity",
+            "a workload in the node's domain conflicts with pod anti-affinity",
+        ),
+    ):
+        if not all(
+            domain_filter.admits(slot) for domain_filter in filters_for(nodes_meta, request, store.jobs.workloads)
+        ):
+            return code, reason
+    return None
+
+
+_NO_RESOURCE_FIELDS: Final[Mapping[str, Any]] = {"requests": {}, "ports": []}
+"""The trace fields for the resources of a rejected placement."""
+
+
+def apply_plan(store: StateStore, index: int, plan: Plan) -> PlanResult:
+    """Commit the placements that are still valid, and reject each of the others with a reason."""
+    placed: list[tuple[str, int, int]] = []
+    rejected: list[RejectedPlacement] = []
+    changes: list[Change] = []
+    for job, ordinal, placement, rejection in _checked_placements(store, plan):
+        if rejection is not None:
+            if job is not None and not job.spec.gang:  # it loses its nomination and is planned again
+                store.nominations.drop(job.number, ordinal)
+            rejected.append(RejectedPlacement(placement.allocation, placement.attempt, placement.node, *rejection))
+            changes.append(_place_event(store, plan, placement, index, "refuse", f"{rejection[0]}: {rejection[1]}"))
+            continue
+        assert job is not None, "a checked placement names a job"
+        if placement.victims is not None:
+            changes.append(nominate(store, job, ordinal, placement, index))
+            continue
+        slot = store.nodes.slot_of[placement.node]
+        row = store.place(job, ordinal, slot, index=index, time_ms=plan.time_ms)
+        placed.append((placement.allocation, placement.attempt, index))
+        resources = job.resource_fields | store.gpu_fields(row) if job.spec.gpu_thousandths else job.resource_fields
+        changes.append(_place_event(store, plan, placement, index, "bind", plan.why, resources))
+    return PlanResult(index=index, placed=tuple(placed), refused=tuple(rejected), changes=tuple(changes))
+
+
+def _checked_placements(
+    store: StateStore, plan: Plan
+) -> Iterator[tuple[JobRecord | None, int, Placement, Rejection | None]]:
+    """Yield (job, ordinal, placement or its fallback, rejection). Apply each before requesting the next.
+
+    A gang's members are yielded consecutively, so that no other placement can invalidate their joint check.
+    """
+    located = [(*store.locate(placement.allocation), placement) for placement in plan.placements]
+    gangs = _gangs(located)
+    for job, ordinal, placement in located:
+        if job is None:
+            yield None, 0, placement, ("no-such-job", "the job is gone")
+        elif job.id not in gangs:
+            with ignoring_attempts(store, victims_of(store, placement)):
+                rejection = _check_placement(store, job, ordinal, placement, plan.ring_epoch)
+            spare = None if rejection is None else find_fallback(store, job, ordinal, placement, plan.ring_epoch)
+            yield (job, ordinal, placement, rejection) if spare is None else (job, ordinal, spare, None)
+        elif members := gangs[job.id]:
+
+            def check_member(
+                ordinal: int, placement: Placement, others: int | None, gang: JobRecord = job
+            ) -> Rejection | None:
+                return _check_placement(store, gang, ordinal, placement, plan.ring_epoch, others)
+
+            with ignoring_attempts(store, [row for _, member in members for row in victims_of(store, member)]):
+                rejection = check_gang(store, job, members, check_member)
+            store.nominations.drop_unless_held(job.number)  # a stale plan must not cost a member its capacity
+            if rejection is None and store.nominations.of(job.number):
+                store.nominations.drop_all(job.number)
+                store.jobs.unblock_events += 1  # members may have moved away from the held capacity
+            for member in members:
+                yield job, *member, rejection
+            members.clear()
+
+
+def _gangs(located: Sequence[tuple[JobRecord | None, int, Placement]]) -> dict[str, list[tuple[int, Placement]]]:
+    """Group the (ordinal, placement) pairs of gangs by job id."""
+    gangs: dict[str, list[tuple[int, Placement]]] = {}
+    for job, ordinal, placement in located:
+        if job is not None and job.spec.gang:
+            gangs.setdefault(job.id, []).append((ordinal, placement))
+    return gangs
+
+
+def find_fallback(
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int
+) -> Placement | None:
+    """Return the placement on its first fallback node that passes every check, or None."""
+    for node, generation in placement.spares:
+        other = replace(placement, node=node, node_generation=generation, spares=())
+        if _check_placement(store, job, ordinal, other, ring_epoch) is None:
+            return other
+    return None
+
+
+def _place_event(
+    store: StateStore,
+    plan: Plan,
+    placement: Placement,
+    index: int,
+    do: str,
+    why: str,
+    resources: Mapping[str, Any] = _NO_RESOURCE_FIELDS,
+) -> Change:
+    """Return the `place` trace event for a committed or rejected placement.
+
+    It includes the shard epoch and the node's owner, both at planning time and now.
+    """
+    shards = store.shards
+    fields = {
+        "do": do,
+        "index": index,
+        "allocation": placement.allocation,
+        "attempt": placement.attempt,
+        "job": placement.allocation.rpartition(".")[0],
+        "node": placement.node,
+        "epoch": index,
+        **resources,
+        "by": plan.decided_by,
+        "why": why,
+        "ring": plan.ring_epoch,
+        "ring_now": shards.epoch,
+        "owner": shards.owner(placement.node),
+    }
+    if plan.ring_epoch != shards.epoch and (then := shards.owners_at(plan.ring_epoch)) is not None:
+        fields["owner_then"] = ring_of(then).owner(placement.node)
+    return "place", fields
+
+
+def _check_placement(
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int, others: int | None = 0
+) -> Rejection | None:
+    """Run all checks. `others` is the number of other gang members on the node. None skips the capacity check."""
+    return (
+        check_job(store, job, ordinal, placement)
+        or check_quota(store, job)
+        or check_node(store, job, ordinal, placement, others)
+        or check_constraints(store, job, placement.node)
+        or _check_shard_owner(store, placement, ring_epoch)
+    )
+
+
+def _check_shard_owner(store: StateStore, placement: Placement, ring_epoch: int) -> Rejection | None:
+    shards = store.shards
+    if shards.moved_since(placement.node, ring_epoch):
+        owner = shards.owner(placement.node)
+        return "node-moved", f"{owner} owns the node at epoch {shards.epoch}, the plan was made at {ring_epoch}"
+    return None
+
+
+def check_job(store: StateStore, job: JobRecord, ordinal: int, placement: Placement) -> Rejection | None:
+    """Check that the job still wants this attempt."""
+    if job.stopped:
+        return "job-stopped", "the job was stopped"
+    if placement.job_version != job.version:
+        return "job-changed", f"the job is at version {job.version}, the plan was made for {placement.job_version}"
+    row = job.newest_row(ordinal)
+    if store.is_holding(row):
+        return "already-placed", f"epoch {store.attempts.epoch[row]} of it is still live"
+    if ordinal not in job.pending:
+        return "not-wanted", "the allocation needs no attempt"
+    expected = 1 if row == NONE else store.attempts.attempt[row] + 1
+    if placement.attempt != expected:
+        return "already-placed", f"the next attempt is {expected}, not {placement.attempt}"
+    return None
+
+
+def check_quota(store: StateStore, job: JobRecord) -> Rejection | None:
+    """Check that the namespace's quota allows one more allocation of the job."""
+    shortfalls = store.namespaces.shortfalls(job.namespace, job.usage)
+    return ("over-quota", f"the quota of namespace {job.namespace}: {shortfalls[0]}") if shortfalls else None
+
+
+def _selects(store: StateStore, job: JobRecord, slot: int) -> bool:
+    labels = store.nodes.label_index.labels
+    return all(slot in labels.get(label, ()) for label in job.spec.node_selector)
+
+
+def _unschedulable_reason(node: Registration) -> Rejection:
+    """Return why a node is unschedulable."""
+    if node.lost_index:
+        return "node-lost", "the node was declared lost"
+    if not node.settled:
+        return "node-not-settled", "the lease of the node's previous sandboxer may still be valid"
+    return "node-not-ready", f"the node is {node.state}"
+
+
+def check_node(
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, others: int | None
+) -> Rejection | None:
+    """Check that the node can take the placement and `others` more gang members. None skips the capacity check."""
+    nodes = store.nodes
+    slot = nodes.slot_of.get(placement.node)
+    if slot is None:
+        return "no-such-node", "the node is not registered"
+    entry = nodes.entries[slot]
+    if not nodes.capacities.ready[slot]:
+        return _unschedulable_reason(entry)
+    if entry.generation != placement.node_generation:
+        return "node-changed", f"the node is at generation {entry.generation}, not {placement.node_generation}"
+    if job.spec.pool not in (entry.pool, ALL_POOLS):
+        return "other-pool", f"the node is in pool {entry.pool}, the job goes to {job.spec.pool}"
+    if job.spec.node_selector and not _selects(store, job, slot):
+        return "node-not-selected", "the node lacks a label of the job's nodeSelector"
+    if (
+        nodes.label_index.taints
+        and (taints := entry.all_taints())
+        and (blocking := untolerated(job.spec.tolerations, taints))
+    ):
+        return "node-tainted", f"the job does not tolerate {format_taint(blocking[0])}"
+    if others is None:
+        return None
+    return (
+        check_victims(store, job, placement)
+        or check_gpus(store, job, ordinal, placement, others)
+        or check_capacity(store, job, ordinal, placement, others)
+    )

@@ -1,0 +1,225 @@
+"""Apply Reserve: reserve nodes for a starving job.
+
+Small allocations take capacity as soon as it is freed, so a gang or a large allocation could wait forever. A job that
+has had no placement for `WAITED_MS` gets the nodes that are closest to fitting it once their batch jobs end. Services
+do not end, so their capacity counts as used.
+
+The same periodic command expires failure records and releases incomplete gangs.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from functools import partial
+from itertools import chain
+from typing import Final
+
+import numpy as np
+
+from scheduler.engine import filters
+from scheduler.engine.profiles import BUILT_IN, profile_name
+from scheduler.engine.rules import gpus
+from scheduler.errors import JobError
+from scheduler.model.commands import Reserve
+from scheduler.model.types import RestartPolicy
+from scheduler.state.apply import gang_lifecycle
+from scheduler.state.apply.preemption import valid_nominations, valid_nominations_on
+from scheduler.state.evaluations import due_ms
+from scheduler.state.results import Change, Result
+from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import NONE
+from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.reservations import NO_RESERVATION, Reservation, ReservedNode
+from scheduler.state.views import cluster_view, request_for
+
+WAITED_MS: Final = 10_000
+RESERVATION_TTL_MS: Final = 300_000
+"""After this long, another starving job may take over the reservation."""
+JOBS_MAX: Final = 256
+KINDS_MAX: Final = 4
+"""Equivalence classes examined per pass. The next ones get their turn `TURN_MS` later."""
+TURN_MS: Final = 5_000
+NODES_MAX: Final = 64
+"""Nodes examined for one reservation, plus one per allocation."""
+
+
+def reserve(store: StateStore, index: int, command: Reserve) -> Result:
+    """Refresh failure records, release incomplete gangs, and reserve capacity for a starving job."""
+    store.failures.refresh(command.time_ms)
+    changes: list[Change] = []
+    try:
+        for gang, action in _gang_actions(store, command.time_ms):
+            changes += gang_lifecycle.apply_gang_action(store, gang, action, index, command.time_ms)
+        found = choose_reservation(store, command.time_ms)
+    except JobError:  # raised only while deciding; the leader's controller hits the same error and quarantines the job
+        found = None
+    if found is None:
+        return Result(index=index, changes=tuple(changes))
+    store.reservations.put(found)
+    job, names = store.jobs.by_number.get(found.job), store.nodes.names
+    nodes = sorted(dict.fromkeys(names[each_node.slot] for each_node in found.nodes_reserved))
+    change: Change = ("reserve", {"index": index, "job": "" if job is None else job.id, "nodes": nodes})
+    return Result(index=index, changes=(*changes, change))
+
+
+def reservation_due(store: StateStore, now_ms: int) -> Reserve | None:
+    """Return the Reserve command to propose at `now_ms` (Unix milliseconds), if any."""
+    actions, reservation = (
+        list(_gang_actions(store, now_ms)),
+        choose_reservation(store, now_ms),
+    )  # both may raise JobError
+    return Reserve(now_ms) if actions or reservation is not None or store.failures.is_outdated(now_ms) else None
+
+
+def _gang_actions(store: StateStore, now_ms: int) -> Iterator[tuple[JobRecord, gang_lifecycle.GangAction]]:
+    """Yield due actions lazily, least important gang first: the capacity that it releases may complete the next."""
+    gangs = [store.jobs.by_number[number] for number in store.jobs.gangs]
+    for job in sorted(gangs, key=lambda job: (job.spec.priority, -job.number)):
+        with store.jobs.guard(job, "checking its gang"):
+            action = gang_lifecycle.next_gang_action(store, job, now_ms, partial(_may_fit, store, job))
+        if action is not None:
+            yield job, action
+
+
+def _may_fit(store: StateStore, job: JobRecord, ordinals: list[int]) -> bool:
+    may_preempt = job.spec.preemption != "Never" and store.nodes.by_priority.any_below(job.spec.priority)
+    return may_preempt or _choose_nodes(store, job, ordinals) is not None
+
+
+def excluded_nodes(store: StateStore, job: JobRecord) -> list[int]:
+    """Return the nodes that the job must not use now, even if no other node has free capacity.
+
+    A job with limited retries does not spend them where it keeps failing, as long as another node will have capacity
+    once its batch work finishes.
+    """
+    if job.spec.gang or (job.spec.backoff_limit < 0 and job.policy is not RestartPolicy.NEVER):
+        return []
+    slots = store.failures.repeated(job)
+    return slots if slots and _choose_nodes(store, job, [0], slots) is not None else []
+
+
+def choose_reservation(store: StateStore, time_ms: int) -> Reservation | None:
+    """Return the reservation that should replace the current one, or None for no change."""
+    current = store.reservations.active() if store.jobs.pending else None
+    holder, kept = current or (None, NO_RESERVATION)
+    is_futile = holder is not None and not _will_fit(store, holder, kept)
+    priority = (
+        None if holder is None or is_futile or time_ms - kept.since_ms >= RESERVATION_TTL_MS else holder.spec.priority
+    )
+    classes: dict[Hashable, tuple[JobRecord, list[int]]] = {}
+    for job, ordinals in starving(store, time_ms):
+        if job is not holder and (priority is None or job.spec.priority > priority):
+            with store.jobs.guard(job, "reserving capacity"):
+                classes.setdefault(_equivalence_class(job, len(ordinals)), (job, ordinals))
+    first = time_ms // TURN_MS * KINDS_MAX % len(classes) if len(classes) > KINDS_MAX else 0
+    for job, ordinals in list(classes.values())[first : first + KINDS_MAX]:
+        with store.jobs.guard(job, "reserving capacity"):
+            reserved = _choose_nodes(store, job, ordinals, excluded_nodes(store, job))
+        if reserved is not None:
+            return Reservation(job.number, job.version, time_ms, reserved)
+    return NO_RESERVATION if is_futile else None
+
+
+def _equivalence_class(job: JobRecord, count: int) -> Hashable:
+    """Return a key that is equal for jobs that fit on the same nodes."""
+    return job.feasibility_key, count
+
+
+def _will_fit(store: StateStore, job: JobRecord, kept: Reservation) -> bool:
+    """Return whether a reservation can still be met. A higher-priority service may have taken its capacity."""
+    reserved = Counter(each_node.slot for each_node in kept.nodes_reserved)
+    with store.jobs.guard(job, "reserving capacity"):
+        return all(_eventual_fit_count(store, job, slot) >= count for slot, count in reserved.items())
+
+
+def starving(
+    store: StateStore, time_ms: int, only: Callable[[JobRecord], bool] | None = None
+) -> Iterator[tuple[JobRecord, list[int]]]:
+    """Yield starving jobs with the ordinals to place together, by priority and then by waiting time."""
+    since_ms = time_ms - WAITED_MS
+    jobs, late = store.jobs, list[tuple[int, int, int]]()
+    for name in jobs.pending:  # there may be tens of thousands
+        job = jobs.by_id[name]
+        if (
+            (began_ms := _began_ms(job)) <= since_ms
+            and job.number not in jobs.with_workload_rules
+            and (only is None or only(job))
+        ):
+            late.append((-job.spec.priority, began_ms, job.number))
+    nominated = dict.fromkeys(job.number for job, _ in valid_nominations(store))
+    for _, _, number in heapq.nsmallest(JOBS_MAX, late):
+        job = jobs.by_number[number]
+        if job.number in nominated:
+            continue  # it is already waiting for victims to exit
+        if job.spec.gang and store.has_stopping_member(job):
+            continue  # the reservation would cover only part of the gang
+        rows = job.newest[job.newest != NONE]
+        if len(rows) and store.attempts.placed_ms.gather(rows).max() > since_ms:
+            continue
+        waits = chain(job.pending.ready(), job.pending.in_backoff())
+        ordinals = sorted(waits) if job.spec.gang else [min(waits)]
+        if any((due_ms(job, store.attempts, ordinal) or 0) > since_ms for ordinal in ordinals):
+            continue
+        if profile_name(store.profiles.selected, job.spec.profile, job.namespace) not in BUILT_IN:
+            continue  # a plugin's filter might reject the reserved nodes
+        if not store.namespaces.shortfalls(job.namespace, job.usage, len(ordinals)):
+            yield job, ordinals
+
+
+def _began_ms(job: JobRecord) -> int:
+    """Return when the job was submitted or its current run was due."""
+    status = job.status
+    return status.run_ms if status.run_ms > status.time_ms else status.time_ms
+
+
+def _choose_nodes(
+    store: StateStore, job: JobRecord, ordinals: list[int], excluded: Sequence[int] = ()
+) -> tuple[ReservedNode, ...] | None:
+    """Choose nodes for all these allocations, or return None."""
+    nodes = cluster_view(store, ())
+    request = request_for(job, nodes.resources)
+    if request.needs_unknown_resource(nodes):
+        return None
+    fits, shortfall = nodes.ready & filters.large_enough(nodes, request.need), np.zeros(len(nodes), dtype=np.int64)
+    fits[list(excluded)] = False
+    for mask in filters.static_masks(nodes, request):
+        fits &= mask
+    for total, used, need in zip(nodes.capacity, nodes.used, request.need, strict=True):
+        if need:
+            fits &= total >= need
+            shortfall += np.clip(need - (total - used), 0, need) // max(1, need >> 10)
+    reserved: list[ReservedNode] = []
+    nearest = np.flatnonzero(fits)[np.argsort(shortfall[fits], kind="stable")]
+    for slot in nearest[: NODES_MAX + len(ordinals)].tolist():
+        generation = store.nodes.entries[slot].generation
+        some = ordinals[len(reserved) :][: _eventual_fit_count(store, job, slot)]
+        reserved += [ReservedNode(ordinal, slot, generation) for ordinal in some]
+        if len(reserved) == len(ordinals):
+            return tuple(reserved)
+    return None
+
+
+def _eventual_fit_count(store: StateStore, job: JobRecord, slot: int) -> int:
+    """Return how many of the job's allocations fit on a node once its batch and stopping attempts have ended."""
+    attempts, nodes = store.attempts, store.nodes
+    left = np.array(nodes.capacities.allocatable[slot])
+    devices = np.array(nodes.gpus.free_of(slot))
+    for row in nodes.rows[slot]:
+        owner = store.job_of(row)
+        stays = owner.spec.workload.kind == "service" or (owner is job and job.spec.gang)  # members wait for each other
+        if stays and not attempts.stop_index[row]:
+            left -= nodes.vector(attempts.need(row))
+            if any(port in job.ports for port in attempts.ports.get(row, ())):
+                return 0
+        elif (held := attempts.gpus.get(row)) is not None:
+            devices[list(held.devices)] += held.thousandths
+    for other, _ in valid_nominations_on(store, slot) if len(store.nominations) else ():
+        if other is not job:
+            left -= nodes.vector(other.need)
+    amounts = zip(left.tolist(), nodes.vector(job.need), strict=True)
+    fit_count = max(0, min((have // need for have, need in amounts if need), default=256))
+    if job.ports:
+        fit_count = min(fit_count, 1)
+    return gpus.fit_count(devices, job.spec.gpu_thousandths, fit_count)

@@ -1,0 +1,159 @@
+"""Apply ReportStatus and StopUnknown: the agents' reports about their attempts."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from scheduler.model.commands import AllocationStatus, ReportStatus, StopUnknown
+from scheduler.model.types import AllocationState, Exit, ExitReason
+from scheduler.state.results import Change, StatusResult, StopsResult
+from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import NONE, AttemptTable
+
+RUNNING = "running"
+EXITED = "exited"
+STOP_RECORDS_MAX = 4096
+"""Stop records for unknown workloads per node. The agent reports the rest again until they get one."""
+CGROUP_MAX = 1024
+DETAIL_MAX = 1024
+"""The most characters of an exit's detail text that are stored."""
+
+_UNREPORTED_EXIT = Exit(
+    code=None, signal=None, reason=ExitReason.LOST, status_known=False, detail="the node did not say how"
+)
+
+
+def report(store: StateStore, index: int, command: ReportStatus) -> StatusResult:
+    """Apply a node's reports in their order.
+
+    A report counts only from the node's registered incarnation, and only with a higher
+    sequence than the last one about that attempt.
+    """
+    entry = store.nodes.entry(command.node)
+    if entry is None:
+        return StatusResult(
+            index=index, code="no-such-node", message=f"{command.node} is not registered", hint="register it first"
+        )
+    if entry.incarnation != command.incarnation:
+        return StatusResult(
+            index=index,
+            code="stale-incarnation",
+            message=f"{command.node} is registered with incarnation {entry.incarnation}, not {command.incarnation}",
+            hint="reconnect and register again",
+        )
+    if entry.lost_index:
+        return StatusResult(
+            index=index,
+            code="node-lost",
+            message=f"{command.node} was declared lost at index {entry.lost_index}",
+            hint="reconnect and register again",
+        )
+    slot = store.nodes.slot_of[command.node]
+    applied = stale = 0
+    unknown: list[tuple[str, int]] = []
+    changes: list[Change] = []
+    accepted: list[tuple[str, int, int, str]] = []
+    for status in command.reports:
+        row = _row_on(store, slot, status)
+        if row == NONE:
+            _handle_unknown(store, slot, status, unknown, index)
+        elif not store.is_live(row):
+            stale += 1
+            _handle_ended(store, slot, status, unknown, index)
+        elif not is_news(store.attempts, row, status):
+            stale += 1
+        else:
+            applied += 1
+            accepted.append((status.allocation, status.epoch, status.sequence, status.state))
+            _apply(store, row, status, index, command.time_ms, changes)
+    return StatusResult(
+        index=index,
+        node=command.node,
+        applied=applied,
+        stale=stale,
+        unknown=tuple(unknown),
+        taken=tuple(accepted),
+        changes=tuple(changes),
+    )
+
+
+def is_news(attempts: AttemptTable, row: int, status: AllocationStatus) -> bool:
+    """Return whether a report is newer than the last one applied. Reports may be repeated or reordered."""
+    return status.sequence > attempts.sequence[row]
+
+
+def stop_unknown(store: StateStore, index: int, command: StopUnknown) -> StopsResult:
+    """Write stop records for unknown workloads on a node.
+
+    An attempt that is placed on that node and still wanted is skipped, because the agent receives it as an assignment.
+    """
+    slot = store.nodes.slot_of.get(command.node)
+    if slot is None:
+        return StopsResult(
+            index=index, code="no-such-node", message=f"{command.node} is not registered", hint="register it first"
+        )
+    written: list[tuple[str, int]] = []
+    new_records: list[tuple[str, int]] = []
+    recorded = store.nodes.stops.of(slot)
+    for allocation, epoch in command.allocations:
+        row = store.find(allocation, epoch)
+        if store.is_live(row) and store.attempts.node[row] == slot:
+            if store.attempts.effective_state(row) is AllocationState.STOPPING:
+                written.append((allocation, epoch))
+            continue
+        if (allocation, epoch) not in recorded:
+            if len(recorded) + len(new_records) >= STOP_RECORDS_MAX:
+                continue
+            new_records.append((allocation, epoch))
+        written.append((allocation, epoch))
+    if new_records:
+        store.nodes.stops.add(slot, new_records, index)
+    if written:
+        store.nodes.touch(slot, index)
+    return StopsResult(index=index, stops=tuple(written))
+
+
+def _row_on(store: StateStore, slot: int, status: AllocationStatus) -> int:
+    row = store.find(status.allocation, status.epoch)
+    return row if row != NONE and store.attempts.node[row] == slot else NONE
+
+
+def _handle_unknown(
+    store: StateStore, slot: int, status: AllocationStatus, unknown: list[tuple[str, int]], index: int
+) -> None:
+    """Handle a report about an unknown attempt. If it runs, it needs a stop. If it exited, drop its stop record."""
+    key = (status.allocation, status.epoch)
+    if status.state == EXITED:
+        if store.nodes.stops.drop(slot, key):
+            store.nodes.touch(slot, index)
+    elif key not in store.nodes.stops.of(slot):
+        unknown.append(key)
+
+
+def _handle_ended(
+    store: StateStore, slot: int, status: AllocationStatus, unknown: list[tuple[str, int]], index: int
+) -> None:
+    """Treat an ended attempt that is reported as running as unknown, unless the report is stale."""
+    row = store.find(status.allocation, status.epoch)
+    if status.state == EXITED or status.sequence > store.attempts.sequence[row]:
+        _handle_unknown(store, slot, status, unknown, index)
+
+
+def _apply(
+    store: StateStore, row: int, status: AllocationStatus, index: int, time_ms: int, changes: list[Change]
+) -> None:
+    attempts = store.attempts
+    attempts.sequence[row] = status.sequence
+    if status.pid > 0:
+        attempts.pid[row] = status.pid
+    if status.cgroup:
+        attempts.cgroups[row] = status.cgroup[:CGROUP_MAX]
+    if status.state == EXITED:
+        changes.append(store.end(row, _bounded_exit(status.exit), index=index, time_ms=time_ms))
+        return
+    store.note_started(row, time_ms)
+
+
+def _bounded_exit(end: Exit | None) -> Exit:
+    """Truncate the exit's free text. A missing exit counts as lost, never as success."""
+    return _UNREPORTED_EXIT if end is None else replace(end, reason=end.reason[:64], detail=end.detail[:DETAIL_MAX])

@@ -1,0 +1,299 @@
+"""The finite state machine (FSM) that applies committed commands and answers queries.
+
+`apply` is deterministic: the same commands at the same indexes give the same results and digest on every replica.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, assert_never
+
+from msgspec.structs import replace
+
+from raft.messages import DECODE_ERRORS
+from scheduler.engine.inputs import ClusterView, Profile
+from scheduler.engine.profiles import BUILT_IN
+from scheduler.model import commands
+from scheduler.model.agent_protocol import Assignment, StopOrder
+from scheduler.model.commands import Command
+from scheduler.model.types import ResolvedJob
+from scheduler.state import views
+from scheduler.state import views as listing
+from scheduler.state.apply import (
+    deployment,
+    gc,
+    job_lifecycle,
+    labels_taints,
+    migration,
+    node_lifecycle,
+    plan_apply,
+    preemption,
+    reservation,
+    status_reports,
+)
+from scheduler.state.evaluations import next_attempt
+from scheduler.state.results import Result
+from scheduler.state.snapshot import FrozenState, restore_store
+from scheduler.state.store import StateStore
+from scheduler.state.tables import namespaces, sessions_locks, shards
+from scheduler.state.tables import namespaces as profiles
+from scheduler.state.tables import nodes as pools
+from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.nodes import Registration
+
+
+class FSM:
+    """The replicated state. `index` and `term` are those of the last applied entry.
+
+    Args:
+        profiles: The scoring profiles available on this replica. They do not affect `apply`.
+    """
+
+    def __init__(self, profiles: Mapping[str, Profile] = BUILT_IN) -> None:
+        self.profiles = profiles
+        self.index = 0
+        self.term = 0
+        self.store = StateStore()
+        self._digest: tuple[int, str] | None = None
+
+    def apply(self, index: int, term: int, data: bytes) -> Result:
+        """Apply one COMMAND entry.
+
+        Args:
+            index: The log index, which must be higher than any applied before.
+            term: The entry's term.
+            data: An encoded command envelope.
+
+        Returns:
+            The command's result. Undecodable data changes nothing and gives the code ``bad-command``.
+
+        Raises:
+            CommandTooNew: The command needs a newer version. The replica must stop.
+        """
+        self._check_order(index, term)
+        try:
+            envelope = commands.decode_envelope(data)
+        except DECODE_ERRORS as error:
+            result = Result(
+                index=index,
+                code="bad-command",
+                message=f"entry {index} holds no command: {error}",
+                hint="another program wrote to this log",
+            )
+        else:
+            self.store.command_version = envelope.version
+            result = self._apply(index, envelope.command)
+        self.advance(index, term)
+        return result
+
+    def advance(self, index: int, term: int) -> None:
+        """Move past an entry without a command, such as a leader's no-op or a configuration change."""
+        self._check_order(index, term)
+        self.index, self.term = index, term
+
+    def _check_order(self, index: int, term: int) -> None:
+        assert index > self.index, f"entry {index} comes after {self.index}"
+        assert term >= self.term, f"term {term} is older than {self.term}"
+
+    def _apply(self, index: int, command: Command) -> Result:
+        store = self.store
+        match command:
+            case commands.Plan():
+                return plan_apply.apply_plan(store, index, command)
+            case commands.ReportStatus():
+                return status_reports.report(store, index, command)
+            case commands.SubmitJob():
+                return job_lifecycle.submit(store, index, command)
+            case commands.StopJob():
+                return job_lifecycle.stop(store, index, command)
+            case commands.QuarantineJob():
+                return job_lifecycle.quarantine(store, index, command)
+            case commands.StopUnknown():
+                return status_reports.stop_unknown(store, index, command)
+            case commands.RegisterNode():
+                return node_lifecycle.register(store, index, command)
+            case commands.SetNodeState():
+                return node_lifecycle.set_state(store, index, command)
+            case commands.RemoveNode():
+                return node_lifecycle.remove(store, index, command)
+            case commands.SetNodeLabels():
+                return labels_taints.set_labels(store, index, command)
+            case commands.SetNodeTaints():
+                return labels_taints.set_taints(store, index, command)
+            case commands.Evict():
+                return labels_taints.evict_expired(store, index, command)
+            case commands.Collect():
+                return gc.collect(store, index, command)
+            case commands.NodesLost():
+                return node_lifecycle.mark_lost(store, index, command)
+            case commands.NodeSettled():
+                return node_lifecycle.settle(store, index, command)
+            case commands.RollOut():
+                return deployment.roll_out(store, index, command)
+            case commands.PromoteJob():
+                return deployment.promote(store, index, command)
+            case commands.SetNamespace():
+                store.jobs.unblock_events += 1
+                return namespaces.set_namespace(store.namespaces, index, command)
+            case commands.SetPool():
+                return pools.set_pool(store.pools, store.nodes, index, command)
+            case commands.RemovePool():
+                return pools.remove_pool(store.pools, store.nodes, index, command)
+            case commands.SetProfile():
+                return profiles.set_profile(store.profiles, index, command)
+            case commands.StartRuns():
+                return job_lifecycle.start_runs(store, index, command)
+            case commands.Reserve():
+                return reservation.reserve(store, index, command)
+            case commands.Move():
+                return migration.move(store, index, command)
+            case commands.SetOwners():
+                return shards.set_owners(store.shards, index, command)
+            case commands.Once():
+                return sessions_locks.apply_once(
+                    store.clients, index, command, lambda: self._apply_in_session(index, command)
+                )
+            case commands.OpenSession():
+                return sessions_locks.open_session(store.clients, index, command)
+            case commands.EndSessions():
+                return sessions_locks.end_sessions(store.clients, store.locks, index, command)
+        assert_never(command)
+
+    def _apply_in_session(self, index: int, once: commands.Once) -> Result:
+        """Apply a session's request. Lock commands need the session id, and all others are applied as usual."""
+        match once.command:
+            case commands.AcquireLock():
+                return sessions_locks.acquire(self.store.locks, index, once.session, once.command)
+            case commands.ReleaseLock():
+                return sessions_locks.release(self.store.locks, index, once.session, once.command)
+        return self._apply(index, once.command)
+
+    def freeze(self) -> FrozenState:
+        """Return an immutable snapshot in O(pages)."""
+        return FrozenState(self.index, self.term, self.store)
+
+    def restore(self, index: int, term: int, chunks: Iterable[bytes]) -> None:
+        """Replace the state with the snapshot taken at `index`. On an error, nothing changes.
+
+        Raises:
+            ValueError: `chunks` is not a complete snapshot with that index and term.
+            SnapshotTooNew: A newer version wrote it.
+        """
+        self.store = restore_store(index, term, chunks)
+        self.index, self.term = index, term
+        self._digest = None
+
+    def digest(self) -> str:
+        """Return the digest of all replicated data. Only pages that changed since the last call are hashed."""
+        if self._digest is None or self._digest[0] != self.index:
+            self._digest = (self.index, self.freeze().digest())
+        return self._digest[1]
+
+    def cluster_view(self, absent: Sequence[str] = (), owner: str = "") -> ClusterView:
+        """Return the nodes as placement sees them. `absent` nodes have no session, and `owner`'s are preferred."""
+        return replace(views.cluster_view(self.store, absent, owner), profiles=self.profiles)
+
+    def nominations(self) -> dict[tuple[str, int], commands.Placement]:
+        """Return the valid nominations as placements, by (allocation, attempt)."""
+        found = {}
+        for job, each in preemption.valid_nominations(self.store) if len(self.store.nominations) else ():
+            allocation, attempt = job.allocation(each.ordinal), next_attempt(self, job, each.ordinal)
+            node = self.store.nodes.names[each.slot]
+            found[allocation, attempt] = commands.Placement(allocation, attempt, job.version, node, each.generation)
+        return found
+
+    def excluded_nodes(self, job: JobRecord) -> list[int]:
+        """Return the slots of the nodes that the job must not use now because it keeps failing there."""
+        return reservation.excluded_nodes(self.store, job)
+
+    def suspect_nodes(self) -> list[str]:
+        """Return the nodes on which jobs fail that work elsewhere."""
+        nodes = self.store.nodes
+        slots = [slot for slot, _ in self.store.failures.suspects.items()]
+        return sorted(nodes.names[slot] for slot in slots if nodes.slot_of.get(nodes.names[slot]) == slot)
+
+    def job_version(self, job: str) -> int:
+        """Return the job's version, or 0 if it does not exist."""
+        record = self.store.jobs.get(job)
+        return 0 if record is None else record.version
+
+    def job_state(self, job: str) -> str | None:
+        """Return the job's `JobState` value, or None if it does not exist."""
+        record = self.store.jobs.get(job)
+        return None if record is None else views.state_of(self.store, record, views.counts(self.store, record))
+
+    def registration(self, node: str) -> Registration | None:
+        """Return the node's registration, if any."""
+        return self.store.nodes.entry(node)
+
+    def jobs(self, namespace: str = "") -> Iterator[dict[str, Any]]:
+        """Yield summaries of all jobs, or of one namespace's, by name.
+
+        Each job is read when it is yielded. Jobs removed in the meantime are skipped.
+        """
+        prefix = f"{namespace}/" if namespace else ""
+        for name in sorted(name for name in self.store.jobs.by_id if name.startswith(prefix)):
+            if (job := self.store.jobs.get(name)) is not None:
+                yield views.job_summary(self.store, job)
+
+    def job(self, job: str) -> dict[str, Any] | None:
+        """Describe a job (``namespace/name``) with its allocations, or return None."""
+        record = self.store.jobs.get(job)
+        return None if record is None else views.job_detail(self.store, record)
+
+    def job_head(self, job: str) -> dict[str, Any] | None:
+        """Describe a job without its allocations, or return None."""
+        record = self.store.jobs.get(job)
+        return None if record is None else views.job_head(self.store, record)
+
+    def rollout(self, job: str, now_ms: int) -> dict[str, Any]:
+        """Describe the rollout of an existing job at `now_ms` (Unix milliseconds)."""
+        return deployment.rollout_status(self.store, self.store.jobs.by_id[job], now_ms)
+
+    def history(self, job: str) -> list[dict[str, Any]] | None:
+        """Describe a job's revisions, newest first, or return None."""
+        record = self.store.jobs.get(job)
+        return None if record is None else deployment.history(self.store, record)
+
+    def revision(self, job: str, version: int | None) -> ResolvedJob | None:
+        """Return the specification for a rollback to a retained version, by default the previous revision."""
+        record = self.store.jobs.get(job)
+        return None if record is None else deployment.rollback_spec(self.store, record, version)
+
+    def listing(self, job: str) -> listing.Listing:
+        """Return the allocations of an existing job."""
+        return listing.AllocationListing(self.store, self.store.jobs.by_id[job])
+
+    def allocation(self, allocation: str) -> dict[str, Any] | None:
+        """Describe an allocation (``namespace/name.index``) by its newest attempt, or return None."""
+        return listing.allocation(self.store, allocation)
+
+    def nodes(self) -> Iterator[dict[str, Any]]:
+        """Yield summaries of all nodes by id. Each node is read when it is yielded."""
+        for name in sorted(self.store.nodes.slot_of):
+            if (slot := self.store.nodes.slot_of.get(name)) is not None:
+                yield views.node(self.store, slot)
+
+    def node(self, node: str) -> dict[str, Any] | None:
+        """Describe a node with its allocations, or return None."""
+        slot = self.store.nodes.slot_of.get(node)
+        return None if slot is None else views.node_detail(self.store, slot)
+
+    def desired_for(self, node: str) -> tuple[tuple[Assignment, ...], tuple[StopOrder, ...]]:
+        """Return the node's assignments and stop orders. Both are empty for an unknown node."""
+        slot = self.store.nodes.slot_of.get(node)
+        return ((), ()) if slot is None else views.desired(self.store, slot)
+
+    def unknown_attempts_on(self, node: str) -> tuple[tuple[str, int], ...]:
+        """Return (allocation, epoch) for the attempts that a returned node has not reported yet."""
+        slot = self.store.nodes.slot_of.get(node)
+        return () if slot is None else node_lifecycle.unknown_attempts(self.store, slot)
+
+    def stop_grace_s(self, node: str) -> int | None:
+        """Return the longest stop grace period of the node's fenced workloads, or None if it has none."""
+        slot = self.store.nodes.slot_of.get(node)
+        return None if slot is None else node_lifecycle.stop_grace_s(self.store, slot)
+
+    def changed_nodes(self, since_index: int) -> list[str]:
+        """Return the nodes whose assignments or registration changed after `since_index`, in O(result)."""
+        return self.store.nodes.changed_since(since_index)

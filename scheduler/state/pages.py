@@ -1,0 +1,505 @@
+"""Copy-on-write storage for the replicated state.
+
+The state consists of sections, each split into pages: integer columns (`Column`), objects by number (`Objects`) and
+single values (`Value`). Freezing a section returns its current pages, and the next write to a page goes to a copy. So a
+freeze costs O(pages), and another thread can read the frozen pages. Stored values must be replaced, never modified in
+place.
+"""
+
+from __future__ import annotations
+
+import heapq
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import lru_cache
+from hashlib import blake2b
+from typing import Any, Final, Generic, Protocol, TypeVar, overload
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+OBJECTS_SHIFT: Final = 8
+"""256 objects per page, so that encoding a page holds the GIL for less than a millisecond."""
+PAGE_BYTES_MAX: Final = 704 << 20
+"""Must hold the largest valid page: 256 jobs with 10 revisions of 256 KiB each."""
+DIGEST_BYTES: Final = 16
+
+_COMPRESSION: Final = 1
+T = TypeVar("T")
+D = TypeVar("D")
+
+
+class Page:
+    """An immutable page."""
+
+    __slots__ = ("_digest", "_encode")
+
+    def __init__(self, encode: Callable[[], bytes], content: bytes | None = None) -> None:
+        """`content` is the result of `encode`, if it is already known."""
+        self._encode = encode
+        self._digest = None if content is None else digest_of(content)
+
+    def digest(self) -> bytes:
+        """Return the digest of the content, computed once."""
+        if self._digest is None:
+            self._digest = digest_of(self._encode())
+        return self._digest
+
+    def packed(self) -> bytes:
+        """Return the compressed content, and cache its digest."""
+        content = self._encode()
+        if self._digest is None:
+            self._digest = digest_of(content)
+        return zlib.compress(content, _COMPRESSION)
+
+
+class Section(Protocol):
+    """One named part of the replicated state."""
+
+    def freeze(self) -> Sequence[Page]:
+        """Return the current pages."""
+        ...
+
+    def load(self, content: bytes) -> None:
+        """Append a page from a snapshot. Raise ValueError or msgspec.DecodeError if it is invalid."""
+        ...
+
+    def reencode(self) -> None:
+        """Drop the cached digests of loaded pages, which another version may have encoded differently."""
+        ...
+
+
+def digest_of(content: bytes) -> bytes:
+    """Return the digest of a page's content."""
+    return blake2b(content, digest_size=DIGEST_BYTES).digest()
+
+
+def unpacked(data: bytes) -> bytes:
+    """Invert `Page.packed`. Raise ValueError if the data is invalid or too large."""
+    inflate = zlib.decompressobj()
+    try:
+        content = inflate.decompress(data, PAGE_BYTES_MAX)
+    except zlib.error as error:
+        raise ValueError(f"a page cannot be decompressed: {error}") from None
+    if not inflate.eof or inflate.unused_data:
+        raise ValueError("a page is cut short, too large, or has something behind it")
+    return content
+
+
+class Objects(Generic[T]):
+    """A `Section` that maps small integers to immutable values.
+
+    Args:
+        kind: The value type, for decoding.
+    """
+
+    def __init__(self, kind: Any) -> None:
+        self._pages: list[dict[int, T]] = []
+        self._frozen: list[Page | None] = []
+        self._count = 0
+        self._decoder = msgspec.msgpack.Decoder(list[tuple[int, kind]])
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __contains__(self, number: int) -> bool:
+        page = number >> OBJECTS_SHIFT
+        return 0 <= page < len(self._pages) and number in self._pages[page]
+
+    def __getitem__(self, number: int) -> T:
+        return self._pages[number >> OBJECTS_SHIFT][number]
+
+    def __setitem__(self, number: int, value: T) -> None:
+        page = number >> OBJECTS_SHIFT
+        while len(self._pages) <= page:
+            self._pages.append({})
+            self._frozen.append(None)
+        if self._frozen[page] is not None:
+            self._make_writable(page)
+        values = self._pages[page]
+        self._count -= len(values)
+        values[number] = value
+        self._count += len(values)
+
+    @overload
+    def get(self, number: int) -> T | None: ...
+
+    @overload
+    def get(self, number: int, default: D) -> T | D: ...
+
+    def get(self, number: int, default: Any = None) -> Any:
+        """Return the value of `number`, or `default`."""
+        page = number >> OBJECTS_SHIFT
+        return self._pages[page].get(number, default) if 0 <= page < len(self._pages) else default
+
+    def discard(self, number: int) -> None:
+        """Remove the value of `number`, if any."""
+        page = number >> OBJECTS_SHIFT
+        if 0 <= page < len(self._pages) and number in self._pages[page]:
+            if self._frozen[page] is not None:
+                self._make_writable(page)
+            del self._pages[page][number]
+            self._count -= 1
+
+    def items(self) -> Iterator[tuple[int, T]]:
+        """Yield (number, value) pairs, ascending."""
+        for page in self._pages:
+            yield from sorted(page.items())
+
+    def snapshot(self) -> Objects[T]:
+        """Return a copy-on-write snapshot in O(pages)."""
+        copy: Objects[T] = object.__new__(Objects)
+        self.freeze()
+        copy._pages, copy._frozen = list(self._pages), list(self._frozen)
+        copy._count, copy._decoder = self._count, self._decoder
+        return copy
+
+    def freeze(self) -> list[Page]:
+        """See `Section`."""
+        for number, page in enumerate(self._frozen):
+            if page is None:
+                self._frozen[number] = _objects_page(self._pages[number])
+        return [page for page in self._frozen if page is not None]
+
+    def load(self, content: bytes) -> None:
+        """See `Section`."""
+        first = len(self._pages) << OBJECTS_SHIFT
+        values = dict(self._decoder.decode(content))
+        if any(not first <= number < first + (1 << OBJECTS_SHIFT) for number in values):
+            raise ValueError(f"page {len(self._pages)} holds the number of another page")
+        self._pages.append(values)
+        self._frozen.append(_objects_page(values, content))
+        self._count += len(values)
+
+    def reencode(self) -> None:
+        """See `Section`."""
+        self._frozen = [None] * len(self._pages)
+
+    def _make_writable(self, page: int) -> None:
+        self._pages[page] = dict(self._pages[page])
+        self._frozen[page] = None
+
+
+class Value(Generic[T]):
+    """A `Section` that holds one small value.
+
+    Args:
+        kind: The value type, for decoding.
+        get: Returns the current value, which must not be modified afterwards.
+        put: Receives a loaded value.
+    """
+
+    def __init__(self, kind: type[T], get: Callable[[], T], put: Callable[[T], None]) -> None:
+        self._get = get
+        self._put = put
+        self._decoder: msgspec.msgpack.Decoder[T] = msgspec.msgpack.Decoder(kind)
+
+    def freeze(self) -> list[Page]:
+        """See `Section`."""
+        return [_value_page(self._get())]
+
+    def load(self, content: bytes) -> None:
+        """See `Section`."""
+        self._put(self._decoder.decode(content))
+
+    def reencode(self) -> None:
+        """Do nothing: no encoding is cached."""
+
+
+def _objects_page(values: dict[int, Any], content: bytes | None = None) -> Page:
+    return Page(lambda: _encoded(sorted(values.items())), content)
+
+
+def _value_page(value: Any) -> Page:
+    return Page(lambda: _encoded(value))
+
+
+def _encoded(value: Any) -> bytes:
+    return msgspec.msgpack.encode(value, order="deterministic")
+
+
+PAGE_ROWS = 4096
+"""Must be a power of two. Changing it makes existing snapshots unreadable."""
+_FEW: Final = 64
+"""Up to this many rows are read one by one, which is faster than scanning all pages."""
+GENERATION: Final = "row_generation"
+
+Int64s = NDArray[np.int64]
+
+
+class Column:
+    """A growable int64 column and a `Section`. Rows that were never written read as 0."""
+
+    def __init__(self) -> None:
+        self._pages: list[Int64s] = []
+        self._cells: list[memoryview] = []
+        """Memory views of the pages, three times faster for single rows. Those of frozen pages are read-only."""
+        self._frozen: list[Page | None] = []
+
+    def grow(self, rows: int) -> None:
+        """Grow to at least `rows` rows. A page uses memory only after its first write."""
+        while len(self._pages) * PAGE_ROWS < rows:
+            self._add(*_blank(PAGE_ROWS))
+
+    def _add(self, page: Int64s, frozen: Page | None) -> None:
+        self._pages.append(page)
+        self._cells.append(page.data if frozen is None else page.data.toreadonly())
+        self._frozen.append(frozen)
+
+    def __getitem__(self, row: int) -> int:
+        value: int = self._cells[row // PAGE_ROWS][row & (PAGE_ROWS - 1)]
+        return value
+
+    def __setitem__(self, row: int, value: int) -> None:
+        page, cell = row // PAGE_ROWS, row & (PAGE_ROWS - 1)
+        try:
+            self._cells[page][cell] = value
+        except TypeError:  # the page is frozen; checking before every write would cost more
+            self._make_writable(page)
+            self._cells[page][cell] = value
+
+    def pages(self) -> int:
+        """Return the number of pages."""
+        return len(self._pages)
+
+    def dense(self, rows: int) -> Int64s:
+        """Return a copy of the first `rows` rows."""
+        if rows == 0:
+            return np.zeros(0, dtype=np.int64)
+        pages = self._pages[: (rows - 1) // PAGE_ROWS + 1]
+        return np.concatenate(pages)[:rows]
+
+    def values_at(self, rows: Iterable[int]) -> list[int]:
+        """Return the values of a few rows as Python integers."""
+        cells, within = self._cells, PAGE_ROWS - 1
+        return [cells[row // PAGE_ROWS][row & within] for row in rows]
+
+    def gather(self, rows: Int64s) -> Int64s:
+        """Return the values of the given rows, in that order."""
+        if len(self._pages) == 1:
+            return self._pages[0][rows]
+        if len(rows) <= _FEW:
+            return np.array(self.values_at(rows.tolist()), dtype=np.int64)
+        out = np.empty(len(rows), dtype=np.int64)
+        pages = rows // PAGE_ROWS
+        for page in range(len(self._pages)):
+            chosen = pages == page
+            if chosen.any():
+                out[chosen] = self._pages[page][rows[chosen] & (PAGE_ROWS - 1)]
+        return out
+
+    def scatter(self, rows: Int64s, value: int) -> None:
+        """Write one value to many rows."""
+        for page, cells in self._writable_pages(rows):
+            page[cells] = value
+
+    def add(self, rows: Int64s, amount: int) -> None:
+        """Add an amount to many distinct rows."""
+        for page, cells in self._writable_pages(rows):
+            page[cells] += amount
+
+    def _writable_pages(self, rows: Int64s) -> Iterator[tuple[Int64s, Int64s]]:
+        """Yield each writable page that holds some of the rows, with their offsets in it."""
+        if len(self._pages) == 1 and len(rows):
+            self._make_writable(0)
+            yield self._pages[0], rows
+            return
+        pages = rows // PAGE_ROWS
+        for page in np.unique(pages).tolist():
+            self._make_writable(page)
+            yield self._pages[page], rows[pages == page] & (PAGE_ROWS - 1)
+
+    def _make_writable(self, page: int) -> None:
+        if self._frozen[page] is not None:
+            self._pages[page] = self._pages[page].copy()
+            self._cells[page] = self._pages[page].data
+            self._frozen[page] = None
+
+    def snapshot(self) -> Column:
+        """Return a copy-on-write snapshot in O(pages)."""
+        copy = Column()
+        self.freeze()
+        copy._pages, copy._cells, copy._frozen = list(self._pages), list(self._cells), list(self._frozen)
+        return copy
+
+    def freeze(self) -> list[Page]:
+        """Return the current pages. Later writes go to copies."""
+        for number, page in enumerate(self._frozen):
+            if page is None:
+                self._frozen[number] = _page(self._pages[number])
+                self._cells[number] = self._cells[number].toreadonly()
+        return [page for page in self._frozen if page is not None]
+
+    def load(self, content: bytes) -> None:
+        """Append a page from a snapshot."""
+        if len(content) != PAGE_ROWS * 8:
+            raise ValueError(f"a page of a column has {len(content)} bytes instead of {PAGE_ROWS * 8}")
+        values = np.frombuffer(content, dtype="<i8")
+        if values.any():
+            values = values.astype(np.int64)
+            self._add(values, _page(values, content))
+        else:
+            self._add(*_blank(PAGE_ROWS))
+
+    def reencode(self) -> None:
+        """Do nothing: integers have only one encoding."""
+
+
+def fill(columns: Iterable[Column], row: int, values: Iterable[int]) -> None:
+    """Write a new, zeroed row to several columns. Much faster than separate assignments."""
+    page, cell = row // PAGE_ROWS, row & (PAGE_ROWS - 1)
+    for column, value in zip(columns, values, strict=True):
+        if value:
+            try:
+                column._cells[page][cell] = value
+            except TypeError:
+                column[row] = value
+
+
+@lru_cache
+def _blank(rows: int) -> tuple[Int64s, Page]:
+    """Return the frozen page of zeros that all unwritten pages share."""
+    zeros = np.zeros(rows, dtype=np.int64)
+    zeros.flags.writeable = False
+    return zeros, _page(zeros)
+
+
+def _page(values: Int64s, content: bytes | None = None) -> Page:
+    return Page(lambda: values.astype("<i8", copy=False).tobytes(), content)
+
+
+class Table:
+    """Columns with a common set of rows. The most recently freed row is reused first.
+
+    The `row_generation` column counts how often each row was freed. A row number is valid for one generation only.
+    """
+
+    def __init__(self, names: Sequence[str]) -> None:
+        self.columns: dict[str, Column] = {name: Column() for name in (*names, GENERATION)}
+        self.rows = 0
+        self._free: list[int] = []
+
+    def new_row(self) -> int:
+        """Allocate a row of zeros."""
+        if self._free:
+            return self._free.pop()
+        row = self.rows
+        self.rows += 1
+        if row % PAGE_ROWS == 0:
+            for column in self.columns.values():
+                column.grow(row + 1)
+        return row
+
+    def free_row(self, row: int) -> None:
+        """Zero a row and free it."""
+        for name, column in self.columns.items():
+            if name == GENERATION:
+                column[row] += 1
+            elif column[row]:  # avoid copying a page that does not change
+                column[row] = 0
+        self._free.append(row)
+
+    def free_many(self, rows: Int64s) -> None:
+        """Free several rows, in order."""
+        for name, column in self.columns.items():
+            if name == GENERATION:
+                column.add(rows, 1)
+            elif column.gather(rows).any():
+                column.scatter(rows, 0)
+        self._free.extend(rows.tolist())
+
+    def rows_used(self) -> int:
+        """Return the number of rows in use."""
+        return self.rows - len(self._free)
+
+    def free_rows(self) -> int:
+        """Return the number of freed rows that are not reused yet."""
+        return len(self._free)
+
+    def snapshot(self) -> Table:
+        """Return a copy-on-write snapshot in O(pages)."""
+        copy = Table(())
+        copy.columns = {name: column.snapshot() for name, column in self.columns.items()}
+        copy.rows, copy._free = self.rows, self._free.copy()
+        return copy
+
+    def sections(self, name: str) -> dict[str, Section]:
+        """Return the table's sections, with names that start with `name`."""
+        rows: Value[tuple[int, tuple[int, ...]]] = Value(
+            tuple[int, tuple[int, ...]], lambda: (self.rows, tuple(self._free)), self._put_rows
+        )
+        return {f"{name}/rows": rows} | {f"{name}/{column}": self.columns[column] for column in self.columns}
+
+    def finish_loading(self) -> None:
+        """Check the column sizes after loading, and grow columns that the snapshot did not have."""
+        pages = (self.rows + PAGE_ROWS - 1) // PAGE_ROWS
+        for name, column in self.columns.items():
+            if column.pages() not in (0, pages):
+                raise ValueError(f"column {name} has {column.pages()} pages, its table {pages}")
+            column.grow(self.rows)
+
+    def _put_rows(self, value: tuple[int, tuple[int, ...]]) -> None:
+        self.rows, free = value
+        self._free = list(free)
+        if any(not 0 <= row < self.rows for row in free):
+            raise ValueError("a free row is outside of its table")
+
+
+class NamedRows(Generic[T]):
+    """Immutable rows, looked up by name and stored by number.
+
+    A new row gets the smallest free number, so a replica restored from a snapshot numbers rows like the others.
+
+    Args:
+        kind: The row type, for decoding.
+        name_of: Returns the name of a row.
+    """
+
+    def __init__(self, kind: Any, name_of: Callable[[T], str]) -> None:
+        self.rows: Objects[T] = Objects(kind)
+        """The replicated part."""
+        self.number_of: dict[str, int] = {}
+        self._name_of = name_of
+        self._free: list[int] = []
+        """A heap of the free numbers below the highest ever used."""
+
+    def __len__(self) -> int:
+        return len(self.number_of)
+
+    def __contains__(self, name: str) -> bool:
+        return name in self.number_of
+
+    def __iter__(self) -> Iterator[T]:
+        """Iterate over the rows in order of their names."""
+        return (self.rows[self.number_of[name]] for name in sorted(self.number_of))
+
+    def get(self, name: str) -> T | None:
+        """Return the row with this name, if any."""
+        number = self.number_of.get(name)
+        return None if number is None else self.rows[number]
+
+    def put(self, row: T) -> int:
+        """Add or replace a row, and return its number."""
+        name = self._name_of(row)
+        number = self.number_of.get(name)
+        if number is None:
+            number = heapq.heappop(self._free) if self._free else len(self.number_of)
+            self.number_of[name] = number
+        self.rows[number] = row
+        return number
+
+    def remove(self, name: str) -> int:
+        """Remove an existing row, and return its number."""
+        number = self.number_of.pop(name)
+        self.rows.discard(number)
+        heapq.heappush(self._free, number)
+        return number
+
+    def rebuild(self) -> None:
+        """Rebuild the name index and free list after loading. Raise ValueError on a duplicate name."""
+        numbers = {self._name_of(row): number for number, row in self.rows.items()}
+        if len(numbers) != len(self.rows):
+            raise ValueError("two rows have the same name")
+        self.number_of = numbers
+        self._free = [number for number in range(max(numbers.values(), default=0)) if number not in self.rows]

@@ -1,0 +1,330 @@
+"""The state store: all tables, and the operations that change several of them at once.
+
+Every live attempt is allocated on exactly one node and counted in exactly one job. It is the newest attempt of its
+allocation, unless it was left behind on a lost node. So an allocation never has two attempts that are both wanted.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import numpy as np
+from msgspec.structs import replace
+
+from scheduler.engine.rules.resources import Amounts
+from scheduler.engine.usage import allocation_usage
+from scheduler.model.lifecycle import HOLDING, LIVE, STABLE_AFTER_MS, AttemptEvent, exit_event, next_state
+from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason
+from scheduler.state.evaluations import due_ms
+from scheduler.state.pages import Int64s, Section
+from scheduler.state.results import Change
+from scheduler.state.tables.allocations import (
+    IS_HOLDING,
+    IS_LIVE,
+    IS_STOPPABLE,
+    NONE,
+    UNKNOWN_CODE,
+    AttemptTable,
+    Failures,
+)
+from scheduler.state.tables.budgets import Budgets
+from scheduler.state.tables.jobs import JobRecord, JobTable, is_ordinal, resource_fields_of
+from scheduler.state.tables.namespaces import NamespaceTable, ProfileTable
+from scheduler.state.tables.nodes import NodeTable, PoolTable
+from scheduler.state.tables.reservations import Migrations, Nomination, Nominations, Reservations
+from scheduler.state.tables.sessions_locks import LockTable, SessionTable
+from scheduler.state.tables.shards import ShardTable
+
+_UNKNOWN: Final = AllocationState.UNKNOWN
+_STARTED: Final = AttemptEvent.STARTED
+"""Cached because looking up an enum member is as slow as a call."""
+LOST_EXIT = Exit(code=None, signal=None, reason=ExitReason.LOST, status_known=False, detail="the node was rebooted")
+
+
+class StateStore:
+    """All tables of the replicated state."""
+
+    def __init__(self) -> None:
+        self.jobs = JobTable()
+        self.pools = PoolTable()
+        self.nodes = NodeTable(self.pools)
+        self.attempts = AttemptTable()
+        self.shards = ShardTable()
+        self.nominations = Nominations()
+        self.command_version = 0
+        """The version of the command being applied. A future change of behaviour must branch on it."""
+        self.clients = SessionTable()
+        self.locks = LockTable()
+        self.namespaces = NamespaceTable()
+        self.profiles = ProfileTable()
+        self.reservations = Reservations(self.jobs, self.nodes)
+        self.moves = Migrations(self.jobs, self.attempts)
+        self.failures = Failures(self.jobs, self.attempts)
+        self.budgets = Budgets(self.jobs, self.attempts)
+
+    def find(self, allocation: str, epoch: int) -> int:
+        """Return the row of an attempt, or `NONE`."""
+        job, ordinal = self.locate(allocation)
+        return NONE if job is None else self.attempts.find(job.newest_row(ordinal), epoch)
+
+    def locate(self, allocation: str) -> tuple[JobRecord | None, int]:
+        """Return the job and ordinal of an allocation id, or (None, 0) if there is no such job."""
+        name, _, index = allocation.rpartition(".")
+        job = self.jobs.by_id.get(name)
+        return (None, 0) if job is None or not is_ordinal(index) else (job, int(index))
+
+    def is_live(self, row: int) -> bool:
+        """Return whether the attempt exists and still holds capacity."""
+        return row != NONE and self.attempts.state(row) in LIVE
+
+    def is_holding(self, row: int) -> bool:
+        """Return whether the attempt prevents a new attempt of its allocation."""
+        return row != NONE and self.attempts.state(row) in HOLDING
+
+    def place(self, job: JobRecord, ordinal: int, slot: int, *, index: int, time_ms: int) -> int:
+        """Add an attempt on a node and return its row. The caller has checked every rule."""
+        attempts = self.attempts
+        before = job.newest_row(ordinal)
+        assert not self.is_holding(before), "an allocation has at most one wanted attempt"
+        attempt = attempts.attempt[before] + 1 if before != NONE else 1
+        row = attempts.add(
+            job=job.number, ordinal=ordinal, attempt=attempt, epoch=index, node=slot, version=job.version,
+            need=job.need, ports=job.ports, placed_ms=time_ms, previous=before, fence=job.fence,
+            priority=job.spec.priority,
+        )  # fmt: skip
+        attempts.replaceable[row] = int(job.spec.workload.on_disconnect == "replace")
+        if before != NONE:
+            self._inherit_from(job, before, row, index)
+        job.newest[ordinal] = row
+        backing_off = job.pending.backing_off()
+        job.pending.discard(ordinal)
+        if backing_off or not job.pending.ready_count():  # otherwise the job's place in the queue is unchanged
+            self.jobs.update_queue(job)
+        job.count_on(slot, 1)
+        self.jobs.workloads.record_change(job.id, slot)
+        self.nodes.allocate(slot, row, index, job.need, job.ports, job.spec.priority)
+        self.nominations.drop(job.number, ordinal)
+        self.reservations.end(job)
+        if job.status.gang_incomplete_ms:
+            job.status = replace(job.status, gang_incomplete_ms=0)
+            self.jobs.save(job)
+        if job.spec.gpu_thousandths:
+            attempts.gpus[row] = self.nodes.gpus.allocate(slot, job.spec.gpu_thousandths)
+        self.namespaces.usage.add(job.namespace, job.usage)
+        self.nodes.touch(slot, index)
+        return row
+
+    def _inherit_from(self, job: JobRecord, before: int, row: int, index: int) -> None:
+        """Carry failure counts over from the previous attempt, and supersede that attempt if it is still live."""
+        attempts = self.attempts
+        same_run = job.is_current(attempts.version[before], attempts.epoch[before])
+        if same_run and not attempts.stop_index[before]:
+            attempts.streak[row], attempts.failures[row] = attempts.streak[before], attempts.failures[before]
+        if self.is_live(before):
+            self._supersede(before, index)
+
+    def _supersede(self, row: int, index: int) -> None:
+        """Order an unknown attempt to stop, in case its node returns."""
+        if not self.attempts.stop_index[row]:
+            self.attempts.stop_index[row] = index
+        self.nodes.touch_stops(self.attempts.node[row], index)
+
+    def order_stops(self, job: JobRecord, first: int, index: int) -> None:
+        """Order every live attempt from ordinal `first` on to stop.
+
+        A stopping attempt is its own stop record: the node receives the order until it reports the exit.
+        """
+        if first < len(job.newest):
+            rows = job.newest[first:]
+            self.order_stop_rows(rows[rows != NONE], index)
+
+    def order_stop_rows(self, rows: Int64s, index: int) -> None:
+        """Order the live attempts among these rows to stop."""
+        if not len(rows):
+            return
+        self.jobs.unblock_events += 1
+        for row in rows[self.attempts.states(rows) == UNKNOWN_CODE].tolist():
+            self._supersede(row, index)
+        rows = rows[IS_STOPPABLE[self.attempts.states(rows)]]
+        if not len(rows):
+            return
+        self.attempts.order_stop(rows, index)
+        for slot in np.unique(self.attempts.node.gather(rows)).tolist():
+            self.nodes.touch_stops(slot, index)
+
+    def update_priority(self, job: JobRecord) -> None:
+        """Apply the job's current priority to its live attempts.
+
+        Otherwise they could be preempted by a job of lower priority, or by the job's own new allocations.
+        """
+        attempts, levels, priority = self.attempts, self.nodes.by_priority, job.spec.priority
+        rows = job.newest[job.newest != NONE]
+        rows = rows[IS_LIVE[attempts.states(rows)] & (attempts.priority.gather(rows) != priority)]
+        for row in rows.tolist():
+            slot, amounts = attempts.node[row], self.nodes.vector(attempts.need(row))
+            levels.free(slot, attempts.priority[row], row, amounts)
+            levels.allocate(slot, priority, row, amounts)
+        attempts.priority.scatter(rows, priority)
+        self.jobs.unblock_events += 1
+
+    def idle_ordinals(self, job: JobRecord, first: int, end: int) -> list[int]:
+        """Return the ordinals in ``[first, end)`` whose newest attempt does not block a new one."""
+        rows = job.newest[first:end]
+        if not len(rows):
+            return []
+        held = np.zeros(len(rows), dtype=bool)
+        tried = rows != NONE
+        held[tried] = IS_HOLDING[self.attempts.states(rows[tried])]
+        return (np.flatnonzero(~held) + first).tolist()
+
+    def note_started(self, row: int, time_ms: int) -> None:
+        """Record the node's report that an attempt is running."""
+        attempts = self.attempts
+        was_unknown = attempts.state(row) is _UNKNOWN
+        after = next_state(attempts.effective_state(row), _STARTED)
+        assert after is not None, "a live attempt may be reported running"
+        attempts.set_state(row, after)
+        if attempts.started_ms[row] == 0:
+            attempts.started_ms[row] = time_ms
+        if self.jobs.budgeted and attempts.job[row] in self.jobs.budgeted:
+            self.jobs.unblock_events += 1
+        if was_unknown:
+            attempts.lost_index[row] = 0
+            self.update_pending(self.job_of(row), attempts.ordinal[row])
+
+    def end(self, row: int, end: Exit, *, index: int, time_ms: int) -> Change:
+        """Record that an attempt has ended. This is the only operation that frees capacity."""
+        attempts = self.attempts
+        job, ordinal, slot = self.job_of(row), attempts.ordinal[row], attempts.node[row]
+        after = next_state(attempts.effective_state(row), exit_event(end))
+        assert after is not None, "only live attempts end"
+        attempts.set_state(row, after)
+        attempts.lost_index[row] = 0
+        attempts.exits[row] = end
+        attempts.ended_ms[row] = time_ms
+        self._count_end(row, after, time_ms)
+        self.failures.record(job, row)
+        if attempts.version[row] >= job.revision_start:  # it has the job's current requests
+            need, ports, usage, fields = job.need, job.ports, job.usage, job.resource_fields
+        else:
+            need, ports, usage = attempts.need(row), attempts.ports.get(row, ()), self.usage_of(row)
+            fields = resource_fields_of(need, ports)
+        fields = fields | self.gpu_fields(row)
+        self.nodes.release(slot, row, need, ports, attempts.priority[row])
+        self.nodes.gpus.release(slot, attempts.gpus.get(row))
+        self.namespaces.usage.add(job.namespace, usage, -1)
+        self.nodes.touch(slot, index)
+        job.count_on(slot, -1)
+        self.jobs.workloads.record_change(job.id, slot, -1)
+        self.jobs.unblock_events += 1  # lower-priority work may take the capacity before a planner sees it free
+        change = self._release_event(job, row, index, fields, f"{after}: {end.reason}")
+        self._after_end(job, ordinal, time_ms)
+        if job.spec.gang and ordinal in job.pending and job.newest_row(ordinal) == row:
+            self._hold_capacity(job, row)
+        return change
+
+    def _hold_capacity(self, job: JobRecord, row: int) -> None:
+        """Keep an ended gang member's capacity for its next attempt, unless the cluster took it away."""
+        attempts, slot = self.attempts, self.attempts.node[row]
+        is_updated = job.status.rolling_out and attempts.version[row] < job.revision_start
+        if is_updated or not attempts.stop_index[row]:
+            generation = self.nodes.entries[slot].generation
+            self.nominations.put(job.number, Nomination(attempts.ordinal[row], slot, generation, job.version, True))
+            self.reservations.end(job)
+
+    def has_stopping_member(self, job: JobRecord) -> bool:
+        """Return whether a gang member is stopping on a node that is not lost, and so will be pending soon."""
+        attempts = self.attempts
+        return job.live > 0 and any(
+            row != NONE and attempts.effective_state(row) is AllocationState.STOPPING and not attempts.lost_index[row]
+            for row in job.newest[: job.replicas].tolist()
+        )
+
+    def _count_end(self, row: int, ended: AllocationState, time_ms: int) -> None:
+        attempts = self.attempts
+        if attempts.stop_index[row]:
+            return
+        if ended is AllocationState.FAILED:
+            attempts.failures[row] = attempts.failures[row] + 1
+        started_ms = attempts.started_ms[row]
+        stable = started_ms > 0 and time_ms - started_ms >= STABLE_AFTER_MS
+        attempts.streak[row] = 1 if stable else attempts.streak[row] + 1
+
+    def _after_end(self, job: JobRecord, ordinal: int, time_ms: int) -> None:
+        if ordinal >= job.replicas:
+            self.forget(job, ordinal)
+        self.update_pending(job, ordinal)
+        self.note_finished(job, time_ms)
+
+    def forget(self, job: JobRecord, ordinal: int) -> None:
+        """Drop the attempts of a surplus allocation, once all of them have ended."""
+        row = job.newest_row(ordinal)
+        if row != NONE and not any(self.is_live(kept) for kept in self.attempts.chain(row)):
+            self.attempts.drop(row)
+            job.newest[ordinal] = NONE
+
+    def note_finished(self, job: JobRecord, time_ms: int) -> None:
+        """Update `jobs.finished`. A job is finished if it has no live or pending allocations and will get none."""
+        idle_ordinals = job.live == 0 and not len(job.pending) and not job.quarantine
+        ends = job.spec.cron == NO_CRON and (job.replicas > 0 or job.spec.workload.kind == "batch")
+        if idle_ordinals and (job.stopped or ends):
+            self.jobs.finished.setdefault(job.number, time_ms)
+        else:
+            self.jobs.finished.pop(job.number, None)
+
+    def remove_job(self, job: JobRecord) -> None:
+        """Remove a finished job and all its attempts."""
+        self.attempts.drop_many(job.newest[job.newest != NONE])
+        self.nominations.drop_all(job.number)
+        self.failures.forget(job)
+        self.jobs.remove(job)
+
+    def sections(self) -> dict[str, Section]:
+        """Return all replicated sections by name. Everything else is derived (`snapshot.rebuild`)."""
+        parts = (self.jobs, self.nodes, self.attempts, self.shards, self.clients, self.locks, self.nominations,
+                 self.namespaces, self.profiles, self.reservations, self.pools, self.moves, self.failures)  # fmt: skip
+        return {name: section for part in parts for name, section in part.sections().items()}
+
+    def update_pending(self, job: JobRecord, ordinal: int) -> None:
+        """Add the allocation to the pending queue or remove it, according to its newest attempt."""
+        due = due_ms(job, self.attempts, ordinal)
+        if due is None:
+            job.pending.discard(ordinal)
+        else:
+            job.pending.add(ordinal, due)
+        self.jobs.update_queue(job)
+
+    def job_of(self, row: int) -> JobRecord:
+        """Return the job of an attempt."""
+        return self.jobs.by_number[self.attempts.job[row]]
+
+    def usage_of(self, row: int) -> Amounts:
+        """Return what an attempt is charged to its namespace."""
+        held = self.attempts.gpus.get(row)
+        return allocation_usage(self.attempts.need(row), 0 if held is None else held.thousandths * len(held.devices))
+
+    def allocation_of(self, row: int) -> str:
+        """Return the allocation id of an attempt."""
+        return self.job_of(row).allocation(self.attempts.ordinal[row])
+
+    def gpu_fields(self, row: int) -> dict[str, Any]:
+        """Return the trace fields for an attempt's GPUs, if it has any."""
+        held = self.attempts.gpus.get(row)
+        return {} if held is None else {"gpus": {"devices": list(held.devices), "thousandths": held.thousandths}}
+
+    def _release_event(self, job: JobRecord, row: int, index: int, resources: dict[str, Any], why: str) -> Change:
+        """Return the `place` trace event for an ended attempt. `resources` describes what it held."""
+        attempts = self.attempts
+        fields: dict[str, Any] = {
+            "do": "release",
+            "index": index,
+            "allocation": job.allocation(attempts.ordinal[row]),
+            "attempt": attempts.attempt[row],
+            "job": job.id,
+            "node": self.nodes.names[attempts.node[row]],
+            "epoch": attempts.epoch[row],
+            **resources,
+            "by": "",
+            "why": why,
+        }
+        return "place", fields

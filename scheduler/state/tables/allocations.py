@@ -1,0 +1,413 @@
+"""Allocation attempts and their recent failures.
+
+Each attempt is one row of `AttemptTable`. The attempts of an allocation form a chain from newest to oldest, of which
+`HISTORY_KEPT` ended ones are kept.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+import numpy as np
+from msgspec import Struct
+from numpy.typing import NDArray
+
+from scheduler.model.lifecycle import HOLDING, LIVE, TRANSITIONS, AttemptEvent
+from scheduler.model.types import AllocationState, Capacity, Exit, GpuShare
+from scheduler.state.pages import Int64s, Objects, Section, Table, fill
+from scheduler.state.tables.jobs import JobRecord, JobTable
+
+HISTORY_KEPT: Final = 4
+STATES: Final = tuple(AllocationState)
+STATE_CODE: Final = {state: code for code, state in enumerate(STATES)}
+LIVE_CODES: Final = tuple(STATE_CODE[state] for state in LIVE)
+UNKNOWN_CODE: Final = STATE_CODE[AllocationState.UNKNOWN]
+PLACED_CODE: Final = STATE_CODE[AllocationState.PLACED]
+RUNNING_CODE: Final = STATE_CODE[AllocationState.RUNNING]
+NONE: Final = -1
+_NO_RESOURCES: Final[dict[str, int]] = {}
+
+
+def _state_mask(*states: AllocationState) -> NDArray[np.bool_]:
+    """Return a lookup array that says, for each state code, whether it is one of `states`."""
+    flags = np.zeros(len(STATES), dtype=np.bool_)
+    flags[[STATE_CODE[state] for state in states]] = True
+    return flags
+
+
+IS_LIVE: Final = _state_mask(*LIVE)
+IS_HOLDING: Final = _state_mask(*HOLDING)
+IS_STOPPABLE: Final = _state_mask(
+    *(
+        state
+        for state in LIVE
+        if TRANSITIONS[state, AttemptEvent.STOP_ORDERED] is AllocationState.STOPPING
+        and state is not AllocationState.STOPPING
+    )
+)
+
+_COLUMNS: Final = (
+    "job", "ordinal", "attempt", "epoch", "node", "state", "version", "cpu", "memory", "pids", "storage",
+    "pid", "sequence", "placed_ms", "started_ms", "ended_ms", "streak", "failures", "stop_index", "previous",
+    "fence", "lost_index", "priority", "replaceable",
+)  # fmt: skip
+
+
+_PLACED: Final = (
+    "job", "ordinal", "attempt", "epoch", "node", "version", "cpu", "memory", "pids", "storage", "placed_ms", "fence",
+    "priority", "sequence", "state",
+)  # fmt: skip
+"""The columns that are set when an attempt is created."""
+
+
+class AttemptTable:
+    """All retained attempts. Each column is an attribute. The `previous` column holds row + 1."""
+
+    def __init__(self, table: Table | None = None) -> None:
+        self.table = table or Table(_COLUMNS)
+        c = self.table.columns
+        self.job, self.ordinal, self.attempt, self.epoch = c["job"], c["ordinal"], c["attempt"], c["epoch"]
+        self.node, self.version, self._state = c["node"], c["version"], c["state"]
+        self.pid, self.sequence = c["pid"], c["sequence"]
+        self.placed_ms, self.started_ms, self.ended_ms = c["placed_ms"], c["started_ms"], c["ended_ms"]
+        self.streak, self.failures, self.stop_index = c["streak"], c["failures"], c["stop_index"]
+        """`stop_index` is the log index of the decision to stop the attempt, or 0."""
+        self._cpu, self._memory, self._pids, self._storage = c["cpu"], c["memory"], c["pids"], c["storage"]
+        self._previous = c["previous"]
+        self.fence, self.lost_index, self.priority = c["fence"], c["lost_index"], c["priority"]
+        """Meanings of these columns:
+
+        - `fence`: 0 if the attempt outlives its node's lease, else 1 + its stop grace period in seconds.
+        - `lost_index`: the log index at which its node was declared lost, or 0 if the node is not lost.
+        - `priority`: the job's priority, kept up to date while this is the allocation's newest attempt.
+        """
+        self.replaceable = c["replaceable"]
+        """1 if the attempt was placed with `on_disconnect: replace`, else 0."""
+        self._placed = tuple(c[name] for name in _PLACED)
+        self.ports: Objects[tuple[int, ...]] = Objects(tuple[int, ...])
+        self.extended: Objects[dict[str, int]] = Objects(dict[str, int])
+        """Named resources, for the attempts that have any."""
+        self.gpus: Objects[GpuShare] = Objects(GpuShare)
+        self.cgroups: Objects[str] = Objects(str)
+        self.exits: Objects[Exit] = Objects(Exit)
+        self.causes: dict[int, str] = {}
+        """Why the cluster stopped an attempt. Not in snapshots, so no decision may depend on it."""
+
+    def add(self, *, job: int, ordinal: int, attempt: int, epoch: int, node: int, version: int, need: Capacity,
+            ports: tuple[int, ...], placed_ms: int, previous: int, fence: int, priority: int) -> int:  # fmt: skip
+        """Add an attempt in state `placed` and return its row. `previous` is the row of its predecessor or `NONE`."""
+        row = self.table.new_row()
+        fill(self._placed, row, (
+            job, ordinal, attempt, epoch, node, version, need.cpu_millicores, need.memory_bytes, need.pids,
+            need.storage_bytes, placed_ms, fence, priority, NONE, PLACED_CODE,
+        ))  # fmt: skip
+        if ports:
+            self.ports[row] = ports
+        if need.extended:
+            self.extended[row] = need.extended
+        if previous != NONE:
+            self._previous[row] = previous + 1
+            self._trim(row)
+        return row
+
+    def state(self, row: int) -> AllocationState:
+        """Return the state of an attempt."""
+        return STATES[self._state[row]]
+
+    def set_state(self, row: int, state: AllocationState) -> None:
+        """Set the state. The caller has checked the transition."""
+        self._state[row] = STATE_CODE[state]
+
+    def effective_state(self, row: int) -> AllocationState:
+        """Return the state to use for transitions: an unknown attempt with a committed stop counts as stopping."""
+        code = self._state[row]
+        stopping = code == UNKNOWN_CODE and self.stop_index[row] > 0
+        return AllocationState.STOPPING if stopping else STATES[code]
+
+    def states(self, rows: Int64s) -> Int64s:
+        """Return the state codes (positions in `STATES`) of many rows."""
+        return self._state.gather(rows)
+
+    def may_run(self, row: int) -> bool:
+        """Return whether the attempt is running, or probably running, and has no stop order."""
+        return self._state[row] == RUNNING_CODE or bool(self.unreported(np.array([row]))[0])
+
+    def unreported(self, rows: Int64s) -> NDArray[np.bool_]:
+        """Return which attempts are on a node that returned after being lost and has not reported them yet."""
+        found: NDArray[np.bool_] = self.states(rows) == UNKNOWN_CODE
+        found &= (self.lost_index.gather(rows) == 0) & (self.stop_index.gather(rows) == 0)
+        return found
+
+    def running_rows(self) -> Int64s:
+        """Return the rows of all running attempts, ascending."""
+        return np.flatnonzero(self._state.dense(self.table.rows) == RUNNING_CODE)
+
+    def order_stop(self, rows: Int64s, index: int) -> None:
+        """Mark placed or running attempts as stopping by the decision at `index`."""
+        self._state.scatter(rows, STATE_CODE[AllocationState.STOPPING])
+        self.stop_index.scatter(rows, index)
+
+    def note_cause(self, rows: Iterable[int], cause: str) -> None:
+        """Record why attempts are about to be stopped. Those already stopping keep their first cause."""
+        self.causes.update((row, cause) for row in rows if not self.stop_index[row])
+
+    def need(self, row: int) -> Capacity:
+        """Return the resources allocated to an attempt."""
+        extended = self.extended.get(row, _NO_RESOURCES)
+        return Capacity(self._cpu[row], self._memory[row], self._pids[row], self._storage[row], extended)
+
+    def amounts(self, rows: Int64s) -> list[Int64s]:
+        """Return the resources allocated to many attempts, one array for each of `RESOURCES`."""
+        return [column.gather(rows) for column in (self._cpu, self._memory, self._pids, self._storage)]
+
+    def previous(self, row: int) -> int:
+        """Return the row of the previous attempt, or `NONE`."""
+        return self._previous[row] - 1
+
+    def chain(self, row: int) -> list[int]:
+        """Return `row` and its retained predecessors, newest first."""
+        rows = []
+        while row != NONE:
+            rows.append(row)
+            row = self.previous(row)
+        return rows
+
+    def is_abandoned(self, row: int) -> bool:
+        """Return whether the attempt is on a lost node and the cluster does not wait for it.
+
+        A `stop` attempt has been fenced by then. A `replace` attempt may still be running.
+        """
+        return self.lost_index[row] > 0 and (self.fence[row] > 0 or self.replaceable[row] > 0)
+
+    def abandoned(self, newest: Int64s) -> list[int]:
+        """Return the rows in these chains for which `is_abandoned` holds."""
+        found, rows = list[int](), newest[newest != NONE]
+        while len(rows):
+            found += filter(self.is_abandoned, rows[self.lost_index.gather(rows) > 0].tolist())
+            rows = self._previous.gather(rows) - 1
+            rows = rows[rows != NONE]
+        return found
+
+    def find(self, newest: int, epoch: int) -> int:
+        """Return the row with this epoch in the chain that starts at `newest`, or `NONE`."""
+        row = newest
+        while row != NONE and self.epoch[row] != epoch:
+            row = self.previous(row)
+        return row
+
+    def drop(self, newest: int) -> None:
+        """Free a whole chain, which must contain no live attempt."""
+        for row in self.chain(newest):
+            self._free(row)
+
+    def drop_many(self, newest: Int64s) -> None:
+        """Like `drop`, for many chains."""
+        if len(newest) <= 1:  # same order of freed rows, without the cost of arrays
+            for row in newest.tolist():
+                self.drop(row)
+            return
+        rows, chains = newest, [newest]
+        while len(rows):
+            rows = self._previous.gather(rows) - 1
+            rows = rows[rows != NONE]
+            chains.append(rows)
+        dropped = np.concatenate(chains)
+        assert not IS_LIVE[self.states(dropped)].any(), "a live attempt is never forgotten"
+        self.table.free_many(dropped)
+        for row in dropped.tolist():
+            self._forget(row)
+
+    def _trim(self, newest: int) -> None:
+        """Free ended attempts beyond `HISTORY_KEPT`. Live attempts on lost nodes stay, however old."""
+        rows = self.chain(newest)
+        if len(rows) <= HISTORY_KEPT + 1:
+            return
+        kept = rows[HISTORY_KEPT : HISTORY_KEPT + 1]
+        for row in rows[HISTORY_KEPT + 1 :]:
+            if self._state[row] in LIVE_CODES:
+                kept.append(row)
+            else:
+                self._free(row)
+        for row, before in zip(kept, [*kept[1:], NONE], strict=True):
+            self._previous[row] = before + 1
+
+    def _free(self, row: int) -> None:
+        assert self._state[row] not in LIVE_CODES, "a live attempt is never forgotten"
+        self.table.free_row(row)
+        self._forget(row)
+
+    def _forget(self, row: int) -> None:
+        self.ports.discard(row)
+        self.extended.discard(row)
+        self.gpus.discard(row)
+        self.cgroups.discard(row)
+        self.exits.discard(row)
+        self.causes.pop(row, None)
+
+    def used_rows(self) -> Int64s:
+        """Return the rows in use, ascending."""
+        return np.flatnonzero(self.epoch.dense(self.table.rows))
+
+    def snapshot(self) -> AttemptTable:
+        """Return a copy-on-write snapshot in O(pages)."""
+        frozen = AttemptTable(self.table.snapshot())
+        frozen.ports, frozen.extended, frozen.gpus = (
+            self.ports.snapshot(), self.extended.snapshot(), self.gpus.snapshot()
+        )  # fmt: skip
+        frozen.cgroups, frozen.exits = self.cgroups.snapshot(), self.exits.snapshot()
+        return frozen
+
+    def sections(self) -> dict[str, Section]:
+        """Return the replicated sections."""
+        objects: dict[str, Section] = {
+            "attempts/ports": self.ports,
+            "attempts/extended": self.extended,
+            "attempts/gpus": self.gpus,
+            "attempts/cgroups": self.cgroups,
+            "attempts/exits": self.exits,
+        }
+        return {**self.table.sections("attempts"), **objects}
+
+
+FAILURE_TTL_MS: Final = 300_000
+NODES_PER_JOB_MAX: Final = 64
+SUSPECT_ALLOCATIONS: Final = 3
+"""Distinct allocations that must fail on a node, while their jobs work elsewhere, to make it suspect."""
+WORKING_AFTER_MS: Final = 2_000
+"""A running attempt works once it has run this long plus twice as long as the failed ones."""
+
+
+class NodeFailures(Struct, frozen=True, array_like=True):
+    """Consecutive failures of one job revision on one node."""
+
+    slot: int
+    revision: int
+    count: int = 0
+    ordinals: tuple[int, ...] = ()
+    """The allocations that failed, at most `SUSPECT_ALLOCATIONS`."""
+    last_ms: int = 0
+    longest_run_ms: int = 0
+
+    @property
+    def is_repeated(self) -> bool:
+        """Whether one allocation failed twice, or `SUSPECT_ALLOCATIONS` failed once."""
+        return self.count > len(self.ordinals) or self.count >= SUSPECT_ALLOCATIONS
+
+
+class Failures:
+    """Recent failures by job and node, so that placement can avoid broken nodes.
+
+    A broken node ends its allocations at once and therefore always looks emptiest. Scores cannot correct that, so
+    failures rank nodes before any score does. Records expire through the periodic ``Reserve`` command, which keeps
+    placement independent of the local clock.
+    """
+
+    def __init__(self, jobs: JobTable, attempts: AttemptTable) -> None:
+        self._jobs = jobs
+        self._attempts = attempts
+        self._rows: Objects[tuple[NodeFailures, ...]] = Objects(tuple[NodeFailures, ...])
+        """By job number, least recent first."""
+        self.suspects: Objects[bool] = Objects(bool)
+        """By node slot."""
+
+    def of(self, job: JobRecord) -> list[NodeFailures]:
+        """Return the records of the job's current revision."""
+        return [each for each in self._rows.get(job.number, ()) if each.revision == job.revision_start]
+
+    def record(self, job: JobRecord, row: int) -> None:
+        """Count an attempt that just ended.  A success clears the job's failures on that node."""
+        attempts = self._attempts
+        failed = attempts.state(row) is AllocationState.FAILED
+        clears = job.number in self._rows and attempts.state(row) is AllocationState.COMPLETE
+        if not (failed or clears) or attempts.version[row] < job.revision_start:
+            return
+        slot, ended_ms = attempts.node[row], attempts.ended_ms[row]
+        records = {each.slot: each for each in self.of(job)}
+        old = records.pop(slot, NodeFailures(slot, job.revision_start))
+        if failed:
+            ordinals = tuple(dict.fromkeys((*old.ordinals, attempts.ordinal[row])))[:SUSPECT_ALLOCATIONS]
+            run_ms = max(old.longest_run_ms, ended_ms - (attempts.started_ms[row] or ended_ms))
+            records[slot] = NodeFailures(slot, old.revision, old.count + 1, ordinals, ended_ms, run_ms)
+        self._put(job.number, tuple(records.values())[-NODES_PER_JOB_MAX:])
+
+    def forget(self, job: JobRecord) -> None:
+        """Drop the records of a job that is garbage collected."""
+        self._rows.discard(job.number)
+
+    def repeated(self, job: JobRecord) -> list[int]:
+        """Return the nodes on which the job failed repeatedly.  On a suspect node one failure is enough."""
+        return [each.slot for each in self.of(job) if each.is_repeated or each.slot in self.suspects]
+
+    def penalties(self, job: JobRecord, ordinal: int) -> Mapping[int, int]:
+        """Return penalties by node slot for the allocation's next attempt.  The lowest wins; absent means zero.
+
+        Each of the allocation's own failures outweighs those of its job, which outweigh those of other jobs.
+        """
+        attempts, row = self._attempts, job.newest_row(ordinal)
+        found = {slot: 1 for slot, _ in self.suspects.items()} if self.suspects else {}
+        if job.number in self._rows:
+            for slot in self.repeated(job):
+                found[slot] = found.get(slot, 0) + 2
+        while row != NONE and attempts.version[row] >= job.revision_start:
+            if attempts.state(row) is AllocationState.FAILED:
+                found[attempts.node[row]] = found.get(attempts.node[row], 0) + 4
+            row = attempts.previous(row)
+        return found
+
+    def is_outdated(self, now_ms: int) -> bool:
+        """Return whether `refresh` would change anything."""
+        expired = any(_is_expired(each, now_ms) for _, records in self._rows.items() for each in records)
+        return expired or self._find_suspects(now_ms) != [slot for slot, _ in self.suspects.items()]
+
+    def refresh(self, now_ms: int) -> None:
+        """Expire old records and recompute the suspect nodes."""
+        for number, records in list(self._rows.items()):
+            if (kept := tuple(each for each in records if not _is_expired(each, now_ms))) != records:
+                self._put(number, kept)
+                self._jobs.unblock_events += 1
+        suspects = dict.fromkeys(self._find_suspects(now_ms))
+        for slot in [slot for slot, _ in self.suspects.items() if slot not in suspects]:
+            self.suspects.discard(slot)
+            self._jobs.unblock_events += 1
+        for slot in suspects:
+            self.suspects[slot] = True
+
+    def sections(self) -> dict[str, Section]:
+        """Return the replicated sections."""
+        return {"failures/rows": self._rows, "failures/suspects": self.suspects}
+
+    def _put(self, number: int, records: tuple[NodeFailures, ...]) -> None:
+        if records:
+            self._rows[number] = records
+        else:
+            self._rows.discard(number)
+
+    def _find_suspects(self, now_ms: int) -> list[int]:
+        blamed = Counter[int]()
+        for number, _ in self._rows.items():
+            for each in self._node_faults(self._jobs.by_number[number], now_ms):
+                blamed[each.slot] += len(each.ordinals)
+        return sorted(slot for slot, count in blamed.items() if count >= SUSPECT_ALLOCATIONS)
+
+    def _node_faults(self, job: JobRecord, now_ms: int) -> list[NodeFailures]:
+        """Return the job's records for nodes where it does not work, provided that it works on another node."""
+        attempts, records = self._attempts, self.of(job)
+        rows = job.newest[job.newest != NONE]
+        if not records or not len(rows):
+            return []
+        states = attempts.states(rows)
+        started_by_ms = max(0, now_ms - WORKING_AFTER_MS - 2 * max(each.longest_run_ms for each in records))
+        works = (states == RUNNING_CODE) & (attempts.started_ms.gather(rows) <= started_by_ms)
+        running_on = attempts.node.gather(rows)[works]
+        works |= states == STATE_CODE[AllocationState.COMPLETE]
+        works &= attempts.version.gather(rows) >= job.revision_start
+        if np.isin(attempts.node.gather(rows)[works], [each.slot for each in records]).all():
+            return []
+        return [each for each in records if each.slot not in running_on]
+
+
+def _is_expired(record: NodeFailures, now_ms: int) -> bool:
+    """A record far in the future expires too: the clock was set back."""
+    return abs(now_ms - record.last_ms) >= FAILURE_TTL_MS

@@ -1,0 +1,480 @@
+"""The job table: specifications, revisions, request ids and the newest attempt of each allocation."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable, Iterator
+from typing import Any, Final
+
+import numpy as np
+from msgspec import Struct, field
+
+from scheduler.engine.constraints import has_workload_rules
+from scheduler.engine.rules.domain_counts import NodeCounts, WorkloadGroup, WorkloadIndex
+from scheduler.engine.rules.pod_affinity import IncomingWorkload
+from scheduler.engine.rules.resources import Amounts, port_key
+from scheduler.engine.rules.resources import format_port as port_shown
+from scheduler.engine.usage import allocation_usage
+from scheduler.errors import JobError
+from scheduler.model.resources import capacity_fields, requests_of
+from scheduler.model.types import NO_CRON, Capacity, ResolvedJob, RestartPolicy, allocation_id, job_id
+from scheduler.state.pages import Int64s, Objects, Section, Value
+from scheduler.state.tables.queue import JobQueue, PendingAllocations
+
+REQUEST_SIZES_MAX: Final = 64
+"""Only the most frequent request sizes are used."""
+
+RequestSize = tuple[int, int]
+"""Millicores, thousandths of a GPU."""
+
+
+class GpuDemand:
+    """The typical GPU demand, against which fragmentation is measured: allocation counts by request size.
+
+    Finished jobs count until they are garbage collected, so this covers about the last hour. Counts are rounded down to
+    powers of two, so that cached scores survive most submissions.
+    """
+
+    def __init__(self) -> None:
+        self._jobs: dict[int, tuple[RequestSize, int]] = {}
+        self._counts: dict[RequestSize, int] = {}
+        self._cached: tuple[tuple[int, int, int], ...] = ()
+        self._is_stale = False
+
+    def put(self, number: int, spec: ResolvedJob) -> None:
+        """Add or update a job."""
+        size = spec.cpu_millicores, spec.gpu_thousandths
+        if self._jobs.get(number) != (size, spec.replicas):
+            self.drop(number)
+            if spec.gpu_thousandths and spec.replicas:
+                self._jobs[number] = size, spec.replicas
+                self._count(size, spec.replicas)
+
+    def drop(self, number: int) -> None:
+        """Remove a job."""
+        if number in self._jobs:
+            size, count = self._jobs.pop(number)
+            self._count(size, -count)
+
+    def _count(self, size: RequestSize, more: int) -> None:
+        before = self._counts.pop(size, 0)
+        if before + more:
+            self._counts[size] = before + more
+        if before.bit_length() != (before + more).bit_length():
+            self._is_stale = True
+
+    def sizes(self) -> tuple[tuple[int, int, int], ...]:
+        """Return (millicores, thousandths, count), most frequent first. The object changes only if its value does."""
+        if self._is_stale:
+            self._is_stale = False
+            rounded = [(*size, 1 << count.bit_length() - 1) for size, count in self._counts.items()]
+            now = tuple(sorted(rounded, key=lambda each: (-each[2], each))[:REQUEST_SIZES_MAX])
+            self._cached = self._cached if now == self._cached else now
+        return self._cached
+
+
+REQUESTS_KEPT: Final = 64
+JOBS_MAX: Final = 100_000
+ALLOCATIONS_MAX: Final = 1_000_000
+JOB_LABEL: Final = "skerry/job"
+"""The label that holds the job's name on all its workloads."""
+_NONE: Final = -1
+
+
+class AcceptedRequest(Struct, frozen=True, gc=False, array_like=True):
+    """An accepted request, kept for idempotent retries: the digest of its body and its result."""
+
+    digest: bytes
+    index: int
+    version: int
+    outcome: str
+
+
+class Revision(Struct, frozen=True, gc=False, array_like=True):
+    """An earlier revision of a job. It covers the versions from `version` to `last_version`."""
+
+    version: int
+    last_version: int
+    spec: ResolvedJob
+    time_ms: int
+    rolled_back_from: int
+    stable: bool = False
+
+
+class JobStatus(Struct, frozen=True, gc=False, array_like=True):
+    """The status of a job's current revision: its rollout, periodic runs and gang state."""
+
+    time_ms: int = 0
+    """When the revision was submitted, in Unix milliseconds."""
+    rolled_back_from: int = 0
+    """The version that an automatic rollback replaced. 0 if a user submitted the revision."""
+    rolling_out: bool = False
+    """Whether a rollout is in progress."""
+    promoted: bool = False
+    """Whether the rollout may continue past its canaries."""
+    run_index: int = 0
+    """The log index at which the last periodic run began, or 0."""
+    run_ms: int = 0
+    """When the last run was due, even if it was skipped."""
+    cursor_ms: int = 0
+    """The schedule has been handled up to this time."""
+    recent_runs_ms: tuple[int, ...] = ()
+    """The last few values of `run_ms`. These times do not run again if the clock is set back."""
+    stable: bool = False
+    """All allocations of this revision were ready at once, so it is a target for automatic rollbacks."""
+    gang_incomplete_ms: int = 0
+    """When the gang was first seen holding capacity with members that could not be placed; 0 = it is not."""
+    gang_failed_index: int = 0
+    """Log index at which the gang was stopped because a member failed permanently; 0 = never."""
+
+
+class JobRow(Struct, frozen=True, gc=False, array_like=True):
+    """A job's replicated record, without its attempts."""
+
+    spec: ResolvedJob
+    version: int
+    revision_start: int
+    submitted_index: int
+    stopped: bool
+    requests: tuple[tuple[str, AcceptedRequest], ...]
+    """By request id, oldest first."""
+    status: JobStatus = JobStatus()
+
+
+_NOTHING: Final = Capacity(0, 0, 0)
+
+
+class JobRecord(Struct, eq=False, gc=False):
+    """A job in memory: its `JobRow`, plus data derived from that row and from its attempts.
+
+    There may be 100,000 of these, so Python's garbage collector does not track them.
+    """
+
+    number: int
+    spec: ResolvedJob
+    version: int = 0
+    revision_start: int = 0
+    """The first version whose attempts match the current specification (see `deployment.runtime_spec`)."""
+    submitted_index: int = 0
+    submitted_ms: int = 0
+    """The submission time in Unix milliseconds, for metrics only. It is 0 after loading a snapshot."""
+    status: JobStatus = JobStatus()
+    stopped: bool = False
+    quarantine: str = ""
+    """Why scheduling of the job is suspended; empty if it is not."""
+    requests: dict[str, AcceptedRequest] = {}
+    newest: Int64s = field(default_factory=lambda: np.zeros(0, dtype=np.int64))
+    """The row of the newest attempt by ordinal, or -1. May be longer than `replicas`."""
+    live: int = 0
+    per_node: NodeCounts = field(default_factory=NodeCounts)
+    """Live attempts by node slot."""
+    pending: PendingAllocations = field(default_factory=PendingAllocations)
+
+    id: str = ""
+    namespace: str = ""
+    name: str = ""
+    replicas: int = 0
+    need: Capacity = _NOTHING
+    usage: Amounts = {}
+    """What one allocation is charged to the namespace."""
+    ports: tuple[int, ...] = ()
+    """Host ports, encoded by `port_key`."""
+    fence: int = 0
+    """The value of `AttemptTable.fence` for new attempts."""
+    resource_fields: dict[str, Any] = {}
+    policy: RestartPolicy = RestartPolicy.ALWAYS
+    incoming: IncomingWorkload = IncomingWorkload("", {})
+    group: WorkloadGroup = WorkloadGroup("", {}, {})
+    """The live attempts as affinity and spread rules see them. Its counts are `per_node` itself."""
+
+    def __post_init__(self) -> None:
+        workload = self.spec.workload
+        self.id = job_id(workload.namespace, workload.job)
+        self.namespace, self.name = workload.namespace, workload.job
+        self._derive()
+
+    def _derive(self) -> None:
+        spec = self.spec
+        self.replicas = spec.replicas
+        self.need = requests_of(spec)
+        self.usage = allocation_usage(self.need, spec.gpu_thousandths)
+        self.ports = tuple(port_key(*port) for port in spec.workload.host_ports())
+        self.fence = 1 + spec.workload.grace_s if spec.workload.on_disconnect == "stop" else 0
+        self.resource_fields = resource_fields_of(self.need, self.ports)
+        self.policy = spec.restart_policy
+        labels = {**dict(spec.rules.labels), JOB_LABEL: self.name}
+        self.incoming = IncomingWorkload(self.namespace, labels, spec.rules.pod_affinity)
+        self.group = WorkloadGroup(self.namespace, labels, self.per_node, spec.rules.pod_affinity)
+
+    def put(self, spec: ResolvedJob) -> None:
+        """Replace the specification."""
+        if spec is not self.spec:  # a new job already has it
+            self.spec = spec
+            self._derive()
+        missing = spec.replicas - len(self.newest)
+        if missing > 0:
+            more = np.full(missing, _NONE, dtype=np.int64)
+            self.newest = np.concatenate([self.newest, more]) if len(self.newest) else more
+
+    @property
+    def awaits_first_run(self) -> bool:
+        """Whether the job is periodic and has not been due since it was submitted."""
+        return self.spec.cron != NO_CRON and self.status.run_index < self.submitted_index
+
+    @property
+    def gang_failed(self) -> bool:
+        """Whether the current run of a gang was stopped because a member failed permanently."""
+        return self.status.gang_failed_index > self.status.run_index
+
+    def is_current(self, version: int, epoch: int) -> bool:
+        """Return whether an attempt with this version and epoch belongs to the current revision and run."""
+        return version >= self.revision_start and epoch > self.status.run_index
+
+    @property
+    def feasibility_key(self) -> Hashable:
+        """A key that is equal for jobs that fit on the same nodes, apart from pod affinity and spread."""
+        spec = self.spec
+        constraints = spec.pool, spec.node_selector, spec.tolerations, spec.rules.node_terms
+        return tuple(self.usage.items()), self.ports, constraints
+
+    def allocation(self, ordinal: int) -> str:
+        """Return the id of one allocation."""
+        return allocation_id(self.namespace, self.name, ordinal)
+
+    def newest_row(self, ordinal: int) -> int:
+        """Return the row of the allocation's newest attempt, or -1."""
+        return self.newest.item(ordinal) if 0 <= ordinal < len(self.newest) else _NONE
+
+    def remember(self, request_id: str, request: AcceptedRequest) -> None:
+        """Record an accepted request. Only the newest `REQUESTS_KEPT` are kept."""
+        self.requests[request_id] = request
+        while len(self.requests) > REQUESTS_KEPT:
+            del self.requests[next(iter(self.requests))]
+
+    def count_on(self, slot: int, change: int) -> None:
+        """Adjust the number of live attempts on a node."""
+        self.live += change
+        self.per_node.add(slot, change)
+
+
+class _Guard(Struct, gc=False):
+    """See `JobTable.guard`. A class is cheaper than `contextmanager`, and the planner enters one for every job."""
+
+    workloads: WorkloadIndex
+    job: JobRecord
+    activity: str
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if isinstance(error, Exception):
+            self.workloads.reset()  # shared with apply, which must give the same result on every replica
+            if not isinstance(error, JobError | MemoryError):  # lack of memory is not the job's fault
+                raise JobError(self.job.id, self.job.version, self.activity, error) from error
+
+
+class JobTable:
+    """All jobs, in order of creation."""
+
+    def __init__(self) -> None:
+        self.rows: Objects[JobRow] = Objects(JobRow)
+        """The replicated rows, by job number."""
+        self.by_id: dict[str, JobRecord] = {}
+        self.by_number: dict[int, JobRecord] = {}
+        self.next_number = 1
+        self.replicas_total = 0
+        self.workloads = WorkloadIndex()
+        """All live attempts, as affinity and spread rules see them."""
+        self.with_workload_rules: dict[int, None] = {}
+        """Numbers of the jobs with pod affinity or spread rules."""
+        self.revisions: Objects[tuple[Revision, ...]] = Objects(tuple[Revision, ...])
+        """Earlier revisions by job number, oldest first."""
+        self.quarantined: Objects[str] = Objects(str)
+        """Reasons for quarantine, by job number."""
+        self.gangs: dict[int, None] = {}
+        """Numbers of the jobs that are gangs."""
+        self.rolling: dict[int, None] = {}
+        """Numbers of the jobs with a rollout in progress."""
+        self.periodic: dict[int, int] = {}
+        """Periodic jobs, most recently changed last: number -> `periodic_stamp` at that change."""
+        self.periodic_stamp = 0
+        self.budgeted: dict[int, int] = {}
+        """Jobs with a disruption budget: number -> allocations that must stay available."""
+        self.with_timed_tolerations: dict[int, None] = {}
+        """Numbers of the jobs with `tolerationSeconds` in any retained revision."""
+        self.unblock_events = 0
+        """Counts changes that may unblock a job without freeing capacity: budgets, quotas, priorities and stops."""
+        self.pending: dict[str, None] = {}
+        """Jobs with pending allocations, longest pending first."""
+        self.queue = JobQueue()
+        """Jobs with allocations that are ready to place."""
+        self.gpu_demand = GpuDemand()
+        self.finished: dict[int, int] = {}
+        """Finished jobs: number -> finish time in Unix milliseconds, oldest first."""
+
+    def __len__(self) -> int:
+        return len(self.by_id)
+
+    def __iter__(self) -> Iterator[JobRecord]:
+        return iter(self.by_id.values())
+
+    def get(self, job: str) -> JobRecord | None:
+        """Return the job with this id, if any."""
+        return self.by_id.get(job)
+
+    def create(self, spec: ResolvedJob) -> JobRecord:
+        """Add a record with version 0. The caller sets the version and saves it."""
+        record = JobRecord(self.next_number, spec)
+        self.next_number += 1
+        self.by_id[record.id] = self.by_number[record.number] = record
+        return record
+
+    def guard(self, record: JobRecord, activity: str) -> _Guard:
+        """Return a context manager that turns an exception into a `JobError` for this job.
+
+        The guarded code must not change replicated state. If guards are nested, the innermost names the job.
+        """
+        return _Guard(self.workloads, record, activity)
+
+    def set_quarantine(self, record: JobRecord, reason: str) -> None:
+        """Quarantine a job, or release it if `reason` is empty."""
+        record.quarantine = reason
+        if reason:
+            self.quarantined[record.number] = reason
+        else:
+            self.quarantined.discard(record.number)
+        self._update_indexes(record)
+
+    def save(self, record: JobRecord) -> None:
+        """Write a record to its replicated row. Call this after changing any field of `JobRow`."""
+        self.rows[record.number] = JobRow(
+            record.spec,
+            record.version,
+            record.revision_start,
+            record.submitted_index,
+            record.stopped,
+            tuple(record.requests.items()),
+            record.status,
+        )
+        self._update_indexes(record)
+
+    def _update_indexes(self, record: JobRecord) -> None:
+        """Update the derived indexes for a job."""
+        self.workloads.put(record.id, record.group)
+        self.gpu_demand.put(record.number, record.spec)
+        if record.spec.gang:
+            self.gangs[record.number] = None
+        else:
+            self.gangs.pop(record.number, None)
+        if record.status.rolling_out:
+            self.rolling[record.number] = None
+        else:
+            self.rolling.pop(record.number, None)
+        self.periodic.pop(record.number, None)
+        if record.spec.cron != NO_CRON and not record.stopped and not record.quarantine:
+            self.periodic_stamp += 1
+            self.periodic[record.number] = self.periodic_stamp
+        if record.number in self.budgeted or record.spec.available_min:
+            self.unblock_events += 1
+            self.budgeted.pop(record.number, None)
+            if record.spec.available_min:
+                self.budgeted[record.number] = record.spec.available_min
+        specs = (record.spec, *(revision.spec for revision in self.revisions.get(record.number) or ()))
+        if any(spec.shortest_toleration_s for spec in specs):
+            self.with_timed_tolerations[record.number] = None
+        else:
+            self.with_timed_tolerations.pop(record.number, None)
+        if has_workload_rules(record.spec.rules):
+            self.with_workload_rules[record.number] = None
+        else:
+            self.with_workload_rules.pop(record.number, None)
+
+    def update_queue(self, record: JobRecord) -> None:
+        """Update `pending` and `queue` after the record's pending allocations changed."""
+        if len(record.pending):
+            self.pending.setdefault(record.id)
+        else:
+            self.pending.pop(record.id, None)
+        self.queue.update(record.id, record.spec.priority, record.pending)
+
+    def requeue(self, jobs: Iterable[str]) -> None:
+        """Put blocked jobs back in the queue, if they still have pending allocations."""
+        for job in jobs:
+            if (record := self.by_id.get(job)) is not None:
+                self.update_queue(record)
+
+    def promote(self, now_ms: int) -> None:
+        """Make the allocations whose back-off has ended ready."""
+
+        def make_ready(job: str) -> None:
+            record = self.by_id[job]
+            record.pending.promote(now_ms)
+            self.update_queue(record)
+
+        self.queue.promote(now_ms, make_ready)
+
+    def remove(self, record: JobRecord) -> None:
+        """Remove a job that has no live attempts."""
+        assert record.live == 0, "a job with live attempts is never forgotten"
+        del self.by_id[record.id]
+        del self.by_number[record.number]
+        self.rows.discard(record.number)
+        self.replicas_total -= record.replicas
+        self.finished.pop(record.number, None)
+        record.pending.clear()
+        self.update_queue(record)
+        self.with_workload_rules.pop(record.number, None)
+        self.workloads.drop(record.id)
+        self.gangs.pop(record.number, None)
+        self.gpu_demand.drop(record.number)
+        self.rolling.pop(record.number, None)
+        self.periodic.pop(record.number, None)
+        self.budgeted.pop(record.number, None)
+        self.with_timed_tolerations.pop(record.number, None)
+        self.revisions.discard(record.number)
+
+    def spec_of(self, record: JobRecord, version: int) -> ResolvedJob:
+        """Return the job's specification at a retained version."""
+        if version >= record.revision_start:
+            return record.spec
+        return next(r.spec for r in self.revisions[record.number] if r.version <= version <= r.last_version)
+
+    def load_record(self, number: int, row: JobRow) -> JobRecord:
+        """Rebuild a record from a loaded row. Its attempts are counted later."""
+        record = JobRecord(number, row.spec)
+        record.version, record.revision_start = row.version, row.revision_start
+        record.submitted_index, record.stopped = row.submitted_index, row.stopped
+        record.quarantine = self.quarantined.get(number, "")
+        record.requests, record.status = dict(row.requests), row.status
+        self.by_id[record.id] = self.by_number[number] = record
+        self.replicas_total += record.replicas
+        self._update_indexes(record)
+        return record
+
+    def sections(self) -> dict[str, Section]:
+        """Return the replicated sections."""
+        counters: Value[tuple[int, tuple[tuple[int, int], ...]]] = Value(
+            tuple[int, tuple[tuple[int, int], ...]],
+            lambda: (self.next_number, tuple(self.finished.items())),
+            self._put_counters,
+        )
+        return {
+            "jobs/rows": self.rows,
+            "jobs/revisions": self.revisions,
+            "jobs/counters": counters,
+            "jobs/quarantined": self.quarantined,
+        }
+
+    def _put_counters(self, value: tuple[int, tuple[tuple[int, int], ...]]) -> None:
+        self.next_number, finished = value
+        self.finished = dict(finished)
+
+
+def resource_fields_of(need: Capacity, ports: tuple[int, ...]) -> dict[str, Any]:
+    """Return the trace fields for an allocation's resources, without GPUs."""
+    return {"requests": capacity_fields(need), "ports": [port_shown(port) for port in ports]}
+
+
+def is_ordinal(text: str) -> bool:
+    """Return whether `text` is a canonical ordinal, as at the end of an allocation id."""
+    return text.isdigit() and text.isascii() and len(text) <= 9 and (text[0] != "0" or text == "0")

@@ -1,0 +1,234 @@
+"""Namespace settings and the commands that change them: quotas, fair-share weights and scoring profiles.
+
+A namespace without a row has no quota and weight 1. Its usage is derived from its live attempts. Lowering a quota never
+stops a running allocation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from msgspec import Struct
+
+from cluster.config.quantities import UnitError
+from scheduler.engine.rules.resources import Amounts
+from scheduler.engine.usage import DIMENSIONS, Usage, count_within_limits, in_order, is_dimension
+from scheduler.model.commands import QUOTAS_MAX, SetNamespace, SetProfile
+from scheduler.model.resources import STORAGE
+from scheduler.model.units import (
+    format_cpu,
+    format_gpu,
+    format_memory,
+    parse_cpu_millicores,
+    parse_gpu_total,
+    parse_memory_bytes,
+    whole_number,
+)
+from scheduler.state.pages import NamedRows, Section, Value
+from scheduler.state.results import NamespaceResult
+
+AMOUNT_MAX: Final = 1 << 60
+
+
+def parse_amount(name: str, text: str) -> int:
+    """Parse the amount of a quota dimension. 0 is allowed.
+
+    Raises:
+        UnitError: The dimension is unknown or the amount is invalid.
+    """
+    if not is_dimension(name):
+        hint = f"use one of {', '.join(DIMENSIONS)}, or an extended resource such as example.com/fpga"
+        raise UnitError(f"there is no quota for {name[:80]!r}", hint=hint)
+    return 0 if text == "0" else _PARSE.get(name, _parse_count)(text)
+
+
+def format_amount(name: str, amount: int) -> str:
+    """Format an amount in the form that `parse_amount` reads."""
+    return _FORMAT.get(name, str)(amount)
+
+
+def format_amounts(amounts: Mapping[str, int]) -> dict[str, str]:
+    """Format all amounts, in the standard order of the dimensions."""
+    return {name: format_amount(name, amount) for name, amount in in_order(amounts).items()}
+
+
+def _parse_count(text: str) -> int:
+    count = whole_number(text)
+    if count is None or not 0 <= count <= AMOUNT_MAX:
+        raise UnitError(f"{text[:80]!r} is not a count", hint=f"write a whole number of at most {AMOUNT_MAX}")
+    return count
+
+
+_PARSE: Final[dict[str, Callable[[str], int]]] = {
+    "cpu": parse_cpu_millicores,
+    "memory": parse_memory_bytes,
+    STORAGE: parse_memory_bytes,
+    "gpu": parse_gpu_total,
+}
+_FORMAT: Final[dict[str, Callable[[int], str]]] = {
+    "cpu": format_cpu, "memory": format_memory, STORAGE: format_memory, "gpu": format_gpu
+}  # fmt: skip
+
+NAMESPACES_MAX: Final = 10_000
+
+
+class NamespaceRow(Struct, frozen=True, array_like=True):
+    """A namespace's replicated record."""
+
+    namespace: str
+    quota: dict[str, int]
+    """By dimension, sorted by `usage.in_order`."""
+    weight: int = 1
+
+
+class QuotaShortfall(Struct, frozen=True):
+    """A quota that a request would exceed."""
+
+    resource: str
+    quota: int
+    taken: int
+    need: int
+    """The total amount requested."""
+
+    def __str__(self) -> str:
+        quota, taken, need = (format_amount(self.resource, amount) for amount in (self.quota, self.taken, self.need))
+        return f"{self.resource} {taken} of {quota} taken, {need} more needed"
+
+
+class NamespaceTable:
+    """The settings and usage of all namespaces.
+
+    Attributes:
+        usage: Derived from the live attempts.
+    """
+
+    def __init__(self) -> None:
+        self.named: NamedRows[NamespaceRow] = NamedRows(NamespaceRow, lambda row: row.namespace)
+        self.usage = Usage()
+
+    def get(self, namespace: str) -> NamespaceRow:
+        """Return the namespace's row, or the defaults if it has none."""
+        return self.named.get(namespace) or NamespaceRow(namespace, {})
+
+    def quota_left(self, namespace: str, each: Amounts, used: Callable[[str], Amounts] | None = None) -> int | None:
+        """Return how many more allocations the quota allows, or None if no quota applies.
+
+        Args:
+            namespace: The namespace.
+            each: The usage of one allocation.
+            used: Returns a namespace's usage. Defaults to that of its live attempts.
+        """
+        row = self.named.get(namespace)
+        if row is None or not row.quota:
+            return None
+        return count_within_limits(row.quota, (used or self.usage.of)(namespace), each)
+
+    def shortfalls(self, namespace: str, each: Amounts, count: int = 1, *, empty: bool = False) -> list[QuotaShortfall]:
+        """Return the quotas that `count` more allocations would exceed. With `empty`, ignore the current usage."""
+        if namespace not in self.named:
+            return []
+        taken = {} if empty else self.usage.of(namespace)
+        candidates = [
+            QuotaShortfall(name, limit, taken.get(name, 0), each[name] * count)
+            for name, limit in in_order(self.get(namespace).quota).items()
+            if name in each
+        ]
+        return [shortfall for shortfall in candidates if shortfall.taken + shortfall.need > shortfall.quota]
+
+    def sections(self) -> dict[str, Section]:
+        """Return the replicated sections."""
+        return {"namespaces/rows": self.named.rows}
+
+
+def over_quota(table: NamespaceTable, namespace: str, each: Amounts, count: int = 1) -> dict[str, Any] | None:
+    """Describe the quotas that block `count` more allocations, and the smallest change that would help."""
+    shortfalls = table.shortfalls(namespace, each, count)
+    if not shortfalls:
+        return None
+    raised = " ".join(
+        f"{shortfall.resource}={format_amount(shortfall.resource, shortfall.taken + shortfall.need)}"
+        for shortfall in shortfalls
+    )
+    stopping_helps = all(shortfall.need <= shortfall.quota for shortfall in shortfalls)
+    return {
+        "namespace": namespace,
+        "lacks": [
+            {name: format_amount(shortfall.resource, getattr(shortfall, name)) for name in ("quota", "taken", "need")}
+            | {"resource": shortfall.resource}
+            for shortfall in shortfalls
+        ],
+        "reason": f"the quota of namespace {namespace} is reached: {'; '.join(map(str, shortfalls))}",
+        "change": f"skerry namespace set {namespace} {raised}" + ", or stop something in it" * stopping_helps,
+    }
+
+
+def set_namespace(table: NamespaceTable, index: int, command: SetNamespace) -> NamespaceResult:
+    """Change a namespace's quotas and weight."""
+    namespace, before = command.namespace, table.get(command.namespace)
+    basis = NamespaceRow(namespace, {}) if command.reset else before
+    unknown = [name for name in (*command.put, *command.remove) if not is_dimension(name)]
+    if unknown:
+        return NamespaceResult(
+            index=index, namespace=namespace, code="bad-quota", message=f"there is no quota for {unknown[0]!r}",
+            hint=f"use one of {', '.join(DIMENSIONS)}, or a named resource",
+        )  # fmt: skip
+    if namespace not in table.named and len(table.named) >= NAMESPACES_MAX:
+        return NamespaceResult(
+            index=index, namespace=namespace, code="too-many-namespaces",
+            message=f"{NAMESPACES_MAX} namespaces have a quota or a weight",
+            hint="remove unused settings; a namespace without a quota or weight needs no entry",
+        )  # fmt: skip
+    quota = {**{name: limit for name, limit in basis.quota.items() if name not in command.remove}, **command.put}
+    if len(quota) > QUOTAS_MAX:
+        return NamespaceResult(
+            index=index, namespace=namespace, code="bad-quota", message=f"that would be {len(quota)} quotas",
+            hint=f"{QUOTAS_MAX} are allowed; remove those that are not needed",
+        )  # fmt: skip
+    row = NamespaceRow(namespace, in_order(quota), command.weight or basis.weight)
+    if row == before:
+        return NamespaceResult(index=index, namespace=namespace, outcome="unchanged")
+    if row == NamespaceRow(namespace, {}):
+        table.named.remove(namespace)
+    else:
+        table.named.put(row)
+    fields = {"index": index, "namespace": namespace, "quota": row.quota, "weight": row.weight}
+    return NamespaceResult(index=index, namespace=namespace, outcome="set", changes=(("namespace", fields),))
+
+
+class ProfileTable:
+    """The scoring profiles selected for the cluster and for namespaces.
+
+    Apply does not validate the names, because replicas may have different plugins.
+
+    Attributes:
+        selected: Namespace -> profile, with "" for the cluster. Replaced by a new object on each change.
+    """
+
+    def __init__(self) -> None:
+        self.selected: dict[str, str] = {}
+
+    def sections(self) -> dict[str, Section]:
+        """Return the replicated sections."""
+
+        def put(selected: dict[str, str]) -> None:
+            self.selected = selected
+
+        return {"profiles/chosen": Value(dict[str, str], lambda: self.selected, put)}
+
+
+def set_profile(table: ProfileTable, index: int, command: SetProfile) -> NamespaceResult:
+    """Select a profile or clear the selection. Running allocations do not move."""
+    namespace, profile = command.namespace, command.profile
+    if table.selected.get(namespace, "") == profile:
+        return NamespaceResult(index=index, namespace=namespace, outcome="unchanged")
+    others = {name: each for name, each in table.selected.items() if name != namespace}
+    if profile and len(others) >= NAMESPACES_MAX:
+        return NamespaceResult(
+            index=index, namespace=namespace, code="too-many-namespaces",
+            message=f"{NAMESPACES_MAX} namespaces have a profile of their own",
+            hint="clear unused selections, or select one profile for the whole cluster",
+        )  # fmt: skip
+    table.selected = {**others, namespace: profile} if profile else others
+    fields = {"index": index, "namespace": namespace, "profile": profile}
+    return NamespaceResult(index=index, namespace=namespace, outcome="set", changes=(("profile", fields),))

@@ -1,0 +1,541 @@
+"""The node table and node pools: registrations, capacity, usage, labels, taints and stop records.
+
+A node keeps its slot forever, even after removal, because ended attempts refer to it. Usage counts every attempt whose
+exit has not been reported. Capacity may shrink below usage, which only prevents new placements.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Collection, Hashable, Iterable, Sequence
+from hashlib import blake2b
+from typing import Final, Protocol, TypeVar
+
+import numpy as np
+from msgspec import UNSET, Struct, UnsetType
+from msgspec.structs import replace
+
+from scheduler.engine.capacity import NodeCapacities, UsageByPriority
+from scheduler.engine.rules.gpus import GpuCapacity
+from scheduler.engine.rules.selectors import Mask, Topology
+from scheduler.model.commands import RemovePool, SetPool
+from scheduler.model.resources import EXTENDED_FROM, NO_OVERCOMMIT, Overcommit, amounts_of, vector
+from scheduler.model.types import (
+    DEFAULT_POOL,
+    GPU_LABEL,
+    NO_GPUS,
+    POOL_LABEL,
+    Capacity,
+    Gpus,
+    NodeState,
+    Taint,
+    TaintEffect,
+)
+from scheduler.state.pages import Column, NamedRows, Objects, Section, Table
+from scheduler.state.results import Change, PoolResult
+
+M = TypeVar("M", bound=Hashable)
+
+
+class LabelledNode(Protocol):
+    """A node with its labels and taints."""
+
+    def all_labels(self) -> dict[str, str]:
+        """Return the labels that selectors see."""
+        ...
+
+    def all_taints(self) -> tuple[Taint, ...]:
+        """Return the taints that placement sees."""
+        ...
+
+
+class LabelTaintIndex:
+    """Inverted indexes from labels and taints to node slots, derived from the registrations."""
+
+    def __init__(self) -> None:
+        self.labels: dict[tuple[str, str], dict[int, None]] = {}
+        """(key, value) → slots."""
+        self.taints: dict[Taint, dict[int, None]] = {}
+        self.changes = 0
+        """Counts changes."""
+        self._by_slot: dict[int, tuple[tuple[tuple[str, str], ...], tuple[Taint, ...]]] = {}
+
+    def put(self, slot: int, node: LabelledNode) -> None:
+        """Replace the labels and taints of a node."""
+        self._put(slot, tuple(node.all_labels().items()), node.all_taints())
+
+    def drop(self, slot: int) -> None:
+        """Remove a node."""
+        self._put(slot, (), ())
+
+    def _put(self, slot: int, labels: tuple[tuple[str, str], ...], taints: tuple[Taint, ...]) -> None:
+        old_labels, old_taints = self._by_slot.get(slot, ((), ()))
+        if (labels, taints) == (old_labels, old_taints):
+            return
+        self._by_slot[slot] = (labels, taints)
+        self.changes += 1
+        _reindex(self.labels, slot, old_labels, labels)
+        _reindex(self.taints, slot, old_taints, taints)
+
+
+def _reindex(index: dict[M, dict[int, None]], slot: int, old: Iterable[M], new: Iterable[M]) -> None:
+    for key in old:
+        holders = index[key]
+        del holders[slot]
+        if not holders:
+            del index[key]
+    for key in new:
+        index.setdefault(key, {})[slot] = None
+
+
+POOLS_MAX: Final = 1_000
+
+
+class PoolRow(Struct, frozen=True, array_like=True):
+    """A pool's replicated record."""
+
+    pool: str
+    overcommit: Overcommit = NO_OVERCOMMIT
+
+
+class PoolTable:
+    """The overcommit factors of node pools. A pool without a row is not overcommitted."""
+
+    def __init__(self) -> None:
+        self.named: NamedRows[PoolRow] = NamedRows(PoolRow, lambda row: row.pool)
+
+    def overcommit(self, pool: str) -> Overcommit:
+        """Return a pool's overcommit factors."""
+        row = self.named.get(pool)
+        return NO_OVERCOMMIT if row is None else row.overcommit
+
+    def sections(self) -> dict[str, Section]:
+        """Return the replicated sections."""
+        return {"pools/rows": self.named.rows}
+
+
+def pool_exists(pools: PoolTable, nodes: NodeTable, pool: str) -> bool:
+    """Return whether the pool is the default one, was created with SetPool or has nodes."""
+    return pool == DEFAULT_POOL or pool in pools.named or bool(nodes.slots_in_pool(pool))
+
+
+def set_pool(pools: PoolTable, nodes: NodeTable, index: int, command: SetPool) -> PoolResult:
+    """Create a pool or change its factors. Running allocations are never stopped."""
+    pool, before = command.pool, pools.named.get(command.pool)
+    if before is None and len(pools.named) >= POOLS_MAX:
+        return PoolResult(
+            index=index, pool=pool, code="too-many-pools", message=f"{POOLS_MAX} pools are set",
+            hint="remove unused pools; nodes can join a pool that has no settings",
+        )  # fmt: skip
+    basis = pools.overcommit(pool)
+    row = PoolRow(
+        pool, Overcommit(command.cpu_percent or basis.cpu_percent, command.memory_percent or basis.memory_percent)
+    )
+    if row == before:
+        return PoolResult(index=index, pool=pool, outcome="unchanged")
+    pools.named.put(row)
+    nodes.update_overcommit(pool)
+    return PoolResult(index=index, pool=pool, outcome="set", changes=(_pool_event(index, row),))
+
+
+def remove_pool(pools: PoolTable, nodes: NodeTable, index: int, command: RemovePool) -> PoolResult:
+    """Remove a pool's settings. Its nodes and jobs stay."""
+    pool = command.pool
+    if pool not in pools.named:
+        return PoolResult(index=index, pool=pool, outcome="unchanged")
+    pools.named.remove(pool)
+    nodes.update_overcommit(pool)
+    return PoolResult(index=index, pool=pool, outcome="removed", changes=(_pool_event(index, PoolRow(pool)),))
+
+
+def _pool_event(index: int, row: PoolRow) -> Change:
+    cpu, memory = row.overcommit.cpu_percent, row.overcommit.memory_percent
+    return "pool", {"index": index, "pool": row.pool, "cpu_percent": cpu, "memory_percent": memory}
+
+
+StopKey = tuple[str, int]
+"""(allocation, epoch)."""
+
+
+class StopRecords:
+    """Stop orders for workloads that run on a node but match no attempt in the state."""
+
+    def __init__(self) -> None:
+        self.pages: Objects[tuple[tuple[str, int, int], ...]] = Objects(tuple[tuple[str, int, int], ...])
+        """By slot: (allocation, epoch, index)."""
+
+    def of(self, slot: int) -> dict[StopKey, int]:
+        """Return a node's records as key -> log index, oldest first."""
+        return {(allocation, epoch): index for allocation, epoch, index in self.pages.get(slot, ())}
+
+    def add(self, slot: int, keys: Iterable[StopKey], index: int) -> None:
+        """Add records at `index`. Existing records keep their index."""
+        records = self.of(slot)
+        for key in keys:
+            records.setdefault(key, index)
+        self._put(slot, records)
+
+    def drop(self, slot: int, key: StopKey) -> bool:
+        """Remove a record, and return whether it existed."""
+        records = self.of(slot)
+        if records.pop(key, None) is None:
+            return False
+        self._put(slot, records)
+        return True
+
+    def clear(self, slot: int) -> None:
+        """Remove all records of a node."""
+        self.pages.discard(slot)
+
+    def _put(self, slot: int, records: dict[StopKey, int]) -> None:
+        if records:
+            self.pages[slot] = tuple((*key, index) for key, index in records.items())
+        else:
+            self.pages.discard(slot)
+
+
+NODES_MAX: Final = 100_000
+_SIZES: Final = ("cpu", "memory", "pids", "storage")
+"""Column names, in the order of `RESOURCES`."""
+_USED: Final = tuple(f"used_{name}" for name in _SIZES)
+_COLUMNS: Final = (*_SIZES, *_USED, "generation", "ready", "hash")
+
+
+NODE_LABEL: Final = "skerry/node"
+
+
+class Registration(Struct, frozen=True):
+    """A node's replicated record. Its field names are part of the snapshot format."""
+
+    node: str
+    incarnation: str
+    boot_id: str
+    capacity: Capacity
+    isolation: str
+    isolation_why: str
+    address: str
+    state: NodeState
+    generation: int
+    registered_index: int
+    labels: dict[str, str] = {}
+    """From the agent's configuration."""
+    taints: tuple[Taint, ...] = ()
+    given_labels: dict[str, str] = {}
+    """Set by an operator. They survive registrations and override the agent's."""
+    given_taints: tuple[Taint, ...] = ()
+    installation: str = ""
+    """The random id of the agent's data directory. Two directories never act as one node at the same time."""
+    lost_index: int = 0
+    """The log index at which the node was declared lost, or 0."""
+    gpus: Gpus = NO_GPUS
+    settled: bool = True
+    """False while the previous incarnation's lease may still be valid. The node gets no work until then."""
+    pool: str = DEFAULT_POOL
+    tainted_ms: dict[str, int] | UnsetType = UNSET
+    """When each NoExecute taint was added, in Unix milliseconds, by its text form. Taints added while no job had
+    `tolerationSeconds` are omitted.
+    """
+
+    @property
+    def is_schedulable(self) -> bool:
+        """Whether allocations may be placed on the node."""
+        return self.state is NodeState.READY and not self.lost_index and self.settled
+
+    @property
+    def display_state(self) -> str:
+        """The state to display."""
+        return "lost" if self.lost_index else self.state.value
+
+    def all_labels(self) -> dict[str, str]:
+        """Return the labels that selectors see, including the node's name, pool and GPU model."""
+        model = {GPU_LABEL: self.gpus.model} if self.gpus.count else {}
+        return {**self.labels, **self.given_labels, NODE_LABEL: self.node, POOL_LABEL: self.pool, **model}
+
+    def all_taints(self) -> tuple[Taint, ...]:
+        """Return the effective taints. An operator's taint overrides the agent's with the same key and effect."""
+        if not (self.taints or self.given_taints):
+            return ()
+        by_key = {(taint.key, taint.effect): taint for taint in (*self.taints, *self.given_taints)}
+        return tuple(by_key[key] for key in sorted(by_key))
+
+
+def identity_hash(text: str) -> int:
+    """Return a 63-bit hash of a name that is the same on every machine."""
+    return int.from_bytes(blake2b(text.encode(), digest_size=8).digest(), "little") >> 1
+
+
+class NodeTable:
+    """All nodes, by slot. `pools` supplies the overcommit factors."""
+
+    def __init__(self, pools: PoolTable) -> None:
+        self._pools = pools
+        self.table = Table(_COLUMNS)
+        self.slot_of: dict[str, int] = {}
+        self.entries: Objects[Registration] = Objects(Registration)
+        self.removed: Objects[int] = Objects(int)
+        """Slot -> log index of the node's removal. A removed node that returns gets a new slot."""
+        self.names: list[str] = []
+        self.rows: list[dict[int, int]] = []
+        """Live attempts by slot, newest last: row -> epoch."""
+        self.stops_index: list[int] = []
+        """By slot, the log index of the last stop order."""
+        self.stops = StopRecords()
+        self.port_holders: dict[int, dict[int, int]] = {}
+        """port → slot → row."""
+        self.draining: dict[int, None] = {}
+        """Slots of the draining nodes."""
+        self.evicting: dict[int, None] = {}
+        """Slots of nodes with NoExecute taints."""
+        self.gpus = GpuCapacity()
+        self.label_index = LabelTaintIndex()
+        self._topology: Topology | None = None
+        self._topology_of = (0, 0)
+        """The label change count and node count for which `_topology` was computed."""
+        self._changed: OrderedDict[int, int] = OrderedDict()
+        self.by_priority = UsageByPriority()
+        self.capacities = NodeCapacities()
+        """The amounts in the form that placement reads. Only the columns are replicated."""
+        self.physical = [self.table.columns[name] for name in _SIZES]
+        """Physical capacity, by resource."""
+        self.allocatable = [Column() for _ in _SIZES]
+        """Allocatable capacity: the physical capacity times the pool's overcommit factors."""
+        self.allocated = [self.table.columns[name] for name in _USED]
+        """Allocated amounts. Those of named resources are derived."""
+
+    def __len__(self) -> int:
+        return len(self.names)
+
+    def topology(self) -> Topology:
+        """Return the nodes' topology, cached until a label or the number of nodes changes."""
+        if self._topology is None or (self.label_index.changes, len(self)) != self._topology_of:
+            self._topology = Topology(self.label_index.labels, len(self))
+            self._topology_of = (self.label_index.changes, len(self))
+        return self._topology
+
+    def present(self, absent: Iterable[str]) -> Mask:
+        """Return a mask of all nodes except the named ones. Unknown names are ignored."""
+        flags = np.ones(len(self), dtype=bool)
+        flags[[self.slot_of[name] for name in absent if name in self.slot_of]] = False
+        return flags
+
+    def vector(self, amounts: Capacity) -> tuple[int, ...]:
+        """Return amounts in the order of `capacities.resources`."""
+        return vector(amounts, self.capacities.resources)
+
+    def track_resources(self, names: Collection[str]) -> None:
+        """Start tracking these named resources."""
+        before = self.capacities.resources
+        self.capacities.track_resources(names)
+        if self.capacities.resources is before:
+            return
+        self.by_priority.count_resources(len(self.capacities.resources))
+        for columns in (self.allocatable, self.allocated):
+            columns += [Column() for _ in self.capacities.resources[len(columns) :]]
+        self._grow()
+
+    def _grow(self) -> None:
+        """Grow the derived columns to the number of nodes."""
+        for column in (*self.allocatable, *self.allocated[EXTENDED_FROM:]):
+            column.grow(len(self))
+
+    def entry(self, node: str) -> Registration | None:
+        """Return the node's registration, if any."""
+        slot = self.slot_of.get(node)
+        return None if slot is None else self.entries[slot]
+
+    def last_slot(self, node: str) -> int:
+        """Return the node's slot, or a former slot if it was removed."""
+        slot = self.slot_of.get(node)
+        return self.names.index(node) if slot is None else slot
+
+    def add(self, registration: Registration) -> int:
+        """Add a node and return its slot."""
+        slot = self.table.new_row()
+        assert slot == len(self.names), "node slots are never reused"
+        self.entries[slot] = registration
+        self._init_derived(slot, registration)
+        self.table.columns["hash"][slot] = identity_hash(registration.node)
+        self.put(slot, registration)
+        return slot
+
+    def remove(self, slot: int, index: int) -> Registration:
+        """Remove a node that has no attempts left."""
+        old = self.entries[slot]
+        gone = replace(
+            old, capacity=Capacity(0, 0, 0), state=NodeState.READY, generation=old.generation + 1, labels={}, taints=(),
+            given_labels={}, given_taints=(), gpus=NO_GPUS, tainted_ms=UNSET,
+        )  # fmt: skip
+        self.removed[slot] = index
+        self.put(slot, gone)
+        self.touch(slot, index)
+        del self.slot_of[old.node]
+        return gone
+
+    def _init_derived(self, slot: int, registration: Registration) -> None:
+        """Initialize the derived data for a node."""
+        if slot not in self.removed:
+            self.slot_of[registration.node] = slot
+        self.names.append(registration.node)
+        self._grow()
+        self.rows.append({})
+        self.stops_index.append(0)
+        self._note_state(slot, registration)
+
+    def _index_labels(self, slot: int, registration: Registration) -> None:
+        if slot in self.removed:
+            self.label_index.drop(slot)
+        else:
+            self.label_index.put(slot, registration)
+
+    def _note_state(self, slot: int, registration: Registration) -> None:
+        if registration.state is NodeState.DRAINING:
+            self.draining[slot] = None
+        else:
+            self.draining.pop(slot, None)
+        if any(taint.effect is TaintEffect.NO_EXECUTE for taint in registration.all_taints()):
+            self.evicting[slot] = None
+        else:
+            self.evicting.pop(slot, None)
+
+    def rebuild(self, index: int) -> None:
+        """Rebuild the derived data after loading. Every node counts as changed at `index`."""
+        for slot, registration in self.entries.items():
+            if slot != len(self.names):
+                raise ValueError(f"node slot {len(self.names)} is missing")
+            self._init_derived(slot, registration)
+            self._index_labels(slot, registration)
+            self.gpus.put(slot, registration.gpus.count)
+            self._update_capacity(slot, registration)
+            self.capacities.allocated[slot] = [column[slot] for column in self.allocated]
+            self.touch(slot, index)
+
+    def sections(self) -> dict[str, Section]:
+        """Return the replicated sections."""
+        own: dict[str, Section] = {
+            "nodes/entries": self.entries, "nodes/stops": self.stops.pages, "nodes/removed": self.removed,
+        }  # fmt: skip
+        return {**self.table.sections("nodes"), **own}
+
+    def put(self, slot: int, registration: Registration) -> None:
+        """Replace a node's registration."""
+        assert registration.node == self.entries[slot].node, "a slot belongs to one node for ever"
+        self.entries[slot] = registration
+        self._index_labels(slot, registration)
+        self._note_state(slot, registration)
+        self.gpus.put(slot, registration.gpus.count)
+        self.table.columns["generation"][slot] = registration.generation
+        self.table.columns["ready"][slot] = int(registration.is_schedulable)
+        self._update_capacity(slot, registration)
+        self.touch(slot, registration.registered_index)
+
+    def _update_capacity(self, slot: int, registration: Registration) -> None:
+        """Update a node's physical and allocatable capacity."""
+        self.track_resources(registration.capacity.extended)
+        physical = self.vector(registration.capacity)
+        for column, amount in zip(self.physical, physical, strict=False):
+            column[slot] = amount
+        sizes = self.vector(self.offered(registration))
+        for column, size in zip(self.allocatable, sizes, strict=True):
+            column[slot] = size
+        self.capacities.put(
+            slot, sizes, physical[:EXTENDED_FROM], registration.generation, ready=registration.is_schedulable
+        )
+
+    def offered(self, registration: Registration) -> Capacity:
+        """Return a node's allocatable capacity."""
+        return self._pools.overcommit(registration.pool).offered(registration.capacity)
+
+    def slots_in_pool(self, pool: str) -> Collection[int]:
+        """Return the slots of a pool's nodes."""
+        return self.label_index.labels.get((POOL_LABEL, pool), ())
+
+    def update_overcommit(self, pool: str) -> None:
+        """Recompute the allocatable capacity of a pool's nodes after its factors changed."""
+        overcommit, (cpus, memories, *_) = self._pools.overcommit(pool), self.allocatable
+        for slot in self.slots_in_pool(pool):
+            cpu, memory, *_ = self.capacities.largest[slot]
+            cpus[slot], memories[slot] = offered = overcommit.scale(cpu, memory)
+            self.capacities.set_allocatable(slot, offered)
+
+    def set_state(self, slot: int, state: NodeState, index: int) -> Registration:
+        """Cordon, drain or uncordon a node. This raises its generation, so older plans are rejected."""
+        entry = self.entries[slot]
+        changed = replace(entry, state=state, generation=entry.generation + 1)
+        self.put(slot, changed)
+        self.touch(slot, index)
+        return changed
+
+    def used(self, slot: int) -> Capacity:
+        """Return a node's allocated amounts."""
+        return amounts_of([column[slot] for column in self.allocated], self.capacities.resources)
+
+    def overallocated(self, slot: int) -> list[str]:
+        """Return the resources of which more is allocated than the node now offers."""
+        capacities = self.capacities
+        amounts = zip(capacities.resources, capacities.allocated[slot], capacities.allocatable[slot], strict=True)
+        return sorted(name for name, taken, size in amounts if taken > size)
+
+    def allocate(self, slot: int, row: int, epoch: int, need: Capacity, ports: tuple[int, ...], priority: int) -> None:
+        """Allocate an attempt's resources and ports."""
+        amounts = self.vector(need)
+        self._add(slot, amounts, 1)
+        self.by_priority.allocate(slot, priority, row, amounts)
+        self.rows[slot][row] = epoch
+        for port in ports:
+            holders = self.port_holders.setdefault(port, {})
+            assert slot not in holders, "two attempts hold one port"
+            holders[slot] = row
+
+    def restore_allocation(self, slot: int, row: int, epoch: int, need: Capacity, priority: int) -> None:
+        """Rebuild the derived part of `allocate` after loading."""
+        self.track_resources(need.extended)
+        amounts = self.vector(need)
+        self.by_priority.allocate(slot, priority, row, amounts)
+        self.rows[slot][row] = epoch
+        if need.extended:
+            self._add(slot, (*(0,) * EXTENDED_FROM, *amounts[EXTENDED_FROM:]), 1)
+
+    def release(self, slot: int, row: int, need: Capacity, ports: tuple[int, ...], priority: int = 0) -> None:
+        """Undo `allocate`."""
+        amounts = self.vector(need)
+        self._add(slot, amounts, -1)
+        self.by_priority.free(slot, priority, row, amounts)
+        del self.rows[slot][row]
+        for port in ports:
+            holders = self.port_holders[port]
+            assert holders.pop(slot) == row, "a port is freed by its holder"
+            if not holders:
+                del self.port_holders[port]
+
+    def _add(self, slot: int, amounts: Sequence[int], sign: int) -> None:
+        taken = self.capacities.allocated[slot]
+        for resource, amount in enumerate(amounts):
+            if amount:
+                taken[resource] = now = taken[resource] + sign * amount
+                assert now >= 0, "allocated resources cannot be negative"
+                self.allocated[resource][slot] = now
+        self.capacities.changes.append(slot)
+
+    def touch(self, slot: int, index: int) -> None:
+        """Record that the node's assignments or registration changed at `index`."""
+        self._changed[slot] = index
+        self._changed.move_to_end(slot)
+
+    def touch_stops(self, slot: int, index: int) -> None:
+        """Record that attempts on the node were ordered to stop at `index`."""
+        self.stops_index[slot] = index
+        self.touch(slot, index)
+
+    def changed_since(self, index: int) -> list[str]:
+        """Return the nodes that changed after `index`, oldest change first, in O(result)."""
+        found = []
+        for slot in reversed(self._changed):
+            if self._changed[slot] <= index:
+                break
+            found.append(self.entries[slot].node)
+        found.reverse()
+        return found
+
+    def changed_at(self, slot: int) -> int:
+        """Return the log index of the node's last change."""
+        return self._changed.get(slot, 0)

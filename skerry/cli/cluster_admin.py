@@ -1,0 +1,306 @@
+"""Cluster administration commands: ``skerry status``, ``member``, ``backup``, ``restore`` and ``recover``."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from cluster.config.settings import ADDRESS_PATTERN, ID_PATTERN
+from skerry.cli.common import Target, call, escape_controls, output_option, print_json, print_table, target_options
+from skerry.cli.config import load_settings, settings_options
+from skerry.client.client import Client
+from skerry.errors import FAILED, OK, UsageError
+
+if TYPE_CHECKING:
+    from cluster.config.loader import LoadedConfig
+    from scheduler.replication.restore import DirectoryOwner, RestoreResult
+
+
+def data_dir_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options that identify a replica's data directory."""
+    command = click.option("--id", "id_", help="The replica's ID, such as n1.  [replica.id]")(command)
+    command = click.option(
+        "--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [replica.data_dir]"
+    )(command)
+    return settings_options(output_option(command))
+
+
+@click.command()
+@click.option("--out", required=True, type=click.Path(path_type=Path, dir_okay=False), help="File to write.")
+@target_options
+def backup(target: Target, out: Path) -> int:
+    """Save the state of a running cluster to a file.
+
+    The backup contains every write acknowledged before it started. It is verified before it is moved into place.
+    """
+    from scheduler.replication.restore import inspect
+
+    if out.exists():
+        raise UsageError(f"{out} exists", hint="choose another file; backups are never overwritten")
+    temporary = out.with_name(f"{out.name}.{os.getpid()}.part")  # unique, in case the command runs twice at once
+    try:
+        call(target, lambda client: _download_backup(client, temporary))
+        snapshot, _ = inspect(temporary)
+        os.rename(temporary, out)
+    except OSError as error:
+        raise UsageError(f"{out} cannot be written: {error.strerror}", hint="pass another --out") from None
+    finally:
+        temporary.unlink(missing_ok=True)
+    summary = {"file": str(out), "index": snapshot.index, "bytes": snapshot.size_bytes}
+    if target.output == "json":
+        print_json(summary)
+    else:
+        print(f"{out}: state up to index {snapshot.index}, {snapshot.size_bytes} bytes")
+    return 0
+
+
+@click.command()
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@data_dir_options
+def restore(
+    file: Path, config: Path | None, settings: tuple[str, ...], id_: str | None, directory: Path | None, output: str
+) -> int:
+    """Restore a backup into an empty data directory, as a one-replica cluster.
+
+    Then start the replica and let others join it. The old replicas are rejected; agents and their workloads are kept.
+    """
+    from cluster.runtime.rng import SystemRng
+    from scheduler.replication.restore import restore as restore_
+
+    loaded = load_settings(config, settings, {"replica.id": id_, "replica.data_dir": directory})
+    owner = _owner(loaded)
+    revived = restore_(file, Path(loaded.config.replica.data_dir), owner, SystemRng(), _wall_us())
+    return _print_restored(owner, revived, output)
+
+
+@click.command()
+@click.option("--accept-data-loss", is_flag=True, help="Proceed, losing all writes that this replica lacks.")
+@click.option(
+    "--until-index",
+    type=click.IntRange(min=1),
+    metavar="INDEX",
+    help="Keep the log up to and including this index, and discard later entries.  [default: the whole log]",
+)
+@data_dir_options
+def recover(
+    config: Path | None,
+    settings: tuple[str, ...],
+    id_: str | None,
+    directory: Path | None,
+    output: str,
+    *,
+    accept_data_loss: bool,
+    until_index: int | None,
+) -> int:
+    """Rebuild the cluster from one surviving replica after permanently losing quorum.
+
+    Stop the replica first. Without --accept-data-loss, the command only reports what would be lost. The other replicas
+    are rejected afterwards: empty their data directories and let them join again.
+
+    If a log entry crashes every replica, pass the index before it as --until-index.
+    """
+    from cluster.runtime.rng import SystemRng
+    from scheduler.replication.restore import open_survivor
+    from scheduler.replication.restore import recover as recover_
+
+    loaded = load_settings(config, settings, {"replica.id": id_, "replica.data_dir": directory})
+    owner = _owner(loaded)
+    store, ancestry = open_survivor(Path(loaded.config.replica.data_dir), owner, SystemRng(), until_index)
+    try:
+        if not accept_data_loss:
+            others = ", ".join(each for each in sorted(ancestry.configuration.voters) if each != owner.node) or "others"
+            kept, last = ancestry.end.index, store.last_index
+            discarded = f"entries {kept + 1} to {last} would be discarded; " if kept < last else ""
+            raise UsageError(
+                f"{owner.node} has the log up to index {last} (term {store.last_term}); {discarded}"
+                f"writes that only {others} had would be lost, and {others} could not rejoin",
+                hint="restore a majority if you can; otherwise pick the survivor with the highest term, "
+                "then index, and repeat with --accept-data-loss",
+            )
+        return _print_restored(owner, recover_(store, ancestry, owner, _wall_us()), output)
+    finally:
+        store.close()
+
+
+async def _download_backup(client: Client, temporary: Path) -> None:
+    # job specs may contain secrets
+    private = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    with os.fdopen(private, "wb") as file:
+        async for chunk in client.backup():
+            file.write(chunk)
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def _owner(loaded: LoadedConfig) -> DirectoryOwner:
+    from scheduler.replication.restore import DirectoryOwner
+
+    loaded.require("replica.id", "replica.data_dir")
+    return DirectoryOwner(loaded.config.replica.id, loaded.config.cluster.name, loaded.config.raft.segment_bytes)
+
+
+def _wall_us() -> int:
+    return time.time_ns() // 1000
+
+
+def _print_restored(owner: DirectoryOwner, revived: RestoreResult, output: str) -> int:
+    if output == "json":
+        print_json(
+            {
+                "id": owner.node,
+                "cluster": revived.cluster_id,
+                "generation": revived.generation,
+                "index": revived.index,
+                "members_before": list(revived.members_before),
+            }
+        )
+        return 0
+    print(f"{owner.node} is now a one-replica cluster: generation {revived.generation}, index {revived.index}")
+    print("start it as before, then let others join with empty directories: skerry replica --join")
+    return 0
+
+
+@click.group()
+def member() -> None:
+    """Manage replicas and transfer leadership."""
+
+
+@member.command("ls")
+@target_options
+def list_members(target: Target) -> int:
+    """List the replicas with their role, address and replication progress."""
+    response = call(target, lambda client: client.members())
+    if target.output == "json":
+        print_json(response)
+        return 0
+    print_table(
+        ("member", "role", "address", "match", "lag", "last contact", "store"),
+        [
+            [
+                m["id"],
+                m["role"],
+                m["address"],
+                m["match_index"],
+                m["lag_entries"],
+                None if m["heard_ms"] is None else f"{m['heard_ms']} ms ago",
+                m["store"][:8],
+            ]
+            for m in response["members"]
+        ],
+    )
+    if response["leader"] is None:
+        print("no leader is reachable: this is one replica's view and may be stale")
+    return 0
+
+
+@member.command("add")
+@click.argument("name", metavar="ID")
+@click.argument("links_address", metavar="HOST:PORT")
+@click.option("--learner", is_flag=True, help="Add it as a non-voting learner until it is promoted.")
+@target_options
+def add_member(target: Target, name: str, links_address: str, *, learner: bool) -> int:
+    """Add the replica ID, whose link port is reachable at HOST:PORT.
+
+    `skerry replica --join` does this automatically. The ID of a dead replica can be reused on another machine.
+    """
+    if not re.fullmatch(ID_PATTERN, name):
+        raise UsageError(f"{name!r} is not a valid replica ID", hint="a letter, then up to 30 of a-z, 0-9 and -")
+    if not re.fullmatch(ADDRESS_PATTERN, links_address):
+        raise UsageError(f"{links_address!r} is not a valid address", hint="write HOST:PORT, such as 192.0.2.4:7100")
+    response = call(target, lambda client: client.add_member(name, links_address, learner=learner))
+    return _print_member_result(
+        target, response, f"{name} was added at {links_address}: start it there with `skerry replica --join`"
+    )
+
+
+@member.command("remove")
+@click.argument("name", metavar="ID")
+@target_options
+def remove_member(target: Target, name: str) -> int:
+    """Remove the replica ID, whether or not it is running. Its data directory cannot be used again."""
+    return _print_member_result(target, call(target, lambda client: client.remove_member(name)), f"{name} is removed")
+
+
+@member.command("promote")
+@click.argument("name", metavar="ID")
+@target_options
+def promote_member(target: Target, name: str) -> int:
+    """Promote the learner ID to a voter once it has caught up."""
+    response = call(target, lambda client: client.promote_member(name))
+    return _print_member_result(target, response, f"{name} becomes a voter once it has caught up")
+
+
+@member.command("transfer")
+@click.option(
+    "--to", "successor", default="", metavar="ID", help="The new leader.  [default: the most up-to-date voter]"
+)
+@target_options
+def transfer(target: Target, successor: str) -> int:
+    """Transfer leadership to another voter."""
+    response = call(target, lambda client: client.transfer(successor))
+    return _print_member_result(target, response, f"{response['leader']} is the leader")
+
+
+def _print_member_result(target: Target, response: dict[str, Any], text: str) -> int:
+    if target.output == "json":
+        print_json(response)
+    else:
+        print(text)
+    return 0
+
+
+@click.command()
+@target_options
+def status(target: Target) -> int:
+    """Show the health of the cluster, its replicas and its nodes.
+
+    The cluster is healthy, degraded (it accepts writes but has alerts, such as a replica or node that is down) or
+    unavailable (it accepts no writes). Exits 1 when it is unavailable.
+    """
+    response = call(target, lambda client: client.status())
+    if target.output == "json":
+        print_json(response)
+    else:
+        print(response["summary"])
+        for alert in response["alerts"]:
+            print(f"alert: {escape_controls(alert)}")
+        for warning in response.get("warnings", ()):
+            print(f"warning: {escape_controls(warning)}")
+        print()
+        columns = (
+            "id", "role", "term", "commit_index", "applied_index", "digest", "state", "election_timeout_ms", "program",
+        )  # fmt: skip
+        print_table(
+            ("replica", *columns[1:-1], "version"),
+            [[row.get(c) for c in columns] for row in map(_replica_row, response["replicas"])],
+        )
+        print()
+        print_table(
+            ("node", "state", "owner", "session", "isolation"),
+            [
+                [n["id"], _node_state(n), n.get("owner"), n.get("session"), _isolation(n.get("isolation") or {})]
+                for n in response["nodes"]
+            ],
+        )
+    return OK if response["available"] else FAILED
+
+
+def _replica_row(row: dict[str, Any]) -> dict[str, Any]:
+    """Return a replica's row, reduced to ID and role if the replica is unreachable."""
+    return {"id": row["id"], "role": row["role"]} if row["role"] == "unreachable" else row
+
+
+def _node_state(node: dict[str, Any]) -> str:
+    state: str = node["state"]
+    return state if node["connected"] or state == "lost" else "disconnected"
+
+
+def _isolation(isolation: dict[str, str]) -> str:
+    level, why = isolation.get("level", ""), isolation.get("why", "")
+    return f"{level} ({why})" if why else level

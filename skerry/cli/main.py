@@ -1,0 +1,126 @@
+"""The root command: the table of subcommands, lazy loading, and the conversion of errors to exit codes."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from typing import Any
+
+import click
+
+# Command name -> (module, attribute, one-line help). Loading lazily keeps `--help` fast.
+COMMANDS = {
+    "dev": ("skerry.cli.dev", "dev", "Run a local development cluster."),
+    "replica": ("skerry.cli.daemons", "replica", "Run one scheduler replica."),
+    "agent": ("skerry.cli.daemons", "agent", "Run one node agent."),
+    "run": ("skerry.cli.job", "run_job", "Submit a job file."),
+    "stop": ("skerry.cli.job", "stop_job", "Stop a job."),
+    "status": ("skerry.cli.cluster_admin", "status", "Show the cluster's health."),
+    "job": ("skerry.cli.job", "job", "Inspect, update and roll back jobs."),
+    "node": ("skerry.cli.node", "node", "Inspect, cordon, drain, label and taint nodes."),
+    "namespace": ("skerry.cli.policy", "namespace", "Manage namespace quotas and weights."),
+    "pool": ("skerry.cli.policy", "pool", "Manage node pools and overcommit."),
+    "scheduler": ("skerry.cli.policy", "scheduler", "Select the scheduling profile."),
+    "member": ("skerry.cli.cluster_admin", "member", "Manage replicas and transfer leadership."),
+    "backup": ("skerry.cli.cluster_admin", "backup", "Save the state of a running cluster to a file."),
+    "restore": ("skerry.cli.cluster_admin", "restore", "Restore a cluster from a backup."),
+    "recover": ("skerry.cli.cluster_admin", "recover", "Rebuild a cluster from one replica after losing quorum."),
+    "explain": ("skerry.cli.job", "explain", "Explain a job's placement, or why it is pending."),
+    "logs": ("skerry.cli.logs", "logs", "Print the logs of a job or allocation."),
+    "lock": ("skerry.cli.lock", "lock", "Use distributed locks, or run a command under one."),
+    "chaos": ("skerry.cli.chaos", "chaos", "Inject faults into a cluster, and heal it."),
+    "trace": ("skerry.cli.trace", "trace", "Check, explain and view a recorded run."),
+    "sim": ("skerry.cli.sim", "sim", "Fuzz simulated clusters with random faults."),
+    "config": ("skerry.cli.config", "config", "Show the configuration and where each value came from."),
+}
+
+
+class LazyGroup(click.Group):
+    """Imports a command's module only when that command is used."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        """Return the command names in the order of `COMMANDS`."""
+        return list(COMMANDS)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        """Import and return the command."""
+        if cmd_name not in COMMANDS:
+            return None
+        module, attribute, _ = COMMANDS[cmd_name]
+        command: click.Command = getattr(importlib.import_module(module), attribute)
+        return command
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands without importing them."""
+        with formatter.section("Commands"):
+            formatter.write_dl([(name, row[2]) for name, row in COMMANDS.items()])
+
+
+@click.group(
+    cls=LazyGroup,
+    commands={name: click.Command(name) for name in COMMANDS},
+    context_settings={"help_option_names": ["-h", "--help"]},
+)
+@click.version_option(package_name="skerry", prog_name="skerry")
+def root() -> None:
+    """Skerry: a distributed scheduler that keeps working through network partitions, with built-in chaos testing."""
+
+
+def run(arguments: list[str], command: click.Command = root, name: str = "skerry") -> int:
+    """Run the command line and return the exit code; see `skerry.errors`."""
+    from raft.errors import SkerryError
+    from skerry import errors
+
+    try:
+        result: Any = command.main(args=arguments, prog_name=name, standalone_mode=False)
+        return result if isinstance(result, int) else errors.OK
+    except click.exceptions.Exit as end:
+        return end.exit_code
+    except click.Abort:
+        print("interrupted", file=sys.stderr)
+        return 130
+    except click.UsageError as error:
+        error.show()
+        return errors.USAGE
+    except click.ClickException as error:
+        error.show()
+        return errors.FAILED
+    except KeyboardInterrupt:
+        print("interrupted", file=sys.stderr)
+        return 130
+    except BrokenPipeError:
+        sys.stderr.close()
+        return errors.OK
+    except SkerryError as error:
+        show_error(error, arguments)
+        return errors.exit_code(error)
+    except Exception:
+        import traceback
+
+        traceback.print_exc()
+        print("skerry: this is a bug in Skerry; please report the lines above", file=sys.stderr)
+        return errors.BUG
+
+
+def show_error(error: Any, arguments: list[str]) -> None:
+    """Print an error to standard error and, with ``-o json``, also as a JSON object to standard output."""
+    from skerry.errors import exit_code
+
+    if wants_json(arguments):
+        import json
+
+        problem = {"code": error.code, "message": error.message, "hint": error.hint}
+        problem |= {"retryable": error.retryable, "outcome": error.outcome, **error.details}
+        print(json.dumps({"v": 1, "ok": False, "error": problem, "exit": exit_code(error)}, default=str))
+    print(f"error: {error.message} [{error.code}]", file=sys.stderr)
+    if error.hint:
+        print(f"hint: {error.hint}", file=sys.stderr)
+    if error.outcome == "unknown" and error.retryable:
+        resolves = "; retry with the same --request-id to find out" if error.details.get("request_id") else ""
+        print(f"outcome: unknown{resolves}", file=sys.stderr)
+
+
+def wants_json(arguments: list[str]) -> bool:
+    """Return whether the arguments request JSON output."""
+    joined = " ".join(arguments)
+    return any(form in joined for form in ("-o json", "-ojson", "--output json", "--output=json"))

@@ -1,0 +1,239 @@
+"""Commands that set scheduling policy: ``skerry namespace`` (quotas), ``pool`` (overcommit) and ``scheduler``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from skerry.cli.common import Target, call, format_resources, print_json, print_table, target_options
+from skerry.errors import UsageError
+
+
+@click.group()
+def namespace() -> None:
+    """Manage namespace quotas and weights."""
+
+
+@namespace.command("ls")
+@target_options
+def list_namespaces(target: Target) -> int:
+    """List namespaces with their quotas and usage."""
+    response = call(target, lambda client: client.namespaces())
+    if target.output == "json":
+        print_json(response)
+    else:
+        rows = [
+            [n["namespace"], n["weight"], f"{n['share_percent']}%", _format_usage(n)] for n in response["namespaces"]
+        ]
+        print_table(("namespace", "weight", "share", "used / quota"), rows)
+    return 0
+
+
+@namespace.command("show")
+@click.argument("name")
+@target_options
+def show_namespace(target: Target, name: str) -> int:
+    """Show a namespace's weight, share of the cluster, quotas and usage."""
+    response = call(target, lambda client: client.namespace(name))
+    if target.output == "json":
+        print_json(response)
+        return 0
+    print(f"namespace {name}: weight {response['weight']}, {response['share_percent']}% of the cluster")
+    names = list(dict.fromkeys([*response["quota"], *response["used"]]))
+    print_table(
+        ("resource", "used", "quota"), [[n, response["used"].get(n, "0"), response["quota"].get(n)] for n in names]
+    )
+    return 0
+
+
+@namespace.command("set")
+@click.argument("name")
+@click.argument("quotas", nargs=-1, metavar="[RESOURCE=AMOUNT|RESOURCE-]...")
+@click.option("--weight", type=click.IntRange(1), help="Fair-share weight.  [default: unchanged, or 1]")
+@target_options
+def set_namespace(target: Target, name: str, quotas: tuple[str, ...], weight: int | None) -> int:
+    """Set a namespace's quotas (cpu=8 memory=16Gi allocations=100), or remove one (cpu-).
+
+    RESOURCE is cpu, memory, pids, ephemeral-storage, gpu, allocations, or an extended resource such as
+    example.com/fpga. Lowering a quota does not stop running allocations; new ones stay pending.
+    """
+    if not quotas and weight is None:
+        raise UsageError("nothing to set", hint="pass RESOURCE=AMOUNT, RESOURCE- or --weight")
+    names = [text.partition("=")[0].removesuffix("-") for text in quotas]
+    if duplicates := [each for each in dict.fromkeys(names) if names.count(each) > 1]:
+        raise UsageError(f"{duplicates[0]} is set more than once", hint="name each resource once")
+    remove = [text[:-1] for text in quotas if text.endswith("-") and "=" not in text]
+    put = dict(_parse_quota(text) for text in quotas if text[:-1] not in remove)
+    return _print_namespace_result(
+        target, name, call(target, lambda client: client.set_namespace(name, put, remove, weight))
+    )
+
+
+@namespace.command("rm")
+@click.argument("name")
+@target_options
+def remove_namespace(target: Target, name: str) -> int:
+    """Remove all quotas and the weight of a namespace. Its jobs are kept."""
+    return _print_namespace_result(
+        target, name, call(target, lambda client: client.remove_namespace(name)), "has no quota and weight 1"
+    )
+
+
+def _parse_quota(text: str) -> tuple[str, str]:
+    name, sign, amount = text.partition("=")
+    if not (name and sign and amount):
+        raise UsageError(
+            f"{text!r} is not a valid quota", hint="write RESOURCE=AMOUNT, such as cpu=8, or RESOURCE- to remove it"
+        )
+    return name, amount
+
+
+def _format_usage(row: dict[str, Any]) -> str:
+    """Format usage against quota, such as ``cpu 2/8, memory 1Gi/-``."""
+    names = dict.fromkeys([*row["quota"], *row["used"]])
+    return ", ".join(f"{name} {row['used'].get(name, '0')}/{row['quota'].get(name, '-')}" for name in names)
+
+
+def _print_namespace_result(target: Target, name: str, response: dict[str, Any], done: str = "") -> int:
+    if target.output == "json":
+        print_json(response)
+    else:
+        print(f"namespace {name}: {done or response['outcome']}")
+    return 0
+
+
+@click.group()
+def pool() -> None:
+    """Manage node pools and overcommit."""
+
+
+@pool.command("ls")
+@target_options
+def list_pools(target: Target) -> int:
+    """List pools with their offered and allocated resources."""
+    response = call(target, lambda client: client.pools())
+    if target.output == "json":
+        print_json(response)
+    else:
+        print_table(
+            ("pool", "nodes", "overcommit", "offered", "allocated"),
+            [
+                [
+                    p["pool"],
+                    p["nodes"],
+                    _format_factors(p),
+                    format_resources(p["offered"]),
+                    format_resources(p["allocated"]),
+                ]
+                for p in response["pools"]
+            ],
+        )
+    return 0
+
+
+@pool.command("show")
+@click.argument("name")
+@target_options
+def show_pool(target: Target, name: str) -> int:
+    """Show a pool and its overbooked nodes."""
+    response = call(target, lambda client: client.pool(name))
+    if target.output == "json":
+        print_json(response)
+        return 0
+    print(f"pool {name}: overcommit {_format_factors(response)}")
+    print(f"nodes      {response['nodes']}")
+    print(f"offered    {format_resources(response['offered'])}")
+    print(f"allocated  {format_resources(response['allocated'])}")
+    if over := response["overbooked"]:
+        print(f"overbooked {', '.join(over)}: allocations keep running, but new ones wait until enough is freed")
+    return 0
+
+
+@pool.command("set")
+@click.argument("name")
+@click.option("--overcommit-cpu", "cpu", metavar="FACTOR", help="CPU overcommit factor (1 to 10).")
+@click.option("--overcommit-memory", "memory", metavar="FACTOR", help="Memory overcommit factor (1 to 2).")
+@target_options
+def set_pool(target: Target, name: str, cpu: str | None, memory: str | None) -> int:
+    """Create a pool or change its overcommit factors. Omitted factors are unchanged.
+
+    Overcommit affects placement only; limits are still enforced. Lowering a factor does not stop running allocations,
+    but an overbooked node accepts no new requests for that resource until enough is freed.
+    """
+    factors = {resource: text for resource, text in (("cpu", cpu), ("memory", memory)) if text is not None}
+    return _print_pool_result(target, name, call(target, lambda client: client.set_pool(name, factors)))
+
+
+@pool.command("rm")
+@click.argument("name")
+@target_options
+def remove_pool(target: Target, name: str) -> int:
+    """Remove a pool's overcommit settings. Its nodes and jobs are kept."""
+    return _print_pool_result(target, name, call(target, lambda client: client.remove_pool(name)))
+
+
+def _format_factors(row: dict[str, Any]) -> str:
+    """Format overcommit factors, such as ``cpu 1.5, memory 1``."""
+    return ", ".join(f"{resource} {factor}" for resource, factor in row["overcommit"].items())
+
+
+def _print_pool_result(target: Target, name: str, response: dict[str, Any]) -> int:
+    if target.output == "json":
+        print_json(response)
+    else:
+        print(f"pool {name}: {response['outcome']}")
+    return 0
+
+
+_namespace_option = click.option("--namespace", metavar="NAME", help="Apply to this namespace.  [default: the cluster]")
+
+
+@click.group()
+def scheduler() -> None:
+    """Select the scheduling profile: spread, binpack, balanced or fragmentation."""
+
+
+@scheduler.command("show")
+@target_options
+def show_scheduler(target: Target) -> int:
+    """Show the profiles of the cluster and of namespaces, and list the available ones."""
+    response = call(target, lambda client: client.scheduler())
+    if target.output == "json":
+        print_json(response)
+        return 0
+    print(f"the cluster's profile is {response['profile']}; available: {', '.join(response['profiles'])}")
+    chosen = dict.fromkeys((response["profile"], *response["namespaces"].values()))
+    if missing := [profile for profile in chosen if profile not in response["profiles"]]:
+        print(f"not installed on the responding replica, which uses spread instead: {', '.join(missing)}")
+    if response["namespaces"]:
+        print_table(("namespace", "profile"), [list(row) for row in response["namespaces"].items()])
+    return 0
+
+
+@scheduler.command("set")
+@click.argument("profile")
+@_namespace_option
+@target_options
+def set_profile(target: Target, profile: str, namespace: str | None) -> int:
+    """Use PROFILE for new placements. A job's schedulerName overrides it. Running allocations are not moved."""
+    return _apply_profile(target, profile, namespace)
+
+
+@scheduler.command("rm")
+@_namespace_option
+@target_options
+def remove_profile(target: Target, namespace: str | None) -> int:
+    """Reset the profile: a namespace falls back to the cluster's, and the cluster to spread."""
+    return _apply_profile(target, None, namespace)
+
+
+def _apply_profile(target: Target, profile: str | None, namespace: str | None) -> int:
+    response = call(target, lambda client: client.set_profile(profile, namespace))
+    if target.output == "json":
+        print_json(response)
+    else:
+        scope = f"namespace {namespace}" if namespace else "the cluster"
+        outcome = "removed" if profile is None and response["outcome"] == "set" else response["outcome"]
+        print(f"profile of {scope}: {outcome}")
+    return 0

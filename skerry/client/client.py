@@ -1,0 +1,630 @@
+"""`Client`, the async Python client for the HTTP API, with retries and failover between replicas.
+
+A single request or a long poll uses plain HTTP. Concurrent requests share one WebSocket (`skerry.client.stream`), to
+the leader if its address is known. Retries reuse the request ID, so a write takes effect at most once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import socket
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from contextlib import aclosing, nullcontext
+from types import TracebackType
+from typing import Any, Self
+from urllib.parse import quote, urlencode
+from zlib import crc32
+
+import aiohttp
+import msgspec
+from yarl import URL
+
+from cluster.net.tcp import SocketClient
+from cluster.runtime.clock import SystemClock
+from raft.errors import OutcomeUnknown, SkerryError
+from scheduler.errors import LockLost, NotUpgraded
+from scheduler.leases.lock_client import RELEASE_SERIAL, Lock, lock_path
+from skerry.client.retry import EventCursor, WriteSession
+from skerry.client.stream import CONNECT_TIMEOUT_S, Stream, StreamPool
+from skerry.errors import ApiError, ClientMisused, Unreachable
+
+CHECK_HINT = "is the cluster running, and is the address right?"
+
+LINE_BYTES_MAX = 1 << 20
+RETRY_PAUSE_S = 0.1
+ATTEMPT_S_MIN = 0.5
+"""The minimum timeout of one attempt. A request's timeout is divided among the replicas."""
+CONCURRENT_CALLS_MAX = 128
+"""The limit on concurrent requests per client; more are queued.
+
+It is half of a stream's credits, which leaves some for lock renewals and for retries that overlap their first attempt.
+"""
+BACKUP_READ_TIMEOUT_S = 75.0
+"""The read timeout of a backup. A replica may take a minute to write the snapshot."""
+EVENTS_READ_TIMEOUT_S = 15.0
+"""The read timeout of the event stream. Replicas send a heartbeat every 5 s."""
+UNREACHABLE_ROUNDS_MAX = 20
+"""Give up after this many consecutive rounds in which no address was reachable."""
+
+
+class Client:
+    """An async client for a Skerry cluster.
+
+    Args:
+        addresses: Base URLs of replica APIs, such as ``http://127.0.0.1:4001``, as a sequence or a comma-separated
+            string.
+        token: The API token.
+        timeout_s: The timeout of one call, including retries but excluding time queued behind `CONCURRENT_CALLS_MAX` others.
+
+    Example:
+        >>> async with Client(["http://127.0.0.1:4001"], token="…") as client:
+        ...     await client.submit({"name": "hello", "kind": "batch", "command": ["/bin/echo", "hi"]})
+    """
+
+    def __init__(self, addresses: Sequence[str], *, token: str, timeout_s: float = 10.0) -> None:
+        if isinstance(addresses, str):  # a str is also a sequence, of letters
+            addresses = [address.strip() for address in addresses.split(",") if address.strip()]
+        if not addresses:
+            raise Unreachable("no address was given", hint="pass at least one replica's API address")
+        self._addresses = [_base_url(address) for address in addresses]
+        self._token = (token or "").strip()  # a token read from a file ends with a newline
+        if not self._token.isprintable():
+            raise ClientMisused("the token contains control characters", hint="pass the token as a single line")
+        self._timeout_s = timeout_s
+        self._nodes: dict[str, str] = {}
+        self._calls = 0
+        self._loop: asyncio.AbstractEventLoop | None = None
+        """The event loop that the client and the attributes below belong to; None while it is closed."""
+        self._session: aiohttp.ClientSession
+        self._streams: StreamPool
+        self._slots: asyncio.Semaphore
+        self._write_session: WriteSession
+
+    async def __aenter__(self) -> Self:
+        if self._loop is not None and not self._loop.is_closed():
+            raise ClientMisused("this client is already open", hint="open it once, and share it")
+        self._loop = asyncio.get_running_loop()
+        self._slots = asyncio.Semaphore(CONCURRENT_CALLS_MAX)
+        self._write_session = WriteSession(
+            self._call, client=_client_name(), retry_window_s=2 * self._timeout_s, now_ns=SystemClock().now_ns
+        )
+        self._session = aiohttp.ClientSession(
+            headers={"Authorization": f"Bearer {self._token}"},
+            timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S),
+            read_bufsize=LINE_BYTES_MAX,
+        )
+        self._streams = StreamPool(SocketClient(self._session), self._token)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._loop is None:
+            return
+        await self._write_session.close()
+        self._loop = None
+        await self._streams.close()
+        await self._session.close()
+
+    # --- jobs -------------------------------------------------------------------------------
+
+    async def submit(
+        self, job: Mapping[str, Any], *, request_id: str | None = None, expected_version: int | None = None
+    ) -> dict[str, Any]:
+        """Create or replace a job. Returns once the job is durable on a majority of replicas.
+
+        Submitting the same `request_id` again has no further effect. Without one, a new ID is generated for this call.
+
+        Returns:
+            ``{v, job, version, index, state}``.
+
+        Raises:
+            ApiError: The request was rejected; ``outcome`` says whether it may still take effect.
+            Unreachable: No replica was reachable, and the job was not submitted.
+            OutcomeUnknown: The job may have been submitted. Retry with the same request ID.
+        """
+        body: dict[str, Any] = {"job": dict(job), "request_id": request_id or new_request_id()}
+        if expected_version is not None:
+            body["expected_version"] = expected_version
+        return await self._call("POST", "/v1/jobs", body)
+
+    async def stop(self, job: str, *, request_id: str | None = None) -> dict[str, Any]:
+        """Stop every allocation of a job."""
+        return await self._call("POST", f"{_job_path(job)}/stop", {"request_id": request_id or new_request_id()})
+
+    async def plan(self, job: Mapping[str, Any]) -> dict[str, Any]:
+        """Dry-run a submission: return what would change and where allocations would be placed."""
+        return await self._call("POST", "/v1/plan", {"job": dict(job)})
+
+    async def promote(self, job: str, version: int) -> dict[str, Any]:
+        """Promote the canaries of `version`, so that its rollout continues."""
+        return await self._call("POST", f"{_job_path(job)}/promote", {"version": version})
+
+    async def rollback(self, job: str, version: int | None = None, *, request_id: str | None = None) -> dict[str, Any]:
+        """Roll back to `version` (default: the previous revision), keeping the current replica count."""
+        body = {"request_id": request_id or new_request_id(), "version": version}
+        return await self._call("POST", f"{_job_path(job)}/rollback", body)
+
+    async def history(self, job: str) -> dict[str, Any]:
+        """List the retained revisions of a job, newest first."""
+        return await self._call("GET", f"{_job_path(job)}/history")
+
+    async def jobs(self, *, namespace: str = "", state: str = "") -> dict[str, Any]:
+        """List jobs, optionally filtered by namespace and state."""
+        filters = {"namespace": namespace, "state": state}
+        return await self._call("GET", "/v1/jobs", query={key: value for key, value in filters.items() if value})
+
+    async def job(self, job: str) -> dict[str, Any]:
+        """Get a job with its allocations; `job` is ``name`` or ``namespace/name``."""
+        return await self._call("GET", _job_path(job))
+
+    async def explain(self, job: str) -> dict[str, Any]:
+        """Explain a job's placement, or why it is pending."""
+        namespace, name = split_job(job)
+        return await self._call("GET", f"/v1/explain/{namespace}/{name}")
+
+    # --- nodes and the cluster --------------------------------------------------------------
+
+    async def nodes(self) -> dict[str, Any]:
+        """List all nodes."""
+        return await self._call("GET", "/v1/nodes")
+
+    async def node(self, node: str) -> dict[str, Any]:
+        """Get one node."""
+        return await self._call("GET", _node_path(node))
+
+    async def cordon(self, node: str, *, on: bool = True) -> dict[str, Any]:
+        """Mark a node as unschedulable, or as schedulable again if `on` is False."""
+        return await self._write(f"{_node_path(node)}/{'cordon' if on else 'uncordon'}", {})
+
+    async def drain(self, node: str) -> dict[str, Any]:
+        """Cordon a node and migrate its services, as fast as each job allows."""
+        return await self._write(f"{_node_path(node)}/drain", {})
+
+    async def remove_node(self, node: str) -> dict[str, Any]:
+        """Remove a lost node permanently and reschedule its allocations."""
+        return await self._write(f"{_node_path(node)}/remove", {})
+
+    async def label(
+        self, node: str, *, put: Mapping[str, str] | None = None, remove: Sequence[str] = ()
+    ) -> dict[str, Any]:
+        """Add labels to a node, and remove labels by key."""
+        return await self._write(f"{_node_path(node)}/labels", {"put": dict(put or {}), "remove": list(remove)})
+
+    async def taint(
+        self, node: str, *, put: Sequence[Mapping[str, str]] = (), remove: Sequence[Mapping[str, str]] = ()
+    ) -> dict[str, Any]:
+        """Add taints ``{key, value, effect}`` to a node, and remove taints by ``{key, effect}``."""
+        body = {"put": [dict(taint) for taint in put], "remove": [dict(taint) for taint in remove]}
+        return await self._write(f"{_node_path(node)}/taints", body)
+
+    async def namespaces(self) -> dict[str, Any]:
+        """List all namespaces with their quotas and usage."""
+        return await self._call("GET", "/v1/namespaces")
+
+    async def namespace(self, namespace: str) -> dict[str, Any]:
+        """Get one namespace: ``{weight, quota, used, share_percent}``."""
+        return await self._call("GET", f"/v1/namespaces/{quote(namespace, safe='')}")
+
+    async def set_namespace(
+        self, namespace: str, put: Mapping[str, str], remove: Sequence[str] = (), weight: int | None = None
+    ) -> dict[str, Any]:
+        """Set quotas such as ``{"cpu": "8"}``, remove quotas, or set the weight. Everything else is unchanged."""
+        body = {"put": dict(put), "remove": list(remove), "weight": weight}
+        return await self._call("POST", f"/v1/namespaces/{quote(namespace, safe='')}", body)
+
+    async def remove_namespace(self, namespace: str) -> dict[str, Any]:
+        """Remove all quotas and the weight of a namespace. Its jobs are kept."""
+        return await self._call("POST", f"/v1/namespaces/{quote(namespace, safe='')}/remove")
+
+    async def scheduler(self) -> dict[str, Any]:
+        """Get the selected and the available scheduling profiles: ``{profile, namespaces, profiles}``."""
+        return await self._call("GET", "/v1/scheduler")
+
+    async def set_profile(self, profile: str | None, namespace: str | None = None) -> dict[str, Any]:
+        """Set the scheduling profile of a namespace, or of the cluster. A `profile` of None resets it."""
+        return await self._call("POST", "/v1/scheduler", {"profile": profile, "namespace": namespace})
+
+    async def pools(self) -> dict[str, Any]:
+        """List node pools with their offered and allocated resources."""
+        return await self._call("GET", "/v1/pools")
+
+    async def pool(self, pool: str) -> dict[str, Any]:
+        """Get one pool: ``{overcommit, nodes, offered, allocated, overbooked}``."""
+        return await self._call("GET", f"/v1/pools/{quote(pool, safe='')}")
+
+    async def set_pool(self, pool: str, overcommit: Mapping[str, str] | None = None) -> dict[str, Any]:
+        """Create a pool, or set overcommit factors such as ``{"cpu": "1.5"}``. Other factors are unchanged."""
+        return await self._call("POST", f"/v1/pools/{quote(pool, safe='')}", {"overcommit": dict(overcommit or {})})
+
+    async def remove_pool(self, pool: str) -> dict[str, Any]:
+        """Remove a pool's overcommit settings. Its nodes and jobs are kept."""
+        return await self._call("POST", f"/v1/pools/{quote(pool, safe='')}/remove")
+
+    async def status(self) -> dict[str, Any]:
+        """Get the cluster's health. Works without a quorum."""
+        return await self._call("GET", "/v1/status")
+
+    # --- locks --------------------------------------------------------------------------------
+
+    def lock(self, name: str, *, ttl_s: float = 10.0, wait_s: float | None = None) -> Lock:
+        """Create a distributed lock: ``async with client.lock("deploy") as lock: … lock.token …``.
+
+        Args:
+            name: 1 to 128 letters, digits, ``.``, ``_`` or ``-``.
+            ttl_s: How long the lock stays held without a renewal.
+            wait_s: How long to wait for the lock; None waits forever, and 0 does not wait.
+        """
+        return Lock(self._call, name, ttl_s=ttl_s, wait_s=wait_s, client=_client_name(), now_ns=SystemClock().now_ns)
+
+    async def renew_lock(self, name: str, session: str) -> dict[str, Any]:
+        """Extend the session that holds a lock by another ``ttl_ms``.
+
+        Raises:
+            LockLost: The session no longer holds the lock.
+            ApiError: With code ``session-expired``, if the session has expired.
+        """
+        renewed = await self._call("POST", f"/v1/sessions/{quote(session, safe='')}/renew")
+        lock_state = await self._call("GET", lock_path(name))
+        if lock_state.get("session") != session:
+            raise LockLost(f"the session {session} does not hold {name}", hint="acquire it again")
+        return {**lock_state, "ttl_ms": renewed["ttl_ms"]}
+
+    async def release_lock(self, name: str, session: str) -> dict[str, Any]:
+        """Release a lock taken by `Lock.acquire`. Repeating the call returns the first response."""
+        serial = RELEASE_SERIAL + crc32(
+            name.encode()
+        )  # per name, so a rejected typo is not replayed for the right name
+        return await self._call("POST", f"{lock_path(name)}/release", {"session": session, "serial": serial})
+
+    async def locks(self) -> dict[str, Any]:
+        """List all held locks."""
+        return await self._call("GET", "/v1/locks")
+
+    # --- members ----------------------------------------------------------------------------
+
+    async def members(self) -> dict[str, Any]:
+        """List the replicas: ``{leader, members[id, role, address, match_index, …]}``. Works without a quorum."""
+        return await self._call("GET", "/v1/members")
+
+    async def add_member(self, member: str, address: str, *, learner: bool = False) -> dict[str, Any]:
+        """Add a replica whose link port is at `address`. A `learner` does not vote until it is promoted."""
+        return await self._call("POST", "/v1/members", {"id": member, "address": address, "learner": learner})
+
+    async def remove_member(self, member: str) -> dict[str, Any]:
+        """Remove a replica, whether or not it is running."""
+        try:
+            return await self._call("POST", f"/v1/members/{quote(member, safe='')}/remove")
+        except ApiError as error:
+            if error.code == "no-such-member" and error.repeated:
+                return {"v": 1, "id": member, "index": 0}  # an earlier attempt succeeded, but its response was lost
+            raise
+
+    async def promote_member(self, member: str) -> dict[str, Any]:
+        """Promote a learner to a voter."""
+        return await self._call("POST", f"/v1/members/{quote(member, safe='')}/promote")
+
+    async def transfer(self, to: str = "") -> dict[str, Any]:
+        """Transfer leadership to the voter `to` (default: the most up-to-date one), and return the new leader."""
+        return await self._call("POST", "/v1/members/transfer", {"to": to})
+
+    async def backup(self) -> AsyncIterator[bytes]:
+        """Download a backup for `skerry restore` in chunks, from the first replica that provides one.
+
+        Raises:
+            Unreachable: No replica provided one, or the download was interrupted.
+        """
+        self._check_open()
+        # A backup has a long timeout. A cheap read first moves hung replicas to the back of the list, and fails quickly
+        # if there is no quorum.
+        await self.pools()
+        timeouts = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=BACKUP_READ_TIMEOUT_S)
+        last: SkerryError | None = None
+        api_error: ApiError | None = None  # more informative than a connection error
+        for address in tuple(self._addresses):
+            received = False
+            try:
+                async with self._session.get(f"{address}/v1/backup", timeout=timeouts) as response:
+                    if response.status >= 400:
+                        raise _to_api_error(response.status, await response.read(), address)
+                    async for chunk in response.content.iter_chunked(LINE_BYTES_MAX):
+                        received = True
+                        yield chunk
+                    return
+            except ApiError as error:
+                if not error.retryable:
+                    raise
+                api_error = error
+            except aiohttp.ClientError as error:
+                if received:
+                    raise Unreachable(
+                        f"the backup of {address} was interrupted: {_cause(error)}", hint="retry"
+                    ) from None
+                last = Unreachable(f"no backup from {address}: {_cause(error)}", hint=CHECK_HINT)
+        raise api_error or last or Unreachable("no replica was contacted", hint=CHECK_HINT)
+
+    # --- streams ----------------------------------------------------------------------------
+
+    async def logs(self, target: str, *, cursor: str = "", lines_max: int = 1000, wait_ms: int = 0) -> dict[str, Any]:
+        """Read the logs of an allocation or job: ``{lines[t, allocation, stream, text], cursor, ended, current}``.
+
+        `ended` means that no more lines will come. `current` means that all lines written so far have been read.
+        """
+        query = {"cursor": cursor, "lines_max": str(lines_max), "wait_ms": str(wait_ms)}
+        path = "/v1/logs/" + quote(target if "/" in target else f"default/{target}", safe="/.")
+        return await self._call("GET", path, query=query, extra_s=wait_ms / 1000)
+
+    async def events(self, *, since: int = 0) -> AsyncIterator[dict[str, Any]]:
+        """Yield each committed change after log index `since` exactly once, failing over between replicas.
+
+        The stream also carries ``heartbeat`` events while idle. A ``gap`` event means that changes up to its index are
+        no longer available, so the caller must read the current state again.
+
+        Raises:
+            ApiError: The request was rejected.
+            Unreachable: No replica can continue the stream. Retry with the last index as `since`.
+        """
+        cursor, untried = EventCursor(since), list(self._addresses)
+        last: SkerryError | None = None
+        while untried:
+            address, progressed = untried.pop(0), False
+            try:
+                async with aclosing(self._events_of(address, cursor.resume())) as lines:
+                    async for event in lines:
+                        if cursor.accept(event):
+                            progressed = True
+                            yield event
+            except (ApiError, Unreachable) as error:
+                if not error.retryable:
+                    raise
+                last = error
+            if progressed:
+                untried = [*(each for each in self._addresses if each != address), address]
+        raise last or Unreachable("every replica ended its event stream", hint="retry with since=")
+
+    async def _events_of(self, address: str, since: int) -> AsyncGenerator[dict[str, Any], None]:
+        """Yield events from one replica until its stream ends or fails."""
+        self._check_open()
+        url = f"{address}/v1/events"
+        timeouts = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=EVENTS_READ_TIMEOUT_S)
+        try:
+            async with self._session.get(url, params={"since": str(since)}, timeout=timeouts) as response:
+                if response.status >= 400:
+                    raise _to_api_error(response.status, await response.read(), url)
+                async for line in response.content:
+                    yield _decode(line, address)
+        except aiohttp.ClientError as error:
+            reason = f"the event stream of {address} failed: {_cause(error)}"
+            raise Unreachable(reason, hint="retry with since=") from None
+
+    # --- requests and retries ---
+
+    async def _write(self, path: str, body: Mapping[str, Any]) -> dict[str, Any]:
+        """Send a write that has no request ID, using a session and serial number to make retries safe."""
+        self._check_open()
+        async with self._slots:  # queue first, because the session could expire during the wait
+            key = await self._write_session.next_key()
+            try:
+                return await self._call("POST", path, body, query=key, timeout_s=self._timeout_s)
+            except ApiError as error:
+                if error.code == "session-expired":
+                    self._write_session.discard(key)
+                if error.code == "not-found":  # newer versions serve all older paths, so this replica must be older
+                    raise NotUpgraded(
+                        f"{error.message}: the replica at {error.address} runs an older version",
+                        hint="upgrade all replicas first; `skerry status` shows their versions",
+                    ) from None
+                raise
+
+    async def _call(
+        self,
+        method: str,
+        path: str,
+        body: Mapping[str, Any] | None = None,
+        *,
+        query: Mapping[str, str] | None = None,
+        extra_s: float = 0.0,
+        timeout_s: float | None = None,
+    ) -> dict[str, Any]:
+        """Send a request, trying the replicas in turn until one gives a final response or the timeout expires.
+
+        `extra_s` extends the timeout for long polls. Long polls and requests with their own `timeout_s`, such as lock
+        renewals, bypass the concurrency limit.
+        """
+        self._check_open()
+        self._calls += 1
+        try:
+            async with nullcontext() if extra_s or timeout_s else self._slots:
+                return await self._retry(method, path, body, query or {}, timeout_s or self._timeout_s, extra_s)
+        finally:
+            self._calls -= 1
+
+    def _check_open(self) -> None:
+        """Raise ClientMisused unless the client is open in the running event loop."""
+        if self._loop is None:
+            raise ClientMisused("this client is not open", hint="use it inside `async with Client(…) as client:`")
+        if self._loop is not asyncio.get_running_loop():
+            raise ClientMisused(
+                "this client is open in another event loop", hint="open one in each loop, thread and forked process"
+            )
+
+    async def _retry(
+        self,
+        method: str,
+        path: str,
+        body: Mapping[str, Any] | None,
+        query: Mapping[str, str],
+        timeout_s: float,
+        extra_s: float,
+    ) -> dict[str, Any]:
+        budget_s = timeout_s + extra_s
+        attempt_s = max(ATTEMPT_S_MIN, timeout_s / len(self._addresses)) + extra_s
+        last: SkerryError | None = None
+        api_error: ApiError | None = None  # more informative than a connection error
+        in_doubt = False  # a write may have reached a replica, and has no final response
+        unreachable_rounds = 0
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + budget_s
+        try:
+            async with asyncio.timeout(budget_s):
+                while unreachable_rounds < UNREACHABLE_ROUNDS_MAX and self._loop is not None:
+                    unreachable_rounds += 1
+                    for address in tuple(self._addresses):
+                        before, in_doubt, began = in_doubt, method != "GET", clock()
+                        try:
+                            async with asyncio.timeout(attempt_s):
+                                return await self._attempt(method, address, path, body, query, long_poll=extra_s > 0)
+                        except TimeoutError:
+                            last = Unreachable(f"no response from {address} within {attempt_s:g} s", hint=CHECK_HINT)
+                        except (ApiError, Unreachable, OutcomeUnknown) as error:
+                            # During an upgrade, another version may normalize the same job differently and report a
+                            # reused ID. Keep trying: a replica of the original version knows the outcome.
+                            if not (error.retryable or (before and error.code == "request-id-reused")):
+                                if isinstance(error, ApiError):
+                                    error.repeated = before
+                                raise
+                            last, in_doubt = error, before or (error.outcome == "unknown" and method != "GET")
+                        if isinstance(last, ApiError):
+                            unreachable_rounds, api_error = 0, last
+                            now = clock()
+                            if not (in_doubt or extra_s) and now + RETRY_PAUSE_S + (now - began) > deadline:
+                                raise last  # another attempt would time out and make a known outcome unknown
+                        self._nodes.setdefault(address, "")
+                        self._addresses.remove(address)
+                        self._addresses.append(address)
+                    await asyncio.sleep(RETRY_PAUSE_S)
+        except TimeoutError:
+            pass
+        last = api_error or last
+        if in_doubt:
+            request_id, reason = (body or {}).get("request_id"), last.message if last else "timed out"
+            raise OutcomeUnknown(
+                f"the outcome is unknown; the request may have taken effect, or still may: {reason}",
+                hint=f"retry with --request-id {request_id}" if request_id else "check the state before retrying",
+                request_id=request_id,
+            )
+        raise last or Unreachable(
+            f"no response within {budget_s:g} s from {', '.join(self._addresses)}", hint=CHECK_HINT
+        )
+
+    async def _attempt(
+        self,
+        method: str,
+        address: str,
+        path: str,
+        body: Mapping[str, Any] | None,
+        query: Mapping[str, str],
+        *,
+        long_poll: bool,
+    ) -> dict[str, Any]:
+        if self._loop is None:
+            raise Unreachable(
+                "the client was closed before the response arrived", hint="close it when its calls are done"
+            )
+        data = b"" if body is None else msgspec.json.encode(body)
+        stream = None if long_poll else await self._stream_to(address)  # a long poll would hold a credit
+        if stream is None:
+            status, raw = await self._request(method, address, path, data, query)
+        else:
+            target = f"{path}?{urlencode(query)}" if query else path
+            response = await stream.call(method, target, data)
+            status, raw = response.status, response.body
+            self._prefer_leader(address, stream)
+        if status >= 400:
+            raise _to_api_error(status, raw, address + path)
+        return _decode(raw, address)
+
+    async def _stream_to(self, address: str) -> Stream | None:
+        """Return a stream to `address` if requests are concurrent, or None to use plain HTTP."""
+        scheme, _, host = address.partition("://")
+        if self._calls < 2 or scheme != "http" or "/" in host:
+            return None
+        return await self._streams.get(host)
+
+    def _prefer_leader(self, address: str, stream: Stream) -> None:
+        """Move the leader's address to the front. If it is unknown, try an address that is not yet identified."""
+        self._nodes[address] = stream.node
+        if stream.leader in ("", stream.node):
+            return
+        names = [self._nodes.get(each) for each in self._addresses]
+        wanted = stream.leader if stream.leader in names else None
+        if wanted in names:
+            self._addresses.insert(0, self._addresses.pop(names.index(wanted)))
+
+    async def _request(
+        self, method: str, address: str, path: str, data: bytes, query: Mapping[str, str]
+    ) -> tuple[int, bytes]:
+        """Send one HTTP request and return the status and body."""
+        headers = {"Content-Type": "application/json"} if data else None
+        try:
+            base = URL(address)
+            # keep a job named ".." from changing the path
+            url = base.with_path(base.raw_path.rstrip("/") + path, encoded=True)
+            async with self._session.request(method, url, data=data or None, params=query, headers=headers) as response:
+                return response.status, await response.read()
+        except ValueError:  # also raised for an invalid host name, such as a..b
+            raise Unreachable(
+                f"{address} is not a valid address", hint="write HOST:PORT, such as 192.0.2.1:7200"
+            ) from None
+        except (aiohttp.ClientError, ConnectionError) as error:
+            reason = f"no response from {address}: {_cause(error)}"
+            if method == "GET" or isinstance(error, aiohttp.ClientConnectorError):
+                raise Unreachable(reason, hint=CHECK_HINT) from None
+            raise OutcomeUnknown(reason, hint=CHECK_HINT) from None  # the request may have been sent
+
+
+def _cause(error: Exception) -> str:
+    """Describe an error without aiohttp's wrapping."""
+    cause = error.os_error.strerror if isinstance(error, aiohttp.ClientConnectorError) else error
+    return str(cause or "") or type(error).__name__
+
+
+def _client_name() -> str:
+    """Return ``hostname:pid``, to identify this process to operators."""
+    return f"{socket.gethostname()[:100]}:{os.getpid()}"
+
+
+def new_request_id() -> str:
+    """Generate a request ID."""
+    return f"req-{secrets.token_hex(8)}"
+
+
+def split_job(job: str) -> tuple[str, str]:
+    """Split ``name`` or ``namespace/name`` into a URL-quoted (namespace, name)."""
+    namespace, _, name = job.rpartition("/")
+    return quote(namespace or "default", safe=""), quote(name, safe="")
+
+
+def _node_path(node: str) -> str:
+    return f"/v1/nodes/{quote(node, safe='')}"
+
+
+def _job_path(job: str) -> str:
+    namespace, name = split_job(job)
+    return f"/v1/jobs/{namespace}/{name}"
+
+
+def _base_url(address: str) -> str:
+    url = address if "://" in address else f"http://{address}"
+    return url.rstrip("/")
+
+
+def _decode(raw: bytes, address: str) -> dict[str, Any]:
+    """Decode a JSON response; raises Unreachable if it is not from a replica."""
+    try:
+        return msgspec.json.decode(raw, type=dict[str, Any])
+    except msgspec.DecodeError:
+        raise Unreachable(f"the server at {address} is not a Skerry replica: {raw[:100]!r}", hint=CHECK_HINT) from None
+
+
+def _to_api_error(status: int, raw: bytes, url: str) -> ApiError:
+    try:
+        problem = msgspec.json.decode(raw, type=dict[str, Any])
+    except msgspec.DecodeError:
+        problem = {}
+    if "code" not in problem:  # from a proxy, which may have forwarded the request before failing
+        problem = {"detail": f"HTTP {status} from {url}: {raw[:200]!r}", "hint": CHECK_HINT}
+        problem["outcome"] = "unknown" if status >= 500 else "not-done"
+    return ApiError(problem, status, URL(url).authority)

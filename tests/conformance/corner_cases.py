@@ -1,0 +1,118 @@
+"""More questions to the placement rules: what is easily got wrong, a rule or a part of one each.
+
+Worked out by hand from the rules as Kubernetes documents them, like those of `placement_cases`.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tests.conformance.cases import (
+    APP,
+    BY_FIT,
+    EVENLY,
+    HOLDING,
+    NEVER,
+    NO,
+    PREEMPTING,
+    RACKED,
+    RATHER_NEAR_WEB,
+    WEB,
+    ZONED,
+    apart_from,
+    asks,
+    case,
+    filtered,
+    held,
+    is_in,
+    on,
+    scored,
+)
+
+
+def evenly(**more: Any) -> dict[str, Any]:
+    return {"labels": WEB, "topologySpread": [{**EVENLY, "whenUnsatisfiable": "DoNotSchedule", **more}]}
+
+
+def near(*terms: tuple[dict[str, Any], str]) -> dict[str, Any]:
+    return {"pod": {"required": [{"labelSelector": selector, "topologyKey": key} for selector, key in terms]}}
+
+
+AMOUNTS = [
+    # who needs nothing of it may go to a node that is over
+    filtered(
+        "noderesources.fit",
+        {"containers": asks(cpu=0, memory=1)},
+        HOLDING[:1],
+        [None],
+        existing=[on("n1", containers=asks(cpu=1100))],
+    ),
+]
+SPREADING = [
+    # pods in another namespace do not count
+    filtered(
+        "podtopologyspread",
+        evenly(),
+        ZONED,
+        [None, None, NO, NEVER],
+        existing=[on("a1", labels=WEB, namespace="x"), on("b1", labels=WEB)],
+    ),
+]
+NEIGHBOURS = [
+    # somebody is there already, though in no rack: the newcomer is not the first of its kind
+    filtered(
+        "interpodaffinity",
+        {"labels": WEB, "affinity": near((APP, "zone"), (APP, "rack"))},
+        RACKED,
+        [NEVER] * 3,
+        existing=[on("x2", labels=WEB)],
+    ),
+    # one workload has to be all that is asked for, not one for each term
+    filtered(
+        "interpodaffinity",
+        {"affinity": near((APP, "zone"), (is_in("tier", "front"), "zone"))},
+        ZONED,
+        [NEVER] * 4,
+        existing=[on("a1", labels=WEB), on("a2", labels={"tier": "front"})],
+    ),
+    filtered(
+        "interpodaffinity",
+        {"affinity": apart_from(APP, namespaces=["x"])},
+        ZONED,
+        [NO, NO, None, None],
+        existing=[on("a1", labels=WEB, namespace="x"), on("b1", labels=WEB)],
+    ),
+    scored(
+        "interpodaffinity",
+        {"affinity": {"podAnti": RATHER_NEAR_WEB["pod"]}},
+        ZONED,
+        [0, 0, 100, 100],
+        existing=[on("a1", labels=WEB)],
+        normalized=True,
+    ),
+]
+
+
+def chosen(where: str, existing: list[dict[str, Any]], cpu: int = 900, **more: Any) -> dict[str, Any]:
+    """Which of two nodes a newcomer preempts on that needs most of one."""
+    wanted = {**PREEMPTING, "containers": asks(cpu=cpu)}
+    return case(
+        "preemption", "select", wanted, HOLDING, {"any_of_nodes": [where]}, existing=existing, args=BY_FIT, **more
+    )
+
+
+CHOICES = [
+    # of the most important victims those that started last, whoever else has to go
+    chosen(
+        "n1",
+        [
+            held(where, f"{where}-{priority}", 500, priority, startTimeNs=started)
+            for where, priority, started in (("n1", 3, 5), ("n1", 0, 1), ("n2", 3, 4), ("n2", 0, 9))
+        ],
+    ),
+]
+
+CORNERS = [
+    {**each, "id": f"corner/{each['id']}/{number}"}
+    for number, each in enumerate([*AMOUNTS, *SPREADING, *NEIGHBOURS, *CHOICES])
+]

@@ -1,0 +1,56 @@
+"""Journal compaction by the writer process."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from agents.sandboxer import adoption
+from agents.sandboxer import journal as journal_file
+from agents.sandboxer.core import meta_to_record
+from agents.sandboxer.journal import COMPACT_BYTES, Journal
+from agents.sandboxer.loop import Loop
+from agents.sandboxer.spec import AttemptMeta
+
+ATTEMPTS = 5000
+
+
+def attempt(number: int) -> list[journal_file.Record]:
+    """One that ran, and is forgotten but for every thousandth."""
+    card = meta_to_record(AttemptMeta(f"default/w.{number % 7}", number, 1, "default/w", 5000, "keep", "00ff"))
+    key = {"a": card["a"], "e": number}
+    ended = {"code": 0, "signal": None, "reason": "exited", "status_known": True, "detail": ""}
+    records = [{"k": "intent", **card}, {"k": "started", **key, "p": 9}, {"k": "exited", **card, "p": 9, "x": ended}]
+    return records if number % 1000 == 0 else [*records, {"k": "forget", **key}]
+
+
+def test_compaction_keeps_the_journal_small_and_equivalent(tmp_path: Path) -> None:
+    path = tmp_path / "journal"
+    records = [
+        {"k": "boot", "b": "boot-1"},
+        *(record for number in range(1, ATTEMPTS + 1) for record in attempt(number)),
+    ]
+    loop = Loop()
+
+    def durable(sequence: int) -> None:
+        if sequence == len(records):
+            loop.stop()
+
+    journal = Journal(
+        loop, str(path), None, durable=durable, failed=lambda why: loop.stop(), recovered=lambda: loop.stop()
+    )
+    journal.open()
+    for sequence, record in enumerate(records, 1):
+        journal.append(sequence, record)
+    loop.run()
+    journal.close()
+    assert (
+        path.stat().st_size < 1.5 * COMPACT_BYTES < sum(len(journal_file.encode_record(record)) for record in records)
+    )
+    nothing_runs: Any = SimpleNamespace(names=list)
+    read = journal_file.read(str(path))
+    assert read.corrupt == 0
+    now, before = (adoption.rebuild(nothing_runs, which, "boot-1") for which in (read.records, records))
+    assert now.state == before.state
+    assert now.records == before.records

@@ -1,0 +1,98 @@
+"""Fuzzer runs pass all checkers and are deterministic.
+
+A failure prints the command that reproduces it. Plans that once failed are saved in tests/simulation/seeds.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from chaos.checkers.runner import check_directory
+from chaos.fuzz.campaign import Campaign, RunOptions
+from chaos.fuzz.plan import draw_plan, plan_from_builtins
+from chaos.fuzz.run import run_plan, runner
+
+SEEDS = int(os.environ.get("SKERRY_SIM_SEEDS", "16"))
+FIRST = 5_000
+ROOT = Path(__file__).parents[4]
+KEPT = sorted((ROOT / "tests" / "simulation" / "seeds").glob("*.json"))
+EVENTS_MIN = 10_000
+BUSY = 1
+
+
+def test_fresh_seeds_pass_all_checkers():
+    with runner() as run:
+        report = Campaign(run, RunOptions(), say=print).run_seeds(range(FIRST, FIRST + SEEDS))
+    assert [failed.repro for failed in report.failures] == [], report.failures
+    assert report.medians["virtual_s"] >= 20
+    assert report.ranges["agents"][0] >= 4
+    assert report.ranges["jobs"][0] >= 50
+    assert report.ranges["faults"][0] >= 3
+    assert report.ranges["replicas"][0] >= 3
+    assert report.sometimes["leader-changed"] > 0
+
+
+@pytest.mark.parametrize("kept", KEPT, ids=lambda path: path.stem)
+def test_saved_regression_plan_passes(kept):
+    plan = plan_from_builtins(json.loads(kept.read_text(encoding="utf-8")))
+    with runner():
+        assert run_plan(plan).failures == ()
+
+
+SCRIPT = """
+import json, sys
+from chaos.fuzz.run import runner
+from chaos.fuzz import configs
+from tests.support.sim.busy_plan import busy_plan
+configs.HEARTBEAT_SAMPLE = 1  # every heartbeat: a long trace
+with runner() as run:
+    result = run(busy_plan(int(sys.argv[1]), sys.argv[2]), True)
+print(json.dumps([result.digest, result.events, result.failures == ()]))
+"""
+
+
+def elsewhere(seed: int, transport: str, hash_seed: str) -> tuple[str, int, bool]:
+    """(digest, events, clean) of a seed in a process of its own."""
+    done = subprocess.run(
+        [sys.executable, "-c", SCRIPT, str(seed), transport],
+        env={**os.environ, "PYTHONHASHSEED": hash_seed}, cwd=ROOT, stdout=subprocess.PIPE, check=True, timeout=120,
+    )  # fmt: skip
+    digest, events, clean = json.loads(done.stdout)
+    return digest, events, clean
+
+
+@pytest.mark.parametrize("transport", ["direct", "http"])
+def test_trace_depends_on_the_seed_and_not_on_the_process(transport):
+    first, events, clean = elsewhere(BUSY, transport, "1")
+    assert clean
+    assert events >= EVENTS_MIN, "enough happened for a difference to show"
+    assert elsewhere(BUSY, transport, "2")[0] == first
+    assert elsewhere(BUSY + 1, transport, "1")[0] != first
+
+
+def test_a_seeds_trace_can_be_written_and_checked_by_itself(tmp_path):
+    with runner(out=tmp_path) as run:
+        result = run(draw_plan(BUSY, "direct"), True)
+    checked = check_directory(tmp_path)
+    assert result.failures == ()
+    assert checked.ok
+    assert checked.weak == ()
+    assert len(checked.violated) == 0
+    assert checked.events >= result.events
+
+
+def test_campaign_does_not_leak_memory_between_seeds():
+    objects = []
+    with runner() as run:
+        campaign = Campaign(run, RunOptions(), say=print)
+        for seed in range(FIRST, FIRST + 4):
+            campaign.run_seed(seed)
+            objects.append(len(gc.get_objects()))
+    assert objects[-1] - objects[0] < 15_000, "what a seed left goes with the next: about 20,000 objects each"

@@ -1,0 +1,79 @@
+"""One configuration on fast and slow networks: no needless elections, and fast failover.
+
+The failover benchmark (docs/benchmarks.md) measures the same with more seeds and longer runs. Short runs suffice here,
+because timeouts adapt within the first seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from statistics import median
+
+import pytest
+
+from raft.errors import SkerryError
+from scheduler.replication.proposals import PROPOSE, ProposeRequest, encode_request
+from tests.support.sim.cluster import quiet
+from tests.support.sim.failovers import Trio, failovers
+
+ELECTED_MS = 300
+ROUND_TRIPS = 3
+
+
+@pytest.fixture(autouse=True)
+def silence() -> Iterator[None]:
+    with quiet():
+        yield
+
+
+@pytest.mark.parametrize(("round_trip_ms", "minutes"), [(1, 1), (10, 1), (100, 2)])
+def test_healthy_cluster_elects_once_at_any_latency(round_trip_ms: int, minutes: int) -> None:
+    trio = Trio(round_trip_ms, seed=round_trip_ms)
+    with trio.world:
+        trio.start()
+        trio.world.run_for(60 * minutes)
+        assert len(trio.led) == 1
+        assert {replica.driver.core.term for replica in trio.live.values()} == {2}, "nobody even stood"
+
+
+@pytest.mark.parametrize("round_trip_ms", [1, 10, 100])
+def test_killed_leader_is_replaced_quickly_and_writes_resume(round_trip_ms: int) -> None:
+    found = failovers(round_trip_ms, range(3))
+    assert median([each.elected_ms for each in found]) <= ELECTED_MS + round_trip_ms
+    assert median([each.acknowledged_ms for each in found]) <= ROUND_TRIPS * max(round_trip_ms, 2)
+
+
+def test_new_cluster_forms_when_latency_exceeds_the_initial_timeout() -> None:
+    trio = Trio(400, seed=1)
+    with trio.world:
+        trio.start()
+        trio.world.run_for(20)
+        assert len(trio.led) == 1
+        assert trio.led[0][0] < 4_000_000_000
+        assert trio.live["n1"].driver.core.term <= 3
+
+
+def test_invalid_forwarded_proposals_are_rejected_without_a_failover() -> None:
+    trio, codes = Trio(1, seed=1), list[str]()
+
+    async def forward(_: object) -> None:
+        leader = trio.led[-1][1]
+        follower = next(replica for name, replica in trio.live.items() if name != leader)
+        for data in ("dc000263c0", "9207c0", ""):
+            try:
+                await follower.proposals.call_leader(
+                    leader, PROPOSE, encode_request(ProposeRequest(bytes.fromhex(data), 1000)), 1
+                )
+            except SkerryError as error:
+                codes.append(error.code)
+
+    with trio.world:
+        trio.start()
+        trio.world.run_for(3)
+        trio.world.hosts["n1"].spawn("sender", forward)
+        trio.world.run_for(1)
+        trio.writing = True
+        trio.world.run_for(0.5)
+        assert codes == ["not-upgraded", "bad-command", "bad-command"]
+        assert trio.acknowledged
+        assert len(trio.led) == 1

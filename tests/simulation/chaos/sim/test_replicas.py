@@ -1,0 +1,317 @@
+"""Production replicas in the simulator: elections, crashes, power loss, partitions and disk loss."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any
+
+import msgspec
+import pytest
+
+from chaos.backends.protocols import NoResponse, NotSent
+from chaos.fuzz.oracles.convergence import check_leader, check_replicas_equal
+from chaos.fuzz.workloads.admin import MembershipWorkload
+from chaos.sim.cluster import SimApi, SimCluster
+from chaos.sim.configs import API_TOKEN, api_address
+from chaos.sim.net.links import CUT, Impairment
+from chaos.sim.profile import Profile, Transport, draw_profile
+from chaos.sim.world import ProcessHost, World
+from scheduler.errors import NotUpgraded
+from scheduler.model.commands import VERSION
+from tests.support.sim.cluster import quiet
+
+NAMES = ("n1", "n2", "n3")
+LATER = ("g1", "g2", "g3")
+DEADLINE_S = 60
+
+
+@pytest.fixture(autouse=True)
+def silence() -> Iterator[None]:
+    with quiet():
+        yield
+
+
+def three_replicas(seed: int) -> Profile:
+    """A drawn profile cut down to three replicas and no agent."""
+    profile = next(found for found in map(draw_profile, range(seed, seed + 50)) if found.replica_names == NAMES)
+    return msgspec.structs.replace(profile, agents=(), nodes=())
+
+
+class Bed:
+    """One cluster, and somebody outside who calls it and breaks it."""
+
+    def __init__(self, world: World, cluster: SimCluster, api: SimApi) -> None:
+        self.world = world
+        self.cluster = cluster
+        self.api = api
+
+    async def submit(self, name: str, at: str, *, timeout_s: float = 2.0) -> int:
+        """Index of an acknowledged job; 0 when it was not acknowledged."""
+        job = {"name": name, "kind": "batch", "replicas": 0, "command": ["/bin/true"]}
+        try:
+            answer = await self.api.request(
+                at, "/v1/jobs", body={"job": job, "request_id": f"r-{name}"}, timeout_s=timeout_s
+            )
+        except (NotSent, NoResponse):
+            return 0
+        return answer.document["index"] if answer.status == 200 else 0
+
+    async def until(self, holds: Callable[[], Any]) -> Any:
+        for _ in range(DEADLINE_S * 20):
+            if found := holds():
+                return found
+            await asyncio.sleep(0.05)
+        raise AssertionError("it never held")
+
+    async def leader(self, among: tuple[str, ...] = NAMES) -> str:
+        """Whom all of these follow."""
+        await self.until(lambda: not check_leader(self.cluster.views(among), len(among)))
+        return str(self.cluster.views(among)[0].leader)
+
+    async def alike(self) -> None:
+        """All three have applied the same, to the same effect."""
+        await self.until(
+            lambda: len(self.cluster.views(NAMES)) == 3 and not check_replicas_equal(self.cluster.views(NAMES))
+        )
+
+    def has_group(self, at: str, job: str) -> bool:
+        [view] = self.cluster.views([at])
+        return view.state.store.jobs.get(f"default/{job}") is not None
+
+    def cut_off(self, name: str) -> None:
+        pairs = [pair for other in NAMES if other != name for pair in ((name, other), (other, name))]
+        self.cluster.impair("cut", pairs, CUT)
+
+
+def run(
+    seed: int, story: Callable[[Bed], Awaitable[Any]], transport: Transport = "direct", policy: Any = "random"
+) -> Any:
+    """What `story` returns, in a world of its own; nothing may have gone wrong unheard."""
+    profile = three_replicas(seed)
+    with World(seed, policy=policy, transport=transport) as world:
+
+        async def main(machine: ProcessHost) -> Any:
+            trace = machine.tracer("client", "trace", roll_bytes=1 << 30, heartbeat_sample=0, meta={})
+            cluster = SimCluster(world, profile, trace)
+            async with machine.network.client() as client:
+                cluster.start()
+                told = await story(
+                    Bed(world, cluster, SimApi(client, {n: api_address(n) for n in (*NAMES, *LATER)}, API_TOKEN))
+                )
+            assert [str(each) for each in cluster.unexpected_exits] == []
+            return told
+
+        async def ended() -> Any:
+            return await world.host("desk").spawn("desk", main).exited
+
+        told = world.run(ended())
+        assert world.loop.failures == []
+        return told
+
+
+@pytest.mark.parametrize("transport", ["direct", "http"])
+@pytest.mark.parametrize("policy", ["fifo", "random", "pct"])
+def test_three_replicas_elect_a_leader_and_commit_writes_sent_to_any_replica(transport: Transport, policy: Any) -> None:
+    async def story(bed: Bed) -> None:
+        await bed.leader()
+        for name in NAMES:
+            assert await bed.submit(f"at-{name}", name)
+        await bed.alike()
+        assert all(bed.has_group(name, f"at-{other}") for name in NAMES for other in NAMES)
+
+    run(1, story, transport, policy)
+
+
+@pytest.mark.parametrize("transport", ["direct", "http"])
+def test_killed_leader_is_replaced_and_acknowledged_writes_survive(transport: Transport) -> None:
+    async def story(bed: Bed) -> None:
+        first = await bed.leader()
+        assert await bed.submit("before", first)
+        bed.cluster.crash(first)
+        rest = tuple(name for name in NAMES if name != first)
+        second = await bed.leader(rest)
+        assert second != first
+        assert bed.has_group(second, "before")
+        assert await bed.submit("between", rest[0])
+        bed.cluster.boot(first)
+        await bed.alike()
+        assert bed.has_group(first, "between")
+
+    run(2, story, transport)
+
+
+def test_leader_rejects_commands_from_a_newer_version() -> None:
+    newer = msgspec.msgpack.encode((VERSION + 1, [7, "a1", "cordoned", 1, "more"]))
+
+    async def story(bed: Bed) -> None:
+        leader = await bed.leader()
+        replicas = dict(bed.cluster._running())
+        known = {name: VERSION for name in NAMES if name != leader}
+        await bed.until(lambda: replicas[leader].links.command_versions() == known)
+        with pytest.raises(NotUpgraded):
+            await replicas[leader].driver.propose(newer, timeout_s=1.0)
+        assert await bed.submit("after", leader)
+        await bed.alike()
+
+    run(3, story)
+
+
+def test_when_all_lose_power_at_once_no_acknowledged_write_is_lost() -> None:
+    async def story(bed: Bed) -> int:
+        await bed.leader()
+        async with asyncio.TaskGroup() as group:
+            asked = [group.create_task(bed.submit(f"j{number}", NAMES[number % 3])) for number in range(30)]
+            await asyncio.sleep(0.005)
+            for name in NAMES:
+                bed.cluster.power_off(name)
+        acknowledged = [number for number, task in enumerate(asked) if task.result()]
+        for name in NAMES:
+            bed.cluster.boot(name)
+        await bed.leader()
+        assert await bed.submit("after", "n1", timeout_s=10.0), "longer than a read lease, before which nothing commits"
+        await bed.alike()
+        for number in acknowledged:
+            assert all(bed.has_group(name, f"j{number}") for name in NAMES), f"j{number} was acknowledged"
+        return len(acknowledged)
+
+    counts = [run(seed, story) for seed in range(10, 16)]
+    assert any(0 < count < 30 for count in counts), "the power went in the middle of it"
+
+
+@pytest.mark.parametrize("transport", ["direct", "http"])
+def test_isolated_leader_acknowledges_nothing_and_rejoins_without_disruption(transport: Transport) -> None:
+    async def story(bed: Bed) -> None:
+        lonely = await bed.leader()
+        rest = tuple(name for name in NAMES if name != lonely)
+        bed.cut_off(lonely)
+        assert not await bed.submit("alone", lonely, timeout_s=8)
+        second = await bed.leader(rest)
+        assert await bed.submit("together", rest[1])
+        term = bed.cluster.views(rest)[0].term
+        bed.cluster.heal("cut")
+        await bed.until(lambda: not check_leader(bed.cluster.views(NAMES), 3))
+        await bed.alike()
+        assert bed.has_group(lonely, "together")
+        views = bed.cluster.views(NAMES)
+        assert {(view.leader, view.term) for view in views} == {(second, term)}, "the healthy leader stays"
+
+    run(3, story, transport)
+
+
+def test_leader_with_a_hung_disk_steps_down_and_follows_after_recovery() -> None:
+    async def story(bed: Bed) -> None:
+        hung = await bed.leader()
+        rest = tuple(name for name in NAMES if name != hung)
+        bed.cluster.disk_fault(hung, "hung-disk", 0)
+        await bed.submit("wakes-the-disk", hung)
+        assert await bed.leader(rest) != hung
+        assert await bed.submit("meanwhile", rest[0])
+        bed.cluster.disk_heal(hung, "hung-disk")
+        await bed.alike()
+        assert bed.has_group(hung, "meanwhile")
+
+    run(4, story)
+
+
+def test_replica_with_a_replaced_disk_catches_up_and_votes_again() -> None:
+    async def story(bed: Bed) -> None:
+        await bed.leader()
+        assert await bed.submit("first", "n1")
+        bed.cluster.power_off("n3")
+        bed.cluster.wipe("n3")
+        bed.cluster.boot("n3")
+        await bed.alike()
+        assert bed.has_group("n3", "first")
+        await bed.until(lambda: bed.cluster._live["n3"].driver.core.is_voter)
+        bed.cluster.crash("n1")
+        await bed.leader(("n2", "n3"))
+        assert await bed.submit("with-its-vote", "n2")
+
+    run(5, story)
+
+
+def test_a_paused_leader_wakes_up_deposed() -> None:
+    async def story(bed: Bed) -> None:
+        paused = await bed.leader()
+        rest = tuple(name for name in NAMES if name != paused)
+        bed.cluster.pause(paused)
+        await bed.leader(rest)
+        assert await bed.submit("while-it-slept", rest[0])
+        bed.cluster.resume(paused)
+        assert not await bed.submit("late", paused, timeout_s=0.001)
+        await bed.alike()
+        assert await bed.leader() in rest
+
+    run(6, story)
+
+
+def test_both_transports_reach_the_same_state() -> None:
+    async def story(bed: Bed) -> dict[str, int]:
+        await bed.leader()
+        for number in range(5):
+            assert await bed.submit(f"j{number}", NAMES[number % 3])
+        await bed.alike()
+        jobs = bed.cluster.views(["n1"])[0].state.store.jobs
+        return {f"j{number}": jobs.get(f"default/j{number}").version for number in range(5)}  # type: ignore[union-attr]
+
+    assert run(7, story, "direct") == run(7, story, "http") == dict.fromkeys((f"j{n}" for n in range(5)), 1)
+
+
+def test_an_idle_cluster_costs_little() -> None:
+    """Seeds of a campaign last half a minute, and most of that is waiting."""
+
+    def steps(seconds: float) -> int:
+        async def story(bed: Bed) -> World:
+            await bed.leader()
+            await asyncio.sleep(seconds)
+            return bed.world
+
+        return int(run(8, story).loop.steps)
+
+    assert (steps(25) - steps(5)) / 20 < 400
+
+
+def test_replacing_every_member_under_faults_loses_no_acknowledged_write() -> None:
+    """Six changes of the voters, and all the while links lose packets, and whoever leads is killed and comes back."""
+
+    async def story(bed: Bed) -> None:
+        cluster, asked, over = bed.cluster, [], False
+        cluster.removable += NAMES
+        guests = MembershipWorkload(bed.api, cluster)
+
+        async def write() -> list[str]:
+            while not over:
+                name = f"w{len(asked)}"
+                asked.append(name if await bed.submit(name, NAMES[-1]) else "")
+                await asyncio.sleep(0.2)
+            return [name for name in asked if name]
+
+        await bed.leader()
+        writes = asyncio.create_task(write())
+        everybody = (*NAMES, *LATER)
+        pairs = [(one, other) for one in everybody for other in everybody if one != other]
+        cluster.impair("loss", pairs, Impairment(loss=0.1))
+        for come, go in zip(LATER, NAMES, strict=True):
+            guests.add(come)
+            await bed.until(lambda come=come: come in voters(cluster, come))
+            leader = await bed.until(cluster.leader) if go != NAMES[-1] else go
+            cluster.crash(leader)
+            await asyncio.sleep(1)
+            cluster.boot(leader)
+            if go == NAMES[-1]:
+                over = True
+                acknowledged = await writes
+            guests.remove(go)
+            assert await guests.settled(60)
+        assert len(acknowledged) > 10
+        await bed.leader(LATER)
+        assert voters(cluster, "g1") == LATER
+        assert all(bed.has_group("g1", name) for name in acknowledged)
+
+    run(5, story)
+
+
+def voters(cluster: SimCluster, at: str) -> tuple[str, ...]:
+    """Who votes, as one replica has it."""
+    return next((view.voters for view in cluster.views([at])), ())

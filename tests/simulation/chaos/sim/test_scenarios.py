@@ -1,0 +1,76 @@
+"""Every live chaos scenario also runs in the simulator, with the same verdict."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.checkers.runner import check_directory
+from chaos.explain.summary import explain_directory
+from chaos.scenario.schema import builtin_scenarios, load_scenario, parse_scenario
+from chaos.sim.scenarios import run_scenario
+
+NAMES = [scenario.name for scenario in builtin_scenarios()]
+
+BROKEN_PROMISE = """
+name = "short-timeout"
+duration = "6s"
+[load]
+rate = "20/s"
+jobs = 3
+[[at]]
+t = "1s"
+fault = "isolate"
+target = "leader"
+id = "i"
+for = "4s"
+[expect]
+always = ["election-safety"]
+budget = { unavailable_ms = 1 }
+"""
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_scenario_passes_in_virtual_time(name, tmp_path):
+    result = run_scenario(load_scenario(name), out=tmp_path)
+    assert result.reasons == ()
+    assert result.verdict == "pass"
+    assert check_directory(tmp_path).ok
+    assert explain_directory(tmp_path)
+
+
+def test_a_scenario_over_its_budget_fails_and_says_by_how_much(tmp_path):
+    result = run_scenario(parse_scenario(BROKEN_PROMISE, "x.toml"), out=tmp_path)
+    assert result.verdict == "fail"
+    assert any(reason.startswith("unavailable_ms is") for reason in result.reasons)
+
+
+def test_fault_without_a_target_is_reported(tmp_path):
+    text = BROKEN_PROMISE.replace('"isolate"\ntarget = "leader"', '"cut"\nfrom = "leader"\nto = "leader"')
+    result = run_scenario(parse_scenario(text, "x.toml"), out=tmp_path)
+    assert any(reason.startswith("cut (i, at 1 s) could not be injected") for reason in result.reasons)
+
+
+def test_verdict_is_reproducible_and_holds_on_both_transports(tmp_path):
+    scenario = load_scenario("minority-leader")
+    first = run_scenario(scenario, seed=5, out=tmp_path / "a")
+    again = run_scenario(scenario, seed=5, out=tmp_path / "b")
+    assert (first.metrics, first.sometimes) == (again.metrics, again.sometimes)
+    files = [{path.name: path.read_bytes() for path in (tmp_path / each).iterdir()} for each in "ab"]
+    assert files[0] == files[1]
+    assert run_scenario(scenario, out=tmp_path / "c", transport="http").verdict == "pass"
+
+
+def test_slow_links_appear_in_the_summary(tmp_path):
+    delay = 'fault = "delay"\nfrom = "leader"\nto = "followers"\nlatency = "40ms"'
+    text = BROKEN_PROMISE.replace('fault = "isolate"\ntarget = "leader"', delay)
+    run_scenario(parse_scenario(text, "x.toml"), out=tmp_path)
+    story = "\n".join(sentence.text for sentence in explain_directory(tmp_path))
+    assert "The proxy degraded 2 links: toxic latency (latency 40" in story
+    assert "4.0 s later 2 links were healed" in story
+
+
+def test_unknown_node_is_rejected_before_the_first_fault(tmp_path):
+    text = BROKEN_PROMISE.replace('"leader"\nid', '"agent:b7"\nid')
+    result = run_scenario(parse_scenario(text, "x.toml"), out=tmp_path)
+    assert (result.verdict, result.metrics["acked"]) == ("unknown", 0)
+    assert "there is no agent b7" in result.reasons[0]

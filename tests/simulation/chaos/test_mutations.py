@@ -1,0 +1,101 @@
+"""In simulated clusters, each mutation is caught by its checker, and the same seed is clean without it.
+
+This covers a sample. To run all mutations: ``skerry sim breaks --docs docs/breaks.md``.
+"""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Iterable
+
+import pytest
+
+from chaos.fuzz.campaign import without_gc
+from chaos.fuzz.knobs import KNOBS, draw_knobs, override_knobs
+from chaos.fuzz.mutation_score import Detection, MutationScore, markdown, run_until_caught
+from chaos.fuzz.plan import draw_plan
+from chaos.fuzz.run import runner
+from chaos.mutations import MUTATIONS
+from raft.core import quorum
+from scheduler.state.apply import plan_apply
+
+QUICK = (
+    "no-pre-vote",
+    "vote-by-log-length",
+    "commit-earlier-term-by-count",
+    "ack-before-sync",
+    "apply-twice",
+    "truncate-committed",
+    "renewal-without-quorum-round",
+)
+SEEDS_MAX = 25
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", QUICK)
+def test_mutation_is_caught_by_its_checker_and_seed_is_clean_without_it(name: str) -> None:
+    found = run_until_caught(MUTATIONS[name], 0, runner, SEEDS_MAX)
+    assert found.seed is not None, f"{SEEDS_MAX} seeds did not show {MUTATIONS[name].checker}"
+    assert found.clean
+
+
+@pytest.mark.timeout(900)
+def test_unregistered_minority_quorum_bug_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(quorum, "majority", lambda voters: max(1, voters // 2))
+    # In seed 0 either of two parted states is agreed on by such a majority: leaders hand over to each other for ever.
+    assert {"elected-by-quorum", "commit-by-quorum", "election-safety"} & _violated(range(2, SEEDS_MAX))
+
+
+@pytest.mark.timeout(900)
+def test_plan_without_pod_affinity_recheck_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(plan_apply, "check_constraints", lambda store, job, node: None)
+    assert "affinity-rules" in _violated(range(5_017, 5_017 + SEEDS_MAX))
+
+
+@pytest.mark.timeout(900)
+def test_lease_read_after_transfer_is_caught() -> None:
+    plans = {seed: draw_plan(seed) for seed in range(1_000, 1_300)}
+    cut_off = [seed for seed, plan in plans.items() if any(fault.kind == "interrupt-transfer" for fault in plan.faults)]
+    may_read = [seed for seed in cut_off if plans[seed].profile.raft.read_lease_ms]
+    assert "no-stale-read" in _violated(may_read, "lease-read-after-transfer")
+
+
+def _violated(seeds: Iterable[int], *breaks: str) -> set[str]:
+    """What is violated in the first of the seeds in which anything is."""
+    with runner(breaks) as run:
+        for seed in seeds:
+            plan = draw_plan(seed, "direct")
+            failures = without_gc(lambda plan=plan: run(plan, False)).failures
+            if failures:
+                return {failure.checker for failure in failures}
+    return set()
+
+
+def test_docs_table_shows_missed_mutations_and_keeps_other_rows() -> None:
+    caught = MutationScore(
+        "a",
+        "x",
+        "why",
+        (Detection(0, 4, 5, clean=True), Detection(1, 1, 1, clean=True), Detection(2, 9, 8, clean=True)),
+    )
+    missed = MutationScore("b", "y", "why", (Detection(0, None, 500), Detection(1, 1, 1, clean=True)))
+    dirty = MutationScore("c", "z", "why", (Detection(0, 4, 5, clean=False),))
+    before = (
+        "| `double-vote` | old | `x` | 3 | 1 |\n| `no-such-break` | old | `x` | 3 | 1 |\n| `a` | old | `x` | 3 | 1 |"
+    )
+    assert markdown([caught, missed, dirty], before).splitlines()[2:] == [
+        "| `a` | why | `x` | 5 | 3 |",
+        "| `b` | why | `y` | not always caught | 2 |",
+        "| `c` | why | `z` | not always caught | 1 |",
+        "| `double-vote` | old | `x` | 3 | 1 |",
+    ]
+
+
+def test_some_seeds_shrink_limits_and_restore_them() -> None:
+    before = [getattr(importlib.import_module(knob.module), knob.name) for knob in KNOBS]
+    seen = {knob for seed in range(40) for knob in draw_knobs(seed)}
+    assert seen == set(KNOBS)
+    seed = next(seed for seed in range(40) if KNOBS[0] in draw_knobs(seed))
+    with override_knobs(seed):
+        assert getattr(importlib.import_module(KNOBS[0].module), KNOBS[0].name) == draw_knobs(seed)[KNOBS[0]]
+    assert [getattr(importlib.import_module(knob.module), knob.name) for knob in KNOBS] == before

@@ -1,0 +1,343 @@
+"""A good run in which every checker finds something to check: what `good_run` lacks, added at its end."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tests.support.traces.builder import ALL, Line, TraceMaker, good_run
+
+LEASE_MS = 1000
+MS_NS = 1_000_000
+
+
+def full_run() -> TraceMaker:
+    """`good_run`, then leases, losses, shards, digests, reads, reports, kernel truth, tokens, garbage."""
+    made = good_run()
+    _kernel_truth(made)
+    read(made, "q1")
+    hand_over(made)
+    catch_up_by_guesses(made, ["n1"])
+    for epoch, owners, probes in ((1, ["n1", "n2"], [1, 2, 1, 2]), (2, ["n1", "n2", "n3"], [1, 3, 1, 2])):
+        shard(made, epoch, owners, probes)
+        digest(made, f"d{epoch}")
+    made.append_and_commit(ALL, [("namespace", {"namespace": "default", "quota": {"allocations": 9}, "weight": 1})])
+    made.submit(ALL, "default/ring", "r7")
+    refused = {"ring": 1, "ring_now": 1, "owner": "n1"}
+    planned(made, "refuse", "default/ring.0", **refused)
+    planned(made, "bind", "default/ring.0", ring=1, ring_now=2, owner="n1", owner_then="n1")
+    planned(made, "release", "default/ring.0")
+    surplus_stopped(made)
+    gang(made)
+    displaced(made)
+    rolled(made)
+    timed_out(made)
+    evicted(made)
+    killed(made)
+    run_by_the_clock(made)
+    status(made, "default/web.0", 1)
+    status(made, "default/web.0", 2)
+    lease(made, 1)
+    made.ms += 400
+    lease(made, 2)
+    end_web(made)
+    begin(made, "default/strict.0", made.bind(ALL, "default/strict.0", "a1", 0))
+    succeed(made)
+    made.ms += 3 * LEASE_MS
+    kept = next(line for line in reversed(made.lines("lease", "a1")) if line["do"] == "renew")
+    made.emit("a1", "lease", do="expire", node="a1", deadline_ns=kept["deadline_ns"], fenced=0)
+    lose(made, number=2, silent_ms=3 * LEASE_MS)
+    for token in ([1, 5], [1, 5], [1, 9]):
+        made.emit("a1", "effect", key="default/web.0", token=token, accepted=True)
+    made.emit("a1", "effect", key="default/web.0", token=[1, 5], accepted=False)
+    locked(made)
+    abandoned(made)
+    collect(made, "default/ring", rows=1)
+    made.ms += 20_000
+    made.submit(ALL, "default/late", "r9")
+    learned(made)
+    for node in ALL:
+        made.emit(node, "note", text="end")
+    return made
+
+
+def hand_over(made: TraceMaker) -> None:
+    """Nobody follows the leader's word; that is allowed."""
+    to = next(node for node in ALL if node != made.leader)
+    made.emit(made.leader, "send", m=f"{made.leader}/h/1", to=to, type="timeout-now", term=made.term, bytes=9)
+
+
+def succeed(made: TraceMaker) -> None:
+    """Whom the leader chooses takes over at once."""
+    told = {"type": "timeout-now", "term": made.term, "bytes": 9}
+    to = next(node for node in ALL if node != made.leader)
+    sent = made.emit(made.leader, "send", m=f"{made.leader}/h/2", to=to, **told)
+    made.emit(to, "recv", m=sent["m"], fr=made.leader, **told)
+    made.elect(to, ALL)
+
+
+def read(made: TraceMaker, name: str) -> None:
+    common = {"id": name, "client": "api-n1", "op": "read", "key": "default/web"}
+    made.emit("n1", "op", ph="invoke", value={}, **common)
+    made.emit("n1", "op", ph="ok", value={"version": 1, "index": len(made.hashes) - 1, "term": made.term}, **common)
+
+
+def catch_up_by_guesses(made: TraceMaker, nodes: list[str], count: int = 2) -> None:
+    for node in nodes:
+        for number in range(count):
+            answer = {"type": "append-reply", "term": made.term, "index": 50 - number, "accepted": False}
+            made.emit(made.leader, "recv", m=f"{node}/x/{number}", fr=node, bytes=9, **answer)
+
+
+def shard(made: TraceMaker, epoch: int, owners: list[str], probes: list[int]) -> None:
+    fields = {"epoch": epoch, "owners": owners, "probes": [f"n{number}" for number in probes], "by": made.leader}
+    made.append_and_commit(ALL, [("shard", fields)])
+
+
+def digest(made: TraceMaker, value: str) -> None:
+    for node in ALL:
+        made.emit(node, "digest", index=len(made.hashes) - 1, digest=value)
+
+
+def planned(made: TraceMaker, do: str, allocation: str, **more: Any) -> None:
+    index = len(made.hashes)
+    epoch = index if do == "bind" else index - 1
+    fields: Line = {
+        "do": do, "allocation": allocation, "attempt": 1, "job": allocation.rpartition(".")[0], "node": "a1",
+        "epoch": epoch, "requests": {}, "ports": [], "by": made.leader, "why": "", **more,
+    }  # fmt: skip
+    made.append_and_commit(ALL, [("place", fields)])
+
+
+def gang(made: TraceMaker) -> None:
+    """Two allocations that one plan places."""
+    fields = {"do": "submit", "job": "default/gang", "version": 1, "request_id": "r9", "outcome": "created"}
+    made.append_and_commit(ALL, [("job", {**fields, "together": 2})])
+    index = len(made.hashes)
+    bind = {
+        "do": "bind",
+        "attempt": 1,
+        "job": "default/gang",
+        "node": "a1",
+        "epoch": index,
+        "requests": {},
+        "ports": [],
+    }
+    both = [
+        ("place", bind | {"allocation": f"default/gang.{number}", "by": made.leader, "why": ""}) for number in (0, 1)
+    ]
+    made.append_and_commit(ALL, both)
+
+
+def displaced(made: TraceMaker) -> None:
+    """One of two allocations has to go, and its job needs one."""
+    fields = {"do": "submit", "job": "default/two", "version": 1, "request_id": "r8", "outcome": "created"}
+    made.append_and_commit(ALL, [("job", {**fields, "needed": 1})])
+    for ordinal in range(2):
+        epoch = made.bind(ALL, f"default/two.{ordinal}", "a1", 0)
+        reports = [[f"default/two.{ordinal}", epoch, 1, "running"]]
+        made.append_and_commit(ALL, [("status", {"node": "a1", "reports": reports})])
+    victims = ["default/two.0"]
+    made.append_and_commit(ALL, [("preempt", {"job": "default/x", "allocation": "default/x.0", "victims": victims})])
+
+
+def rolled(made: TraceMaker) -> None:
+    """Of two allocations one is replaced, as a canary."""
+    fields = {"do": "submit", "job": "default/pair", "version": 1, "request_id": "r12", "outcome": "created"}
+    made.append_and_commit(ALL, [("job", fields)])
+    for ordinal in range(2):
+        epoch = made.bind(ALL, f"default/pair.{ordinal}", "a1", 0)
+        reports = [[f"default/pair.{ordinal}", epoch, 1, "running"]]
+        made.append_and_commit(ALL, [("status", {"node": "a1", "reports": reports})])
+    fields |= {"version": 2, "request_id": "r13", "outcome": "replaced"}
+    terms = {"replicas": 2, "unavailable_max": 1, "ready_ms": 5_000, "canary": 1}
+    step = {"job": "default/pair", "version": 2, "phase": "rolling", "replaced": [0]}
+    made.append_and_commit(ALL, [("job", {**fields, "rolls": terms}), ("roll", step)])
+
+
+def timed_out(made: TraceMaker) -> None:
+    """A batch that may run for two seconds, and takes longer."""
+    allocation = "default/slow.0"
+    epoch = made.bind(ALL, allocation, "a1", 0)
+    common = {"allocation": allocation, "attempt": 1, "epoch": epoch, "pid": 91}
+    made.emit("a1", "run", do="began", **common)
+    made.emit("a1", "run", do="start", on_disconnect="keep", **common)
+    made.ms += 2_000
+    made.emit("a1", "run", do="timeout", active_deadline_ms=2_000, **common)
+    made.emit("a1", "run", do="ended", code=None, signal=15, **common)
+    made.emit("a1", "run", do="emptied", **common)
+    told = {"code": None, "signal": 15, "reason": "timeout", "status_known": True}
+    made.emit("a1", "run", do="exit", exit=told, **common)
+    made.release(ALL, allocation, "a1", 0, epoch)
+
+
+def killed(made: TraceMaker) -> None:
+    """A service that does not end by itself, and has two seconds for it."""
+    fields = {"do": "submit", "job": "default/deaf", "version": 1, "request_id": "r15", "outcome": "created"}
+    made.append_and_commit(ALL, [("job", {**fields, "grace_s": 2})])
+    epoch = made.bind(ALL, "default/deaf.0", "a1", 0)
+    common = {"allocation": "default/deaf.0", "attempt": 1, "epoch": epoch, "pid": 92}
+    made.emit("a1", "run", do="began", **common)
+    made.emit("a1", "run", do="start", on_disconnect="keep", **common)
+    made.append_and_commit(ALL, [("job", {**fields, "do": "stop", "request_id": "r16", "outcome": "stopped"})])
+    made.emit("a1", "run", do="stop", **common)
+    made.ms += 2_000
+    made.emit("a1", "run", do="ended", code=None, signal=9, why="kill", **common)
+    made.emit("a1", "run", do="emptied", **common)
+    told = {"code": None, "signal": 9, "reason": "stopped", "status_known": True}
+    made.emit("a1", "run", do="exit", exit=told, **common)
+    made.release(ALL, "default/deaf.0", "a1", 0, epoch)
+
+
+def run_by_the_clock(made: TraceMaker) -> None:
+    """A batch that runs twice, the second time once the first run is over."""
+    fields = {"do": "submit", "job": "default/clock", "version": 1, "request_id": "r17", "outcome": "created"}
+    made.append_and_commit(ALL, [("job", {**fields, "overlap": "Forbid"})])
+    run = {"job": "default/clock", "version": 1, "phase": "run"}
+    for due_ms in (1_000, 2_000):
+        made.append_and_commit(ALL, [("roll", run | {"due_ms": due_ms})])
+        planned(made, "bind", "default/clock.0", attempt=due_ms // 1_000)
+        planned(made, "release", "default/clock.0", attempt=due_ms // 1_000)
+
+
+def surplus_stopped(made: TraceMaker) -> None:
+    """Node a9 is lost, its allocation is replaced, and the old copy stops when a9 reconnects."""
+    made.start("a9", "a9-1")
+    node = {"node": "a9", "incarnation": "a9-1", "state": "ready", "capacity": {}}
+    made.append_and_commit(ALL, [("node", {**node, "do": "register"})])
+    epoch = made.bind(ALL, "default/twin.0", "a9", 0)
+    common = {"allocation": "default/twin.0", "attempt": 1, "epoch": epoch, "pid": 93}
+    made.emit("a9", "run", do="began", **common)
+    made.emit("a9", "run", do="start", on_disconnect="replace", **common)
+    made.append_and_commit(ALL, [("node", {**node, "do": "lost", "state": "lost"})])
+    planned(made, "bind", "default/twin.0", attempt=2)
+    made.append_and_commit(ALL, [("node", {**node, "do": "register"})])
+    made.emit("a9", "run", do="stop", **common)
+    made.emit("a9", "run", do="ended", code=None, signal=15, **common)
+    made.emit("a9", "run", do="emptied", **common)
+    stopped = {"code": None, "signal": 15, "reason": "stopped", "status_known": True}
+    made.emit("a9", "run", do="exit", exit=stopped, **common)
+    planned(made, "release", "default/twin.0", node="a9", epoch=epoch)
+    planned(made, "release", "default/twin.0", attempt=2, epoch=epoch + 2)
+
+
+def evicted(made: TraceMaker) -> None:
+    """A job that tolerates a taint for two seconds leaves after them."""
+    fields = {"do": "submit", "job": "default/guest", "version": 1, "request_id": "r14", "outcome": "created"}
+    made.append_and_commit(ALL, [("job", {**fields, "stays_s": 2})])
+    marks = {"do": "marks", "node": "a1", "taints": ["leave:NoExecute"]}
+    made.append_and_commit(ALL, [("node", {**marks, "time_ms": 1_000})])
+    made.ms += 2_000
+    made.append_and_commit(ALL, [("node", {**marks, "time_ms": 3_000, "evicted": ["default/guest.0"]})])
+
+
+def status(made: TraceMaker, allocation: str, sequence: int) -> None:
+    reports = [[allocation, 14, sequence, "running"]]
+    made.append_and_commit(ALL, [("status", {"node": "a1", "reports": reports})])
+
+
+def lease(made: TraceMaker, number: int, *, ahead_ms: int = 0, late_ms: int = 0) -> None:
+    """One renewal: received 2 ms before it is confirmed, sent a millisecond before that.
+
+    `ahead_ms`: how far the node's clock jumped until then; `late_ms`: how much longer than it may it counts.
+    """
+    leader, common = made.leader, {"number": number, "lease_ms": LEASE_MS}
+    made.emit(
+        leader, "lease", do="confirm", node=leader, number=0, deadline_ns=0, term=made.term, nodes=[["a1", number]],
+        waited_us=2000, lease_ms=LEASE_MS,
+    )  # fmt: skip
+    sent_ns = (made.ms + 1 - 4 + ahead_ms) * MS_NS
+    made.emit(
+        "a1", "lease", do="grant" if number == 1 else "renew", node="a1", registration=2, sent_ns=sent_ns,
+        deadline_ns=sent_ns + LEASE_MS * MS_NS, left_ms=LEASE_MS - 4 + late_ms, one_in=1, **common,
+    )  # fmt: skip
+
+
+def end_web(made: TraceMaker) -> None:
+    """The last attempt of `good_run` ends as it was told to."""
+    stop = next(line for line in made.lines("run", "a1") if line["do"] == "stop")
+    common = {"allocation": stop["allocation"], "attempt": stop["attempt"], "epoch": stop["epoch"], "pid": 78}
+    made.emit("a1", "run", do="ended", code=None, signal=15, **common)
+    made.emit("a1", "run", do="emptied", **common)
+    told = {"code": None, "signal": 15, "reason": "stopped", "status_known": True}
+    made.emit("a1", "run", do="exit", exit=told, **common)
+
+
+def begin(made: TraceMaker, allocation: str, epoch: int) -> None:
+    """A workload that needs a lease, by the kernel and by its sandboxer."""
+    common = {"allocation": allocation, "attempt": 1, "epoch": epoch, "pid": 90}
+    made.emit("a1", "run", do="began", **common)
+    made.emit("a1", "run", do="start", on_disconnect="stop", **common)
+
+
+def lose(made: TraceMaker, number: int, silent_ms: int) -> None:
+    made.emit(
+        made.leader, "lease", do="lost", node="a1", number=number, deadline_ns=0, silent_ms=silent_ms, term=made.term,
+        lease_ms=LEASE_MS, delta_ms=100, drift_ppm=1000, grace_ms=1000,
+    )  # fmt: skip
+    fields = {"do": "lost", "node": "a1", "incarnation": "a1-1", "state": "lost", "capacity": {}}
+    made.append_and_commit(ALL, [("node", fields)])
+
+
+def locked(made: TraceMaker) -> None:
+    """Two programs have a lock, one after the other; the store behind it refuses what the first one says too late."""
+    tokens = {}
+    for number, client in enumerate(("k1", "k2"), 1):
+        common = {"client": client, "key": "lock/db"}
+        made.emit("n1", "op", ph="invoke", op="acquire", id=f"{client}.acquire", value={}, **common)
+        token = tokens[client] = len(made.hashes)
+        held = {"lock": "db", "session": f"s{number}", "token": token}
+        request = {"session": f"s{number}", "serial": 1}
+        made.append_and_commit(ALL, [("lock", {"do": "grant", **held, "request": request})])
+        for session in ("s2", "s3") if number == 1 else ():
+            made.append_and_commit(ALL, [("lock", {"do": "wait", "lock": "db", "session": session, "token": 0})])
+        made.ms += 5
+        made.emit("n1", "op", ph="ok", op="acquire", id=f"{client}.acquire", value={"token": token}, **common)
+        made.emit("n1", "lock", do="write", lock="db", client=client, token=[1, token], accepted=True)
+        made.ms += 5
+        made.emit("n1", "op", ph="invoke", op="release", id=f"{client}.release", value={"token": token}, **common)
+        made.append_and_commit(ALL, [("lock", {"do": "release", **held, "request": {**request, "serial": 2}})])
+        made.ms += 5
+        made.emit("n1", "op", ph="ok", op="release", id=f"{client}.release", value={"done": True}, **common)
+    made.emit("n1", "lock", do="write", lock="db", client="k1", token=[1, tokens["k1"]], accepted=False)
+
+
+def abandoned(made: TraceMaker) -> None:
+    """A session that nobody renews."""
+    opened = {"do": "open", "session": "s9", "ttl_ms": LEASE_MS, "client": "k9"}
+    made.append_and_commit(ALL, [("session", opened)])
+    made.ms += LEASE_MS
+    made.append_and_commit(ALL, [("session", {"do": "expired", "session": "s9"})])
+
+
+def collect(made: TraceMaker, job: str, rows: int) -> None:
+    made.append_and_commit(ALL, [("job", {"do": "collect", "job": job, "version": 1, "rows": rows})])
+
+
+def learned(made: TraceMaker) -> None:
+    """A replica that has everything learns, and votes again."""
+    stores = {node: f"{node:0>32}" for node in ALL}
+    index, learner = len(made.hashes) - 1, ALL[-1]
+    others = {node: store for node, store in stores.items() if node != learner}
+    for voters, learners in ((others, {learner: stores[learner]}), (stores, {})):
+        told = {"voters": voters, "outgoing": {}, "learners": learners, "lease_ms": 2}
+        made.emit(made.leader, "note", text=f"configuration {index}", index=index, **told)
+
+
+def _kernel_truth(made: TraceMaker) -> None:
+    """What the simulated kernel saw, a moment before the sandboxer told it."""
+    for line in made.lines("run", "a1"):
+        common = {key: line[key] for key in ("allocation", "attempt", "epoch", "pid")}
+        if line["do"] == "start":
+            truth = made.insert("a1", "run", _before(made, line), do="began", **common)
+        elif line["do"] == "exit":
+            how = {name: line["exit"][name] for name in ("code", "signal")}
+            truth = made.insert("a1", "run", _before(made, line), do="ended", **how, **common)
+            truth["hlc"], truth["t"] = line["hlc"] - 2, line["t"]
+            truth = made.insert("a1", "run", _before(made, line), do="emptied", **common)
+        else:
+            continue
+        truth["hlc"], truth["t"] = line["hlc"] - 1, line["t"]
+
+
+def _before(made: TraceMaker, line: Line) -> Line:
+    return made.lines(node=line["n"])[line["i"] - 1]

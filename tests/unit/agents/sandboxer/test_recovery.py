@@ -1,0 +1,133 @@
+"""The rules that a restarted sandboxer applies to processes, exit statuses and the journal."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agents.sandboxer import events as ev
+from agents.sandboxer import fence, runtime
+from agents.sandboxer.adoption import Verdict, classify_process, rebuild
+from agents.sandboxer.fence import Lease
+from agents.sandboxer.journal import Record, encode_record, parse, torn_bytes
+from agents.sandboxer.linux.syscalls import ProcessStat
+from agents.sandboxer.process import PRE_EXEC_NAME
+from tests.support.sandboxer_driver import CALLER, Driver, of, spec
+
+STAT = ProcessStat(pid=40, name="web", state="S", parent=1, session=40, start_ticks=700, wait_status=0)
+ZOMBIE = replace(STAT, state="Z", wait_status=3 << 8)
+
+
+@pytest.mark.parametrize(
+    ("stat", "ticks", "in_group", "verdict"),
+    [
+        (None, 700, True, Verdict.GONE),
+        (STAT, 700, True, Verdict.OURS),
+        (STAT, 701, True, Verdict.GONE),
+        (STAT, 700, False, Verdict.GONE),
+        (ZOMBIE, 700, False, Verdict.OURS),
+        (ZOMBIE, 701, False, Verdict.GONE),
+        (replace(STAT, name=PRE_EXEC_NAME), 700, True, Verdict.PRE_EXEC),
+        (replace(ZOMBIE, name=PRE_EXEC_NAME), 700, False, Verdict.PRE_EXEC),
+    ],
+)
+def test_pid_matches_only_with_its_start_time_and_cgroup(stat, ticks, in_group, verdict) -> None:
+    assert classify_process(stat, ticks, lambda: in_group) is verdict
+
+
+class Told:
+    """A kernel that knows one ended process."""
+
+    def __init__(self, stat: ProcessStat | None, told: int | None, *, root: bool = True, reaped: bool = False) -> None:
+        self._stat, self._told, self._root, self._reaped = stat, told, root, reaped
+
+    def stat(self, pid: int) -> ProcessStat | None:
+        return self._stat
+
+    def reaped_status(self, pidfd: int) -> int | None:
+        return self._told
+
+    def can_read_zombie_status(self) -> bool:
+        return self._root
+
+    def signal(self, pidfd: int, number: int) -> bool:
+        assert number == 0, "asking harms nobody"
+        return not self._reaped
+
+
+@pytest.mark.parametrize(
+    ("kernel", "status"),
+    [
+        (Told(None, 9), 9),
+        (Told(ZOMBIE, None), 3 << 8),
+        (Told(ZOMBIE, 5 << 8), 5 << 8),
+        (Told(ZOMBIE, None, root=False), None),
+        (Told(ZOMBIE, None, reaped=True), None),
+        (Told(STAT, None), None),
+        (Told(None, None), None),
+    ],
+)
+def test_adopted_exit_status_comes_from_the_pidfd_or_the_zombie(kernel: Any, status) -> None:
+    assert runtime.adopted_wait_status(kernel, 40, 3) == status
+
+
+def test_missing_wait_status_is_never_decoded_as_an_exit_code() -> None:
+    assert not runtime.decode_wait_status(None).known
+    assert (runtime.decode_wait_status(3 << 8).code, runtime.decode_wait_status(9).signal) == (3, 9)
+    assert runtime.decode_wait_status(0).code == 0
+
+
+@pytest.mark.parametrize(
+    ("on_disconnect", "registration", "now_ns", "may"),
+    [
+        ("stop", 4, 99, True),
+        ("stop", 4, 100, False),
+        ("stop", 3, 99, False),
+        ("stop", 5, 99, False),
+        ("keep", 0, 100, True),
+    ],
+)
+def test_may_run_checks_the_lease(on_disconnect, registration, now_ns, may) -> None:
+    assert fence.may_run(Lease(100, 4), on_disconnect, registration, now_ns) is may
+
+
+def test_journal_truncated_anywhere_keeps_whole_records_and_accepts_appends() -> None:
+    records = [{"k": "fence", "a": f"default/w.{number}", "e": number} for number in range(3)]
+    lines = [encode_record(record) for record in records]
+    data = b"".join(lines)
+    for cut in range(len(data) + 1):
+        torn = data[:cut]
+        whole = torn[: cut - torn_bytes(torn)]
+        kept = parse(whole).records
+        assert kept == records[: len(kept)]
+        assert whole == b"".join(lines[: len(kept)])
+        assert parse(torn).corrupt == 0, "a torn end is no damage"
+        assert parse(whole + encode_record({"k": "boot"})).records == [*kept, {"k": "boot"}]
+
+
+@given(
+    st.lists(
+        st.none() | st.tuples(st.booleans(), st.sampled_from(["default/a.0", "default/b.0"]), st.integers(1, 5)),
+        max_size=12,
+    )
+)
+def test_fences_survive_any_number_of_restarts(deeds: list[tuple[bool, str, int] | None]) -> None:
+    """`deeds` are starts and stops of epochs; None: all processes die, and the next sandboxer compacts the journal."""
+    nothing_runs: Any = SimpleNamespace(names=list)
+    node, compacted = Driver(), list[Record]()
+    for deed in [*deeds, None, None]:
+        if deed is None:
+            floors = {allocation: node.core.floor(allocation) for allocation in ("default/a.0", "default/b.0")}
+            written = [effect.record for effect in of(node.effects, ev.AppendJournal)]
+            recalled = rebuild(nothing_runs, compacted + written, "boot-1")
+            node, compacted = Driver(recalled.state), recalled.records
+            assert {allocation: node.core.floor(allocation) for allocation in floors} == floors
+        elif deed[0]:
+            node.step(ev.StartRequested(CALLER, spec(*deed[1:])))
+        else:
+            node.step(ev.StopRequested(CALLER, *deed[1:], 0))

@@ -1,0 +1,70 @@
+"""An agent's labels, taints, pool and resources, from its configuration to its hello."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from agents.settings import AgentSettings, settings_from
+from cluster.config.loader import load
+from cluster.errors import ConfigError
+from scheduler.model.agent_protocol import AgentHello, Frame, decode_frame, encode_frame
+from scheduler.model.types import Taint, TaintEffect
+
+BASE = {
+    "agent.id": "a1",
+    "agent.data_dir": "a1",
+    "agent.replicas": "127.0.0.1:7100",
+    "security.link_token": "t" * 32,
+}
+
+
+def settings(**flags: str) -> AgentSettings:
+    return settings_from(load(environ={}, flags=BASE | {f"agent.{key}": value for key, value in flags.items()}))
+
+
+def test_labels_and_taints_are_read_from_the_configuration() -> None:
+    found = settings(labels="zone=x,disk=ssd", taints="dedicated=db:NoSchedule,old:PreferNoSchedule")
+    assert found.labels == {"disk": "ssd", "zone": "x"}
+    assert found.taints == (
+        Taint("dedicated", "db", TaintEffect.NO_SCHEDULE),
+        Taint("old", "", TaintEffect.PREFER_NO_SCHEDULE),
+    )
+    assert (settings().labels, settings().taints) == ({}, ())
+
+
+def test_a_node_is_in_the_pool_that_its_configuration_names() -> None:
+    assert (settings(pool="batch").pool, settings().pool) == ("batch", "default")
+
+
+def test_storage_and_named_resources_are_read_too(tmp_path: Path) -> None:
+    found = settings(storage="10Gi", resources="x.io/b=2,x.io/a=1")
+    assert (found.storage_bytes, found.extended) == (10 << 30, {"x.io/a": 1, "x.io/b": 2})
+    file = tmp_path / "agent.toml"
+    file.write_text('[agent]\nresources = { "x.io/a" = 3 }\n')
+    assert load(file).config.agent.resources == {"x.io/a": 3}
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("labels", "-x=y"), ("taints", "dedicated=db"), ("taints", "x:Never"),
+        ("pool", "all"), ("pool", "Batch"),
+        ("resources", "fpga=1"), ("resources", "x.io/a=0"), ("resources", "x.io/a=many"),
+    ],
+)  # fmt: skip
+def test_invalid_setting_is_rejected_with_its_origin(key: str, value: str) -> None:
+    with pytest.raises(ConfigError, match=f"agent.{key}") as caught:
+        settings(**{key: value})
+    assert caught.value.hint
+
+
+def test_hello_from_an_older_agent_has_no_labels_or_taints() -> None:
+    from scheduler.model.types import Capacity
+
+    hello = AgentHello(1, "a1", "i1", "b1", "", Capacity(1, 1, 1), "full", "", "127.0.0.1")
+    data = encode_frame(Frame("m", 1, 2, hello))
+    again = decode_frame(data).body
+    assert isinstance(again, AgentHello)
+    assert (again.labels, again.taints, again.pool) == ({}, (), "default")

@@ -1,0 +1,32 @@
+"""The stopwatch for single steps of the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+
+from benchmarks.submit.replica import Steps
+
+
+def test_every_kind_of_step_is_timed_once_and_by_itself() -> None:
+    work: list[int] = []
+    steps = Steps(used_ns=lambda: sum(work))
+
+    class Reader(asyncio.Protocol):
+        def data_received(self, data: bytes) -> None:
+            work.append(len(data))
+
+    async def main() -> None:
+        loop, done = asyncio.get_running_loop(), asyncio.Event()
+        work.append(1)
+        loop.call_soon(work.append, 2)
+        loop.call_soon_threadsafe(work.append, 3)
+        loop.call_later(0, work.append, 4)
+        loop.call_at(loop.time() + 0.002, lambda: (work.append(5), done.set()))
+        await done.wait()
+        Reader().data_received(bytes(6))  # within a step, as when a connection takes up what it held back
+
+    steps.time_protocol(Reader)
+    with asyncio.Runner(loop_factory=steps.new_loop) as runner:
+        runner.run(main())
+    Reader().data_received(bytes(7))
+    assert sorted(filter(None, steps.taken_ns)) == [1, 2, 3, 4, 5, 6, 7]

@@ -1,0 +1,133 @@
+"""The scheduler checkers accept the real state machine's events and reject those of a buggy one."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from chaos.checkers import CHECKERS
+from chaos.checkers.base import Finding
+from chaos.trace.events import Event, Trace
+from scheduler.model import commands
+from scheduler.model.resources import Overcommit
+from scheduler.state.apply import status_reports
+from scheduler.state.apply.status_reports import is_news
+from scheduler.state.pages import Table
+from tests.support.scheduler_world import BAD, OK, World, job
+
+RULES = (
+    "no-slot-leaked",
+    "status-in-order",
+    "applied-once",
+    "capacity",
+    "one-bind-per-attempt",
+    "placeable",
+    "one-effect-per-request",
+)
+
+
+class Told(World):
+    """A world whose changes are kept as a replica's trace."""
+
+    def __init__(self, *nodes: str, **options: Any) -> None:
+        self.events: list[Event] = []
+        super().__init__(*nodes, **options)
+
+    def apply(self, command: commands.Command) -> Any:
+        result = super().apply(command)
+        for kind, fields in (*result.changes, *result.traced):
+            number = len(self.events) + 1
+            self.events.append(Event((1000 + number) << 16, "n1", "x", number, 1.0 + number / 1000, kind, fields))
+        return result
+
+    def finding(self, rule: str) -> Finding:
+        """What a rule says of it so far."""
+        return CHECKERS[rule](Trace(self.events))
+
+
+def lived(seed: int) -> Told:
+    """Jobs come, run, end, are repeated, and are forgotten."""
+    rng, world = Random(seed), Told("a1", "a2", cpu=2000)
+    for turn in range(40):
+        name = f"j{rng.randrange(6)}"
+        if rng.random() < 0.4:
+            world.submit(job(name, kind="batch", replicas=rng.randint(1, 3)), request=f"{name}.{rng.randrange(4)}")
+        world.schedule()
+        for item in [each for each in world.state.jobs() if each["counts"].get("placed") or turn % 3 == 0]:
+            for ordinal in range(3):
+                shown = world.state.allocation(f"{item['job']}.{ordinal}")
+                if shown is not None and shown["state"] in ("placed", "running") and rng.random() < 0.6:
+                    world.runs(f"{item['job']}.{ordinal}")
+                    world.report(f"{item['job']}.{ordinal}", "running", sequence=1)  # an old one, ignored
+                    world.ends(f"{item['job']}.{ordinal}", rng.choice((OK, OK, BAD)))
+        world.now_ms += 40_000
+        if turn % 7 == 3:
+            world.overcommit(cpu=rng.choice((100, 150, 400)))
+        if turn % 5 == 4:
+            world.apply(commands.Collect(world.now_ms, 0, 100, world.now_ms))
+    return world
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_real_state_machine_passes_the_checkers(seed: int) -> None:
+    world = lived(seed)
+    for rule in RULES:
+        found = world.finding(rule)
+        assert (found.ok, found.detail) == (True, ""), found
+        assert found.checked > 3
+
+
+def test_node_allocated_beyond_its_overcommit_limit_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whatever it offers in truth: nobody told the trace that it is more."""
+
+    def filled(told: bool) -> Finding:
+        world = Told("a1", cpu=200)
+        if told:
+            world.overcommit(cpu=150)
+        else:
+            monkeypatch.setattr(Overcommit, "offered", lambda self, capacity: replace(capacity, cpu_millicores=300))
+            world.register("a1", cpu=200, incarnation="i2")
+        world.submit(job(replicas=4))
+        assert len(world.schedule().placed) == 3
+        return world.finding("capacity")
+
+    assert filled(told=True).ok is True
+    assert filled(told=False).ok is False
+
+
+def test_attempt_numbers_restart_after_scaling_down_and_up() -> None:
+    world = Told("a1")
+    world.submit(job(replicas=2))
+    world.schedule()
+    world.ends("default/web.1")
+    for replicas in (1, 2):
+        world.submit(job(replicas=replicas))
+    assert [allocation for allocation, _, _ in world.schedule().placed] == ["default/web.1"]
+    assert world.finding("one-bind-per-attempt").ok is True
+
+
+def test_stop_caused_by_a_job_update_is_not_a_preemption() -> None:
+    """Whoever needs the room waits for it, and takes nothing from the disruption budget."""
+    world = Told("a1", cpu=200)
+    world.submit(job("low", replicas=2, available_min=1))
+    world.schedule()
+    world.runs("default/low.0")
+    world.runs("default/low.1")
+    world.submit(job("low", replicas=2, available_min=1, command=("/bin/other",)))
+    world.submit(job("high", cpu_millicores=200, priority=1))
+    assert [(kind, fields["victims"]) for kind, fields in world.schedule().changes] == [("preempt", [])]
+    assert world.finding("disruption-budget").ok is not False
+
+
+def test_leaked_rows_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Table, "free_many", lambda self, rows: None)
+    assert lived(1).finding("no-slot-leaked").ok is False
+
+
+def test_reordered_reports_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert is_news is status_reports.is_news
+    monkeypatch.setattr(status_reports, "is_news", lambda *anything: True)
+    assert lived(1).finding("status-in-order").ok is False

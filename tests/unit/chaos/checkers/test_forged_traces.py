@@ -1,0 +1,817 @@
+"""Every checker detects a trace that was edited to violate it, and reports unknown when evidence is missing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from chaos.checkers import CHECKERS, Finding
+from chaos.checkers.runner import check_trace
+from chaos.explain.summary import explain_trace
+from chaos.trace.events import Event, Trace, trace_of
+from tests.support.traces.builder import ALL, Line, TraceMaker
+from tests.support.traces.full_run import (
+    LEASE_MS,
+    MS_NS,
+    begin,
+    catch_up_by_guesses,
+    full_run,
+    lease,
+    lose,
+    planned,
+    read,
+    status,
+)
+from tests.support.traces.long_run import records
+from tests.unit.chaos.checkers.test_trace_files import FORGERIES as OLDER
+
+Forge = Callable[[TraceMaker], None]
+
+
+def finding(made: TraceMaker, name: str) -> Finding:
+    """Of one checker, over the trace as a simulator hands it over: whole."""
+    return CHECKERS[name](trace_of(records(made)))
+
+
+def first(made: TraceMaker, kind: str, node: str, /, **wanted: object) -> Line:
+    return next(line for line in made.lines(kind, node) if all(line.get(key) == want for key, want in wanted.items()))
+
+
+def last(made: TraceMaker, kind: str, node: str, /, **wanted: object) -> Line:
+    found = [line for line in made.lines(kind, node) if all(line.get(key) == want for key, want in wanted.items())]
+    return found[-1]
+
+
+# -- consensus ---------------------------------------------------------------------------------
+
+
+def vote_forgotten(made: TraceMaker) -> None:
+    first(made, "store", "n3", term=2)["candidate"] = "n1"
+
+
+def term_forgotten(made: TraceMaker) -> None:
+    first(made, "store", "n3", term=2)["term"] = 1
+
+
+def learner_votes(made: TraceMaker) -> None:
+    for note in made.lines("note", "n3"):
+        if "voters" in note:
+            note["voters"] = {"n1": f"{'n1':0>32}", "n2": f"{'n2':0>32}"}
+            note["learners"] = {"n3": f"{'n3':0>32}"}
+
+
+def empty_store_votes(made: TraceMaker) -> None:
+    made.remove(lambda line: line["n"] == "n3" and line["k"] == "note" and "voters" in line)
+
+
+def minority_elects(made: TraceMaker) -> None:
+    made.remove(lambda line: line["k"] == "vote" and line["n"] == "n3" and line["term"] == 2)
+
+
+def vote_after_election(made: TraceMaker) -> None:
+    """Counted before it was durable."""
+    leads = first(made, "role", "n2", role="leader", term=2)
+    for node in ("n1", "n3"):
+        made.remove(lambda line, node=node: line["k"] == "vote" and line["n"] == node and line["term"] == 2)  # type: ignore[misc]
+    fields = {"term": 2, "candidate": "n2", "why": "late"}
+    made.insert("n1", "vote", leads, **fields)
+
+
+def leader_overwrites(made: TraceMaker) -> None:
+    appends = [line for line in made.lines("append", "n2") if line["term"] == 2]
+    appends[3]["first"] -= 1
+
+
+def incomplete_leader(made: TraceMaker) -> None:
+    """n2 was elected without the last entry that the term before had committed."""
+    leads = first(made, "role", "n2", role="leader", term=2)
+    before = [line for line in made.lines("append", "n2") if line["hlc"] < leads["hlc"]][-1]
+    made.remove(lambda line: line is before)
+    following = next(line for line in made.lines("append", "n2") if line["hlc"] > leads["hlc"])
+    following["first"] = following["index"] = before["index"]
+    following["ph"], following["marks"] = "e" * 16, [[before["index"], "e" * 16]]
+
+
+def no_pre_vote(made: TraceMaker) -> None:
+    made.remove(lambda line: line.get("type") == "vote-reply" and line["term"] == 2)
+
+
+def helps_to_depose(made: TraceMaker) -> None:
+    """n3 hears its leader and would vote for n1 a moment later."""
+    follows = last(made, "role", "n1", leader="n2")
+    heard = {"type": "append", "term": 2, "index": 9, "fr": "n2", "m": "n2/z/1", "bytes": 9}
+    for number in range(4):
+        follows = made.insert("n1", "recv", follows, **heard)
+        follows["hlc"] += (30 * number) << 16
+        follows["t"] = (follows["hlc"] >> 16) / 1000
+    answer = {"type": "vote-reply", "term": 3, "pre": True, "granted": True, "to": "n3", "m": "n1/z/2", "bytes": 9}
+    made.insert("n1", "send", follows, **answer)
+
+
+def handed_to_who_lacks_entries(made: TraceMaker) -> None:
+    told = next(line for line in made.lines("send") if line["type"] == "timeout-now")
+    before = [line for line in made.lines("append", told["to"]) if line["hlc"] < told["hlc"]]
+    made.remove(lambda line: line is before[-1])
+
+
+def successor_refused(made: TraceMaker) -> None:
+    """It was chosen, stands, and a voter would rather keep the leader that chose."""
+    stands = first(made, "role", made.leader, role="candidate", term=made.term)
+    answer = {"type": "vote-reply", "term": made.term - 1, "pre": False, "granted": False}
+    made.insert(made.leader, "recv", stands, m="n3/loyal/2", fr="n3", bytes=9, **answer)
+
+
+def applied_another_log(made: TraceMaker) -> None:
+    made.lines("apply", "n1")[-1]["ph"] = "d" * 16
+
+
+def earlier_term_by_count(made: TraceMaker) -> None:
+    commit = [line for line in made.lines("commit", "n2") if line["term"] == 2][2]
+    commit["last_term"] = 1
+
+
+def commits_during_a_lease(made: TraceMaker) -> None:
+    for note in made.lines("note"):
+        if "voters" in note:
+            note["lease_ms"] = 3_600_000
+
+
+def another_configuration(made: TraceMaker) -> None:
+    for note in made.lines("note", "n3"):
+        if "voters" in note:
+            note["voters"] = {"n3": f"{'n3':0>32}"}
+
+
+def configuration_that_was_replaced(made: TraceMaker) -> None:
+    """A leader goes on by a change of its own, at whose index the others have committed something else."""
+    stores = {node: f"{node:0>32}" for node in ALL}
+    made.emit(made.leader, "note", text="one", index=len(made.hashes), voters=stores, learners={}, lease_ms=2)
+    made.append_and_commit(ALL)
+
+
+def snapshot_without_configuration(made: TraceMaker) -> None:
+    """n3's second life begins with a snapshot that does not bring its members."""
+    life = made.lives["n3"]
+    made.remove(lambda line: line["inc"] == life.inc and line["k"] == "note" and "voters" in line)
+    index = len(made.hashes) - 1
+    made.insert("n3", "disk", life.lines[1], op="snapshot-install", index=index, ph=made.hashes[index], bytes=1, us=1)
+    assert any(line["k"] == "commit" for line in life.lines)
+
+
+def other_digest(made: TraceMaker) -> None:
+    made.lines("digest", "n2")[-1]["digest"] = "other"
+
+
+def one_guess_an_entry(made: TraceMaker) -> None:
+    catch_up_by_guesses(made, ["n3"], count=20)
+
+
+def leads_on_alone(made: TraceMaker) -> None:
+    made.remove(lambda line: line["k"] == "role" and line["n"] == "n1" and line["why"].startswith("heard no majority"))
+    for line in made.lines("role", "n1"):
+        if line["why"] == "higher term":
+            line["hlc"] += 1
+
+
+def old_read(made: TraceMaker) -> None:
+    last(made, "op", "n1", op="read", ph="ok")["value"]["index"] -= 1
+
+
+def version_never_given(made: TraceMaker) -> None:
+    last(made, "op", "n1", op="read", ph="ok")["value"]["version"] = 7
+
+
+def version_gone_back(made: TraceMaker) -> None:
+    read(made, "q2")
+    last(made, "op", "n1", op="read", ph="ok")["value"]["version"] = 0
+
+
+def answered_too_early(made: TraceMaker) -> None:
+    answer = last(made, "op", "client", ph="ok", id="r9")
+    answer["hlc"] -= 30 << 16
+
+
+# -- owners ------------------------------------------------------------------------------------
+
+
+def refused_but_done(made: TraceMaker) -> None:
+    last(made, "op", "client", id="r7", ph="ok")["ph"] = "fail"
+
+
+def done_and_refused_again(made: TraceMaker) -> None:
+    told = last(made, "op", "client", id="r7", ph="ok")
+    again = {"id": "r7", "client": "client-1", "op": "submit", "key": "default/ring", "value": {}}
+    asked = made.insert("client", "op", told, ph="invoke", **again)
+    made.insert("client", "op", asked, ph="fail", code="version-conflict", **again)
+
+
+def two_owners(made: TraceMaker) -> None:
+    made.lines("shard", "n3")[-1]["probes"] = ["n3"] * 4
+
+
+def two_owner_sets(made: TraceMaker) -> None:
+    made.lines("shard", "n3")[-1]["owners"] = ["n1", "n3"]
+
+
+def moved_between_old_owners(made: TraceMaker) -> None:
+    for node in ALL:
+        made.lines("shard", node)[-1]["probes"] = ["n2", "n3", "n1", "n2"]
+
+
+def stale_owner(made: TraceMaker) -> None:
+    for line in made.lines("place"):
+        if line.get("ring_now") == 2:
+            line["owner"] = "n3"
+
+
+# -- leases ------------------------------------------------------------------------------------
+
+
+def confirmed_when_deposed(made: TraceMaker) -> None:
+    """n1 confirms in term 1, received long after the others had gone on to term 2."""
+    after = [line for line in made.lines("append", "n3") if line["term"] == 2][3]
+    made.insert(
+        "n1", "lease", after, do="confirm", node="n1", number=0, deadline_ns=0, term=1, nodes=[["a1", 0]], waited_us=0,
+        lease_ms=LEASE_MS,
+    )  # fmt: skip
+
+
+def confirmed_when_cut_off(made: TraceMaker) -> None:
+    """n1 confirms 800 ms after the partition began, before anybody else was elected."""
+    cut = first(made, "fault", "client", kind="partition")
+    confirm = made.insert(
+        "n1", "lease", cut, do="confirm", node="n1", number=0, deadline_ns=0, term=1, nodes=[["a1", 0]], waited_us=0,
+        lease_ms=LEASE_MS,
+    )  # fmt: skip
+    confirm["hlc"] += 800 << 16
+    confirm["t"] += 0.8
+
+
+def counted_from_receipt(made: TraceMaker) -> None:
+    last(made, "lease", "a1", do="renew")["deadline_ns"] += 3 * MS_NS
+
+
+def counted_by_another_clock(made: TraceMaker) -> None:
+    lease(made, 9, late_ms=100)
+
+
+def lost_early(made: TraceMaker) -> None:
+    made.ms += 5 * LEASE_MS
+    lease(made, 11)
+    made.ms += LEASE_MS
+    lose(made, number=11, silent_ms=LEASE_MS)
+
+
+def lost_after_election(made: TraceMaker) -> None:
+    """Another leader does not give nodes the time to find it."""
+    made.elect("n3", ALL)
+    made.ms += 200
+    lose(made, number=0, silent_ms=200)
+
+
+def counted_on_a_clock_that_jumped(made: TraceMaker) -> None:
+    lease(made, 9, ahead_ms=600)
+
+
+def begun_without_a_lease(made: TraceMaker) -> None:
+    begin(made, "default/late.0", made.bind(ALL, "default/late.0", "a1", 0))
+
+
+def renewed_though_lost(made: TraceMaker) -> None:
+    lease(made, 12)
+
+
+# -- nodes -------------------------------------------------------------------------------------
+
+
+def too_much_runs(made: TraceMaker) -> None:
+    for line in made.lines("node"):
+        if line["do"] == "register":
+            line["capacity"]["cpu_millicores"] = 300
+
+
+def quota_was_smaller(made: TraceMaker) -> None:
+    for line in made.lines("namespace"):
+        line["quota"] = {"allocations": 1}
+
+
+def placed_after_the_jobs_stop(made: TraceMaker) -> None:
+    submitted = last(made, "job", "n2", do="submit", job="default/web")
+    made.insert("n2", "job", submitted, do="stop", index=submitted["index"], job="default/web")
+
+
+def placed_on_a_cordoned_node(made: TraceMaker) -> None:
+    bind = last(made, "place", "n2", do="bind")
+    ready = last(made, "node", "n2", do="register", node=bind["node"])
+    made.insert("n2", "node", ready, do="state", index=ready["index"], node=bind["node"], state="cordoned")
+
+
+def freed_at_the_stop(made: TraceMaker) -> None:
+    made.remove(lambda line: line["k"] == "run" and line["do"] in ("emptied", "exit") and line["attempt"] == 1)
+
+
+def began_after_it_was_freed(made: TraceMaker) -> None:
+    freed = last(made, "place", "n2", do="release", allocation="default/web.0")
+    fields = {"do": "began", "allocation": "default/web.0", "attempt": 1, "epoch": freed["epoch"], "pid": 7}
+    made.emit("a1", "run", **fields)
+
+
+def applied_twice(made: TraceMaker) -> None:
+    bind = last(made, "place", "n2", do="bind")
+    fields = {key: value for key, value in bind.items() if key not in ("i", "t", "n", "inc", "lc", "hlc", "k")}
+    made.insert("n2", "place", bind, **fields | {"do": "refuse"})
+
+
+def older_report(made: TraceMaker) -> None:
+    status(made, "default/web.0", 9)
+    status(made, "default/web.0", 8)
+
+
+def invented_exit(made: TraceMaker) -> None:
+    first(made, "run", "a1", do="exit")["exit"]["code"] = 0
+
+
+def exit_told_while_it_runs(made: TraceMaker) -> None:
+    told = first(made, "run", "a1", do="exit")
+    made.remove(lambda line: line["k"] == "run" and line["do"] == "emptied" and line["epoch"] == told["epoch"])
+
+
+def stranger_signalled(made: TraceMaker) -> None:
+    made.emit("a1", "run", do="harmed", pid=77, name="stranger", signal=9)
+
+
+def old_token_accepted(made: TraceMaker) -> None:
+    made.lines("effect", "a1")[-1]["accepted"] = True
+
+
+def runs_on(made: TraceMaker) -> None:
+    stop = last(made, "run", "a1", do="stop")
+    made.remove(
+        lambda line: line["k"] == "run" and line["do"] in ("emptied", "exit") and line["epoch"] == stop["epoch"]
+    )
+
+
+def surplus_runs_on(made: TraceMaker) -> None:
+    made.remove(lambda line: line["k"] == "run" and line["n"] == "a9" and line["do"] not in ("began", "start"))
+
+
+def rows_kept(made: TraceMaker) -> None:
+    for line in made.lines("job"):
+        if line["do"] == "collect":
+            line["rows"] = 50
+
+
+# -- locks ---------------------------------------------------------------------------------------
+
+
+def held_by_two(made: TraceMaker) -> None:
+    """The first holder gives the lock back after the second one had it."""
+    late = last(made, "op", "n1", id="k2.acquire", ph="ok")
+    for phase, after in (("invoke", 1), ("ok", 2)):
+        line = first(made, "op", "n1", id="k1.release", ph=phase)
+        line["t"], line["hlc"] = late["t"] + after / 1000, late["hlc"] + (after << 16)
+
+
+def session_cut_short(made: TraceMaker) -> None:
+    for line in made.lines("session"):
+        if line["do"] == "open":
+            line["ttl_ms"] *= 2
+
+
+def session_ended_by_a_new_leader(made: TraceMaker) -> None:
+    """Half of the session's time after its election."""
+    line = first(made, "session", made.leader, do="open")
+    elected = made.insert(made.leader, "role", line, role="leader", term=made.term, leader=made.leader, why="")
+    elected["hlc"] += (LEASE_MS // 2) << 16
+    elected["t"] += LEASE_MS / 2000
+
+
+def granted_twice(made: TraceMaker) -> None:
+    made.remove(lambda line: line["k"] == "lock" and line["n"] == "n2" and line["do"] == "release")
+
+
+def taken_from_another(made: TraceMaker) -> None:
+    first(made, "lock", "n2", do="release")["session"] = "s2"
+
+
+def late_write_accepted(made: TraceMaker) -> None:
+    last(made, "lock", "n1", do="write")["accepted"] = True
+
+
+def holder_refused(made: TraceMaker) -> None:
+    last(made, "lock", "n1", do="write", client="k2")["accepted"] = False
+
+
+def release_refused(made: TraceMaker) -> None:
+    first(made, "op", "n1", id="k1.release", ph="ok")["value"] = {"done": False}
+
+
+def done_again(made: TraceMaker) -> None:
+    last(made, "lock", "n2", do="grant")["request"] = {"session": "s1", "serial": 1}
+
+
+def both_displaced(made: TraceMaker) -> None:
+    for line in made.lines("preempt"):
+        line["victims"] = ["default/two.0", "default/two.1"]
+
+
+def all_replaced(made: TraceMaker) -> None:
+    for line in made.lines("roll"):
+        line["replaced"] = [0, 1]
+    for line in made.lines("job"):
+        if "rolls" in line:
+            line["rolls"] = line["rolls"] | {"canary": 0}
+
+
+def canaries_passed_by(made: TraceMaker) -> None:
+    for line in made.lines("roll"):
+        line["replaced"] = [0, 1]
+    for line in made.lines("job"):
+        if "rolls" in line:
+            line["rolls"] = line["rolls"] | {"unavailable_max": 2}
+
+
+def deadline_restarted(made: TraceMaker) -> None:
+    first(made, "run", "a1", do="timeout")["active_deadline_ms"] = 1_000
+
+
+def renewal_forgotten(made: TraceMaker) -> None:
+    first(made, "lease", "a1", do="expire")["deadline_ns"] -= LEASE_MS * MS_NS
+
+
+def overtaken(made: TraceMaker) -> None:
+    for line in made.lines("lock"):
+        if line["do"] == "wait":
+            line["session"] = {"s2": "s3", "s3": "s2"}[line["session"]]
+
+
+def evicted_early(made: TraceMaker) -> None:
+    for line in made.lines("node"):
+        line["time_ms"] = line.get("time_ms", 1) - (1 if "evicted" in line else 0)
+
+
+def voted_without_its_log(made: TraceMaker) -> None:
+    """It learns since a later index than it has."""
+    for line in made.lines("note"):
+        if line.get("learners"):
+            line["index"] += 1
+
+
+def killed_early(made: TraceMaker) -> None:
+    for line in made.lines("job"):
+        if "grace_s" in line:
+            line["grace_s"] = 3
+
+
+def all_given_up(made: TraceMaker) -> None:
+    for node in ("a2", "a3", "a4"):
+        told = {"node": node, "silent_ms": 3 * LEASE_MS, "lease_ms": LEASE_MS, "grace_ms": 0, "delta_ms": 0}
+        made.emit(made.leader, "lease", do="lost", **told)
+
+
+def runs_overlap(made: TraceMaker) -> None:
+    made.remove(lambda line: line["k"] == "place" and line["do"] == "release" and line["job"] == "default/clock")
+
+
+def ran_again(made: TraceMaker) -> None:
+    for line in made.lines("roll"):
+        if line["phase"] == "run":
+            line["due_ms"] = 1_000
+
+
+def half_a_gang(made: TraceMaker) -> None:
+    made.remove(lambda line: line["k"] == "place" and line["allocation"] == "default/gang.1")
+
+
+def test_gang_member_may_be_replaced_alone_after_an_unchanged_resubmit() -> None:
+    made = full_run()
+    fields = {"do": "submit", "job": "default/gang", "version": 1, "request_id": "r10", "outcome": "unchanged"}
+    made.append_and_commit(ALL, [("job", {**fields, "together": 2})])
+    planned(made, "bind", "default/gang.0", attempt=2)
+    made.submit(ALL, "default/later", "r11")
+    planned(made, "bind", "default/later.0")
+    assert finding(made, "gang-atomicity").ok is True
+
+
+FORGERIES: list[tuple[Forge, str]] = [
+    (vote_forgotten, "vote-durability"),
+    (term_forgotten, "vote-durability"),
+    (learner_votes, "only-voters-vote"),
+    (empty_store_votes, "only-voters-vote"),
+    (minority_elects, "elected-by-quorum"),
+    (vote_after_election, "elected-by-quorum"),
+    (leader_overwrites, "leader-append-only"),
+    (incomplete_leader, "leader-completeness"),
+    (no_pre_vote, "no-healthy-leader-deposed"),
+    (helps_to_depose, "leader-stickiness"),
+    (handed_to_who_lacks_entries, "transfer-target-caught-up"),
+    (successor_refused, "transfer-overrides-stickiness"),
+    (applied_another_log, "state-machine-safety"),
+    (earlier_term_by_count, "commits-own-term"),
+    (commits_during_a_lease, "leader-lease-wait"),
+    (another_configuration, "configuration-agreement"),
+    (configuration_that_was_replaced, "configuration-agreement"),
+    (snapshot_without_configuration, "configuration-agreement"),
+    (other_digest, "equal-digests"),
+    (one_guess_an_entry, "bounded-catch-up"),
+    (leads_on_alone, "cut-off-leader-steps-down"),
+    (old_read, "no-stale-read"),
+    (version_never_given, "linearizable"),
+    (version_gone_back, "linearizable"),
+    (answered_too_early, "no-acknowledged-placement-lost"),
+    (refused_but_done, "rejected-without-effect"),
+    (done_and_refused_again, "idempotent-retry"),
+    (two_owners, "one-owner-per-shard"),
+    (two_owner_sets, "one-owner-per-shard"),
+    (moved_between_old_owners, "minimal-shard-movement"),
+    (stale_owner, "no-stale-owner"),
+    (confirmed_when_deposed, "lease-by-quorum"),
+    (confirmed_when_cut_off, "lease-by-quorum"),
+    (counted_from_receipt, "lease-starts-at-send"),
+    (counted_on_a_clock_that_jumped, "lease-starts-at-send"),
+    (counted_by_another_clock, "lease-starts-at-send"),
+    (lost_early, "no-early-node-loss"),
+    (lost_after_election, "no-early-node-loss"),
+    (begun_without_a_lease, "no-start-after-lease-expiry"),
+    (renewed_though_lost, "no-renewal-after-loss"),
+    (too_much_runs, "capacity-on-nodes"),
+    (quota_was_smaller, "quota"),
+    (placed_after_the_jobs_stop, "placeable"),
+    (placed_on_a_cordoned_node, "placeable"),
+    (freed_at_the_stop, "freed-only-by-exit"),
+    (began_after_it_was_freed, "freed-only-by-exit"),
+    (applied_twice, "applied-once"),
+    (older_report, "status-in-order"),
+    (invented_exit, "exit-status-accurate"),
+    (exit_told_while_it_runs, "exit-after-last-process"),
+    (stranger_signalled, "no-stray-signals"),
+    (old_token_accepted, "at-most-one-effect"),
+    (runs_on, "no-orphan"),
+    (surplus_runs_on, "surplus-copy-stops"),
+    (rows_kept, "no-slot-leaked"),
+    (held_by_two, "lock-exclusive"),
+    (held_by_two, "locks-linearizable"),
+    (session_cut_short, "no-early-session-expiry"),
+    (session_ended_by_a_new_leader, "no-early-session-expiry"),
+    (granted_twice, "lock-exclusive"),
+    (taken_from_another, "lock-exclusive"),
+    (late_write_accepted, "lock-exclusive"),
+    (holder_refused, "lock-exclusive"),
+    (release_refused, "locks-linearizable"),
+    (done_again, "session-request-once"),
+    (both_displaced, "disruption-budget"),
+    (all_replaced, "rollout-limits"),
+    (canaries_passed_by, "rollout-limits"),
+    (deadline_restarted, "active-deadline"),
+    (evicted_early, "toleration-seconds"),
+    (renewal_forgotten, "lease-survives-restart"),
+    (overtaken, "lock-fifo"),
+    (half_a_gang, "gang-atomicity"),
+    (voted_without_its_log, "promoted-learner-caught-up"),
+    (killed_early, "termination-grace-period"),
+    (all_given_up, "node-loss-rate-limit"),
+    (runs_overlap, "concurrency-policy"),
+    (ran_again, "concurrency-policy"),
+]
+
+
+def test_valid_run_passes_and_exercises_every_checker(tmp_path: Path) -> None:
+    for trace in (full_run().trace(tmp_path), trace_of(records(full_run()))):
+        result = check_trace(trace)
+        assert [each for each in result.invariants if each.ok is not True] == []
+        assert all(each.checked > 0 for each in result.invariants)
+        assert result.ok
+
+
+@pytest.mark.parametrize(("forge", "invariant"), FORGERIES, ids=[f.__name__ for f, _ in FORGERIES])
+def test_a_forgery_is_found_and_its_events_are_named(forge: Forge, invariant: str) -> None:
+    made = full_run()
+    forge(made)
+    found = finding(made, invariant)
+    assert found.ok is False, found
+    refs = {f"{line['n']}/{line['inc']}/{line['i']}" for line in made.lines()}
+    assert found.refs, "a violation names its events"
+    assert set(found.refs) <= refs
+    assert found.detail
+
+
+def test_exit_reported_as_the_last_process_ends_is_valid() -> None:
+    made = full_run()
+    exit_, emptied = first(made, "run", "a1", do="exit"), first(made, "run", "a1", do="emptied")
+    exit_["hlc"], emptied["hlc"] = emptied["hlc"], exit_["hlc"]
+    assert finding(made, "exit-after-last-process").ok is True
+    made.remove(lambda line: line is emptied)
+    assert finding(made, "exit-after-last-process").ok is False
+
+
+def test_deadline_counts_from_the_latest_start() -> None:
+    """A node that lost its disk knows of no end, and starts the same attempt again."""
+    made = full_run()
+    deadline_restarted(made)
+    assert finding(made, "active-deadline").ok is False
+    late = first(made, "run", "a1", do="timeout")
+    just_before = {"hlc": late["hlc"] - 3, "t": late["t"]}
+    attempt = {key: late[key] for key in ("allocation", "epoch")}
+    ended = made.insert("a1", "run", just_before, do="ended", pid=1, code=0, signal=None, why="exit", **attempt)
+    made.insert("a1", "run", ended, do="began", pid=2, ticks=1, token="1:1", **attempt)
+    assert finding(made, "active-deadline").ok is not False
+
+
+def test_pre_vote_delayed_by_a_slow_write_does_not_violate_stickiness() -> None:
+    made = full_run()
+    helps_to_depose(made)
+    assert finding(made, "leader-stickiness").ok is False
+    sent = next(line for line in made.lines("send", "n1") if line["m"] == "n1/z/2")
+    slow = made.insert("n1", "disk", sent, op="append", bytes=9, us=900_000)
+    found = finding(made, "leader-stickiness")
+    assert (found.ok, "slow write" in found.detail) == (True, True)
+    made.remove(lambda line: line is slow)
+    sent["term"] = 2
+    assert finding(made, "leader-stickiness").ok is True
+
+
+def test_retry_may_take_effect_after_an_earlier_rejection() -> None:
+    made = full_run()
+    refused_but_done(made)
+    again = {"id": "r7", "client": "client-1", "op": "submit", "key": "default/ring", "value": {}}
+    asked = first(made, "op", "client", id="r7", ph="invoke")
+    for phase in ("info", "invoke"):
+        made.insert("client", "op", asked, ph=phase, **again)
+    assert finding(made, "rejected-without-effect").ok is True
+
+
+def test_unpersisted_term_does_not_exclude_a_restarted_voter_from_a_lease_round() -> None:
+    made = full_run()
+    others = [node for node in ALL if node != made.leader]
+    for node in others:
+        made.emit(node, "role", role="candidate", term=made.term + 1, leader=None, why="a hand-over")
+
+    def confirmed() -> bool | None:
+        made.ms += LEASE_MS
+        made.emit(
+            made.leader, "lease", do="confirm", node=made.leader, number=0, deadline_ns=0, term=made.term,
+            nodes=[["a1", 9]], waited_us=0, lease_ms=LEASE_MS,
+        )  # fmt: skip
+        return finding(made, "lease-by-quorum").ok
+
+    assert confirmed() is False
+    made.remove(lambda line: line["k"] == "lease" and line.get("nodes") == [["a1", 9]])
+    for node in others:
+        made.restart(node, "0000dead", replay=[])
+    assert confirmed() is True
+
+
+def test_leader_must_commit_under_its_newest_configuration() -> None:
+    made = full_run()
+    *old, joins = [made.leader, *[node for node in ALL if node != made.leader]]
+    stores = {node: f"{node:0>32}" for node in ALL}
+    told = {"text": "joint", "index": len(made.hashes), "learners": {}, "lease_ms": 2}
+    made.emit(made.leader, "note", voters={joins: stores[joins]}, outgoing=stores, **told)
+    assert finding(made, "commit-by-quorum").ok is True
+    made.append_and_commit(old)
+    assert finding(made, "commit-by-quorum").ok is False
+
+
+def test_late_configuration_event_does_not_turn_a_voter_back_into_a_learner() -> None:
+    """They get the configurations between with one message."""
+    made = full_run()
+    notes = made.lines("note", made.leader)
+    learns, votes = next(pair for pair in pairwise(notes) if pair[0].get("learners"))
+    votes["index"] = learns["index"] + 2
+    told = ("text", "index", "voters", "outgoing", "learners", "lease_ms")
+    between, again = ({name: line[name] for name in told} for line in (learns, votes))
+    late = made.insert("n2", "note", votes, **between | {"index": learns["index"] + 1})
+    made.insert("n2", "note", late, **again)
+    assert finding(made, "promoted-learner-caught-up").ok is True
+
+
+def test_renewal_numbers_of_an_earlier_agent_incarnation_are_ignored() -> None:
+    made = full_run()
+    made.ms += 60_000
+    made.start("a1", "000000ee")
+    made.emit(
+        "a1", "lease", do="grant", node="a1", registration=9, number=1, lease_ms=LEASE_MS, left_ms=LEASE_MS - 4,
+        sent_ns=7 * MS_NS, deadline_ns=7 * MS_NS + LEASE_MS * MS_NS,
+    )  # fmt: skip
+    assert finding(made, "lease-starts-at-send").ok is True
+
+
+@pytest.mark.parametrize("value", [None, 7, "x", [[]], [["x", None]], {"x": [1]}])
+def test_wrongly_typed_field_crashes_no_checker_or_narrator(value: Any) -> None:
+    """A trace may come from anywhere."""
+    good = trace_of(records(full_run()))
+    for name in sorted({name for event in good for name in event.f}):
+        spoiled = [
+            Event(e.hlc, e.n, e.inc, e.i, e.t, e.k, e.f | {name: value} if name in e.f else e.f, e.lc) for e in good
+        ]
+        explain_trace(Trace(spoiled))
+
+
+def test_every_checker_has_a_forgery_that_it_finds() -> None:
+    assert {name for _, name in (*FORGERIES, *OLDER)} == set(CHECKERS)
+
+
+# -- blind: without its evidence a checker claims nothing -------------------------------------------
+
+EVIDENCE: dict[str, Callable[[Line], bool]] = {
+    "election-safety": lambda line: line["k"] == "role",
+    "vote-once": lambda line: line["k"] == "vote",
+    "votes-up-to-date": lambda line: line["k"] == "vote",
+    "vote-durability": lambda line: line["k"] == "store",
+    "only-voters-vote": lambda line: line["k"] == "note",
+    "term-monotonic": lambda line: line["k"] in ("role", "vote"),
+    "elected-by-quorum": lambda line: line["k"] == "note",
+    "leader-append-only": lambda line: line["k"] == "role",
+    "leader-completeness": lambda line: line["k"] == "commit",
+    "no-healthy-leader-deposed": lambda line: line["k"] == "role" and line["role"] == "candidate",
+    "leader-stickiness": lambda line: line["k"] == "store",
+    "transfer-target-caught-up": lambda line: line["k"] == "send",
+    "transfer-overrides-stickiness": lambda line: line["k"] == "recv",
+    "log-matching": lambda line: line["k"] in ("append", "commit", "apply"),
+    "commit-by-quorum": lambda line: line["k"] == "commit",
+    "commit-contiguous": lambda line: line["k"] in ("commit", "apply"),
+    "commit-durability": lambda line: line["k"] == "commit",
+    "state-machine-safety": lambda line: line["k"] == "apply",
+    "equal-digests": lambda line: line["k"] == "digest" and line["n"] != "n1",
+    "bounded-catch-up": lambda line: line.get("accepted") is False and line["k"] == "recv",
+    "one-owner-per-shard": lambda line: line["k"] in ("shard", "place"),
+    "minimal-shard-movement": lambda line: line["k"] == "shard" and line["epoch"] == 1,
+    "no-stale-owner": lambda line: line["k"] == "place" and "ring" in line,
+    "lease-starts-at-send": lambda line: line["k"] == "lease" and line["n"] == "a1",
+    "no-renewal-after-loss": lambda line: line["k"] == "lease",
+    "commits-own-term": lambda line: line["k"] == "commit",
+    "leader-lease-wait": lambda line: line["k"] == "append",
+    "configuration-agreement": lambda line: line["k"] == "note",
+    "applied-once": lambda line: line["k"] == "place",
+    "status-in-order": lambda line: line["k"] == "status",
+    "exit-status-accurate": lambda line: line["k"] == "run" and line["do"] == "ended",
+    "exit-after-last-process": lambda line: line["k"] == "run" and line["do"] == "began",
+    "no-stray-signals": lambda line: line["k"] == "run" and line["do"] == "ended",
+    "at-most-one-effect": lambda line: line["k"] == "effect",
+    "no-slot-leaked": lambda line: line["k"] == "job",
+    "lock-exclusive": lambda line: line["k"] == "op",
+    "locks-linearizable": lambda line: line["k"] == "op",
+    "session-request-once": lambda line: line["k"] == "lock",
+    "no-early-session-expiry": lambda line: line["k"] == "session",
+    "cut-off-leader-steps-down": lambda line: line["k"] == "store",
+    "no-stale-read": lambda line: line["k"] == "op",
+    "linearizable": lambda line: line["k"] == "op",
+    "no-acknowledged-placement-lost": lambda line: line["k"] == "op",
+    "one-effect-per-request": lambda line: line["k"] == "job",
+    "rejected-without-effect": lambda line: line["k"] == "op",
+    "idempotent-retry": lambda line: line["k"] == "op",
+    "capacity": lambda line: line["k"] == "place",
+    "quota": lambda line: line["k"] == "namespace",
+    "placeable": lambda line: line["k"] == "place",
+    "capacity-on-nodes": lambda line: line["k"] == "run",
+    "disruption-budget": lambda line: line["k"] == "preempt",
+    "rollout-limits": lambda line: line["k"] == "roll",
+    "active-deadline": lambda line: line["k"] == "run" and line["do"] == "timeout",
+    "toleration-seconds": lambda line: line["k"] == "node",
+    "promoted-learner-caught-up": lambda line: bool(line.get("learners")),
+    "termination-grace-period": lambda line: line["k"] == "run" and line["do"] == "ended",
+    "node-loss-rate-limit": lambda line: line["k"] == "lease",
+    "concurrency-policy": lambda line: line["k"] == "roll",
+    "lease-survives-restart": lambda line: line["k"] == "lease" and line["do"] == "expire",
+    "lock-fifo": lambda line: line["k"] == "lock" and line["do"] == "wait",
+    "gang-atomicity": lambda line: line["k"] == "job",
+    "freed-only-by-exit": lambda line: line["k"] == "run",
+    "one-bind-per-attempt": lambda line: line["k"] == "place",
+    "deterministic-apply": lambda line: line["k"] in ("place", "node", "job"),
+    "start-requires-placement": lambda line: line["k"] == "run",
+    "at-most-one-process": lambda line: line["k"] == "run",
+    "no-unrequested-stop": lambda line: line["k"] == "run",
+    "surplus-copy-stops": lambda line: line["k"] == "run",
+    "no-orphan": lambda line: line["k"] in ("run", "place"),
+    "fencing": lambda line: line["k"] == "run",
+    "lease-by-quorum": lambda line: line["k"] == "note",
+    "no-start-after-lease-expiry": lambda line: line["k"] == "lease",
+    "no-early-node-loss": lambda line: line["k"] == "lease" and line["do"] == "lost",
+    "link-cut-silent": lambda line: line["k"] == "fault",
+}
+
+
+def test_every_cluster_checker_has_a_missing_evidence_case() -> None:
+    assert set(EVIDENCE) == set(CHECKERS) - {"trace-complete", "internal-assertions"}
+
+
+@pytest.mark.parametrize("name", EVIDENCE)
+def test_checker_reports_unknown_without_evidence(name: str) -> None:
+    made = full_run()
+    made.remove(EVIDENCE[name])
+    found = finding(made, name)
+    assert (found.ok, found.checked) == (None, 0)
+    assert found.detail
+
+
+@pytest.mark.parametrize("election_ms", [300, 306])
+def test_partitioned_leader_is_checked_for_any_election_timeout(election_ms: int) -> None:
+    """A time-out added to the seconds since 1970 is rounded, some down: those once had nobody judged."""
+    made = full_run()
+    for line in made.lines("store"):
+        line["election_ms"] = election_ms
+    assert finding(made, "cut-off-leader-steps-down").ok is True

@@ -1,0 +1,270 @@
+"""The summary of `trace explain` is derived from the trace's events."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from chaos.explain.summary import explain_directory, explain_trace
+from tests.support.traces.builder import ALL, TraceMaker, good_run
+
+
+def story(made: TraceMaker, directory: Path) -> str:
+    return "\n".join(sentence.text for sentence in explain_trace(made.trace(directory)))
+
+
+def test_summary_covers_elections_partitions_kills_and_writes(tmp_path: Path) -> None:
+    text = story(good_run(), tmp_path)
+    for words in (
+        "n1 became leader of term 1 with the votes of n1, n2 and n3",
+        "The proxy cut n1 off from n2 and n3: toxic timeout (timeout 0, toxicity 1.0) in both streams of n1~n2",
+        "n1 stopped leading term 1",
+        "heard no majority for an election timeout",
+        "n2 became leader of term 2 with the votes of n2 and n3",
+        "no bytes had crossed and 616 bytes had been discarded",
+        "n3 was killed with sigkill",
+        "recovered its log up to index 8",
+        "n3 caught up",
+        "default/batch.0 was placed on a1 at index 7 by n2",
+        "2 attempts of default/web were placed between index 4 and 10: a1 (2); 1 restart among them",
+        "5 writes were sent: 4 acknowledged, 0 rejected, 1 with an unknown outcome",
+        "No acknowledged write was lost: of 4 writes, from r1 to r5",
+    ):
+        assert words in text, words
+
+
+def test_scenario_is_mentioned_once(tmp_path: Path) -> None:
+    made = good_run()
+    for line in made.lines("meta"):
+        line |= {"scenario": "mine", "seed": 7}
+    assert story(made, tmp_path).count("It ran the scenario mine with seed 7.") == 1
+
+
+def test_killed_leader_is_not_called_leader_at_the_next_kill(tmp_path: Path) -> None:
+    made = TraceMaker()
+    for number, node in enumerate((*ALL, "client")):
+        made.start(node, f"{number:08x}")
+    made.elect("n1", ALL)
+    for id in ("one", "two"):
+        made.emit("client", "fault", id=id, kind="kill", target="n1", args={}, by={"rule": "SIGKILL"})
+    text = story(made, tmp_path)
+    assert "n1, then leader of term 1, was killed" in text
+    assert "s  n1 was killed" in text
+
+
+def test_summary_starts_with_the_utc_time(tmp_path: Path) -> None:
+    made = good_run()
+    assert "from 2026-09-21 14:13:20 UTC: the replicas n1, n2 and n3" in story(made, tmp_path / "told")
+    for line in made.lines():
+        line["t"] = 1e300
+    assert re.search(r"events over [0-9.]+ s: the replicas", story(made, tmp_path / "nonsense"))
+
+
+def test_every_sentence_names_events_that_exist(tmp_path: Path) -> None:
+    made = good_run()
+    known = {f"{line['n']}/{line['inc']}/{line['i']}" for line in made.lines()}
+    sentences = explain_trace(made.trace(tmp_path))
+    assert len(sentences) > 10
+    for sentence in sentences:
+        assert sentence.refs, sentence.text
+        assert set(sentence.refs) <= known, sentence.text
+
+
+def test_summary_is_chronological(tmp_path: Path) -> None:
+    times = [float(found[0]) for found in re.findall(r"^ *(\d+\.\d{3}) s (.*)$", story(good_run(), tmp_path), re.M)]
+    assert len(times) > 10
+    assert times == sorted(times)
+
+
+def test_different_runs_have_different_summaries(tmp_path: Path) -> None:
+    other = TraceMaker()
+    for number, node in enumerate((*ALL, "client")):
+        other.start(node, f"{number:08x}")
+    other.elect("n3", ALL, why="first to time out")
+    other.submit(ALL, "default/x", "q1")
+    one, two = story(good_run(), tmp_path / "1"), story(other, tmp_path / "2")
+    assert "n3 became leader of term 1 with the votes of n1, n2 and n3 (first to time out)" in two
+    for absent in ("cut", "killed", "was placed on", "stopped leading"):
+        assert absent in one
+        assert absent not in two
+
+
+def test_bytes_that_crossed_a_cut_are_reported_with_the_violation(tmp_path: Path) -> None:
+    made = good_run()
+    for heal in made.lines("heal", "proxy")[:2]:
+        heal["counters"] = {**heal["counters"], "bytes_since_fault": 21}
+    text = story(made, tmp_path)
+    assert "42 bytes had crossed" in text
+    assert "no bytes" not in text
+    assert "VIOLATED link-cut-silent" in text
+
+
+def test_a_lost_write_is_never_called_safe(tmp_path: Path) -> None:
+    made = good_run()
+    for line in made.lines("job"):
+        if line["request_id"] == "r3":
+            line["request_id"] = "r-other"
+    text = story(made, tmp_path)
+    assert "No acknowledged write was lost" not in text
+    assert "VIOLATED no-acknowledged-placement-lost" in text
+
+
+def test_oom_kills_adoptions_and_exits_are_reported(tmp_path: Path) -> None:
+    made = good_run()
+    run = {"allocation": "default/hog.0", "pid": 5, "cgroup": "/c"}
+    oom = {"code": None, "signal": 9, "reason": "oom", "status_known": True}
+    made.emit("a1", "run", do="start", attempt=1, epoch=40, **run)
+    made.emit("a1", "run", do="exit", attempt=1, epoch=40, exit=oom, **run)
+    made.ms += 1000
+    made.emit("a1", "run", do="start", attempt=2, epoch=44, **run)
+    made.emit("a1", "run", do="adopt", attempt=2, epoch=44, **run)
+    done = {"code": 3, "signal": None, "reason": "exited", "status_known": True}
+    made.emit("a1", "run", do="exit", attempt=2, epoch=44, exit=done, **run)
+    text = story(made, tmp_path)
+    assert "default/hog.0 was killed on a1 for exceeding its memory limit; attempt 2 started 1.0 s after" in text
+    assert "The agent of a1 adopted default/hog.0 (pid 5), running for 1 ms by then" in text
+    assert "1 attempt of default/hog ended: exited with code 3" in text
+
+
+def test_truncated_trace_is_reported(tmp_path: Path) -> None:
+    made = good_run()
+    made.write(tmp_path)
+    file = tmp_path / "n3-00000002.jsonl"
+    file.write_bytes(file.read_bytes()[:-9])
+    assert any("is truncated" in sentence.text for sentence in explain_directory(tmp_path))
+
+
+def test_outage_is_reported_only_while_requests_were_pending(tmp_path: Path) -> None:
+    made = good_run()
+    made.ms += 20_000
+    made.submit(ALL, "default/later", "r7")
+    made.emit("client", "fault", id="k9", kind="pause", target="n2", args={}, by={"rule": "sigstop"})
+    made.ms += 5_000
+    asked = made.emit("client", "op", id="r8", ph="invoke", client="c", op="submit", key="default/z", value={})
+    made.ms += 700
+    made.submit(ALL, "default/z2", "r9")
+    text = story(made, tmp_path)
+    end = next(line for line in made.lines("op") if line["id"] == "r9" and line["ph"] == "ok")
+    waited = (end["hlc"] - asked["hlc"]) >> 16
+    assert f"For {waited} ms no write was acknowledged, despite 2 requests" in text
+    assert not re.search(r"For \d+\.\d s no write", text), "nobody asked in the long pauses"
+
+
+def test_writes_to_a_partitioned_replica_count_only_while_the_cut_is_complete(tmp_path: Path) -> None:
+    made = good_run()
+    last_cut, first_heal = made.lines("fault", "proxy")[-1], made.lines("heal", "proxy")[0]
+    for number, (after, offset) in enumerate(((last_cut, -2), (last_cut, 5), (last_cut, 9), (first_heal, 3))):
+        fields = {"id": f"x{number}", "client": "client-n1", "op": "submit", "key": "default/x", "value": {}}
+        invoked = made.insert("client", "op", after, ph="invoke", **fields)
+        invoked["hlc"] = after["hlc"] + (offset << 16)
+        if number != 1:
+            failed = made.insert("client", "op", invoked, ph="fail", code="no-quorum", **fields)
+            failed["hlc"] = invoked["hlc"] + 1
+    life = made.lives["client"]
+    life.lines.sort(key=lambda line: line["hlc"])
+    for number, line in enumerate(life.lines):
+        line["i"] = number
+    for line in made.lines("fault") + made.lines("heal"):
+        if line["n"] == "proxy":
+            line["by"]["toxic"] = "s1_" + line["by"]["stream"]
+    text = story(made, tmp_path)
+    assert "While it was cut off, n1 received 2 writes and acknowledged none of them before the heal" in text
+
+
+def test_simulator_faults_are_reported_without_proxy_events(tmp_path: Path) -> None:
+    made = good_run()
+    halves = {"fault": "one-way-partition", "groups": [["n1"], ["n2", "n3"]]}
+    for id, kind, target, args in (
+        ("1", "isolate", "n1", {"fault": "isolate"}),
+        ("2", "cut", "n1", halves),
+        ("3", "slow-disk", "n2", {"fault": "slow-disk"}),
+        ("4", "kill", "n3", {"fault": "power"}),
+    ):
+        made.emit("client", "fault", id=id, kind=kind, target=target, args=args, by={"rule": "simulator"})
+    made.ms += 2000
+    made.emit("client", "heal", id="1", kind="isolate", target="n1", args={}, by={"rule": "simulator"})
+    text = story(made, tmp_path)
+    for words in (
+        "n1 was cut off from all others (fault isolate).",
+        "The isolate fault on n1 ended after 2.0 s.",
+        "Messages from n1 to n2 and n3 were dropped, but not the reverse (fault one-way-partition).",
+        "A slow-disk fault hit n2.",
+        "n3 lost power (fault power).",
+    ):
+        assert words in text, words
+
+
+def _cut_off_leader() -> TraceMaker:
+    """n1 leads, is cut off with an entry that nobody else has, stands for election in vain, and comes back."""
+    made = TraceMaker()
+    for number, node in enumerate((*ALL, "a1", "client")):
+        made.start(node, f"{number:08x}")
+    made.elect("n1", ALL)
+    made.emit("client", "fault", id="1", kind="isolate", target="n1", args={}, by={"rule": "simulator"})
+    made.emit("client", "fault", id="2", kind="pause", target="a1", args={}, by={"rule": "simulator"})
+    made.emit("n1", "append", term=1, first=2, index=3, last_term=1, ph="ab", marks=[[3, "ab"]])
+    made.emit("n1", "role", role="pre-candidate", term=1, leader=None, why="no leader was heard")
+    for number in range(3):
+        for voter in ("n2", "n3"):
+            made.emit("n1", "send", m=f"n1/0/{number}{voter}", to=voter, type="vote-request", term=2, pre=True)
+        made.ms += 500
+    return made
+
+
+def test_failed_campaign_reports_each_voters_response(tmp_path: Path) -> None:
+    made = _cut_off_leader()
+    assert "n1 requested votes 3 times in 1.0 s and did not get a majority: n2 and n3 did not respond." in story(
+        made, tmp_path / "silence"
+    )
+    made.emit("n1", "recv", m="n2/0/1", fr="n2", type="vote-reply", term=2, pre=True, granted=False)
+    made.emit("n1", "recv", m="n3/0/1", fr="n3", type="vote-reply", term=2, pre=True, granted=True)
+    followers = made.lines("role", "n2")
+    assert followers[-1]["leader"] == "n1"
+    followers[-1]["leader"] = "n3"
+    assert "did not get a majority: n2 rejected it while following n3, n3 granted it." in story(
+        made, tmp_path / "refusal"
+    )
+
+
+def test_overwritten_entries_and_the_previous_leaders_fault_are_reported(tmp_path: Path) -> None:
+    made = _cut_off_leader()
+    made.elect("n2", ["n2", "n3"])
+    made.emit("n1", "append", term=2, first=2, index=2, last_term=2, ph="cd", marks=[[2, "cd"]])
+    text = story(made, tmp_path)
+    assert "n1 replaced entries 2 to 3 of term 1 with those of the leader of term 2" in text
+    assert re.search(r"n2 became leader of term 2 .* after the fault on the previous leader n1\.", text)
+
+
+def test_one_way_cut_is_described_as_one_way(tmp_path: Path) -> None:
+    made = TraceMaker()
+    for number, node in enumerate((*ALL, "proxy")):
+        made.start(node, f"{number:08x}")
+    made.elect("n1", ALL)
+    made.cut("n1", "n2")
+    made.cut("n1", "n3")
+    made.ms += 5000
+    made.cut("n2", "n1")
+    made.cut("n3", "n1")
+    text = story(made, tmp_path)
+    assert "The proxy dropped messages from n1 to n2 and n3, but not the reverse: toxic timeout" in text
+    assert "The proxy dropped messages from n2 and n3 to n1, but not the reverse: toxic timeout" in text
+
+
+def test_membership_changes_are_reported_once(tmp_path: Path) -> None:
+    made = good_run()
+    stores = {node: node for node in ALL}
+    for index, voters, outgoing, learners in (
+        (50, stores, {}, {"g1": "g1"}),
+        (51, stores | {"g1": "g1"}, stores, {}),
+        (52, stores | {"g1": "g1"}, {}, {}),
+        (60, {"n1": "n1", "n2": "n2", "g1": "g1"}, {}, {}),
+    ):
+        for node in ("n1", "n2"):
+            made.emit(node, "note", text="", index=index, voters=voters, outgoing=outgoing, learners=learners)
+    text = story(made, tmp_path)
+    for words in (
+        "g1 became a learner at index 50: 3 voters, a majority is 2.",
+        "g1 became a voter at index 52: 4 voters, a majority is 3.",
+        "n3 was removed at index 60: 3 voters, a majority is 2.",
+    ):
+        assert text.count(words) == 1, words

@@ -1,0 +1,76 @@
+"""Overlapping faults, and faults left behind by an interrupted scenario."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from chaos.backends.live import trace_heals
+from chaos.scenario.nemesis import Nemesis
+from chaos.scenario.schema import ScheduledFault, Step
+from chaos.scenario.selectors import Roles
+from chaos.trace.faults import fault_intervals
+from chaos.trace.reader import read_trace
+from tests.support.traces.builder import good_run
+
+
+class Processes:
+    """Control that keeps what was asked of it."""
+
+    def __init__(self) -> None:
+        self.asked: list[str] = []
+
+    async def kill(self, name: str) -> None:
+        self.asked.append(f"kill {name}")
+
+    async def start(self, name: str) -> None:
+        self.asked.append(f"start {name}")
+
+    async def pause(self, name: str) -> None:
+        self.asked.append(f"pause {name}")
+
+    async def resume(self, name: str) -> None:
+        self.asked.append(f"resume {name}")
+
+    async def pids(self) -> dict[str, int]:
+        return {}
+
+
+@pytest.mark.parametrize(("fault", "ends"), [("kill", "start"), ("pause", "resume")])
+def test_process_stays_down_until_its_last_fault_is_healed(fault: Any, ends: str) -> None:
+    processes = Processes()
+
+    async def roles() -> Roles:
+        return Roles("n1", ("n1", "n2"), ("a1",))
+
+    async def overlap() -> None:
+        backend: Any = SimpleNamespace(
+            processes=processes, links=None, tracer=SimpleNamespace(emit=lambda *_, **__: "")
+        )
+        view: Any = SimpleNamespace(roles=roles)
+        injector = Nemesis(backend, view, Random(1), "r")
+        for id, target in (("one", "replica:n1"), ("two", "replicas")):
+            await injector.inject(ScheduledFault(id, Step("0s", fault=fault, target=target), 0, 1))
+        processes.asked.clear()
+        await injector.heal("one")
+        assert processes.asked == []
+        await injector.heal("two")
+
+    asyncio.run(overlap())
+    assert processes.asked == [f"{ends} n1", f"{ends} n2"]
+
+
+def test_manual_heal_closes_open_faults_in_the_trace(tmp_path: Path) -> None:
+    made = good_run()
+    made.emit("client", "fault", id="r-f1:a1", kind="pause", target="a1", args={}, by={"rule": "SIGSTOP"})
+    made.trace(tmp_path)
+    for _ in range(2):
+        trace_heals(tmp_path)
+    trace = read_trace(tmp_path)
+    assert [fault.nodes for fault in fault_intervals(trace) if fault.heal is None] == []
+    assert len([event for event in trace.kind("heal") if event.text("id") == "r-f1:a1"]) == 1

@@ -1,0 +1,65 @@
+"""A trace built from in-memory records equals the trace read from files."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from chaos.checkers.base import LiveChecker, Rule, run_rules
+from chaos.checkers.harness import trace_complete
+from chaos.checkers.runner import check_records, check_trace
+from chaos.trace.events import Event, Trace, trace_of
+from tests.support.traces.builder import good_run
+from tests.support.traces.long_run import records
+
+
+def test_memory_and_files_give_the_same_order_and_the_same_findings(tmp_path: Path) -> None:
+    made = good_run()
+    from_files, from_memory = made.trace(tmp_path), trace_of(records(made), lossless=False)
+    assert [(e.ref, e.hlc, e.k, e.f) for e in from_memory] == [(e.ref, e.hlc, e.k, e.f) for e in from_files]
+    assert check_trace(from_memory) == check_trace(from_files)
+
+
+def test_in_memory_records_are_lossless(tmp_path: Path) -> None:
+    lives = records(good_run())
+    killed = next(life for life in lives if life[0] == "n3")
+    just_before = trace_of(lives, lossless=False).incarnations[killed].last_hlc + 1
+    assert trace_of(lives, lossless=False).incarnations[killed].may_have_lost(just_before)
+    assert not trace_of(lives).incarnations[killed].may_have_lost(just_before)
+    assert check_records(lives).ok
+
+
+class _Falling(Rule):
+    """A number never falls."""
+
+    name = "falling"
+    empty_reason = "no number"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._last: Event | None = None
+
+    def on_number(self, event: Event) -> None:
+        self.verdict.checked += 1
+        if self._last is not None and event.number("x") < self._last.number("x"):
+            self.verdict.violated("it fell", self._last, event)
+        self._last = event
+
+
+def test_live_checker_reports_at_the_violating_event_and_agrees_with_a_full_pass() -> None:
+    events = [Event(i << 16, "n1", "a", i, i / 1000, kind, {"x": x}) for i, (kind, x) in enumerate(
+        [("number", 1), ("other", 0), ("number", 3), ("number", 2), ("number", 5)], 1)]  # fmt: skip
+    watch = LiveChecker([_Falling])
+    told = [watch.feed(event) for event in events]
+    assert [bool(findings) for findings in told] == [False, False, False, True, True]
+    (walked,) = run_rules(Trace(events), [_Falling])
+    assert walked == told[-1][0]
+    assert walked.refs == ("n1/a/3", "n1/a/4")
+
+
+@given(numbers=st.lists(st.integers(1, 6), min_size=1, max_size=6).map(sorted))
+def test_incarnation_is_complete_when_each_event_appears_once(numbers: list[int]) -> None:
+    trace = Trace([Event(at, "n1", "1", number, 0.0, "role", {}) for at, number in enumerate(numbers)])
+    assert trace_complete(trace).ok == (numbers == list(range(1, len(numbers) + 1)))

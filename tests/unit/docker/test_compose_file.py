@@ -1,0 +1,35 @@
+"""The start and stop order of the services in `docker-compose.yml`."""
+
+from __future__ import annotations
+
+import tomllib
+from pathlib import Path
+
+import pytest
+import yaml
+
+ROOT = Path(__file__).parents[3]
+SERVICES = yaml.safe_load((ROOT / "docker-compose.yml").read_text())["services"]
+AGENTS = [name for name, service in SERVICES.items() if service["command"] == "skerry agent"]
+
+
+@pytest.mark.parametrize("agent", AGENTS)
+def test_an_agent_starts_after_the_replicas_and_is_stopped_before_them(agent: str) -> None:
+    """Started alone, as when ports are taken, it turns unhealthy; stopped last, it cannot tell what it ended."""
+    assert {"n1", "n2", "n3", "proxy"} <= set(SERVICES[agent]["depends_on"])
+
+
+def test_one_service_builds_the_image_before_any_other_needs_it() -> None:
+    """docker-compose 1.29 ignores pull_policy and resolves images in dependency order."""
+    [builder] = [name for name, service in SERVICES.items() if "build" in service]
+    assert [name for name, service in SERVICES.items() if not service.get("depends_on")] == [builder]
+    assert {(each["image"], each["pull_policy"]) for each in SERVICES.values()} == {
+        (SERVICES[builder]["image"], "never")
+    }
+
+
+def test_build_context_has_every_package_and_needs_no_generated_file() -> None:
+    included = {line[1:] for line in (ROOT / ".dockerignore").read_text().splitlines() if line.startswith("!")}
+    wheel = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
+    assert included >= set(wheel["packages"])
+    assert all((ROOT / path).exists() and not path.startswith("out") for path in included)

@@ -1,0 +1,171 @@
+from __future__ import annotations
+
+from raft.core.events import ReadReady, ReadRefused, ReadRequested, Send
+from raft.messages import Append, AppendReply
+from tests.support.raft.manual_cluster import T, Table
+
+
+def _answers(table: Table, name: str = "n1") -> list[tuple[int, int]]:
+    return [(effect.id, effect.index) for effect in table.seen(name, ReadReady)]
+
+
+def test_a_read_is_released_by_a_quorum_round_begun_after_it() -> None:
+    """Dissertation §6.4."""
+    table = Table()
+    table.elect("n1")
+    table.take()
+    effects = table.read("n1", 7, 8)
+    rounds = [effect.message.sequence for effect in effects if isinstance(effect, Send)]
+    assert rounds == [1, 1]
+    assert _answers(table) == []
+    table.receive("n2", "n1", AppendReply(2, True, 2, 0, 0, 0))
+    assert _answers(table) == [], "an answer to an earlier message proves nothing about now"
+    table.receive("n2", "n1", AppendReply(2, True, 2, 0, 0, 1))
+    assert _answers(table) == [(7, 2), (8, 2)]
+
+
+def test_the_index_is_the_commit_index_when_the_read_was_asked() -> None:
+    table = Table()
+    table.elect("n1")
+    table.propose("n1", b"x")
+    table.settle()
+    table.read("n1", 1)
+    table.propose("n1", b"y")
+    table.settle()
+    assert table["n1"].commit_index == 4
+    assert _answers(table) == [(1, 3)]
+
+
+def test_a_new_leader_answers_no_read_before_an_entry_of_its_term_commits() -> None:
+    table = Table()
+    table.now = 2 * T
+    table.tick("n1")
+    for _ in range(4):
+        table.deliver()
+        table.sync("n1", "n2", "n3")
+    assert (table["n1"].role, table["n1"].commit_index) == ("leader", 0)
+    table.read("n1", 1)
+    assert table["n1"].commit_index == 0
+    table.settle()
+    assert _answers(table) == [(1, 2)]
+
+
+def test_a_follower_refuses_and_names_the_leader() -> None:
+    table = Table()
+    table.elect("n1")
+    assert table.read("n2", 5) == [ReadRefused(5, "not-leader", "n1")]
+
+
+def test_a_leader_cut_off_answers_no_quorum_when_it_steps_down() -> None:
+    table = Table()
+    table.elect("n1")
+    table.read("n1", 1)
+    while table["n1"].role == "leader":
+        table.take()
+        table.tick("n1")
+    assert table.seen("n1", ReadRefused) == [ReadRefused(1, "no-quorum", None)]
+    assert table.read("n1", 2) == [ReadRefused(2, "not-leader", None)]
+
+
+def test_deposed_leader_rejects_pending_reads_and_names_the_new_leader() -> None:
+    table = Table()
+    table.elect("n1")
+    table.read("n1", 1)
+    table.take()
+    table.receive("n2", "n1", Append(3, 2, 2, 2, 0, ()))
+    assert table.seen("n1", ReadRefused) == [ReadRefused(1, "not-leader", "n2")]
+
+
+def test_a_refused_append_of_the_same_term_also_confirms_the_leader() -> None:
+    table = Table()
+    table.elect("n1")
+    table.read("n1", 1)
+    table.receive("n2", "n1", AppendReply(2, False, 2, 0, 1, 1))
+    assert _answers(table) == [(1, 2)]
+
+
+def test_later_reads_share_a_round_when_enough_are_under_way() -> None:
+    table = Table()
+    table.elect("n1")
+    table.take()
+    for number in range(1, 11):
+        table.read("n1", number)
+    sent = [mail[2].sequence for mail in table.mail if mail[1] == "n2"]
+    assert sent == [1, 2, 3, 4]
+    table.settle()
+    assert [read for read, _ in _answers(table)] == list(range(1, 11))
+
+
+def test_a_read_that_can_wait_is_confirmed_by_the_next_heartbeat_and_sends_nothing() -> None:
+    table = Table()
+    table.elect("n1")
+    assert table.step("n1", ReadRequested(table.now, (1,), wait_ns=T)) == []
+    table.settle()
+    assert _answers(table) == [], "what was answered before it was asked confirms nothing"
+    table.beat("n1")
+    assert _answers(table) == [], "nobody has answered yet"
+    table.settle()
+    assert _answers(table) == [(1, table["n1"].commit_index)]
+
+
+def test_heartbeat_is_sent_early_for_a_read_with_a_short_wait() -> None:
+    table = Table(election_timeout_ns=16 * T)
+    table.elect("n1")
+    table.beat("n1")
+    table.settle()
+    for number, wait_ns in ((1, T), (2, T // 2), (3, 2 * T)):
+        table.step("n1", ReadRequested(table.now, (number,), wait_ns=wait_ns))
+    assert table["n1"].next_deadline_ns() == table.now + T // 2, "a whole beat is 4 T"
+    table.tick("n1")
+    assert len([mail for mail in table.mail if mail[1] == "n2"]) == 1, "they share it"
+    table.settle()
+    assert [number for number, _ in _answers(table)] == [1, 2, 3]
+
+
+def test_a_read_that_waits_sees_what_was_committed_before_it_was_asked() -> None:
+    table = Table()
+    table.elect("n1")
+    table.step("n1", ReadRequested(table.now, (1,), wait_ns=T))
+    table.propose("n1", b"x")
+    table.settle()
+    table.step("n1", ReadRequested(table.now, (2,), wait_ns=T))
+    table.beat("n1")
+    table.settle()
+    assert _answers(table)[-1] == (2, 3), "not the index of those that waited before it"
+
+
+def test_deferrable_read_shares_the_round_of_an_urgent_read() -> None:
+    table = Table()
+    table.elect("n1")
+    table.step("n1", ReadRequested(table.now, (1,), wait_ns=T))
+    table.read("n1", 2)
+    table.settle()
+    assert [number for number, _ in _answers(table)] == [1, 2]
+
+
+def test_pending_read_fails_when_leadership_is_lost() -> None:
+    table = Table()
+    table.elect("n1")
+    table.step("n1", ReadRequested(table.now, (1,), wait_ns=T))
+    table.elect("n2", among=("n2", "n3"))
+    table.beat("n2")
+    table.settle()
+    assert table.seen("n1", ReadRefused)[-1] == ReadRefused(1, "not-leader", "n2")
+
+
+def test_bogus_round_number_confirms_no_future_round() -> None:
+    table = Table()
+    table.elect("n1")
+    table.receive("n2", "n1", AppendReply(2, True, 2, 0, 0, 1 << 40))
+    table.read("n1", 1)
+    assert _answers(table) == []
+
+
+def test_a_single_voter_reads_at_once() -> None:
+    table = Table(names=("n1",))
+    table.tick("n1")
+    table.settle()
+    table.read("n1", 1)
+    assert _answers(table) == [(1, 2)]
+    table.step("n1", ReadRequested(table.now, (2,), wait_ns=T))
+    assert _answers(table) == [(1, 2), (2, 2)], "there is nobody to wait for"

@@ -1,0 +1,63 @@
+"""Detecting slow disks, and moving leadership away from them."""
+
+from __future__ import annotations
+
+import pytest
+
+from raft.core.events import SlowDisks, WritesTimed
+from raft.core.transfer import PERIODS
+from tests.support.raft.manual_cluster import MS, T, Table
+
+
+def timed(table: Table, **writes_ms: int) -> None:
+    """A period ends everywhere; followers say so with their next answers."""
+    for name, took_ms in writes_ms.items():
+        if name != "n1":
+            table.step(name, WritesTimed(table.now, took_ms * MS))
+    table.beat("n1")
+    table.settle()
+    table.step("n1", WritesTimed(table.now, writes_ms["n1"] * MS))
+    table.settle()
+
+
+@pytest.fixture
+def table() -> Table:
+    made = Table(election_timeout_ns_max=8 * T)
+    made.elect("n1")
+    return made
+
+
+def test_leader_with_slow_disk_transfers_to_a_fast_voter(table: Table) -> None:
+    for _ in range(PERIODS - 1):
+        timed(table, n1=90, n2=2, n3=60)
+    assert table["n1"].slow_disks == (("n1", 90 * MS), ("n3", 60 * MS))
+    assert table["n1"].role == "leader"
+    timed(table, n1=90, n2=2, n3=60)
+    assert table["n2"].role == "leader"
+    assert table["n1"].slow_disks == ()
+
+
+def test_one_slow_period_starts_no_transfer(table: Table) -> None:
+    for took_ms in (90, 90, 2, 90, 90, 2):
+        timed(table, n1=took_ms, n2=2, n3=2)
+    assert table["n1"].role == "leader"
+    assert [effect.disks for effect in table.seen("n1", SlowDisks)] == [(("n1", 90 * MS),), ()] * 2
+
+
+def test_equally_slow_disks_are_not_reported(table: Table) -> None:
+    for _ in range(2 * PERIODS):
+        timed(table, n1=90, n2=70, n3=60)
+    assert table["n1"].role == "leader"
+    assert table["n1"].slow_disks == ()
+
+
+def test_disk_below_the_absolute_threshold_is_not_slow(table: Table) -> None:
+    for _ in range(2 * PERIODS):
+        timed(table, n1=10, n2=1, n3=1)
+    assert table["n1"].role == "leader"
+
+
+def test_idle_disks_are_not_reported(table: Table) -> None:
+    for _ in range(2 * PERIODS):
+        timed(table, n1=90, n2=0, n3=0)
+    assert table["n1"].slow_disks == ()

@@ -1,0 +1,110 @@
+"""Long API lists yield to the event loop and tolerate state changes while they are built."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+
+from scheduler.api.jobs import JobHandlers, JobsQuery
+from scheduler.api.nodes import NodeHandlers
+from scheduler.api.services import CHUNK_ITEMS
+from scheduler.api.status import StatusHandler
+from scheduler.model.commands import StopJob
+from scheduler.model.lifecycle import JobState
+from scheduler.state import views
+from tests.support.scheduler_world import BAD, OK, World, job
+
+PARTS = 4
+
+
+async def _nothing(*_: object, **__: object) -> list[Any]:
+    return []
+
+
+def _services(world: World) -> Any:
+    return SimpleNamespace(node="n1", state=world.state, fresh=_nothing, rows=_nothing)
+
+
+def _asked(work: Callable[[], Awaitable[dict[str, Any]]], between: Callable[[int], object]) -> dict[str, Any]:
+    """The answer; `between` is called with each turn that others have meanwhile."""
+
+    async def main() -> dict[str, Any]:
+        answer = asyncio.ensure_future(work())
+        turn = 0
+        while not answer.done():
+            between(turn)
+            turn += 1
+            await asyncio.sleep(0)
+        return await answer
+
+    return msgspec.json.decode(msgspec.json.encode(asyncio.run(main())))  # type: ignore[no-any-return]
+
+
+@pytest.mark.parametrize(
+    "ask", [lambda of, call: NodeHandlers(of).ls(call), lambda of, call: StatusHandler(of).show(call)]
+)
+def test_listing_nodes_yields_to_other_tasks(ask: Callable[..., Any]) -> None:
+    names = [f"a{number:04}" for number in range(PARTS * CHUNK_ITEMS)]
+    turns: list[int] = []
+    services = _services(World(*names))
+    answer = _asked(lambda: ask(services, SimpleNamespace(query=None)), turns.append)
+    assert [node["id"] for node in answer["nodes"]] == names
+    assert len(turns) > PARTS
+
+
+def test_job_removed_during_a_listing_is_omitted() -> None:
+    world = World("a1")
+    names = [f"j{number:04}" for number in range(PARTS * CHUNK_ITEMS)]
+    for name in names:
+        world.submit(job(name))
+
+    def between(turn: int) -> None:
+        if turn == 2:
+            world.state.store.jobs.remove(world.state.store.jobs.by_id[f"default/{names[-1]}"])
+
+    jobs = JobHandlers(_services(world))
+    answer = _asked(lambda: jobs.ls(SimpleNamespace(query=JobsQuery())), between)  # type: ignore[arg-type]
+    assert [each["job"] for each in answer["jobs"]] == [f"default/{name}" for name in names[:-1]]
+
+
+@pytest.mark.parametrize(
+    ("query", "names"),
+    [
+        (JobsQuery(), ["a/web", "aa/web", "b/api", "b/web"]),
+        (JobsQuery(namespace="a"), ["a/web"]),
+        (JobsQuery(state=JobState.STOPPED), ["b/web"]),
+        (JobsQuery(namespace="b", state=JobState.PENDING), ["b/api"]),
+        (JobsQuery(namespace="c"), []),
+    ],
+)
+def test_job_list_can_be_filtered(query: JobsQuery, names: list[str]) -> None:
+    world = World("a1")
+    for name in ("b/web", "b/api", "a/web", "aa/web"):
+        namespace, _, of = name.partition("/")
+        world.submit(job(of, namespace=namespace))
+    world.apply(StopJob("b", "web", "r", 0))
+    answer = _asked(lambda: JobHandlers(_services(world)).ls(SimpleNamespace(query=query)), lambda _: None)  # type: ignore[arg-type]
+    assert [each["job"] for each in answer["jobs"]] == names
+
+
+def test_small_and_large_jobs_count_allocations_the_same_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World("a1", "a2")
+    for replicas in (1, 2, 3):
+        for kind in ("batch", "service"):
+            world.submit(job(f"{kind}-{replicas}", kind=kind, replicas=replicas))
+    world.submit(job("large", cpu_millicores=10**6))
+    world.schedule()
+    for allocation in ("batch-1.0", "batch-2.1", "batch-3.0", "service-2.0", "service-3.2"):
+        world.runs(f"default/{allocation}")
+    for allocation, end in (("batch-1.0", OK), ("batch-3.0", BAD), ("service-2.0", BAD)):
+        world.ends(f"default/{allocation}", end)
+    world.apply(StopJob("default", "service-3", "stop", 1))
+    one_by_one = list(world.state.jobs())
+    monkeypatch.setattr(views, "FEW", 0)
+    assert list(world.state.jobs()) == one_by_one
+    assert len({each["state"] for each in one_by_one}) > 3

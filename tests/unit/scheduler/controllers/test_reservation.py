@@ -1,0 +1,253 @@
+"""Capacity is reserved for long-pending jobs while other jobs backfill elsewhere."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from scheduler.explain.placement import explain
+from scheduler.model import commands
+from scheduler.model.types import Gpus
+from scheduler.planner.planner import Planner
+from scheduler.state.apply.reservation import KINDS_MAX, RESERVATION_TTL_MS, TURN_MS, WAITED_MS, reservation_due
+from tests.support.scheduler_world import STOPPED, World, job
+
+
+def live(world: World, name: str) -> int:
+    return world.state.store.jobs.by_id[f"default/{name}"].live
+
+
+def small(world: World, name: str = "small", replicas: int = 1, **changes: object) -> None:
+    world.submit(job(name, **{"replicas": replicas, "kind": "batch", "cpu_millicores": 250, **changes}))
+
+
+def reserved(world: World) -> list[str]:
+    """Ask for a reservation, as the leader does; the nodes that are kept."""
+    if (command := reservation_due(world.state.store, world.now_ms)) is None:
+        return []
+    (change,) = world.apply(command).changes
+    return list(change[1]["nodes"])
+
+
+def busy(world: World, *, reserves: bool, steps: int = 100) -> tuple[int | None, int]:
+    """Small batches come and end all the time; when the large job runs (seconds), and how many small ones ended."""
+    rng, planner, ended = random.Random(1), Planner(world.state), 0
+    small(world, replicas=250)
+    while placements := planner.plan(world.now_ms).placements:
+        world.plan(*placements)
+    world.submit(job("large", replicas=2, kind="batch", cpu_millicores=1000, gang=True))
+    for second in range(steps):
+        world.now_ms += 1000
+        running = [item["id"] for item in world.state.job("default/small")["allocations"] if item["state"] == "placed"]
+        for name in rng.sample(running, min(2, len(running))):
+            world.ends(name)
+            ended += 1
+        if reserves:
+            reserved(world)
+        while placements := planner.plan(world.now_ms).placements:
+            assert world.plan(*placements).refused == ()
+        if live(world, "large"):
+            return second, ended
+    return None, ended
+
+
+def test_gang_does_not_starve_behind_a_stream_of_small_jobs():
+    starved, _ = busy(World("a1", "a2", "a3", "a4", cpu=1000), reserves=False)
+    assert starved is None, "else this shows nothing"
+    second, ended = busy(World("a1", "a2", "a3", "a4", cpu=1000), reserves=True)
+    assert second is not None
+    assert second < 60
+    assert ended > 1.5 * second, "the others go on meanwhile"
+
+
+@pytest.fixture
+def held() -> World:
+    """a1 is kept for `large`: two of four parts are free there, and a2 is full of services."""
+    world = World("a1", "a2", cpu=1000)
+    world.submit(job("fixed", cpu_millicores=1000, node_selector=(("skerry/node", "a2"),)))
+    small(world, replicas=4)
+    assert len(world.schedule().placed) == 5
+    world.submit(job("large", kind="batch", cpu_millicores=1000))
+    assert reserved(world) == []
+    world.now_ms += WAITED_MS
+    assert reserved(world) == ["a1"]
+    world.ends("default/small.0")
+    world.ends("default/small.1")
+    return world
+
+
+def test_apply_enforces_reservations_against_equal_but_not_higher_priority(held):
+    small(held, "equal")
+    assert held.schedule().placed == ()
+    found = explain(held.state, "default/equal", held.now_ms)
+    assert found is not None
+    assert found["counts"]["cpu"] == 2, "what is kept is not free"
+    assert "a1 reserved for default/large, which has waited longer" in found["reason"]
+    own = explain(held.state, "default/large", held.now_ms)
+    assert own is not None
+    assert own["nearest"]["change"].startswith("free 500m"), "what is kept for it is not in its way"
+    refused = held.plan(held.at("default/equal.0", "a1")).refused
+    assert [refusal.code for refusal in refused] == ["no-cpu"]
+    small(held, "urgent", priority=1)
+    assert [name for name, _, _ in held.schedule().placed] == ["default/urgent.0"]
+
+
+def test_reserving_job_is_placed_once_it_fits_and_the_reservation_ends(held):
+    small(held, "equal")
+    held.ends("default/small.2")
+    assert held.schedule().placed == ()
+    held.ends("default/small.3")
+    assert [name for name, _, _ in held.schedule().placed] == ["default/large.0"]
+    assert held.state.store.reservations.active() is None
+
+
+def test_stopping_the_job_releases_its_reservation(held):
+    planner = Planner(held.state)
+    small(held, "equal")
+    assert planner.plan(held.now_ms).placements == ()
+    held.stop("large")
+    assert len(planner.plan(held.now_ms).placements) == 1
+
+
+def test_planning_terminates_during_a_reservation(held):
+    """Who needs a port is looked at again whenever anything changes, and that is no change."""
+    for number in range(3):
+        small(held, f"equal{number}", ports=(80,))
+    planner = Planner(held.state)
+    assert [planner.plan(held.now_ms, limit=4).more for _ in range(4)][-1] is False
+
+
+def test_reservation_ends_when_another_allocation_of_the_job_is_placed(held):
+    held.submit(job("large", kind="batch", cpu_millicores=1000, replicas=2))
+    held.now_ms += WAITED_MS
+    assert reserved(held) == ["a1"]
+    held.register("a3", cpu=1000)
+    assert held.plan(held.at("default/large.1", "a3")).placed
+    assert held.state.store.reservations.active() is None
+
+
+def test_reservation_ends_when_a_higher_priority_service_takes_the_node(held):
+    small(held, "equal")
+    held.submit(job("urgent", priority=1))
+    assert [name for name, _, _ in held.schedule().placed] == ["default/urgent.0"]
+    assert reserved(held) == []
+    assert held.state.store.reservations.active() is None
+    assert [name for name, _, _ in held.schedule().placed] == ["default/equal.0"]
+
+
+@pytest.mark.parametrize("gang", [False, True])
+def test_nomination_wins_over_a_later_reservation(gang: bool) -> None:
+    """The reservation counts on what is left beside it."""
+    world = World("a1", cpu=1000)
+    world.submit(job("etl", kind="batch", cpu_millicores=500, priority=1))
+    world.submit(job("low", cpu_millicores=400))
+    world.schedule()
+    world.submit(job("large", cpu_millicores=600, priority=5, preemption="Never"))
+    world.submit(job("web", cpu_millicores=400, priority=1, gang=gang))
+    world.schedule()
+    world.now_ms += WAITED_MS
+    assert reserved(world) == ["a1"]
+    world.ends("default/low.0", STOPPED)
+    result = world.schedule()
+    assert ([name for name, _, _ in result.placed], result.refused) == (["default/web.0"], ())
+
+
+def test_no_reservation_for_a_job_that_is_already_preempting(held):
+    held.submit(job("urgent", cpu_millicores=1000, priority=1))
+    assert [kind for kind, _ in held.schedule().changes] == ["preempt"]
+    held.now_ms += WAITED_MS
+    assert reserved(held) != ["a2"]
+    assert held.state.store.reservations.active()[0].name == "large"
+
+
+def test_reservation_ends_when_the_job_preempts_elsewhere(held):
+    held.submit(job("fixed", cpu_millicores=1000, node_selector=(("skerry/node", "a2"),), priority=-1))
+    small(held, "equal")
+    result = held.schedule()
+    assert [fields["job"] for kind, fields in result.changes if kind == "preempt"] == ["default/large"]
+    assert ([name for name, _, _ in result.placed], result.refused) == (["default/equal.0"], ())
+
+
+def test_unsuccessful_reservation_passes_to_another_job(held):
+    held.submit(job("later", kind="batch", cpu_millicores=900))
+    held.now_ms += WAITED_MS
+    assert reserved(held) == []
+    held.now_ms += RESERVATION_TTL_MS
+    assert reserved(held) == ["a1"]
+    kept = held.state.store.reservations.active()
+    assert kept is not None
+    assert kept[0].name == "later"
+
+
+def test_no_reservation_behind_services_or_over_quota():
+    world = World("a1", cpu=1000)
+    world.submit(job("fixed", cpu_millicores=100))
+    world.schedule()
+    world.submit(job("large", kind="batch", cpu_millicores=1000))
+    world.submit(job("fitting", kind="batch", cpu_millicores=900, namespace="team"))
+    world.apply(commands.SetNamespace("team", {"allocations": 0}, (), 0, world.now_ms))
+    world.now_ms += WAITED_MS
+    assert reserved(world) == []
+    world.apply(commands.SetNamespace("team", {}, ("allocations",), 0, world.now_ms))
+    assert reserved(world) == ["a1"]
+
+
+def test_many_hopeless_jobs_do_not_hide_one_that_can_be_helped():
+    world = World("a1", cpu=1000)
+    world.submit(job("fixed", cpu_millicores=100))
+    small(world, replicas=3)
+    world.schedule()
+    for number in range(3 * KINDS_MAX):
+        world.submit(job(f"vain{number}", kind="batch", cpu_millicores=901 + number, priority=1))
+    world.submit(job("large", kind="batch", cpu_millicores=900))
+    world.now_ms += WAITED_MS
+    for _ in range(4):
+        if kept := reserved(world):
+            break
+        world.now_ms += TURN_MS
+    assert kept == ["a1"]
+
+
+def test_gpus_are_reserved_too():
+    world = World()
+    world.register("g1", gpus=Gpus(4, "h100"))
+    for name in ("one", "two"):
+        world.submit(job(name, kind="batch", gpu_thousandths=2000))
+    world.schedule()
+    world.submit(job("four", kind="batch", gpu_thousandths=4000))
+    world.now_ms += WAITED_MS
+    assert reserved(world) == ["g1"]
+    world.submit(job("three", kind="batch", gpu_thousandths=2000))
+    world.ends("default/one.0")
+    assert world.schedule().placed == ()
+    world.ends("default/two.0")
+    assert [name for name, _, _ in world.schedule().placed] == ["default/four.0"]
+
+
+def test_no_reservation_on_infeasible_nodes():
+    """On an overcommitted node that is too small for it by itself, or in another pool than its own."""
+    world = World("a1", cpu=1000)
+    world.overcommit(cpu=200)
+    small(world, replicas=8)
+    assert len(world.schedule().placed) == 8
+    world.submit(job("too-large", kind="batch", cpu_millicores=1500))
+    world.submit(job("elsewhere", kind="batch", cpu_millicores=900, pool="batch"))
+    world.now_ms += WAITED_MS
+    assert reserved(world) == []
+    world.submit(job("here", kind="batch", cpu_millicores=900))
+    world.now_ms += WAITED_MS
+    assert reserved(world) == ["a1"]
+
+
+def test_no_gang_reservation_on_an_overallocated_node() -> None:
+    """A pool's factor was lowered while services ran by it."""
+    world = World("a1", "a2", cpu=1000)
+    world.overcommit(cpu=150)
+    world.submit(job("fixed", replicas=3, cpu_millicores=500, node_selector=(("skerry/node", "a1"),)))
+    small(world, replicas=4, node_selector=(("skerry/node", "a2"),))
+    assert len(world.schedule().placed) == 7
+    world.overcommit(cpu=100)
+    world.submit(job("large", replicas=4, kind="batch", cpu_millicores=500, gang=True))
+    world.now_ms += WAITED_MS
+    assert reserved(world) == []

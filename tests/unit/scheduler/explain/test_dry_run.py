@@ -1,0 +1,78 @@
+"""``job plan`` predicts what a submission does, without changing the state."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from scheduler.explain.dry_run import dry_run
+from scheduler.model import commands
+from scheduler.planner.planner import make_plan
+from tests.support.scheduler_world import job
+from tests.unit.scheduler.state.test_rollouts import WEB, Cluster, deployed, web
+
+
+def plan(cluster: Cluster, spec: Any) -> dict[str, Any]:
+    digest = cluster.state.digest()
+    told = dry_run(cluster.state.freeze(), commands.SubmitJob(spec, "plan", -1, cluster.now_ms))
+    assert cluster.state.digest() == digest, "a plan changes nothing"
+    return told
+
+
+def where(cluster: Cluster) -> dict[str, str]:
+    allocations = cluster.state.job(WEB)["allocations"]  # type: ignore[index]
+    return {each["id"]: each["node"] for each in allocations if each["state"] == "running"}
+
+
+@pytest.mark.parametrize("replicas", [2, 4, 7])
+def test_rollout_matches_the_dry_run(replicas: int) -> None:
+    cluster = deployed()
+    told = plan(cluster, web("2", replicas))
+    cluster.submit(web("2", replicas))
+    cluster.settle(seconds=80)
+    assert {each["allocation"]: each["node"] for each in told["places"]} == where(cluster)
+    assert [each["allocation"] for each in told["stops"]] == [f"{WEB}.{n}" for n in range(4)]
+    assert (told["outcome"], told["version"], told["waiting"]) == ("replaced", 2, 0)
+    assert {"field": "env.V", "before": "1", "after": "2"} in told["changes"]
+
+
+def test_scaling_lists_only_added_and_removed_allocations() -> None:
+    cluster = deployed()
+    more, fewer = plan(cluster, web("1", 6)), plan(cluster, web("1", 3))
+    assert ([each["allocation"] for each in more["places"]], more["stops"]) == ([f"{WEB}.4", f"{WEB}.5"], [])
+    assert ([each["allocation"] for each in fewer["stops"]], fewer["places"]) == ([f"{WEB}.3"], [])
+
+
+def test_preemption_victims_are_listed() -> None:
+    cluster = deployed()
+    size = {"node_selector": (("skerry/node", "a1"),), "priority": 9}
+    urgent = job("urgent", cpu_millicores=cluster.free("a1")[0] + 1, **size)
+    told = plan(cluster, urgent)
+    assert told["waiting"] == 0
+    assert told["places"] == [{"allocation": "default/urgent.0", "node": "a1"}]
+    cluster.submit(urgent)
+    (made,) = make_plan(cluster.state, cluster.now_ms).placements
+    assert told["stops"] == [{"allocation": name, "node": "a1"} for name, _ in made.victims or ()] != []
+
+
+def test_pending_allocations_are_reported_with_a_reason() -> None:
+    cluster = deployed()
+    told = plan(cluster, web("1", 200))
+    assert told["waiting"] > 0
+    assert "cpu" in told["reason"]
+
+
+def test_infeasible_job_is_rejected_like_a_real_submission() -> None:
+    told = plan(deployed(), replace(web("2"), cpu_millicores=10**6))
+    assert (told["code"], told["outcome"]) == ("never-fits", "")
+    assert "fail cpu" in told["reason"]
+    assert "request at most" in told["hint"]
+
+
+def test_dry_run_terminates_with_a_lost_node() -> None:
+    cluster = deployed()
+    cluster.lose("a1")
+    told = plan(cluster, web("2"))
+    assert told["steps"] < 10

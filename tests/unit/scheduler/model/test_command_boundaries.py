@@ -1,0 +1,149 @@
+"""A command with a boundary value in any field is rejected, or leaves a state that still works.
+
+Random commands rarely name an existing job or node, so they miss most of apply. These start from valid ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, get_args
+
+import msgspec
+import pytest
+
+from scheduler.errors import BadCommand
+from scheduler.explain.placement import explain
+from scheduler.jobspec.cron import next_ms
+from scheduler.model import commands as c
+from scheduler.model.agent_protocol import Desired, Frame, decode_frame, encode_frame
+from scheduler.model.types import Capacity, CronSchedule, Gpus, Taint, TaintEffect, UpdatePolicy
+from scheduler.replication.versions import VersionGate
+from scheduler.state import FSM
+from scheduler.state.apply.status_reports import STOP_RECORDS_MAX
+from scheduler.state.results import decode_result, encode_result
+from tests.support.scheduler_world import BAD, GIB, World, job
+
+NUMBERS = (-(1 << 63), -1, 0, 1 << 31, 1 << 47, 1 << 53, 1 << 60, (1 << 63) - 1, (1 << 64) - 1)
+TEXTS = ("", "\0/.²", "a2", "default/web.²", "default/web.99999", "default/web." + "9" * 5000)
+
+
+def variants(value: Any) -> Iterator[Any]:
+    """Copies of decoded MessagePack with one value replaced."""
+    match value:
+        case bool():
+            yield not value
+        case int():
+            yield from NUMBERS
+        case str():
+            yield from TEXTS
+        case None:
+            yield from ([], NUMBERS[-1])
+        case list():
+            yield from (None, [], value * 2)
+            for at, item in enumerate(value):
+                yield from ([*value[:at], other, *value[at + 1 :]] for other in variants(item))
+        case dict():
+            yield None
+            for key, item in value.items():
+                yield from ({text: item} for text in TEXTS)
+                yield from (value | {key: other} for other in variants(item))
+
+
+def cluster() -> tuple[World, list[c.Command]]:
+    """A cluster with running and pending allocations, and valid commands of every type for it."""
+    world = World()
+    for node in ("a1", "a2", "a3"):
+        world.register(node, gpus=Gpus(1, "t4"))
+    world.lose("a3")
+    world.overcommit(cpu=1000, memory=200)
+    world.submit(job(replicas=2, gpu_thousandths=300))
+    world.plan(world.at("default/web.0", "a1"))
+    world.runs("default/web.0")
+    world.submit(job("urgent", priority=5, gpu_thousandths=1000))
+    world.submit(job("cron", kind="batch", cron=CronSchedule("* * * * *")))
+    now = world.now_ms + 600_000
+    session = world.apply(c.OpenSession(5000, "test", now)).session
+    victim = ("default/web.0", world.formatted("default/web.0")["epoch"])
+    preemption = world.at("default/urgent.0", "a1", victims=(victim,))
+    taints = (Taint("k", "v", TaintEffect.NO_EXECUTE),)
+    capacity = Capacity(4000, GIB, 100, GIB, {"x.io/a": 1})
+    update = job(replicas=2, ports=(80,), update=UpdatePolicy(1, 10, 1, 1000, True))
+    return world, [
+        c.RegisterNode("a1", "i1", "b1", capacity, "full", "", "", now, {"k": "v"}, gpus=Gpus(1, "t4")),
+        c.ReportStatus("a1", "i1", (c.AllocationStatus(*victim, 9, "exited", 7, "cg", BAD),), now),
+        c.StopUnknown("a1", (("default/other.0", 3),), now),
+        c.SubmitJob(update, "r", -1, now),
+        c.StopJob("default", "web", "r", now),
+        c.Plan((world.at("default/web.1", "a2", spares=(("a1", 1),)), preemption), "n1", "", now),
+        c.Move(preemption, world.at("default/web.0", "a2"), now),
+        c.NodesLost((c.Loss("a1", "i1", 1, 5),), "n1", now),
+        c.NodeSettled("a1", 1, now),
+        c.SetNodeState("a1", "draining", now),
+        c.SetNodeLabels("a1", {"k": "v"}, (), now),
+        c.SetNodeTaints("a1", taints, (), now),
+        c.RemoveNode("a3", now),
+        c.Evict(("a1",), now),
+        c.SetOwners(1, ("n1", "n2"), "n1", "", now),
+        c.Collect(now, 0, 10, now),
+        c.OpenSession(5000, "", now),
+        c.EndSessions((session,), "closed", now),
+        c.Once(session, 1, c.AcquireLock("lock", True, now)),
+        c.RollOut((c.RolloutTarget("default/web", 1),), now),
+        c.PromoteJob("default", "web", 1, now),
+        c.SetNamespace("default", {"cpu": 5000}, ("memory",), 2, now),
+        c.SetPool("default", 200, 100, now),
+        c.RemovePool("default", now),
+        c.StartRuns((c.Run("default/cron", 1, now),), now),
+        c.Reserve(now),
+        c.QuarantineJob("default/web", 1, "bug", now),
+        c.SetProfile("default", "binpack", now),
+    ]
+
+
+WORLD, COMMANDS = cluster()
+SNAPSHOT = list(WORLD.state.freeze().chunks())
+
+
+def apply_and_use(data: bytes) -> None:
+    world = World()
+    state = world.state
+    state.restore(WORLD.state.index, 1, SNAPSHOT)
+    result = state.apply(state.index + 1, 1, data)
+    assert decode_result(encode_result(result)).code != "bad-command"
+    assert world.schedule().code != "bad-command"
+    for record in state.store.jobs:
+        assert next_ms(CronSchedule("* * * * *"), max(record.status.run_ms, record.status.time_ms))
+        msgspec.json.encode((result.changes, state.job(record.id), explain(state, record.id, world.now_ms)))
+    for node in state.nodes():
+        decode_frame(encode_frame(Frame("", 0, 0, Desired(1, 1, *state.desired_for(node["id"])))))
+    FSM().restore(state.index, 1, state.freeze().chunks())
+
+
+def test_every_command_type_is_covered() -> None:
+    assert {type(command) for command in COMMANDS} == set(get_args(c.Command))
+
+
+@pytest.mark.parametrize("command", COMMANDS, ids=lambda command: type(command).__name__)
+def test_boundary_values_are_rejected_or_harmless(command: c.Command) -> None:
+    admitted = {}
+    for variant in variants(msgspec.msgpack.decode(c.encode(command))[1]):
+        try:
+            admitted[VersionGate("n1", dict).admit(msgspec.msgpack.encode((1, variant)))] = variant
+        except BadCommand:
+            continue
+    assert admitted
+    failures = []
+    for data, variant in admitted.items():
+        try:
+            apply_and_use(data)
+        except Exception as error:
+            failures.append(f"{error!r:.100}: {variant!r:.400}")
+    if failures:
+        pytest.fail("\n".join(failures), pytrace=False)
+
+
+def test_agent_cannot_create_unlimited_stop_records() -> None:
+    world = World("a1")
+    for name in ("default/x.0", "default/y.0"):
+        world.apply(c.StopUnknown("a1", tuple((name, epoch) for epoch in range(STOP_RECORDS_MAX - 1)), 1))
+    assert len(world.state.desired_for("a1")[1]) == STOP_RECORDS_MAX

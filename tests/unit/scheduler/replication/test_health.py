@@ -1,0 +1,148 @@
+"""Deriving cluster health from the status of all replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.errors import PeerUnreachable
+from scheduler.api.status import alert, replica_alerts
+from scheduler.replication.health import ClusterHealth, ReplicaStatus, quorum_health
+
+
+def row(name: str, role: str = "follower", term: int = 4, leader: str | None = "n1") -> ReplicaStatus:
+    return ReplicaStatus(name, role, term, leader, 10, 10)
+
+
+def test_three_of_three_tolerate_one_failure() -> None:
+    found = quorum_health([row("n1", "leader"), row("n2"), row("n3")])
+    assert (found.available, found.survives, found.leader, found.term) == (True, 1, "n1", 4)
+
+
+def test_two_of_three_tolerate_no_failure() -> None:
+    found = quorum_health([row("n1", "leader"), row("n2"), ReplicaStatus("n3", "unreachable")])
+    assert (found.available, found.survives) == (True, 0)
+
+
+def test_a_lone_leader_is_no_quorum() -> None:
+    found = quorum_health([row("n1", "leader"), ReplicaStatus("n2", "unreachable"), ReplicaStatus("n3", "unreachable")])
+    assert not found.available
+    assert found.why.startswith("no quorum: 1 of 3 replicas answer, 2 are needed")
+
+
+def test_a_deposed_leader_of_an_older_term_does_not_count() -> None:
+    found = quorum_health([row("n1", "leader", 4), row("n2", "leader", 5, "n2"), row("n3", "follower", 5, "n2")])
+    assert (found.available, found.leader, found.term, found.survives) == (True, "n2", 5, 0)
+
+
+def test_election_in_progress_is_reported() -> None:
+    found = quorum_health([row("n1", "candidate", 5, None), row("n2", term=4), row("n3", term=4)])
+    assert (found.available, found.leader) == (False, None)
+    assert "election" in found.why
+
+
+def test_a_single_replica_is_healthy_alone() -> None:
+    found = quorum_health([row("n1", "leader")])
+    assert (found.available, found.survives) == (True, 0)
+
+
+def test_learner_does_not_count_towards_quorum() -> None:
+    """n3 lost its disk: until it votes again, n1 and n2 are all there is, whether it is a voter by name or not."""
+    for voters in (("n1", "n2", "n3"), ("n1", "n2")):
+        leading = replace(row("n1", "leader"), voter_sets=(voters,))
+        found = quorum_health([leading, row("n2"), row("n3", "learner")])
+        assert (found.available, found.survives) == (True, 0)
+        found = quorum_health([leading, ReplicaStatus("n2", "unreachable"), row("n3", "learner")])
+        assert (found.available, found.survives) == (False, 0)
+        assert found.why.startswith(f"no quorum: 1 of {len(voters)}")
+
+
+def test_while_a_configuration_is_joint_both_sets_of_voters_must_survive() -> None:
+    leading = replace(row("n1", "leader"), voter_sets=(("n1", "n2", "n3"), ("n1", "n2")))
+    assert quorum_health([leading, row("n2"), row("n3")]).survives == 0
+    found = quorum_health([leading, ReplicaStatus("n2", "unreachable"), row("n3")])
+    assert not found.available
+    assert "1 of 2 voters answer, 2 are needed" in found.why
+
+
+def test_without_a_leader_voters_come_from_the_most_up_to_date_replica() -> None:
+    knows = replace(row("n1", "pre-candidate", leader=None), voter_sets=(("n1", "n2", "n3"),))
+    found = quorum_health(
+        [knows, ReplicaStatus("n2", "unreachable"), replace(row("n3", "learner", 0, None), voter_sets=())]
+    )
+    assert found.why == "no quorum: 1 of 3 replicas answer, 2 are needed; not reached: n2"
+
+
+def test_five_tolerate_two_failures() -> None:
+    assert quorum_health([row("n1", "leader"), *(row(f"n{i}") for i in range(2, 6))]).survives == 2
+
+
+async def test_silent_member_is_shown_as_unreachable() -> None:
+    class Wire:
+        async def request(self, to: str, method: str, body: bytes, *, timeout_s: float) -> bytes:
+            assert to != "n4", "who is not linked is not asked"
+            if to == "n3":
+                raise PeerUnreachable("gone")
+            return await other.serve("n1", body)
+
+    told: list[tuple[str, Sequence[str]]] = []
+
+    def own(name: str) -> ClusterHealth:
+        async def digest() -> tuple[int, str]:
+            return 8, "abc"
+
+        return ClusterHealth(
+            node=name,
+            members=lambda: ["n3", "n2", "n1", "n4"],
+            own=lambda: ReplicaStatus(name, "follower", 4, "n1", 9, 9, sessions={f"a-{name}": (0, 0)}),
+            digest=digest,
+            peers=Wire(),
+            linked=lambda: ["n2", "n3"],
+            on_sessions=lambda replica, nodes: told.append((replica, nodes)),
+        )
+
+    other = own("n2")
+    rows = await own("n1").gather(timeout_s=1, digest=True)
+    assert [(r.id, r.role, r.digest, r.applied_index) for r in rows] == [
+        ("n1", "follower", "abc", 8),
+        ("n2", "follower", "abc", 8),
+        ("n3", "unreachable", "", 0),
+        ("n4", "unreachable", "", 0),
+    ]
+    assert {row.digest for row in await own("n1").gather(timeout_s=1, digest=False)} == {""}
+    assert told == [], "a status tells nobody's sessions"
+    assert await own("n1").sessions(known=["n2"], timeout_s=1) == {"n1": {"a-n1": (0, 0)}}
+    assert told == [], "who is known is not asked"
+    held = await own("n1").sessions(known=[], timeout_s=1)
+    assert held == {"n1": {"a-n1": (0, 0)}, "n2": {"a-n2": (0, 0)}}, "who does not answer says nothing"
+    assert told == [("n1", ("a-n1",))], "who is asked need not ask back"
+
+
+@pytest.mark.parametrize(
+    ("third", "expected"),
+    [
+        (row("n3"), []),
+        (ReplicaStatus("n3", "unreachable"), ["replica n3: unreachable"]),
+        (row("n3", "pre-candidate", leader=None), ["replica n3: not following the leader n1"]),
+        (row("n3", "learner"), ["replica n3: catching up, cannot vote yet"]),
+        (replace(row("n3"), consistency="diverged"), ["replica n3: diverged, restoring its state from a snapshot"]),
+        (replace(row("n3"), alert="disk full"), ["disk full"]),
+    ],
+)
+def test_impaired_replica_raises_an_alert(third: ReplicaStatus, expected: list[str]) -> None:
+    rows = [replace(row("n1", "leader"), voter_sets=(("n1", "n2", "n3"),)), row("n2"), third]
+    assert list(replica_alerts(rows, quorum_health(rows))) == expected
+
+
+def test_alert_names_a_bounded_number_of_nodes() -> None:
+    assert alert("node", list("abcdefg"), "lost") == "nodes a, b, c, d, e and 2 more: lost"
+
+
+def test_bootstrap_names_the_missing_replica() -> None:
+    found = quorum_health(
+        [ReplicaStatus("n1", "follower"), ReplicaStatus("n2", "follower"), ReplicaStatus("n3", "unreachable")]
+    )
+    assert not found.available
+    assert found.why.startswith("bootstrap is waiting for n3:")

@@ -1,0 +1,172 @@
+"""Restore and recover: corrupt backups, and directories that must not be overwritten."""
+
+from __future__ import annotations
+
+import errno
+from pathlib import Path
+
+import pytest
+
+from cluster.runtime.rng import SeededRng
+from raft.errors import SkerryError, StoreCorrupt, StoreLocked, StoreTooNew
+from raft.messages import (
+    COMMAND,
+    CONFIGURATION,
+    NOOP,
+    Base,
+    Configuration,
+    Entry,
+    HardState,
+    SnapshotHeader,
+    decode_configuration,
+    encode_configuration,
+)
+from raft.storage.disk import RealDisk, RealFile
+from raft.storage.log_store import LogStore
+from raft.storage.snapshots import SnapshotStore, file_name
+from scheduler.model.commands import SetOwners, encode
+from scheduler.replication.restore import DirectoryOwner, RestoreError, inspect, open_survivor, recover, restore
+from scheduler.state import FSM
+
+OWNER = DirectoryOwner("n1", "reef", 1 << 16)
+STORES = {"n1": "a" * 32, "n2": "b" * 32, "n3": "c" * 32}
+BEFORE = Configuration("d" * 32, 7, STORES, retired=("e" * 32,))
+WALL_US = 1_800_000_000_000_000
+
+
+def owners(epoch: int) -> bytes:
+    return encode(SetOwners(epoch, ("n1",), "n1", "", epoch * 100_000))
+
+
+@pytest.fixture
+def backup(tmp_path: Path) -> Path:
+    """A snapshot as a replica writes it, of index 3 in term 2."""
+    state = FSM()
+    state.advance(1, 1)
+    state.apply(2, 2, owners(1))
+    state.advance(3, 2)
+    disk = RealDisk(tmp_path / "replica")
+    base = Base(3, 2, 99)
+    header = SnapshotHeader(base, base, 1, encode_configuration(BEFORE))
+    snapshot = SnapshotStore.open(disk).write(header, state.freeze().chunks())
+    disk.close()
+    return tmp_path / "replica" / file_name(snapshot.id)
+
+
+def reopened(directory: Path) -> tuple[Configuration, FSM, int]:
+    """What a replica finds in a directory: its configuration, its state, its term."""
+    store = LogStore.open(RealDisk(directory), node_id="n1", cluster_name="reef", rng=SeededRng(2))
+    try:
+        found = store.recovered
+        assert found.snapshot is not None
+        assert not found.entries
+        state = FSM()
+        state.restore(found.snapshot.index, found.snapshot.term, store.snapshots.chunks(found.snapshot))
+        configuration = decode_configuration(found.snapshot.header.configuration)
+        assert configuration.voters == {"n1": store.store_id}
+        return configuration, state, found.hard_state.term
+    finally:
+        store.close()
+
+
+def test_restore_creates_a_single_voter_cluster_with_higher_indexes(backup: Path, tmp_path: Path) -> None:
+    revived = restore(backup, tmp_path / "new", OWNER, SeededRng(1), WALL_US)
+    configuration, state, term = reopened(tmp_path / "new")
+    assert (configuration.cluster_id, configuration.generation) == (BEFORE.cluster_id, WALL_US // 1000)
+    assert configuration.retired == ("e" * 32, *STORES.values())
+    assert (state.index, term) == (WALL_US, 3)
+    assert state.store.shards.epoch == 1
+    assert (revived.index, revived.members_before) == (3, ("n1", "n2", "n3"))
+
+
+def test_generation_increases_even_if_the_clock_is_zero(backup: Path, tmp_path: Path) -> None:
+    assert restore(backup, tmp_path / "new", OWNER, SeededRng(1), 0).generation == 8
+    assert reopened(tmp_path / "new")[1].index == 4
+
+
+def test_any_corrupt_byte_or_truncation_is_detected(backup: Path, tmp_path: Path) -> None:
+    data = backup.read_bytes()
+    spoilt = tmp_path / "spoilt"
+    for place in range(0, len(data), 7):
+        for changed in (data[:place], data[:place] + bytes([data[place] ^ 0x40]) + data[place + 1 :]):
+            spoilt.write_bytes(changed)
+            with pytest.raises((StoreCorrupt, StoreTooNew)):
+                restore(spoilt, tmp_path / "new", OWNER, SeededRng(1), WALL_US)
+    assert sorted(each.name for each in tmp_path.iterdir()) == ["replica", "spoilt"]
+
+
+def test_non_empty_directory_is_not_overwritten(backup: Path, tmp_path: Path) -> None:
+    (tmp_path / "used").mkdir()
+    (tmp_path / "used" / "file").touch()
+    for used in (tmp_path / "used", tmp_path / "used" / "file"):
+        with pytest.raises(RestoreError):
+            restore(backup, used, OWNER, SeededRng(1), WALL_US)
+    assert [each.name for each in (tmp_path / "used").iterdir()] == ["file"]
+    for nothing in (tmp_path / "missing", tmp_path):
+        with pytest.raises(RestoreError):
+            inspect(nothing)
+
+
+def test_empty_directory_is_filled_in_place_because_it_may_be_a_mount(backup: Path, tmp_path: Path) -> None:
+    disk, link = tmp_path / "disk", tmp_path / "link"
+    (disk / "lost+found").mkdir(parents=True)
+    link.symlink_to(disk)
+    inode = disk.stat().st_ino
+    restore(backup, link, OWNER, SeededRng(1), WALL_US)
+    assert disk.stat().st_ino == inode
+    assert reopened(disk)[1].index == WALL_US
+
+
+def test_failed_restore_can_be_retried(backup: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def full(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    for begun in (RealFile, "write_at"), (SnapshotStore, "write"):
+        with monkeypatch.context() as patched:
+            patched.setattr(*begun, full)
+            with pytest.raises(SkerryError):
+                restore(backup, tmp_path / "new", OWNER, SeededRng(1), WALL_US)
+    restore(backup, tmp_path / "new", OWNER, SeededRng(1), WALL_US)
+
+
+def lived(directory: Path) -> None:
+    """A replica's directory with entry 1, a no-op and a command that was never acknowledged."""
+    store = LogStore.open(RealDisk(directory), node_id="n1", cluster_name="reef", rng=SeededRng(1))
+    configuration = Configuration("d" * 32, 1, {**STORES, "n1": store.store_id})
+    first = Entry(1, 1, CONFIGURATION, encode_configuration(configuration))
+    store.append(HardState(4, "n2"), (first, Entry(4, 2, NOOP, b""), Entry(4, 3, COMMAND, owners(1))))
+    store.close()
+
+
+def test_a_survivor_keeps_its_whole_log_and_leads_alone(tmp_path: Path) -> None:
+    lived(tmp_path / "n1")
+    store, ancestry = open_survivor(tmp_path / "n1", OWNER, SeededRng(1))
+    with pytest.raises(StoreLocked):
+        open_survivor(tmp_path / "n1", OWNER, SeededRng(1))
+    revived = recover(store, ancestry, OWNER, WALL_US)
+    store.close()
+    configuration, state, term = reopened(tmp_path / "n1")
+    assert (state.index, term, state.store.shards.epoch) == (WALL_US, 5, 1)
+    assert configuration.retired == ("b" * 32, "c" * 32)
+    assert revived.index == 3
+
+
+def test_recover_fails_without_an_existing_cluster(tmp_path: Path) -> None:
+    with pytest.raises(RestoreError):
+        open_survivor(tmp_path / "nowhere", OWNER, SeededRng(1))
+    assert not (tmp_path / "nowhere").exists()
+    LogStore.open(RealDisk(tmp_path / "n1"), node_id="n1", cluster_name="reef", rng=SeededRng(1)).close()
+    with pytest.raises(SkerryError, match="empty replica"):
+        open_survivor(tmp_path / "n1", OWNER, SeededRng(1))
+
+
+def test_recovery_until_an_index_discards_later_entries_and_does_not_reuse_their_indexes(tmp_path: Path) -> None:
+    lived(tmp_path)
+    store, ancestry = open_survivor(tmp_path, OWNER, SeededRng(1), until_index=2)
+    assert recover(store, ancestry, OWNER, 0).index == 2
+    store.close()
+    _, state, _ = reopened(tmp_path)
+    assert (state.index, state.store.shards.epoch) == (4, 0)
+    for outside in (3, 5):
+        with pytest.raises(RestoreError, match="covers indexes 4 to 4"):
+            open_survivor(tmp_path, OWNER, SeededRng(1), until_index=outside)

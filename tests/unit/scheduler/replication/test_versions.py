@@ -1,0 +1,72 @@
+"""During a rolling upgrade, no command is appended that some replica cannot apply."""
+
+from __future__ import annotations
+
+import pytest
+
+from scheduler.errors import BadCommand, NotUpgraded
+from scheduler.model.commands import VERSION, SetNodeState, decode_envelope, encode
+from scheduler.replication.versions import DEFAULT_VERSION, VersionGate
+from scheduler.state import FSM
+
+CORDON = encode(SetNodeState("a1", "cordoned", 2))
+NEWER = b"\x92" + bytes([VERSION]) + CORDON[2:]
+
+
+def agreement(rules: int = 1, **others: int) -> VersionGate:
+    return VersionGate("n1", lambda: others, rules=rules)
+
+
+def test_command_supported_by_all_replicas_is_appended_unchanged() -> None:
+    assert agreement(n2=VERSION, n3=0).admit(CORDON) == CORDON
+    assert agreement(n2=VERSION, n3=VERSION + 1).admit(NEWER) == NEWER
+
+
+@pytest.mark.parametrize("old", [0, DEFAULT_VERSION, VERSION - 1])
+def test_unsupported_command_is_rejected_naming_the_replica(old: int) -> None:
+    with pytest.raises(NotUpgraded, match=r"^n3 cannot apply"):
+        agreement(n2=VERSION + 1, n3=old).admit(NEWER)
+
+
+def test_older_leader_rejects_a_command_from_a_newer_follower() -> None:
+    with pytest.raises(NotUpgraded, match=r"^n1 cannot apply"):
+        VersionGate("n1", lambda: {"n2": VERSION + 1}).admit(bytes([0x92, VERSION + 1]) + CORDON[2:])
+
+
+def test_new_rules_hold_for_all_replicas_from_the_same_entry_on() -> None:
+    new = VERSION
+    assert agreement(new, n2=new, n3=new - 1).admit(CORDON)[1] == new - 1
+    assert agreement(new, n2=new, n3=new).admit(CORDON) == NEWER
+    assert agreement(new, n2=new).admit(CORDON) == NEWER, "who is away does not count"
+
+
+def test_apply_knows_by_which_rules_an_entry_was_written() -> None:
+    state = FSM()
+    for index, version in enumerate((1, 6, 3), start=1):
+        state.apply(index, 1, b"\x92" + bytes([version]) + CORDON[2:])
+        assert (
+            state.store.command_version == version == decode_envelope(b"\x92" + bytes([version]) + CORDON[2:]).version
+        )
+
+
+@pytest.mark.parametrize("data", [b"", b"\x92", b"x" * 100, b"\xc1\xff", b"\x92\x07\xc0", CORDON[:-1], CORDON + b"\0"])
+def test_malformed_proposal_is_rejected(data: bytes) -> None:
+    with pytest.raises(BadCommand):
+        agreement(7, n2=0).admit(data)
+
+
+@pytest.mark.parametrize("header", ["dc000263", "dd0000000263", "92cc63", "92d10063", "9363"])
+@pytest.mark.parametrize("body", [b"\xc0", CORDON[2:], CORDON[2:] + b"\xc0"])
+def test_unknown_version_is_rejected_in_every_encoding(header: str, body: bytes) -> None:
+    with pytest.raises((BadCommand, NotUpgraded)):
+        agreement().admit(bytes.fromhex(header) + body)
+
+
+def test_only_the_canonical_encoding_is_appended() -> None:
+    assert agreement().admit(bytes.fromhex("dc0003cc01") + CORDON[2:] + b"\x91\x91\xc0") == CORDON
+
+
+@pytest.mark.parametrize("command", [SetNodeState("a1", "ready", 1 << 64), SetNodeState("\udcff", "ready", 1)])
+def test_command_that_cannot_be_encoded_is_rejected(command: SetNodeState) -> None:
+    with pytest.raises(BadCommand):
+        encode(command)

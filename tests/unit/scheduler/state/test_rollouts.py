@@ -1,0 +1,435 @@
+"""Rolling updates, drains and rollbacks against the state machine."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from chaos.mutations import apply_mutations
+from scheduler.errors import JobFileError
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model import commands
+from scheduler.model.types import (
+    AT_ONCE,
+    LabelSelector,
+    PlacementRules,
+    PodAffinityRules,
+    PodAffinityTerm,
+    ResolvedJob,
+    UpdatePolicy,
+)
+from scheduler.state import JobResult
+from scheduler.state.apply.deployment import REVISIONS_KEPT, rollout_due
+from tests.support.scheduler_world import BAD, OK, STOPPED, World, job
+from tests.support.state_views import whole
+from tests.unit.chaos.checkers.test_against_fsm import Told
+
+ROLLING = UpdatePolicy(unavailable_max=1, ready_ms=5_000, deadline_ms=60_000)
+WEB = "default/web"
+
+
+class Cluster(World):
+    """A world whose nodes do what they are told at once, and whose leader looks after rollouts."""
+
+    def evaluate(self) -> Any:
+        """Propose what is due, as the leader does; returns the command."""
+        command, _ = rollout_due(self.state.store, self.now_ms)
+        if command is not None:
+            self.apply(command)
+            self.restart()
+        return command
+
+    def restart(self) -> None:
+        """The state is read back from a snapshot, and is the same."""
+        before = whole(self.state)
+        frozen = b"".join(self.state.freeze().chunks())
+        self.state.restore(self.state.index, self.state.term, [frozen])
+        assert whole(self.state) == before
+
+    def nodes_act(self, *, broken: str = "") -> None:
+        """Nodes end what they shall stop and start what they shall run; the program `broken` ends by itself."""
+        self.schedule()
+        for node in list(self.state.store.nodes.names):
+            assigned, stops = self.state.desired_for(node)
+            for stop in stops:
+                self.report(stop.allocation, "exited", STOPPED, node=node, epoch=stop.epoch)
+            for one in assigned:
+                if one.workload.env.get("V", "") == broken != "":
+                    self.report(one.allocation, "exited", BAD, node=node, epoch=one.epoch)
+                elif self.state_of(one.allocation) == "placed":
+                    self.report(one.allocation, "running", node=node, epoch=one.epoch)
+
+    def settle(self, *, broken: str = "", seconds: int = 60) -> None:
+        for _ in range(seconds):
+            self.evaluate()
+            self.nodes_act(broken=broken)
+            self.now_ms += 1_000
+
+    def versions(self) -> dict[str, str]:
+        """What runs, by allocation, as the nodes are told."""
+        told = {}
+        for node in self.state.store.nodes.names:
+            for one in self.state.desired_for(node)[0]:
+                told[one.allocation] = one.workload.env.get("V", "")
+        return dict(sorted(told.items()))
+
+    def running(self) -> int:
+        return sum(state["state"] == "running" for state in self.state.job(WEB)["allocations"])  # type: ignore[index]
+
+    def promote(self) -> JobResult:
+        result: JobResult = self.apply(commands.PromoteJob("default", "web", self.state.job_version(WEB), self.now_ms))
+        return result
+
+    def rollout(self) -> dict[str, Any]:
+        return self.state.rollout(WEB, self.now_ms)
+
+
+def web(version: str, replicas: int = 4, **update: Any) -> ResolvedJob:
+    values = {name: getattr(ROLLING, name) for name in UpdatePolicy.__struct_fields__}
+    return job(env={"V": version}, replicas=replicas, update=UpdatePolicy(**(values | update)))
+
+
+def deployed(replicas: int = 4, **update: Any) -> Cluster:
+    cluster = Cluster("a1", "a2")
+    cluster.submit(web("1", replicas, **update))
+    cluster.settle(seconds=8)
+    assert cluster.running() == replicas
+    return cluster
+
+
+def test_a_new_revision_replaces_one_at_a_time_and_waits_until_it_is_ready() -> None:
+    cluster = deployed()
+    cluster.submit(web("2"))
+    assert cluster.versions() == {f"{WEB}.{n}": "1" for n in (1, 2, 3)}, "one is stopped with the submission itself"
+    cluster.nodes_act()
+    cluster.nodes_act()
+    assert cluster.versions()[f"{WEB}.0"] == "2"
+    cluster.now_ms += 4_999
+    assert cluster.evaluate() is None, "it has not run for long enough"
+    assert rollout_due(cluster.state.store, cluster.now_ms)[1] == cluster.now_ms + 1
+    cluster.now_ms += 1
+    cluster.evaluate()
+    assert f"{WEB}.1" not in cluster.versions()
+    cluster.settle(seconds=30)
+    assert set(cluster.versions().values()) == {"2"}
+    assert cluster.rollout() == {"phase": "done", "revision": 2, "updated": 4, "ready": 4}
+    assert cluster.evaluate() is None
+
+
+def test_submission_with_a_slow_clock_respects_max_unavailable() -> None:
+    cluster = deployed()
+    cluster.now_ms -= 60_000
+    cluster.submit(web("2"))
+    assert len(cluster.versions()) == 3
+    cluster.nodes_act()
+    assert cluster.running() == 3, "what runs of the revision before is at work, whatever the time"
+
+
+def test_broken_revision_stalls_its_own_rollout() -> None:
+    cluster = deployed()
+    cluster.submit(web("bad"))
+    cluster.settle(broken="bad", seconds=300)
+    assert cluster.running() == 3, "the others are still at work"
+    assert cluster.rollout()["phase"] == "stalled"
+    cluster.submit(web("3"))
+    cluster.settle()
+    assert set(cluster.versions().values()) == {"3"}
+
+
+def test_stalled_rollout_rolls_back_automatically_only_once() -> None:
+    cluster = deployed(auto_rollback=True)
+    cluster.submit(web("bad", auto_rollback=True))
+    cluster.settle(broken="bad", seconds=120)
+    assert set(cluster.versions().values()) == {"1"}
+    assert cluster.state.job_version(WEB) == 3
+    newest, failed, first = cluster.state.history(WEB)  # type: ignore[misc]
+    assert (newest["rolled_back_from"], failed["version"], first["version"]) == (2, 2, 1)
+    cluster.settle(broken="1", seconds=400)
+    assert cluster.state.job_version(WEB) == 3, "what it went back to is not left by itself"
+
+
+def release_broken(cluster: Cluster, count: int) -> None:
+    for number in range(count):
+        cluster.submit(job(env={"V": "bad", "N": str(number)}, replicas=4, update=replace(ROLLING, auto_rollback=True)))
+        cluster.settle(broken="bad", seconds=3)
+    cluster.settle(broken="bad", seconds=100)
+
+
+@pytest.mark.parametrize("count", [2, REVISIONS_KEPT + 3])
+@pytest.mark.parametrize("good", ["1", "2"])
+def test_auto_rollback_returns_to_the_newest_stable_revision(count: int, good: str) -> None:
+    cluster = deployed()
+    cluster.submit(web(good))
+    cluster.settle(seconds=40)
+    release_broken(cluster, count)
+    assert list(cluster.versions().values()) == [good] * 4
+    assert cluster.rollout()["phase"] == "done"
+
+
+@pytest.mark.parametrize(("first", "phase", "version"), [("1", "done", 4), ("bad", "stalled", 3)])
+def test_without_a_stable_revision_auto_rollback_needs_a_running_one(first: str, phase: str, version: int) -> None:
+    cluster = Cluster("a1")
+    cluster.submit(web(first))
+    cluster.settle(broken="bad", seconds=2)
+    release_broken(cluster, 2)
+    assert (cluster.rollout()["phase"], cluster.state.job_version(WEB), cluster.evaluate()) == (phase, version, None)
+
+
+def test_scaling_to_zero_does_not_make_a_revision_stable() -> None:
+    cluster = deployed()
+    cluster.submit(web("bad", 0))
+    cluster.settle(seconds=8)
+    release_broken(cluster, 1)
+    assert list(cluster.versions().values()) == ["1"] * 4
+
+
+@pytest.mark.parametrize("mutations", [(), ("rollback-to-previous",)])
+def test_checker_detects_a_rollback_to_a_broken_revision(mutations: tuple[str, ...]) -> None:
+    class Traced(Told, Cluster):
+        pass
+
+    cluster = Traced("a1")
+    cluster.submit(web("1"))
+    cluster.settle(seconds=8)
+    with apply_mutations(mutations):
+        release_broken(cluster, 2)
+    assert ("never stable" in str(cluster.finding("rollout-limits"))) == bool(mutations)
+
+
+def test_rollback_restarts_only_replaced_allocations() -> None:
+    cluster = deployed()
+    cluster.submit(web("2"))
+    cluster.settle(seconds=8)
+    epochs = {n: cluster.formatted(f"{WEB}.{n}")["epoch"] for n in range(4)}
+    cluster.submit(web("1"))
+    cluster.settle()
+    assert set(cluster.versions().values()) == {"1"}
+    kept = [n for n in range(4) if cluster.formatted(f"{WEB}.{n}")["epoch"] == epochs[n]]
+    assert kept == [2, 3]
+
+
+def test_rollback_adopts_no_allocations_of_other_revisions() -> None:
+    cluster = deployed()
+    cluster.submit(web("2"))
+    cluster.settle(seconds=8)
+    epochs = {n: cluster.formatted(f"{WEB}.{n}")["epoch"] for n in range(4)}
+    cluster.submit(web("3"))
+    cluster.submit(web("2"))
+    cluster.settle()
+    kept = [n for n in range(4) if cluster.formatted(f"{WEB}.{n}")["epoch"] == epochs[n]]
+    assert kept == [1], "0 was stopped for the third revision, 2 and 3 were still of the first"
+
+
+def test_rollback_reruns_a_finished_batch() -> None:
+    cluster = Cluster("a1")
+    for command, end in (("sum", OK), ("wrong", None), ("sum", None)):
+        cluster.submit(job(kind="batch", command=(command,)))
+        if end is not None:
+            cluster.schedule()
+            cluster.ends(f"{WEB}.0", end)
+    assert [placed[:2] for placed in cluster.schedule().placed] == [(f"{WEB}.0", 2)]
+
+
+def test_canaries_wait_to_be_promoted_and_crashes_do_not_widen_them_while_they_run() -> None:
+    cluster = deployed(canary=1)
+    cluster.submit(web("2", canary=1))
+    cluster.settle(seconds=30)
+    assert sorted(cluster.versions().values()) == ["1", "1", "1", "2"]
+    assert cluster.rollout()["phase"] == "canary"
+    refused: JobResult = cluster.apply(commands.PromoteJob("default", "web", 1, cluster.now_ms))
+    assert refused.code == "version-conflict"
+    cluster.promote()
+    cluster.settle()
+    assert set(cluster.versions().values()) == {"2"}
+
+
+def test_drain_moves_one_allocation_at_a_time() -> None:
+    cluster = deployed()
+    cluster.register("a3")
+    cluster.cordon("a1", "draining")
+    for _ in range(60):
+        cluster.evaluate()
+        assert cluster.running() >= 3
+        cluster.nodes_act()
+        cluster.now_ms += 1_000
+    assert cluster.running() == 4
+    assert cluster.state.desired_for("a1") == ((), ())
+    assert cluster.state.node("a1")["state"] == "draining"  # type: ignore[index]
+
+
+def test_affine_allocations_leave_a_drained_rack_together_or_not_at_all() -> None:
+    cluster = Cluster("a1", "b1")
+    for node in ("a1", "b1"):
+        cluster.apply(commands.SetNodeLabels(node, {"rack": node[0]}, (), cluster.now_ms))
+    near = PodAffinityRules(required=(PodAffinityTerm("rack", LabelSelector({"skerry/job": "web"})),))
+    together = replace(web("1"), rules=PlacementRules(pod_affinity=near))
+    cluster.submit(together)
+    cluster.settle(seconds=8)
+    home = cluster.formatted(f"{WEB}.0")["node"]
+    cluster.cordon(home, "draining")
+    cluster.settle()
+    (waits,) = cluster.state.node(home)["waits_for"]  # type: ignore[index]
+    assert waits["why"].endswith("pod affinity keeps them together: with strategy Recreate all would move at once")
+    cluster.submit(replace(together, update=AT_ONCE))
+    cluster.settle()
+    assert {cluster.formatted(f"{WEB}.{n}")["node"] for n in range(4)} == {"a1", "b1"} - {home}
+
+
+def test_a_leader_whose_clock_is_behind_moves_no_more_at_a_time() -> None:
+    cluster = deployed(ready_ms=0)
+    cluster.cordon("a1", "draining")
+    cluster.now_ms -= 3_600_000  # to this leader all have yet to begin
+    assert cluster.evaluate() is not None
+    assert cluster.running() == 3
+
+
+def test_drained_service_is_displaced_until_its_replacement_runs() -> None:
+    cluster = Cluster("a1")
+
+    def displaced() -> Any:
+        return (cluster.state.node("a1") or {})["displaced"]
+
+    cluster.cordon("a1", "draining")
+    assert displaced() == []
+    cluster.cordon("a1", "ready")
+    cluster.submit(web("1", 1))
+    cluster.settle(seconds=8)
+    cluster.cordon("a1", "draining")
+    assert displaced() == []
+    cluster.settle(seconds=2)
+    assert displaced() == [{"job": WEB, "allocations": 1}]
+    cluster.register("a2")
+    assert cluster.schedule().placed
+    assert displaced() == [{"job": WEB, "allocations": 1}]
+    cluster.nodes_act()
+    assert displaced() == []
+
+
+def test_a_batch_on_a_drained_node_may_finish() -> None:
+    cluster = Cluster("a1")
+    cluster.submit(job("sum", kind="batch"))
+    cluster.nodes_act()
+    cluster.cordon("a1", "draining")
+    assert cluster.evaluate() is None
+
+
+def test_scaling_or_changing_strategy_starts_no_rollout() -> None:
+    cluster = deployed()
+    cluster.submit(web("1", replicas=3, unavailable_max=2))
+    assert cluster.evaluate() is None
+    assert len(cluster.state.history(WEB)) == 1  # type: ignore[arg-type]
+    assert len(cluster.versions()) == 3
+
+
+def test_a_job_that_is_stopped_while_it_rolls_needs_no_further_step() -> None:
+    cluster = deployed()
+    cluster.submit(web("2"))
+    cluster.stop("web")
+    assert cluster.evaluate() is None
+
+
+def test_rollback_keeps_the_current_replica_count() -> None:
+    cluster = deployed()
+    cluster.submit(web("2", replicas=6))
+    spec = cluster.state.revision(WEB, 1)
+    assert spec is not None
+    assert (spec.replicas, spec.workload.env) == (6, {"V": "1"})
+    assert cluster.state.revision(WEB, 7) is None
+
+
+def test_rollback_after_scale_down_uses_max_unavailable_of_the_current_size() -> None:
+    cluster = deployed(8, unavailable_max=2)
+    for replicas, room in ((8, 2), (2, 1)):
+        cluster.submit(web("2", replicas, unavailable_max=room))
+        cluster.settle()
+    spec = cluster.state.revision(WEB, None)
+    assert spec is not None
+    cluster.submit(spec)
+    assert cluster.running() == 1
+    cluster.settle()
+    assert cluster.versions() == {f"{WEB}.0": "1", f"{WEB}.1": "1"}
+
+
+def test_batch_changed_back_to_a_service_gets_rolling_updates() -> None:
+    cluster = deployed()
+    cluster.submit(job(kind="batch"))
+    spec = cluster.state.revision(WEB, 1)
+    assert spec is not None
+    assert spec.update == ROLLING
+
+
+def test_allocations_of_a_dropped_revision_are_stopped() -> None:
+    cluster = Cluster("a1", "a2")
+    cluster.submit(web("1"))
+    cluster.settle(seconds=2)  # too short to become stable
+    for version in range(2, REVISIONS_KEPT + 4):
+        cluster.submit(web(str(version)))
+    assert len(cluster.state.history(WEB)) == REVISIONS_KEPT + 1  # type: ignore[arg-type]
+    assert cluster.versions() == {}
+    cluster.settle()
+    assert set(cluster.versions().values()) == {str(REVISIONS_KEPT + 3)}
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_any_submission_sequence_converges_within_max_unavailable(seed: int) -> None:
+    """Random sizes, revisions, canaries, drains and restarts; a state that was read back decides the same."""
+    rng = Random(seed)
+    replicas, room, canary = rng.randint(2, 9), rng.randint(1, 3), rng.randint(0, 1)
+    cluster = deployed(replicas, unavailable_max=room, canary=canary)
+    revision = 1
+    for _ in range(rng.randint(5, 40)):
+        if rng.random() < 0.15:
+            revision += 1
+            cluster.submit(web(str(revision), replicas, unavailable_max=room, canary=canary))
+        if rng.random() < 0.1:
+            cluster.cordon("a1", rng.choice(["draining", "ready"]))
+        if rng.random() < 0.2:
+            cluster.promote()
+        else:
+            cluster.evaluate()
+        assert cluster.running() >= replicas - room
+        if rng.random() < 0.2:
+            cluster.restart()
+        cluster.nodes_act()
+        cluster.now_ms += rng.randint(100, 4_000)
+    cluster.cordon("a1", "ready")
+    cluster.promote()
+    cluster.settle(seconds=60 * replicas)
+    assert cluster.versions() == {f"{WEB}.{n}": str(revision) for n in range(replicas)}
+    assert cluster.rollout()["phase"] == "done"
+
+
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [
+        ({"strategy": {"type": "Recreate", "canary": 1}}, "strategy.canary has no meaning with Recreate"),
+        (
+            {"strategy": {"type": "Recreate", "rollingUpdate": {"maxUnavailable": 1}}},
+            "strategy.rollingUpdate has no meaning with Recreate",
+        ),
+        ({"minReadySeconds": 30, "progressDeadlineSeconds": 30}, "must be greater than minReadySeconds"),
+        ({"minReadySeconds": 600}, "progressDeadlineSeconds .600."),
+        ({"progressDeadlineSeconds": 4}, "minReadySeconds .5."),
+        ({"kind": "batch", "minReadySeconds": 3}, "minReadySeconds has no meaning for a batch"),
+        ({"strategy": {"rollingUpdate": {"maxUnavailable": "120%"}}}, "strategy.rollingUpdate.maxUnavailable"),
+        ({"strategy": {"rollingUpdate": {"maxSurge": 1}}}, "maxSurge"),
+        ({"strategy": {"rollingUpdate": {"maxUnavailable": 0}}}, "maxUnavailable"),
+    ],
+)
+def test_ineffective_strategy_is_rejected(changes: dict[str, Any], said: str) -> None:
+    with pytest.raises(JobFileError, match=said):
+        resolve_object({"name": "web", "command": ["/bin/true"], **changes})
+
+
+@pytest.mark.parametrize(("replicas", "canary", "waits_after"), [(4, 1, 1), (4, 4, 3), (2, 5, 1), (1, 1, 0)])
+def test_canaries_leave_one_allocation_until_they_are_promoted(replicas: int, canary: int, waits_after: int) -> None:
+    file = {"name": "web", "command": ["x"], "replicas": replicas, "strategy": {"canary": canary}}
+    assert resolve_object(file).update.canary == waits_after
+
+
+def test_max_unavailable_defaults_to_a_quarter_but_at_least_one() -> None:
+    sizes = {replicas: resolve_object({"name": "w", "command": ["x"], "replicas": replicas}) for replicas in (1, 7, 9)}
+    assert {replicas: spec.update.unavailable_max for replicas, spec in sizes.items()} == {1: 1, 7: 1, 9: 2}

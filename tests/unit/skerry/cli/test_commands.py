@@ -1,0 +1,565 @@
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import io
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from chaos.checkers.base import Finding
+from chaos.errors import ScenarioInvalid
+from raft.errors import NoQuorum, OutcomeUnknown
+from scheduler.errors import JobFileError
+from skerry import startup
+from skerry.__main__ import main
+from skerry.cli import main as root
+from skerry.cli.common import find_target, format_exit, print_findings, print_table
+from skerry.cli.job import format_change, read_job_file, submit_and_wait
+from skerry.cli.logs import _print_line, _read
+from skerry.errors import ApiError, DevError, JobFailed, NotComplete, NotPlaced, Unreachable, UsageError, exit_code
+
+
+@pytest.mark.parametrize(
+    ("error", "code"),
+    [
+        (JobFailed("it failed"), 1),
+        (UsageError("what"), 2),
+        (ScenarioInvalid("no such fault"), 2),
+        (NotPlaced("not in time"), 3),
+        (NotComplete("not in time"), 3),
+        (NoQuorum("no majority"), 4),
+        (Unreachable("nobody"), 4),
+        (ApiError({"code": "no-quorum", "detail": "x"}, 503), 4),
+        (ApiError({"code": "missing-token", "detail": "x"}, 401), 5),
+        (ApiError({"code": "anything", "detail": "x"}, 403), 5),
+        (OutcomeUnknown("deadline"), 6),
+        (ApiError({"code": "odd", "outcome": "unknown", "detail": "x"}, 504), 6),
+        (ApiError({"code": "never-fits", "detail": "x"}, 422), 1),
+    ],
+)
+def test_every_error_has_its_documented_exit_code(error, code):
+    assert exit_code(error) == code
+
+
+def test_an_error_with_json_output_is_one_object_on_standard_output(capsys, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert root.run(["status", "-o", "json"]) == 2
+    printed = capsys.readouterr()
+    answer = json.loads(printed.out)
+    assert answer["v"] == 1
+    assert answer["ok"] is False
+    assert answer["error"]["code"] == "usage"
+    assert "skerry dev" in answer["error"]["hint"]
+
+
+@pytest.mark.parametrize("arguments", [["nonsense"], ["run"], ["status", "--nonsense"], ["dev", "--replicas", "x"]])
+def test_a_wrong_command_line_is_a_usage_error(arguments, capsys):
+    assert root.run(arguments) == 2
+    assert "Error" in capsys.readouterr().err
+
+
+def test_selected_profile_missing_on_the_replica_is_reported(monkeypatch, capsys):
+    chosen = {"profile": "cool", "namespaces": {"a": "spread", "b": "cool", "c": "warm"}, "profiles": ["spread"]}
+    monkeypatch.setattr("skerry.cli.policy.call", lambda target, ask: chosen)
+    assert root.run(["scheduler", "show", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
+    assert "uses spread instead: cool, warm\n" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("setting", "said"),
+    [("a9:agent.pool=batch", "there is no a9"), ("a1:agent.poool=batch", "agent.poool"), ("a1=x", "is not a setting")],
+)
+def test_setting_for_unknown_process_or_key_is_rejected(setting, said, tmp_path, capsys):
+    assert root.run(["dev", "--detach", "--dir", str(tmp_path / "c"), "--set", setting]) != 0
+    assert said in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("second", ["cpu=2", "cpu-"])
+def test_duplicate_quota_argument_is_rejected(second, capsys):
+    assert (
+        root.run(["namespace", "set", "team", "cpu=1", second, "--address", "http://127.0.0.1:1", "--token", "x"]) == 2
+    )
+    assert "cpu is set more than once" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("content", "said"),
+    [
+        ('name = "x"\ncommnd = ["a"]\n', "commnd"),
+        ('name = "x"\ncommand = ["a"]\n[resources]\nrequests = { cpu = "1x" }\n', "1x"),
+        ("name = ", "TOML"),
+    ],
+)
+def test_a_bad_job_file_is_refused_before_anything_is_sent(content, said, tmp_path, capsys):
+    (tmp_path / "job.toml").write_text(content)
+    assert root.run(["run", str(tmp_path / "job.toml"), "--address", "127.0.0.1:1", "--token", "t"]) == 1
+    printed = capsys.readouterr()
+    assert said in printed.err
+    assert "[bad-job]" in printed.err
+
+
+def test_a_wrong_amount_for_a_development_node_is_a_usage_error(tmp_path, capsys):
+    assert root.run(["dev", "--dir", str(tmp_path / "c"), "--agent-cpu", "lots"]) == 2
+    assert "--agent-cpu takes" in capsys.readouterr().err
+    assert not (tmp_path / "c").exists()
+
+
+def test_unexpected_exception_is_reported_as_a_bug(monkeypatch, capsys):
+    def broken(*_: object, **__: object) -> None:
+        raise RuntimeError("boom")
+
+    monkeypatch.setattr(root.root, "main", broken)
+    assert root.run([]) == 70
+    assert "bug in Skerry" in capsys.readouterr().err
+
+
+def test_help_imports_nothing_heavy():
+    code = "import sys; from skerry.cli.main import run; run(['--help']); print([m for m in HEAVY if m in sys.modules])"
+    heavy = "HEAVY = ('aiohttp', 'numpy', 'msgspec', 'structlog', 'asyncio', 'rich')\n"
+    ran = subprocess.run([sys.executable, "-c", heavy + code], capture_output=True, text=True, check=True)
+    assert ran.stdout.splitlines()[-1] == "[]"
+
+
+def test_every_command_of_the_list_can_be_loaded():
+    for name in root.COMMANDS:
+        command = root.root.get_command(None, name)  # type: ignore[arg-type]
+        assert command is not None
+        assert command.help, f"{name} has no help"
+
+
+def test_a_shadowed_package_is_refused_at_start(tmp_path, monkeypatch):
+    foreign = tmp_path / "agents"
+    foreign.mkdir()
+    (foreign / "__init__.py").write_text("")
+    ran = subprocess.run(
+        [sys.executable, "-c", "from skerry import startup; print(startup.check_environment())"],
+        capture_output=True,
+        text=True,
+        check=True,
+        env={"PYTHONPATH": str(tmp_path)},
+        cwd=tmp_path,
+    )
+    assert "'agents'" in ran.stdout
+    assert str(foreign) in ran.stdout
+
+
+def test_explain_lists_rejected_and_feasible_nodes(monkeypatch, capsys):
+    answer = {
+        "reason": "1 of 2 allocations run", "state": "running", "allocation": "default/web.0", "profile": "spread",
+        "nearest": None,
+        "nodes": [
+            {"node": "a1", "filter": None, "need": None, "have": None},
+            {"node": "a2", "filter": "memory", "need": 64 << 20, "have": 1 << 20},
+        ],
+        "scores": [{"node": "a1", "score": 49152, "of": 65536, "parts": {"cpu-free": 32768}}],
+    }  # fmt: skip
+    monkeypatch.setattr("skerry.cli.job.call", lambda target, ask: answer)
+    assert root.run(["explain", "web", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
+    assert capsys.readouterr().out == (
+        "1 of 2 allocations run\n"
+        "\n"
+        "NODE  FILTER  NEED  HAVE\n"
+        "a2    memory  64Mi  1Mi\n"
+        "\n"
+        "nodes that fit default/web.0, best first by profile spread:\n"
+        "NODE  SCORE  PARTS\n"
+        "a1    75.0%  cpu-free 50%\n"
+    )
+
+
+def test_explain_omits_nodes_for_a_job_without_replicas(monkeypatch, capsys):
+    scores = [{"node": "a1", "score": 49152, "of": 65536, "parts": {"cpu-free": 32768}}]
+    answer = {
+        "reason": "0 of 0 allocations run", "state": "running", "allocation": None, "profile": "spread",
+        "nearest": None, "nodes": [], "scores": scores,
+    }  # fmt: skip
+    monkeypatch.setattr("skerry.cli.job.call", lambda target, ask: answer)
+    assert root.run(["explain", "web", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
+    assert capsys.readouterr().out == "0 of 0 allocations run\n"
+
+
+def test_skipped_run_is_not_shown_as_the_last_run(monkeypatch, capsys):
+    answer = {
+        "job": "default/web", "state": "running", "rollout": {"phase": "done"}, "allocations": [],
+        "schedule": "* * * * *", "timeZone": "UTC", "last_run_ms": 60_000, "next_run_ms": 120_000,
+    }  # fmt: skip
+    monkeypatch.setattr("skerry.cli.job.call", lambda target, ask: answer)
+    assert root.run(["job", "show", "web", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
+    told = "runs at * * * * * (UTC), last due 1970-01-01T00:01:00+00:00, next 1970-01-01T00:02:00+00:00"
+    assert told in capsys.readouterr().out.splitlines()
+
+
+def test_status_shows_no_details_for_an_unreachable_replica(monkeypatch, capsys):
+    rest = {"term": 0, "commit_index": 0, "applied_index": 0, "digest": "", "state": "ok", "election_timeout_ms": 0}
+    answer = {
+        "available": True,
+        "summary": "",
+        "alerts": [],
+        "replicas": [{"id": "n1", "role": "unreachable", **rest}],
+        "nodes": [],
+    }
+    monkeypatch.setattr("skerry.cli.cluster_admin.call", lambda target, ask: answer)
+    assert root.run(["status", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
+    assert capsys.readouterr().out.splitlines()[3].split() == ["n1", "unreachable", *"-------"]
+
+
+def test_status_prints_alerts_and_does_not_call_a_disconnected_node_ready(monkeypatch, capsys):
+    nodes = [{"id": "a1", "state": "ready", "connected": False}]
+    answer = {"available": True, "summary": "degraded", "alerts": ["trouble"], "replicas": [], "nodes": nodes}
+    monkeypatch.setattr("skerry.cli.cluster_admin.call", lambda target, ask: answer)
+    assert root.run(["status", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[:2] == ["degraded", "alert: trouble"]
+    assert lines[-1].split()[:2] == ["a1", "disconnected"]
+
+
+@pytest.mark.parametrize("request_id", [None, "r-1"])
+def test_request_id_is_mentioned_only_if_the_command_has_one(request_id, capsys):
+    root.show_error(OutcomeUnknown("no final answer", request_id=request_id), [])
+    assert ("--request-id" in capsys.readouterr().err) == (request_id is not None)
+
+
+def test_failed_backup_does_not_touch_a_concurrent_backup(monkeypatch, tmp_path):
+    def fails(target: Any, ask: Any) -> None:
+        raise Unreachable("no answer")
+
+    other = tmp_path / "backup.part"
+    other.touch()
+    monkeypatch.setattr("skerry.cli.cluster_admin.call", fails)
+    asked = ["backup", "--out", str(tmp_path / "backup"), "--address", "http://127.0.0.1:1", "--token", "x"]
+    assert root.run(asked) == 4
+    assert other.exists()
+
+
+def test_similar_command_name_is_suggested(capsys):
+    assert root.run(["nodes"]) == 2
+    assert "Did you mean 'node'?" in capsys.readouterr().err
+    assert root.run(["sim", "--break", "no-pre-vot"]) == 2
+    assert "did you mean no-pre-vote?" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("address", ["foo:bar", "a..b:1"])
+def test_invalid_address_is_reported(address, capsys):
+    assert root.run(["status", "--address", address, "--token", "x", "--timeout", "0.1"]) == 4
+    assert f"http://{address} is not a valid address" in capsys.readouterr().err
+
+
+def test_unchecked_invariants_are_listed_in_one_paragraph(capsys):
+    kept = Finding("capacity", ok=True, checked=3)
+    broken = Finding("fencing", ok=False, checked=2, detail="a1 ran on", refs=("a1/b/7",))
+    findings = [Finding("quota", ok=None, checked=0), kept, Finding("no-orphan", ok=None, checked=0), broken]
+    counts = "  invariants: 1 passed, 1 failed, 2 not checked"
+    print_findings(findings, "  ")
+    assert capsys.readouterr().out.splitlines() == [counts, "  FAIL fencing  (2 checked)", "       a1 ran on"]
+    print_findings(findings, "  ", verbose=True)
+    assert capsys.readouterr().out.splitlines() == [
+        counts,
+        "  ok   capacity  (3 checked)",
+        "  FAIL fencing  (2 checked)",
+        "       a1 ran on",
+        "       events: a1/b/7",
+        "  n/a  quota, no-orphan",
+    ]
+
+
+class Logs:
+    """A client whose output comes in three answers, without that of one allocation; the last has nothing new."""
+
+    async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int) -> dict[str, Any]:
+        number = int(cursor or 0)
+        lines = [{"allocation": each, "text": f"{each}{number}"} for each in "aab"] if number < 2 else []
+        errors = {"c": "node-unreachable"}
+        return {"cursor": str(number + 1), "lines": lines, "ended": number == 2, "errors": errors}
+
+
+@pytest.mark.parametrize("follow", [False, True])
+@pytest.mark.parametrize(("tail", "texts"), [(None, "a0 a0 b0 a1 a1 b1"), (1, "a1 b1"), (3, "a0 b0 a1 a1 b1"), (0, "")])
+def test_logs_tail_prints_the_last_lines_of_each_allocation(follow, tail, texts, capsys):
+    shown: list[dict[str, Any]] = []
+    asyncio.run(_read(Logs(), "job", follow, tail, shown.extend))  # type: ignore[arg-type]
+    assert " ".join(line["text"] for line in shown) == texts
+    assert capsys.readouterr().err == "output of c is missing: node-unreachable\n", "once, however often it is asked"
+
+
+@pytest.mark.parametrize("terminal", [True, False])
+def test_logs_escape_control_characters_only_on_a_terminal(terminal, monkeypatch, capsys):
+    text = "\x1b[31mred\x1b[0m\tä\x1b]52;c;cm0=\x07\r[web.1] \x9b2J"
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: terminal)
+    _print_line({"allocation": "web.0", "text": text, "stream": "stdout"}, times=False)
+    harmless = "\x1b[31mred\x1b[0m\tä\\x1b]52;c;cm0=\\x07\\r[web.1] \\x9b2J"
+    assert capsys.readouterr().out == f"[web.0] {harmless if terminal else text}\n"
+
+
+def test_a_cell_of_a_table_stays_on_its_line(capsys):
+    print_table(["why"], [["a\nb\x1b[2J"]])
+    assert capsys.readouterr().out == "WHY\na\\nb\\x1b[2J\n"
+
+
+class Chatty:
+    """A client of a workload that has always written one more line when it is asked; 50 were there at first."""
+
+    async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int) -> dict[str, Any]:
+        number = int(cursor or 0)
+        assert number < 60, "it is read for ever"
+        lines = [{"allocation": "a", "text": str(number)}]
+        return {"cursor": str(number + 1), "lines": lines, "ended": False, "current": number >= 50, "errors": {}}
+
+
+@pytest.mark.parametrize(("tail", "first"), [(None, 0), (2, 49)])
+def test_logs_without_follow_stop_at_the_current_end(tail, first):
+    shown: list[dict[str, Any]] = []
+    asyncio.run(_read(Chatty(), "job", False, tail, shown.extend))  # type: ignore[arg-type]
+    assert [line["text"] for line in shown] == [str(number) for number in range(first, 51)]
+
+
+class CutOff(Logs):
+    """The same, but the node is out of reach for two calls from `first` on."""
+
+    def __init__(self, first: int) -> None:
+        self.calls = -first
+
+    async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int) -> dict[str, Any]:
+        self.calls += 1
+        if 0 < self.calls <= 2:
+            raise ApiError({"code": "node-unreachable", "detail": "gone", "retryable": True}, 503)
+        return {**await super().logs(name, cursor=cursor, lines_max=lines_max, wait_ms=wait_ms), "errors": {}}
+
+
+def test_logs_follow_survives_a_temporarily_unreachable_node(monkeypatch, capsys):
+    monkeypatch.setattr("skerry.cli.logs.MISSING_PAUSE_S", 0)
+    shown: list[dict[str, Any]] = []
+    asyncio.run(_read(CutOff(1), "job", True, None, shown.extend))  # type: ignore[arg-type]
+    assert [line["text"] for line in shown] == ["a0", "a0", "b0", "a1", "a1", "b1"]
+    assert capsys.readouterr().err == "output of job is missing: node-unreachable\n"
+    for first, follow in ((0, True), (1, False)):
+        with pytest.raises(ApiError):
+            asyncio.run(_read(CutOff(first), "job", follow, None, shown.extend))  # type: ignore[arg-type]
+
+
+class Waiting:
+    """A client of a cluster where a job waits for ever."""
+
+    async def submit(self, body: Any, **options: Any) -> dict[str, Any]:
+        return {"job": "default/web", "index": 7}
+
+    async def job(self, name: str) -> dict[str, Any]:
+        return {
+            "state": "pending",
+            "replicas": 2,
+            "allocations": [],
+            "rollout": {"phase": "done", "ready": 0},
+            "reason": "no room",
+        }
+
+    async def explain(self, name: str) -> dict[str, Any]:
+        return {"reason": "no room"}
+
+
+def test_wait_prints_the_reason_and_that_the_job_keeps_running(monkeypatch, capsys):
+    monkeypatch.setattr("skerry.cli.job.STALL_NOTICE_S", 0)
+    monkeypatch.setattr("skerry.cli.job.POLL_S", 0.001)
+    body = {"kind": "service", "replicas": 1}
+
+    async def interrupted() -> None:
+        waiting = asyncio.create_task(submit_and_wait(Waiting(), body, "r", True, 60))  # type: ignore[arg-type]
+        await asyncio.sleep(0.05)
+        waiting.cancel()
+        await waiting
+
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(interrupted())
+    assert capsys.readouterr().err.splitlines()[1:] == [
+        "  pending (nothing placed yet)",
+        "  no room",
+        "job default/web keeps running; stop it with `skerry stop default/web`",
+    ]
+
+
+def test_wait_timeout_of_a_running_batch_is_not_reported_as_unplaced():
+    class Running(Waiting):
+        async def job(self, name: str) -> dict[str, Any]:
+            return {**await super().job(name), "state": "running"}
+
+    for kind, error in (("batch", NotComplete), ("service", NotPlaced)):
+        with pytest.raises(error):
+            asyncio.run(submit_and_wait(Running(), {"kind": kind, "replicas": 2}, "r", True, 0.05))  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("state", "phase", "ready", "strategy"),
+    [
+        ("running", "done", 1, {}),
+        ("running", "done", 2, {"type": "Recreate"}),
+        ("crash-looping", "rolling", 1, {"auto_rollback": True}),
+    ],
+)
+def test_wait_continues_until_ready_or_rolled_back(state, phase, ready, strategy):
+    class NotReady(Waiting):
+        async def job(self, name: str) -> dict[str, Any]:
+            rollout = {"phase": phase, "ready": ready, "revision": 2, "updated": 1}
+            return {"state": state, "replicas": 2, "allocations": [{"state": "running"}] * 2, "rollout": rollout}
+
+    body = {"kind": "service", "replicas": 2, "strategy": strategy}
+    with pytest.raises(NotPlaced):
+        asyncio.run(submit_and_wait(NotReady(), body, "r", True, 0.05))  # type: ignore[arg-type]
+
+
+class Ended:
+    """A client of a cluster where the job has ended, as it is in the file."""
+
+    async def submit(self, body: Any, **options: Any) -> dict[str, Any]:
+        return {"job": "default/web", "index": 7, "state": "complete", "outcome": "unchanged"}
+
+
+def test_resubmitting_a_finished_batch_reports_that_nothing_runs(capsys):
+    asyncio.run(submit_and_wait(Ended(), {"kind": "batch", "replicas": 1}, "r", False, 60))  # type: ignore[arg-type]
+    told = "job default/web has ended and is unchanged: to run it again, `skerry stop default/web` first\n"
+    assert capsys.readouterr().err == told
+
+
+class GoneBack:
+    """A client of a cluster where the second version of a job stalled: the third one is the first again."""
+
+    async def submit(self, body: Any, **options: Any) -> dict[str, Any]:
+        return {"job": "default/web", "index": 7, "version": 2}
+
+    async def job(self, name: str) -> dict[str, Any]:
+        allocations = [{"state": "running"}]
+        return {
+            "state": "running",
+            "version": 3,
+            "replicas": 1,
+            "allocations": allocations,
+            "rollout": {"phase": "done", "ready": 1},
+        }
+
+    async def history(self, name: str) -> dict[str, Any]:
+        return {"revisions": [{"version": 3, "rolled_back_from": 2}, {"version": 2, "rolled_back_from": None}]}
+
+
+def test_wait_fails_when_the_revision_is_rolled_back():
+    body = {"kind": "service", "replicas": 1}
+    with pytest.raises(JobFailed, match="version 2 of job default/web stalled and was rolled back"):
+        asyncio.run(submit_and_wait(GoneBack(), body, "r", True, 60))  # type: ignore[arg-type]
+
+
+def test_wait_fails_when_the_job_is_stopped():
+    class Stopped(GoneBack):
+        async def job(self, name: str) -> dict[str, Any]:
+            return {**await super().job(name), "state": "stopped", "version": 2}
+
+    with pytest.raises(JobFailed, match="was stopped meanwhile"):
+        asyncio.run(submit_and_wait(Stopped(), {"kind": "batch", "replicas": 1}, "r", True, 60))  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "words"),
+    [
+        (None, "web", "x: - → web"),
+        (True, 3, "x: true → 3"),
+        ([], [{"key": "gone", "operator": "Exists"}], 'x: - → [{"key": "gone", "operator": "Exists"}]'),
+    ],
+)
+def test_change_is_formatted_in_job_file_syntax(before: Any, after: Any, words: str):
+    assert format_change({"field": "x", "before": before, "after": after}) == words
+
+
+def test_assertions_off_is_refused_at_start():
+    ran = subprocess.run([sys.executable, "-O", "-m", "skerry", "--help"], capture_output=True, text=True)
+    assert ran.returncode == 70
+    assert "-O" in ran.stderr
+
+
+def test_an_interrupt_before_the_command_line_is_read_needs_no_traceback(monkeypatch, capsys):
+    monkeypatch.setattr(startup, "check_environment", Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(SystemExit) as ended:
+        main()
+    assert ended.value.code == 130
+    assert capsys.readouterr().err == "interrupted\n"
+
+
+def test_our_own_packages_are_accepted():
+    assert startup.check_environment() is None
+
+
+def test_the_address_and_token_of_flags_win_over_the_dev_directory(tmp_path):
+    (tmp_path / "token").write_text("secret\n")
+    ready = {"apis": {"n1": "http://127.0.0.1:1"}, "token_file": str(tmp_path / "token")}
+    (tmp_path / "dev.json").write_text(json.dumps(ready))
+    with pytest.raises(UsageError, match="no cluster found"):
+        find_target(None, None, "table", 1.0, tmp_path)  # its supervisor was killed
+    lock = (tmp_path / "dev.lock").open("w")
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    from_directory = find_target(None, None, "table", 1.0, tmp_path)
+    assert from_directory.addresses == ("http://127.0.0.1:1",)
+    assert from_directory.token == "secret"
+    from_flags = find_target("10.0.0.1:7200, 10.0.0.2:7200", "other", "table", 1.0, tmp_path)
+    assert from_flags.addresses == ("10.0.0.1:7200", "10.0.0.2:7200")
+    assert from_flags.token == "other"
+    lock.close()
+
+
+def test_a_damaged_dev_file_is_named(tmp_path: Path):
+    (tmp_path / "dev.json").write_text("{")
+    with pytest.raises(DevError, match=r"dev\.json cannot be read"):
+        find_target(None, None, "table", 1.0, tmp_path)
+
+
+def test_exit_status_is_formatted_and_never_guessed():
+    known = {"status_known": True, "code": 0, "signal": None, "reason": "exited"}
+    oom = {"status_known": True, "code": None, "signal": 9, "reason": "oom"}
+    lost = {"status_known": False, "code": None, "signal": None, "reason": "lost"}
+    assert [format_exit(e) for e in (known, oom, lost, None)] == ["code 0", "signal 9 (oom)", "unknown (lost)", "-"]
+    late = {"status_known": True, "code": 0, "signal": None, "reason": "timeout", "detail": "ran too long"}
+    assert format_exit(late) == "timeout: ran too long"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{"name": "web", "command": ["/bin/true"]}',
+        "name: web\ncommand: [/bin/true]\n",
+        'name = "web"\ncommand = ["/bin/true"]\n',
+    ],
+)
+def test_a_job_file_may_come_from_standard_input(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(text.encode())))
+    assert read_job_file(Path("-")).name == "web"
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"name: [")))
+    with pytest.raises(JobFileError, match="YAML"):
+        read_job_file(Path("-"))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"name = web")))
+    with pytest.raises(JobFileError, match="TOML"):
+        read_job_file(Path("-"))
+
+
+@pytest.mark.parametrize("command", ["replica", "agent"])
+def test_daemon_applies_its_log_settings(command: str, tmp_path: Path) -> None:
+    arguments = [command, "--id", "n1", "--dir", str(tmp_path / "n1"), "--set", "log.format=json"]
+    ran = subprocess.run([sys.executable, "-m", "skerry", *arguments], capture_output=True, text=True)
+    assert (ran.returncode, ran.stdout) == (2, "")
+    assert json.loads(ran.stderr)["level"] == "error"
+
+
+@pytest.mark.parametrize(
+    ("command", "ends_in"),
+    [("replica", "scheduler.server.main.main_replica"), ("chaos proxy", "chaos.backends.proxy.server.main_proxy")],
+)
+def test_servers_raise_the_open_file_limit(command: str, ends_in: str) -> None:
+    code = f"""
+import resource, sys
+from unittest.mock import patch
+from skerry.__main__ import main
+_, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+resource.setrlimit(resource.RLIMIT_NOFILE, (most // 2, most))
+sys.argv = ["skerry", *{command.split()}]
+with patch("{ends_in}", lambda _: int(resource.getrlimit(resource.RLIMIT_NOFILE) != (most, most))):
+    main()
+"""
+    assert subprocess.run([sys.executable, "-c", code]).returncode == 0

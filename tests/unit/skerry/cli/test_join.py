@@ -1,0 +1,46 @@
+"""A replica that joins a running cluster."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cluster.config.loader import load
+from skerry.cli import join
+from skerry.errors import Unreachable
+
+
+class Client:
+    """A cluster that answers the second time."""
+
+    def __init__(self, *_: Any, **__: Any) -> None:
+        self.asked = 0
+
+    async def __aenter__(self) -> Client:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        pass
+
+    async def members(self) -> dict[str, Any]:
+        self.asked += 1
+        if self.asked < 3:
+            raise Unreachable("no answer from 192.0.2.1:7200")
+        return {"members": [{"id": "n1", "address": "192.0.2.1:7100"}, {"id": "n4", "address": "192.0.2.4:7100"}]}
+
+
+async def test_waiting_for_the_cluster_is_reported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(join, "Client", Client)
+    flags = {
+        "replica.id": "n4",
+        "replica.data_dir": str(tmp_path / "n4"),
+        "replica.listen_links": "192.0.2.4:7100",
+        "replica.join": "192.0.2.1:7200",
+        "security.api_token": "a-token-for-tests",
+    }
+    said: list[str] = []
+    joined = await join.join(load(flags=flags), said.append)
+    assert joined.config.replica.peers == {"n1": "192.0.2.1:7100", "n4": "192.0.2.4:7100"}
+    assert said == ["no answer from 192.0.2.1:7200; trying for up to 30 s"]
