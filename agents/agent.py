@@ -237,7 +237,8 @@ class Agent:
         """Bind the node to the first cluster that accepts it. Raises SessionRejected for any other cluster."""
         if response.cluster_id and self._data_dir.cluster_id and response.cluster_id != self._data_dir.cluster_id:
             raise SessionRejected(
-                f"replica {response.replica} is in cluster {response.cluster_id}, this node in {self._data_dir.cluster_id}",
+                f"replica {response.replica} is in cluster {response.cluster_id}, "
+                f"this node in {self._data_dir.cluster_id}",
                 hint="point the agent at its own cluster's replicas, or use an empty data directory",
                 refusal="wrong-cluster",
             )

@@ -16,7 +16,7 @@ from typing import Any
 import click
 
 from skerry.cli import main as root
-from skerry.cli.common import output_option, print_json, print_table, progress
+from skerry.cli.common import output_option, print_json, print_table, progress, rewrite_table
 from skerry.errors import UsageError
 
 docs_option = click.option(
@@ -260,21 +260,6 @@ def submit(
         rewrite_table(docs, "bench submit", table)
     print_json(result) if output == "json" else print(table)
     return 0
-
-
-def rewrite_table(document: Path, name: str, table: str) -> None:
-    """Replace the text between the markers of `name` in `document`.
-
-    Raises:
-        UsageError: The document lacks the markers.
-    """
-    begin, end = f"<!-- begin {name} -->\n", f"<!-- end {name} -->"
-    text = document.read_text(encoding="utf-8")
-    before, found, rest = text.partition(begin)
-    _, found_end, after = rest.partition(end)
-    if not found or not found_end:
-        raise UsageError(f"{document} has no markers {begin.strip()} and {end}", hint="add both, each on its line")
-    document.write_text(before + begin + table.strip() + "\n" + end + after, encoding="utf-8")
 
 
 def main(arguments: list[str]) -> int:

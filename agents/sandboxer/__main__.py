@@ -16,8 +16,7 @@ import sys
 import time
 from typing import Final
 
-from agents.sandboxer import adoption, isolation, journal, protocol
-from agents.sandboxer import events as ev
+from agents.sandboxer import adoption, events, isolation, journal, protocol
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.cgroups.base import LOCK_WAIT_S, CgroupError, TreeLocked
 from agents.sandboxer.core import SandboxCore
@@ -109,9 +108,9 @@ class Sandboxer:
             self._loop,
             journal_path,
             trace_path,
-            durable=lambda sequence: self._runtime.dispatch(ev.Journaled(sequence)),
+            durable=lambda sequence: self._runtime.dispatch(events.Journaled(sequence)),
             failed=self._journal_failed,
-            recovered=lambda: self._runtime.dispatch(ev.JournalRecovered()),
+            recovered=lambda: self._runtime.dispatch(events.JournalRecovered()),
         )
         self._tracer = Tracer(options.node, incarnation[:8], self._journal.trace if trace_path else None)
         core = SandboxCore(recovery.state, self._loop.now_ns())
@@ -186,13 +185,13 @@ class Sandboxer:
         if signal.SIGCHLD in numbers:
             self._runtime.reap_orphans()
         if signal.SIGTERM in numbers or signal.SIGINT in numbers:
-            self._runtime.dispatch(ev.ShutdownRequested(None, True))
+            self._runtime.dispatch(events.ShutdownRequested(None, True))
 
     def _journal_failed(self, reason: str) -> None:
         _log(f"the journal cannot be written, rejecting starts: {reason}")
-        self._runtime.dispatch(ev.JournalFailed(reason))
+        self._runtime.dispatch(events.JournalFailed(reason))
 
-    def _finish(self, finish: ev.Finish) -> None:
+    def _finish(self, finish: events.Finish) -> None:
         if finish.clean and not self._remove_tree():
             _log("some cgroups could not be removed")
             self._status = 1

@@ -13,8 +13,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 
-from agents.sandboxer import core as attempts
-from agents.sandboxer import events, fence, protocol
+from agents.sandboxer import core, events, fence, protocol
 from agents.sandboxer.cgroups.base import CgroupBackend
 from agents.sandboxer.events import ExitStatus, RecoveredAttempt, RecoveredState
 from agents.sandboxer.fence import NO_LEASE, Lease
@@ -118,7 +117,7 @@ def meta_from_record(record: dict[str, Any]) -> AttemptMeta:
 
 def encode_identity(meta: AttemptMeta, boot_id: str, processes: dict[str, Any]) -> bytes:
     """Encode the identity stored on an attempt's cgroup. `processes` has pid, ticks, init, init_ticks, t, user, net."""
-    return json.dumps({"v": IDENTITY_VERSION, "boot": boot_id, **attempts.meta_to_record(meta), **processes}).encode()
+    return json.dumps({"v": IDENTITY_VERSION, "boot": boot_id, **core.meta_to_record(meta), **processes}).encode()
 
 
 class Verdict(Enum):
@@ -294,7 +293,7 @@ def _rebuild_records(journal: _JournalState, survivors: list[RecoveredAttempt], 
         if survivor.recorded and entry is not None and entry.exited is not None:
             records.append(entry.exited)
             continue
-        records.append({"k": "intent", **attempts.meta_to_record(meta)})
+        records.append({"k": "intent", **core.meta_to_record(meta)})
         if survivor.pid:
             records.append({"k": "started", "a": meta.allocation, "e": meta.epoch, "p": survivor.pid})
         if survivor.stop_reason:

@@ -25,7 +25,6 @@ from enum import Enum
 from typing import Any, Final
 
 from agents.sandboxer import events, fence
-from agents.sandboxer import events as ev
 from agents.sandboxer.fence import Lease
 from agents.sandboxer.spec import STOP, AttemptMeta, Key, Spec
 
@@ -68,7 +67,7 @@ class Attempt:
     """When to send or repeat SIGKILL."""
     timeout_at_ns: int | None = None
     """When its active deadline expires. None if it has none, or if that was already handled."""
-    status: ev.ExitStatus | None = None
+    status: events.ExitStatus | None = None
     failure: str = ""
     reason: str = ""
     oom_kills: int = 0
@@ -77,7 +76,7 @@ class Attempt:
     released: bool = False
     forgotten: bool = False
     """Whether to drop it as soon as its exit is durable."""
-    waiters: list[ev.Caller] = field(default_factory=list)
+    waiters: list[events.Caller] = field(default_factory=list)
 
 
 def client_record(attempt: Attempt) -> dict[str, Any]:
@@ -116,7 +115,7 @@ def exit_reason(attempt: Attempt) -> str:
 
 def exit_fields(attempt: Attempt) -> dict[str, Any]:
     """Describe an attempt's exit, using the fields of the scheduler's `Exit`."""
-    status = attempt.status or ev.ExitStatus(None, None)
+    status = attempt.status or events.ExitStatus(None, None)
     failed = attempt.reason == "start-failed"
     detail = attempt.failure or status.detail
     notes = []
@@ -157,7 +156,7 @@ EXITED_MAX: Final = 4096
 class SandboxCore:
     """State of all attempts on a node. `step` consumes one event and returns the effects to execute, in order."""
 
-    def __init__(self, recovered: ev.RecoveredState, now_ns: int) -> None:
+    def __init__(self, recovered: events.RecoveredState, now_ns: int) -> None:
         self._floors = dict(recovered.floors)
         self._attempts: dict[Key, Attempt] = {}
         self._released: dict[Key, Attempt] = {}
@@ -166,7 +165,7 @@ class SandboxCore:
         self._journal_sequence = 0
         self._durable_sequence = 0
         self._journal_error = ""
-        self._shutdown_callers: list[ev.Caller] | None = None
+        self._shutdown_callers: list[events.Caller] | None = None
         self._finished = False
         self._lease = recovered.lease
         self._lease_expired = True
@@ -183,7 +182,7 @@ class SandboxCore:
         """Sequence number of the last announced change."""
         return self._sequence
 
-    def recovery_effects(self) -> list[ev.Effect]:
+    def recovery_effects(self) -> list[events.Effect]:
         """Return the effects of recovery. Execute them once, before the first event."""
         effects, self._recovery_effects = self._recovery_effects, []
         return effects
@@ -215,27 +214,27 @@ class SandboxCore:
 
     # -- stepping ---------------------------------------------------------------------------------
 
-    def step(self, event: ev.Event, now_ns: int) -> list[ev.Effect]:
+    def step(self, event: events.Event, now_ns: int) -> list[events.Effect]:
         """Apply one event and return its effects. `now_ns` must be monotonic."""
         match event:
-            case ev.StartRequested():
+            case events.StartRequested():
                 effects = self._start(event, now_ns)
-            case ev.RenewRequested():
+            case events.RenewRequested():
                 effects = self._renew(event, now_ns)
-            case ev.StopRequested():
+            case events.StopRequested():
                 effects = self._stop(event, now_ns)
-            case ev.ForgetRequested():
+            case events.ForgetRequested():
                 effects = self._forget(event)
-            case ev.ShutdownRequested():
+            case events.ShutdownRequested():
                 effects = self._begin_shutdown(event, now_ns)
-            case ev.Journaled():
+            case events.Journaled():
                 effects = self._journaled(event.sequence, now_ns)
-            case ev.JournalFailed():
+            case events.JournalFailed():
                 effects = self._journal_failed(event.reason)
-            case ev.JournalRecovered():
+            case events.JournalRecovered():
                 self._journal_error = ""
                 effects = []
-            case ev.Tick():
+            case events.Tick():
                 effects = self._tick(now_ns)
             case _:
                 effects = self._attempt_event(event, now_ns)
@@ -244,36 +243,42 @@ class SandboxCore:
     def _attempt_event(
         self,
         event: (
-            ev.Spawned | ev.Executed | ev.StartFailed | ev.StartFenced | ev.MainExited | ev.OomKilled | ev.CgroupEmpty
+            events.Spawned
+            | events.Executed
+            | events.StartFailed
+            | events.StartFenced
+            | events.MainExited
+            | events.OomKilled
+            | events.CgroupEmpty
         ),
         now_ns: int,
-    ) -> list[ev.Effect]:
+    ) -> list[events.Effect]:
         attempt = self._attempts.get(event.key)
         if attempt is None or attempt.state is AttemptState.EXITED:
             return []
         match event:
-            case ev.Spawned():
+            case events.Spawned():
                 attempt.pid, attempt.unix_ms = event.pid, event.unix_ms
                 attempt.timeout_at_ns = _timeout_at_ns(attempt.meta, now_ns)
                 return []
-            case ev.Executed():
+            case events.Executed():
                 return self._executed(attempt)
-            case ev.StartFailed():
+            case events.StartFailed():
                 return self._start_failed(attempt, event.reason, now_ns)
-            case ev.StartFenced():
+            case events.StartFenced():
                 attempt.stop_reason = attempt.stop_reason or events.LEASE
                 return self._drain(attempt, now_ns)
-            case ev.MainExited():
+            case events.MainExited():
                 attempt.oom_kills = max(attempt.oom_kills, event.oom_kills)
                 return self._main_exited(attempt, event.status, now_ns)
-            case ev.OomKilled():
+            case events.OomKilled():
                 return self._oom(attempt, event.oom_kills, now_ns)
-            case ev.CgroupEmpty():
+            case events.CgroupEmpty():
                 return self._finish_attempt(attempt)
 
     # -- starting ---------------------------------------------------------------------------------
 
-    def _start(self, event: ev.StartRequested, now_ns: int) -> list[ev.Effect]:
+    def _start(self, event: events.StartRequested, now_ns: int) -> list[events.Effect]:
         meta = event.spec.meta
         existing = self._find(meta.key)
         if existing is not None:
@@ -289,51 +294,51 @@ class SandboxCore:
         attempt.intent_sequence = intent.sequence
         return [intent]
 
-    def _repeated_start(self, event: ev.StartRequested, existing: Attempt) -> list[ev.Effect]:
+    def _repeated_start(self, event: events.StartRequested, existing: Attempt) -> list[events.Effect]:
         if existing.meta.digest != event.spec.meta.digest:
             message = (
                 f"{existing.meta.allocation} epoch {existing.meta.epoch} was already started with a different spec"
             )
-            return [ev.Reject(event.caller, events.SPEC_CHANGED, message, "a changed job needs a new epoch", False)]
+            return [events.Reject(event.caller, events.SPEC_CHANGED, message, "a changed job needs a new epoch", False)]
         if existing.state in (AttemptState.PENDING, AttemptState.SPAWNED):
             existing.waiters.append(event.caller)
             return []
-        return [ev.Reply(event.caller, {"record": client_record(existing)})]
+        return [events.Reply(event.caller, {"record": client_record(existing)})]
 
-    def _check_start(self, event: ev.StartRequested, now_ns: int) -> ev.Reject | None:
+    def _check_start(self, event: events.StartRequested, now_ns: int) -> events.Reject | None:
         meta, caller = event.spec.meta, event.caller
         if self._shutdown_callers is not None:
-            return ev.Reject(caller, events.SHUTTING_DOWN, "the sandboxer is shutting down", "reconnect", True)
+            return events.Reject(caller, events.SHUTTING_DOWN, "the sandboxer is shutting down", "reconnect", True)
         floor = self.floor(meta.allocation)
         if meta.epoch <= floor:
             message = f"epoch {meta.epoch} of {meta.allocation} is fenced by epoch {floor}"
-            return ev.Reject(caller, events.STALE_EPOCH, message, "fetch the current desired state", False)
+            return events.Reject(caller, events.STALE_EPOCH, message, "fetch the current desired state", False)
         if any(
             a.meta.allocation == meta.allocation and a.state is not AttemptState.EXITED for a in self._attempts.values()
         ):
             message = f"an older attempt of {meta.allocation} still runs"
-            return ev.Reject(caller, events.EPOCH_BUSY, message, "stop it, and start after its exit", True)
+            return events.Reject(caller, events.EPOCH_BUSY, message, "stop it, and start after its exit", True)
         if not fence.may_run(self._lease, meta.on_disconnect, event.registration, now_ns):
             message = f"{meta.allocation} needs a valid lease for registration {event.registration}"
-            return ev.Reject(caller, events.LEASE_REQUIRED, message, "retry once the lease is confirmed", True)
+            return events.Reject(caller, events.LEASE_REQUIRED, message, "retry once the lease is confirmed", True)
         if self._journal_error:
             message = f"the journal cannot be written: {self._journal_error}"
-            return ev.Reject(caller, events.JOURNAL_FAILED, message, "free or repair the node's disk", True)
+            return events.Reject(caller, events.JOURNAL_FAILED, message, "free or repair the node's disk", True)
         return None
 
-    def _journaled(self, sequence: int, now_ns: int) -> list[ev.Effect]:
+    def _journaled(self, sequence: int, now_ns: int) -> list[events.Effect]:
         self._durable_sequence = max(self._durable_sequence, sequence)
         effects = self._check_lease_expiry(now_ns)
         for attempt in self._attempts.values():
             if attempt.state is AttemptState.PENDING and attempt.intent_sequence <= self._durable_sequence:
                 assert attempt.spec is not None, "a pending attempt has its specification"
                 attempt.state = AttemptState.SPAWNED
-                effects.append(ev.Spawn(attempt.spec))
+                effects.append(events.Spawn(attempt.spec))
         return effects + self._release_durable_exits()
 
-    def _journal_failed(self, reason: str) -> list[ev.Effect]:
+    def _journal_failed(self, reason: str) -> list[events.Effect]:
         self._journal_error = reason
-        effects: list[ev.Effect] = []
+        effects: list[events.Effect] = []
         for key, attempt in list(self._attempts.items()):
             if attempt.state is not AttemptState.PENDING:
                 continue
@@ -342,10 +347,10 @@ class SandboxCore:
                 self._floors[attempt.meta.allocation] = attempt.floor_before
             message = f"the journal cannot be written: {reason}"
             for caller in attempt.waiters:
-                effects.append(ev.Reject(caller, events.JOURNAL_FAILED, message, "free or repair the disk", True))
+                effects.append(events.Reject(caller, events.JOURNAL_FAILED, message, "free or repair the disk", True))
         return effects + self._release_durable_exits()
 
-    def _executed(self, attempt: Attempt) -> list[ev.Effect]:
+    def _executed(self, attempt: Attempt) -> list[events.Effect]:
         if attempt.state is not AttemptState.SPAWNED:
             return []
         attempt.state = AttemptState.STOPPING if attempt.stop_reason else AttemptState.RUNNING
@@ -353,17 +358,17 @@ class SandboxCore:
         started = self._journal({"k": "started", "a": meta.allocation, "e": meta.epoch, "p": attempt.pid})
         return [started, self._announce("started", attempt), *self._reply_to_waiters(attempt)]
 
-    def _start_failed(self, attempt: Attempt, reason: str, now_ns: int) -> list[ev.Effect]:
+    def _start_failed(self, attempt: Attempt, reason: str, now_ns: int) -> list[events.Effect]:
         attempt.failure = attempt.failure or reason
         return self._drain(attempt, now_ns)
 
-    def _reply_to_waiters(self, attempt: Attempt) -> list[ev.Effect]:
+    def _reply_to_waiters(self, attempt: Attempt) -> list[events.Effect]:
         callers, attempt.waiters = attempt.waiters, []
-        return [ev.Reply(caller, {"record": client_record(attempt)}) for caller in callers]
+        return [events.Reply(caller, {"record": client_record(attempt)}) for caller in callers]
 
     # -- stopping ---------------------------------------------------------------------------------
 
-    def _stop(self, event: ev.StopRequested, now_ns: int) -> list[ev.Effect]:
+    def _stop(self, event: events.StopRequested, now_ns: int) -> list[events.Effect]:
         effects = self._fence(event.allocation, event.epoch)
         newest: Attempt | None = None
         for attempt in (*self._released.values(), *self._attempts.values()):
@@ -371,10 +376,10 @@ class SandboxCore:
                 grace_ms = attempt.meta.grace_ms if event.grace_ms is None else event.grace_ms
                 effects += self._order_stop(attempt, grace_ms, now_ns)
                 newest = attempt if newest is None or attempt.meta.epoch > newest.meta.epoch else newest
-        effects.append(ev.Reply(event.caller, {"record": None if newest is None else client_record(newest)}))
+        effects.append(events.Reply(event.caller, {"record": None if newest is None else client_record(newest)}))
         return effects
 
-    def _fence(self, allocation: str, epoch: int) -> list[ev.Effect]:
+    def _fence(self, allocation: str, epoch: int) -> list[events.Effect]:
         """Raise the floor, including the floor that is restored if a pending start is rolled back."""
         raised = epoch > self.floor(allocation)
         if raised:
@@ -387,13 +392,13 @@ class SandboxCore:
 
     def _order_stop(
         self, attempt: Attempt, grace_ms: int, now_ns: int, reason: str = events.STOPPED
-    ) -> list[ev.Effect]:
+    ) -> list[events.Effect]:
         if attempt.state is AttemptState.EXITED or attempt.state is AttemptState.DRAINING:
             return []
         first, attempt.stop_reason = not attempt.stop_reason, attempt.stop_reason or reason
         if attempt.state is AttemptState.PENDING:
             return self._finish_attempt(attempt)
-        effects: list[ev.Effect] = []
+        effects: list[events.Effect] = []
         if first:
             meta = attempt.meta
             effects.append(self._journal({"k": "stop", "a": meta.allocation, "e": meta.epoch, "r": reason}))
@@ -406,15 +411,15 @@ class SandboxCore:
             if grace_ms == 0:
                 effects += self._kill(attempt, now_ns)
             elif first:
-                effects.append(ev.Terminate(attempt.meta.key))
+                effects.append(events.Terminate(attempt.meta.key))
         return effects
 
-    def _kill(self, attempt: Attempt, now_ns: int) -> list[ev.Effect]:
+    def _kill(self, attempt: Attempt, now_ns: int) -> list[events.Effect]:
         attempt.killed = True
         attempt.kill_at_ns = now_ns + KILL_REPEAT_NS
-        return [ev.Kill(attempt.meta.key)]
+        return [events.Kill(attempt.meta.key)]
 
-    def _tick(self, now_ns: int) -> list[ev.Effect]:
+    def _tick(self, now_ns: int) -> list[events.Effect]:
         effects = self._check_lease_expiry(now_ns)
         for attempt in self._attempts.values():
             if attempt.timeout_at_ns is not None and attempt.timeout_at_ns <= now_ns:
@@ -423,79 +428,79 @@ class SandboxCore:
                 effects += self._kill(attempt, now_ns)
         return effects
 
-    def _time_out(self, attempt: Attempt, now_ns: int) -> list[ev.Effect]:
+    def _time_out(self, attempt: Attempt, now_ns: int) -> list[events.Effect]:
         """Stop an attempt that exceeded its active deadline, unless it is already stopping."""
         attempt.timeout_at_ns = None
         if attempt.stop_reason or attempt.killed or attempt.state in (AttemptState.DRAINING, AttemptState.EXITED):
             return []
-        trace_effect = ev.TimedOut(client_record(attempt), attempt.meta.active_deadline_ms)
+        trace_effect = events.TimedOut(client_record(attempt), attempt.meta.active_deadline_ms)
         return [trace_effect, *self._order_stop(attempt, attempt.meta.grace_ms, now_ns, events.TIMEOUT)]
 
     # -- the lease --------------------------------------------------------------------------------
 
-    def _renew(self, event: ev.RenewRequested, now_ns: int) -> list[ev.Effect]:
+    def _renew(self, event: events.RenewRequested, now_ns: int) -> list[events.Effect]:
         """Apply a renewal. Expiry is handled first, so a late renewal cannot save workloads that were due to stop."""
         effects = self._check_lease_expiry(now_ns)
         renewed = self._lease.renewed(event.deadline_ns, event.registration)
         if renewed != self._lease:
             self._lease = renewed
-            effects.append(ev.SaveLease(renewed))
+            effects.append(events.SaveLease(renewed))
             self._lease_expired = self._lease_expired and not renewed.is_valid(now_ns)
-        return [*effects, ev.Reply(event.caller, {})]
+        return [*effects, events.Reply(event.caller, {})]
 
-    def _arm_lease(self, now_ns: int) -> list[ev.Effect]:
+    def _arm_lease(self, now_ns: int) -> list[events.Effect]:
         """Arm the recovered lease. If it is missing or expired, adopted ``stop`` workloads are stopped now."""
         self._lease_expired = False
         return self._check_lease_expiry(now_ns)
 
-    def _check_lease_expiry(self, now_ns: int) -> list[ev.Effect]:
+    def _check_lease_expiry(self, now_ns: int) -> list[events.Effect]:
         """If the lease just expired, stop every ``on_disconnect: stop`` attempt, including pending ones."""
         if self._lease_expired or self._lease.is_valid(now_ns):
             return []
         self._lease_expired = True
-        effects: list[ev.Effect] = []
+        effects: list[events.Effect] = []
         fenced = 0
         for attempt in list(self._attempts.values()):
             if attempt.meta.on_disconnect == STOP and attempt.state not in (AttemptState.EXITED, AttemptState.DRAINING):
                 fenced += 1
                 effects += self._fence_by_lease(attempt, now_ns)
         if fenced or self._lease.deadline_ns:
-            effects.insert(0, ev.LeaseExpired(self._lease.deadline_ns, fenced))
+            effects.insert(0, events.LeaseExpired(self._lease.deadline_ns, fenced))
         return effects
 
-    def _fence_by_lease(self, attempt: Attempt, now_ns: int) -> list[ev.Effect]:
+    def _fence_by_lease(self, attempt: Attempt, now_ns: int) -> list[events.Effect]:
         kill_ns = self._lease.deadline_ns + attempt.meta.grace_ms * MS_NS
         left_ms = max(0, kill_ns - now_ns) // MS_NS
-        trace_effect = ev.Fenced(client_record(attempt), self._lease.deadline_ns)
+        trace_effect = events.Fenced(client_record(attempt), self._lease.deadline_ns)
         return [trace_effect, *self._order_stop(attempt, left_ms, now_ns, events.LEASE)]
 
     # -- ending -----------------------------------------------------------------------------------
 
-    def _oom(self, attempt: Attempt, oom_kills: int, now_ns: int) -> list[ev.Effect]:
+    def _oom(self, attempt: Attempt, oom_kills: int, now_ns: int) -> list[events.Effect]:
         if oom_kills <= attempt.oom_kills:
             return []
         first, attempt.oom_kills = attempt.oom_kills == 0, oom_kills
-        effects: list[ev.Effect] = [self._announce("oom", attempt)] if first else []
+        effects: list[events.Effect] = [self._announce("oom", attempt)] if first else []
         if attempt.state is AttemptState.DRAINING:
             return effects
         # The OOM killer chose one process. Kill the whole workload, as memory.oom.group does on cgroup v2.
         return effects + self._kill(attempt, now_ns)
 
-    def _main_exited(self, attempt: Attempt, status: ev.ExitStatus, now_ns: int) -> list[ev.Effect]:
+    def _main_exited(self, attempt: Attempt, status: events.ExitStatus, now_ns: int) -> list[events.Effect]:
         if attempt.status is None:
             attempt.status = status
         return self._drain(attempt, now_ns)
 
-    def _drain(self, attempt: Attempt, now_ns: int) -> list[ev.Effect]:
+    def _drain(self, attempt: Attempt, now_ns: int) -> list[events.Effect]:
         """Kill the remaining processes after the main process exited or failed to start."""
         if attempt.state is AttemptState.DRAINING:
             return []
         attempt.state = AttemptState.DRAINING
         attempt.kill_at_ns = now_ns + KILL_REPEAT_NS
         attempt.reason = exit_reason(attempt)
-        return [ev.Kill(attempt.meta.key)]
+        return [events.Kill(attempt.meta.key)]
 
-    def _finish_attempt(self, attempt: Attempt) -> list[ev.Effect]:
+    def _finish_attempt(self, attempt: Attempt) -> list[events.Effect]:
         if attempt.state is not AttemptState.DRAINING:
             attempt.reason = exit_reason(attempt)
         attempt.state = AttemptState.EXITED
@@ -516,35 +521,35 @@ class SandboxCore:
         effects = [exited, announced, *self._reply_to_waiters(attempt)]
         return effects + (self._release_durable_exits() if self._journal_error else [])
 
-    def _release_durable_exits(self) -> list[ev.Effect]:
-        effects: list[ev.Effect] = []
+    def _release_durable_exits(self) -> list[events.Effect]:
+        effects: list[events.Effect] = []
         for key, attempt in list(self._attempts.items()):
             due = attempt.exit_sequence <= self._durable_sequence or self._journal_error
             if attempt.state is AttemptState.EXITED and not attempt.released and due:
                 attempt.released = True
                 self._released[key] = self._attempts.pop(key)
-                effects.append(ev.Release(key))
+                effects.append(events.Release(key))
                 if attempt.forgotten:
                     effects += self._drop(attempt)
         return effects + self._trim()
 
-    def _forget(self, event: ev.ForgetRequested) -> list[ev.Effect]:
+    def _forget(self, event: events.ForgetRequested) -> list[events.Effect]:
         key = (event.allocation, event.epoch)
         attempt = self._find(key)
         if attempt is None:
-            return [ev.Reply(event.caller, {})]
+            return [events.Reply(event.caller, {})]
         if attempt.state is not AttemptState.EXITED:
             message = f"{event.allocation} epoch {event.epoch} has not exited"
-            return [ev.Reject(event.caller, events.NOT_EXITED, message, "stop it first", False)]
+            return [events.Reject(event.caller, events.NOT_EXITED, message, "stop it first", False)]
         attempt.forgotten = True
-        return [*(self._drop(attempt) if attempt.released else []), ev.Reply(event.caller, {})]
+        return [*(self._drop(attempt) if attempt.released else []), events.Reply(event.caller, {})]
 
-    def _drop(self, attempt: Attempt) -> list[ev.Effect]:
+    def _drop(self, attempt: Attempt) -> list[events.Effect]:
         meta = attempt.meta
         del self._released[meta.key]
-        return [self._journal({"k": "forget", "a": meta.allocation, "e": meta.epoch}), ev.Discard(meta.key)]
+        return [self._journal({"k": "forget", "a": meta.allocation, "e": meta.epoch}), events.Discard(meta.key)]
 
-    def _trim(self) -> list[ev.Effect]:
+    def _trim(self) -> list[events.Effect]:
         surplus = list(self._released.values())[: max(0, len(self._released) - EXITED_MAX)]
         return [effect for attempt in surplus for effect in self._drop(attempt)]
 
@@ -553,28 +558,28 @@ class SandboxCore:
 
     # -- shutting down ----------------------------------------------------------------------------
 
-    def _begin_shutdown(self, event: ev.ShutdownRequested, now_ns: int) -> list[ev.Effect]:
+    def _begin_shutdown(self, event: events.ShutdownRequested, now_ns: int) -> list[events.Effect]:
         callers = [] if event.caller is None else [event.caller]
         if not event.stop_workloads:
             self._finished = True
-            return [ev.Finish(False, tuple(callers))]
-        effects: list[ev.Effect] = []
+            return [events.Finish(False, tuple(callers))]
+        effects: list[events.Effect] = []
         self._shutdown_callers = [*(self._shutdown_callers or []), *callers]
         for attempt in list(self._attempts.values()):
             effects += self._order_stop(attempt, attempt.meta.grace_ms, now_ns)
         return effects
 
-    def _finish_if_done(self) -> list[ev.Effect]:
+    def _finish_if_done(self) -> list[events.Effect]:
         if self._shutdown_callers is None or self._finished or self.live():
             return []
         if not self._journal_error and self._journal_sequence > self._durable_sequence:
             return []
         self._finished = True
-        return [ev.Finish(True, tuple(self._shutdown_callers))]
+        return [events.Finish(True, tuple(self._shutdown_callers))]
 
     # -- helpers ----------------------------------------------------------------------------------
 
-    def _restore(self, survivor: ev.RecoveredAttempt, now_ns: int) -> list[ev.Effect]:
+    def _restore(self, survivor: events.RecoveredAttempt, now_ns: int) -> list[events.Effect]:
         meta = survivor.meta
         attempt = Attempt(meta, AttemptState.RUNNING, pid=survivor.pid, unix_ms=survivor.unix_ms, adopted=True)
         attempt.oom_kills = survivor.oom_kills
@@ -582,7 +587,7 @@ class SandboxCore:
         self._attempts[meta.key] = attempt
         self._floors[meta.allocation] = max(self.floor(meta.allocation), meta.epoch)
         if survivor.status is None:
-            effects: list[ev.Effect] = [self._announce("adopted", attempt)]
+            effects: list[events.Effect] = [self._announce("adopted", attempt)]
             if survivor.stop_reason:  # resume a stop that the previous sandboxer began
                 effects += self._order_stop(attempt, meta.grace_ms, now_ns, survivor.stop_reason)
             return effects
@@ -596,17 +601,17 @@ class SandboxCore:
             self._released[meta.key] = self._attempts.pop(meta.key)
             self._sequence += 1
             attempt.sequence = self._sequence
-            return [ev.Release(meta.key)]
+            return [events.Release(meta.key)]
         return self._drain(attempt, now_ns)
 
-    def _journal(self, record: dict[str, Any]) -> ev.AppendJournal:
+    def _journal(self, record: dict[str, Any]) -> events.AppendJournal:
         self._journal_sequence += 1
-        return ev.AppendJournal(self._journal_sequence, record)
+        return events.AppendJournal(self._journal_sequence, record)
 
-    def _announce(self, kind: str, attempt: Attempt) -> ev.Announce:
+    def _announce(self, kind: str, attempt: Attempt) -> events.Announce:
         self._sequence += 1
         attempt.sequence = self._sequence
-        return ev.Announce(kind, self._sequence, client_record(attempt))
+        return events.Announce(kind, self._sequence, client_record(attempt))
 
 
 def _timeout_at_ns(meta: AttemptMeta, started_ns: int) -> int | None:

@@ -9,7 +9,6 @@ from typing import Final
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.cgroups.base import CgroupBackend
 from agents.sandboxer.linux import namespaces, network, seccomp, syscalls, uids
-from agents.sandboxer.linux import namespaces as user_namespace
 from agents.sandboxer.process import IsolationFeatures
 
 FULL: Final = "{} + pid,mount,uts,ipc,user namespaces + seccomp + network {}"
@@ -27,7 +26,7 @@ class Isolation:
     """Why bridge networking is unavailable, or "" if it works."""
     level: str
     reason: str
-    uid_allocator: uid_allocator.Users | None
+    uid_allocator: uids.UidAllocator | None
     """None if workloads get no user namespace, or if the sandboxer is rootless."""
 
 
@@ -76,7 +75,7 @@ def _claim_uids(
         allocator = uids.claim(uids.parse_range(uid_range), f"{tree} {directory}")
     except OSError as error:
         return None, str(error)
-    failure = user_namespace.probe_userns(allocator.first, directory)
+    failure = namespaces.probe_userns(allocator.first, directory)
     if failure:
         allocator.close()
     return (None, failure) if failure else (allocator, "")

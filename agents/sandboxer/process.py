@@ -29,8 +29,6 @@ from stat import S_ISDIR
 from typing import Final, NoReturn
 
 from agents.sandboxer.linux import namespaces, network, seccomp, syscalls
-from agents.sandboxer.linux import namespaces as user_namespace
-from agents.sandboxer.linux import syscalls as capabilities
 from agents.sandboxer.linux.namespaces import GO, SyncSocket
 
 _INIT_BASE_ADDRESS: Final = 0x40_0000
@@ -176,7 +174,7 @@ def run_init(shared: SharedResources, config: SpawnConfig, parent: int, helper: 
     try:
         _close_all_but(shared.null_fd, shared.init_fd, config.uid_lock, sync.as_init())
         if config.uid:
-            user_namespace.create_userns(sync)
+            namespaces.create_userns(sync)
             os.set_inheritable(config.uid_lock, True)
         if config.die_with_parent:  # must follow the UID change, which clears PDEATHSIG
             _die_with_parent(parent, helper)
@@ -187,7 +185,7 @@ def run_init(shared: SharedResources, config: SpawnConfig, parent: int, helper: 
         _reset_signals()
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel then reaps orphans in the namespace
         if shared.features.capabilities:
-            capabilities.drop_capabilities()
+            syscalls.drop_capabilities()
         syscalls.prctl(syscalls.PR_SET_DUMPABLE, 0)  # the workload may start before init execs its non-dumpable binary
         if sync.receive() == GO:
             exec_init(shared.init_fd, config.uid_lock)
@@ -228,7 +226,7 @@ def run_main(
         syscalls.set_name(PRE_EXEC_NAME)
         if sync is not None and config.uid:
             progress.step = "entering its user namespace"
-            user_namespace.join_userns(sync, config.uid)
+            namespaces.join_userns(sync, config.uid)
         progress.step = "dropping privileges"
         _drop_privileges(shared.features)
         if os.read(gate, 1) != b"g":
@@ -312,7 +310,7 @@ def _set_oom_score(request_bytes: int) -> None:
 def _drop_privileges(features: IsolationFeatures) -> None:
     """Drop capabilities, set no_new_privs and install the seccomp filter."""
     if features.capabilities:
-        capabilities.drop_capabilities()
+        syscalls.drop_capabilities()
     syscalls.prctl(syscalls.PR_SET_NO_NEW_PRIVS, 1)
     if features.filter is not None:
         features.filter.install()

@@ -10,9 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from agents.sandboxer import adoption, fence, process, protocol
-from agents.sandboxer import events as ev
-from agents.sandboxer import process as birth
+from agents.sandboxer import adoption, events, fence, process, protocol
 from agents.sandboxer.cgroups.base import CgroupBackend, Limits
 from agents.sandboxer.core import SandboxCore
 from agents.sandboxer.linux import namespaces
@@ -40,12 +38,12 @@ def zombie_wait_status(kernel: Kernel, pid: int, pidfd: int) -> int | None:
     return stat.wait_status if kernel.signal(pidfd, 0) else None  # still unreaped, so the PID was not reused
 
 
-def decode_wait_status(status: int | None) -> ev.ExitStatus:
+def decode_wait_status(status: int | None) -> events.ExitStatus:
     """Decode a wait status. None becomes an unknown status."""
     if status is None:
-        return ev.ExitStatus(None, None, "the exit status is no longer available from the kernel")
+        return events.ExitStatus(None, None, "the exit status is no longer available from the kernel")
     code = os.waitstatus_to_exitcode(status)
-    return ev.ExitStatus(code, None) if code >= 0 else ev.ExitStatus(None, -code)
+    return events.ExitStatus(code, None) if code >= 0 else events.ExitStatus(None, -code)
 
 
 class Launcher:
@@ -222,7 +220,7 @@ class Runtime:
         environment: dict[str, str],
         uid_allocator: UidAllocator | None,
         recovery: adoption.Recovery,
-        notify: Callable[[ev.Reply | ev.Reject | ev.Announce | ev.Finish], None],
+        notify: Callable[[events.Reply | events.Reject | events.Announce | events.Finish], None],
     ) -> None:
         self._loop = loop
         self._core = core
@@ -234,7 +232,7 @@ class Runtime:
         self._notify = notify
         self._launcher = Launcher(backend, outputs, network, kernel, spawner, environment, uid_allocator)
         self._handles: dict[Key, AttemptHandle] = {}
-        self._events: deque[ev.Event] = deque()
+        self._events: deque[events.Event] = deque()
         self._stepping = False
         self._tick_ns: int | None = None
         self._kernel = kernel
@@ -257,9 +255,9 @@ class Runtime:
         self._loop.call_later(CHECK_S, self._trim_outputs)
         self._set_timer()
 
-    def dispatch(self, event: ev.Event) -> None:
+    def dispatch(self, event: events.Event) -> None:
         """Apply an event and execute its effects. Events raised by those effects are queued, not nested."""
-        if isinstance(event, ev.ShutdownRequested) and event.stop_workloads:
+        if isinstance(event, events.ShutdownRequested) and event.stop_workloads:
             self._tracer.emit("note", text="sandboxer stops its workloads")
         self._events.append(event)
         if self._stepping:
@@ -296,37 +294,37 @@ class Runtime:
                 if pid not in known:
                     self._kernel.reap(pid)
 
-    def _execute(self, effect: ev.Effect) -> None:
+    def _execute(self, effect: events.Effect) -> None:
         match effect:
-            case ev.AppendJournal():
+            case events.AppendJournal():
                 self._journal.append(effect.sequence, effect.record)
-            case ev.Spawn():
+            case events.Spawn():
                 self._spawn(effect.spec)
-            case ev.Terminate():
+            case events.Terminate():
                 self._terminate(effect.key)
-            case ev.Kill():
+            case events.Kill():
                 self._kill(effect.key)
-            case ev.Release():
+            case events.Release():
                 self._release(protocol.directory_name(*effect.key), self._loop.now_ns())
-            case ev.Discard():
+            case events.Discard():
                 self._launcher.discard(protocol.directory_name(*effect.key))
-            case ev.Announce():
+            case events.Announce():
                 self._trace(effect)
                 self._notify(effect)
-            case ev.Fenced():
+            case events.Fenced():
                 self._trace_run("fenced", effect.record, deadline_ns=effect.deadline_ns)
-            case ev.TimedOut():
+            case events.TimedOut():
                 self._trace_run("timeout", effect.record, active_deadline_ms=effect.active_deadline_ms)
-            case ev.LeaseExpired():
+            case events.LeaseExpired():
                 node = self._tracer.node
                 self._tracer.emit("lease", do="expire", node=node, deadline_ns=effect.deadline_ns, fenced=effect.fenced)
-            case ev.SaveLease():
+            case events.SaveLease():
                 with contextlib.suppress(OSError):  # the next sandboxer then errs on the side of stopping workloads
                     self._backend.save_lease(fence.encode(effect.lease, self._boot_id))
-            case ev.Reply() | ev.Reject() | ev.Finish():
+            case events.Reply() | events.Reject() | events.Finish():
                 self._notify(effect)
 
-    def _trace(self, effect: ev.Announce) -> None:
+    def _trace(self, effect: events.Announce) -> None:
         ended = {"exit": effect.record["exit"]} if effect.kind == "exited" else {}
         self._trace_run(RUN_EVENTS[effect.kind], effect.record, **ended)
 
@@ -343,7 +341,7 @@ class Runtime:
 
     def _tick(self) -> None:
         self._tick_ns = None
-        self.dispatch(ev.Tick())
+        self.dispatch(events.Tick())
 
     def _trim_outputs(self) -> None:
         self._outputs.trim_all()
@@ -357,18 +355,18 @@ class Runtime:
         try:
             child = self._launcher.launch(spec, name, lambda: self._may_run(spec))
         except fence.LeaseExpiredError:
-            self.dispatch(ev.StartFenced(key))
+            self.dispatch(events.StartFenced(key))
             return
         except OSError as error:
             where = f" ({error.filename})" if error.filename else ""
-            self.dispatch(ev.StartFailed(key, f"preparing its sandbox: {error.strerror or error}{where}"))
+            self.dispatch(events.StartFailed(key, f"preparing its sandbox: {error.strerror or error}{where}"))
             return
         handle = AttemptHandle(key, name, child.pid, child.pidfd, child.init_pid, child.init_pidfd, child.report)
         handle.oom = self._backend.watch_oom(name)
         self._handles[key] = handle
         self._watch(handle)
         self._loop.add_reader(handle.report, lambda: self._read_report(handle))
-        self.dispatch(ev.Spawned(key, child.pid, self._kernel.wall_ms()))
+        self.dispatch(events.Spawned(key, child.pid, self._kernel.wall_ms()))
 
     def _may_run(self, spec: Spec) -> bool:
         """Check the lease one last time before exec."""
@@ -379,7 +377,7 @@ class Runtime:
         """Read the child's report pipe, and dispatch the result at EOF or once the child has `ended`."""
         while True:
             try:
-                data = self._kernel.read(handle.report, birth.REPORT_BYTES_MAX)
+                data = self._kernel.read(handle.report, process.REPORT_BYTES_MAX)
             except BlockingIOError:
                 if not ended:
                     return
@@ -390,9 +388,9 @@ class Runtime:
         self._close_fd(handle, "report")
         result = process.parse_exec_report(handle.report_data)
         if result == "":
-            self.dispatch(ev.Executed(handle.key))
+            self.dispatch(events.Executed(handle.key))
         elif result is not None:
-            self.dispatch(ev.StartFailed(handle.key, result))
+            self.dispatch(events.StartFailed(handle.key, result))
         # None: it was killed before reporting, and its exit status will say how.
 
     # -- adopting ---------------------------------------------------------------------------------
@@ -455,13 +453,13 @@ class Runtime:
             return
         self._main_exited(handle, decode_wait_status(status))
 
-    def _main_exited(self, handle: AttemptHandle, status: ev.ExitStatus) -> None:
+    def _main_exited(self, handle: AttemptHandle, status: events.ExitStatus) -> None:
         handle.main_gone = True
         if handle.report >= 0:
             self._read_report(handle, ended=True)  # the exec result must precede the exit
         if handle.pidfd >= 0:
             self._loop.remove(handle.pidfd)
-        self.dispatch(ev.MainExited(handle.key, status, self._backend.oom_kills(handle.name)))
+        self.dispatch(events.MainExited(handle.key, status, self._backend.oom_kills(handle.name)))
 
     def _init_readable(self, handle: AttemptHandle) -> None:
         with contextlib.suppress(ChildProcessError):  # an adopted init is not our child
@@ -481,7 +479,7 @@ class Runtime:
             return
         kills = self._backend.oom_kills(handle.name)
         if kills:
-            self.dispatch(ev.OomKilled(handle.key, kills))
+            self.dispatch(events.OomKilled(handle.key, kills))
         elif polls < OOM_CHECKS_MAX:
             self._loop.call_later(OOM_CHECK_S, lambda: self._poll_oom_kills(handle, polls + 1))
 
@@ -493,7 +491,7 @@ class Runtime:
         ):
             if handle is not None:
                 self._close_handle(handle)
-            self.dispatch(ev.CgroupEmpty(key))
+            self.dispatch(events.CgroupEmpty(key))
             return
         if handle is not None:
             if handle.checking:

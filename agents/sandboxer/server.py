@@ -16,7 +16,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from agents.sandboxer import events, protocol
-from agents.sandboxer import events as ev
 from agents.sandboxer.core import SandboxCore
 from agents.sandboxer.fence import LEASE_NS_MAX
 from agents.sandboxer.linux import syscalls
@@ -45,9 +44,9 @@ class RequestHandler:
         self._send = send
         self._greeted: dict[int, None] = {}
         self._runtime: Runtime
-        self._on_finish: Callable[[ev.Finish], None]
+        self._on_finish: Callable[[events.Finish], None]
 
-    def attach(self, runtime: Runtime, on_finish: Callable[[ev.Finish], None]) -> None:
+    def attach(self, runtime: Runtime, on_finish: Callable[[events.Finish], None]) -> None:
         """Attach the runtime. `on_finish` is called when the sandboxer should exit."""
         self._runtime = runtime
         self._on_finish = on_finish
@@ -56,29 +55,29 @@ class RequestHandler:
         """Forget a disconnected client."""
         self._greeted.pop(client, None)
 
-    def notify(self, effect: ev.Reply | ev.Reject | ev.Announce | ev.Finish) -> None:
+    def notify(self, effect: events.Reply | events.Reject | events.Announce | events.Finish) -> None:
         """Execute an effect that is addressed to clients."""
         match effect:
-            case ev.Reply():
+            case events.Reply():
                 fields = dict(effect.fields)
                 if fields.get("record") is not None:
                     fields["record"] = self._runtime.describe(fields["record"])
                 self.respond(effect.caller, fields)
-            case ev.Reject():
+            case events.Reject():
                 self._reject(effect)
-            case ev.Announce():
+            case events.Announce():
                 record = self._runtime.describe(effect.record)
                 message = {"ev": effect.kind, "sequence": effect.sequence, "record": record}
                 for client in list(self._greeted):
                     self._send(client, dict(message))
-            case ev.Finish():
+            case events.Finish():
                 self._on_finish(effect)
 
-    def respond(self, caller: ev.Caller, fields: protocol.Json) -> None:
+    def respond(self, caller: events.Caller, fields: protocol.Json) -> None:
         """Send a success response."""
         self._send(caller.client, {"re": caller.request, "ok": True, **fields})
 
-    def _reject(self, rejection: ev.Reject) -> None:
+    def _reject(self, rejection: events.Reject) -> None:
         fields = {"code": rejection.code, "message": rejection.message, "hint": rejection.hint}
         response = {"re": rejection.caller.request, "ok": False, **fields, "retryable": rejection.retryable}
         self._send(rejection.caller.client, response)
@@ -90,7 +89,7 @@ class RequestHandler:
         number = message.get("id")
         if not isinstance(number, int):
             raise protocol.ProtocolError("a request without an id")
-        caller = ev.Caller(client, number)
+        caller = events.Caller(client, number)
         op = message.get("op")
         if op == "hello":
             self._handle_hello(caller, message)
@@ -111,44 +110,44 @@ class RequestHandler:
                 raise BadSpec(f"unknown operation {op!r}")
             handler(caller, message)
         except BadSpec as error:
-            self._reject(ev.Reject(caller, events.BAD_REQUEST, str(error), "correct the request", False))
+            self._reject(events.Reject(caller, events.BAD_REQUEST, str(error), "correct the request", False))
 
-    def _handle_hello(self, caller: ev.Caller, message: protocol.Json) -> None:
+    def _handle_hello(self, caller: events.Caller, message: protocol.Json) -> None:
         if message.get("protocol") != protocol.PROTOCOL_VERSION:
             text = f"this sandboxer speaks protocol {protocol.PROTOCOL_VERSION}, not {message.get('protocol')!r}"
             hint = "stop it with its own version, or use that version's agent"
-            self._reject(ev.Reject(caller, events.PROTOCOL_MISMATCH, text, hint, False))
+            self._reject(events.Reject(caller, events.PROTOCOL_MISMATCH, text, hint, False))
             return
         self._greeted[caller.client] = None
         self.respond(caller, {**self._hello, "sequence": self._core.sequence})
 
-    def _start(self, caller: ev.Caller, message: protocol.Json) -> None:
+    def _start(self, caller: events.Caller, message: protocol.Json) -> None:
         registration = _integer(message, "registration", 0, EPOCH_MAX) if "registration" in message else 0
-        self._runtime.dispatch(ev.StartRequested(caller, parse(message.get("spec")), registration))
+        self._runtime.dispatch(events.StartRequested(caller, parse(message.get("spec")), registration))
 
-    def _renew(self, caller: ev.Caller, message: protocol.Json) -> None:
+    def _renew(self, caller: events.Caller, message: protocol.Json) -> None:
         deadline_ns = _integer(message, "deadline_ns", 0, self._loop.now_ns() + LEASE_NS_MAX)
         registration = _integer(message, "registration", 0, EPOCH_MAX)
-        self._runtime.dispatch(ev.RenewRequested(caller, deadline_ns, registration))
+        self._runtime.dispatch(events.RenewRequested(caller, deadline_ns, registration))
 
-    def _stop(self, caller: ev.Caller, message: protocol.Json) -> None:
+    def _stop(self, caller: events.Caller, message: protocol.Json) -> None:
         allocation, epoch = _key(message)
         use_default = message.get("grace_ms") is None
         grace_ms = None if use_default else _integer(message, "grace_ms", 0, GRACE_MS_MAX)
-        self._runtime.dispatch(ev.StopRequested(caller, allocation, epoch, grace_ms))
+        self._runtime.dispatch(events.StopRequested(caller, allocation, epoch, grace_ms))
 
-    def _forget(self, caller: ev.Caller, message: protocol.Json) -> None:
-        self._runtime.dispatch(ev.ForgetRequested(caller, *_key(message)))
+    def _forget(self, caller: events.Caller, message: protocol.Json) -> None:
+        self._runtime.dispatch(events.ForgetRequested(caller, *_key(message)))
 
-    def _list(self, caller: ev.Caller, message: protocol.Json) -> None:
+    def _list(self, caller: events.Caller, message: protocol.Json) -> None:
         self.respond(caller, {"records": [self._runtime.describe(record) for record in self._core.records()]})
 
-    def _usage(self, caller: ev.Caller, message: protocol.Json) -> None:
+    def _usage(self, caller: events.Caller, message: protocol.Json) -> None:
         workloads, node = self._runtime.usage()
         self.respond(caller, {"workloads": workloads, "node": node})
 
-    def _shutdown(self, caller: ev.Caller, message: protocol.Json) -> None:
-        self._runtime.dispatch(ev.ShutdownRequested(caller, message.get("stop_workloads") is not False))
+    def _shutdown(self, caller: events.Caller, message: protocol.Json) -> None:
+        self._runtime.dispatch(events.ShutdownRequested(caller, message.get("stop_workloads") is not False))
 
 
 def _key(message: protocol.Json) -> tuple[str, int]:

@@ -197,7 +197,8 @@ async def _pysyncobj(directory: Path, seconds: float, depths: list[int], peers: 
 async def client_load(what: str, address: str, token: str, outstanding: int, seconds: float) -> dict[str, float]:
     """Run a load from a separate client process."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "benchmarks.raft.client", what, address, token, str(outstanding), str(seconds), str(WARM_S),
+        sys.executable, "-m", "benchmarks.raft.client", what, address, token, str(outstanding), str(seconds),
+        str(WARM_S),
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     answer, stderr = await process.communicate()

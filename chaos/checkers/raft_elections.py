@@ -215,7 +215,10 @@ class TransferTargetCaughtUp(Rule):
         self.verdict.checked += 1
         target_index, leader_index = self._logs.last(successor), self._logs.last(event)
         if target_index < leader_index:
-            text = f"{event.n} (last index {leader_index}) transferred leadership to {successor.n} (last index {target_index})"
+            text = (
+                f"{event.n} (last index {leader_index}) transferred leadership to "
+                f"{successor.n} (last index {target_index})"
+            )
             self._suspects.append((event, successor, text))
 
     def finish(self, trace: Trace) -> None:
@@ -481,7 +484,8 @@ class VoteDurability(Rule):
         )
         if not same:
             self.verdict.violated(
-                f"{event.n} voted for {voted.f.get('candidate')} in term {term}, but restarted with term {recovered_term} "
+                f"{event.n} voted for {voted.f.get('candidate')} in term {term}, "
+                f"but restarted with term {recovered_term} "
                 f"and a vote for {event.f.get('candidate')}",
                 voted,
                 event,

@@ -278,7 +278,8 @@ class CommitsOwnTerm(Rule):
         self.verdict.checked += 1
         if event.number("last_term") != election.number("term"):
             self.verdict.violated(
-                f"{event.n} leads term {election.number('term')} and committed {event.number('index')}, an entry of term "
+                f"{event.n} leads term {election.number('term')} and committed "
+                f"{event.number('index')}, an entry of term "
                 f"{event.number('last_term')}",
                 election,
                 event,

@@ -227,7 +227,8 @@ def quota(trace: Trace) -> Finding:
                 if resource in added and type(limit) is int and usage[resource] > limit:
                     verdict.violated(
                         f"{event.text('allocation')} takes namespace {name} over its quota at index "
-                        f"{event.number('index')} (as applied by {incarnation[0]}): {resource} {usage[resource]} of {limit}",
+                        f"{event.number('index')} (as applied by {incarnation[0]}): "
+                        f"{resource} {usage[resource]} of {limit}",
                         event,
                     )
     return verdict.finding("nothing was placed under a quota")

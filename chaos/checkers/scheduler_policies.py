@@ -360,7 +360,8 @@ def gang_atomicity(trace: Trace) -> Finding:
                     verdict.checked += 1
                     if len(placed[job]) < submissions[job].number("together"):
                         verdict.violated(
-                            f"{len(placed[job])} of {submissions[job].number('together')} of the gang {job} were placed at "
+                            f"{len(placed[job])} of {submissions[job].number('together')} "
+                            f"of the gang {job} were placed at "
                             f"index {last.number('index')} (as applied by {incarnation[0]})",
                             submissions[job],
                             last,

@@ -164,7 +164,10 @@ def memberships(trace: Trace) -> list[TimedSentence]:
         changes += [f"{join_names(removed)} was removed"] if removed else []
         if changes:
             size = len(after.voters)
-            text = f"{', '.join(changes)} at index {after.index}: {pluralise(size, 'voter')}, a majority is {size // 2 + 1}"
+            text = (
+                f"{', '.join(changes)} at index {after.index}: {pluralise(size, 'voter')}, "
+                f"a majority is {size // 2 + 1}"
+            )
             narration.append(sentence_at(after.event, f"{text}.", [before.event, after.event]))
     return narration
 

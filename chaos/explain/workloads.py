@@ -178,7 +178,10 @@ def placements(trace: Trace) -> list[TimedSentence]:
         narration.append(sentence_at(first, text, events))
     for why, found in rejected.items():
         events = list(found.values())
-        text = f"{pluralise(len(events), 'placement')} {'was' if len(events) == 1 else 'were'} rejected when applied: {why}."
+        text = (
+            f"{pluralise(len(events), 'placement')} {'was' if len(events) == 1 else 'were'} "
+            f"rejected when applied: {why}."
+        )
         narration.append(sentence_at(events[0], text, events))
     return narration
 

@@ -8,9 +8,6 @@ from typing import Any
 from msgspec import Struct
 
 from chaos.mutations import consensus, nodes, state
-from chaos.mutations import nodes as leases
-from chaos.mutations import state as locks
-from chaos.mutations import state as rollouts
 
 
 class Mutation(Struct, frozen=True):
@@ -48,27 +45,32 @@ ALL = (
     Mutation(
         "vote-not-persisted",
         "a vote lost in a crash can be cast again for another candidate in the same term",
-        _REPLICA, "raft.storage.log_store", "LogStore._append_frame", consensus.append_frame_without_vote, "vote-durability",
+        _REPLICA, "raft.storage.log_store", "LogStore._append_frame", consensus.append_frame_without_vote,
+        "vote-durability",
     ),
     Mutation(
         "no-pre-vote",
         "a replica that returns with a higher term deposes a healthy leader",
-        _REPLICA, "raft.core.election", "Elections.timeout", consensus.campaign_without_pre_vote, "no-healthy-leader-deposed",
+        _REPLICA, "raft.core.election", "Elections.timeout", consensus.campaign_without_pre_vote,
+        "no-healthy-leader-deposed",
     ),
     Mutation(
         "no-check-quorum",
         "a partitioned leader keeps its clients waiting for commits that cannot happen",
-        _REPLICA, "raft.core.replication", "Replication.check_quorum", consensus.ignore_lost_quorum, "cut-off-leader-steps-down",
+        _REPLICA, "raft.core.replication", "Replication.check_quorum", consensus.ignore_lost_quorum,
+        "cut-off-leader-steps-down",
     ),
     Mutation(
         "transfer-to-lagging-member",
         "a transfer target that lacks entries cannot win, but deposes the leader by trying",
-        _REPLICA, "raft.core.transfer", "LeadershipTransfer._send_timeout_now", consensus.transfer_to_lagging, "transfer-target-caught-up",
+        _REPLICA, "raft.core.transfer", "LeadershipTransfer._send_timeout_now", consensus.transfer_to_lagging,
+        "transfer-target-caught-up",
     ),
     Mutation(
         "sticky-during-transfer",
         "leader stickiness must not block the successor that the leader itself chose",
-        _REPLICA, "raft.core.election", "Elections._is_sticky", consensus.always_sticky, "transfer-overrides-stickiness",
+        _REPLICA, "raft.core.election", "Elections._is_sticky", consensus.always_sticky,
+        "transfer-overrides-stickiness",
     ),
     Mutation(
         "stale-lease-read",
@@ -113,7 +115,8 @@ ALL = (
     Mutation(
         "truncate-committed",
         "an entry may be committed without a replica knowing; only a conflict with the leader may remove it",
-        _REPLICA, "raft.core.election", "Elections.become_leader", consensus.truncate_on_election, "leader-completeness",
+        _REPLICA, "raft.core.election", "Elections.become_leader", consensus.truncate_on_election,
+        "leader-completeness",
     ),
     Mutation(
         "lost-conflict-hint",
@@ -123,7 +126,8 @@ ALL = (
     Mutation(
         "snapshot-without-configuration",
         "configuration entries are compacted away, so the snapshot must record the voters",
-        _REPLICA, "raft.core.core", "Core.describe_snapshot", consensus.describe_without_voters, "configuration-agreement",
+        _REPLICA, "raft.core.core", "Core.describe_snapshot", consensus.describe_without_voters,
+        "configuration-agreement",
     ),
     Mutation(
         "apply-twice",
@@ -164,22 +168,24 @@ ALL = (
     Mutation(
         "budget-not-rechecked",
         "two plans that each preempt one allocation of a job can together exceed its disruption budget",
-        _REPLICA, "scheduler.state.apply.preemption", "check_budgets", state.budget_fault_unchecked, "disruption-budget",
+        _REPLICA, "scheduler.state.apply.preemption", "check_budgets", state.budget_fault_unchecked,
+        "disruption-budget",
     ),
     Mutation(
         "readiness-by-wall-clock",
         "running allocations must count despite clock skew, or a rollout replaces them all at once",
-        _REPLICA, "scheduler.state.apply.deployment", "next_step", rollouts.next_step_by_the_clock, "rollout-limits",
+        _REPLICA, "scheduler.state.apply.deployment", "next_step", state.next_step_by_the_clock, "rollout-limits",
     ),
     Mutation(
         "rollback-to-previous",
         "after two bad releases in a row, the previous revision is broken too",
-        _REPLICA, "scheduler.state.apply.deployment", "rollback_target", rollouts.previous_revision, "rollout-limits",
+        _REPLICA, "scheduler.state.apply.deployment", "rollback_target", state.previous_revision, "rollout-limits",
     ),
     Mutation(
         "toleration-from-placement",
         "a toleration counts from when the taint was added; else long-running allocations are evicted at once",
-        _REPLICA, "scheduler.state.apply.labels_taints", "_eviction_deadlines", state.toleration_from_placement, "toleration-seconds",
+        _REPLICA, "scheduler.state.apply.labels_taints", "_eviction_deadlines", state.toleration_from_placement,
+        "toleration-seconds",
     ),
     Mutation(
         "no-version-check",
@@ -189,7 +195,8 @@ ALL = (
     Mutation(
         "stale-owner-accepted",
         "a replica that no longer owns a node's shard must not place allocations on it",
-        _REPLICA, "scheduler.state.apply.plan_apply", "_check_shard_owner", state.owner_fault_unchecked, "no-stale-owner",
+        _REPLICA, "scheduler.state.apply.plan_apply", "_check_shard_owner", state.owner_fault_unchecked,
+        "no-stale-owner",
     ),
     Mutation(
         "capacity-freed-at-stop",
@@ -214,37 +221,38 @@ ALL = (
     Mutation(
         "no-grace-after-election",
         "a new leader has seen no renewals yet, so nodes need time to reconnect before they are declared lost",
-        _REPLICA, "scheduler.leases.table", "LeaseTable.inherit", leases.track_without_grace, "no-early-node-loss",
+        _REPLICA, "scheduler.leases.table", "LeaseTable.inherit", nodes.track_without_grace, "no-early-node-loss",
     ),
     Mutation(
         "renewal-without-quorum-round",
         "a deposed leader that renews leases on its own keeps nodes running that its successor declared lost",
-        _REPLICA, "scheduler.leases.nodes", "NodeLeaseManager.renew", leases.renew_without_round, "lease-by-quorum",
+        _REPLICA, "scheduler.leases.nodes", "NodeLeaseManager.renew", nodes.renew_without_round, "lease-by-quorum",
     ),
     Mutation(
         "lost-sessions",
         "if a new leader forgets cached responses, a retried request is executed twice",
-        _REPLICA, "scheduler.state.fsm", "FSM.advance", locks.advance_and_forget, "session-request-once",
+        _REPLICA, "scheduler.state.fsm", "FSM.advance", state.advance_and_forget, "session-request-once",
     ),
     Mutation(
         "release-by-non-holder",
         "a client that releases a lock after losing it would free the next holder's lock",
-        _REPLICA, "scheduler.state.tables.sessions_locks", "release", locks.release_without_owner_check, "locks-linearizable",
+        _REPLICA, "scheduler.state.tables.sessions_locks", "release", state.release_without_owner_check,
+        "locks-linearizable",
     ),
     Mutation(
         "no-fencing",
         "the sandboxer's deadline never comes, so a workload runs on after its lease",
-        _AGENT, "agents.lease", "deadline_ns", leases.far_deadline_ns, "at-most-one-process",
+        _AGENT, "agents.lease", "deadline_ns", nodes.far_deadline_ns, "at-most-one-process",
     ),
     Mutation(
         "deadline-from-receipt",
         "a confirmation can be delayed, but the leader counts the lease from when it received the renewal",
-        _AGENT, "agents.agent", "Agent.on_heartbeat_confirmed", leases.confirmed_now, "lease-starts-at-send",
+        _AGENT, "agents.agent", "Agent.on_heartbeat_confirmed", nodes.confirmed_now, "lease-starts-at-send",
     ),
     Mutation(
         "lease-on-wall-clock",
         "operators and NTP can step the wall clock, which would move the lease deadline",
-        _AGENT, "agents.lease", "now_ns", leases.wall_ns, "lease-starts-at-send",
+        _AGENT, "agents.lease", "now_ns", nodes.wall_ns, "lease-starts-at-send",
     ),
     Mutation(
         "stop-unlisted-allocations",
@@ -254,7 +262,7 @@ ALL = (
     Mutation(
         "late-start-past-deadline",
         "a start that was approved during the lease must not happen after the lease expires",
-        _SANDBOXER, "agents.sandboxer.fence", "may_run", leases.may_run_past_deadline, "fencing",
+        _SANDBOXER, "agents.sandboxer.fence", "may_run", nodes.may_run_past_deadline, "fencing",
     ),
     Mutation(
         "pid-reuse",
@@ -264,7 +272,8 @@ ALL = (
     Mutation(
         "kill-without-grace",
         "a workload needs its grace period to shut down cleanly",
-        _SANDBOXER, "agents.sandboxer.core", "SandboxCore._order_stop", nodes.stop_without_grace, "termination-grace-period",
+        _SANDBOXER, "agents.sandboxer.core", "SandboxCore._order_stop", nodes.stop_without_grace,
+        "termination-grace-period",
     ),
     Mutation(
         "invented-exit-status",

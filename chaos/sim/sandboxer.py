@@ -13,8 +13,7 @@ from contextvars import Context, copy_context
 from random import Random
 from typing import Any, Final
 
-from agents.sandboxer import adoption, protocol
-from agents.sandboxer import events as ev
+from agents.sandboxer import adoption, events, protocol
 from agents.sandboxer.core import SandboxCore
 from agents.sandboxer.journal import (
     BATCH_MAX,
@@ -420,9 +419,9 @@ class SimSandboxer:
         self.journal = SimJournal(
             host.machine,
             self._context,
-            durable=lambda sequence: self._dispatch(ev.Journaled(sequence)),
-            failed=lambda why: self._dispatch(ev.JournalFailed(why)),
-            recovered=lambda: self._dispatch(ev.JournalRecovered()),
+            durable=lambda sequence: self._dispatch(events.Journaled(sequence)),
+            failed=lambda why: self._dispatch(events.JournalFailed(why)),
+            recovered=lambda: self._dispatch(events.JournalRecovered()),
         )
         core = SandboxCore(recall.state, loop.now_ns())
         self._desk = RequestHandler(loop, core, self._hello(incarnation), self._send)
@@ -457,7 +456,7 @@ class SimSandboxer:
             "isolation_why": "",
         }
 
-    def _finish(self, finish: ev.Finish) -> None:
+    def _finish(self, finish: events.Finish) -> None:
         groups = self._kernel.groups
         if finish.clean:
             for name in groups.names():
@@ -559,5 +558,5 @@ class SimSandboxer:
         loop = host.world.loop
         loop.at(loop.now + host.clock.true_delay_ns(spent_ns), resume, context=self._context)
 
-    def _dispatch(self, event: ev.Event) -> None:
+    def _dispatch(self, event: events.Event) -> None:
         self._enqueue(lambda: self._runtime.dispatch(event))

@@ -84,7 +84,7 @@ class Router(Generic[RouteT]):
 class _Template(Generic[RouteT]):
     """A path template. Literal segments are compared last to first, because many templates share a prefix."""
 
-    __slots__ = ("length", "names", "path", "routes", "literals")
+    __slots__ = ("length", "literals", "names", "path", "routes")
 
     def __init__(self, path: str) -> None:
         segments = list(enumerate(path.split("/")))

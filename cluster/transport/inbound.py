@@ -49,7 +49,7 @@ _ONLY_REPLICAS = "this path is only for Skerry replicas"
 class InboundLink:
     """One accepted link from a peer."""
 
-    __slots__ = ("channel", "heard_ns", "incarnation", "peer", "received_bytes", "store_id", "command_version")
+    __slots__ = ("channel", "command_version", "heard_ns", "incarnation", "peer", "received_bytes", "store_id")
 
     def __init__(self, hello: Hello, channel: Channel, now_ns: int) -> None:
         self.peer = hello.node

@@ -223,7 +223,7 @@ DRIFT_NS = 1_000_000
 class LinkSession:
     """One established outgoing WebSocket."""
 
-    __slots__ = ("ahead_ns", "channel", "number", "opened_ns", "last_pong_ns", "tasks", "welcome", "writing_since_ns")
+    __slots__ = ("ahead_ns", "channel", "last_pong_ns", "number", "opened_ns", "tasks", "welcome", "writing_since_ns")
 
     def __init__(self, channel: Channel, number: int, welcome: Welcome, now_ns: int) -> None:
         self.channel = channel

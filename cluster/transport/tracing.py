@@ -80,7 +80,7 @@ def describe(message: Message) -> dict[str, Any]:
 class WireTrace:
     """Emits the trace events for one peer."""
 
-    __slots__ = ("_sample_count", "_match", "_peer", "_refused_ns", "_refused_why", "_tracer", "dropped")
+    __slots__ = ("_match", "_peer", "_refused_ns", "_refused_why", "_sample_count", "_tracer", "dropped")
 
     def __init__(self, tracer: Tracer, peer: str) -> None:
         self.dropped = 0

@@ -107,7 +107,8 @@ class PeerTransport:
         self._context = LinkContext(self._current_identity, token, clock, rng, tracer, self._log, ping_ns, on_rejected)
         self._links: dict[str, PeerLink] = {}
         self._rpc = Rpc(
-            tracer, serve, self._links.get, clock=clock, requests_max=requests_max, sampled_methods=frozenset(sampled_methods),
+            tracer, serve, self._links.get, clock=clock, requests_max=requests_max,
+            sampled_methods=frozenset(sampled_methods),
             log=self._log,
         )  # fmt: skip
         self._tasks: dict[str, asyncio.Task[None]] = {}

@@ -59,7 +59,7 @@ class Waiter(Protocol):
 class PendingCall:
     """A pending call. `position` is the (term, index) of its proposal, or None until that is appended."""
 
-    __slots__ = ("bucket", "id", "timeout_error", "waiter", "position")
+    __slots__ = ("bucket", "id", "position", "timeout_error", "waiter")
 
     def __init__(self, call_id: int, waiter: Waiter, bucket: int, timeout_error: Callable[[], SkerryError]) -> None:
         self.id = call_id

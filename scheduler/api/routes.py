@@ -149,7 +149,8 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             errors=(*_WRITE, JobFileError, NeverFits), **change,
         ),
         Route(
-            method="POST", path="/v1/plan", handler=jobs.plan, body=DryRunRequest, query=ReadQuery, returns=dict[str, Any],
+            method="POST", path="/v1/plan", handler=jobs.plan, body=DryRunRequest, query=ReadQuery,
+            returns=dict[str, Any],
             summary="Dry-run a job submission.", errors=(*_READ, JobFileError),
         ),
         _get("/v1/jobs", jobs.ls, "List jobs.", **{**read, "query": JobsQuery}),
@@ -177,7 +178,8 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         *(
             Route(
                 method="POST", path=f"/v1/nodes/{{node}}/{action}", handler=handler, summary=summary,
-                query=IdempotencyQuery, scope=Scope.OPERATE, returns=dict[str, Any], errors=(*_WRITE, NodeNotFound, SessionExpired),
+                query=IdempotencyQuery, scope=Scope.OPERATE, returns=dict[str, Any],
+                errors=(*_WRITE, NodeNotFound, SessionExpired),
             )
             for action, handler, summary in (
                 ("cordon", nodes.cordon, "Mark a node unschedulable."),
@@ -189,7 +191,8 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         *(
             Route(
                 method="POST", path=f"/v1/nodes/{{node}}/{action}", handler=handler, summary=summary, body=body,
-                query=IdempotencyQuery, scope=Scope.OPERATE, returns=dict[str, Any], errors=(*_WRITE, NodeNotFound, SessionExpired),
+                query=IdempotencyQuery, scope=Scope.OPERATE, returns=dict[str, Any],
+                errors=(*_WRITE, NodeNotFound, SessionExpired),
             )
             for action, handler, body, summary in (
                 ("labels", nodes.label, LabelRequest, "Set or remove a node's labels."),
@@ -275,7 +278,8 @@ def _client_routes(clients: LockHandlers, read: dict[str, Any]) -> list[Route]:
     }  # fmt: skip
     session, lock = "/v1/sessions/{session}", "/v1/locks/{lock}"
     return [
-        Route(path="/v1/sessions", handler=clients.open, body=OpenSessionRequest, summary="Open a client session.", **change),
+        Route(path="/v1/sessions", handler=clients.open, body=OpenSessionRequest, summary="Open a client session.",
+        **change),
         Route(path=f"{session}/renew", handler=clients.renew, summary="Renew a client session.", **change),
         Route(path=f"{session}/close", handler=clients.close, summary="Close a session, freeing its locks.", **change),
         _get("/v1/locks", clients.ls, "List held locks.", **read),
@@ -284,7 +288,8 @@ def _client_routes(clients: LockHandlers, read: dict[str, Any]) -> list[Route]:
             path=f"{lock}/acquire", handler=clients.acquire, body=AcquireRequest,
             summary="Acquire a lock for a session, or queue for it.", **change,
         ),
-        Route(path=f"{lock}/release", handler=clients.release, body=ReleaseRequest, summary="Release a lock.", **change),
+        Route(path=f"{lock}/release", handler=clients.release, body=ReleaseRequest, summary="Release a lock.",
+        **change),
     ]  # fmt: skip
 
 

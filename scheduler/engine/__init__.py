@@ -3,4 +3,4 @@
 from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.engine.selection import Decision, place
 
-__all__ = ["Decision", "PlacementRequest", "ClusterView", "place"]
+__all__ = ["ClusterView", "Decision", "PlacementRequest", "place"]

@@ -16,7 +16,6 @@ from scheduler.engine import constraints, profiles
 from scheduler.engine.constraints import NodeMetadata
 from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.engine.rules import gpus, resources, taints, topology_spread
-from scheduler.engine.rules import resources as host_ports
 from scheduler.engine.rules.domain_counts import DomainFilter, WorkloadIndex, combined_mask
 from scheduler.engine.rules.selectors import ByResource, Int64s, Mask, Topology
 from scheduler.model.resources import RESOURCES
@@ -61,7 +60,7 @@ def count_failures(verdicts: Verdicts, request: PlacementRequest) -> dict[str, i
 
 def port_free(view: ClusterView, ports: Sequence[int]) -> Mask:
     """Return the nodes on which all the ports are free."""
-    return host_ports.ports_free(ports, view.ports, len(view))
+    return resources.ports_free(ports, view.ports, len(view))
 
 
 def gpu_free(view: ClusterView, thousandths: int) -> Mask:
@@ -261,4 +260,4 @@ def _labels_with(view: ClusterView, keys: Sequence[str], slot: int) -> str:
 
 
 def _format_ports(ports: Sequence[int]) -> str:
-    return ", ".join(str(host_ports.format_port(port)) for port in ports)
+    return ", ".join(str(resources.format_port(port)) for port in ports)

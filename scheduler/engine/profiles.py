@@ -76,20 +76,25 @@ def _unfragmented(batch: NodeBatch, request: PlacementRequest) -> ScoreParts:
 
 
 SPREAD: Final = Profile(
-    "spread", {"cpu-free": FREE_WEIGHT, "memory-free": FREE_WEIGHT, "job-spread": JOB_SPREAD_WEIGHT, "untainted": 96}, _least_allocated, local_bonus=36,
+    "spread", {"cpu-free": FREE_WEIGHT, "memory-free": FREE_WEIGHT, "job-spread": JOB_SPREAD_WEIGHT, "untainted": 96},
+    _least_allocated, local_bonus=36,
     dynamic_total=lambda free, skew, requested: free, static_total=lambda requested: -requested,
 )  # fmt: skip
 """The default. The local shard bonus (36) is smaller than the cost of a second attempt of the job on a node (40) or of
 a soft taint (48).
 """
 BINPACK: Final = Profile(
-    "binpack", {"cpu-used": FREE_WEIGHT, "memory-used": FREE_WEIGHT, "untainted": 176}, _most_allocated, local_bonus=84, packs=True,
-    dynamic_total=lambda free, skew, requested: -np.abs(free), static_total=lambda requested: 2 * FREE_WEIGHT * UNIT + requested,
+    "binpack", {"cpu-used": FREE_WEIGHT, "memory-used": FREE_WEIGHT, "untainted": 176}, _most_allocated, local_bonus=84,
+    packs=True,
+    dynamic_total=lambda free, skew, requested: -np.abs(free),
+    static_total=lambda requested: 2 * FREE_WEIGHT * UNIT + requested,
 )  # fmt: skip
 """The local shard bonus outweighs usage (80), so that concurrent planners fill different nodes."""
 BALANCED: Final = Profile(
-    "balanced", {"balance": 2 * FREE_WEIGHT, "job-spread": JOB_SPREAD_WEIGHT, "untainted": 96}, _balance, local_bonus=36,
-    dynamic_total=lambda free, skew, requested: -2 * FREE_WEIGHT * np.abs(skew - requested), static_total=lambda requested: 2 * FREE_WEIGHT * UNIT + 0 * requested,
+    "balanced", {"balance": 2 * FREE_WEIGHT, "job-spread": JOB_SPREAD_WEIGHT, "untainted": 96}, _balance,
+    local_bonus=36,
+    dynamic_total=lambda free, skew, requested: -2 * FREE_WEIGHT * np.abs(skew - requested),
+    static_total=lambda requested: 2 * FREE_WEIGHT * UNIT + 0 * requested,
 )  # fmt: skip
 FRAGMENTATION: Final = Profile(
     "fragmentation",

@@ -16,7 +16,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from scheduler.engine import constraints, filters, profiles, scores
-from scheduler.engine import scores as ties
 from scheduler.engine.assume_cache import Assumption
 from scheduler.engine.inputs import PREFERENCE_WEIGHT, ClusterView, PlacementRequest
 from scheduler.engine.rules.domain_counts import DomainFilter, NodeCounts, WorkloadIndex
@@ -43,7 +42,9 @@ def place(view: ClusterView, request: PlacementRequest) -> Decision:
         return NO_NODE
     preferred = preference_scores(view, request, fits)
     total = profiles.totals(view, request, view.used, preferred)
-    slot = ties.first_best(np.where(fits, total, scores.NO_FIT), ties.tie_break_start(request.allocation, len(view)))
+    slot = scores.first_best(
+        np.where(fits, total, scores.NO_FIT), scores.tie_break_start(request.allocation, len(view))
+    )
     divisor = profiles.profile_of(view, request).divisor(len(preferred))
     return Decision(slot, view.names[slot], int(total[slot]) // divisor)
 
@@ -158,11 +159,11 @@ class NodePicker:
         penalty = np.zeros(self._count, dtype=np.int64)
         penalty[list(penalties)] = list(penalties.values())
         row[penalty > penalty[fits].min()] = NO_FIT
-        return ties.first_best(row, ties.tie_break_start(allocation, self._count))
+        return scores.first_best(row, scores.tie_break_start(allocation, self._count))
 
     def _best(self, allocation: str) -> int | None:
         """Like `best`, but the node may lack capacity if the row is not filtered by capacity."""
-        row, start = self._row, ties.tie_break_start(allocation, self._count)
+        row, start = self._row, scores.tie_break_start(allocation, self._count)
         if row is None:
             self._filters = self._workload_filters() if self._has_rules else ()
             if self._only_lowers:
@@ -170,12 +171,12 @@ class NodePicker:
                 if slot is None or self._has_no_peers(slot):
                     return slot
             row = self._row = self._adjusted_row()
-        slot = ties.first_best(row, start)
+        slot = scores.first_best(row, start)
         return slot if row.item(slot) > FIT_THRESHOLD else None
 
     def _best_unadjusted(self, start: int) -> int | None:
         """Return the best node of the unadjusted row that passes the domain filters."""
-        slot = ties.first_best(self._entry.row, start)
+        slot = scores.first_best(self._entry.row, start)
         if self._filters and not _admits(self._filters, slot):
             return self._best_passing(start)
         return slot if self._entry.row.item(slot) > FIT_THRESHOLD else None
@@ -189,13 +190,13 @@ class NodePicker:
                 return self._best_in(domain_filter, passing.tolist(), start)
         row = row.copy()
         for _ in range(_TRIES):
-            slot = ties.first_best(row, start)
+            slot = scores.first_best(row, start)
             if _admits(domain_filters, slot):
                 break
             row[slot] = NO_FIT
         else:
             row = _filtered(row, domain_filters)
-            slot = ties.first_best(row, start)
+            slot = scores.first_best(row, start)
         return slot if row.item(slot) > FIT_THRESHOLD else None
 
     def _best_in(self, domain_filter: DomainFilter, domains: Sequence[int], start: int) -> int | None:
@@ -209,7 +210,7 @@ class NodePicker:
         if not len(nodes):
             return None
         row = self._entry.row[nodes]
-        best = ties.first_best(row, int(np.searchsorted(nodes, start)) % len(nodes))
+        best = scores.first_best(row, int(np.searchsorted(nodes, start)) % len(nodes))
         return nodes.item(best) if row.item(best) > FIT_THRESHOLD else None
 
     def _workload_filters(self) -> list[DomainFilter]:

@@ -457,6 +457,9 @@ def _resource_change(name: str, need: int, free: int, allocatable: int, node: st
     if whole or need > allocatable:
         if not allocatable:
             return f"add a node with {formatter(need)} {name}"
-        return f"request at most {formatter(allocatable)} {name} instead of {formatter(need)}, or add a node with {formatter(need)}"
+        return (
+            f"request at most {formatter(allocatable)} {name} instead of "
+            f"{formatter(need)}, or add a node with {formatter(need)}"
+        )
     more = f"free {formatter(need - free)} more {name} on {node}"
     return f"{more}, or request at most {formatter(free)} instead of {formatter(need)}" if free > 0 else more

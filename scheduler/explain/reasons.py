@@ -91,7 +91,10 @@ def reason(
         names = ", ".join(store.nodes.names[slot] for slot in excluded[:NODES_NAMED])
         return f"{waiting}; the job keeps failing on {names}, so it waits for capacity on another node"
     if 0 < gang_capacity[1] < job.pending.ready_count():
-        return f"{waiting}, all or none; even if nothing else ran, the nodes would have room for {gang_capacity[1]} at once"
+        return (
+            f"{waiting}, all or none; even if nothing else ran, the nodes would "
+            f"have room for {gang_capacity[1]} at once"
+        )
     if fitting and job.spec.gang:
         one = f"{waiting}, all or none; {fitting} of {nodes['nodes']} nodes have room for one"
         if gang_capacity[0] < job.pending.ready_count():
@@ -103,7 +106,10 @@ def reason(
     if fitting:
         return f"{waiting}; {fitting} of {nodes['nodes']} nodes fit, so the next plan places one"
     near = f"; nearest is {nearest['node']}: {nearest['change']}" if nearest else ""
-    return f"{waiting}; 0 of {nodes['nodes']} nodes fit: {describe_failures(nodes)}{near}{held}{_migration_limit_note(state, job, now_ms)}"
+    return (
+        f"{waiting}; 0 of {nodes['nodes']} nodes fit: "
+        f"{describe_failures(nodes)}{near}{held}{_migration_limit_note(state, job, now_ms)}"
+    )
 
 
 def blocking_quota(state: FSM, job: JobRecord) -> dict[str, Any] | None:

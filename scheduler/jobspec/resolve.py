@@ -462,7 +462,8 @@ def _check_tolerations(tolerations: tuple[Toleration, ...]) -> None:
 def _check_within_limit(name: str, request: int, limit: int, formatter: Callable[[int], str]) -> None:
     if limit and request > limit:
         raise JobFileError(
-            f"resources.requests.{name} ({formatter(request)}) is more than resources.limits.{name} ({formatter(limit)})",
+            f"resources.requests.{name} ({formatter(request)}) is more than "
+            f"resources.limits.{name} ({formatter(limit)})",
             hint="request at most the limit, or raise the limit",
             field=f"resources.requests.{name}",
         )

@@ -279,7 +279,8 @@ class CapacityTrial:
     """
 
     def __init__(
-        self, left: Sequence[int], need: Sequence[int], devices: Int64s | None, gpus: int, taken: Sequence[AttemptUsage],
+        self, left: Sequence[int], need: Sequence[int], devices: Int64s | None, gpus: int,
+        taken: Sequence[AttemptUsage],
         constraints: ConstraintTrial | None = None,
     ) -> None:  # fmt: skip
         self._constraints = constraints

@@ -212,7 +212,10 @@ def _unavailable_reason(
         return "no leader: an election is under way"
     voters = min(voter_sets, key=lambda each: sum(voter in following for voter in each) - majority(len(each)))
     count = sum(voter in following for voter in voters)
-    return f"no quorum: {count} of {len(voters)} {_voter_noun(rows, voters)} follow {leader}, {majority(len(voters))} are needed"
+    return (
+        f"no quorum: {count} of {len(voters)} {_voter_noun(rows, voters)} follow "
+        f"{leader}, {majority(len(voters))} are needed"
+    )
 
 
 def _voter_noun(rows: Sequence[ReplicaStatus], voters: Sequence[str]) -> str:

@@ -15,15 +15,15 @@ from scheduler.state.results import (
 from scheduler.state.tables.nodes import Registration
 
 __all__ = [
+    "FSM",
     "Change",
     "JobResult",
     "NodeResult",
     "OwnersResult",
     "PlanResult",
-    "RejectedPlacement",
     "Registration",
+    "RejectedPlacement",
     "Result",
-    "FSM",
     "StatusResult",
     "StopsResult",
 ]

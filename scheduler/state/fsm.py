@@ -18,7 +18,6 @@ from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.commands import Command
 from scheduler.model.types import ResolvedJob
 from scheduler.state import views
-from scheduler.state import views as listing
 from scheduler.state.apply import (
     deployment,
     gc,
@@ -36,7 +35,6 @@ from scheduler.state.results import Result
 from scheduler.state.snapshot import FrozenState, restore_store
 from scheduler.state.store import StateStore
 from scheduler.state.tables import namespaces, sessions_locks, shards
-from scheduler.state.tables import namespaces as profiles
 from scheduler.state.tables import nodes as pools
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import Registration
@@ -140,7 +138,7 @@ class FSM:
             case commands.RemovePool():
                 return pools.remove_pool(store.pools, store.nodes, index, command)
             case commands.SetProfile():
-                return profiles.set_profile(store.profiles, index, command)
+                return namespaces.set_profile(store.profiles, index, command)
             case commands.StartRuns():
                 return job_lifecycle.start_runs(store, index, command)
             case commands.Reserve():
@@ -260,13 +258,13 @@ class FSM:
         record = self.store.jobs.get(job)
         return None if record is None else deployment.rollback_spec(self.store, record, version)
 
-    def listing(self, job: str) -> listing.Listing:
+    def listing(self, job: str) -> views.AllocationListing:
         """Return the allocations of an existing job."""
-        return listing.AllocationListing(self.store, self.store.jobs.by_id[job])
+        return views.AllocationListing(self.store, self.store.jobs.by_id[job])
 
     def allocation(self, allocation: str) -> dict[str, Any] | None:
         """Describe an allocation (``namespace/name.index``) by its newest attempt, or return None."""
-        return listing.allocation(self.store, allocation)
+        return views.allocation(self.store, allocation)
 
     def nodes(self) -> Iterator[dict[str, Any]]:
         """Yield summaries of all nodes by id. Each node is read when it is yielded."""

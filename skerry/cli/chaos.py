@@ -201,7 +201,8 @@ def _run_remote(
 
     if process_faults := sorted({step.fault for step in plan.at if step.fault in PROCESS_FAULTS}):
         raise NoProcessControl(
-            f"{plan.name} needs {', '.join(process_faults)}, but the processes of a remote cluster cannot be controlled",
+            f"{plan.name} needs {', '.join(process_faults)}, but the processes "
+            "of a remote cluster cannot be controlled",
             hint="run it on a `skerry dev` cluster: omit --address (SKERRY_ADDRESS)",
         )
     trace_dir = (out or Path(f"trace-{plan.name}-{time.strftime('%Y%m%dT%H%M%S')}")).absolute()

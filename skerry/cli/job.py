@@ -60,7 +60,8 @@ def run_job(target: Target, file: Path, request_id: str | None, wait: bool, wait
         print_json(response)
     else:
         print(
-            f"job {response['job']} version {response['version']} committed at index {response['index']}: {response['state']}"
+            f"job {response['job']} version {response['version']} committed at "
+            f"index {response['index']}: {response['state']}"
         )
     return 0
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from skerry.cli.common import output_option, prepare_trace_dir, print_json, print_table, progress
+from skerry.cli.common import output_option, prepare_trace_dir, print_json, print_table, progress, rewrite_table
 from skerry.errors import FAILED, OK, UNKNOWN, UsageError
 
 if TYPE_CHECKING:
@@ -132,7 +132,6 @@ def _measure(names: list[str], docs: Path, starts: int, output: str) -> int:
     """
     import msgspec
 
-    from benchmarks.__main__ import rewrite_table
     from chaos.fuzz.mutation_score import STARTS, markdown, score_mutations
     from chaos.fuzz.run import runner
 

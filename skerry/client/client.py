@@ -56,7 +56,8 @@ class Client:
         addresses: Base URLs of replica APIs, such as ``http://127.0.0.1:4001``, as a sequence or a comma-separated
             string.
         token: The API token.
-        timeout_s: The timeout of one call, including retries but excluding time queued behind `CONCURRENT_CALLS_MAX` others.
+        timeout_s: The timeout of one call, including retries but excluding time queued behind
+            `CONCURRENT_CALLS_MAX` others.
 
     Example:
         >>> async with Client(["http://127.0.0.1:4001"], token="…") as client:

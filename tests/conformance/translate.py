@@ -35,7 +35,7 @@ def missing_features(case: Case) -> Iterator[str]:
     for each in (pod, *case.existing):
         if sum(bool(container.requests) for container in each.containers) > 1:
             yield "several containers in one pod"
-        if any(port.host_ip not in ("", "0.0.0.0") for box in each.containers for port in box.ports):  # noqa: S104
+        if any(port.host_ip not in ("", "0.0.0.0") for box in each.containers for port in box.ports):
             yield "hostIP"
     if case.services and not pod.topology_spread:
         yield "default spread constraints from Services"

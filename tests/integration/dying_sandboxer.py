@@ -11,10 +11,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from agents.sandboxer import __main__ as sandboxer
-from agents.sandboxer import events, process, runtime
-from agents.sandboxer import runtime as exit_status
-from agents.sandboxer import runtime as launcher
+from agents.sandboxer import __main__, events, process, runtime
 
 
 def die(*_: Any, **__: Any) -> Any:
@@ -45,9 +42,9 @@ def arm(step: str) -> None:
     if step == "intent-durable":
         runtime.Runtime._spawn = die  # type: ignore[method-assign]
     elif step == "group-made":
-        launcher.Launcher._spawn_config = die  # type: ignore[method-assign]
+        runtime.Launcher._spawn_config = die  # type: ignore[method-assign]
     elif step == "forked":
-        launcher.Launcher._record_pids = die  # type: ignore[method-assign]
+        runtime.Launcher._record_pids = die  # type: ignore[method-assign]
     elif step == "recorded":
         process.Child.allow_exec = die  # type: ignore[method-assign]
     elif step == "executed":
@@ -59,7 +56,7 @@ def arm(step: str) -> None:
     elif step == "stop-ordered":
         runtime.Runtime._terminate = die  # type: ignore[method-assign]
     elif step == "kernel-cannot-tell":
-        exit_status.adopted_wait_status = lambda *_: None
+        runtime.adopted_wait_status = lambda *_: None
         runtime.ADOPTED_STATUS_TIMEOUT_S = 0.2  # type: ignore[misc]
     else:
         raise SystemExit(f"no step {step!r}")
@@ -67,4 +64,4 @@ def arm(step: str) -> None:
 
 if __name__ == "__main__":
     arm(sys.argv[1])
-    sys.exit(sandboxer.main(sys.argv[2:]))
+    sys.exit(__main__.main(sys.argv[2:]))

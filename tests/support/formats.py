@@ -27,8 +27,6 @@ from scheduler.replication import health, members, proposals
 from scheduler.sessions import logs
 from scheduler.state import snapshot
 from scheduler.state.tables import jobs, namespaces, nodes, reservations, sessions_locks
-from scheduler.state.tables import nodes as pools
-from scheduler.state.tables import reservations as nominations
 
 _FIELDS = re.compile(r" \| (?=\w+: )")
 """Between them; types have such strokes, too."""
@@ -37,14 +35,16 @@ COMMANDS = f"commands, version {commands.VERSION}"
 ROOTS: dict[str, tuple[Any, ...]] = {
     COMMANDS: (commands.Envelope,),
     f"snapshots, format {snapshot.FORMAT}": (
-        snapshot.Head, snapshot.Tail, jobs.JobRow, jobs.Revision, nodes.Registration, nominations.Nomination,
-        reservations.Reservation, sessions_locks.SessionRow, sessions_locks.CachedResponse, sessions_locks.LockRow, namespaces.NamespaceRow,
-        pools.PoolRow,
+        snapshot.Head, snapshot.Tail, jobs.JobRow, jobs.Revision, nodes.Registration, reservations.Nomination,
+        reservations.Reservation, sessions_locks.SessionRow, sessions_locks.CachedResponse, sessions_locks.LockRow,
+        namespaces.NamespaceRow,
+        nodes.PoolRow,
     ),
     "logs": (identity.Identity, segments.FrameBody, messages.SnapshotHeader),
     "links": (framing.Hello, framing.Welcome, framing.Item, messages.Message),
     "calls": (
-        proposals.ProposeRequest, proposals.LeaderResponse, health.StatusRequest, health.ReplicaStatus, renewals.RenewRequest, renewals.RenewResponse,
+        proposals.ProposeRequest, proposals.LeaderResponse, health.StatusRequest, health.ReplicaStatus,
+        renewals.RenewRequest, renewals.RenewResponse,
         members.MembersRequest, members.Membership, logs.PeerLogsRequest, logs.PeerLogsResponse,
     ),
     "agents": (agent_protocol.Frame,),

@@ -17,7 +17,7 @@ import struct
 from collections.abc import Sequence
 from typing import Final
 
-from agents.sandboxer.linux import syscalls as linux
+from agents.sandboxer.linux import syscalls
 
 MACHINES: Final = ("x86_64", "aarch64")
 NEWEST_SYSCALL: Final = 462
@@ -129,8 +129,8 @@ class Filter:
 
     def install(self) -> None:
         """Set no_new_privs and install the filter in this process. Raises OSError."""
-        linux.prctl(linux.PR_SET_NO_NEW_PRIVS, 1)
-        linux.prctl(_OPTION_FILTER, _MODE_FILTER, ctypes.addressof(self._program))
+        syscalls.prctl(syscalls.PR_SET_NO_NEW_PRIVS, 1)
+        syscalls.prctl(_OPTION_FILTER, _MODE_FILTER, ctypes.addressof(self._program))
 
 
 def assemble(machine: str) -> bytes | None:
@@ -161,7 +161,7 @@ def probe() -> str:
     code = native_filter()
     if code is None:
         return f"no table of system calls for {platform.machine()}"
-    return linux.try_in_child(code.install)
+    return syscalls.try_in_child(code.install)
 
 
 def _ranges(numbers: Sequence[int]) -> list[tuple[int, int]]:

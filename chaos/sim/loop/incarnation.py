@@ -57,7 +57,7 @@ class Incarnation:
     The loop checks `halted` before every step. It is true while the process is dead or paused.
     """
 
-    __slots__ = ("_tracers", "abandoned", "clock", "dead", "halted", "deferred", "host", "name", "sockets")
+    __slots__ = ("_tracers", "abandoned", "clock", "dead", "deferred", "halted", "host", "name", "sockets")
 
     def __init__(self, name: str, host: Any, clock: IncarnationClock) -> None:
         self.name = name

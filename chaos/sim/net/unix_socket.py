@@ -23,7 +23,7 @@ Json = dict[str, Any]
 class Direction:
     """One direction of the socket. `deliver` runs in the receiver with each message, and with None at EOF."""
 
-    __slots__ = ("_context", "_rng", "_last_ns", "_loop", "_sent", "deliver")
+    __slots__ = ("_context", "_last_ns", "_loop", "_rng", "_sent", "deliver")
 
     def __init__(self, loop: SimLoop, rng: Random, context: Context) -> None:
         self._loop = loop

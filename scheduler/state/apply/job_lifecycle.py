@@ -208,7 +208,8 @@ def _over_quota(store: StateStore, job: JobRecord | None, spec: ResolvedJob, ind
             )
             return JobResult(
                 index=index, job=name, code="over-quota",
-                message=f"{name} needs {need} {shortfall.resource} at once, the quota of namespace {namespace} is {limit}",
+                message=(f"{name} needs {need} {shortfall.resource} at once, the "
+f"quota of namespace {namespace} is {limit}"),
                 hint=f"ask for less, or raise it: skerry namespace set {namespace} {shortfall.resource}={need}",
             )  # fmt: skip
     return None

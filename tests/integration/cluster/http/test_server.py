@@ -88,7 +88,8 @@ class Things:
                 returns=dict[str, Any],
             ),
             Route(
-                method="DELETE", path="/v1/things/{name}", handler=self.empty_reason, summary="Drop.", scope=Scope.OPERATE,
+                method="DELETE", path="/v1/things/{name}", handler=self.empty_reason, summary="Drop.",
+                scope=Scope.OPERATE,
             ),
             Route(
                 method="GET", path="/healthz", handler=self.health, summary="Alive?", scope=Scope.PUBLIC,

@@ -17,7 +17,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agents.sandboxer import adoption, journal, process, protocol
-from agents.sandboxer import process as init_image
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.cgroups.base import Limits
 from agents.sandboxer.cgroups.detect import NoCgroups
@@ -199,21 +198,21 @@ def test_the_tree_stays_below_its_root() -> None:
 
 @pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
 def test_the_init_image_is_a_whole_elf_executable(machine: str) -> None:
-    image = init_image.build_init_elf(machine)
+    image = process.build_init_elf(machine)
     assert image is not None
     assert image[:4] == b"\x7fELF"
     entry, program_headers = struct.unpack_from("<QQ", image, 24)
     file_size, memory_size = struct.unpack_from("<QQ", image, program_headers + 32)
     assert file_size == memory_size == len(image)
     assert entry == 0x40_0000 + 64 + 56
-    assert init_image.build_init_elf("vax") is None
+    assert process.build_init_elf("vax") is None
 
 
 def test_the_init_image_waits_until_it_is_killed() -> None:
-    image = init_image.create_init_memfd()
+    image = process.create_init_memfd()
     pid = os.fork()
     if pid == 0:
-        init_image.exec_init(image)
+        process.exec_init(image)
     os.close(image)
     pidfd = os.pidfd_open(pid)
     try:

@@ -10,8 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agents.sandboxer import events as ev
-from agents.sandboxer import fence, runtime
+from agents.sandboxer import events, fence, runtime
 from agents.sandboxer.adoption import Verdict, classify_process, rebuild
 from agents.sandboxer.fence import Lease
 from agents.sandboxer.journal import Record, encode_record, parse, torn_bytes
@@ -123,11 +122,11 @@ def test_fences_survive_any_number_of_restarts(deeds: list[tuple[bool, str, int]
     for deed in [*deeds, None, None]:
         if deed is None:
             floors = {allocation: node.core.floor(allocation) for allocation in ("default/a.0", "default/b.0")}
-            written = [effect.record for effect in of(node.effects, ev.AppendJournal)]
+            written = [effect.record for effect in of(node.effects, events.AppendJournal)]
             recalled = rebuild(nothing_runs, compacted + written, "boot-1")
             node, compacted = Driver(recalled.state), recalled.records
             assert {allocation: node.core.floor(allocation) for allocation in floors} == floors
         elif deed[0]:
-            node.step(ev.StartRequested(CALLER, spec(*deed[1:])))
+            node.step(events.StartRequested(CALLER, spec(*deed[1:])))
         else:
-            node.step(ev.StopRequested(CALLER, *deed[1:], 0))
+            node.step(events.StopRequested(CALLER, *deed[1:], 0))

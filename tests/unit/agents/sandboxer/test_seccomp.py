@@ -8,11 +8,10 @@ import struct
 import pytest
 
 from agents.sandboxer.linux import seccomp
-from agents.sandboxer.linux import seccomp as syscalls
 
 ARCH = {"x86_64": 0xC000_003E, "aarch64": 0xC000_00B7}
 ALLOW, KILL, ERRNO = 0x7FFF_0000, 0x8000_0000, 0x0005_0000
-MACHINES = pytest.mark.parametrize("machine", syscalls.MACHINES)
+MACHINES = pytest.mark.parametrize("machine", seccomp.MACHINES)
 
 
 def verdict(machine: str, number: int, *arguments: int, arch: int | None = None) -> int:
@@ -44,21 +43,21 @@ def verdict(machine: str, number: int, *arguments: int, arch: int | None = None)
 
 @MACHINES
 def test_exactly_the_listed_numbers_are_allowed(machine: str) -> None:
-    listed = set(syscalls.allowed_syscalls(machine).values())
-    checked = set(syscalls.syscall_numbers(syscalls.ARGUMENT_CHECKED, machine).values())
-    absent = set(syscalls.syscall_numbers(syscalls.UNIMPLEMENTED, machine).values())
+    listed = set(seccomp.allowed_syscalls(machine).values())
+    checked = set(seccomp.syscall_numbers(seccomp.ARGUMENT_CHECKED, machine).values())
+    absent = set(seccomp.syscall_numbers(seccomp.UNIMPLEMENTED, machine).values())
     assert not listed & (checked | absent)
-    for number in set(range(syscalls.NEWEST_SYSCALL + 1)) - checked - absent:
+    for number in set(range(seccomp.NEWEST_SYSCALL + 1)) - checked - absent:
         assert verdict(machine, number) == (ALLOW if number in listed else ERRNO | errno.EPERM), number
 
 
 @MACHINES
 def test_newer_and_uninspectable_syscalls_return_enosys(machine: str) -> None:
     for number in (
-        syscalls.NEWEST_SYSCALL + 1,
+        seccomp.NEWEST_SYSCALL + 1,
         600,
         0x3FFF_FFFF,
-        *syscalls.syscall_numbers(syscalls.UNIMPLEMENTED, machine).values(),
+        *seccomp.syscall_numbers(seccomp.UNIMPLEMENTED, machine).values(),
     ):
         assert verdict(machine, number) == ERRNO | errno.ENOSYS
 
@@ -75,7 +74,7 @@ def test_x32_syscalls_return_enosys() -> None:
 
 @MACHINES
 def test_clone_makes_processes_and_threads_but_no_namespaces(machine: str) -> None:
-    clone = syscalls.ARGUMENT_CHECKED["clone"][syscalls.MACHINES.index(machine)]
+    clone = seccomp.ARGUMENT_CHECKED["clone"][seccomp.MACHINES.index(machine)]
     assert verdict(machine, clone, 17) == ALLOW
     assert verdict(machine, clone, 0x3D0F00) == ALLOW, "a thread, as libc makes it"
     for flag in (0x0002_0000, 0x0200_0000, 0x0400_0000, 0x0800_0000, 0x1000_0000, 0x2000_0000, 0x4000_0000):
@@ -84,21 +83,21 @@ def test_clone_makes_processes_and_threads_but_no_namespaces(machine: str) -> No
 
 @MACHINES
 def test_socket_families_are_limited_and_terminal_injection_is_denied(machine: str) -> None:
-    column = syscalls.MACHINES.index(machine)
+    column = seccomp.MACHINES.index(machine)
     allowed = [
-        family for family in range(50) if verdict(machine, syscalls.ARGUMENT_CHECKED["socket"][column], family) == ALLOW
+        family for family in range(50) if verdict(machine, seccomp.ARGUMENT_CHECKED["socket"][column], family) == ALLOW
     ]
     assert allowed == list(seccomp.SOCKET_FAMILIES)
-    ioctl = syscalls.ARGUMENT_CHECKED["ioctl"][column]
+    ioctl = seccomp.ARGUMENT_CHECKED["ioctl"][column]
     assert verdict(machine, ioctl, 0, 0x5401) == ALLOW
     for request in seccomp.TERMINAL_INJECTION:
         assert verdict(machine, ioctl, 0, request) == ERRNO | errno.EPERM
 
 
 def test_allowlist_is_short_and_has_no_dangerous_syscalls() -> None:
-    names = set(syscalls.allowed_syscalls("x86_64")) | set(syscalls.ARGUMENT_CHECKED)
+    names = set(seccomp.allowed_syscalls("x86_64")) | set(seccomp.ARGUMENT_CHECKED)
     assert len(names) < 300
-    assert set(syscalls.allowed_syscalls("aarch64")) <= set(syscalls.allowed_syscalls("x86_64"))
+    assert set(seccomp.allowed_syscalls("aarch64")) <= set(seccomp.allowed_syscalls("x86_64"))
     beyond = "ptrace mount umount2 pivot_root setns unshare keyctl add_key bpf perf_event_open init_module reboot"
     beyond += " swapon process_vm_readv kexec_load userfaultfd open_by_handle_at iopl chroot sethostname settimeofday"
     assert not names & set(beyond.split())

@@ -9,7 +9,7 @@ from chaos.checkers.base import RuleChecker
 from chaos.checkers.node_leases import Fencing
 from chaos.checkers.raft_elections import TermMonotonic
 from chaos.checkers.scheduler_placement import capacity, one_bind_per_attempt
-from chaos.explain import workloads as leases
+from chaos.explain import workloads
 from chaos.scenario.metrics import metrics, sometimes
 from chaos.trace.attempts import attempts, gap_ms, overlap_ms, successions
 from chaos.trace.events import Event, Trace
@@ -246,7 +246,7 @@ def test_summary_reports_fencing_node_loss_and_replacement():
     trace = run.trace
     texts = [
         each.sentence.text
-        for tell in (leases.lease_expiries, leases.node_losses, leases.replacements)
+        for tell in (workloads.lease_expiries, workloads.node_losses, workloads.replacements)
         for each in tell(trace)
     ]
     assert texts == [

@@ -14,7 +14,7 @@ import pytest
 from scheduler.errors import BadCommand
 from scheduler.explain.placement import explain
 from scheduler.jobspec.cron import next_ms
-from scheduler.model import commands as c
+from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired, Frame, decode_frame, encode_frame
 from scheduler.model.types import Capacity, CronSchedule, Gpus, Taint, TaintEffect, UpdatePolicy
 from scheduler.replication.versions import VersionGate
@@ -49,7 +49,7 @@ def variants(value: Any) -> Iterator[Any]:
                 yield from (value | {key: other} for other in variants(item))
 
 
-def cluster() -> tuple[World, list[c.Command]]:
+def cluster() -> tuple[World, list[commands.Command]]:
     """A cluster with running and pending allocations, and valid commands of every type for it."""
     world = World()
     for node in ("a1", "a2", "a3"):
@@ -62,41 +62,41 @@ def cluster() -> tuple[World, list[c.Command]]:
     world.submit(job("urgent", priority=5, gpu_thousandths=1000))
     world.submit(job("cron", kind="batch", cron=CronSchedule("* * * * *")))
     now = world.now_ms + 600_000
-    session = world.apply(c.OpenSession(5000, "test", now)).session
+    session = world.apply(commands.OpenSession(5000, "test", now)).session
     victim = ("default/web.0", world.formatted("default/web.0")["epoch"])
     preemption = world.at("default/urgent.0", "a1", victims=(victim,))
     taints = (Taint("k", "v", TaintEffect.NO_EXECUTE),)
     capacity = Capacity(4000, GIB, 100, GIB, {"x.io/a": 1})
     update = job(replicas=2, ports=(80,), update=UpdatePolicy(1, 10, 1, 1000, True))
     return world, [
-        c.RegisterNode("a1", "i1", "b1", capacity, "full", "", "", now, {"k": "v"}, gpus=Gpus(1, "t4")),
-        c.ReportStatus("a1", "i1", (c.AllocationStatus(*victim, 9, "exited", 7, "cg", BAD),), now),
-        c.StopUnknown("a1", (("default/other.0", 3),), now),
-        c.SubmitJob(update, "r", -1, now),
-        c.StopJob("default", "web", "r", now),
-        c.Plan((world.at("default/web.1", "a2", spares=(("a1", 1),)), preemption), "n1", "", now),
-        c.Move(preemption, world.at("default/web.0", "a2"), now),
-        c.NodesLost((c.Loss("a1", "i1", 1, 5),), "n1", now),
-        c.NodeSettled("a1", 1, now),
-        c.SetNodeState("a1", "draining", now),
-        c.SetNodeLabels("a1", {"k": "v"}, (), now),
-        c.SetNodeTaints("a1", taints, (), now),
-        c.RemoveNode("a3", now),
-        c.Evict(("a1",), now),
-        c.SetOwners(1, ("n1", "n2"), "n1", "", now),
-        c.Collect(now, 0, 10, now),
-        c.OpenSession(5000, "", now),
-        c.EndSessions((session,), "closed", now),
-        c.Once(session, 1, c.AcquireLock("lock", True, now)),
-        c.RollOut((c.RolloutTarget("default/web", 1),), now),
-        c.PromoteJob("default", "web", 1, now),
-        c.SetNamespace("default", {"cpu": 5000}, ("memory",), 2, now),
-        c.SetPool("default", 200, 100, now),
-        c.RemovePool("default", now),
-        c.StartRuns((c.Run("default/cron", 1, now),), now),
-        c.Reserve(now),
-        c.QuarantineJob("default/web", 1, "bug", now),
-        c.SetProfile("default", "binpack", now),
+        commands.RegisterNode("a1", "i1", "b1", capacity, "full", "", "", now, {"k": "v"}, gpus=Gpus(1, "t4")),
+        commands.ReportStatus("a1", "i1", (commands.AllocationStatus(*victim, 9, "exited", 7, "cg", BAD),), now),
+        commands.StopUnknown("a1", (("default/other.0", 3),), now),
+        commands.SubmitJob(update, "r", -1, now),
+        commands.StopJob("default", "web", "r", now),
+        commands.Plan((world.at("default/web.1", "a2", spares=(("a1", 1),)), preemption), "n1", "", now),
+        commands.Move(preemption, world.at("default/web.0", "a2"), now),
+        commands.NodesLost((commands.Loss("a1", "i1", 1, 5),), "n1", now),
+        commands.NodeSettled("a1", 1, now),
+        commands.SetNodeState("a1", "draining", now),
+        commands.SetNodeLabels("a1", {"k": "v"}, (), now),
+        commands.SetNodeTaints("a1", taints, (), now),
+        commands.RemoveNode("a3", now),
+        commands.Evict(("a1",), now),
+        commands.SetOwners(1, ("n1", "n2"), "n1", "", now),
+        commands.Collect(now, 0, 10, now),
+        commands.OpenSession(5000, "", now),
+        commands.EndSessions((session,), "closed", now),
+        commands.Once(session, 1, commands.AcquireLock("lock", True, now)),
+        commands.RollOut((commands.RolloutTarget("default/web", 1),), now),
+        commands.PromoteJob("default", "web", 1, now),
+        commands.SetNamespace("default", {"cpu": 5000}, ("memory",), 2, now),
+        commands.SetPool("default", 200, 100, now),
+        commands.RemovePool("default", now),
+        commands.StartRuns((commands.Run("default/cron", 1, now),), now),
+        commands.Reserve(now),
+        commands.QuarantineJob("default/web", 1, "bug", now),
+        commands.SetProfile("default", "binpack", now),
     ]
 
 
@@ -120,13 +120,13 @@ def apply_and_use(data: bytes) -> None:
 
 
 def test_every_command_type_is_covered() -> None:
-    assert {type(command) for command in COMMANDS} == set(get_args(c.Command))
+    assert {type(command) for command in COMMANDS} == set(get_args(commands.Command))
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: type(command).__name__)
-def test_boundary_values_are_rejected_or_harmless(command: c.Command) -> None:
+def test_boundary_values_are_rejected_or_harmless(command: commands.Command) -> None:
     admitted = {}
-    for variant in variants(msgspec.msgpack.decode(c.encode(command))[1]):
+    for variant in variants(msgspec.msgpack.decode(commands.encode(command))[1]):
         try:
             admitted[VersionGate("n1", dict).admit(msgspec.msgpack.encode((1, variant)))] = variant
         except BadCommand:
@@ -145,5 +145,5 @@ def test_boundary_values_are_rejected_or_harmless(command: c.Command) -> None:
 def test_agent_cannot_create_unlimited_stop_records() -> None:
     world = World("a1")
     for name in ("default/x.0", "default/y.0"):
-        world.apply(c.StopUnknown("a1", tuple((name, epoch) for epoch in range(STOP_RECORDS_MAX - 1)), 1))
+        world.apply(commands.StopUnknown("a1", tuple((name, epoch) for epoch in range(STOP_RECORDS_MAX - 1)), 1))
     assert len(world.state.desired_for("a1")[1]) == STOP_RECORDS_MAX

@@ -112,7 +112,8 @@ def test_reports_of_many_sessions_are_committed_together() -> None:
 
     async def report(at_s: float) -> None:
         session = AgentSession(
-            wire=Wire(), hello=HELLO, generation=1, state=World("a1").state, proposer=log, log=Mock(), wall_ms=lambda: 0,
+            wire=Wire(), hello=HELLO, generation=1, state=World("a1").state, proposer=log, log=Mock(),
+            wall_ms=lambda: 0,
             wait_applied=AsyncMock(), renewals=None, added=tuple, reports=reports,
         )  # type: ignore[arg-type]  # fmt: skip
         committing = asyncio.create_task(session._commit())
