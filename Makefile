@@ -12,7 +12,7 @@ PACKAGES := skerry raft cluster scheduler agents chaos
 SYSTEM_TESTS := tests/integration tests/e2e
 PYTEST := $(BIN)/python -m pytest --quiet --numprocesses auto
 
-.PHONY: install demo test test-system lint bench soak docs clean system-packages image
+.PHONY: install demo test test-system lint bench soak docs reference clean system-packages image
 .DELETE_ON_ERROR:
 
 install: $(STAMP)
@@ -26,7 +26,7 @@ $(STAMP): pyproject.toml constraints.txt tools/system-packages
 	@touch $@
 
 demo: $(STAMP)
-	@PATH="$(CURDIR)/$(BIN):$$PATH" examples/demo.sh
+	@PATH="$(CURDIR)/$(BIN):$$PATH" examples/demo.sh $(DEMO_FLAGS)
 
 # Unit and simulation tests. They need no root, Docker, QEMU or browser.
 test: $(STAMP)
@@ -45,6 +45,19 @@ lint: $(STAMP)
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
+$(VENV)/.docs-installed: $(STAMP)
+	@echo "installing Sphinx into $(VENV)"
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[docs]'
+	@touch $@
+
+docs: $(VENV)/.docs-installed
+	@$(BIN)/python -m sphinx --quiet --fresh-env --fail-on-warning --conf-dir docs --doctree-dir out/doctrees . out/docs
+	@echo "Documentation: $(CURDIR)/out/docs/index.html"
+
+# Regenerates docs/reference from the code. A unit test fails if the committed pages are stale.
+reference: $(STAMP)
+	@$(BIN)/python tools/generate_reference.py
+
 bench: $(STAMP)
 	@mkdir -p out/bench
 	@$(BIN)/python -m benchmarks raft --docs docs/benchmarks.md -o json
@@ -59,7 +72,7 @@ soak: $(STAMP)
 	@SKERRY_JOB_EXAMPLES=$(JOB_EXAMPLES) $(BIN)/python -m pytest tests/unit/scheduler/jobspec/test_schema.py -o timeout=0 $(PYTEST_FLAGS)
 	@SKERRY_FUZZ_S=$(FUZZ_S) $(BIN)/python -m pytest tests/unit/test_decoders_fuzzed.py -o timeout=0 $(PYTEST_FLAGS)
 
-# BASE_IMAGE=NAME selects the base image; see docs/compose.md.
+# BASE_IMAGE=NAME selects the base image; see docs/guides/compose.md.
 IMAGE ?= skerry:local
 image:
 	@tools/image $(IMAGE)

@@ -4,7 +4,7 @@
 #   docker-compose exec cli skerry status
 #   docker-compose down -v                        # leaves nothing
 #
-# After changing the sources: `down`, then `up --build`.  See docs/compose.md.
+# After changing the sources: `down`, then `up --build`.  See docs/guides/compose.md.
 
 x-common: &common
   image: ${SKERRY_IMAGE:-skerry:local}
@@ -41,7 +41,6 @@ x-replica-environment: &replica-environment
   SKERRY_REPLICA_DATA_DIR: /var/lib/skerry/data/replica
   SKERRY_REPLICA_LISTEN_LINKS: 0.0.0.0:7100
   SKERRY_REPLICA_LISTEN_API: 0.0.0.0:7200
-  SKERRY_REPLICA_API_PEERS: n1=n1:7200,n2=n2:7200,n3=n3:7200
 
 x-agent: &agent
   <<: *common

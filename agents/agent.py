@@ -51,7 +51,7 @@ EXIT_DONE, EXIT_FAILED, EXIT_USAGE, EXIT_NOT_ALLOWED, EXIT_BUG = 0, 1, 2, 5, 70
 LEAVING_TIMEOUT_S = 2.0
 """How long a graceful shutdown waits for the cluster to accept the node's ``leaving`` taint."""
 FINAL_REPORTS_TIMEOUT_S = 3.0
-SANDBOXER_PAUSE_S = 1.0
+SANDBOXER_RETRY_S = 1.0
 SANDBOXER_RECONNECT_DELAY_S = 0.1
 """Delay before reconnecting, so that a crash-looping sandboxer does not make the agent spin."""
 SANDBOXER_ATTEMPTS = 5
@@ -91,7 +91,7 @@ class Agent:
         self._reconciler = Reconciler()
         self._reporter = Reporter()
         self._usage = UsageTracker()
-        self._lease = lease.LeaseTraceSampler(lease_sample(tracer.heartbeat_sample))
+        self._lease_sampler = lease.LeaseTraceSampler(lease_sample(tracer.heartbeat_sample))
         self._pressure = DiskPressure(disk_is_full or partial(is_full, data_dir.directory))
         self._collector = collector
         self._logs = LogService(read_output or LogFiles(data_dir.directory).read, self._reconciler.live_epochs)
@@ -137,7 +137,7 @@ class Agent:
                 log.error("cannot connect to the sandboxer", why=error.message, hint=error.hint, attempt=failures)
                 if failures >= SANDBOXER_ATTEMPTS:
                     raise
-                await asyncio.sleep(SANDBOXER_PAUSE_S)
+                await asyncio.sleep(SANDBOXER_RETRY_S)
                 continue
             failures = 0
             try:
@@ -229,8 +229,7 @@ class Agent:
             PROTOCOL_VERSION, self._settings.node, info.incarnation, info.boot_id, self._data_dir.cluster_id,
             self._capacity, info.isolation, info.isolation_why, self._settings.address,
             labels=self._settings.labels, taints=(*leaving, *pressure, *self._settings.taints)[:TAINTS_MAX],
-            installation=self._data_dir.installation, gpus=self._settings.gpus, takes_changes=True,
-            pool=self._settings.pool,
+            installation=self._data_dir.installation, gpus=self._settings.gpus, pool=self._settings.pool,
         )  # fmt: skip
 
     def on_accepted(self, response: SessionAccepted) -> None:
@@ -264,12 +263,12 @@ class Agent:
         if self._runner is not None:
             self._runner.renew(deadline_ns, message.registration)
         now_ns = self.now_ns()
-        action = self._lease.confirmed(now_ns, deadline_ns, message.registration)
+        action = self._lease_sampler.confirmed(now_ns, deadline_ns, message.registration)
         if action:
             self._tracer.emit(
                 "lease", do=action, node=self._settings.node, number=message.number, deadline_ns=deadline_ns,
                 registration=message.registration, sent_ns=sent_ns, left_ms=(deadline_ns - now_ns) // lease.MS_NS,
-                lease_ms=message.lease_ms, one_in=self._lease.sample,
+                lease_ms=message.lease_ms, one_in=self._lease_sampler.sample,
             )  # fmt: skip
 
     def on_desired(self, desired: Desired) -> None:

@@ -18,6 +18,9 @@ from raft.protocols import Rng
 LOCK_NAME = "agent.lock"
 IDENTITY_NAME = "agent.json"
 
+FORMAT = 1
+INSTALLATION_BYTES = 8
+
 
 class DataDirFiles(Protocol):
     """File operations behind a `DataDir`. The simulator has its own implementation."""
@@ -102,10 +105,6 @@ def _lock(fd: int, directory: Path) -> None:
         ) from None
     os.ftruncate(fd, 0)
     os.pwrite(fd, f"{os.getpid()}\n".encode("ascii"), 0)
-
-
-FORMAT = 1
-INSTALLATION_BYTES = 8
 
 
 class Identity(Struct, frozen=True):

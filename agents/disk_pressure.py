@@ -15,9 +15,9 @@ from typing import Final
 
 import structlog
 
-from agents.reconcile import Key
 from agents.sandboxer.output import TEMPORARY, WORK
 from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name
+from scheduler.model.agent_protocol import Key
 from scheduler.model.types import DISK_PRESSURE, Taint, TaintEffect
 
 log = structlog.get_logger(__name__)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import errno
 import os
 import sys
 from collections.abc import Mapping, Sequence
@@ -22,7 +23,7 @@ from dataclasses import dataclass
 from typing import Final, NoReturn
 
 MNT_DETACH: Final = 0x2
-MS_RDONLY_CLEARED: Final = 0x1000 | 0x20  # MS_BIND | MS_REMOUNT, without MS_RDONLY
+MS_BIND_REMOUNT: Final = 0x1000 | 0x20  # without MS_RDONLY, so the mount becomes writable
 MS_NOSUID_NODEV_NOEXEC: Final = 0x2 | 0x4 | 0x8
 LEAF: Final = "container"
 """The v2 leaf cgroup that the container's own processes move to."""
@@ -111,7 +112,7 @@ def _relative_to_mount(path: str, mount_root: str) -> str:
 def apply_plan(setup: SetupPlan) -> None:
     """Remount the cgroups, move processes and unmask /proc. Raises OSError."""
     libc = ctypes.CDLL(None, use_errno=True)
-    flags = ctypes.c_ulong(MS_RDONLY_CLEARED | MS_NOSUID_NODEV_NOEXEC)
+    flags = ctypes.c_ulong(MS_BIND_REMOUNT | MS_NOSUID_NODEV_NOEXEC)
     for point in setup.remount:
         _check(libc.mount(b"none", os.fsencode(point), None, flags, None), f"cannot make {point} writable")
     if setup.cgroup_to_empty:
@@ -143,7 +144,7 @@ def _move_to_leaf(group: str) -> None:
         for pid in pids:
             with contextlib.suppress(ProcessLookupError), open(os.path.join(leaf, "cgroup.procs"), "w") as file:
                 file.write(pid)
-    raise OSError(16, f"processes kept starting in {group}")
+    raise OSError(errno.EBUSY, f"processes kept starting in {group}")
 
 
 def main(command: Sequence[str]) -> NoReturn:

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 from raft.errors import SkerryError
 
 _E = TypeVar("_E", bound=BaseException)
+_T = TypeVar("_T")
 
 
 class AgentError(SkerryError):
@@ -81,10 +82,7 @@ def unwrap_group(group: BaseExceptionGroup[BaseException], *kinds: type[_E]) -> 
     raise AssertionError("a group has at least one error")
 
 
-T = TypeVar("T")
-
-
-async def run_in_task(work: Coroutine[Any, Any, T]) -> T:
+async def run_in_task(work: Coroutine[Any, Any, _T]) -> _T:
     """Await `work` in a separate task, so that the caller's cancellation is never lost.
 
     A TaskGroup that is cancelled while one of its tasks fails raises the failure and swallows the cancellation.

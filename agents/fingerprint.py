@@ -21,11 +21,6 @@ STORAGE_RESERVED_SHARE = 10
 """1/N of the disk is reserved for the system, like kubelet's eviction threshold."""
 
 
-def boot_id(proc: Path = Path("/proc")) -> str:
-    """Return the kernel's random ID for this boot."""
-    return (proc / "sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
-
-
 def capacity(
     *,
     cpu_millicores: int = 0,

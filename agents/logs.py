@@ -20,6 +20,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from agents.sandboxer.output import STREAMS
 from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name
 from scheduler.model.agent_protocol import LogLine, LogsReply, LogsRequest
 
@@ -29,6 +30,9 @@ POLL_S = 0.1
 
 _ALLOCATION = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9-]{1,63}\.[0-9]{1,9}")
 _CURSOR = re.compile(r"[0-9]{1,20}(\.[0-9]{1,20}){4}")
+
+CHUNK_BYTES = 256 << 10
+"""Maximum bytes read per stream and request, to keep a response well below the frame limit."""
 
 
 class StreamPosition(Struct, frozen=True):
@@ -140,11 +144,6 @@ class LogService:
             await asyncio.sleep(min(POLL_S, max(0.0, deadline - loop.time())))
 
 
-STREAMS = ("stdout", "stderr")
-CHUNK_BYTES = 256 << 10
-"""Maximum bytes read per stream and request, to keep a response well below the frame limit."""
-
-
 class LogFiles:
     """Read the stdout and stderr files under an agent's data directory."""
 
@@ -181,7 +180,7 @@ class LogFiles:
         exhausted = True
         for stream, position in zip(STREAMS, cursor.positions, strict=True):
             line_budget = lines_max - len(lines)
-            if stream == STREAMS[0] and lines_max > 1 and self._has_more(directory, STREAMS[1], cursor.positions[1]):
+            if stream == STREAMS[0] and lines_max > 1 and self._has_unread(directory, STREAMS[1], cursor.positions[1]):
                 line_budget = lines_max - lines_max // 2
             new_lines, position, at_end = _read_stream(directory, stream, position, line_budget, final=final)
             lines.extend(new_lines)
@@ -189,8 +188,7 @@ class LogFiles:
             exhausted = exhausted and at_end
         return Chunk(tuple(lines), Cursor(cursor.epoch, (positions[0], positions[1])), exhausted)
 
-    def _has_more(self, directory: Path, stream: str, position: StreamPosition) -> bool:
-        """Return whether `stream` has unread data."""
+    def _has_unread(self, directory: Path, stream: str, position: StreamPosition) -> bool:
         _, _, at_end = _read_stream(directory, stream, position, 0, final=True)
         return not at_end
 

@@ -17,12 +17,9 @@ from collections.abc import Iterable
 
 from msgspec import Struct, structs
 
-from scheduler.model.agent_protocol import Assignment, Desired, StopOrder
+from scheduler.model.agent_protocol import Assignment, Desired, Key, StopOrder
 from scheduler.model.commands import AllocationStatus
 from scheduler.model.types import Exit, ExitReason
-
-Key = tuple[str, int]
-"""(allocation, epoch). Identifies one attempt; the epoch is its fencing token."""
 
 STARTING = "starting"
 RUNNING = "running"

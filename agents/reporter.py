@@ -10,16 +10,16 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping, Sequence
 
-from scheduler.model.agent_protocol import Status
+from scheduler.model.agent_protocol import Key, Status
 from scheduler.model.commands import AllocationStatus
 
 REPORTS_MAX = 512
 """Maximum reports per status message. This keeps it far below the 1 MiB limit of a Raft command."""
 UNKNOWN_MAX = 1024
-DETAIL_CHARS_MAX = 512
 RESEND_S = 5.0
 
-Key = tuple[str, int]
+WORKLOADS_MAX = 4096
+"""Maximum workloads listed in one heartbeat. The node total includes all of them."""
 
 
 class Reporter:
@@ -101,9 +101,6 @@ class Reporter:
 
 Usage = tuple[int, int, int]
 """(cumulative CPU in ns, current memory in bytes, current number of PIDs)"""
-
-WORKLOADS_MAX = 4096
-"""Maximum workloads listed in one heartbeat. The node total includes all of them."""
 
 
 class UsageTracker:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import structlog
+from msgspec.structs import replace
 
 from agents.disk_pressure import DiskCollector
 from agents.reconcile import (
@@ -29,7 +30,6 @@ from agents.sandboxer import events
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.commands import AllocationStatus
-from scheduler.model.types import Exit
 
 log = structlog.get_logger(__name__)
 
@@ -48,13 +48,7 @@ def to_status(record: WorkloadRecord) -> AllocationStatus:
     """Convert a sandboxer record to a status report."""
     exit_info = record.exit
     if exit_info is not None and len(exit_info.detail) > DETAIL_CHARS_MAX:
-        exit_info = Exit(
-            exit_info.code,
-            exit_info.signal,
-            exit_info.reason,
-            exit_info.status_known,
-            exit_info.detail[:DETAIL_CHARS_MAX],
-        )
+        exit_info = replace(exit_info, detail=exit_info.detail[:DETAIL_CHARS_MAX])
     return AllocationStatus(
         record.allocation, record.epoch, record.sequence, _STATES[record.state], record.pid, record.cgroup, exit_info
     )

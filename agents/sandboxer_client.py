@@ -22,9 +22,16 @@ from msgspec import Struct
 from agents.sandboxer import protocol
 from raft.errors import SkerryError
 from scheduler.model.agent_protocol import Assignment
+from scheduler.model.task import task_fields
 from scheduler.model.types import Exit
 
 READS_PER_WAKE = 64
+
+CONNECT_TIMEOUT_S = 15.0
+
+REQUEST_TIMEOUT_S = 30.0
+EVENTS_MAX = 65_536
+"""Maximum unread events. Beyond this, the connection is closed."""
 
 
 class Channel(Protocol):
@@ -107,9 +114,6 @@ class SocketChannel:
         if not self._closed:
             self.close()
             self._on_closed(reason)
-
-
-CONNECT_TIMEOUT_S = 15.0
 
 
 class SandboxerUnavailable(SkerryError):
@@ -222,24 +226,6 @@ def _log_tail(directory: Path) -> str:
     return " / ".join(lines[-3:]) or "(empty)"
 
 
-__all__ = [
-    "SandboxClient",
-    "SandboxerGone",
-    "SandboxerHello",
-    "SandboxerOptions",
-    "SandboxerRefused",
-    "SandboxerUnavailable",
-    "Usage",
-    "WorkloadEvent",
-    "WorkloadRecord",
-    "spec_of",
-]
-
-REQUEST_TIMEOUT_S = 30.0
-EVENTS_MAX = 65_536
-"""Maximum unread events. Beyond this, the connection is closed."""
-
-
 class SandboxerGone(SkerryError):
     """The connection to the sandboxer ended."""
 
@@ -313,7 +299,7 @@ class TraceClocks(Protocol):
     """The part of a tracer that keeps causal order across the socket."""
 
     def stamp_send(self) -> tuple[str, int, int]:
-        """(message id, Lamport clock, hybrid clock) of a message being sent."""
+        """Return (message ID, Lamport clock, hybrid logical clock) for an outgoing message."""
         ...
 
     def observe(self, lc: int, hlc: int) -> None:
@@ -331,15 +317,13 @@ def spec_of(assignment: Assignment, generation: int = 0) -> dict[str, Any]:
         "epoch": assignment.epoch,
         "attempt": assignment.attempt,
         "job": f"{workload.namespace}/{workload.job}",
-        "command": list(workload.command),
-        "env": {**workload.env, **_gpu_environment(assignment.gpus), "SKERRY_FENCING_TOKEN": token},
+        "task": task_fields(workload.task),
+        "agent_env": {**_gpu_environment(assignment.gpus), "SKERRY_FENCING_TOKEN": token},
         "cpu_millicores": workload.limits.cpu_millicores,
         "memory_bytes": workload.limits.memory_bytes,
         "pids": workload.limits.pids,
-        "cpu_booked_millicores": assignment.requests.cpu_millicores,
-        "memory_booked_bytes": assignment.requests.memory_bytes,
-        "grace_ms": workload.grace_s * 1000,
-        "active_deadline_ms": workload.active_deadline_s * 1000,
+        "cpu_request_millicores": assignment.requests.cpu_millicores,
+        "memory_request_bytes": assignment.requests.memory_bytes,
         "on_disconnect": workload.on_disconnect,
         "network": workload.network,
         "ports": [list(pair) for pair in zip(hosts, workload.container_ports or hosts, strict=True)],

@@ -40,6 +40,7 @@ from scheduler.model.agent_protocol import (
     encode_frame,
 )
 from scheduler.model.types import Taint
+from scheduler.protocols import Trace
 
 log = structlog.get_logger(__name__)
 
@@ -53,23 +54,18 @@ GOODBYE_TIMEOUT_S = 0.5
 CLOSE_TIMEOUT_S = 10.0
 """Timeout of the WebSocket closing handshake."""
 
-
-class SessionTracer(Protocol):
-    """The part of `cluster.telemetry.trace.Tracer` that a session uses."""
-
-    heartbeat_sample: int
-
-    def emit(self, kind: str, /, **fields: Any) -> str:
-        """Record one event."""
-        ...
-
-    def stamp_send(self) -> tuple[str, int, int]:
-        """(message id, Lamport clock, hybrid clock) of a message being sent."""
-        ...
-
-    def observe(self, lc: int, hlc: int) -> None:
-        """Merge the clocks of a received message."""
-        ...
+FATAL_REJECTIONS = frozenset({"bad-token", "wrong-cluster", "protocol-version"})
+"""Rejection codes that retrying cannot fix."""
+TRANSIENT_REJECTIONS = frozenset(
+    {"no-quorum", "not-leader", "outcome-unknown", "not-formed", "overloaded", "state-diverged"}
+)
+"""Rejection codes that clear up with another replica or a new leader."""
+BACKOFF_INITIAL_S = 0.1
+BACKOFF_MAX_S = 3.0
+DIAL_HARD_TIMEOUT_S = 10.0
+"""Hard limit on one connection attempt, in case a broken connection ignores the other timeouts."""
+REJECTED_ROUNDS_MAX = 2
+CONNECTIONS_MAX = 4
 
 
 class SessionHandler(Protocol):
@@ -122,7 +118,7 @@ class SessionHandler(Protocol):
 class Session:
     """One connection to a replica. Create it with `dial`, then call `run`."""
 
-    def __init__(self, channel: Channel, peer: str, handler: SessionHandler, tracer: SessionTracer) -> None:
+    def __init__(self, channel: Channel, peer: str, handler: SessionHandler, tracer: Trace) -> None:
         self._channel = channel
         self._peer = peer
         self._handler = handler
@@ -304,7 +300,7 @@ class Session:
         return sample > 0 and self._heartbeats_sent % sample == 1 % sample
 
 
-async def dial(client: Client, address: str, token: str, handler: SessionHandler, tracer: SessionTracer) -> Session:
+async def dial(client: Client, address: str, token: str, handler: SessionHandler, tracer: Trace) -> Session:
     """Open a session with the replica at `address` (``host:port``) and complete the handshake.
 
     Raises:
@@ -356,20 +352,6 @@ async def _close_channel(channel: Channel) -> None:
     with contextlib.suppress(TimeoutError, ConnectionError):
         async with asyncio.timeout(GOODBYE_TIMEOUT_S):
             await channel.close()
-
-
-FATAL_REJECTIONS = frozenset({"bad-token", "wrong-cluster", "protocol-version"})
-"""Rejection codes that retrying cannot fix."""
-TRANSIENT_REJECTIONS = frozenset(
-    {"no-quorum", "not-leader", "outcome-unknown", "not-formed", "overloaded", "state-diverged"}
-)
-"""Rejection codes that clear up with another replica or a new leader."""
-BACKOFF_INITIAL_S = 0.1
-PAUSE_MAX_S = 3.0
-DIAL_HARD_TIMEOUT_S = 10.0
-"""Hard limit on one connection attempt, in case a broken connection ignores the other timeouts."""
-REJECTED_ROUNDS_MAX = 2
-CONNECTIONS_MAX = 4
 
 
 class ReplicaRotation:
@@ -432,7 +414,7 @@ class ReplicaRotation:
         self._rejections += 1 if fatal else 0
         rounds = self._failures // len(self._replicas)
         self._failures += 1
-        longest = PAUSE_MAX_S if fatal else min(PAUSE_MAX_S, BACKOFF_INITIAL_S * 2 ** min(rounds, 16))
+        longest = BACKOFF_MAX_S if fatal else min(BACKOFF_MAX_S, BACKOFF_INITIAL_S * 2 ** min(rounds, 16))
         return longest * (0.5 + self._rng.below(1001) / 2000)
 
     @property
@@ -449,7 +431,7 @@ class Dialer:
         replicas: tuple[str, ...],
         token: str,
         handler: SessionHandler,
-        tracer: SessionTracer,
+        tracer: Trace,
         rng: Rng,
         network: Network,
     ) -> None:
@@ -507,7 +489,7 @@ class Dialer:
         finally:
             self._session = None
             if session is not None:
-                await session.goodbye("agent ends the session")
+                await session.goodbye("closed by the agent")
         raise AssertionError("a session only ends by an exception")
 
     def _on_rejected(self, address: str, error: SkerryError) -> float:

@@ -1,8 +1,8 @@
-"""How long three replicas with many allocations take from their start until they serve; run by hand.
+"""Measure how long three replicas with many allocations take to restart.
 
-``python -m benchmarks.full_restart [ALLOCATIONS]`` prints one JSON object.  The state is made by three replicas
-in one process, through consensus; then each is a process of its own, started at once with the others.  The clock
-stops when all three answer ``/readyz`` and show one digest.
+``python -m benchmarks.full_restart [ALLOCATIONS]`` prints one JSON object. Three replicas in one process first build
+the state through Raft. They are then started together as separate processes. The measurement ends when all three pass
+``/readyz`` and report the same digest.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ from aiohttp import ClientError
 
 from cluster.config.loader import load
 from scheduler.model import commands
+from scheduler.model.task import Task
 from scheduler.model.types import Capacity, Limits, ResolvedJob, RestartPolicy, Workload
 from scheduler.server.server import Replica
-from tests.support.replicas import Answered, ReplicaCluster
+from tests.support.replicas import ProblemResponse, ReplicaCluster
 
 NODES = 100
 JOBS = 10
@@ -49,7 +50,9 @@ async def fill(replicas: list[Replica], allocations: int) -> None:
     await asyncio.sleep(PRESENT_S)  # nodes without a session: from then on the replicas' own placers leave them alone
     each = allocations // JOBS
     for number in range(JOBS):
-        workload = Workload(f"j{number}", "default", "service", ("/bin/sleep",), {}, Limits(0, 0, 0), (), 5, "keep")
+        workload = Workload(
+            f"j{number}", "default", "service", Task(command=("/bin/sleep",)), Limits(0, 0, 0), (), "keep"
+        )
         spec = ResolvedJob(workload, each, 100, 1 << 20, 10, RestartPolicy.ALWAYS, -1)
         await propose(commands.SubmitJob(spec, f"r{number}", -1, 1))
         for first in range(0, each, PART):
@@ -107,7 +110,7 @@ async def measure(allocations: int) -> dict[str, Any]:
                     for name in cluster.names:
                         await cluster.call("GET", "/readyz", via=name)
                     status = await cluster.call("GET", "/v1/status", via="n1")
-                except (OSError, ClientError, Answered):
+                except (OSError, ClientError, ProblemResponse):
                     return False
                 rows = status["replicas"]
                 return len({(row["digest"], row["applied_index"]) for row in rows}) == 1 and bool(rows[0]["digest"])

@@ -1,8 +1,8 @@
-"""What isolation adds to a start: ``python -m benchmarks.isolated_start`` as root.
+"""Measure what isolation adds to a workload's start. Run ``python -m benchmarks.isolated_start`` as root.
 
-Two sandboxers side by side, one of which gives no user namespaces, are asked in turn for the same program with each
-network.  The time is from the request to its answer, which comes once the program's exec succeeded; CPU time is of the
-sandboxer, the workload's init and its program, to their end.
+Two sandboxers, one without user namespaces, alternately start the same program in each network mode. Latency runs from
+the request to the response, which follows a successful exec. CPU time covers the sandboxer, the workload's init and the
+program until they exit.
 """
 
 from __future__ import annotations

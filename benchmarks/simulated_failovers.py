@@ -1,7 +1,8 @@
-"""How fast leaders are replaced on networks of 1, 10 and 100 ms, in virtual time; run by hand.
+"""Measure leader failover in virtual time, on networks with round trips of 1, 10 and 100 ms.
 
-``python -m benchmarks.simulated_failovers [SEEDS]`` prints the table of docs/benchmarks.md.  It measures the protocol
-and its time-outs, with disks of 0.1 to 2 ms a write and no processor time; `python -m benchmarks raft` has those.
+``python -m benchmarks.simulated_failovers [SEEDS]`` prints the table in docs/benchmarks.md. It measures the protocol
+and its timeouts: disk writes take 0.1 to 2 ms and computation takes no time. `python -m benchmarks raft` measures real
+processes.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import sys
 from statistics import median, quantiles
 
 from tests.support.sim.cluster import quiet
-from tests.support.sim.failovers import Failover, Trio, failovers
+from tests.support.sim.failovers import Failover, FailoverCluster, failovers
 
 ROUND_TRIPS_MS = (1, 10, 100)
 MINUTES = 10
@@ -19,7 +20,7 @@ QUIET_SEEDS = 3
 
 def elections(round_trip_ms: int, seed: int) -> int:
     """Elections of an undisturbed cluster in ten minutes, the first one included."""
-    trio = Trio(round_trip_ms, seed)
+    trio = FailoverCluster(round_trip_ms, seed)
     with trio.world:
         trio.start()
         trio.world.run_for(60 * MINUTES)

@@ -13,6 +13,7 @@ from typing import Any
 
 from cluster.runtime.host import tune_gc
 from scheduler.model import commands
+from scheduler.model.task import Task
 from scheduler.model.types import Capacity, Limits, ResolvedJob, RestartPolicy, Workload
 from scheduler.server.main import SWITCH_INTERVAL_S
 from scheduler.state import FSM
@@ -118,10 +119,8 @@ def _touch_everything(state: FSM) -> None:
 
 
 def _workload(number: int) -> Workload:
-    return Workload(
-        f"job-{number}", "default", "service", ("/bin/sleep", "3600"), {"LEVEL": "3"}, Limits(200, 128 << 20, 512),
-        (), 5, "keep",
-    )  # fmt: skip
+    task = Task(command=("/bin/sleep", "3600"), env={"LEVEL": "3"})
+    return Workload(f"job-{number}", "default", "service", task, Limits(200, 128 << 20, 512), (), "keep")
 
 
 def _apply(state: FSM, command: commands.Command) -> None:

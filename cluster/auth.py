@@ -1,15 +1,13 @@
-"""Bearer tokens: generation, constant-time comparison and scope checks."""
+"""Bearer tokens: parsing, constant-time comparison and scope checks."""
 
 from __future__ import annotations
 
 import hmac
 from enum import StrEnum
-from typing import Protocol
 
 from cluster.errors import Forbidden, Unauthorized
 
 TOKEN_CHARACTERS_MAX = 512
-_TOKEN_BYTES = 24
 _SCHEME = "bearer "
 
 
@@ -23,19 +21,6 @@ class Scope(StrEnum):
 
 
 _RANK = {Scope.PUBLIC: 0, Scope.READ: 1, Scope.SUBMIT: 2, Scope.OPERATE: 3}
-
-
-class TokenSource(Protocol):
-    """The part of `raft.protocols.Rng` that generates random bytes."""
-
-    def token(self, size_bytes: int) -> bytes:
-        """Return unpredictable bytes."""
-        ...
-
-
-def new_token(rng: TokenSource) -> str:
-    """Generate a token of 48 hex digits."""
-    return rng.token(_TOKEN_BYTES).hex()
 
 
 def tokens_equal(given: str, expected: str) -> bool:

@@ -28,6 +28,10 @@ VIRTUAL_NODES: Final = 1024
 """Points per owner. Shares then deviate from the mean by about 1/√1024 = 3 %."""
 _POINTS_PER_HASH: Final = 16
 
+MOVE_PAUSE_MS: Final = 10_000
+HISTORY_MAX: Final = 8
+"""How many owner sets are remembered. A plan older than all of them is treated as made for other owners."""
+
 Int64s = NDArray[np.int64]
 
 
@@ -94,11 +98,6 @@ class Ring:
 def positions(keys: Iterable[str]) -> Int64s:
     """Hash many keys, preserving their order."""
     return np.fromiter((position(key) for key in keys), dtype=np.int64)
-
-
-MOVE_PAUSE_MS: Final = 10_000
-HISTORY_MAX: Final = 8
-"""How many owner sets are remembered. A plan older than all of them is treated as made for other owners."""
 
 
 Change = tuple[tuple[str, ...], tuple[str, ...]]

@@ -1,12 +1,18 @@
 #!/usr/bin/env bash
-# The main job, with public commands only: a cluster that survives its leader.
-#   make demo          runs it; everything it leaves is in out/demo
+# Start a local cluster, run jobs, kill and partition the leader, and check the trace. All files go to out/demo.
+#   make demo                         run it
+#   make demo DEMO_FLAGS=--verbose    also show event IDs, passing checks and the full trace summary
 set -euo pipefail
 cd "$(dirname "$0")/.."
 out=out/demo
 export SKERRY_DIR=$out/cluster
 unset SKERRY_ADDRESS SKERRY_TOKEN
 started=$SECONDS
+case "$*" in
+  "") verbose=() ;;
+  --verbose) verbose=(--verbose) ;;
+  *) echo "usage: $0 [--verbose]" >&2; exit 2 ;;
+esac
 
 say() { printf '\n\033[1m== %s\033[0m  (%s s)\n' "$*" "$((SECONDS - started))"; }
 run() { printf '\033[2m$ %s\033[0m\n' "$*"; "$@"; }
@@ -15,6 +21,7 @@ expect() { # expect CODE COMMAND...: the command must end with this exit code
   shift
   run "$@" || got=$?
   [ "$got" = "$want" ] || { echo "demo: expected exit code $want, got $got" >&2; exit 1; }
+  echo "(This error is expected: exit code $got.)"
 }
 has_cgroups() { # whether every node enforces limits; isolation can be degraded for other reasons too
   skerry node ls -o json | python3 -c '
@@ -28,61 +35,73 @@ skerry dev stop --dir "$SKERRY_DIR" >/dev/null 2>&1 || true
 rm -rf "$out"
 mkdir -p "$out"
 
-say "three replicas, four agents, a chaos proxy in every link"
+say "Start a cluster: 3 scheduler replicas, 4 node agents and a chaos proxy"
 run skerry dev --replicas 3 --agents 4 --detach
 run skerry status
 
-say "a service of three, and what the kernel holds it to"
+say "Run a service with 3 allocations, and compare its limits with those that the kernel enforces"
 run skerry run examples/service.toml --wait
 if has_cgroups; then
   run skerry job show ticker --limits
 else
   run skerry job show ticker
-  echo "(nothing is held to its limits: this user may not make cgroups. As root, or with a delegated cgroup, it is.)"
+  echo "(Limits are not enforced because this user cannot create cgroups. Run as root to enforce them.)"
 fi
 
-say "a job that exceeds its memory: killed alone, reported oom, restarted once by its policy"
+say "Run a job that exceeds its memory limit: it is killed, retried once and fails"
 expect 1 skerry run examples/memory-hog.toml --wait
 run skerry job show memory-hog
 
-say "a job that no node could ever hold: refused at once, with the nearest miss"
+say "Submit a job that is too large for every node: it is rejected"
 expect 1 skerry run examples/impossible.toml
 
-say "a batch of fifty"
+say "Run a batch job with 50 allocations"
 run skerry run examples/batch.toml --wait
 
-say "a job that must wait: accepted, but not placed in time (exit code 3)"
+say "Submit a job that only partly fits, and ask why the rest is pending"
 expect 3 skerry run examples/waiting.toml --wait --wait-timeout 3
-
-say "the leader is killed, restarted, and catches up"
-run skerry chaos run leader-killed --seed 1 | tee "$out/leader-killed.txt"
-
-say "the leader of this moment is cut off alone through the proxy's HTTP API, and healed"
-run skerry chaos run minority-leader --backend proxy --seed 2 | tee "$out/minority-leader.txt"
-
-say "where things stand"
-run skerry status
 run skerry explain crowd
 
-say "the story of this run, from its trace"
+say "Fault 1: kill the leader under load, then restart it"
+run skerry chaos run leader-killed --seed 1 "${verbose[@]}" | tee "$out/leader-killed.txt"
+
+say "Fault 2: cut the new leader off from the network for 5 seconds"
+run skerry chaos run minority-leader --seed 2 "${verbose[@]}" | tee "$out/minority-leader.txt"
+
+say "Confirm that the cluster has recovered, then stop it"
+run skerry status
 run skerry dev stop
-run skerry trace explain "$SKERRY_DIR/trace"
 
-say "and the trace checked"
-run skerry trace check "$SKERRY_DIR/trace" | tee "$out/check.txt"
+say "Summarize the trace"
+run skerry trace explain "$SKERRY_DIR/trace" "${verbose[@]}" | if [ ${#verbose[@]} = 0 ]; then
+  grep -Ev ' default/c[0-9a-f]{8}-[0-9]+'
+  echo "(Lines about the short jobs that the two scenarios submitted as load are omitted.)"
+else
+  cat
+fi
 
-say "and drawn as one page"
+say "Check the trace against the invariants, and render it as a timeline"
+run skerry trace check "$SKERRY_DIR/trace" "${verbose[@]}" | tee "$out/check.txt"
 run skerry trace view "$SKERRY_DIR/trace" --out "$out/demo.html"
 
-say "summary"
-echo "Ran a service and a batch job, and showed a job that failed, one that was rejected and one that stayed pending."
-metric() { sed -n "s/^  $1 = //p" "$out/$scenario.txt"; }
-for scenario in leader-killed minority-leader; do
-  grep "^$scenario: " "$out/$scenario.txt"
-  echo "  $(metric acked) writes acknowledged, $(metric acked_lost) lost; longest outage $(metric unavailable_ms) ms"
-  echo "  $(metric placed_during_fault) allocations placed and started during the fault"
-done
-grep '^invariants: ' "$out/check.txt"
+metric() { sed -n "s/^  $2 = //p" "$out/$1.txt"; }
+report() { # report SCENARIO TITLE
+  echo "$2: $(sed -n "s/^$1: //p" "$out/$1.txt" | tail -n 1)"
+  echo "  A new leader was elected in $(metric "$1" elect_ms) ms." \
+    "Writes were unavailable for $(metric "$1" unavailable_ms) ms."
+  echo "  $(metric "$1" acked) writes were acknowledged, and $(metric "$1" acked_lost) of them were lost."
+  echo "  $(metric "$1" placed_during_fault) allocations were placed and started during the fault."
+}
+
+say "Summary"
+echo "Jobs: a service ran and a batch job completed. As intended, one job ran out of"
+echo "memory, one was rejected as too large and one stayed partly pending."
 echo
-echo "Trace:      $PWD/$SKERRY_DIR/trace"
-echo "Trace page: $PWD/$out/demo.html (open it in a browser)"
+report leader-killed "Leader killed"
+report minority-leader "Leader cut off"
+echo
+sed -n 's/^invariants: /Invariants: /p' "$out/check.txt"
+echo '  "Not checked" means that this run did not exercise them.'
+echo
+echo "The cluster is stopped. To try it yourself, follow docs/tutorial.md."
+echo "Open the trace page in a browser: $PWD/$out/demo.html"

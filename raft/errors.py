@@ -58,7 +58,7 @@ class MembershipRefused(SkerryError):
 
     def __init__(self, code: str, message: str, *, hint: str) -> None:
         super().__init__(message, hint=hint)
-        self.code = code  # type: ignore[misc]  # per refusal, not per class
+        self.code = code  # type: ignore[misc]  # per instance, not per class
 
 
 class Removed(SkerryError):
@@ -133,6 +133,12 @@ class StoreTooNew(StoreError):
     """The data directory was written by a newer version."""
 
     code = "store-too-new"
+
+
+class StoreTooOld(StoreError):
+    """The data directory has a format that this version no longer reads."""
+
+    code = "store-too-old"
 
 
 class StoreForeign(StoreError):

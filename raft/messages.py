@@ -6,10 +6,14 @@ are positive, and 0 means "none".
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct
+
+from raft.errors import ProtocolViolation
+
+T = TypeVar("T")
 
 DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 """Exceptions raised when decoding malformed bytes. Invalid UTF-8 and deep nesting do not raise `DecodeError`."""
@@ -38,8 +42,11 @@ SNAPSHOT_CHUNK_BYTES_MAX = 1 << 20
 RETIRED_MAX = 256
 """Number of retired stores that a configuration remembers."""
 
-#: Kinds of entry.  NOOP opens a leader's term (§5.4.2, §8); CONFIGURATION is the member list.
+# Entry kinds. NOOP opens a leader's term (§5.4.2, §8); CONFIGURATION is the member list.
 NOOP, COMMAND, CONFIGURATION = 0, 1, 2
+
+NO_REPLY = -1
+"""The `sequence` of an Append that only announces a commit. Followers do not reply unless they reject it."""
 
 
 class Entry(Struct, frozen=True, array_like=True, gc=False):
@@ -51,11 +58,11 @@ class Entry(Struct, frozen=True, array_like=True, gc=False):
     data: Annotated[bytes, Meta(max_length=ENTRY_BYTES_MAX)]
 
 
-class Configuration(Struct, frozen=True, gc=False):
+class Configuration(Struct, frozen=True, gc=False, array_like=True, tag=3):
     """The cluster's voters and learners, stored as the data of a CONFIGURATION entry.
 
     Entry 1 holds the first configuration. It fixes the random cluster id and binds each replica id to its random store
-    id.
+    id. The tag is the version of the encoding.
 
     Attributes:
         cluster_id: Identifies the cluster.
@@ -77,7 +84,7 @@ class Configuration(Struct, frozen=True, gc=False):
     voters: dict[ReplicaId, StoreId]
     learners: dict[ReplicaId, StoreId] = {}
     outgoing: dict[ReplicaId, StoreId] = {}
-    retired: tuple[StoreId, ...] = ()
+    retired: Annotated[tuple[StoreId, ...], Meta(max_length=RETIRED_MAX)] = ()
     autoleave: bool = True
     addresses: dict[ReplicaId, Address] = {}
     observers: tuple[ReplicaId, ...] = ()
@@ -97,10 +104,6 @@ class Base(Struct, frozen=True, gc=False, array_like=True):
     index: Index
     term: Term
     prefix_hash: Annotated[int, Meta(ge=0)]
-
-
-NO_REPLY = -1
-"""The `sequence` of an Append that only announces a commit. Followers do not reply unless they reject it."""
 
 
 class Append(Struct, frozen=True, gc=False, array_like=True, tag=1):
@@ -332,69 +335,22 @@ Message = (
 )
 
 _encoder = msgspec.msgpack.Encoder()
+_configuration_decoder = msgspec.msgpack.Decoder(Configuration)
 
 
-class _ConfigurationV1(Struct, frozen=True, gc=False, array_like=True):
-    """The unversioned encoding, whose first field is the cluster id."""
-
-    cluster_id: StoreId
-    generation: int
-    voters: dict[ReplicaId, StoreId]
-
-
-class _ConfigurationV2(Struct, frozen=True, gc=False, array_like=True):
-    """Starts with a version number, so that a binary that knows only version 1 rejects it."""
-
-    version: Literal[2]
-    cluster_id: StoreId
-    generation: int
-    voters: dict[ReplicaId, StoreId]
-    learners: dict[ReplicaId, StoreId]
-    outgoing: dict[ReplicaId, StoreId]
-    retired: Annotated[tuple[StoreId, ...], Meta(max_length=RETIRED_MAX)]
-    autoleave: bool = True
-
-
-class _ConfigurationV3(Struct, frozen=True, gc=False, array_like=True):
-    """Adds addresses, observers and leases. Used only if one of them is set, so older binaries can read the rest.
-
-    A binary without lease support must reject it, or it could commit while another leader reads by lease.
-    """
-
-    version: Literal[3]
-    cluster_id: StoreId
-    generation: int
-    voters: dict[ReplicaId, StoreId]
-    learners: dict[ReplicaId, StoreId]
-    outgoing: dict[ReplicaId, StoreId]
-    retired: Annotated[tuple[StoreId, ...], Meta(max_length=RETIRED_MAX)]
-    autoleave: bool
-    addresses: dict[ReplicaId, Address]
-    observers: tuple[ReplicaId, ...]
-    lease_ns: Annotated[int, Meta(ge=0)] = 0
-
-
-_version_decoder = msgspec.msgpack.Decoder(list[Any])
-_v1_decoder = msgspec.msgpack.Decoder(_ConfigurationV1)
-_v2_decoder = msgspec.msgpack.Decoder(_ConfigurationV2)
-_v3_decoder = msgspec.msgpack.Decoder(_ConfigurationV3)
+def decode_from_peer(decoder: msgspec.msgpack.Decoder[T], data: bytes | msgspec.Raw, what: str) -> T:
+    """Decode untrusted bytes. Raises ProtocolViolation, whose message begins with `what`."""
+    try:
+        return decoder.decode(data)
+    except DECODE_ERRORS as error:
+        raise ProtocolViolation(f"{what} of {len(data)} bytes is malformed: {error}") from None
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
     """Encode a configuration as the data of a CONFIGURATION entry."""
-    c = configuration
-    v2 = (c.cluster_id, c.generation, c.voters, c.learners, c.outgoing, c.retired, c.autoleave)
-    if c.addresses or c.observers or c.lease_ns:
-        return _encoder.encode(_ConfigurationV3(3, *v2, c.addresses, c.observers, c.lease_ns))
-    return _encoder.encode(_ConfigurationV2(2, *v2))
+    return _encoder.encode(configuration)
 
 
 def decode_configuration(data: bytes) -> Configuration:
-    """Inverse of `encode_configuration`, for every version; raises msgspec.DecodeError or ValidationError."""
-    match _version_decoder.decode(data)[:1]:
-        case [3]:
-            return Configuration(*msgspec.structs.astuple(_v3_decoder.decode(data))[1:])
-        case [2]:
-            return Configuration(*msgspec.structs.astuple(_v2_decoder.decode(data))[1:])
-    v1 = _v1_decoder.decode(data)
-    return Configuration(v1.cluster_id, v1.generation, v1.voters)
+    """Inverse of `encode_configuration`; raises one of `DECODE_ERRORS`."""
+    return _configuration_decoder.decode(data)

@@ -11,6 +11,7 @@ from typing import Any
 from raft.errors import SkerryError
 
 OK, FAILED, USAGE, NOT_PLACED, NO_LEADER, NOT_ALLOWED, UNKNOWN, BUG = 0, 1, 2, 3, 4, 5, 6, 70
+INTERRUPTED = 130
 
 _EXIT_BY_CODE = {
     "usage": USAGE,
@@ -86,21 +87,19 @@ class ApiError(SkerryError):
     """A replica responded with an RFC 9457 problem document.
 
     Attributes:
-        address: The replica's address.
         repeated: Whether an earlier attempt of the same request may have taken effect.
     """
 
     repeated = False
 
-    def __init__(self, problem: dict[str, Any], status: int, address: str = "") -> None:
+    def __init__(self, problem: dict[str, Any], status: int) -> None:
         super().__init__(
             str(problem.get("detail") or problem.get("title") or f"HTTP {status}"),
             hint=str(problem.get("hint") or ""),
         )
-        self.address = address
         self.status = status
         self.problem = problem
-        self.code = str(problem.get("code") or "http-error")  # type: ignore[misc]  # per answer, not per class
+        self.code = str(problem.get("code") or "http-error")  # type: ignore[misc]  # per instance, not per class
         self.retryable = bool(problem.get("retryable", status >= 500))  # type: ignore[misc]
         self.outcome = str(problem.get("outcome") or "not-done")  # type: ignore[misc]
         self.details = {"status": status, "leader": problem.get("leader"), **(problem.get("details") or {})}

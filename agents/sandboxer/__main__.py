@@ -192,17 +192,17 @@ class Sandboxer:
         self._runtime.dispatch(events.JournalFailed(reason))
 
     def _finish(self, finish: events.Finish) -> None:
-        if finish.clean and not self._remove_tree():
-            _log("some cgroups could not be removed")
-            self._status = 1
         if finish.clean:
+            if not self._remove_tree():
+                _log("some cgroups could not be removed")
+                self._status = 1
             try:
                 self._network.close()
             except OSError as error:
                 _log(f"the bridge could not be removed: {error}")
                 self._status = 1
-        if finish.clean and self._isolation.uid_allocator is not None:
-            self._isolation.uid_allocator.close()
+            if self._isolation.uid_allocator is not None:
+                self._isolation.uid_allocator.close()
         self._journal.close()
         self._server.stop_listening()
         for caller in finish.callers:

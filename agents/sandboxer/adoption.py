@@ -102,7 +102,7 @@ class _JournalState:
 
 
 def meta_from_record(record: dict[str, Any]) -> AttemptMeta:
-    """Inverse of `meta_to_record`. Raises KeyError or ValueError for a malformed record."""
+    """Inverse of `core.meta_to_record`. Raises KeyError or ValueError for a malformed record."""
     return AttemptMeta(
         allocation=str(record["a"]),
         epoch=int(record["e"]),
@@ -124,7 +124,7 @@ class Verdict(Enum):
     """What a recorded PID refers to now."""
 
     GONE = "gone"
-    PRE_EXEC = "waits"
+    PRE_EXEC = "pre-exec"
     """Our process, but still before exec: the workload never ran."""
     OURS = "ours"
 

@@ -30,6 +30,11 @@ from agents.sandboxer.spec import STOP, AttemptMeta, Key, Spec
 
 SIGKILL: Final = 9
 
+MS_NS: Final = 1_000_000
+KILL_REPEAT_NS: Final = 1_000 * MS_NS
+EXITED_MAX: Final = 4096
+"""Maximum exited records kept if the agent never forgets them. The oldest are dropped first."""
+
 
 class AttemptState(Enum):
     """Lifecycle state of an attempt. See the diagram in the module docstring."""
@@ -145,12 +150,6 @@ def meta_to_record(meta: AttemptMeta) -> dict[str, Any]:
         "h": meta.digest,
         "m": meta.active_deadline_ms,
     }
-
-
-MS_NS: Final = 1_000_000
-KILL_REPEAT_NS: Final = 1_000 * MS_NS
-EXITED_MAX: Final = 4096
-"""Maximum exited records kept if the agent never forgets them. The oldest are dropped first."""
 
 
 class SandboxCore:

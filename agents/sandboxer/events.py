@@ -8,6 +8,29 @@ from typing import Any, Final
 from agents.sandboxer.fence import NO_LEASE, Lease
 from agents.sandboxer.spec import AttemptMeta, Key, Spec
 
+# Attempt states, as clients see them.
+STARTING: Final = "starting"
+RUNNING: Final = "running"
+STOPPING: Final = "stopping"
+EXITED: Final = "exited"
+
+# Reasons for stopping an attempt. The first one becomes its exit reason.
+STOPPED: Final = "stopped"
+"""A client requested the stop."""
+LEASE: Final = "lease"
+TIMEOUT: Final = "timeout"
+
+# Error codes of rejected requests.
+STALE_EPOCH: Final = "stale-epoch"
+EPOCH_BUSY: Final = "epoch-busy"
+SPEC_CHANGED: Final = "spec-changed"
+JOURNAL_FAILED: Final = "journal-failed"
+SHUTTING_DOWN: Final = "shutting-down"
+BAD_REQUEST: Final = "bad-request"
+PROTOCOL_MISMATCH: Final = "protocol-version"
+NOT_EXITED: Final = "not-exited"
+LEASE_REQUIRED: Final = "no-lease"
+
 
 @dataclass(frozen=True, slots=True)
 class ExitStatus:
@@ -341,27 +364,3 @@ class RecoveredState:
     """Allocation -> highest fenced epoch."""
     attempts: tuple[RecoveredAttempt, ...]
     lease: Lease = NO_LEASE
-
-
-# Attempt states, as clients see them.
-STARTING: Final = "starting"
-RUNNING: Final = "running"
-STOPPING: Final = "stopping"
-EXITED: Final = "exited"
-
-# Reasons for stopping an attempt. The first one becomes its exit reason.
-STOPPED: Final = "stopped"
-"""A client requested the stop."""
-LEASE: Final = "lease"
-TIMEOUT: Final = "timeout"
-
-# Error codes of rejected requests.
-STALE_EPOCH: Final = "stale-epoch"
-EPOCH_BUSY: Final = "epoch-busy"
-SPEC_CHANGED: Final = "spec-changed"
-JOURNAL_FAILED: Final = "journal-failed"
-SHUTTING_DOWN: Final = "shutting-down"
-BAD_REQUEST: Final = "bad-request"
-PROTOCOL_MISMATCH: Final = "protocol-version"
-NOT_EXITED: Final = "not-exited"
-LEASE_REQUIRED: Final = "no-lease"

@@ -12,13 +12,11 @@ dies, the writer flushes what it received and exits.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
 import select
 import signal
 import socket
-import time
 import zlib
 from collections import deque
 from collections.abc import Callable
@@ -32,6 +30,21 @@ from agents.sandboxer.loop import Loop
 LOCK_WAIT_S: Final = 10.0
 
 Record = dict[str, Any]
+
+# Kinds of message between `Journal` and `JournalWriter`.
+RECORD: Final = b"J"
+TRACE: Final = b"T"
+READY: Final = b"R"
+DURABLE: Final = b"D"
+FAILED: Final = b"F"
+MESSAGE_BYTES_MAX: Final = 128 << 10
+BATCH_MAX: Final = 512
+COMPACT_BYTES: Final = 1 << 20
+"""The journal is compacted when it exceeds this size, and again whenever it has grown fourfold."""
+
+QUEUED_RECORDS_MAX: Final = 100_000
+QUEUED_TRACE_LINES_MAX: Final = 10_000
+RESTART_S: Final = 0.5
 
 
 class JournalError(Exception):
@@ -144,27 +157,8 @@ def write_all(fd: int, data: bytes) -> None:
 
 def lock(fd: int, path: str) -> None:
     """Take a POSIX lock on the file, waiting up to `LOCK_WAIT_S`. Raises JournalError."""
-    deadline = time.monotonic() + LOCK_WAIT_S
-    while True:
-        try:
-            fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            if time.monotonic() > deadline:
-                raise JournalError(f"{path} is still being written by another process") from error
-            time.sleep(0.005)
-        else:
-            return
-
-
-RECORD: Final = b"J"
-TRACE: Final = b"T"
-READY: Final = b"R"
-DURABLE: Final = b"D"
-FAILED: Final = b"F"
-MESSAGE_BYTES_MAX: Final = 128 << 10
-BATCH_MAX: Final = 512
-COMPACT_BYTES: Final = 1 << 20
-"""The journal is compacted when it exceeds this size, and again whenever it has grown fourfold."""
+    if not syscalls.lock(fd, LOCK_WAIT_S):
+        raise JournalError(f"{path} is still being written by another process")
 
 
 class JournalWriter:
@@ -194,9 +188,7 @@ class JournalWriter:
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, signal.SIG_IGN)
         signal.set_wakeup_fd(-1)
-        kept = self._sock.fileno()
-        os.closerange(3, kept)
-        os.closerange(kept + 1, os.sysconf("SC_OPEN_MAX"))
+        syscalls.close_all_but(self._sock.fileno())
         syscalls.set_name("skerry-journal")
 
     def _open(self) -> tuple[int, int]:
@@ -261,11 +253,6 @@ class JournalWriter:
             else:
                 traced.append(message[1:])
         return lines, traced, last, False
-
-
-QUEUED_RECORDS_MAX: Final = 100_000
-QUEUED_TRACE_LINES_MAX: Final = 10_000
-RESTART_S: Final = 0.5
 
 
 class Journal:

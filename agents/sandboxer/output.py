@@ -54,26 +54,21 @@ class Outputs:
         return found
 
     def open(self, name: str, uid: int = 0) -> tuple[int, int]:
-        """Create an attempt's files, owned by `uid` unless it is 0. Return (stdout, stderr) fds for the caller to
-        close.
-        """
+        """Create an attempt's files, owned by `uid` unless it is 0. The caller closes the (stdout, stderr) fds."""
         path = self.path(name)
         os.makedirs(path, mode=0o755, exist_ok=True)
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
-        first = os.open(os.path.join(path, STREAMS[0]), flags, 0o640)
+        fds: list[int] = []
         try:
-            second = os.open(os.path.join(path, STREAMS[1]), flags, 0o640)
+            for stream in STREAMS:
+                fds.append(os.open(os.path.join(path, stream), flags, 0o640))
+            self._create_work_dir(name, uid, *fds)
         except OSError:
-            os.close(first)
-            raise
-        try:
-            self._create_work_dir(name, uid, first, second)
-        except OSError:
-            os.close(first)
-            os.close(second)
+            for fd in fds:
+                os.close(fd)
             raise
         self.watch(name)
-        return first, second
+        return fds[0], fds[1]
 
     def _create_work_dir(self, name: str, uid: int, *files: int) -> None:
         """Create the working and temporary directories, and chown them and `files` to `uid`."""
@@ -140,31 +135,5 @@ def punch(path: str, size: int, keep_bytes: int) -> None:
         syscalls.punch_hole(fd, 0, end)
     except OSError:
         os.ftruncate(fd, 0)
-    finally:
-        os.close(fd)
-
-
-def read_window(path: str, offset: int, bytes_max: int) -> tuple[bytes, int, int]:
-    """Read output from `offset`, skipping any punched hole.
-
-    Returns:
-        (data, its offset, file size). The data is empty at EOF. Its offset is higher than the requested one if older
-        output was dropped.
-
-    Raises:
-        FileNotFoundError: The file does not exist.
-    """
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
-    try:
-        size = os.fstat(fd).st_size
-        if offset > size:
-            offset = 0
-        if offset == size:
-            return b"", offset, size
-        try:
-            start = os.lseek(fd, offset, os.SEEK_DATA)
-        except OSError:  # only a hole follows
-            return b"", size, size
-        return os.pread(fd, bytes_max, start), start, size
     finally:
         os.close(fd)

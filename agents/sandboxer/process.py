@@ -30,6 +30,7 @@ from typing import Final, NoReturn
 
 from agents.sandboxer.linux import namespaces, network, seccomp, syscalls
 from agents.sandboxer.linux.namespaces import GO, SyncSocket
+from agents.sandboxer.spec import Task
 
 _INIT_BASE_ADDRESS: Final = 0x40_0000
 _ELF_HEADER_BYTES: Final = 64 + 56
@@ -41,7 +42,25 @@ _INIT_CODE: Final = {
     "aarch64": bytes.fromhex("000080d2 010080d2 020080d2 030080d2 280980d2 010000d4 faffff17"),
 }
 _MFD_EXEC: Final = 0x10
-EXECUTE_ONLY: Final = 0o111
+EXECUTE_BITS: Final = 0o111
+
+EXEC_MARK: Final = b"."
+"""Written to the report pipe just before exec. An empty pipe means that the process died earlier."""
+REPORT_BYTES_MAX: Final = 4096
+REPARENT_CHECK_S: Final = 0.0002
+FAILED_STATUS: Final = 127
+OOM_SCORE_MIN: Final = 1
+"""Lowest ``oom_score_adj`` for a workload. The node's own processes have 0."""
+PRE_EXEC_NAME: Final = "skerry-waits"
+"""Name of a main process before exec. It tells a new sandboxer that the workload never ran."""
+STDIO: Final = (0, 1, 2)
+SIGNALS: Final = tuple(sorted(signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}))
+UNPRIVILEGED_HINT: Final = (
+    "; a workload is root in its sandbox, but an unprivileged user on the host:"
+    " the executable and all its parent directories must be accessible to all users"
+)
+
+DEFAULT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 def build_init_elf(machine: str) -> bytes | None:
@@ -81,7 +100,7 @@ def create_init_memfd() -> int:
             continue
         os.write(fd, image)
         read_only = os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC)
-        os.fchmod(fd, EXECUTE_ONLY)
+        os.fchmod(fd, EXECUTE_BITS)
         os.close(fd)
         return read_only
     return -1
@@ -97,24 +116,6 @@ def exec_init(image: int, keep: int = -1) -> NoReturn:
     os.closerange(3 + (keep >= 0), os.sysconf("SC_OPEN_MAX"))
     while True:
         signal.pause()
-
-
-EXEC_MARK: Final = b"."
-"""Written to the report pipe just before exec. An empty pipe means that the process died earlier."""
-REPORT_BYTES_MAX: Final = 4096
-REPARENT_CHECK_S: Final = 0.0002
-FAILED_STATUS: Final = 127
-OOM_SCORE_MIN: Final = 1
-"""Lowest ``oom_score_adj`` for a workload. The node's own processes have 0."""
-PRE_EXEC_NAME: Final = "skerry-waits"
-"""Name of a main process before exec. It tells a new sandboxer that the workload never ran."""
-STDIO: Final = (0, 1, 2)
-SIGNALS: Final = tuple(sorted(signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}))
-EXECUTE_BITS: Final = 0o111
-UNPRIVILEGED_HINT: Final = (
-    "; a workload is root in its sandbox, but an unprivileged user on the host:"
-    " the executable and all its parent directories must be accessible to all users"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,8 +134,9 @@ class IsolationFeatures:
 class SpawnConfig:
     """Everything that a workload's processes need between fork and exec."""
 
-    command: tuple[str, ...]
+    task: Task
     env: dict[str, str]
+    """The complete environment, including the task's."""
     directory: str
     stdout: int
     stderr: int
@@ -172,7 +174,7 @@ class SharedResources:
 def run_init(shared: SharedResources, config: SpawnConfig, parent: int, helper: int, sync: SyncSocket) -> NoReturn:
     """Run as PID 1 of a workload. `helper` is the PID of the rootless fork helper, or -1."""
     try:
-        _close_all_but(shared.null_fd, shared.init_fd, config.uid_lock, sync.as_init())
+        syscalls.close_all_but(shared.null_fd, shared.init_fd, config.uid_lock, sync.as_init())
         if config.uid:
             namespaces.create_userns(sync)
             os.set_inheritable(config.uid_lock, True)
@@ -200,7 +202,7 @@ def run_main(
 
     Failures are written to `report`, a close-on-exec pipe. On success it carries only `EXEC_MARK`.
     """
-    progress = _SetupProgress(config.command[0])
+    progress = _SetupProgress(config.task.command[0])
     try:
         if sync is None:
             if config.die_with_parent:
@@ -234,8 +236,11 @@ def run_main(
         if sync is not None:
             sync.send(GO)
         os.write(report, EXEC_MARK)
-        progress.step = f"executing {config.command[0]!r}"
-        os.execvpe(config.command[0], config.command, config.env)  # noqa: S606 - what a sandboxer is for
+        if config.task.working_dir:  # after dropping privileges, so that the workload's own permissions apply
+            progress.step = f"entering workingDir {config.task.working_dir[:200]!r}"
+            os.chdir(config.task.working_dir)
+        progress.step = f"executing {config.task.command[0]!r}"
+        os.execvpe(config.task.command[0], config.task.command, config.env)  # noqa: S606
     except BaseException as error:
         with contextlib.suppress(OSError):
             os.write(report, json.dumps({"why": progress.failure(error)}).encode()[:REPORT_BYTES_MAX])
@@ -259,7 +264,6 @@ class _SetupProgress:
         return f"{self.step}: {reason}{hint}"
 
     def _hint(self, error: OSError) -> str:
-        """Explain the likely cause of an exec failure."""
         try:
             mode = os.stat(self.program).st_mode
         except OSError:
@@ -308,7 +312,6 @@ def _set_oom_score(request_bytes: int) -> None:
 
 
 def _drop_privileges(features: IsolationFeatures) -> None:
-    """Drop capabilities, set no_new_privs and install the seccomp filter."""
     if features.capabilities:
         syscalls.drop_capabilities()
     syscalls.prctl(syscalls.PR_SET_NO_NEW_PRIVS, 1)
@@ -336,17 +339,6 @@ def _reset_signals() -> None:
         with contextlib.suppress(OSError, ValueError):
             signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
-
-
-def _close_all_but(*kept: int) -> None:
-    """Close all file descriptors except stdio and `kept`, so that init holds no sockets or pipes open."""
-    last = STDIO[-1]
-    for fd in (*sorted(fd for fd in kept if fd > last), os.sysconf("SC_OPEN_MAX")):
-        os.closerange(last + 1, fd)
-        last = fd
-
-
-DEFAULT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 @dataclass(slots=True)

@@ -24,7 +24,7 @@ import os
 import socket
 from typing import Any, Final
 
-PROTOCOL_VERSION: Final = 2
+PROTOCOL_VERSION: Final = 3
 SOCKET_NAME: Final = "sandboxer.sock"
 LOCK_NAME: Final = "sandboxer.lock"
 LOG_NAME: Final = "sandboxer.log"
@@ -43,15 +43,13 @@ SPEC_FIELDS: Final = (
     "epoch",
     "attempt",
     "job",
-    "command",
-    "env",
+    "task",
+    "agent_env",
     "cpu_millicores",
     "memory_bytes",
     "pids",
-    "cpu_booked_millicores",
-    "memory_booked_bytes",
-    "grace_ms",
-    "active_deadline_ms",
+    "cpu_request_millicores",
+    "memory_request_bytes",
     "on_disconnect",
     "network",
     "ports",

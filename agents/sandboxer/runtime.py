@@ -15,23 +15,32 @@ from agents.sandboxer.cgroups.base import CgroupBackend, Limits
 from agents.sandboxer.core import SandboxCore
 from agents.sandboxer.linux import namespaces
 from agents.sandboxer.linux.network import NetworkAttachment
+from agents.sandboxer.linux.uids import UidAllocator
 from agents.sandboxer.output import CHECK_S, TEMPORARY
 from agents.sandboxer.process import SpawnConfig
 from agents.sandboxer.spec import AttemptMeta, Key, Spec
 
 if TYPE_CHECKING:
     from agents.sandboxer.interfaces import Child, EventLoop, Journal, Kernel, Network, Outputs, Spawner, Tracer
-    from agents.sandboxer.linux.uids import UidAllocator
+
+EMPTY_CHECK_S: Final = 0.002
+EMPTY_CHECK_S_MAX: Final = 0.1
+ADOPTED_STATUS_TIMEOUT_S: Final = 10.0
+"""How long to wait for the exit status of an adopted process, which its new parent may be slow to reap."""
+ADOPTED_STATUS_POLL_S: Final = 0.01
+OOM_CHECK_S: Final = 0.005
+OOM_CHECKS_MAX: Final = 200
+REMOVE_RETRY_S: Final = 0.01
+REMOVE_S_MAX: Final = 10.0
+RUN_FIELDS: Final = ("allocation", "attempt", "epoch", "pid", "cgroup", "on_disconnect")
+RUN_EVENTS: Final = {"started": "start", "stopping": "stop", "exited": "exit", "adopted": "adopt", "oom": "oom"}
 
 
 def adopted_wait_status(kernel: Kernel, pid: int, pidfd: int) -> int | None:
     """Return the wait status of an exited process that is not our child, or None if it is not available yet."""
     status = kernel.reaped_status(pidfd)
-    return zombie_wait_status(kernel, pid, pidfd) if status is None else status
-
-
-def zombie_wait_status(kernel: Kernel, pid: int, pidfd: int) -> int | None:
-    """Read an unreaped process's wait status from /proc. Requires root."""
+    if status is not None:
+        return status
     stat = kernel.stat(pid)
     if stat is None or not stat.zombie or not kernel.can_read_zombie_status():
         return None
@@ -78,7 +87,7 @@ class Launcher:
 
         `may_run` is checked just before exec. If it returns False, LeaseExpiredError (an OSError) is raised.
         """
-        limits = Limits(spec.cpu_millicores, spec.memory_bytes, spec.pids, spec.cpu_booked_millicores)
+        limits = Limits(spec.cpu_millicores, spec.memory_bytes, spec.pids, spec.cpu_request_millicores)
         self._backend.create(name, limits, adoption.encode_identity(spec.meta, self._boot_id, {}))
         opened: list[int] = []
         try:
@@ -128,8 +137,8 @@ class Launcher:
             **attachment.environment,
         }
         return SpawnConfig(
-            command=spec.command,
-            env=process.workload_environment(spec.env, extra),
+            task=spec.task,
+            env=process.workload_environment(spec.task.env | spec.agent_env, extra),
             directory=work,
             stdout=output[0],
             stderr=output[1],
@@ -138,7 +147,7 @@ class Launcher:
             own_network=attachment.own_namespace,
             veth=attachment.veth,
             die_with_parent=spec.meta.on_disconnect == "stop",
-            memory_request_bytes=spec.memory_booked_bytes,
+            memory_request_bytes=spec.memory_request_bytes,
             address_space_bytes=0 if self._backend.enforces_limits else spec.memory_bytes,
             uid=uid,
             data_dir=self._outputs.parent,
@@ -168,19 +177,6 @@ class Launcher:
             if stat is not None:
                 processes |= {role or "pid": pid, f"{role}_ticks" if role else "ticks": stat.start_ticks}
         self._backend.write_identity(name, adoption.encode_identity(meta, self._boot_id, processes))
-
-
-EMPTY_CHECK_S: Final = 0.002
-EMPTY_CHECK_S_MAX: Final = 0.1
-ADOPTED_STATUS_TIMEOUT_S: Final = 10.0
-"""How long to wait for the exit status of an adopted process, which its new parent may be slow to reap."""
-ADOPTED_STATUS_POLL_S: Final = 0.01
-OOM_CHECK_S: Final = 0.005
-OOM_CHECKS_MAX: Final = 200
-REMOVE_RETRY_S: Final = 0.01
-REMOVE_S_MAX: Final = 10.0
-RUN_FIELDS: Final = ("allocation", "attempt", "epoch", "pid", "cgroup", "on_disconnect")
-RUN_EVENTS: Final = {"started": "start", "stopping": "stop", "exited": "exit", "adopted": "adopt", "oom": "oom"}
 
 
 @dataclass(slots=True)

@@ -20,12 +20,17 @@ from agents.sandboxer.core import SandboxCore
 from agents.sandboxer.fence import LEASE_NS_MAX
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.loop import Loop
+from agents.sandboxer.runtime import Runtime
 from agents.sandboxer.spec import ALLOCATION_PATTERN, EPOCH_MAX, GRACE_MS_MAX, BadSpec, parse
 from agents.sandboxer.trace import Tracer
 
 if TYPE_CHECKING:
     from agents.sandboxer.interfaces import EventLoop
-    from agents.sandboxer.runtime import Runtime
+
+CLIENTS_MAX: Final = 64
+OUTBOX_MAX: Final = 8192
+MESSAGES_PER_WAKE: Final = 32
+_UCRED: Final = struct.Struct("3i")
 
 
 class RequestHandler:
@@ -162,12 +167,6 @@ def _integer(message: dict[str, Any], name: str, lowest: int, highest: int) -> i
     if not isinstance(value, int) or isinstance(value, bool) or not lowest <= value <= highest:
         raise BadSpec(f"{name} is {value!r}, not an integer from {lowest} to {highest}")
     return value
-
-
-CLIENTS_MAX: Final = 64
-OUTBOX_MAX: Final = 8192
-MESSAGES_PER_WAKE: Final = 32
-_UCRED: Final = struct.Struct("3i")
 
 
 @dataclass(slots=True)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 ALLOCATION_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9./-]{0,179}\Z")
@@ -55,18 +56,30 @@ class AttemptMeta:
 
 
 @dataclass(frozen=True, slots=True)
+class Task:
+    """The job's task. It mirrors `scheduler.model.task.Task`, which the sandboxer cannot import."""
+
+    command: tuple[str, ...]
+    env: dict[str, str] = field(default_factory=dict)
+    termination_grace_period_seconds: float = 5
+    active_deadline_seconds: float | None = None
+    working_dir: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Spec:
     """Everything needed to start a workload."""
 
     meta: AttemptMeta
-    command: tuple[str, ...]
-    env: dict[str, str]
+    task: Task
+    agent_env: dict[str, str]
+    """Variables that the agent sets, such as the fencing token. They override the task's."""
     cpu_millicores: int
     memory_bytes: int
     pids: int
-    cpu_booked_millicores: int = 0
+    cpu_request_millicores: int = 0
     """The CPU request, which sets its share under contention. 0 means none."""
-    memory_booked_bytes: int = 0
+    memory_request_bytes: int = 0
     """The memory request, which sets its OOM priority. 0 means none."""
     network: str = ""
     ports: tuple[tuple[int, int], ...] = ()
@@ -87,31 +100,42 @@ def parse(fields: Any) -> Spec:
     on_disconnect = _text(fields, "on_disconnect")
     if on_disconnect not in (REPLACE, KEEP, STOP):
         raise BadSpec(f"on_disconnect is {on_disconnect!r}, not replace, keep or stop")
+    task = _task(fields.get("task"))
     meta = AttemptMeta(
         allocation=allocation,
         epoch=_number(fields, "epoch", 1, EPOCH_MAX),
         attempt=_number(fields, "attempt", 0, EPOCH_MAX),
         job=_text(fields, "job"),
-        grace_ms=_number(fields, "grace_ms", 0, GRACE_MS_MAX),
+        grace_ms=round(task.termination_grace_period_seconds * 1000),
         on_disconnect=on_disconnect,
         digest=_digest(fields),
-        active_deadline_ms=_number(
-            {"active_deadline_ms": 0, **fields}, "active_deadline_ms", 0, ACTIVE_DEADLINE_MS_MAX
-        ),
+        active_deadline_ms=round((task.active_deadline_seconds or 0) * 1000),
     )
-    booked = {"cpu_booked_millicores": 0, "memory_booked_bytes": 0}
+    defaults = {"cpu_request_millicores": 0, "memory_request_bytes": 0}
     return Spec(
         meta=meta,
-        command=_command(fields.get("command")),
-        env=_environment(fields.get("env")),
+        task=task,
+        agent_env=_environment(fields.get("agent_env", {}), "agent_env"),
         cpu_millicores=_number(fields, "cpu_millicores", 0, AMOUNT_MAX),
         memory_bytes=_number(fields, "memory_bytes", 0, AMOUNT_MAX),
         pids=_number(fields, "pids", 0, AMOUNT_MAX),
-        cpu_booked_millicores=_number({**booked, **fields}, "cpu_booked_millicores", 0, AMOUNT_MAX),
-        memory_booked_bytes=_number({**booked, **fields}, "memory_booked_bytes", 0, AMOUNT_MAX),
+        cpu_request_millicores=_number({**defaults, **fields}, "cpu_request_millicores", 0, AMOUNT_MAX),
+        memory_request_bytes=_number({**defaults, **fields}, "memory_request_bytes", 0, AMOUNT_MAX),
         network=_network(fields.get("network", "")),
         ports=_ports(fields.get("ports", [])),
     )
+
+
+def _task(value: Any) -> Task:
+    if not isinstance(value, dict) or "command" not in value:
+        raise BadSpec("task is not an object with a command")
+    if unknown := [name for name in value if name not in TASK_FIELDS]:
+        raise BadSpec(f"this sandboxer does not support the task field {unknown[0]!r}")
+    return Task(**{_snake_case(name): TASK_FIELDS[name](item, name) for name, item in value.items()})
+
+
+def _snake_case(name: str) -> str:
+    return re.sub("([A-Z])", r"_\1", name).lower()
 
 
 def _digest(fields: dict[str, Any]) -> str:
@@ -147,23 +171,46 @@ def _number(fields: dict[str, Any], name: str, lowest: int, highest: int) -> int
     return value
 
 
-def _command(value: Any) -> tuple[str, ...]:
+def _seconds(value: Any, name: str, highest_ms: int) -> float:
+    if type(value) not in (int, float) or not 0 <= value * 1000 <= highest_ms:
+        raise BadSpec(f"{name} is {value!r}, not a number from 0 to {highest_ms // 1000}")
+    return float(value)
+
+
+def _command(value: Any, name: str) -> tuple[str, ...]:
     if not isinstance(value, list) or not 1 <= len(value) <= ARGUMENTS_MAX:
-        raise BadSpec(f"command is not a list of 1 to {ARGUMENTS_MAX} strings")
-    command = tuple(_checked_string(item, "command") for item in value)
+        raise BadSpec(f"{name} is not a list of 1 to {ARGUMENTS_MAX} strings")
+    command = tuple(_checked_string(item, name) for item in value)
     if not command[0]:
-        raise BadSpec("command names no program")
+        raise BadSpec(f"{name} names no program")
     return command
 
 
-def _environment(value: Any) -> dict[str, str]:
+def _environment(value: Any, name: str) -> dict[str, str]:
     if not isinstance(value, dict) or len(value) > ENVIRONMENT_MAX:
-        raise BadSpec(f"env is not an object of at most {ENVIRONMENT_MAX} strings")
-    for name, text in value.items():
-        if not _checked_string(name, "env") or "=" in name:
-            raise BadSpec(f"env has a variable named {name!r}")
-        _checked_string(text, f"env {name}")
+        raise BadSpec(f"{name} is not an object of at most {ENVIRONMENT_MAX} strings")
+    for variable, text in value.items():
+        if not _checked_string(variable, name) or "=" in variable:
+            raise BadSpec(f"{name} has a variable named {variable!r}")
+        _checked_string(text, f"{name} {variable}")
     return dict(value)
+
+
+def _absolute_path(value: Any, name: str) -> str:
+    path = _checked_string(value, name)
+    if not path.startswith("/"):
+        raise BadSpec(f"{name} is not an absolute path")
+    return path
+
+
+TASK_FIELDS: Final[dict[str, Callable[[Any, str], Any]]] = {
+    "command": _command,
+    "env": _environment,
+    "terminationGracePeriodSeconds": lambda value, name: _seconds(value, name, GRACE_MS_MAX),
+    "activeDeadlineSeconds": lambda value, name: _seconds(value, name, ACTIVE_DEADLINE_MS_MAX),
+    "workingDir": _absolute_path,
+}
+"""The validator of each `Task` field, by its name in the job file."""
 
 
 def _network(value: Any) -> str:

@@ -21,11 +21,13 @@ import structlog
 from benchmarks import machine
 from benchmarks.place.workloads import NOW_MS, Load, cluster, crowded, gangs, mixed, on_gpus, one_class, ruled
 from cluster.runtime.host import tune_gc
-from scheduler.controllers.worker import Key, PlannerResult, StateEngine, Worker
+from scheduler.controllers.worker import StateEngine, Worker
 from scheduler.engine import place
 from scheduler.model import commands
 from scheduler.model.commands import Placement, Plan
 from scheduler.model.types import Exit, ExitReason, ResolvedJob
+from scheduler.planner.inflight import AttemptKey
+from scheduler.planner.planner import ProposedPlan
 from scheduler.replication.proposals import Applied
 from scheduler.server.main import SWITCH_INTERVAL_S
 from scheduler.state import FSM
@@ -52,7 +54,9 @@ class Stopwatch:
         self.calls: list[tuple[float, int]] = []
         self.evictions: list[tuple[float, int]] = []
 
-    def plan(self, *, limit: int, in_flight: Mapping[Key, Placement], skip: frozenset[Key]) -> PlannerResult:
+    def plan(
+        self, *, limit: int, in_flight: Mapping[AttemptKey, Placement], skip: frozenset[AttemptKey]
+    ) -> ProposedPlan:
         """Plan with the wrapped engine and record the CPU time."""
         began = time.thread_time()
         drafted = self._engine.plan(limit=limit, in_flight=in_flight, skip=skip)
@@ -67,7 +71,7 @@ class Stopwatch:
         """Delegate to the wrapped engine."""
         return self._engine.next_due_s()
 
-    def is_placed(self, key: Key) -> bool:
+    def is_placed(self, key: AttemptKey) -> bool:
         """Delegate to the wrapped engine."""
         return self._engine.is_placed(key)
 

@@ -49,12 +49,12 @@ class BenchApi:
             ],
             title="values",
             version="1",
-            authority=Authorizer({token: Scope.OPERATE}),
+            authorizer=Authorizer({token: Scope.OPERATE}),
             leader=self._leader,
             observe=lambda method, route, status, took_s: seconds(method, route, status).observe(took_s),
         )
         self.streams = StreamServer(
-            node=node, serve=stream_handler(self.http), authority=self.http.authority, leader=self._leader
+            node=node, serve=stream_handler(self.http), authorizer=self.http.authorizer, leader=self._leader
         )
 
     def _leader(self) -> str | None:

@@ -26,8 +26,8 @@ from cluster.runtime.host import tune_gc
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import file_tracer, new_incarnation
 from cluster.transport.transport import LinkIdentity, PeerTransport
-from raft.core.core import CoreConfig
 from raft.core.events import Role
+from raft.core.state import CoreConfig
 from raft.errors import SkerryError
 from raft.node.driver import Driver
 from raft.storage.disk import RealDisk

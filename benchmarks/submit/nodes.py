@@ -69,7 +69,6 @@ class Node:
         """Identify this node."""
         return AgentHello(
             PROTOCOL_VERSION, self._name, "bench", "boot", self._cluster_id, CAPACITY, "none", "", "127.0.0.1",
-            takes_changes=True,
         )  # fmt: skip
 
     def on_accepted(self, response: SessionAccepted) -> None:
@@ -127,6 +126,7 @@ class Node:
 class _NullTracer:
     """A tracer that records nothing."""
 
+    incarnation = ""
     heartbeat_sample = 0
 
     def emit(self, kind: str, /, **fields: Any) -> str:

@@ -15,7 +15,7 @@ from chaos.backends.protocols import ApiResponse, Backend, NoResponse, NotSent, 
 from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.errors import TraceUnreadable
 from chaos.scenario.cluster_status import StatusReader
-from chaos.scenario.runner import Progress, Run, RunResult, evaluate_run, silent
+from chaos.scenario.runner import Progress, Run, RunResult, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario
 from chaos.trace.events import FLUSH_MS
 from chaos.trace.reader import read_trace
@@ -74,7 +74,7 @@ class HttpApi:
 
 
 async def run_scenario(
-    scenario: Scenario, cluster: Cluster, *, seed: int | None = None, say: Progress = silent
+    scenario: Scenario, cluster: Cluster, *, seed: int | None = None, say: Progress = no_progress
 ) -> RunResult:
     """Run a scenario and return its result. All faults are healed on exit, even after cancellation.
 

@@ -117,16 +117,9 @@ class ToxiproxyClient:
         self._timeout_s = timeout_s
         self._server = toxiproxy.Toxiproxy()
 
-    async def version(self) -> str:
-        """Return the server's version string."""
-        raw = await self._call(lambda: self._server.version())
-        if raw is None:
-            raise ProxyUnreachable(f"no proxy answers at {self.api}", hint="is the chaos proxy running?")
-        return str(raw.decode("utf-8", "replace"))
-
     async def proxies(self) -> dict[str, bool]:
         """Return {proxy name: enabled}."""
-        found = await self._call(lambda: self._server.proxies())
+        found = await self._call(self._server.proxies)
         return {name: bool(proxy.enabled) for name, proxy in found.items()}
 
     async def toxics(self) -> list[tuple[str, str]]:
@@ -174,7 +167,7 @@ class ToxiproxyClient:
 
     async def reset(self) -> None:
         """Remove every toxic and enable every proxy."""
-        await self._call(lambda: self._server.reset())
+        await self._call(self._server.reset)
 
     async def counters(self) -> dict[str, Any]:
         """Return byte counters per proxy and stream. Only Skerry's server supports this."""
@@ -208,4 +201,4 @@ class ToxiproxyClient:
         except (NotFound, InvalidToxic, ProxyExists) as error:
             raise ProxyRefused(f"the proxy refused: {_error_text(error)}") from None
         except (KeyError, ValueError, TypeError) as error:
-            raise ProxyRefused(f"the proxy's answer was not understood: {error!r}") from None
+            raise ProxyRefused(f"malformed response from the proxy: {error!r}") from None

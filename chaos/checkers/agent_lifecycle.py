@@ -8,11 +8,19 @@ from __future__ import annotations
 from signal import SIGKILL
 from typing import Any
 
-from chaos.checkers.agent_processes import ORDER_TOLERANCE_S, AttemptId, attempt_of
-from chaos.checkers.base import Rule
+from chaos.checkers.agent_processes import AttemptId, attempt_of
+from chaos.checkers.base import CLOCK_ERROR, ORDER_TOLERANCE_S, Rule
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import timing_fault
 from chaos.trace.raft_state import STATE_REPLACED
+
+NodeAttemptId = tuple[str, str, int]
+"""(node, allocation, epoch)."""
+
+TRACE_DELAY_S = 0.002
+
+DEADLINE_SLACK_S = 0.5
+"""Delay allowed for a sandboxer that is busy or has just started."""
 
 
 class StatusInOrder(Rule):
@@ -127,10 +135,6 @@ def _token(value: Any) -> tuple[int, ...]:
     return tuple(part for part in value if isinstance(part, int)) if isinstance(value, list | tuple) else ()
 
 
-NodeAttemptId = tuple[str, str, int]
-"""(node, allocation, epoch)."""
-
-
 def _attempt(event: Event) -> NodeAttemptId:
     return event.n, event.text("allocation"), event.number("epoch")
 
@@ -185,11 +189,6 @@ class NoStraySignals(Rule):
             )
 
 
-CLOCK_ERROR = 0.01
-"""Relative error of a clock that is within its drift bound."""
-TRACE_DELAY_S = 0.002
-
-
 class TerminationGracePeriod(Rule):
     """A stopping attempt is not killed before its grace period ends, unless its node's lease expired."""
 
@@ -213,7 +212,7 @@ class TerminationGracePeriod(Rule):
 
     def on_run(self, event: Event) -> None:
         """Record a stop request, or check the time of a kill."""
-        do, attempt = event.f.get("do"), (event.n, event.text("allocation"), event.number("epoch"))
+        do, attempt = event.f.get("do"), _attempt(event)
         if do == "stop":
             self._stop_requests[attempt] = event  # a restarted sandboxer repeats the stop and restarts the timer
         elif do == "fenced":
@@ -236,10 +235,6 @@ class TerminationGracePeriod(Rule):
                 self.verdict.violated(f"{text}, but its grace period is {grace_s} s", stop, ended)
 
 
-DEADLINE_SLACK_S = 0.5
-"""Delay allowed for a sandboxer that is busy or has just started."""
-
-
 class ActiveDeadline(Rule):
     """An attempt is stopped at its active deadline or, if no sandboxer was running then, as soon as one adopts it."""
 
@@ -254,7 +249,7 @@ class ActiveDeadline(Rule):
 
     def on_run(self, event: Event) -> None:
         """Track starts and adoptions, and check each timeout."""
-        do, attempt = event.f.get("do"), (event.n, event.text("allocation"), event.number("epoch"))
+        do, attempt = event.f.get("do"), _attempt(event)
         if do in ("began", "start"):
             self._began.setdefault(attempt, event)
         elif do in ("ended", "exit"):

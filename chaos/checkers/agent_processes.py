@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from chaos.checkers.base import Finding, Verdict
+from chaos.checkers.base import ORDER_TOLERANCE_S, Finding, Verdict
 from chaos.trace.attempts import Attempt, attempts, overlap_candidates, overlap_ms, powered_off
 from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event, Trace
@@ -23,6 +23,16 @@ OUT_OF_SERVICE = "skerry/out-of-service"
 """The taint with which an operator asserts that a lost node's machine is off."""
 SURPLUS_STOP_S = 15.0
 """Time allowed, on top of the grace period, for an election, a new agent session and delivery of the stop order."""
+
+AttemptId = tuple[str, int]
+"""(allocation, epoch)."""
+
+DEFAULT_LEASE_S = 10.0
+"""Lease duration to assume if the trace has none."""
+SETTLE_S = 5.0
+"""Time allowed beyond two leases for an election, the grace period and committing the reports."""
+SETTLED_NOTE = "final-state: holds"
+"""The note that the fuzzer's `Phases` traces once a run has converged. No further wait is needed after it."""
 
 
 def at_most_one_process(trace: Trace) -> Finding:
@@ -226,10 +236,6 @@ def _is_shutting_down(stop: Event, shutdowns: list[Event]) -> bool:
     return any((end.n, end.inc) == (stop.n, stop.inc) and end.i < stop.i for end in shutdowns)
 
 
-AttemptId = tuple[str, int]
-"""(allocation, epoch)."""
-
-
 def attempt_of(event: Event) -> AttemptId:
     """Return the attempt that a `run` or `place` event refers to."""
     return event.text("allocation"), event.number("epoch")
@@ -291,10 +297,6 @@ def _check_fit(
             return
 
 
-ORDER_TOLERANCE_S = 0.001
-"""Events from the kernel, the sandboxer and replicas within one millisecond have no defined order."""
-
-
 def freed_by_exit(trace: Trace) -> Finding:
     """Check that an attempt's capacity is freed only after it exits or its machine loses power.
 
@@ -347,14 +349,6 @@ def _trace_is_complete(trace: Trace, start: Event) -> bool:
     info = trace.incarnations[start.n, start.inc]
     later = any(event.n == start.n and event.f.get("do") == "adopt" for event in trace.kind("run"))
     return not info.gap and not info.cut_short and not later
-
-
-DEFAULT_LEASE_S = 10.0
-"""Lease duration to assume if the trace has none."""
-SETTLE_S = 5.0
-"""Time allowed beyond two leases for an election, the grace period and committing the reports."""
-SETTLED_NOTE = "final-state: holds"
-"""The note that a simulated run traces once it has converged. No further wait is needed after it."""
 
 
 def no_orphan(trace: Trace) -> Finding:

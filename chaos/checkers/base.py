@@ -1,19 +1,26 @@
 """Building blocks for checkers.
 
 A checker is a function from a `Trace` to a `Finding`. A `Rule` is an incremental checker that receives one event at a
-time, so it can also watch a run in progress. A checker that compared nothing reports "unknown", never success.
+time, so that all rules share one pass. A checker that compared nothing reports "unknown", never success.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import ClassVar
 
 from msgspec import Struct
 
 from chaos.trace.events import Event, Trace
+from chaos.trace.raft_state import ConfigurationTracker
 
 REFS_MAX = 20
+ORDER_TOLERANCE_S = 0.001
+"""Events from different processes within one millisecond have no defined order."""
+CLOCK_ERROR = 0.01
+"""A generous bound on the relative error of a healthy clock."""
+
+Handler = Callable[[Event], None]
 
 
 class Finding(Struct, frozen=True):
@@ -34,7 +41,6 @@ class Finding(Struct, frozen=True):
 
 
 Checker = Callable[[Trace], Finding]
-Handler = Callable[[Event], None]
 
 
 class Verdict:
@@ -107,6 +113,22 @@ class Rule:
         return self.verdict.finding(self.empty_reason)
 
 
+class ConfigurationRule(Rule):
+    """A rule that needs each incarnation's store and Raft configuration."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._configs = ConfigurationTracker()
+
+    def on_store(self, event: Event) -> None:
+        """Track the store of each incarnation."""
+        self._configs.store(event)
+
+    def on_note(self, event: Event) -> None:
+        """Track configuration changes."""
+        self._configs.note(event)
+
+
 class RuleChecker:
     """Adapt a `Rule` to the `Checker` function interface."""
 
@@ -120,54 +142,24 @@ class RuleChecker:
         return finding
 
 
-class LiveChecker:
-    """Feed events to rules while a run is in progress."""
-
-    def __init__(self, rules: Iterable[type[Rule]]) -> None:
-        self.rules = [rule() for rule in rules]
-        self._handlers = _Handlers(self.rules)
-
-    def feed(self, event: Event) -> tuple[Finding, ...]:
-        """Process the next event and return the findings of all rules violated so far."""
-        self._handlers.feed((event,))
-        return tuple(rule.finding() for rule in self.rules if rule.verdict.violations)
-
-
 def run_rules(trace: Trace, rules: Sequence[type[Rule]]) -> tuple[Finding, ...]:
     """Run all rules in one pass over the trace and return their findings in order."""
     instances = [rule() for rule in rules]
-    _Handlers(instances).feed(trace)
+    by_kind: dict[str, list[Handler]] = {}
+    by_type: dict[str, dict[str, list[Handler]]] = {}
+    for rule in instances:
+        for kind in rule.kinds:
+            handler = getattr(rule, f"on_{kind}")
+            if kind not in rule.types:
+                by_kind.setdefault(kind, []).append(handler)
+            for type_ in rule.types.get(kind, ()):
+                by_type.setdefault(kind, {}).setdefault(type_, []).append(handler)
+    for event in trace:
+        for handler in by_kind.get(event.k, ()):
+            handler(event)
+        if event.k in by_type:
+            for handler in by_type[event.k].get(event.text("type"), ()):
+                handler(event)
     for rule in instances:
         rule.finish(trace)
     return tuple(rule.finding() for rule in instances)
-
-
-class _Handlers:
-    """A dispatch table from event kinds to rule methods."""
-
-    def __init__(self, rules: Sequence[Rule]) -> None:
-        self._by_kind: dict[str, list[Handler]] = {}
-        self._by_type: dict[str, dict[str, list[Handler]]] = {}
-        """Handlers that want only certain message types."""
-        for rule in rules:
-            for kind in rule.kinds:
-                handler = getattr(rule, f"on_{kind}")
-                kind_handlers = self._by_kind.setdefault(kind, [])
-                if kind in rule.types:
-                    for type_ in rule.types[kind]:
-                        self._by_type.setdefault(kind, {}).setdefault(type_, []).append(handler)
-                else:
-                    kind_handlers.append(handler)
-
-    def feed(self, events: Iterable[Event]) -> None:
-        """Pass each event to its handlers, in rule order."""
-        by_kind, by_type = self._by_kind, self._by_type
-        for event in events:
-            handlers = by_kind.get(event.k)
-            if handlers is None:
-                continue
-            for handler in handlers:
-                handler(event)
-            if event.k in by_type:
-                for handler in by_type[event.k].get(event.text("type"), ()):
-                    handler(event)

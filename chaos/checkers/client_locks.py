@@ -9,6 +9,9 @@ from chaos.trace.raft_state import STATE_REPLACED
 
 END_ACTIONS = ("release", "expired", "closed")
 
+TTL_MARGIN = 0.95
+"""Fraction of the TTL that is required, allowing for clock drift and disk latency."""
+
 
 class LockExclusive(Rule):
     """At most one client believes that it holds a lock, and fencing tokens increase from holder to holder.
@@ -154,10 +157,6 @@ class SessionRequestOnce(Rule):
 
 def _token(event: Event) -> tuple[int, ...]:
     return tuple(part for part in event.sequence("token") if isinstance(part, int))
-
-
-TTL_MARGIN = 0.95
-"""Fraction of the TTL that is required, allowing for clock drift and disk latency."""
 
 
 class NoEarlySessionExpiry(Rule):

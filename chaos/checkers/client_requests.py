@@ -6,7 +6,7 @@ from bisect import bisect_left, bisect_right
 from collections import Counter
 from math import inf
 
-from chaos.checkers.base import Finding, Verdict
+from chaos.checkers.base import ORDER_TOLERANCE_S, Finding, Verdict
 from chaos.history.linearizability import check
 from chaos.history.models import Job, Lock
 from chaos.history.operations import job_history, lock_history
@@ -15,8 +15,17 @@ from chaos.trace.faults import replica_clock_drifted
 from chaos.trace.raft_state import AppliedRanges, snapshot_installs
 
 WRITES = ("submit", "stop")
-ORDER_TOLERANCE_S = 0.001
-"""Events from different processes within one millisecond have no defined order."""
+
+EFFECTIVE_OUTCOMES = ("created", "replaced", "stopped")
+
+DEDUP_WINDOW = 64
+"""Number of request IDs per job that the scheduler remembers for deduplication."""
+STATE_DEPENDENT_ERRORS = ("version-conflict", "over-quota", "too-many-allocations")
+"""Errors that depend on the job's state, which the original request may itself have changed."""
+
+STEPS_MAX = 200_000
+SEARCH_GAVE_UP = "gave up after"
+"""Part of a finding's detail if the linearizability search used up `STEPS_MAX`. The fuzzer looks for it."""
 
 
 def acknowledged_writes(trace: Trace) -> list[Event]:
@@ -93,7 +102,9 @@ class _Commits:
 
     def __init__(self, trace: Trace) -> None:
         self._seen: dict[int, Event] = {}
-        initial_members = [name for meta in trace.kind("meta") for name in _names(meta.f.get("nodes"))]
+        initial_members = [
+            name for meta in trace.kind("meta") for name in meta.sequence("nodes") if isinstance(name, str)
+        ]
         self.all_complete = all(trace.is_complete(replica) for replica in {*trace.voters, *initial_members})
         """Whether every replica's trace is complete, so that the first traced commit really was the first."""
         self.untraced = sorted(name for name in set(initial_members) if not trace.incarnations_of(name))
@@ -109,10 +120,6 @@ class _Commits:
     def first(self, index: int) -> Event | None:
         """Return the first commit that covers `index`."""
         return self._seen.get(index)
-
-
-def _names(value: object) -> list[str]:
-    return [name for name in value if isinstance(name, str)] if isinstance(value, list | tuple) else []
 
 
 def _check_commit(verdict: Verdict, trace: Trace, commits: _Commits, response: Event) -> None:
@@ -184,9 +191,6 @@ def _witness(trace: Trace, incarnation: tuple[str, str], index: int) -> list[Eve
     return []
 
 
-EFFECTIVE_OUTCOMES = ("created", "replaced", "stopped")
-
-
 def one_effect_per_request(trace: Trace) -> Finding:
     """Check that a request ID changes the state at most once, until its job is garbage collected."""
     verdict = Verdict("one-effect-per-request")
@@ -228,12 +232,6 @@ def rejected_without_effect(trace: Trace) -> Finding:
             text = f"{request[1]} was rejected ({rejections[-1].text('code')}), but changed {request[0]}"
             verdict.violated(f"{text} at index {event.number('index')}", rejections[-1], event)
     return verdict.finding("no client traced a write request")
-
-
-DEDUP_WINDOW = 64
-"""Number of request IDs per job that the scheduler remembers for deduplication."""
-STATE_DEPENDENT_ERRORS = ("version-conflict", "over-quota", "too-many-allocations")
-"""Errors that depend on the job's state, which the original request may itself have changed."""
 
 
 def idempotent_retry(trace: Trace) -> Finding:
@@ -285,16 +283,13 @@ def _request_tries(trace: Trace) -> dict[tuple[str, str], list[tuple[Event, Even
     return found
 
 
-STEPS_MAX = 200_000
-
-
 def linearizable(trace: Trace) -> Finding:
     """Check that the operations on each job are linearizable."""
     verdict = Verdict("linearizable")
     events = {event.ref: event for event in trace.kind("op")}
     for outcome in check(job_history(trace), Job(), STEPS_MAX):
         if outcome.ok is None:
-            verdict.unknown(f"the linearizability search on {outcome.key} gave up after {outcome.steps} steps")
+            verdict.unknown(f"the linearizability search on {outcome.key} {SEARCH_GAVE_UP} {outcome.steps} steps")
             continue
         verdict.checked += outcome.operations
         if outcome.ok is False:
@@ -310,7 +305,7 @@ def locks_linearizable(trace: Trace) -> Finding:
     events = {event.ref: event for event in trace.kind("op")}
     for outcome in check(lock_history(trace), Lock(), STEPS_MAX):
         if outcome.ok is None:
-            verdict.unknown(f"the linearizability search on {outcome.key} gave up after {outcome.steps} steps")
+            verdict.unknown(f"the linearizability search on {outcome.key} {SEARCH_GAVE_UP} {outcome.steps} steps")
             continue
         verdict.checked += outcome.operations
         if outcome.ok is False:

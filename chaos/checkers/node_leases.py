@@ -8,16 +8,28 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from chaos.checkers.agent_processes import is_lease_granted
-from chaos.checkers.base import Finding, Rule, Verdict
+from chaos.checkers.agent_processes import attempt_of, is_lease_granted, lifecycle_actions
+from chaos.checkers.base import CLOCK_ERROR, Finding, Rule, Verdict
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import fault_intervals, timing_fault
 from chaos.trace.raft_state import Configuration, ConfigurationTracker
 
-CLOCK_ERROR = 0.01
-"""A generous bound on the relative error of a healthy clock."""
 TRACE_DELAY_S = 0.005
 """Maximum delay between an action and its trace event, including rounding to milliseconds."""
+
+SPAWN_DELAY_S = 0.25
+"""Time allowed between the last lease check and the start of the process."""
+
+KERNEL_ACTIONS = ("began", "ended", "emptied", "harmed")
+"""Actions of `run` events that come from the simulated kernel rather than the node."""
+
+PERSIST_DELAY_S = 1.0
+"""Time within which a sandboxer has either persisted a renewal or died."""
+
+LOSS_WINDOW_S = 60.0 * 0.99
+"""One minute, less the allowed clock error."""
+LOST_NODES_MAX = 3
+LOST_PERCENT_MAX = 20
 
 
 def renewals(event: Event) -> list[tuple[str, int]]:
@@ -154,19 +166,11 @@ def _ahead_s(event: Event) -> float:
     return event.number("deadline_ns") / 1e9 - event.number("left_ms") / 1000 - event.t
 
 
-SPAWN_DELAY_S = 0.25
-"""Time allowed between the last lease check and the start of the process."""
-
-
 def no_start_after_lease_expiry(trace: Trace) -> Finding:
     """Check that an `on_disconnect: stop` workload starts only while its node's lease is valid."""
     verdict = Verdict("no-start-after-lease-expiry")
-    begin = "began" if any(event.f.get("do") == "began" for event in trace.kind("run")) else "start"
-    needs_lease = {
-        (event.text("allocation"), event.number("epoch"))
-        for event in trace.kind("run")
-        if event.f.get("on_disconnect") == "stop"
-    }
+    begin, _ = trace.derive(lifecycle_actions)
+    needs_lease = {attempt_of(event) for event in trace.kind("run") if event.f.get("on_disconnect") == "stop"}
     valid_until: dict[str, tuple[float, Event]] = {}
     for event in trace.kind("lease", "run"):
         if event.k == "lease":
@@ -176,7 +180,7 @@ def no_start_after_lease_expiry(trace: Trace) -> Finding:
                     (until_s, event), valid_until.get(event.n, (0.0, event)), key=lambda pair: pair[0]
                 )
             continue
-        attempt = (event.text("allocation"), event.number("epoch"))
+        attempt = attempt_of(event)
         if event.f.get("do") != begin or attempt not in needs_lease or event.n not in valid_until:
             continue
         until_s, renewal = valid_until[event.n]
@@ -284,10 +288,6 @@ class NoRenewalAfterLoss(Rule):
                     )
 
 
-KERNEL_ACTIONS = ("began", "ended", "emptied", "harmed")
-"""Actions of `run` events that come from the simulated kernel rather than the node."""
-
-
 class Fencing(Rule):
     """On a node, an allocation's fencing tokens only increase, and no attempt that needs a lease starts without one.
 
@@ -365,10 +365,6 @@ def _is_terminating(before: Event, start: Event) -> bool:
     return before.number("epoch") == start.number("epoch") and before.f.get("do") in ("stop", "fenced")
 
 
-PERSIST_DELAY_S = 1.0
-"""Time within which a sandboxer has either persisted a renewal or died."""
-
-
 class LeaseSurvivesRestart(Rule):
     """A renewal survives a sandboxer restart: a lease never expires at a deadline that was already extended.
 
@@ -411,12 +407,6 @@ class LeaseSurvivesRestart(Rule):
 
 def _extension_ms(renewal: Event, expired: Event) -> float:
     return (renewal.number("deadline_ns") - expired.number("deadline_ns")) / 1e6
-
-
-LOSS_WINDOW_S = 60.0 * 0.99
-"""One minute, less the allowed clock error."""
-LOST_NODES_MAX = 3
-LOST_PERCENT_MAX = 20
 
 
 class NodeLossRateLimit(Rule):

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections import deque
 
-from chaos.checkers.base import Rule
+from chaos.checkers.base import ConfigurationRule, Rule
 from chaos.trace.events import FLUSH_MS, Event, Incarnation, Trace, is_row
-from chaos.trace.raft_state import ConfigurationTracker, DurableLogs
+from chaos.trace.raft_state import DurableLogs
 
 
 class LeaderAppendOnly(Rule):
@@ -67,7 +67,6 @@ class LeaderCompleteness(Rule):
         """The highest commit of each term."""
         self._elected: dict[Incarnation, tuple[Event, Event]] = {}
         """Leaders not yet checked: (election, highest commit of the earlier terms)."""
-        self._compared: set[tuple[str, int]] = set()
 
     def on_store(self, event: Event) -> None:
         """Record the start of an incarnation, possibly with an empty disk."""
@@ -125,7 +124,7 @@ class LeaderCompleteness(Rule):
                 return
 
 
-class PreVoteQuorum(Rule):
+class PreVoteQuorum(ConfigurationRule):
     """A candidate starts a term only after winning a pre-vote, or by leadership transfer (dissertation §9.6, §3.10).
 
     A replica that rejoins therefore cannot depose a leader that still has a majority.
@@ -137,15 +136,9 @@ class PreVoteQuorum(Rule):
 
     def __init__(self) -> None:
         super().__init__()
-        self._configs = ConfigurationTracker()
         self._granted: dict[tuple[Incarnation, int], dict[str, Event]] = {}
         self._transfers: dict[Incarnation, Event] = {}
         self._suspects: list[tuple[Event, str]] = []
-        self._numbered = False
-
-    def on_note(self, event: Event) -> None:
-        """Track configuration changes."""
-        self._configs.note(event)
 
     def on_recv(self, event: Event) -> None:
         """Record a granted pre-vote or a TimeoutNow message."""
@@ -386,7 +379,7 @@ class ElectionSafety(Rule):
             )
 
 
-class VoteOnce(Rule):
+class VoteOnce(ConfigurationRule):
     """A store votes for at most one candidate per term, even across restarts (§5.2)."""
 
     name = "vote-once"
@@ -394,12 +387,7 @@ class VoteOnce(Rule):
 
     def __init__(self) -> None:
         super().__init__()
-        self._configs = ConfigurationTracker()
         self._votes: dict[tuple[tuple[str, str], int], Event] = {}
-
-    def on_store(self, event: Event) -> None:
-        """Track the store of each incarnation."""
-        self._configs.store(event)
 
     def on_vote(self, event: Event) -> None:
         """Compare the vote with the store's first vote in this term."""
@@ -431,7 +419,7 @@ class VotesUpToDate(Rule):
     def on_vote(self, event: Event) -> None:
         """Compare the voter's log with the candidate's."""
         if not is_row(event.f.get("log"), (int, int)):
-            return  # traced by an older version
+            return
         key = event.number("term"), event.text("candidate")
         if event.n == key[1]:
             self._own[key] = event
@@ -453,7 +441,7 @@ class VotesUpToDate(Rule):
             )
 
 
-class VoteDurability(Rule):
+class VoteDurability(ConfigurationRule):
     """After a restart, a store still has its latest term and vote (Figure 2, persistent state)."""
 
     name = "vote-durability"
@@ -461,7 +449,6 @@ class VoteDurability(Rule):
 
     def __init__(self) -> None:
         super().__init__()
-        self._configs = ConfigurationTracker()
         self._newest: dict[tuple[str, str], Event] = {}
 
     def on_vote(self, event: Event) -> None:
@@ -492,7 +479,7 @@ class VoteDurability(Rule):
             )
 
 
-class OnlyVotersVote(Rule):
+class OnlyVotersVote(ConfigurationRule):
     """A store votes only if its own configuration lists it as a voter. An empty store never votes."""
 
     name = "only-voters-vote"
@@ -500,12 +487,7 @@ class OnlyVotersVote(Rule):
 
     def __init__(self) -> None:
         super().__init__()
-        self._configs = ConfigurationTracker()
         self._has_configuration = False
-
-    def on_store(self, event: Event) -> None:
-        """Track the store of each incarnation."""
-        self._configs.store(event)
 
     def on_note(self, event: Event) -> None:
         """Track configuration changes."""
@@ -526,7 +508,7 @@ class OnlyVotersVote(Rule):
             )
 
 
-class TermMonotonic(Rule):
+class TermMonotonic(ConfigurationRule):
     """An incarnation's term never decreases, and never starts below a term in which its store voted."""
 
     name = "term-monotonic"
@@ -534,13 +516,8 @@ class TermMonotonic(Rule):
 
     def __init__(self) -> None:
         super().__init__()
-        self._configs = ConfigurationTracker()
         self._last: dict[Incarnation, Event] = {}
         self._voted: dict[tuple[str, str], Event] = {}
-
-    def on_store(self, event: Event) -> None:
-        """Track the store of each incarnation."""
-        self._configs.store(event)
 
     def on_role(self, event: Event) -> None:
         """Compare the term with the previous role change and vote."""
@@ -566,7 +543,7 @@ class TermMonotonic(Rule):
                 )
 
 
-class ElectedByQuorum(Rule):
+class ElectedByQuorum(ConfigurationRule):
     """A leader has durable votes from a majority before it starts its term (§5.2)."""
 
     name = "elected-by-quorum"
@@ -574,14 +551,9 @@ class ElectedByQuorum(Rule):
 
     def __init__(self) -> None:
         super().__init__()
-        self._configs = ConfigurationTracker()
         self._votes: dict[tuple[int, str], dict[str, Event]] = {}
         self._suspects: list[tuple[Event, set[str], list[str]]] = []
         """(leader, votes received, all voters) for each election that had no majority."""
-
-    def on_note(self, event: Event) -> None:
-        """Track configuration changes."""
-        self._configs.note(event)
 
     def on_vote(self, event: Event) -> None:
         """Record a durable vote."""

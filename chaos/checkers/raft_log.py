@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from chaos.checkers.base import Finding, Rule, Verdict
+from chaos.checkers.base import ConfigurationRule, Finding, Rule, Verdict
 from chaos.trace.events import FLUSH_MS, Event, Incarnation, Trace
 from chaos.trace.faults import CLOCK_OR_PAUSE_FAULTS, FaultInterval, fault_intervals
 from chaos.trace.raft_state import (
@@ -20,6 +20,13 @@ from chaos.trace.raft_state import (
     ConfigurationTracker,
     DurableLogs,
 )
+
+STEP_DOWN_TIMEOUTS = 3.0
+"""Election timeouts within which a leader without a quorum must step down, allowing for a slow clock."""
+TRACE_DELAY_S = 0.1
+
+EXTRA_PROBES = 4
+"""Probes allowed beyond one per term: the first, a duplicate, and one each for a snapshot and a restart."""
 
 
 class _Durable:
@@ -55,7 +62,7 @@ class _Durable:
         return not any(first <= index <= last for first, last in self._untraced)
 
 
-class CommitByQuorum(Rule):
+class CommitByQuorum(ConfigurationRule):
     """An entry is durable on a majority of voters before it is committed (§5.3, §5.4.2).
 
     A replica traces an append before acknowledging it, so hybrid clock order is enough. Incomplete traces get a
@@ -67,20 +74,13 @@ class CommitByQuorum(Rule):
 
     def __init__(self) -> None:
         super().__init__()
-        self._configs = ConfigurationTracker()
         self._durable: dict[str, _Durable] = {}
         self._highest = 0
         self._suspects: list[tuple[Event, Configuration | None, frozenset[str]]] = []
-        self._replicas: set[str] = set()
         self._leaders: dict[Incarnation, bool] = {}
 
-    def on_note(self, event: Event) -> None:
-        """Track configuration changes."""
-        self._configs.note(event)
-
     def on_role(self, event: Event) -> None:
-        """Track the replicas and which of them are leaders."""
-        self._replicas.add(event.n)
+        """Track which incarnations are leaders."""
         self._leaders[event.n, event.inc] = event.f.get("role") == "leader"
 
     def on_append(self, event: Event) -> None:
@@ -108,9 +108,10 @@ class CommitByQuorum(Rule):
 
     def finish(self, trace: Trace) -> None:
         """Recheck the commits that had no majority, allowing for late or missing `append` events."""
-        late = _LateAppends(trace) if self._suspects else None
+        if not self._suspects:
+            return
+        late = _LateAppends(trace)
         for commit, config, holders in self._suspects:
-            assert late is not None, "there is something to decide"
             voters = config.all_voters if config is not None else list(trace.voters)
             late_holders = [v for v in voters if v not in holders and late.had(v, commit)]
             incomplete = [
@@ -154,11 +155,6 @@ def _is_quorum(config: Configuration | None, voters: list[str], nodes: Collectio
     return 2 * sum(voter in nodes for voter in voters) > len(voters)
 
 
-STEP_DOWN_TIMEOUTS = 3.0
-"""Election timeouts within which a leader without a quorum must step down, allowing for a slow clock."""
-TRACE_DELAY_S = 0.1
-
-
 def cut_off_leader_steps_down(trace: Trace) -> Finding:
     """Check that a leader partitioned from every majority steps down within a few election timeouts (CheckQuorum).
 
@@ -188,9 +184,8 @@ def cut_off_leader_steps_down(trace: Trace) -> Finding:
         if event.f.get("role") == "leader" and config is not None:
             terms[incarnation] = (event, [config])
     for incarnation, (event, known) in terms.items():
-        spans.append(
-            (event, known, (trace.incarnations[incarnation].last_hlc >> 16) / 1000)
-        )  # leads until its last event
+        last_event_s = (trace.incarnations[incarnation].last_hlc >> 16) / 1000
+        spans.append((event, known, last_event_s))
     for leader, known, end_s in spans:
         own_limit_s = limit_s.get((leader.n, leader.inc), 0.0)
         if own_limit_s > TRACE_DELAY_S:
@@ -526,10 +521,6 @@ class EqualDigests(Rule):
             self.verdict.violated(
                 f"the states of {first.n} and {event.n} differ at index {event.number('index')}", first, event
             )
-
-
-EXTRA_PROBES = 4
-"""Probes allowed beyond one per term: the first, a duplicate, and one each for a snapshot and a restart."""
 
 
 class BoundedCatchUp(Rule):

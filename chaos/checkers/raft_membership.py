@@ -4,19 +4,20 @@ from __future__ import annotations
 
 from bisect import bisect_right
 
-from chaos.checkers.base import Rule
+from msgspec.structs import replace
+
+from chaos.checkers.base import ConfigurationRule, Rule
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.raft_state import (
     SNAPSHOT_INSTALL,
     Configuration,
-    ConfigurationTracker,
     DurableLogs,
     Stores,
     configuration_of,
 )
 
 
-class ConfigurationAgreement(Rule):
+class ConfigurationAgreement(ConfigurationRule):
     """Replicas agree on committed configurations, and a snapshot carries the one in effect at its index (§7)."""
 
     name = "configuration-agreement"
@@ -24,16 +25,11 @@ class ConfigurationAgreement(Rule):
 
     def __init__(self) -> None:
         super().__init__()
-        self._configs = ConfigurationTracker()
         self._committed: dict[int, tuple[Configuration, set[Incarnation]]] = {}
         self._pending: dict[Incarnation, Event] = {}
         self._installed: list[tuple[Event, Configuration | None]] = []
         self._commits: list[tuple[Event, Configuration]] = []
         """Each commit, with the configuration that its replica was using."""
-
-    def on_note(self, event: Event) -> None:
-        """Track configuration changes."""
-        self._configs.note(event)
 
     def on_commit(self, event: Event) -> None:
         """Compare the replica's configuration with those of other replicas once it is committed."""
@@ -163,9 +159,4 @@ def _members(stores: Stores) -> list[tuple[str, str]]:
 
 
 def _same_configuration(one: Configuration, other: Configuration) -> bool:
-    return (one.index, one.voters, one.outgoing, one.learners) == (
-        other.index,
-        other.voters,
-        other.outgoing,
-        other.learners,
-    )
+    return replace(one, event=other.event) == other

@@ -7,6 +7,8 @@ from operator import attrgetter
 from chaos.checkers.base import Finding, Rule, Verdict
 from chaos.trace.events import Event, Incarnation, Trace
 
+_BY_TIME = attrgetter("t", "hlc", "n", "i")
+
 
 class LeaderLeaseWait(Rule):
     """A new leader commits nothing until one lease duration after the last entry of an earlier term.
@@ -85,9 +87,6 @@ class LeaderLeaseWait(Rule):
                 leader,
                 event,
             )
-
-
-_BY_TIME = attrgetter("t", "hlc", "n", "i")
 
 
 def no_stale_read(trace: Trace) -> Finding:

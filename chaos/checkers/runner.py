@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from pathlib import Path
 
 from msgspec import Struct
@@ -10,7 +10,7 @@ from msgspec import Struct
 from chaos.checkers import CHECKERS, Finding, weaknesses
 from chaos.checkers.base import RuleChecker, run_rules
 from chaos.errors import ScenarioInvalid
-from chaos.trace.events import Incarnation, Record, Trace, trace_of
+from chaos.trace.events import Trace
 from chaos.trace.reader import read_trace
 
 TRACE_ONLY_CHECKERS = ("internal-assertions", "trace-complete")
@@ -52,13 +52,6 @@ def check_trace(trace: Trace, names: Iterable[str] | None = None) -> CheckResult
     proven = any(finding.ok for finding in findings if finding.name not in TRACE_ONLY_CHECKERS)
     ok = proven and all(finding.ok is not False for finding in findings)
     return CheckResult(ok=ok, events=len(trace.events), invariants=findings, weak=tuple(weaknesses(trace)))
-
-
-def check_records(
-    incarnations: Mapping[Incarnation, Iterable[Record]], names: Iterable[str] | None = None
-) -> CheckResult:
-    """Check in-memory tracer records, keyed by (node, incarnation)."""
-    return check_trace(trace_of(incarnations), names)
 
 
 def check_directory(directory: Path) -> CheckResult:

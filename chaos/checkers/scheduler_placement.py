@@ -19,6 +19,8 @@ Fields = dict[str, Any]
 APPLIED_KINDS = ("job", "status", "place", "node", "preempt", "roll", "pool", "namespace")
 """Event kinds that a replica traces when it applies an entry."""
 
+_QUOTAS = {"cpu_millicores": "cpu", "memory_bytes": "memory"}
+
 
 def _applied(trace: Trace) -> dict[Incarnation, list[Event]]:
     """Return the changes that each incarnation applied, in order. Incarnations with trace gaps are omitted.
@@ -89,10 +91,7 @@ class _Node:
 
 def _ports(event: Event) -> list[int | str]:
     """Return the event's ports: a number for TCP, otherwise a string such as "53/UDP"."""
-    found = event.f.get("ports")
-    ports = (
-        [p[-1] if isinstance(p, list | tuple) and p else p for p in found] if isinstance(found, list | tuple) else []
-    )
+    ports = [p[-1] if isinstance(p, list | tuple) and p else p for p in event.sequence("ports")]
     return [port for port in ports if isinstance(port, int | str)]
 
 
@@ -232,9 +231,6 @@ def quota(trace: Trace) -> Finding:
                         event,
                     )
     return verdict.finding("nothing was placed under a quota")
-
-
-_QUOTAS = {"cpu_millicores": "cpu", "memory_bytes": "memory"}
 
 
 def _quota_usage(bound: Event) -> dict[str, int]:

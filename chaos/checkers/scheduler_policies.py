@@ -16,6 +16,19 @@ from chaos.trace.attempts import attempts
 from chaos.trace.events import Event, Trace, is_row
 from chaos.trace.faults import fault_intervals
 
+CLOCK_SKEW_S = 1.1
+CLOCK_DRIFT = 0.01
+"""Wall clocks may differ by `CLOCK_SKEW_S` at the start of a run, and by this much more per second."""
+CLOCK_FAULTS = ("clock-step", "clock-drift")
+PROMOTED = "promoted"
+ROLLOUT_FIELDS = ("replicas", "unavailable_max", "ready_ms", "canary")
+
+StartTimes = Mapping[tuple[str, int], float]
+"""Start time by (allocation, epoch)."""
+
+NO_EXECUTE = ":NoExecute"
+"""Suffix of a taint that evicts allocations that do not tolerate it."""
+
 
 def disruption_budget(trace: Trace) -> Finding:
     """Check that preemptions and drains never take a job below its disruption budget."""
@@ -108,17 +121,6 @@ class RunningAllocations:
 
 def _job(allocation: str) -> str:
     return allocation.rpartition(".")[0]
-
-
-CLOCK_SKEW_S = 1.1
-CLOCK_DRIFT = 0.01
-"""Wall clocks may differ by `CLOCK_SKEW_S` at the start of a run, and by this much more per second."""
-CLOCK_FAULTS = ("clock-step", "clock-drift")
-PROMOTED = "promoted"
-ROLLOUT_FIELDS = ("replicas", "unavailable_max", "ready_ms", "canary")
-
-StartTimes = Mapping[tuple[str, int], float]
-"""Start time by (allocation, epoch)."""
 
 
 def rollout_limits(trace: Trace) -> Finding:
@@ -248,7 +250,7 @@ def concurrency_policy(trace: Trace) -> Finding:
                 elif do == "release":
                     job_attempts.pop(attempt, None)
             elif event.k == "node":
-                lost.take(event)
+                lost.update(event)
             elif event.k == "job":
                 if do == "collect":
                     last_run.pop(job, None)
@@ -276,7 +278,7 @@ class _LostNodes:
         self._lost: set[str] = set()
         self._out_of_service: set[str] = set()
 
-    def take(self, event: Event) -> None:
+    def update(self, event: Event) -> None:
         """Apply a node change."""
         node = event.text("node")
         if event.f.get("do") == "lost":
@@ -290,10 +292,6 @@ class _LostNodes:
         """Return whether a live attempt must prevent the next run."""
         node, kept = bind.text("node"), (bind.text("allocation"), bind.number("epoch")) in self._kept
         return node not in self._lost or (kept and node not in self._out_of_service)
-
-
-NO_EXECUTE = ":NoExecute"
-"""Suffix of a taint that evicts allocations that do not tolerate it."""
 
 
 class TolerationSeconds(Rule):

@@ -193,13 +193,12 @@ def restarts(trace: Trace) -> list[TimedSentence]:
     """Describe each replica restart: the recovered log and the time it took to catch up."""
     narration: list[TimedSentence] = []
     for voter in trace.voters:
-        incarnations = trace.incarnations_of(voter)
-        for before, after in itertools.pairwise(incarnations):
-            narration += _restart(trace, voter, before, after)
+        for after in trace.incarnations_of(voter)[1:]:
+            narration += _restart(trace, voter, after)
     return narration
 
 
-def _restart(trace: Trace, voter: str, before: IncarnationInfo, after: IncarnationInfo) -> list[TimedSentence]:
+def _restart(trace: Trace, voter: str, after: IncarnationInfo) -> list[TimedSentence]:
     own_events = [e for e in trace.kind("meta", "append", "apply", "role") if (e.n, e.inc) == after.incarnation]
     if not own_events:
         return []

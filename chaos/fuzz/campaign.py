@@ -20,6 +20,13 @@ from chaos.fuzz.report import DeterminismCheck, Report, ReportBuilder, SeedResul
 from chaos.fuzz.shrink import shrink
 from chaos.sim.profile import Policy, Transport
 
+PROGRESS_S = 2.0
+RunPlan = Callable[[Plan, bool], SeedResult]
+"""Runs one plan. The flag requests the trace digest."""
+Rerun = Callable[[list[int]], dict[int, str]]
+"""Reruns seeds in another process and returns their trace digests."""
+Progress = Callable[[str], None]
+
 
 class Interruption:
     """Records whether Ctrl-C was pressed."""
@@ -109,14 +116,6 @@ def parse_faults(text: str | None) -> tuple[int, ...] | None:
     return tuple(sorted({int(part) for part in parts}))
 
 
-PROGRESS_S = 2.0
-RunPlan = Callable[[Plan, bool], SeedResult]
-"""Runs one plan. The flag requests the trace digest."""
-Rerun = Callable[[list[int]], dict[int, str]]
-"""Reruns seeds in another process and returns their trace digests."""
-Progress = Callable[[str], None]
-
-
 class Campaign:
     """Run a sequence of seeds and collect the results in a report.
 
@@ -136,7 +135,7 @@ class Campaign:
         self._say = say
         self._trials = shrink_trials
         self._fail_fast = fail_fast
-        self._tally = ReportBuilder(lambda result: options.repro_command(result.seed))
+        self._report = ReportBuilder(lambda result: options.repro_command(result.seed))
         self._last_progress_s = 0.0
         self._interrupted = Interruption()
 
@@ -148,14 +147,14 @@ class Campaign:
         with defer_interrupt() as self._interrupted:
             for seed in seeds:
                 result = self.run_seed(seed, digest=seed in sample)
-                self._tally.add(result, self._shrink(result) if result.failed else "")
+                self._report.add(result, self._shrink(result) if result.failed else "")
                 self._progress(start, result)
                 if self._interrupted.requested or (result.failed and self._fail_fast):
                     break
-            if again is not None and self._tally.digests and not self._interrupted.requested:
+            if again is not None and self._report.digests and not self._interrupted.requested:
                 compared = self._compare(again)
             interrupted = self._interrupted.requested
-        return self._tally.report(
+        return self._report.report(
             time.perf_counter() - start, compared=None if interrupted else compared, interrupted=interrupted
         )
 
@@ -165,13 +164,13 @@ class Campaign:
         return without_gc(lambda: self._run(plan, digest))
 
     def _compare(self, again: Rerun) -> DeterminismCheck:
-        first = self._tally.digests
+        first = self._report.digests
         second = again(sorted(first))
         return DeterminismCheck(len(first), tuple(seed for seed in sorted(first) if second.get(seed) != first[seed]))
 
     def _shrink(self, result: SeedResult) -> str:
         """Shrink the first failure and return the command that reproduces it, or "" if there is no smaller plan."""
-        if self._trials <= 0 or self._tally.failures:
+        if self._trials <= 0 or self._report.failures:
             return ""
         plan = self._options.apply(draw_plan(result.seed, self._options.transport))
         self._say(f"seed {result.seed} fails {result.failures[0].checker}; shrinking its {len(plan.faults)} faults")
@@ -198,9 +197,9 @@ class Campaign:
             self._say(f"seed {last.seed} FAILS {failure.checker}: {failure.detail}")
         if now - self._last_progress_s >= PROGRESS_S:
             self._last_progress_s = now
-            rate = self._tally.seeds / (now - start)
-            failed = len(self._tally.failures)
-            self._say(f"{self._tally.seeds} seeds, {failed} failing, {rate:.1f} seeds/s")
+            rate = self._report.seeds / (now - start)
+            failed = len(self._report.failures)
+            self._say(f"{self._report.seeds} seeds, {failed} failing, {rate:.1f} seeds/s")
 
 
 def without_gc(run: Callable[[], SeedResult]) -> SeedResult:

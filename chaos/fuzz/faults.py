@@ -21,6 +21,23 @@ EXTRA_REPLICA: Final = "g1"
 QUIET_MS: Final = 2_000
 """No fault starts before this time, so that the cluster can elect a leader."""
 
+DATA_LOSS_KINDS: Final = ("wipe", "bit-rot")
+
+FAULTS_MIN: Final = 3
+FAULTS_MAX: Final = 9
+ADD_MEMBER_ONE_IN: Final = 8
+"""One seed in this many adds a replica. More would slow campaigns down."""
+LEADER_ISOLATION_PERCENT: Final = 40
+"""Percentage of seeds that isolate the leader in addition to their other faults, to make logs diverge."""
+KILL_SUCCESSOR_PERCENT: Final = 25
+"""Percentage of those isolations that are ``kill-successor`` faults."""
+INTERRUPT_TRANSFER_PERCENT: Final = 30
+"""Percentage of those isolations that are ``interrupt-transfer`` faults."""
+ADD_MEMBER_DELAY_MS: Final = 100
+"""Delay from isolating the leader to adding a replica, so that the leader may accept a change it cannot commit."""
+SEPARATE_GROUPS: Final = ("members", "leaders")
+"""Fault groups that are drawn separately from the others."""
+
 
 class Fault(Struct, frozen=True, omit_defaults=True):
     """One scheduled fault.
@@ -43,9 +60,6 @@ class FaultKind(Struct, frozen=True):
     group: str
     description: str
     draw: Callable[[Random, Profile], Fault]
-
-
-# --- drawing ----------------------------------------------------------------------------------
 
 
 def _window(rng: Random, profile: Profile, min_ms: int, max_ms: int) -> tuple[int, int]:
@@ -393,26 +407,6 @@ _ALL: Final = (
 )
 
 KINDS: Final = {kind.name: kind for kind in _ALL}
-DATA_LOSS_KINDS: Final = ("wipe", "bit-rot")
-TIMING_KINDS: Final = ("clock-drift", "pause", "stall")
-"""With these faults an allocation may briefly have two processes. Fencing still guarantees a single writer."""
-
-FAULTS_MIN: Final = 3
-FAULTS_MAX: Final = 9
-ADD_MEMBER_ONE_IN: Final = 8
-"""One seed in this many adds a replica. More would slow campaigns down."""
-LEADER_ISOLATION_PERCENT: Final = 40
-"""Percentage of seeds that isolate the leader in addition to their other faults, to make logs diverge."""
-KILL_SUCCESSOR_PERCENT: Final = 25
-"""Percentage of those isolations that are ``kill-successor`` faults."""
-INTERRUPT_TRANSFER_PERCENT: Final = 30
-"""Percentage of those isolations that are ``interrupt-transfer`` faults."""
-ADD_MEMBER_DELAY_MS: Final = 100
-"""A replica is added this long after the leader is isolated, so that the leader may accept a change it cannot
-commit.
-"""
-SEPARATE_GROUPS: Final = ("members", "leaders")
-"""Fault groups that are drawn separately from the others."""
 
 
 def draw_faults(profile: Profile) -> tuple[Fault, ...]:
@@ -472,8 +466,3 @@ def make_survivable(faults: tuple[Fault, ...], profile: Profile) -> tuple[Fault,
 def replicas_losing_data(faults: tuple[Fault, ...]) -> tuple[str, ...]:
     """Return the replicas that lose synced data in this schedule."""
     return tuple(fault.nodes[0] for fault in faults if fault.kind in DATA_LOSS_KINDS)
-
-
-def violates_timing_assumptions(faults: tuple[Fault, ...]) -> bool:
-    """Return whether the schedule violates the timing assumptions behind "at most one process per allocation"."""
-    return any(fault.kind in TIMING_KINDS for fault in faults)

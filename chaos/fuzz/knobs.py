@@ -15,6 +15,9 @@ from msgspec import Struct
 
 from chaos.sim.profile import stream
 
+OVERRIDE_PROBABILITY: Final = 0.3
+"""The probability that each knob is overridden in a seed."""
+
 
 class Knob(Struct, frozen=True):
     """A module constant and the values it may take. With `always`, it is overridden in every seed."""
@@ -51,8 +54,6 @@ FAST_DEFRAG: Final = (
     Knob("scheduler.controllers.reservation", "POLL_S", (0.5,)),
 )
 """Overrides for seeds that test defragmentation. With production's values it would start only after the faults."""
-OVERRIDE_PROBABILITY: Final = 0.3
-"""The probability that each knob is overridden in a seed."""
 
 
 def draw_knobs(seed: int) -> dict[Knob, float]:

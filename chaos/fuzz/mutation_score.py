@@ -49,19 +49,17 @@ class MutationScore(Struct, frozen=True):
     name: str
     checker: str
     lesson: str
-    hunts: tuple[Detection, ...]
+    detections: tuple[Detection, ...]
 
     @property
     def caught(self) -> bool:
         """Whether every campaign caught the mutation with the expected checker, in a seed that otherwise passes."""
-        return all(
-            run_until_caught.seed is not None and run_until_caught.clean is not False for run_until_caught in self.hunts
-        )
+        return all(each.seed is not None and each.clean is not False for each in self.detections)
 
     @property
     def seeds_median(self) -> int:
         """The median number of seeds needed to catch the mutation."""
-        return int(median([run_until_caught.seeds for run_until_caught in self.hunts]))
+        return int(median([each.seeds for each in self.detections]))
 
 
 def run_until_caught(each: Mutation, start: int, runner: Runner, seeds_max: int) -> Detection:
@@ -97,9 +95,10 @@ def score_mutations(
     found = []
     for name in names:
         each = MUTATIONS[name]
-        hunts = tuple([run_until_caught(each, start, runner, SEEDS_MAX) for start in starts])
-        found.append(MutationScore(name, each.checker, each.lesson, hunts))
-        say(f"{name}: {', '.join([str(each.seeds) if each.seed is not None else 'never' for each in hunts])} seeds")
+        detections = tuple([run_until_caught(each, start, runner, SEEDS_MAX) for start in starts])
+        found.append(MutationScore(name, each.checker, each.lesson, detections))
+        counts = [str(each.seeds) if each.seed is not None else "never" for each in detections]
+        say(f"{name}: {', '.join(counts)} seeds")
     return found
 
 
@@ -108,7 +107,7 @@ def markdown(scores: Sequence[MutationScore], before: str = "") -> str:
     rows = {found[1]: found[0] for found in _ROW.finditer(before) if found[1] in MUTATIONS}
     for each in scores:
         seeds = str(each.seeds_median) if each.caught else "not always caught"
-        rows[each.name] = f"| `{each.name}` | {each.lesson} | `{each.checker}` | {seeds} | {len(each.hunts)} |"
+        rows[each.name] = f"| `{each.name}` | {each.lesson} | `{each.checker}` | {seeds} | {len(each.detections)} |"
     head = [
         "| break | what it teaches | caught by | seeds until caught, median | campaigns |",
         "| --- | --- | --- | --- | --- |",

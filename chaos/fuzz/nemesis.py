@@ -9,18 +9,45 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 from itertools import product
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import msgspec
 
 from chaos.backends.protocols import Emitter
 from chaos.fuzz.faults import KINDS, Fault
 from chaos.fuzz.workloads.admin import MembershipWorkload
+from chaos.sim.cluster import SimCluster
 from chaos.sim.net.links import CUT, US, Impairment
 
 Pair = tuple[str, str]
 """A directed link: (source, destination)."""
 LEADER = "leader"
+
+RULE: Final = {"rule": "simulator"}
+LEADER_POLL_S: Final = 0.01
+"""Interval for polling for a new leader."""
+ISOLATE_OFFSET, POWER_OFFSET = 1_000, 2_000
+"""Offsets added to a leader fault's number to identify its sub-faults: the isolation and the power loss."""
+TRANSFER_WAIT_S: Final = 0.15
+"""How long ``interrupt-transfer`` waits for the transfer target to campaign."""
+CAMPAIGN_POLL_S: Final = 0.000_2
+"""Polling interval for that campaign. It is below the minimum latency of a vote request."""
+
+TRACE_KINDS: Final = {
+    "kill-agent": "kill",
+    "kill-node": "kill",
+    "restart": "kill",
+    "upgrade": "kill",
+    "wipe-agent": "kill",
+    "power": "kill",
+    "power-agent": "kill",
+    "power-all": "kill",
+    "wipe": "kill",
+    "bit-rot": "kill",
+    "stall": "pause",
+    "one-way-partition": "cut",
+}
+"""Fault kinds that appear in the trace under a more general kind."""
 
 
 def resolve_roles(fault: Fault, leader: str | None, replicas: Sequence[str]) -> Fault:
@@ -77,112 +104,10 @@ def _ring(order: Sequence[str]) -> tuple[Pair, ...]:
     return tuple(pair for pair, distance in distances.items() if distance not in (1, size - 1))
 
 
-RULE: Final = {"rule": "simulator"}
-LEADER_POLL_S: Final = 0.01
-"""Interval for polling for a new leader."""
-ISOLATE_OFFSET, POWER_OFFSET = 1_000, 2_000
-"""Offsets added to a leader fault's number to identify its sub-faults: the isolation and the power loss."""
-TRANSFER_WAIT_S: Final = 0.15
-"""How long ``interrupt-transfer`` waits for the transfer target to campaign."""
-CAMPAIGN_POLL_S: Final = 0.000_2
-"""Polling interval for that campaign. It is below the minimum latency of a vote request."""
-
-
-class FaultTarget(Protocol):
-    """The cluster operations that faults need. Each takes effect immediately and is safe to repeat."""
-
-    replicas: tuple[str, ...]
-    agents: tuple[str, ...]
-
-    def leader(self) -> str | None:
-        """Return the running leader with the highest term, if any."""
-        ...
-
-    def is_contested(self) -> bool:
-        """Return whether a candidate is campaigning in a higher term than the current leader's."""
-        ...
-
-    def impair(self, name: str, pairs: Sequence[Pair], impairment: Impairment) -> None:
-        """Apply a named impairment to links."""
-        ...
-
-    def heal(self, name: str) -> None:
-        """Remove a named impairment."""
-        ...
-
-    def reset(self, pairs: Sequence[Pair]) -> None:
-        """Reset the connections that the first machine of each pair opened to the second."""
-        ...
-
-    def crash(self, name: str, process: str = "") -> None:
-        """SIGKILL a machine's replica or agent, or the named process. Does nothing if it is not running."""
-        ...
-
-    def crash_sandboxer_at(self, name: str, step: int) -> None:
-        """Kill a node's sandboxer at its next crash point of this index."""
-        ...
-
-    def stop(self, name: str) -> None:
-        """Ask a replica to shut down gracefully."""
-        ...
-
-    def stop_agent(self, name: str) -> None:
-        """Ask a node's agent to shut down gracefully."""
-        ...
-
-    def set_cpu_capacity(self, name: str, millicores: int) -> None:
-        """Set the CPU capacity that the node's agent reports after its next start."""
-        ...
-
-    def power_off(self, name: str) -> None:
-        """Cut a machine's power, killing its processes and dropping unsynced data."""
-        ...
-
-    def boot(self, name: str) -> None:
-        """Power a machine on and start its process if it is not running."""
-        ...
-
-    def pause(self, name: str) -> None:
-        """Pause a machine."""
-        ...
-
-    def resume(self, name: str) -> None:
-        """Resume a paused machine."""
-        ...
-
-    def wipe(self, name: str) -> None:
-        """Erase a machine's disk. A replica must be powered off first. A node's agent and sandboxer are killed."""
-        ...
-
-    def corrupt_log_of(self, name: str) -> bool:
-        """Corrupt one synced byte of a powered-off replica's log. Return False if the log is too short."""
-        ...
-
-    def disk_fault(self, name: str, kind: str, amount: int) -> None:
-        """Start a disk fault. `amount` is the extra latency in milliseconds for ``slow-disk``."""
-        ...
-
-    def disk_heal(self, name: str, kind: str) -> None:
-        """End a disk fault."""
-        ...
-
-    def step_clock(self, name: str, by_ms: int) -> None:
-        """Step a machine's wall clock."""
-        ...
-
-    def drift_clock(self, name: str, ppm: int | None) -> None:
-        """Set a machine's clock drift. None restores its normal rate."""
-        ...
-
-
 class Nemesis:
-    """Inject and heal faults.
+    """Inject and heal faults."""
 
-    Attributes:
-        fired: The number of faults injected so far.
-    """
-
-    def __init__(self, cluster: FaultTarget, trace: Emitter, membership: MembershipWorkload) -> None:
+    def __init__(self, cluster: SimCluster, trace: Emitter, membership: MembershipWorkload) -> None:
         self._cluster = cluster
         self._membership = membership
         self._trace = trace
@@ -193,7 +118,6 @@ class Nemesis:
         """Background tasks of faults that act repeatedly or wait for a condition."""
         self._extra_replicas: tuple[str, ...] = ()
         """Replicas that this schedule adds at some point. Isolating a machine also cuts it off from them."""
-        self.fired = 0
 
     async def run(self, faults: Sequence[Fault]) -> None:
         """Run a fault schedule until its last fault has ended."""
@@ -224,7 +148,6 @@ class Nemesis:
             )
             self._tasks[number] = asyncio.get_running_loop().create_task(work)
             return
-        self.fired += 1
         self._emit("fault", number, fault)
         if KINDS[fault.kind].group == "network":
             self._inject_network_fault(number, fault)
@@ -383,23 +306,6 @@ class Nemesis:
                 event, id=f"{_name(number)}:{target}", kind=TRACE_KINDS.get(fault.kind, fault.kind), target=target,
                 args=args, by=RULE,
             )  # fmt: skip
-
-
-TRACE_KINDS: Final = {
-    "kill-agent": "kill",
-    "kill-node": "kill",
-    "restart": "kill",
-    "upgrade": "kill",
-    "wipe-agent": "kill",
-    "power": "kill",
-    "power-agent": "kill",
-    "power-all": "kill",
-    "wipe": "kill",
-    "bit-rot": "kill",
-    "stall": "pause",
-    "one-way-partition": "cut",
-}
-"""Fault kinds that appear in the trace under a more general kind."""
 
 
 def _name(number: int) -> str:

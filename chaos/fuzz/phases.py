@@ -1,38 +1,28 @@
 """The phases of one fuzzer run: faults, partial recovery and full recovery.
 
-1. Safety: the workloads run under faults. Only safety is required, and the checkers verify it from the trace
-afterwards.
+1. Safety: the workloads run under faults. Only safety is required. The checkers verify it afterwards.
 2. Recovery: faults are healed for the core, a random majority of replicas and at least half of the nodes. The other
-machines stay broken. The core must converge within a time limit.
+   machines stay broken. The core must converge within a time limit.
 3. End: everything is healed. The whole cluster must converge, leak nothing and become quiescent.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 from chaos.backends.protocols import Emitter
-from chaos.fuzz.nemesis import FaultTarget, Nemesis, both_ways, link_names
+from chaos.fuzz.nemesis import Nemesis, both_ways, link_names
 from chaos.fuzz.oracles import convergence
 from chaos.fuzz.oracles.affinity import affinity_model
-from chaos.fuzz.oracles.convergence import (
-    AttemptKey,
-    ReplicaView,
-    RunningProcess,
-    check_anti_affinity,
-    check_job_specs,
-    check_node_constraints,
-    check_node_records,
-    check_periodic_runs,
-)
 from chaos.fuzz.oracles.restarts import check_restarts
 from chaos.fuzz.plan import Plan
 from chaos.fuzz.report import Failure
 from chaos.fuzz.workloads.admin import MembershipWorkload, NodeLossWorkload
 from chaos.fuzz.workloads.clients import Clients
 from chaos.fuzz.workloads.generator import Call
+from chaos.sim.cluster import SimCluster
 from chaos.sim.net.links import CUT
 
 QUIET_WINDOW_S: Final = 1.5
@@ -44,34 +34,12 @@ QUIET_WINDOWS_MAX: Final = 12
 DISK_CHECK_S: Final = 5.5
 """Disk health is evaluated every five seconds, so a leader may transfer this long after its disk was last slow."""
 RECOVERY_S: Final = 80.0
-"""Recovery time allowed on top of four leases. It covers the one-minute pause after mass node loss, TCP retransmission
-and restart backoff.
-"""
+"""Recovery time on top of four leases, for the pause after mass node loss, TCP retransmission and restart backoff."""
 POLL_S: Final = 0.25
 BOOTSTRAP_S: Final = 20.0
 TRANSFER_S: Final = 20.0
 """Time allowed for a leadership transfer. A replica that lost its disk may have to catch up first."""
 FROZEN: Final = "frozen"
-
-
-class ObservableCluster(FaultTarget, Protocol):
-    """The cluster operations that the phases need."""
-
-    def views(self, names: Iterable[str]) -> Sequence[ReplicaView]:
-        """Return views of those named replicas that are running."""
-        ...
-
-    def processes(self) -> Mapping[str, Mapping[AttemptKey, RunningProcess]]:
-        """Return the processes on each node according to its simulated kernel."""
-        ...
-
-    def millicores(self) -> Mapping[str, int]:
-        """Return each agent's configured CPU capacity."""
-        ...
-
-    def wall_ms(self) -> int:
-        """True wall time."""
-        ...
 
 
 class Workload(Protocol):
@@ -92,7 +60,7 @@ class Phases:
     def __init__(
         self,
         plan: Plan,
-        cluster: ObservableCluster,
+        cluster: SimCluster,
         clients: Clients,
         workloads: Sequence[Workload],
         nemesis: Nemesis,
@@ -283,11 +251,11 @@ class Phases:
                 lambda: convergence.check_accounting(state),
                 lambda: convergence.check_locks(state),
                 lambda: check_restarts(state, check_backoff=no_clock_steps),
-                lambda: check_job_specs(state, cluster.processes(), self._clients.job_files()),
-                lambda: check_periodic_runs(state, self._clients.job_files(), cluster.wall_ms()),
-                lambda: check_anti_affinity(cluster.processes(), self._clients.job_files()),
-                lambda: check_node_constraints(cluster.processes(), self._clients.job_files(), nodes),
-                lambda: check_node_records(state, living, self._clients.node_operations()),
+                lambda: convergence.check_job_specs(state, cluster.processes(), self._clients.job_files()),
+                lambda: convergence.check_periodic_runs(state, self._clients.job_files(), cluster.wall_ms()),
+                lambda: convergence.check_anti_affinity(cluster.processes(), self._clients.job_files()),
+                lambda: convergence.check_node_constraints(cluster.processes(), self._clients.job_files(), nodes),
+                lambda: convergence.check_node_records(state, living, self._clients.node_operations()),
             ]
         return next((problem for check in checks if (problem := check())), "")
 

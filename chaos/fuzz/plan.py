@@ -19,6 +19,29 @@ WATCH_PERCENT: Final = 25
 BACKUP_PERCENT: Final = 15
 """Percentage of seeds that take a backup."""
 
+LOCKS_PERCENT: Final = 30
+"""Percentage of seeds with lock clients."""
+LOCK_CLIENTS: Final = (2, 3)
+LOCK_TTLS_MS: Final = (1_500, 3_000, 3_000)
+LockEnding = Literal["release", "repeat", "vanish"]
+"""How a client finishes. ``repeat`` resends old requests after the release. ``vanish`` stops renewing without one."""
+
+PROBES_MAX: Final = 2
+_RANK_NEVER: Final = 2
+"""The rank of a fault that cannot affect a leader."""
+PROBE_BEFORE_MS, PROBE_AFTER_MS = 10, 60
+"""A probe starts in this window around its fault, so its writes are either in flight or never replicated."""
+PROBE_WRITES: Final = (1, 2, 3)
+KILL_SUCCESSOR_WRITE_FACTOR: Final = 4
+"""Write multiplier for ``kill-successor``, so that the old leader returns with the longest log."""
+PROBE_TRANSFER_PERCENT: Final = 30
+"""Percentage of probes that also request a leadership transfer."""
+
+Frozen = Literal["off", "cut", "paused", "left"]
+_FROZEN: Final[tuple[Frozen, ...]] = ("off", "cut", "paused", "left")
+SUCCESSOR_PERCENT: Final = 20
+"""Percentage of seeds that end with a leadership transfer to a specific replica."""
+
 
 class NodeLoss(Struct, frozen=True):
     """The permanent loss of a node. The operator removes the node if `removed` is set, and taints it otherwise."""
@@ -67,14 +90,6 @@ def draw_backup(profile: Profile) -> BackupRequest | None:
     return BackupRequest(rng.randint(profile.safety_ms // 3, profile.safety_ms), rng.choice(profile.replica_names))
 
 
-LOCKS_PERCENT: Final = 30
-"""Percentage of seeds with lock clients."""
-LOCK_CLIENTS: Final = (2, 3)
-LOCK_TTLS_MS: Final = (1_500, 3_000, 3_000)
-LockEnding = Literal["release", "repeat", "vanish"]
-"""How a client finishes. ``repeat`` resends old requests after the release. ``vanish`` stops renewing without one."""
-
-
 class LockUse(Struct, frozen=True):
     """One client's attempt to acquire, hold and release a lock."""
 
@@ -109,18 +124,6 @@ def draw_locks(profile: Profile) -> tuple[LockUse, ...]:
         for number in range(1, rng.randint(*LOCK_CLIENTS) + 1)
     ]
     return tuple(sorted(uses, key=lambda use: use.at_ms))
-
-
-PROBES_MAX: Final = 2
-_RANK_NEVER: Final = 2
-"""The rank of a fault that cannot affect a leader."""
-PROBE_BEFORE_MS, PROBE_AFTER_MS = 10, 60
-"""A probe starts in this window around its fault, so its writes are either in flight or never replicated."""
-PROBE_WRITES: Final = (1, 2, 3)
-KILL_SUCCESSOR_WRITE_FACTOR: Final = 4
-"""Write multiplier for ``kill-successor``, so that the old leader returns with the longest log."""
-PROBE_TRANSFER_PERCENT: Final = 30
-"""Percentage of probes that also request a leadership transfer."""
 
 
 class FailoverProbe(Struct, frozen=True):
@@ -159,9 +162,7 @@ def _rank(fault: Fault, profile: Profile) -> int:
 
 
 def _draw_probe(rng: Random, profile: Profile, fault: Fault, name: str) -> FailoverProbe:
-    """Draw the probe for one fault. For ``interrupt-transfer``, it reads while the old leader may still think it
-    leads.
-    """
+    """Draw a probe. For ``interrupt-transfer``, it reads while the old leader may still think that it leads."""
     timeout_ms = profile.raft.election_timeout_ms
     hit = [each for each in (*fault.nodes, *fault.others) if each in profile.replica_names]
     interrupts_transfer = fault.kind == "interrupt-transfer"
@@ -175,12 +176,6 @@ def _draw_probe(rng: Random, profile: Profile, fault: Fault, name: str) -> Failo
         transfer=interrupts_transfer or rng.randrange(100) < PROBE_TRANSFER_PERCENT,
         to=rng.choice(("", *hit)),
     )
-
-
-Frozen = Literal["off", "cut", "paused", "left"]
-_FROZEN: Final[tuple[Frozen, ...]] = ("off", "cut", "paused", "left")
-SUCCESSOR_PERCENT: Final = 20
-"""Percentage of seeds that end with a leadership transfer to a specific replica."""
 
 
 class Plan(Struct, frozen=True):

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
 from msgspec import Struct
 
 from chaos.sim.profile import Transport
+
+FAILURES_SHOWN = 10
+WEAK_FROM_SEEDS = 100
+"""Coverage gaps are reported only for campaigns with at least this many seeds."""
 
 
 class Failure(Struct, frozen=True):
@@ -48,11 +53,6 @@ class SeedResult(Struct, frozen=True):
     def failed(self) -> bool:
         """Whether any checker was violated."""
         return bool(self.failures)
-
-
-FAILURES_SHOWN = 10
-WEAK_FROM_SEEDS = 100
-"""Coverage gaps are reported only for campaigns with at least this many seeds."""
 
 
 class FailedSeed(Struct, frozen=True):
@@ -111,20 +111,15 @@ class ReportBuilder:
 
     def __init__(self, repro: Callable[[SeedResult], str]) -> None:
         self._repro = repro
-        self._failures: list[FailedSeed] = []
-        self._unknown: dict[str, int] = {}
-        self._sometimes: dict[str, int] = {}
-        self._transports: dict[str, int] = {}
+        self.failures: list[FailedSeed] = []
+        self._unknown = Counter[str]()
+        self._sometimes = Counter[str]()
+        self._transports = Counter[str]()
         self._sizes: dict[str, list[float]] = {
             name: [] for name in ("virtual_s", "replicas", "agents", "jobs", "faults", "events")
         }
         self._steps = 0
         self.digests: dict[int, str] = {}
-
-    @property
-    def failures(self) -> list[FailedSeed]:
-        """The failing seeds so far."""
-        return self._failures
 
     @property
     def seeds(self) -> int:
@@ -137,12 +132,10 @@ class ReportBuilder:
             first = result.failures[0]
             repro = self._repro(result)
             failed = FailedSeed(result.seed, first.checker, first.detail, repro, result.failures, shrunk)
-            self._failures.append(failed)
-        _count(self._unknown, result.unknown)
-        _count(self._sometimes, [name for name, reached in result.sometimes.items() if reached])
-        for name in result.sometimes:
-            self._sometimes.setdefault(name, 0)
-        _count(self._transports, [result.transport])
+            self.failures.append(failed)
+        self._unknown.update(result.unknown)
+        self._sometimes.update({name: int(reached) for name, reached in result.sometimes.items()})
+        self._transports[result.transport] += 1
         for name, values in self._sizes.items():
             values.append(result.virtual_ms / 1000 if name == "virtual_s" else getattr(result, name))
         self._steps += result.steps
@@ -155,7 +148,7 @@ class ReportBuilder:
         never = [name for name, count in sorted(self._sometimes.items()) if not count]
         return Report(
             seeds=self.seeds,
-            failures=tuple(self._failures),
+            failures=tuple(self.failures),
             unknown=dict(sorted(self._unknown.items())),
             sometimes=dict(sorted(self._sometimes.items())),
             weak=tuple(never) if self.seeds >= WEAK_FROM_SEEDS else (),
@@ -169,11 +162,6 @@ class ReportBuilder:
             compared=compared,
             interrupted=interrupted,
         )
-
-
-def _count(into: dict[str, int], names: Iterable[str]) -> None:
-    for name in names:
-        into[name] = into.get(name, 0) + 1
 
 
 def as_json(report: Report) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
+from chaos.checkers.client_requests import SEARCH_GAVE_UP
 from chaos.checkers.runner import check_trace
 from chaos.fuzz.campaign import RunPlan
 from chaos.fuzz.knobs import FAST_DEFRAG, override_knobs
@@ -32,18 +33,10 @@ from chaos.sim.net.links import US
 from chaos.sim.recording import Recording
 from chaos.sim.world import ProcessHost, World
 from chaos.trace.coverage import sometimes
-from chaos.trace.events import Trace, trace_of
-
-
-def coverage_reached(trace: Trace) -> dict[str, bool]:
-    """Return whether the run reached each coverage point."""
-    return {name: count > 0 for name, count in sometimes(trace).items()}
-
+from chaos.trace.events import trace_of
 
 CLIENT: Final = "client"
-GIVEN_UP: Final = "was given up"
-"""Text in the result of a checker whose search exceeded its step budget."""
-OWN_CHECKERS: Final = frozenset({"internal-assertions"})
+IGNORED_CHECKERS: Final = frozenset({"internal-assertions"})
 """Ignored here, because it repeats the failures that the phases already reported."""
 
 Observations = tuple[list[Failure], list[EventRange], int, int]
@@ -108,14 +101,14 @@ def _check_run(plan: Plan, recording: Recording, observations: Observations, *, 
     violations = [
         Failure(each.name, each.detail, each.refs)
         for each in found
-        if each.ok is False and each.name not in OWN_CHECKERS
+        if each.ok is False and each.name not in IGNORED_CHECKERS
     ]
     return SeedResult(
         seed=plan.seed,
         transport=plan.profile.transport,
         failures=(*failures, *violations),
-        unknown=tuple(each.name for each in found if each.ok is not False and GIVEN_UP in each.detail),
-        sometimes=coverage_reached(trace),
+        unknown=tuple(each.name for each in found if each.ok is not False and SEARCH_GAVE_UP in each.detail),
+        sometimes={name: count > 0 for name, count in sometimes(trace).items()},
         events=recording.events,
         steps=steps,
         virtual_ms=virtual_ms,
@@ -143,10 +136,8 @@ def _simulate(world: World, plan: Plan) -> Observations:
             clients, membership = Clients(plan.load, api, trace), MembershipWorkload(api, cluster)
             locks = LockWorkload(plan.locks, api, trace, machine.clock.now_ns)
             failover = FailoverWorkload(plan.failover_probes, clients, cluster.replicas, cluster.leader)
-            nemesis, node_loss = (
-                Nemesis(cluster, trace, membership),
-                NodeLossWorkload(plan.node_loss, api, cluster, trace),
-            )
+            nemesis = Nemesis(cluster, trace, membership)
+            node_loss = NodeLossWorkload(plan.node_loss, api, cluster, trace)
             backups = BackupWorkload(plan.backup, clients, cluster.replicas, _stream_opener(world))
             workloads = (clients, locks, failover, backups)
             phases = Phases(plan, cluster, clients, workloads, nemesis, membership, node_loss, trace)
@@ -167,9 +158,8 @@ def _simulate(world: World, plan: Plan) -> Observations:
         failures.append(Failure("no-deadlock", str(error)))
     except Exception as error:
         failures.append(Failure("harness", f"{type(error).__name__}: {error}"))  # one seed must not end a campaign
-    failures[:0] = [
-        Failure("no-unexpected-exit", str(each)) for each in unexpected_exits
-    ]  # listed first, as the likely root cause
+    # Listed first, as the likely root cause.
+    failures[:0] = [Failure("no-unexpected-exit", str(each)) for each in unexpected_exits]
     failures += [
         Failure("no-uncaught-exception", f"{incarnation}: {message}: {error!r}")
         for _, incarnation, message, error in world.loop.failures

@@ -6,6 +6,7 @@ See Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import pairwise
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -21,40 +22,21 @@ def shrink(items: Sequence[T], fails: Callable[[tuple[T, ...]], bool], trials_ma
         fails: Runs one trial. It must be deterministic.
         trials_max: After this many trials, return the smallest failing input found so far.
     """
-    return _Shrinker(fails, trials_max).run(tuple(items))
+    trials = iter(range(trials_max))
 
+    def still_fails(candidate: tuple[T, ...]) -> bool:
+        return next(trials, None) is not None and fails(candidate)
 
-class _Shrinker:
-    def __init__(self, fails: Callable[[tuple[T, ...]], bool], trials_max: int) -> None:
-        self._fails: Callable[[tuple[object, ...]], bool] = fails  # type: ignore[assignment]
-        self._trials_left = trials_max
-
-    def run(self, items: tuple[T, ...]) -> tuple[T, ...]:
-        parts = 2
-        if items and self._still_fails(()):
-            return ()
-        while len(items) >= 2 and self._trials_left > 0:
-            smaller = self._without_one_part(items, parts)
-            if smaller is not None:
-                items, parts = smaller, max(2, min(parts - 1, len(smaller)))
-            elif parts >= len(items):
-                break
-            else:
-                parts = min(len(items), parts * 2)
-        return items
-
-    def _without_one_part(self, items: tuple[T, ...], parts: int) -> tuple[T, ...] | None:
-        """Split `items` into `parts` chunks, and return it without the first chunk whose removal still fails."""
-        size = len(items)
-        for number in range(parts):
-            first, last = number * size // parts, (number + 1) * size // parts
-            smaller = items[:first] + items[last:]
-            if first < last and smaller and self._still_fails(smaller):
-                return smaller
-        return None
-
-    def _still_fails(self, items: tuple[T, ...]) -> bool:
-        if self._trials_left <= 0:
-            return False
-        self._trials_left -= 1
-        return self._fails(items)
+    kept, parts = tuple(items), 2
+    if kept and still_fails(()):
+        return ()
+    while len(kept) >= 2:
+        bounds = [number * len(kept) // parts for number in range(parts + 1)]
+        candidates = (kept[:first] + kept[last:] for first, last in pairwise(bounds))
+        if smaller := next(filter(still_fails, candidates), None):
+            kept, parts = smaller, max(2, min(parts - 1, len(smaller)))
+        elif parts >= len(kept):
+            break
+        else:
+            parts = min(len(kept), parts * 2)
+    return kept

@@ -1,4 +1,4 @@
-"""Sequential models for the linearizability checker: a register, a lock and a job.
+"""Sequential models for the linearizability checker: a lock and a job.
 
 `step(state, input, output)` returns every state the model can be in after an operation, or none if that output is
 impossible. States are hashable. For an `UNKNOWN` output it returns the states the operation may have produced.
@@ -30,42 +30,6 @@ class Model(Protocol):
     def is_read_only(self, call: Any, output: Any) -> bool:
         """Return whether this operation leaves every state unchanged."""
         ...
-
-
-class Register:
-    """A compare-and-set register.
-
-    Inputs: ``("read",)`` → value, ``("write", value)`` → None, ``("cas", expected, value)`` → whether it succeeded.
-    """
-
-    def __init__(self, value: Hashable = None) -> None:
-        self._value = value
-
-    def initial_state(self) -> Hashable:
-        """Return the initial value."""
-        return self._value
-
-    def step(self, state: Any, call: Any, output: Any) -> Sequence[Hashable]:
-        """Apply a read, write or compare-and-set."""
-        match call:
-            case ("read",):
-                return (state,) if output is UNKNOWN or output == state else ()
-            case ("write", value):
-                return (value,)
-            case ("cas", expected, value):
-                done = state == expected
-                if output is not UNKNOWN and output != done:
-                    return ()
-                return (value,) if done else (state,)
-        raise AssertionError(f"a register has no call {call!r}")
-
-    def rank(self, call: Any, output: Any) -> float:
-        """Try operations that depend on the current value before writes."""
-        return 1.0 if call[0] == "write" else 0.0
-
-    def is_read_only(self, call: Any, output: Any) -> bool:
-        """Return True for a read or a failed compare-and-set."""
-        return bool(call[0] == "read" or output is False)
 
 
 class Lock:

@@ -12,6 +12,10 @@ from chaos.trace.events import Event, Trace
 NEVER: Final = float("inf")
 """The return time of an operation that got no response."""
 
+JOB_OPERATIONS = ("submit", "stop", "read")
+
+LOCK_OPERATIONS = ("acquire", "release")
+
 
 class Unknown:
     """The output of an indeterminate operation (Jepsen's `info`): it takes effect at any later time, or never."""
@@ -43,9 +47,6 @@ class Operation(Struct, frozen=True):
         return self.returned != NEVER
 
 
-JOB_OPERATIONS = ("submit", "stop", "read")
-
-
 class _Request:
     """The trace events of one request, across all its retries."""
 
@@ -61,9 +62,7 @@ class _Request:
         if phase == "ok":
             if self.response is None or event.t < self.response.t:
                 self.response = event
-        elif phase == "invoke":
-            pass
-        elif phase != "fail":
+        elif phase not in ("invoke", "fail"):
             self.rejected = False
 
 
@@ -117,9 +116,6 @@ def _operation(name: str, call: _Request, in_flight: dict[tuple[str, str], int])
     if not isinstance(version, int) or (index is None and name != "read"):
         return None
     return Operation(key, first.t, response.t, call_input, (version, index), ref)
-
-
-LOCK_OPERATIONS = ("acquire", "release")
 
 
 def lock_history(trace: Trace) -> list[Operation]:

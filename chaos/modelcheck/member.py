@@ -21,7 +21,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raft.core.core import Core, CoreConfig, Recovered
+from raft.core.core import Core
 from raft.core.events import (
     Committed,
     Effect,
@@ -38,7 +38,7 @@ from raft.core.events import (
     TransferLeadership,
 )
 from raft.core.log import Log
-from raft.core.state import NEVER_NS
+from raft.core.state import NEVER_NS, CoreConfig, Recovered
 from raft.errors import ProtocolViolation
 from raft.messages import (
     CONFIGURATION,
@@ -67,6 +67,28 @@ _VALUES = (int, str, bytes, bool, type(None), Struct, Enum, tuple)
 
 Fingerprint = Any
 """Nested tuples and frozen sets of plain values."""
+
+CONFIG = CoreConfig(
+    id=SELF,
+    store_id=STORES[SELF],
+    peers=NAMES,
+    election_timeout_ns=T_NS,
+    election_timeout_ns_max=T_NS,
+    max_message_bytes=1,
+    max_inflight_messages=2,
+)
+"""One entry per message, so that each replication step is a separate event."""
+
+FIRST_ENTRY = Entry(1, 1, CONFIGURATION, encode_configuration(Configuration("c" * 32, 1, STORES)))
+
+ELECTED = "a leader was elected"
+OVERWRITTEN = "an entry was overwritten"
+OVERWRITTEN_IN_FLIGHT = "an entry was overwritten with a write in flight"
+LOST = "a crash lost unsynced writes"
+WRITE_UNREPORTED = "a crash hid that a write was done"
+COMMITTED = "a commit index rose"
+DEPOSED = "a leader stepped down"
+APPEND_REJECTED = "an Append was rejected"
 
 
 class LongestRng:
@@ -120,8 +142,8 @@ def normalize(core: Core, config: CoreConfig) -> None:
     """Reset the clock to zero and every timer to its full length, and renumber the writes in flight from 1."""
     state, replication = core._state, core._replication
     assert state.config is config, "every member is configured alike"
-    assert state.configurations.index == 1, "membership does not change here"
-    assert not replication.sequence, "nobody reads here"
+    assert state.configurations.index == 1, "the model has no membership changes"
+    assert not replication.sequence, "the model has no reads"
     is_leader = state.role is Role.LEADER
     state.leader_heard_ns = 0 if state.leader_is_active() else -NEVER_NS
     state.now_ns, state.election_deadline_ns = 0, 2 * T_NS
@@ -178,20 +200,6 @@ def mirrored(frozen: Fingerprint) -> Fingerprint:
     return frozen
 
 
-CONFIG = CoreConfig(
-    id=SELF,
-    store_id=STORES[SELF],
-    peers=NAMES,
-    election_timeout_ns=T_NS,
-    election_timeout_ns_max=T_NS,
-    max_message_bytes=1,
-    max_inflight_messages=2,
-)
-"""One entry per message, so that each replication step is a separate event."""
-
-FIRST_ENTRY = Entry(1, 1, CONFIGURATION, encode_configuration(Configuration("c" * 32, 1, STORES)))
-
-
 class InvariantViolation(Exception):
     """An invariant does not hold."""
 
@@ -217,16 +225,6 @@ class History(Struct, frozen=True):
     elected_terms: tuple[int, ...] = ()
     committed: tuple[int, ...] = ()
     leader_commits: tuple[tuple[int, int, int], ...] = ()
-
-
-ELECTED = "a leader was elected"
-OVERWRITTEN = "an entry was overwritten"
-OVERWRITTEN_IN_FLIGHT = "an entry was overwritten with a write in flight"
-LOST = "a crash lost what was not synced"
-UNHEARD = "a crash hid that a write was done"
-COMMITTED = "a commit index rose"
-DEPOSED = "a leader stepped down"
-REFUSED = "an Append was refused"
 
 
 class Member:
@@ -306,7 +304,7 @@ class Member:
         """Crash and restart. If `written`, the oldest write reached the disk but the core was not notified."""
         if written:
             self._write()
-            self.facts.append(UNHEARD)
+            self.facts.append(WRITE_UNREPORTED)
         if self.writes:
             self.facts.append(LOST)
         self.writes, self.held = [], []
@@ -338,7 +336,7 @@ class Member:
         try:
             effects = core.step(event)
         except ProtocolViolation as error:
-            raise InvariantViolation("no-peer-is-wrong", str(error)) from error
+            raise InvariantViolation("no-protocol-violation", str(error)) from error
         except AssertionError as error:
             raise InvariantViolation("assertion", str(error)) from error
         for effect in effects:
@@ -415,7 +413,7 @@ class Member:
         if term > self.history.term:
             self.history = replace(self.history, term=term)
         if isinstance(message, AppendReply) and not message.accepted:
-            self.facts.append(REFUSED)
+            self.facts.append(APPEND_REJECTED)
 
     def _check_vote(self, term: int, candidate: str) -> None:
         before, voted = self.history.voted

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from msgspec import Struct, field
 
 from chaos.modelcheck.invariants import View, check
-from chaos.modelcheck.member import ELECTED, InvariantViolation
+from chaos.modelcheck.member import ELECTED, NAMES, InvariantViolation
 from chaos.modelcheck.state_space import SCOPES, Move, Outcome, Ring, Scope, Spent, StateSpace
 from raft.messages import (
     COMMAND,
@@ -35,6 +35,8 @@ from raft.messages import (
     VoteReply,
     VoteRequest,
 )
+
+REELECTED = "another leader was elected"
 
 
 def describe_message(message: Message) -> str:
@@ -99,10 +101,6 @@ def describe_entry(entry: Entry) -> str:
 def short_store_id(store: str) -> str:
     """Return a store id without its leading zeros."""
     return store.lstrip("0") or "0"
-
-
-NAMES = ("n1", "n2", "n3")
-REELECTED = "another leader was elected"
 
 
 class Report(Struct, kw_only=True):
@@ -282,8 +280,8 @@ class Search:
     def describe_move(self, move: Move) -> str:
         """Describe a move in one line."""
         member, fate, (name, distance, message) = move
-        if name == "hand over":
-            return f"hand over {NAMES[member]} to {NAMES[(member + distance) % 3]}"
+        if name == "transfer":
+            return f"transfer {NAMES[member]} to {NAMES[(member + distance) % 3]}"
         if name != "receive":
             return f"{name} {NAMES[member]}"
         content = describe_message(self.space.member_states.messages[message])

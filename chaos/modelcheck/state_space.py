@@ -30,7 +30,7 @@ class Scope(Struct, frozen=True, kw_only=True):
         crashes_max, duplicates_max, losses_max: Maximum crashes, duplicated messages and lost messages.
         link_max: Maximum messages in flight per direction between two members. Further messages are lost.
         silence: Whether leader stickiness may expire before the member's own election timeout.
-        hands_over: Whether leaders may transfer leadership.
+        transfers: Whether leaders may transfer leadership.
     """
 
     terms_max: int
@@ -43,7 +43,7 @@ class Scope(Struct, frozen=True, kw_only=True):
     losses_max: int = 0
     link_max: int = 2
     silence: bool = True
-    hands_over: bool = False
+    transfers: bool = False
 
 
 N1_LEADS = (
@@ -92,7 +92,7 @@ SCOPES = {
     ),
     "succession": Scope(begins_with=N1_LEADS, terms_max=3, timeouts_max=1, crashes_max=1, link_max=1),
     "succession-two-crashes": Scope(begins_with=N1_LEADS, terms_max=3, timeouts_max=1, crashes_max=2, link_max=1),
-    "hand-over": Scope(begins_with=N1_LEADS, terms_max=3, timeouts_max=0, crashes_max=1, link_max=1, hands_over=True),
+    "transfer": Scope(begins_with=N1_LEADS, terms_max=3, timeouts_max=0, crashes_max=1, link_max=1, transfers=True),
     "figure-8": Scope(begins_with=FIGURE_8, terms_max=4, timeouts_max=1, crashes_max=1, link_max=1, silence=False),
     "open": Scope(terms_max=3, beats_max=7, commands_max=2, crashes_max=2, duplicates_max=1, losses_max=1, link_max=4),
 }
@@ -171,10 +171,10 @@ class MemberStates:
         known = self._events[number]
         if known is None:
             member = self._members[number] or self._members[self._mirrors[number]]
-            assert member is not None, "one of two images has a core"
+            assert member is not None, "either a state or its mirror image has a core"
             found: list[Event] = [(name, 0, 0) for name in _enabled_events(member, self._scope)]
-            if self._scope.hands_over and member.core.role is Role.LEADER and not member.core._transfer.in_progress:
-                found += [("hand over", 1, 0), ("hand over", 2, 0)]
+            if self._scope.transfers and member.core.role is Role.LEADER and not member.core._transfer.in_progress:
+                found += [("transfer", 1, 0), ("transfer", 2, 0)]
             known = self._events[number] = tuple(found)
         return known
 
@@ -218,7 +218,7 @@ class MemberStates:
         name, sender, message = event
         if name == "receive":
             member.receive(_PEER_AT_DISTANCE[sender], self.messages[message])
-        elif name == "hand over":
+        elif name == "transfer":
             member.transfer_leadership(_PEER_AT_DISTANCE[sender])
         elif name == "crash after a write":
             member.crash(written=True)

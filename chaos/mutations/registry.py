@@ -142,12 +142,12 @@ ALL = (
     Mutation(
         "plan-not-rechecked",
         "plans are made on stale state; only the check at commit stops nodes from being over-allocated",
-        _REPLICA, "scheduler.state.apply.plan_apply", "check_node", state.node_fault_unchecked, "capacity",
+        _REPLICA, "scheduler.state.apply.plan_apply", "check_node", state.capacity_unchecked, "capacity",
     ),
     Mutation(
         "spare-not-rechecked",
         "a fallback node was chosen on the same stale state as the first choice, and may be full too",
-        _REPLICA, "scheduler.state.apply.plan_apply", "find_fallback", state.spare_unchecked, "capacity",
+        _REPLICA, "scheduler.state.apply.plan_apply", "find_fallback", state.fallback_unchecked, "capacity",
     ),
     Mutation(
         "quota-not-rechecked",
@@ -168,7 +168,7 @@ ALL = (
     Mutation(
         "budget-not-rechecked",
         "two plans that each preempt one allocation of a job can together exceed its disruption budget",
-        _REPLICA, "scheduler.state.apply.preemption", "check_budgets", state.budget_fault_unchecked,
+        _REPLICA, "scheduler.state.apply.preemption", "check_budgets", state.budget_unchecked,
         "disruption-budget",
     ),
     Mutation(
@@ -195,7 +195,7 @@ ALL = (
     Mutation(
         "stale-owner-accepted",
         "a replica that no longer owns a node's shard must not place allocations on it",
-        _REPLICA, "scheduler.state.apply.plan_apply", "_check_shard_owner", state.owner_fault_unchecked,
+        _REPLICA, "scheduler.state.apply.plan_apply", "_check_shard_owner", state.shard_owner_unchecked,
         "no-stale-owner",
     ),
     Mutation(
@@ -206,7 +206,7 @@ ALL = (
     Mutation(
         "surplus-keeps-running",
         "a replaced workload still runs on its lost node; without a stop record both copies run after a reconnect",
-        _REPLICA, "scheduler.state.store", "StateStore._inherit_from", state.follow_without_stop, "surplus-copy-stops",
+        _REPLICA, "scheduler.state.store", "StateStore._inherit_from", state.inherit_without_stop, "surplus-copy-stops",
     ),
     Mutation(
         "status-out-of-order",

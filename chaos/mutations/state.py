@@ -26,10 +26,10 @@ from scheduler.state.tables.sessions_locks import LockTable, SessionTable
 _apply = FSM._apply
 _order_stop_rows = StateStore.order_stop_rows
 _note_started = StateStore.note_started
-_follow = StateStore._inherit_from
+_inherit_from = StateStore._inherit_from
 
 
-def node_fault_unchecked(
+def capacity_unchecked(
     store: StateStore, job: JobRecord, ordinal: int, placement: Placement, others: int | None = 0
 ) -> Rejection | None:
     """`plan-not-rechecked`: commit a placement without rechecking the node's capacity."""
@@ -38,14 +38,14 @@ def node_fault_unchecked(
     return None if known and not taken else ("no-such-node", "the node is not registered")
 
 
-def spare_unchecked(
+def fallback_unchecked(
     store: StateStore, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int
 ) -> Placement | None:
     """`spare-not-rechecked`: use the first fallback node without rechecking its capacity."""
     if check_job(store, job, ordinal, placement) is not None:
         return None
     others = [replace(placement, node=node, node_generation=known, spares=()) for node, known in placement.spares]
-    return next((other for other in others if node_fault_unchecked(store, job, ordinal, other) is None), None)
+    return next((other for other in others if capacity_unchecked(store, job, ordinal, other) is None), None)
 
 
 def quota_unchecked(store: StateStore, job: JobRecord) -> Rejection | None:
@@ -63,20 +63,20 @@ def stopping_members_ignored(self: StateStore, job: JobRecord) -> bool:
     return False
 
 
-def follow_without_stop(self: StateStore, job: JobRecord, before: int, row: int, index: int) -> None:
+def inherit_without_stop(self: StateStore, job: JobRecord, before: int, row: int, index: int) -> None:
     """`surplus-keeps-running`: placing a replacement records no stop for the copy on the lost node."""
     stop_index = self.attempts.stop_index[before]
-    _follow(self, job, before, row, index)
+    _inherit_from(self, job, before, row, index)
     if self.attempts.replaceable[before]:
         self.attempts.stop_index[before] = stop_index
 
 
-def budget_fault_unchecked(store: StateStore, *placements: Placement) -> Rejection | None:
+def budget_unchecked(store: StateStore, *placements: Placement) -> Rejection | None:
     """`budget-not-rechecked`: commit a preemption without rechecking the disruption budget."""
     return None
 
 
-def owner_fault_unchecked(store: StateStore, placement: Placement, ring_epoch: int) -> Rejection | None:
+def shard_owner_unchecked(store: StateStore, placement: Placement, ring_epoch: int) -> Rejection | None:
     """`stale-owner-accepted`: accept a plan for a node whose shard has moved to another replica."""
     return None
 
@@ -144,7 +144,7 @@ def release_without_owner_check(locks: LockTable, index: int, session: str, comm
     row = locks.get(command.lock)
     if row is None:
         return LockResult(index=index, lock=command.lock, code="lock-not-held", message="it is free")
-    changes = locks.pass_on(row, index, "release", command.time_ms)
+    changes = locks.release_to_next(row, index, "release", command.time_ms)
     return LockResult(index=index, lock=command.lock, outcome="released", token=row.token, changes=tuple(changes))
 
 

@@ -13,6 +13,8 @@ from chaos.scenario.selectors import Roles
 REQUEST_TIMEOUT_S = 3.0
 POLL_S = 0.1
 
+_RESPONSIVE_ROLES = ("leader", "follower", "candidate", "pre-candidate")
+
 
 class StatusReader:
     """Read cluster status from whichever replica responds."""
@@ -61,15 +63,15 @@ class StatusReader:
         return status if all(row.get("role") in _RESPONSIVE_ROLES for row in status.get("replicas", ())) else None
 
     async def confirms_leader(self, replica: str) -> bool:
-        """Whether the replica serves a linearizable read, which takes a leader that a majority follows."""
+        """Whether the replica serves a linearizable read, which requires a leader with a quorum."""
         return await self.get("/v1/nodes", replica=replica) is not None
 
     async def converged(self, replica: str, index: int | None = None) -> bool:
         """Whether all replicas have caught up, with equal state hashes at equal log indexes.
 
         Args:
-            replica: the replica to ask.
-            index: the log index that all must have applied. None requires the same index everywhere, which can only
+            replica: The replica to ask.
+            index: The log index that all must have applied. None requires the same index everywhere, which can only
                 be observed reliably when no writes arrive.
         """
         rows = (await self.get("/v1/status", replica=replica) or {}).get("replicas", [])
@@ -83,6 +85,19 @@ class StatusReader:
         """Whether there are jobs and none of them has a pending allocation."""
         found = await self.get("/v1/jobs", replica=replica) if jobs else None
         return found is not None and not any(job["job"] in jobs and _has_pending(job) for job in found["jobs"])
+
+    async def never_started(self, jobs: Set[str], timeout_s: float) -> list[str]:
+        """Wait until each job has started a process. Return the jobs that have not by the timeout."""
+        left = sorted(jobs)
+
+        async def all_started() -> bool:
+            for job in list(left):
+                if _has_started(await self.get(f"/v1/jobs/{job}") or {}):
+                    left.remove(job)
+            return not left
+
+        await until(all_started, timeout_s)
+        return left
 
     async def exited(self, jobs: Set[str]) -> bool:
         """Whether every allocation of these jobs has exited."""
@@ -99,12 +114,17 @@ class StatusReader:
         return any(poll.result() for poll in done)
 
 
-_RESPONSIVE_ROLES = ("leader", "follower", "candidate", "pre-candidate")
-
-
 def _has_pending(job: dict[str, Any]) -> bool:
     counts = job.get("counts", {})
     return bool(job.get("replicas")) and counts.get("waiting", 0) > counts.get("backing_off", 0)
+
+
+def _has_started(job: dict[str, Any]) -> bool:
+    return any(
+        attempt["state"] == "running" or (attempt["exit"] and attempt["exit"]["reason"] not in ("start-failed", "lost"))
+        for allocation in job.get("allocations", ())
+        for attempt in (allocation, *allocation["previous"])
+    )
 
 
 async def until(condition: Callable[[], Awaitable[Any]], timeout_s: float) -> Any:

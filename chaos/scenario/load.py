@@ -25,7 +25,6 @@ class LoadGenerator:
     """Run one client per replica. Together they submit at the scenario's rate.
 
     Attributes:
-        sent: Number of requests sent.
         acknowledged: (loop time, log index) of every acknowledged write, in order.
         unknown: Job names of the requests with an unknown outcome, by request ID.
         accepted: IDs of the jobs with an acknowledged submission.
@@ -38,8 +37,6 @@ class LoadGenerator:
         self._trace = trace
         self._run = run
         self._timeout_s = parse_seconds(load.timeout, "load.timeout")
-        self.sent = 0
-        self.failed = 0
         self.acknowledged: list[tuple[float, int]] = []
         self.unknown: dict[str, str] = {}
         self.accepted: set[str] = set()
@@ -91,7 +88,6 @@ class LoadGenerator:
                 await self._submit(request, job, replicas[turn % len(replicas)])
 
     async def _submit(self, request: str, job: str, replica: str) -> None:
-        self.sent += 1
         self._to_stop.add(job)
         key = f"default/{job}"
         common = {"id": request, "client": f"client-{replica}", "op": "submit", "key": key}
@@ -105,8 +101,6 @@ class LoadGenerator:
             self.unknown.pop(request, None)
         elif phase == "info":
             self.unknown[request] = job
-        else:
-            self.failed += 1
 
     def _job(self, name: str) -> dict[str, Any]:
         load = self._load

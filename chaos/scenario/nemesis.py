@@ -20,21 +20,17 @@ class Nemesis:
 
     The `fault` event is traced before a fault takes any effect, and the `heal` event after it is fully undone. Links
     are cut one at a time, so the `heal` event also records how long the fault was fully in effect.
-
-    Attributes:
-        injected: The affected nodes, by fault ID.
     """
 
-    def __init__(self, backend: Backend, view: StatusReader, rng: Random, run: str) -> None:
+    def __init__(self, backend: Backend, status: StatusReader, rng: Random, run: str) -> None:
         self._processes = backend.processes
         self._links = backend.links
-        self._view = view
+        self._status = status
         self._trace = backend.tracer
         self._rng = rng
         self._run = run
         self._active: dict[str, tuple[Step, tuple[str, ...]]] = {}
         self._effective_since_s: dict[str, float] = {}
-        self.injected: dict[str, tuple[str, ...]] = {}
 
     async def inject(self, scheduled: ScheduledFault) -> str:
         """Inject a fault and return a description of what it affected.
@@ -44,7 +40,7 @@ class Nemesis:
         """
         step, fault = scheduled.step, f"{self._run}-{scheduled.id}"
         if step.fault in ("kill", "pause"):
-            nodes = resolve(step.target or "", await self._view.roles(), self._rng)
+            nodes = resolve(step.target or "", await self._status.roles(), self._rng)
             self._trace_fault("fault", fault, step, nodes, {"target": step.target})
             self._active[scheduled.id] = (step, nodes)
             for node in nodes:
@@ -63,7 +59,6 @@ class Nemesis:
                 await self._links.cut(fault, pairs)
             description = f"{step.fault} {', '.join(nodes)}: {len(pairs)} links"
         self._effective_since_s[scheduled.id] = _now_s()
-        self.injected[scheduled.id] = nodes
         return description
 
     async def heal(self, id: str) -> None:
@@ -105,7 +100,7 @@ class Nemesis:
 
     async def _links_of(self, step: Step) -> tuple[tuple[str, ...], Sequence[Pair], dict[str, Any]]:
         """Resolve a network fault to (target nodes, links, trace arguments)."""
-        roles, matrix = await self._view.roles(), await self._links.matrix()
+        roles, matrix = await self._status.roles(), await self._links.matrix()
         if step.fault == "partition":
             bridge = resolve(step.bridge, roles, self._rng) if step.bridge else ()
             unbridged = Roles(roles.leader, tuple(r for r in roles.replicas if r not in bridge), roles.agents)

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from chaos.backends.protocols import Backend
 from chaos.checkers import Finding
-from chaos.checkers.runner import CheckResult, check_trace
+from chaos.checkers.runner import check_trace
 from chaos.errors import SelectorUnresolved
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.load import LoadGenerator
@@ -57,7 +57,7 @@ class RunResult(Struct, frozen=True):
     trace: str
 
 
-def silent(_: str) -> None:
+def no_progress(_: str) -> None:
     """Discard a line of progress output."""
 
 
@@ -76,11 +76,11 @@ class Run:
         unknowns: Reasons why the run is inconclusive.
     """
 
-    def __init__(self, scenario: Scenario, backend: Backend, id: str, rng: Random, say: Progress = silent) -> None:
+    def __init__(self, scenario: Scenario, backend: Backend, id: str, rng: Random, say: Progress = no_progress) -> None:
         self._scenario = scenario
         self._say = say
-        self._view = StatusReader(backend.api)
-        self._nemesis = Nemesis(backend, self._view, rng, id)
+        self._status = StatusReader(backend.api)
+        self._nemesis = Nemesis(backend, self._status, rng, id)
         self._duration_s = parse_seconds(scenario.duration, "duration")
         self._load = LoadGenerator(scenario.load, backend.api, backend.tracer, id, self._duration_s)
         self.id = id
@@ -90,7 +90,7 @@ class Run:
 
     async def execute(self) -> None:
         """Execute the scenario. `evaluate_run` computes the verdict afterwards."""
-        status = await until(self._view.steady, STEADY_TIMEOUT_S)
+        status = await until(self._status.steady, STEADY_TIMEOUT_S)
         if status is None:
             self.unknowns.append(
                 f"the cluster was not healthy within {STEADY_TIMEOUT_S:g} s before the first fault; "
@@ -98,7 +98,7 @@ class Run:
             )
             return
         await until(self._large_enough, REGISTRATION_TIMEOUT_S)
-        roles = await self._view.roles()
+        roles = await self._status.roles()
         if (size_error := _too_small(self._scenario.cluster, roles)) is not None:
             self.unknowns.append(size_error)
             return
@@ -168,13 +168,13 @@ class Run:
 
     def _conditions(self, *, under_load: bool) -> dict[str, Condition]:
         """The scenario's `eventually` conditions. Under load they cover the writes acknowledged up to this call."""
-        view, load = self._view, self._load
+        status, load = self._status, self._load
         index = max((index for _, index in load.acknowledged), default=0) if under_load else None
         jobs = frozenset(load.accepted)
         conditions: dict[str, Condition] = {
-            "leader": view.confirms_leader,
-            "all-placed": lambda replica: view.placed(replica, jobs or frozenset(load.accepted)),
-            "state-hash-equal": lambda replica: view.converged(replica, index),
+            "leader": status.confirms_leader,
+            "all-placed": lambda replica: status.placed(replica, jobs or frozenset(load.accepted)),
+            "state-hash-equal": lambda replica: status.converged(replica, index),
         }
         return {name: conditions[name] for name in self._scenario.expect.eventually}
 
@@ -183,7 +183,7 @@ class Run:
         healed, limit = loop.time(), self._scenario.expect.eventually[name]
         if name == "all-placed" and not self._scenario.load.replicas:
             self.unknowns.append("all-placed had nothing to check: load.replicas is 0")
-        elif await self._view.until_any(condition, parse_seconds(limit, name)):
+        elif await self._status.until_any(condition, parse_seconds(limit, name)):
             self._held.append(name)
             self._say(f"{name} held {loop.time() - healed:.1f} s after the last heal")
         else:
@@ -197,21 +197,27 @@ class Run:
             self.unknowns.append("no write was acknowledged")
         for name, condition in self._conditions(under_load=False).items():
             limit_s = max(RECHECK_TIMEOUT_S, parse_seconds(self._scenario.expect.eventually[name], name))
-            if name in self._held and not await self._view.until_any(condition, limit_s):
+            if name in self._held and not await self._status.until_any(condition, limit_s):
                 self.failures.append(f"{name} held after the last heal, but not at the end of the run")
+            elif name in self._held and name == "all-placed":
+                await self._expect_started(limit_s)
+
+    async def _expect_started(self, limit_s: float) -> None:
+        if jobs := await self._status.never_started(self._load.accepted, limit_s):
+            self.unknowns.append(f"all-placed had nothing to check: {len(jobs)} job(s) never started a process")
 
     async def _clean_up(self) -> None:
         """Stop the load's jobs and wait for their allocations to exit."""
 
         async def stopped() -> bool:
-            return await self._load.stop_jobs() and await self._view.exited(self._load.accepted)
+            return await self._load.stop_jobs() and await self._status.exited(self._load.accepted)
 
         if not await until(stopped, CLEANUP_TIMEOUT_S + self._scenario.load.grace):
             self.unknowns.append(f"some jobs named {self.id}-* did not stop; see `skerry job ls`")
             self._say(self.unknowns[-1])  # an interrupted run prints no verdict
 
     async def _large_enough(self) -> bool:
-        return _too_small(self._scenario.cluster, await self._view.roles()) is None
+        return _too_small(self._scenario.cluster, await self._status.roles()) is None
 
 
 def _too_small(required: ClusterSize, roles: Roles) -> str | None:
@@ -229,13 +235,18 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     checked = check_trace(trace)
     measured = metrics(trace, run.id)
     reached = sometimes(trace, run.id)
-    failed = [*run.failures, *_violations(checked), *_over_budget(scenario, measured)]
-    inconclusive = [
-        *run.unknowns,
-        *_undecided(scenario, checked),
-        *_unmeasured(scenario, measured),
-        *_missed(scenario, reached),
-    ]
+    expect = scenario.expect
+    failed = [*run.failures, *(f"{finding.name}: {finding.detail}" for finding in checked.violated)]
+    inconclusive = list(run.unknowns)
+    for finding in checked.invariants:
+        if finding.name in expect.always and finding.ok is None:
+            inconclusive.append(f"{finding.name} could not be decided: {finding.detail}")
+    for name, limit in expect.budget.items():
+        if (value := measured.get(name)) is None:
+            inconclusive.append(f"{name} has a budget, but the run produced nothing to measure")
+        elif value > limit:
+            failed.append(f"{name} is {value}, over its budget of {limit}")
+    inconclusive += [f"the run never reached: {name}" for name in expect.sometimes if not reached.get(name)]
     verdict = "fail" if failed else "unknown" if inconclusive else "pass"
     return RunResult(
         scenario=scenario.name,
@@ -246,35 +257,3 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         metrics=measured,
         trace=where,
     )
-
-
-def _violations(checked: CheckResult) -> list[str]:
-    return [f"{finding.name}: {finding.detail}" for finding in checked.violated]
-
-
-def _undecided(scenario: Scenario, checked: CheckResult) -> list[str]:
-    return [
-        f"{finding.name} could not be decided: {finding.detail}"
-        for finding in checked.invariants
-        if finding.name in scenario.expect.always and finding.ok is None
-    ]
-
-
-def _over_budget(scenario: Scenario, measured: dict[str, int | None]) -> list[str]:
-    return [
-        f"{name} is {value}, over its budget of {limit}"
-        for name, limit in scenario.expect.budget.items()
-        if (value := measured.get(name)) is not None and value > limit
-    ]
-
-
-def _unmeasured(scenario: Scenario, measured: dict[str, int | None]) -> list[str]:
-    return [
-        f"{name} has a budget, but the run produced nothing to measure"
-        for name in scenario.expect.budget
-        if measured.get(name) is None
-    ]
-
-
-def _missed(scenario: Scenario, reached: dict[str, bool]) -> list[str]:
-    return [f"the run never reached: {name}" for name in scenario.expect.sometimes if not reached.get(name)]

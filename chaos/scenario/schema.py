@@ -41,6 +41,19 @@ BUDGET = ("unavailable_ms", "elect_ms", "acked_lost", "double_run_ms", "election
 Id = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}$")]
 FaultKind = Literal["partition", "cut", "isolate", "delay", "kill", "pause"]
 
+_REQUIRED_FIELDS: dict[str, tuple[str, ...]] = {
+    "partition": ("groups",),
+    "cut": ("from_", "to"),
+    "isolate": ("target",),
+    "delay": ("from_", "to", "latency"),
+    "kill": ("target",),
+    "pause": ("target",),
+}
+
+_OPTIONAL_FIELDS = {"delay": ("jitter",), "partition": ("bridge",)}
+
+_SUFFIX = ".toml"
+
 
 class ClusterSize(Struct, frozen=True, forbid_unknown_fields=True):
     """The minimum cluster size that the scenario needs."""
@@ -158,7 +171,7 @@ def parse_scenario(text: str, source: str) -> Scenario:
     except msgspec.ValidationError as error:
         raise ScenarioInvalid(
             f"{source}: {error}",
-            hint=f"docs/chaos.md shows the fields; faults are {', '.join(get_args(FaultKind))}",
+            hint=f"docs/guides/chaos.md shows the fields; faults are {', '.join(get_args(FaultKind))}",
         ) from None
     _check_load(scenario, source)
     _check_expect(scenario.expect, source)
@@ -226,19 +239,6 @@ def fault_schedule(scenario: Scenario, source: str = "scenario") -> list[Schedul
     return sorted(found, key=lambda fault: fault.start_s)
 
 
-_REQUIRED_FIELDS: dict[str, tuple[str, ...]] = {
-    "partition": ("groups",),
-    "cut": ("from_", "to"),
-    "isolate": ("target",),
-    "delay": ("from_", "to", "latency"),
-    "kill": ("target",),
-    "pause": ("target",),
-}
-
-
-_OPTIONAL_FIELDS = {"delay": ("jitter",), "partition": ("bridge",)}
-
-
 def _check_fault(step: Step, where: str) -> None:
     needed = _REQUIRED_FIELDS[step.fault or ""]
     allowed = (*needed, *_OPTIONAL_FIELDS.get(step.fault or "", ()))
@@ -255,9 +255,6 @@ def _check_fault(step: Step, where: str) -> None:
             parse_seconds(value, f"{where}.{name}")
     for selector in step.selectors:
         check_selector(selector, where)
-
-
-_SUFFIX = ".toml"
 
 
 def builtin_scenarios() -> list[Scenario]:

@@ -79,24 +79,24 @@ class SimCluster:
         """Machines that were powered off permanently."""
         self._stopping: dict[str, bool] = {}
         """Replicas that are shutting down gracefully, and whether to restart each one afterwards."""
-        self._rates = {shape.name: shape.clock.rate_ppm for shape in (*profile.replicas, *profile.agents)}
+        self._rates = {machine.name: machine.clock.rate_ppm for machine in (*profile.replicas, *profile.agents)}
         self._rng = world.stream("cluster")
         self.store = EffectStore(trace)
-        for shape in profile.replicas:
-            self._add(shape)
-        self.nodes = {shape.name: self._add_node(shape) for shape in profile.agents}
+        for machine in profile.replicas:
+            self._add(machine)
+        self.nodes = {machine.name: self._add_node(machine) for machine in profile.agents}
 
-    def _add_node(self, shape: MachineProfile) -> SimNode:
-        traits = KernelFeatures(pidfd_exit_info=self._rng.random() < 0.5, oom_groups=self._rng.random() < 0.5)
-        return SimNode(self._add(shape), agent_settings(self.profile, shape.name), self.store, traits=traits)
+    def _add_node(self, machine: MachineProfile) -> SimNode:
+        features = KernelFeatures(pidfd_exit_info=self._rng.random() < 0.5, oom_groups=self._rng.random() < 0.5)
+        return SimNode(self._add(machine), agent_settings(self.profile, machine.name), self.store, features=features)
 
-    def _add(self, shape: MachineProfile) -> SimHost:
+    def _add(self, machine: MachineProfile) -> SimHost:
         return self.world.host(
-            shape.name,
-            wall_offset_ns=shape.clock.offset_ms * MS,
-            rate_ppm=shape.clock.rate_ppm,
-            sync_ns=(shape.sync_us.low * US, shape.sync_us.high * US),
-            torn=shape.torn,
+            machine.name,
+            wall_offset_ns=machine.clock.offset_ms * MS,
+            rate_ppm=machine.clock.rate_ppm,
+            sync_ns=(machine.sync_us.low * US, machine.sync_us.high * US),
+            torn=machine.torn,
         )
 
     def add_replica(self, name: str) -> None:
@@ -199,7 +199,7 @@ class SimCluster:
         """Ask a replica to shut down gracefully, without waiting for it."""
         if self._alive(name) and name in self._live:
             self._stopping.setdefault(name, False)
-            self._live[name].stop("told to end")
+            self._live[name].stop("shutdown requested")
         else:
             self._cancel_restart(name)
 
@@ -232,9 +232,7 @@ class SimCluster:
         return main
 
     def _on_exit(self, name: str, done: asyncio.Future[Any]) -> None:
-        """Handle a replica's exit. Restart it after a disk fault, as a service manager would. A killed one waits for
-        `boot`.
-        """
+        """Restart a replica after a disk fault, as a service manager would. A killed one waits for `boot`."""
         error = done.exception()
         if name in self._stopping:
             if self._stopping.pop(name) and self._host(name).powered:
@@ -362,7 +360,6 @@ def corrupt_log(disk: FaultyDisk, rng: Random) -> bool:
 
 
 def _is_disk_error(error: BaseException) -> bool:
-    """Return whether the error was caused by the disk."""
     return all(isinstance(leaf, OSError | StoreError | DiskFull) for leaf in _leaves(error))
 
 
@@ -401,8 +398,8 @@ class SimApi:
         headers = self._headers if data is None else self._json_headers
         try:
             async with asyncio.timeout(timeout_s):
-                answer = await self._client.call(self._addresses[replica], method, path, headers=headers, body=data)
-            return ApiResponse(answer.status, msgspec.json.decode(answer.body) if answer.body else None)
+                response = await self._client.call(self._addresses[replica], method, path, headers=headers, body=data)
+            return ApiResponse(response.status, msgspec.json.decode(response.body) if response.body else None)
         except DialFailed:
             raise NotSent("unreachable") from None
         except TimeoutError:

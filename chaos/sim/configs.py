@@ -28,7 +28,6 @@ TRACE: Final = "/trace"
 HEARTBEAT_SAMPLE: Final = 20
 DIGEST_EVERY: Final = 64
 PING_MS: Final = 1_000
-PROPOSAL_TIMEOUT_MS: Final = 3_000
 USAGE_MS: Final = 5_000
 
 
@@ -54,12 +53,9 @@ def replica_config(profile: Profile, name: str) -> Config:
             listen_api=api_address(name),
             peers={each: peer_address(each) for each in dict.fromkeys((*initial_members, name))},
             join=() if name in initial_members else (api_address(initial_members[0]),),
-            api_peers={each: api_address(each) for each in profile.replica_names},
         ),
         raft=RaftSection(
             election_timeout_ms=raft.election_timeout_ms,
-            proposal_timeout_ms=PROPOSAL_TIMEOUT_MS,
-            read_timeout_ms=PROPOSAL_TIMEOUT_MS,
             max_inflight_messages=raft.max_inflight_messages,
             read_lease_ms=raft.read_lease_ms,
             snapshot_entries=raft.snapshot_entries,

@@ -37,16 +37,16 @@ class SimNode:
         host: The node's machine.
         settings: The agent's settings.
         store: The external store that workloads write to.
-        traits: The features of the node's kernel.
+        features: The features of the node's kernel.
     """
 
     def __init__(
-        self, host: SimHost, settings: AgentSettings, store: EffectStore, *, traits: KernelFeatures | None = None
+        self, host: SimHost, settings: AgentSettings, store: EffectStore, *, features: KernelFeatures | None = None
     ) -> None:
         self.host = host
         self.settings = settings
         self.store = store
-        self.traits = traits or KernelFeatures()
+        self.features = features or KernelFeatures()
         self.agent: SimProcess | None = None
         self.sandboxer: SimSandboxer | None = None
         self.should_run = False
@@ -215,7 +215,7 @@ class SimNode:
         context = copy_context()
         context.run(INCARNATION.set, process.incarnation)
         rng = world.stream(f"kernel:{host.boot_id}")
-        return Kernel(self.name, host.boot_id, _Timers(host, context), rng, tracer, self.traits, self.store.write)
+        return Kernel(self.name, host.boot_id, _Timers(host, context), rng, tracer, self.features, self.store.write)
 
 
 class _Timers:

@@ -13,7 +13,7 @@ import time
 import uuid
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import aiohappyeyeballs.impl
 import aiohttp.connector
@@ -22,9 +22,6 @@ from aiohttp.client_proto import ResponseHandler
 from chaos.sim.loop.incarnation import INCARNATION
 from chaos.sim.loop.tasks import HASH_COUNTER, SimTask
 from chaos.sim.net.streams import SimSocket
-
-if TYPE_CHECKING:
-    from chaos.sim.loop.event_loop import SimLoop
 
 BOOT_CLOCKS: Final = frozenset(
     {time.CLOCK_BOOTTIME, time.CLOCK_MONOTONIC, time.CLOCK_MONOTONIC_RAW, getattr(time, "CLOCK_UPTIME_RAW", -1)}
@@ -63,12 +60,10 @@ class Patches:
     """Install and remove the patches.
 
     Args:
-        loop: The simulation's event loop.
         rng: Backs the global `random`, `os.urandom` and `uuid` functions.
     """
 
-    def __init__(self, loop: SimLoop, rng: random.Random) -> None:
-        self._loop = loop
+    def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._undo: list[tuple[Any, str, Any]] = []
         self._state: Any = None

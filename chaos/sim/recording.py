@@ -13,11 +13,8 @@ from typing import Any
 
 import msgspec
 
+from chaos.trace.events import Incarnation, Record
 from cluster.telemetry.trace import meta_event
-
-Record = tuple[int, int, int, int, str, dict[str, Any]]
-"""(sequence number, Unix nanoseconds, Lamport clock, hybrid clock, kind, fields)."""
-ProcessKey = tuple[str, str]
 
 
 class MemorySink:
@@ -43,8 +40,8 @@ class Recording:
 
     def __init__(self, meta: dict[str, Any] | None = None) -> None:
         self.meta = meta or {}
-        self._sinks: dict[ProcessKey, MemorySink] = {}
-        self._headers: dict[ProcessKey, dict[str, Any]] = {}
+        self._sinks: dict[Incarnation, MemorySink] = {}
+        self._headers: dict[Incarnation, dict[str, Any]] = {}
 
     def sink(self, node: str, incarnation: str, wall_ns: int, meta: dict[str, Any]) -> MemorySink:
         """Create the sink for a new process incarnation."""
@@ -55,7 +52,7 @@ class Recording:
         return sink
 
     @property
-    def records_by_process(self) -> dict[ProcessKey, list[Record]]:
+    def records_by_process(self) -> dict[Incarnation, list[Record]]:
         """The records of each (node, incarnation), in the form that the checkers accept."""
         return {key: sink.records for key, sink in self._sinks.items()}
 
@@ -85,7 +82,7 @@ class Recording:
                 found.update(line)
         return found.hexdigest()
 
-    def _lines(self, key: ProcessKey) -> Iterator[bytes]:
+    def _lines(self, key: Incarnation) -> Iterator[bytes]:
         encode = msgspec.json.Encoder(enc_hook=str).encode
         node, incarnation = key
         yield encode(self._headers[key]) + b"\n"

@@ -42,6 +42,9 @@ SANDBOXER_DIRECTORY: Final = "sandboxer"
 JOURNAL_LATENCY_NS: Final = 40_000
 """One-way latency between the sandboxer and its journal writer."""
 
+START_S: Final = (0.03, 0.15)
+INCARNATION_BYTES: Final = 8
+
 
 def read_journal(disk: Disk) -> Contents:
     """Read and parse the journal on a simulated disk."""
@@ -152,7 +155,7 @@ class JournalWriter:
         """Write records until the sandboxer exits."""
         self._host = host
         self._done = host.machine.world.loop.create_future()
-        self._worker = host.threads.worker("journal", self._write, _noop)
+        self._worker = host.threads.worker("journal", self._write, lambda: None)
         self._worker.start()
         self._worker.submit(True)
         self._busy = True
@@ -214,10 +217,6 @@ class JournalWriter:
     def _end(self) -> None:
         if not self._done.done():
             self._done.set_result(None)
-
-
-def _noop() -> None:
-    """Do nothing."""
 
 
 class SandboxerLoop:
@@ -351,14 +350,8 @@ class SandboxTracer:
             self._tracer.observe(lamport, hlc)
 
 
-START_S: Final = (0.03, 0.15)
-INCARNATION_BYTES: Final = 8
-
-
 class SimSandboxer:
-    """One incarnation of a node's sandboxer. `main` is its entry point, and `ready` resolves once it accepts
-    clients.
-    """
+    """One incarnation of a node's sandboxer. `ready` resolves once it accepts clients."""
 
     def __init__(
         self, node: str, cluster: str, kernel: Kernel, previous_writer: SimProcess | None, rng: Random
@@ -378,9 +371,8 @@ class SimSandboxer:
         self._context: Context
         self._incarnation: Incarnation
         self._calls: Syscalls | None = None
-        self._desk: RequestHandler
+        self._handler: RequestHandler
         self._tracer: SandboxTracer
-        self._ended = False
 
     # -- process lifecycle ----------------------------------------------------------------------
 
@@ -413,8 +405,8 @@ class SimSandboxer:
         kernel.groups.supervisor = calls
         self._incarnation.sockets[self] = None
         disk = host.disk(SANDBOXER_DIRECTORY)
-        recall = adoption.recover(kernel.groups, read_journal(disk).records, calls)
-        rewrite_journal(disk, recall.records)
+        recovery = adoption.recover(kernel.groups, read_journal(disk).records, calls)
+        rewrite_journal(disk, recovery.records)
         loop = SandboxerLoop(host, self._context, self._enqueue, calls)
         self.journal = SimJournal(
             host.machine,
@@ -423,8 +415,8 @@ class SimSandboxer:
             failed=lambda why: self._dispatch(events.JournalFailed(why)),
             recovered=lambda: self._dispatch(events.JournalRecovered()),
         )
-        core = SandboxCore(recall.state, loop.now_ns())
-        self._desk = RequestHandler(loop, core, self._hello(incarnation), self._send)
+        core = SandboxCore(recovery.state, loop.now_ns())
+        self._handler = RequestHandler(loop, core, self._hello(incarnation), self._send)
         self._runtime = Runtime(
             loop=loop,
             core=core,
@@ -437,11 +429,11 @@ class SimSandboxer:
             spawner=calls,
             environment={"SKERRY_NODE": self.node, "SKERRY_CLUSTER": self.cluster},
             uid_allocator=None,
-            recovery=recall,
-            notify=self._desk.notify,
+            recovery=recovery,
+            notify=self._handler.notify,
         )
         self.journal.open()
-        self._desk.attach(self._runtime, self._finish)
+        self._handler.attach(self._runtime, self._finish)
         self._runtime.start()
 
     def _hello(self, incarnation: str) -> dict[str, Any]:
@@ -463,7 +455,7 @@ class SimSandboxer:
                 groups.remove(name)
             groups.remove_tree()
         for caller in finish.callers:
-            self._desk.respond(caller, {})
+            self._handler.respond(caller, {})
         for end in tuple(self._clients.values()):
             end.close()
         if not self._finished.done():
@@ -498,7 +490,7 @@ class SimSandboxer:
             return
         self._tracer.observe(message.get("lc"), message.get("hlc"))
         try:
-            self._desk.handle(number, message)
+            self._handler.handle(number, message)
         except protocol.ProtocolError:
             self._drop(number)
 
@@ -506,7 +498,7 @@ class SimSandboxer:
         end = self._clients.pop(number, None)
         if end is not None:
             end.close()
-            self._desk.on_disconnect(number)
+            self._handler.on_disconnect(number)
 
     def _send(self, number: int, message: dict[str, Any]) -> None:
         end = self._clients.get(number)

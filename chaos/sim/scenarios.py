@@ -14,7 +14,7 @@ from typing import Any, Final
 from chaos.backends.links import LinkMatrix, Pair, proxy_name
 from chaos.backends.protocols import Backend, Emitter
 from chaos.errors import SelectorUnresolved
-from chaos.scenario.runner import Progress, Run, RunResult, evaluate_run, silent
+from chaos.scenario.runner import Progress, Run, RunResult, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario
 from chaos.sim.cluster import SimApi, SimCluster
 from chaos.sim.configs import API_TOKEN, TRACE, api_address
@@ -44,7 +44,12 @@ SETTLE_S: Final = 1.0
 
 
 def run_scenario(
-    scenario: Scenario, *, seed: int | None = None, out: Path, transport: Transport = "direct", say: Progress = silent
+    scenario: Scenario,
+    *,
+    seed: int | None = None,
+    out: Path,
+    transport: Transport = "direct",
+    say: Progress = no_progress,
 ) -> RunResult:
     """Run one scenario in a new simulation and check its trace.
 

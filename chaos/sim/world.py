@@ -18,11 +18,10 @@ import warnings
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import copy_context
 from random import Random
-from typing import Any, Final, Literal, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 from chaos.sim.logs import SILENT, LogCapture
 from chaos.sim.loop.clocks import SimClock, TrueClock
-from chaos.sim.loop.event_loop import Policy
 from chaos.sim.loop.incarnation import INCARNATION, NS_PER_S, ROOT, Incarnation
 from chaos.sim.loop.tasks import HASH_COUNTER
 from chaos.sim.net.direct import DirectNetwork
@@ -31,12 +30,16 @@ from chaos.sim.net.streams import NetLoop
 from chaos.sim.os.disk import Disks, FaultyDisk
 from chaos.sim.os.threads import SYNC_NS, DiskLatency, SimThreads
 from chaos.sim.patches import Patches
+from chaos.sim.profile import Policy, Transport
 from chaos.sim.recording import Recording
 from cluster.net.interfaces import Network
 from cluster.net.tcp import AiohttpNetwork
 from cluster.runtime.clock import WallClock
 from cluster.runtime.rng import SeededRng
 from cluster.telemetry.trace import Tracer, new_incarnation
+
+T = TypeVar("T")
+BOOT_NS_MAX: Final = 100 * NS_PER_S
 
 
 class SimHost:
@@ -97,7 +100,8 @@ class SimHost:
         if not self.powered:
             return
         self.powered = False
-        self.clear_pause()
+        self.paused = False
+        self.stalled.clear()
         for incarnation in tuple(self.incarnations):
             incarnation.end()
             for each in tuple(incarnation.sockets):
@@ -147,11 +151,6 @@ class SimHost:
         self.stalled = [end for end in self.stalled if end.incarnation is not incarnation]
         for end in queued:
             self.world.loop.call_soon(end.resumed, context=end.context)
-
-    def clear_pause(self) -> None:
-        """Clear the paused state without running anything."""
-        self.paused = False
-        self.stalled.clear()
 
     def shut_down(self) -> None:
         """Mark all processes dead because the simulation is shutting down."""
@@ -226,8 +225,7 @@ class SimProcess:
 
     def crash(self) -> None:
         """Kill the process. None of its code runs again, not even `finally` blocks."""
-        self.host.terminate(self.incarnation)
-        self._mark_exited()
+        self._finish(None, None)
 
     def stop(self) -> None:
         """Send SIGSTOP."""
@@ -254,7 +252,7 @@ class SimProcess:
             self._finish(result, None)
 
     def _finish(self, result: Any, error: Exception | None) -> None:
-        """Terminate the process and its remaining tasks after `main` has finished."""
+        """Terminate the process and its remaining tasks, and resolve `exited`."""
         self.host.terminate(self.incarnation)
         if self.exited.done():
             return
@@ -263,15 +261,6 @@ class SimProcess:
         else:
             self.exited.set_exception(error)
             self.exited.exception()  # mark the exception as retrieved
-
-    def _mark_exited(self) -> None:
-        if not self.exited.done():
-            self.exited.set_result(None)
-
-
-T = TypeVar("T")
-Transport = Literal["direct", "http"]
-BOOT_NS_MAX: Final = 100 * NS_PER_S
 
 
 class World:
@@ -316,7 +305,7 @@ class World:
         self.logs = LogCapture(log_level, lambda: self.loop.now, self.loop.call_exception_handler)
         self.hosts: dict[str, SimHost] = {}
         self._clocks = self.stream("clock")
-        self._patches = Patches(self.loop, self.stream("global"))
+        self._patches = Patches(self.stream("global"))
         self._open = False
         self._gc_was_enabled = gc.isenabled()
         """Whether the garbage collector was enabled. If not, the caller manages it across many worlds."""

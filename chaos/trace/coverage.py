@@ -5,7 +5,7 @@ A clean fuzzing campaign says nothing about a situation that it never reached, s
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable
 from typing import Final
 
 from chaos.trace.events import Event, Incarnation, Trace
@@ -31,15 +31,6 @@ LINK_KINDS: Final = (
 def sometimes(trace: Trace) -> dict[str, int]:
     """Return how often the run reached each coverage point."""
     return {name: count(trace) for name, count in COVERAGE_POINTS.items()}
-
-
-def never_reached(runs: Iterable[Mapping[str, int]]) -> list[str]:
-    """Return the coverage points that none of these runs reached."""
-    reached = dict.fromkeys(COVERAGE_POINTS, 0)
-    for run in runs:
-        for name, count in run.items():
-            reached[name] = reached.get(name, 0) + count
-    return [name for name, count in reached.items() if not count]
 
 
 def _count_events(kind: str, **wanted: object) -> Count:
@@ -78,16 +69,11 @@ def _concurrent_leaders(trace: Trace) -> int:
     for event in trace.kind("role"):
         incarnation = (event.n, event.inc)
         if event.f.get("role") == "leader":
-            found += any(other != incarnation and not _ended(trace, other, event) for other in leading)
+            found += any(other != incarnation and trace.incarnations[other].last_hlc >= event.hlc for other in leading)
             leading[incarnation] = event
         else:
             leading.pop(incarnation, None)
     return found
-
-
-def _ended(trace: Trace, incarnation: Incarnation, event: Event) -> bool:
-    info = trace.incarnations[incarnation]
-    return info.last_hlc < event.hlc
 
 
 def _overwrites(trace: Trace) -> int:
@@ -157,10 +143,6 @@ def _overcommitted(trace: Trace) -> int:
     return count
 
 
-def _fenced(trace: Trace) -> int:
-    return sum(event.f.get("do") == "fenced" for event in trace.kind("run"))
-
-
 def _learner_configurations(trace: Trace) -> int:
     return sum(bool(event.mapping("learners")) for event in trace.kind("note") if "voters" in event.f)
 
@@ -199,7 +181,7 @@ COVERAGE_POINTS: Final[dict[str, Count]] = {
     "store-retired": _count_notes("store "),
     "learner-caught-up": _learner_configurations,
     "append-rejected": _count_events("recv", type="append-reply", accepted=False),
-    "message-dropped": lambda trace: len(trace.kind("drop")),
+    "message-dropped": _count_events("drop"),
     "write-during-partition": _completed_during_partition("submit"),
     "read-during-partition": _completed_during_partition("read"),
     "unknown-outcome": _count_events("op", ph="info"),
@@ -224,7 +206,7 @@ COVERAGE_POINTS: Final[dict[str, Count]] = {
     "node-lost": _count_events("lease", do="lost"),
     "node-loss-rate-limited": _count_events("lease", do="storm"),
     "lease-expired": _count_events("lease", do="expire"),
-    "workload-fenced": _fenced,
+    "workload-fenced": _count_events("run", do="fenced"),
     "renewal-rejected": _count_events("lease", do="refused"),
     "placed-elsewhere": _replaced_elsewhere,
     "workload-adopted": _count_events("run", do="adopt"),
@@ -234,5 +216,5 @@ COVERAGE_POINTS: Final[dict[str, Count]] = {
     "stale-token-rejected": _count_events("effect", accepted=False),
     "lock-contended": _count_events("lock", do="wait"),
     "lock-expired": _count_events("lock", do="expired"),
-    "digests-compared": lambda trace: len(trace.kind("digest")),
+    "digests-compared": _count_events("digest"),
 }

@@ -18,6 +18,16 @@ Derived = TypeVar("Derived")
 FLUSH_MS = 250
 """Maximum time for which a process buffers events, and so the most that a kill can lose."""
 
+Incarnation = tuple[str, str]
+"""(node, incarnation ID): one process, from start to exit."""
+
+_BY_HLC = attrgetter("hlc")
+_ORDER = attrgetter("hlc", "n", "inc", "i")
+_BY_NUMBER = attrgetter("hlc", "i")
+
+Record = tuple[int, int, int, int, str, dict[str, Any]]
+"""An event as a tracer buffers it: (i, wall nanoseconds, Lamport clock, hybrid clock, kind, fields)."""
+
 
 class Event(Struct, eq=False, gc=False):
     """One trace event. The attribute names are the keys used in trace files.
@@ -100,10 +110,6 @@ def _marks(fields: dict[str, Any]) -> list[tuple[int, str]]:
     if type(index) is int and index > 0 and ph and all(at != index for at, _ in pairs):
         pairs.append((index, str(ph)))
     return pairs
-
-
-Incarnation = tuple[str, str]
-"""(node, incarnation ID): one process, from start to exit."""
 
 
 class IncarnationInfo:
@@ -227,11 +233,6 @@ class Trace:
                 incarnations[-1].killed_hlc = fault.hlc
 
 
-_BY_HLC = attrgetter("hlc")
-_ORDER = attrgetter("hlc", "n", "inc", "i")
-_BY_NUMBER = attrgetter("hlc", "i")
-
-
 def _summarise(
     by_incarnation: dict[Incarnation, list[Event]], truncated: list[Incarnation]
 ) -> dict[Incarnation, IncarnationInfo]:
@@ -265,23 +266,16 @@ def _summarise(
     return incarnations
 
 
-Record = tuple[int, int, int, int, str, dict[str, Any]]
-"""An event as a tracer buffers it: (i, wall nanoseconds, Lamport clock, hybrid clock, kind, fields)."""
-
-
-def events_of(incarnation: Incarnation, records: Iterable[Record]) -> list[Event]:
-    """Convert one incarnation's records to events. The field dicts are shared, not copied."""
-    n, inc = incarnation
-    return [Event(hlc, n, inc, i, wall_ns / 1e9, kind, fields, lc) for i, wall_ns, lc, hlc, kind, fields in records]
-
-
 def trace_of(incarnations: Mapping[Incarnation, Iterable[Record]], *, lossless: bool = True) -> Trace:
     """Build a trace from in-memory records, keyed by (node, incarnation).
 
     With `lossless`, the records outlive their processes, so a crash loses no events. A trace file declares the same
     with ``"whole": true`` in its `meta` event.
     """
-    found = {incarnation: events_of(incarnation, records) for incarnation, records in incarnations.items()}
+    found = {
+        (n, inc): [Event(hlc, n, inc, i, wall_ns / 1e9, kind, fields, lc) for i, wall_ns, lc, hlc, kind, fields in rows]
+        for (n, inc), rows in incarnations.items()
+    }
     trace = Trace.from_incarnations({incarnation: events for incarnation, events in found.items() if events})
     for info in trace.incarnations.values():
         info.lossless = info.lossless or lossless

@@ -15,6 +15,11 @@ from chaos.trace.events import Event, Incarnation, Trace
 Stores = dict[str, str]
 """Store IDs by replica ID."""
 
+SNAPSHOT_INSTALL, SNAPSHOT_WRITE = "snapshot-install", "snapshot-write"
+STATE_REFETCH = "state-refetch"
+"""A diverged state is replaced by a snapshot and later entries are applied again. The log is unchanged."""
+STATE_REPLACED = (SNAPSHOT_INSTALL, STATE_REFETCH)
+
 
 class Configuration(Struct, frozen=True):
     """A Raft configuration and the event that traced it. `outgoing` holds the old voters of a joint one (§6)."""
@@ -140,22 +145,12 @@ class DurableLogs:
         return removed
 
 
-SNAPSHOT_INSTALL, SNAPSHOT_WRITE = "snapshot-install", "snapshot-write"
-STATE_REFETCH = "state-refetch"
-"""A diverged state is replaced by a snapshot and later entries are applied again. The log is unchanged."""
-STATE_REPLACED = (SNAPSHOT_INSTALL, STATE_REFETCH)
-
-
-def snapshot_events(trace: Trace, *operations: str) -> list[Event]:
-    """Return the `disk` events with these operations, in order."""
-    return [event for event in trace.kind("disk") if event.f.get("op") in operations]
-
-
 def snapshot_installs(trace: Trace) -> dict[Incarnation, list[Event]]:
     """Return the events in which a snapshot replaced the state, by incarnation."""
     found: dict[Incarnation, list[Event]] = {}
-    for event in sorted(snapshot_events(trace, *STATE_REPLACED), key=lambda e: e.i):
-        found.setdefault((event.n, event.inc), []).append(event)
+    for event in sorted(trace.kind("disk"), key=lambda e: e.i):
+        if event.f.get("op") in STATE_REPLACED:
+            found.setdefault((event.n, event.inc), []).append(event)
     return found
 
 

@@ -34,6 +34,10 @@ from chaos.view.timeline import (
 
 EXACT_MAX = 1 << 53
 
+VERSION = 1
+
+_TIME = re.compile(r"^ *[0-9.]+ s {2}")
+
 
 def delta_encode(values: Sequence[int]) -> list[int]:
     """Delta-encode values, starting from 0."""
@@ -122,11 +126,6 @@ def events_table(trace: Trace, lanes: dict[str, int], axis: list[int]) -> dict[s
 def _past_millisecond(event: Event) -> int | None:
     offset_us = event.t * 1_000_000 - event.ms * 1000
     return round(offset_us) if abs(offset_us) < EXACT_MAX / 4 else None
-
-
-VERSION = 1
-
-_TIME = re.compile(r"^ *[0-9.]+ s {2}")
 
 
 class Summary(Struct, frozen=True):

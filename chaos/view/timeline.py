@@ -12,7 +12,6 @@ from collections.abc import Iterable
 from itertools import pairwise
 from typing import Any
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -22,6 +21,34 @@ from chaos.trace.events import Event, Incarnation, Trace
 LANE_KINDS = ("replica", "agent", "client", "proxy", "other")
 AXIS_US_MAX = 1 << 52
 """The longest run that the page can show with every microsecond exact in a double."""
+
+ROWS_MAX = 24
+STARTING = "starting"
+
+_SELF_STOP_REASONS = ("oom", "fenced", "timeout")
+"""Reasons for which a node stops an attempt on its own."""
+
+_PHASES = {"ok": "acked", "fail": "refused", "info": "unknown"}
+
+TOGETHER_US = 1_500_000
+LINKS_MAX = 4096
+DEGRADING_FAULTS = ("delay", "loss", "throttle", "reset")
+"""Faults that degrade a link without cutting it."""
+
+DELIVERED, DROPPED, UNSEEN = 0, 1, 2
+MESSAGE_CLASSES = ("election", "replication", "call", "session", "snapshot", "membership", "other")
+
+_CLASS_BY_KEYWORD = (
+    ("vote", "election"),
+    ("snapshot", "snapshot"),
+    ("bootstrap", "membership"),
+    ("join", "membership"),
+    ("append", "replication"),
+    ("heartbeat", "replication"),
+    ("read", "replication"),
+    ("request", "call"),
+    ("answer", "call"),
+)
 
 
 class Lane(Struct, frozen=True):
@@ -85,10 +112,6 @@ def _microseconds(event: Event) -> int:
     wall = event.t * 1_000_000
     low = event.ms * 1000
     return int(wall) if low <= wall < low + 1000 else low
-
-
-ROWS_MAX = 24
-STARTING = "starting"
 
 
 class Bar(Struct, frozen=True):
@@ -203,25 +226,13 @@ def _declared_lost(timeline: Timeline) -> list[Bar]:
         if event.text("do") == "lost" and node in timeline.number:
             lost.setdefault(node, event)
         elif event.text("do") == "register" and node in lost and event.number("index") > lost[node].number("index"):
-            start = lost.pop(node)
-            found.append(
-                Bar(
-                    timeline.number[node],
-                    timeline.us(start),
-                    timeline.us(event),
-                    "lost",
-                    timeline.at(start),
-                    timeline.at(event),
-                )
-            )
+            start, lane = lost.pop(node), timeline.number[node]
+            start_us, end_us = timeline.us(start), timeline.us(event)
+            found.append(Bar(lane, start_us, end_us, "lost", timeline.at(start), timeline.at(event)))
     found += [
         Bar(timeline.number[node], timeline.us(e), timeline.end, "lost", timeline.at(e), -1) for node, e in lost.items()
     ]
     return found
-
-
-_SELF_STOP_REASONS = ("oom", "fenced", "timeout")
-"""Reasons for which a node stops an attempt on its own."""
 
 
 def workloads(timeline: Timeline) -> list[Bar]:
@@ -262,9 +273,6 @@ def _exit_label(exit_: dict[str, Any]) -> str:
     if isinstance(reason, str) and reason not in ("exited", "signaled"):
         return reason
     return "ok" if exit_.get("code") == 0 else "failed"
-
-
-_PHASES = {"ok": "acked", "fail": "refused", "info": "unknown"}
 
 
 def operations(timeline: Timeline) -> list[Bar]:
@@ -316,12 +324,6 @@ def _assign_rows(bars: list[Bar]) -> list[Bar]:
         heapq.heappush(running, (bar.end, row))
         placed.append(replace(bar, row=min(row, ROWS_MAX - 1)))
     return placed
-
-
-TOGETHER_US = 1_500_000
-LINKS_MAX = 4096
-DEGRADING_FAULTS = ("delay", "loss", "throttle", "reset")
-"""Faults that degrade a link without cutting it."""
 
 
 class Band(Struct, frozen=True):
@@ -425,7 +427,7 @@ def _tinted(ordered: list[Band]) -> list[Band]:
         free = (tint for tint in itertools.count(1) if tint not in taken)
         largest = max(range(len(band.sides)), key=lambda side: len(band.sides[side]), default=0)
         tints = tuple(0 if side == largest else next(free) for side in range(len(band.sides)))
-        found.append(msgspec.structs.replace(band, tints=tints))
+        found.append(replace(band, tints=tints))
     return found
 
 
@@ -515,29 +517,12 @@ def _connected(kinds: list[str], cut: set[tuple[int, int]], a: int, b: int) -> b
 def _label(
     timeline: Timeline, kind: str, sides: tuple[tuple[int, ...], ...], pairs: tuple[tuple[int, int], ...]
 ) -> str:
-    """Return a short label for a band."""
     if sides:
         word = kind if kind == "flap" else "partition"  # a flapping partition keeps its own name
         return f"{word} " + " | ".join(" ".join(timeline.lanes[lane].name for lane in side) for side in sides)
     named = [f"{timeline.lanes[a].name}→{timeline.lanes[b].name}" for a, b in pairs]
     shown = " ".join(named[:6]) + (f" +{len(named) - 6}" if len(named) > 6 else "")
     return f"{kind} {shown}"
-
-
-DELIVERED, DROPPED, UNSEEN = 0, 1, 2
-MESSAGE_CLASSES = ("election", "replication", "call", "session", "snapshot", "membership", "other")
-
-_CLASS_BY_KEYWORD = (
-    ("vote", "election"),
-    ("snapshot", "snapshot"),
-    ("bootstrap", "membership"),
-    ("join", "membership"),
-    ("append", "replication"),
-    ("heartbeat", "replication"),
-    ("read", "replication"),
-    ("request", "call"),
-    ("answer", "call"),
-)
 
 
 class Message(Struct, frozen=True):

@@ -16,8 +16,6 @@ from cluster.config.quantities import CPU_FORM, SIZE_FORM, cpu_millicores, durat
 from cluster.config.settings import SECRET_KEYS, Config, Key, all_keys
 from cluster.errors import ConfigError
 
-__all__ = ["Config", "Key", "LoadedConfig", "SettingRow", "all_keys", "load"]
-
 CONFIG_FILE_BYTES_MAX = 1 << 20
 TOKEN_FILE_BYTES_MAX = 4096
 DEFAULT_ORIGIN = "default"
@@ -213,7 +211,6 @@ def _pairs(raw: str) -> dict[str, str]:
 
 
 def _expected_format(key: Key) -> str:
-    """Describe the expected format of a setting."""
     if key.name in _QUANTITIES:
         return _QUANTITIES[key.name][1]
     kind = _base_type(key.type)

@@ -74,10 +74,6 @@ class ReplicaSection(_Section, frozen=True):
         tuple[Address, ...],
         Meta(description="API addresses of a running cluster to join, instead of replica.peers", max_length=15),
     ] = ()
-    api_peers: Annotated[
-        dict[Id, Address],
-        Meta(description="API addresses of the replicas by ID, used in hints to clients", max_length=15),
-    ] = field(default_factory=dict)
 
 
 class AgentSection(_Section, frozen=True):
@@ -161,10 +157,6 @@ class RaftSection(_Section, frozen=True):
     election_timeout_max_ms: Annotated[
         int, Meta(ge=0, le=600_000, description="limit on the adaptive election timeout; 0 = 8 times the minimum")
     ] = 0
-    proposal_timeout_ms: Annotated[int, Meta(ge=100, le=600_000, description="timeout for committing a proposal")] = (
-        10_000
-    )
-    read_timeout_ms: Annotated[int, Meta(ge=100, le=600_000, description="timeout for a linearizable read")] = 5_000
     read_lease_ms: Annotated[
         int,
         Meta(

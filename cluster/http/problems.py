@@ -60,9 +60,7 @@ class Problem(Struct, frozen=True, kw_only=True):
     retryable: bool
     """Whether the same request may succeed later."""
     outcome: str
-    """``not-done``: the request had no effect. ``unknown``: it may still take effect; retry with the same request
-    id.
-    """
+    """``not-done`` if the request had no effect, or ``unknown`` if it still may: retry with the same request id."""
     leader: str | None
     """The current leader, if this replica knows it."""
     details: dict[str, Any]

@@ -35,6 +35,12 @@ from cluster.http.problems import PROBLEM_TYPE, STATUSES, Problem, problem_of, p
 from cluster.net.interfaces import Request, Response
 from raft.errors import SkerryError
 
+JSON = "application/json"
+_PATHS_HINT = "GET /openapi.json lists the API's paths"
+
+_COMPONENTS = "#/components/schemas/"
+_PARAMETER = re.compile(r"{(\w+)(?::[^}]*)?}")
+
 RouteT = TypeVar("RouteT")
 
 
@@ -93,10 +99,6 @@ class _Template(Generic[RouteT]):
         self.literals = [(index, segment) for index, segment in reversed(segments) if not segment.startswith("{")]
         self.names = [(index, segment[1:-1]) for index, segment in segments if segment.startswith("{")]
         self.routes: dict[str, RouteT] = {}
-
-
-JSON = "application/json"
-_PATHS_HINT = "GET /openapi.json lists the API's paths"
 
 
 class HttpLimits(Struct, frozen=True):
@@ -169,7 +171,7 @@ class Api:
     Args:
         title: The title in the OpenAPI document.
         version: The version in the OpenAPI document.
-        authority: Checks tokens.
+        authorizer: Checks tokens.
         leader: Returns the current leader, for problem documents.
         statuses: HTTP statuses for additional error codes.
         observe: Called after each request with method, route path, status and duration in seconds. An unknown method or
@@ -182,7 +184,7 @@ class Api:
         *,
         title: str,
         version: str,
-        authority: Authorizer,
+        authorizer: Authorizer,
         leader: Callable[[], str | None] = lambda: None,
         statuses: Mapping[str, int] | None = None,
         limits: HttpLimits | None = None,
@@ -190,7 +192,7 @@ class Api:
     ) -> None:
         self.limits = limits or HttpLimits()
         self.statuses = {**STATUSES, **(statuses or {})}
-        self.authority = authority
+        self.authorizer = authorizer
         self._leader = leader
         self._observe = observe
         self._requests = 0
@@ -229,7 +231,7 @@ class Api:
         try:
             compiled, parameters = _select_route(request, found)
             route = compiled.route
-            scope = self.authority.check(request.header("Authorization"), route.scope)
+            scope = self.authorizer.check(request.header("Authorization"), route.scope)
             self._acquire_slot(route.stream)
             try:
                 query, body = _query(request, route.query), None
@@ -386,9 +388,6 @@ def _encode_response(route: Route, result: Any) -> Response:
 
 
 # --- OpenAPI ---
-
-_COMPONENTS = "#/components/schemas/"
-_PARAMETER = re.compile(r"{(\w+)(?::[^}]*)?}")
 
 
 def openapi_document(

@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raft.errors import ProtocolViolation
+from raft.messages import decode_from_peer
 
 STREAM_PATH = "/v1/stream"
 PROTOCOL_VERSION = 1
@@ -69,10 +70,7 @@ def encode_requests(requests: list[tuple[int, str, str, bytes]]) -> bytes:
 
 def decode_requests(data: bytes) -> list[StreamRequest]:
     """Decode a frame of requests; raises ProtocolViolation."""
-    try:
-        return _requests_decoder.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ProtocolViolation(f"malformed request frame of {len(data)} bytes: {error}") from None
+    return decode_from_peer(_requests_decoder, data, "a request frame")
 
 
 def encode_responses(leader: str, responses: list[tuple[int, int, bytes]]) -> bytes:
@@ -82,10 +80,7 @@ def encode_responses(leader: str, responses: list[tuple[int, int, bytes]]) -> by
 
 def decode_responses(data: bytes) -> ResponseFrame:
     """Decode a frame of responses; raises ProtocolViolation."""
-    try:
-        return _responses_decoder.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ProtocolViolation(f"malformed response frame of {len(data)} bytes: {error}") from None
+    return decode_from_peer(_responses_decoder, data, "a response frame")
 
 
 def encode_welcome(welcome: Welcome) -> bytes:
@@ -95,10 +90,7 @@ def encode_welcome(welcome: Welcome) -> bytes:
 
 def decode_welcome(data: bytes) -> Welcome:
     """Decode a welcome; raises ProtocolViolation if it is malformed or has another protocol version."""
-    try:
-        welcome = _welcome_decoder.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise ProtocolViolation(f"the welcome is malformed: {error}") from None
+    welcome = decode_from_peer(_welcome_decoder, data, "the welcome")
     if welcome.protocol != PROTOCOL_VERSION:
         raise ProtocolViolation(f"{welcome.node} speaks stream protocol {welcome.protocol}, not {PROTOCOL_VERSION}")
     return welcome

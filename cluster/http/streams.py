@@ -174,7 +174,7 @@ class StreamServer:
     Args:
         node: This replica's ID.
         serve: Handles each request.
-        authority: Checks tokens.
+        authorizer: Checks tokens.
         leader: Returns the current leader, if known.
     """
 
@@ -183,14 +183,14 @@ class StreamServer:
         *,
         node: str,
         serve: Serve,
-        authority: Authorizer,
+        authorizer: Authorizer,
         leader: Callable[[], str | None],
         limits: StreamLimits | None = None,
         statuses: Mapping[str, int] = STATUSES,
     ) -> None:
         self._node = node
         self._serve = serve
-        self._authority = authority
+        self._authorizer = authorizer
         self._leader = leader
         self._limits = limits or StreamLimits()
         self._statuses = statuses
@@ -215,14 +215,16 @@ class StreamServer:
         """Authenticate an upgrade request, then serve the stream until it closes."""
         limits, authorization = self._limits, upgrade.header("Authorization")
         try:
-            self._authority.check(authorization, Scope.READ)
+            self._authorizer.check(authorization, Scope.READ)
             if len(self._open) >= limits.streams_max:
                 raise TooManyRequests("too many open streams", hint="close some, or use another replica")
             channel = await upgrade.accept(
                 frame_bytes_max=limits.body_bytes_max + FRAME_BYTES + _TARGET_BYTES, close_s=CLOSE_S
             )
         except NotAnUpgrade:
-            return self._rejection(BadRequest("a stream begins with a WebSocket upgrade", hint="see docs/client.md"))
+            return self._rejection(
+                BadRequest("a stream begins with a WebSocket upgrade", hint="see docs/guides/client.md")
+            )
         except SkerryError as error:
             return self._rejection(error)
         except ConnectionError:  # the client disconnected

@@ -181,9 +181,7 @@ class UpgradeRequest(Protocol):
 
 
 UpgradeHandler = Callable[[UpgradeRequest], Awaitable[Response | None]]
-"""Handles one upgrade request: returns a response to reject it, or accepts it and serves the channel until it
-closes.
-"""
+"""Rejects an upgrade request by returning a response, or accepts it and serves the channel until it closes."""
 
 
 class Client(Protocol):

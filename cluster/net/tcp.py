@@ -38,6 +38,24 @@ from raft.errors import ProtocolViolation
 
 _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 
+SWEEP_S = 0.5
+SHUTDOWN_S = 1.0
+
+HANG_UP_S = 1.0
+DNS_CACHE_S = 2
+
+_SMALL_BYTES_MAX = 0xFFFF
+_BINARY = 0x82
+"""First byte of an unfragmented binary WebSocket frame (RFC 6455, section 5.2)."""
+_EXTENDED_LENGTH = 126
+_HEADER, _EXTENDED_HEADER = Struct("!BB"), Struct("!BBH")
+
+_LINGER_RESET = Struct("ii").pack(1, 0)
+"""SO_LINGER value that makes close() reset the connection and discard unsent data."""
+
+_CONTROL_TYPES = (aiohttp.WSMsgType.PING, aiohttp.WSMsgType.PONG)
+_CLOSED_TYPES = (aiohttp.WSMsgType.CLOSING, aiohttp.WSMsgType.CLOSED)
+
 
 class SocketBodyWriter:
     """A streamed response body; implements `BodyWriter`."""
@@ -110,10 +128,6 @@ def web_response(response: Response) -> web.Response:
     """Convert a complete response to aiohttp's type."""
     media = {"Content-Type": response.media} if response.body else {}
     return web.Response(status=response.status, body=response.body, headers={**media, **response.headers})
-
-
-SWEEP_S = 0.5
-SHUTDOWN_S = 1.0
 
 
 def split_address(address: str, key: str = "address") -> tuple[str, int]:
@@ -304,22 +318,6 @@ def _listen_error(error: OSError, address: str, key: str) -> PortInUse | ListenF
         key=key,
         address=address,
     )
-
-
-HANG_UP_S = 1.0
-DNS_CACHE_S = 2
-
-_SMALL_BYTES_MAX = 0xFFFF
-_BINARY = 0x82
-"""First byte of an unfragmented binary WebSocket frame (RFC 6455, section 5.2)."""
-_EXTENDED_LENGTH = 126
-_HEADER, _EXTENDED_HEADER = Struct("!BB"), Struct("!BBH")
-
-_LINGER_RESET = Struct("ii").pack(1, 0)
-"""SO_LINGER value that makes close() reset the connection and discard unsent data."""
-
-_CONTROL_TYPES = (aiohttp.WSMsgType.PING, aiohttp.WSMsgType.PONG)
-_CLOSED_TYPES = (aiohttp.WSMsgType.CLOSING, aiohttp.WSMsgType.CLOSED)
 
 
 class SocketChannel:
@@ -533,8 +531,7 @@ class AiohttpNetwork:
         limits: ListenLimits | None = None,
     ) -> Listener:
         """Listen on `address`; raises PortInUse or ListenFailed."""
-        sockets = sockets or {}
-        return await listen(make_handler(sockets, api), address, key=key, limits=limits)
+        return await listen(make_handler(sockets or {}, api), address, key=key, limits=limits)
 
 
 def make_handler(sockets: Mapping[str, UpgradeHandler], api: Application | None = None) -> Handler:

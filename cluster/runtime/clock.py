@@ -11,6 +11,9 @@ from contextlib import suppress
 from math import inf
 from typing import Protocol
 
+_TIMER_SLACK_S = 0.001
+"""uvloop rounds timers to whole milliseconds. A timer that fires early would make the caller spin."""
+
 
 class WallClock(Protocol):
     """A source of both monotonic time and wall time."""
@@ -40,10 +43,6 @@ class SystemClock:
     def wall_ns(self) -> int:
         """Return Unix time in nanoseconds. Safety must never depend on it."""
         return time.time_ns()
-
-
-_TIMER_SLACK_S = 0.001
-"""uvloop rounds timers to whole milliseconds. A timer that fires early would make the caller spin."""
 
 
 class Wakeup:

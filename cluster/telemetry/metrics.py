@@ -5,13 +5,14 @@ Most values are read from live state at scrape time (`Metrics.read`), so they co
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
+from prometheus_client import CollectorRegistry, Counter, Histogram, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
+
+from raft.node import telemetry
 
 CONTENT_TYPE = "text/plain"
 LATENCY_BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
@@ -33,27 +34,26 @@ def family(
 
 
 class Durations:
-    """A lock-free latency histogram for hot paths, which also tracks the recent maximum."""
+    """Exports the lock-free `raft.node.telemetry.Histogram` to Prometheus, with the recent maximum. For hot paths."""
 
     def __init__(self, buckets_s: Sequence[float] = LATENCY_BUCKETS_S) -> None:
         self._buckets_s = buckets_s
-        self._counts = [0] * (len(buckets_s) + 1)
-        self._total_s = 0.0
+        self._histogram = telemetry.Histogram([round(bound_s * 1e9) for bound_s in buckets_s])
         self._longest_s: dict[float, float] = {}
         """The maximum in each of the last two `RECENT_S` periods."""
 
     def observe(self, took_s: float, now_s: float, count: int = 1) -> None:
         """Record `count` operations that took `took_s` each."""
-        self._counts[bisect_left(self._buckets_s, took_s)] += count
-        self._total_s += took_s * count
+        self._histogram.observe(round(took_s * 1e9), count)
         period = now_s // RECENT_S
         if took_s > self._longest_s.get(period, 0.0):
             self._longest_s = {period - 1: self._longest_s.get(period - 1, 0.0), period: took_s}
 
     def families(self, name: str, help_text: str, now_s: float) -> Iterator[Metric]:
         """Yield the histogram ``NAME_seconds`` and the gauge ``NAME_max_seconds``. Use the same clock as `observe`."""
-        buckets = list(zip([*map(str, self._buckets_s), "+Inf"], accumulate(self._counts), strict=True))
-        yield HistogramMetricFamily(f"skerry_{name}_seconds", help_text, buckets=buckets, sum_value=self._total_s)
+        buckets = list(zip([*map(str, self._buckets_s), "+Inf"], accumulate(self._histogram.counts), strict=True))
+        total_s = self._histogram.total_ns / 1e9
+        yield HistogramMetricFamily(f"skerry_{name}_seconds", help_text, buckets=buckets, sum_value=total_s)
         longest_s = max(self._longest_s.get(now_s // RECENT_S - back, 0.0) for back in (0, 1))
         yield family(f"{name}_max_seconds", f"{help_text}: recent maximum", [((), longest_s)])
 
@@ -80,10 +80,6 @@ class Metrics:
     def counter(self, name: str, help_text: str, labels: Sequence[str] = ()) -> Counter:
         """Register a counter. Omit the ``_total`` suffix from `name`."""
         return Counter(f"skerry_{name}", help_text, labels, registry=self.registry)
-
-    def gauge(self, name: str, help_text: str, labels: Sequence[str] = ()) -> Gauge:
-        """Register a gauge."""
-        return Gauge(f"skerry_{name}", help_text, labels, registry=self.registry)
 
     def histogram(
         self, name: str, help_text: str, labels: Sequence[str] = (), buckets: Sequence[float] = LATENCY_BUCKETS_S

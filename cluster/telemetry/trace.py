@@ -20,8 +20,8 @@ from typing import Any, Protocol
 import msgspec
 import structlog
 
-from cluster.auth import TokenSource
 from cluster.runtime.clock import WallClock
+from raft.protocols import Rng
 
 HEARTBEAT_SAMPLE_DEFAULT = 50
 LEASE_SAMPLE_FACTOR = 20
@@ -38,6 +38,19 @@ _INCARNATION_BYTES = 4
 
 Record = tuple[int, int, int, int, str, dict[str, Any]]
 """(index, Unix nanoseconds, Lamport clock, hybrid clock, kind, fields)."""
+
+ROLL_BYTES_DEFAULT = 64 << 20
+FILES_MAX = 16
+"""Files kept per process, so that the trace cannot fill a disk shared with the Raft log."""
+BUFFER_EVENTS_MAX = 65_536
+"""Events buffered for the writer thread. More are dropped and counted."""
+FLUSH_INTERVAL_S = 0.05
+CHUNK_EVENTS = 512
+"""Events encoded per write. The GIL is released between chunks."""
+
+COMMON_FIELDS = frozenset({"i", "t", "n", "inc", "lc", "hlc", "k"})
+"""An event field with one of these names gets a trailing underscore."""
+_SECRET_FIELDS = ("token", "authorization", "password", "secret")
 
 
 class Sink(Protocol):
@@ -66,7 +79,7 @@ def lease_sample(heartbeat_sample: int) -> int:
     return -(-heartbeat_sample // LEASE_SAMPLE_FACTOR)
 
 
-def new_incarnation(rng: TokenSource) -> str:
+def new_incarnation(rng: Rng) -> str:
     """Generate an ID of eight hex digits for one run of a process."""
     return rng.token(_INCARNATION_BYTES).hex()
 
@@ -139,9 +152,7 @@ class Tracer:
         return self._prefix + str(index)
 
     def stamp_send(self) -> tuple[str, int, int]:
-        """Return (message ID, Lamport clock, hybrid clock) for an outgoing message. The caller emits the "send"
-        event.
-        """
+        """Return (message ID, Lamport clock, hybrid clock) for an outgoing message. Emits no event."""
         self._messages += 1
         self._lamport += 1
         return self._prefix + str(self._messages), self._lamport, self._tick(self._wall_ns())
@@ -213,32 +224,13 @@ def _discard(record: Record) -> bool:
     return True
 
 
-ROLL_BYTES_DEFAULT = 64 << 20
-FILES_MAX = 16
-"""Files kept per process, so that the trace cannot fill a disk shared with the Raft log."""
-BUFFER_EVENTS_MAX = 65_536
-"""Events buffered for the writer thread. More are dropped and counted."""
-FLUSH_INTERVAL_S = 0.05
-CHUNK_EVENTS = 512
-"""Events encoded per write. The GIL is released between chunks."""
-
-COMMON_FIELDS = frozenset({"i", "t", "n", "inc", "lc", "hlc", "k"})
-"""An event field with one of these names gets a trailing underscore."""
-_SECRET_FIELDS = ("token", "authorization", "password", "secret")
-
-
-def _stringify(value: Any) -> Any:
-    """Encode an unsupported value as its string, so that the event is not lost."""
-    return str(value)
-
-
 class LineEncoder:
     """Encodes the records of one process as JSON lines."""
 
     def __init__(self, node: str, incarnation: str) -> None:
         self._node = node
         self._incarnation = incarnation
-        self._encoder = msgspec.json.Encoder(enc_hook=_stringify)
+        self._encoder = msgspec.json.Encoder(enc_hook=str)  # an unsupported value must not lose the event
 
     def meta_line(self, wall_ns: int, meta: dict[str, Any]) -> bytes:
         """Encode the meta event that starts each file."""

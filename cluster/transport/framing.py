@@ -21,7 +21,7 @@ from msgspec import Meta, Raw, Struct
 
 from cluster.config.settings import ADDRESS_PATTERN
 from raft.errors import ProtocolViolation
-from raft.messages import Message
+from raft.messages import Message, decode_from_peer
 
 PROTOCOL_VERSION = 1
 LINK_PATH = "/v1/links"
@@ -64,7 +64,7 @@ class Hello(Struct, frozen=True, gc=False, array_like=True):
     Attributes:
         cluster_id: Empty until the dialer's cluster is bootstrapped.
         address: Where the dialer accepts links.
-        command_version: The newest log command version that the dialer supports; 0 if unspecified.
+        command_version: The newest log command version that the dialer supports.
     """
 
     protocol: int
@@ -226,18 +226,12 @@ def encode_frame(lc: int, hlc: int, items: list[bytes]) -> bytes:
 
 def decode_frame(data: bytes) -> Frame:
     """Decode a frame, leaving its items raw; raises ProtocolViolation."""
-    try:
-        return _frame_decoder.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ProtocolViolation(f"a frame of {len(data)} bytes is malformed: {error}") from None
+    return decode_from_peer(_frame_decoder, data, "a frame")
 
 
 def decode_item(raw: Raw) -> Item:
     """Decode and validate one item; raises ProtocolViolation."""
-    try:
-        return _item_decoder.decode(raw)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ProtocolViolation(f"an item is malformed: {error}") from None
+    return decode_from_peer(_item_decoder, raw, "an item")
 
 
 def encode_hello(hello: Hello) -> str:
@@ -262,10 +256,7 @@ def encode_welcome(welcome: Welcome) -> bytes:
 
 def decode_welcome(data: bytes) -> Welcome:
     """Inverse of `encode_welcome`; raises ProtocolViolation."""
-    try:
-        return _welcome_decoder.decode(data)
-    except (msgspec.DecodeError, UnicodeError) as error:
-        raise ProtocolViolation(f"the welcome is malformed: {error}") from None
+    return decode_from_peer(_welcome_decoder, data, "the welcome")
 
 
 def check_hello(hello: Hello, me: Identity, peers: Collection[str], live: tuple[LiveLink, ...]) -> Rejection | None:

@@ -49,7 +49,7 @@ _ONLY_REPLICAS = "this path is only for Skerry replicas"
 class InboundLink:
     """One accepted link from a peer."""
 
-    __slots__ = ("channel", "command_version", "heard_ns", "incarnation", "peer", "received_bytes", "store_id")
+    __slots__ = ("channel", "command_version", "heard_ns", "incarnation", "peer", "store_id")
 
     def __init__(self, hello: Hello, channel: Channel, now_ns: int) -> None:
         self.peer = hello.node
@@ -58,7 +58,6 @@ class InboundLink:
         self.command_version = hello.command_version
         self.channel = channel
         self.heard_ns = now_ns
-        self.received_bytes = 0
 
     def cut(self) -> None:
         """Abort the connection, discarding buffered data."""
@@ -118,10 +117,6 @@ class LinkAcceptor:
         """Return the command version that `peer` advertised on its newest link, or None if it has no link."""
         links = self._links.get(peer)
         return links[-1].command_version if links else None
-
-    def received_bytes(self, peer: str) -> int:
-        """Return the bytes received on the open links from `peer`."""
-        return sum(link.received_bytes for link in self._links.get(peer, ()))
 
     async def handle(self, request: UpgradeRequest) -> Response | None:
         """Validate the handshake, then receive frames until the link closes."""
@@ -253,7 +248,6 @@ class LinkAcceptor:
     def _handle_frame(self, link: InboundLink, data: bytes) -> None:
         """Decode a frame and dispatch its items; raises ProtocolViolation."""
         link.heard_ns = self._clock.now_ns()
-        link.received_bytes += len(data)
         frame = decode_frame(data)
         self._tracer.observe(frame.lc, frame.hlc)
         for raw in frame.items:

@@ -50,6 +50,25 @@ from raft.protocols import Clock, Rng
 
 CLOSE_S = 0.2
 
+CONSENSUS_MESSAGES_MAX = 1024
+CONSENSUS_BYTES_MAX = 32 << 20
+CALLS_MAX = 2048
+CALLS_BYTES_MAX = 32 << 20
+CONTROL_MAX = 64
+
+PING_NS_DEFAULT = 250_000_000
+SUSPECT_NS = 1_000_000_000
+SUSPECT_PINGS = 2.5
+"""A link is suspect after `SUSPECT_NS` without a pong, or after this many ping intervals if that is longer."""
+UNRESPONSIVE_NS = 3_000_000_000
+STUCK_NS = 2_000_000_000
+ATTEMPTS_MAX = 16
+ATTEMPT_DEADLINE_S = 5.0
+DELAY_FIRST_MS, DELAY_MAX_MS, DELAY_REFUSED_MS = 25, 150, 500
+CALL_BATCH_BYTES = 256 << 10
+DRIFT_NS = 1_000_000
+"""The maximum drift between two clocks from one ping to the next."""
+
 
 class LinkContext(msgspec.Struct):
     """State shared by all links of a process.
@@ -116,13 +135,6 @@ async def _read_welcome(channel: Channel, peer: str, address: str) -> Welcome:
     if welcome.node != peer:
         raise ProtocolViolation(f"{address} is {welcome.node}, not {peer}")
     return welcome
-
-
-CONSENSUS_MESSAGES_MAX = 1024
-CONSENSUS_BYTES_MAX = 32 << 20
-CALLS_MAX = 2048
-CALLS_BYTES_MAX = 32 << 20
-CONTROL_MAX = 64
 
 
 def message_bytes(message: Message) -> int:
@@ -204,20 +216,6 @@ class Outbox:
         self.consensus.clear()
         self._consensus_bytes = 0
         return dropped
-
-
-PING_NS_DEFAULT = 250_000_000
-SUSPECT_NS = 1_000_000_000
-SUSPECT_PINGS = 2.5
-"""A link is suspect after `SUSPECT_NS` without a pong, or after this many ping intervals if that is longer."""
-UNRESPONSIVE_NS = 3_000_000_000
-STUCK_NS = 2_000_000_000
-ATTEMPTS_MAX = 16
-ATTEMPT_DEADLINE_S = 5.0
-DELAY_FIRST_MS, DELAY_MAX_MS, DELAY_REFUSED_MS = 25, 150, 500
-CALL_BATCH_BYTES = 256 << 10
-DRIFT_NS = 1_000_000
-"""The maximum drift between two clocks from one ping to the next."""
 
 
 class LinkSession:

@@ -94,9 +94,7 @@ class Rpc:
             del self._pending[number]
 
     def on_response(self, peer: str, response: Response | Failure) -> None:
-        """Complete a pending request. Ignore responses that are late, from the wrong peer or for an earlier
-        incarnation.
-        """
+        """Complete a pending request, unless the response is late, from the wrong peer or for an old incarnation."""
         pending = self._pending.get(response.id)
         if pending is None or pending.peer != peer or pending.future.done():
             return

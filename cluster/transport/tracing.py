@@ -48,8 +48,8 @@ TYPE_NAMES: dict[type, str] = {
     TimeoutNow: "timeout-now",
     DigestReport: "digest-report",
     RefetchRequest: "refetch-request",
-    ReadIndexRequest: "read-question",
-    ReadIndexResponse: "read-answer",
+    ReadIndexRequest: "read-index",
+    ReadIndexResponse: "read-index-reply",
 }
 
 
@@ -168,5 +168,5 @@ def _describe_call(call: Call) -> dict[str, Any]:
         return {"type": "request", "method": call.method}
     if isinstance(call, Response):
         return {"type": "answer", "request": counter_in(call.id)}
-    assert isinstance(call, Failure), "a call is a request, an answer or a failure"
+    assert isinstance(call, Failure), "a call is a request, a response or a failure"
     return {"type": "failure", "request": counter_in(call.id), "code": call.code}

@@ -21,7 +21,7 @@ from raft.protocols import Clock, Rng
 
 SWEEP_S = 1.0
 NON_MEMBER_LINKS_MAX = 16
-"""Cap on the number of links, above which none is opened to a replica that dials us but is not yet a known member."""
+"""A replica that is not yet a known member is dialed back only while there are fewer links than this."""
 REQUESTS_MAX_DEFAULT = 256
 
 
@@ -42,18 +42,15 @@ class LinkIdentity(Struct, frozen=True):
 
 
 class PeerStatus(Struct, frozen=True):
-    """The state of the links to and from one peer. An age or round-trip time of None means never measured."""
+    """The state of the links to and from one peer. `round_trip_ms` is None until it is measured."""
 
     peer: str
     address: str
     outgoing: bool
     incoming: bool
     why: str
-    proven_age_ms: float | None
-    heard_age_ms: float | None
     round_trip_ms: float | None
     sent_bytes: int
-    received_bytes: int
     sent_messages: int
     dropped_messages: int
 
@@ -319,11 +316,8 @@ class PeerTransport:
             outgoing=session is not None,
             incoming=heard_age_ns is not None and heard_age_ns < LIVE_NS,
             why=link.down_reason if link is not None else "not running",
-            proven_age_ms=(now_ns - session.last_pong_ns) / 1e6 if session is not None else None,
-            heard_age_ms=None if heard_age_ns is None else heard_age_ns / 1e6,
             round_trip_ms=link.rtt_ns / 1e6 if link is not None and link.rtt_ns else None,
             sent_bytes=link.sent_bytes if link is not None else 0,
-            received_bytes=self._acceptor.received_bytes(peer),
             sent_messages=link.sent_messages if link is not None else 0,
             dropped_messages=link.trace.dropped if link is not None else 0,
         )

@@ -19,6 +19,11 @@ from msgspec.structs import replace
 from raft.core.quorum import Halves, majority
 from raft.messages import CONFIGURATION, RETIRED_MAX, Configuration, Entry, decode_configuration
 
+VOTERS_MAX = 5
+"""Replicas added beyond this limit stay learners, because more voters make every write wait for more disks."""
+MEMBERS_MAX = 15
+QUORUM_AT_RISK = "quorum-at-risk"
+
 
 class MemberRole(StrEnum):
     """The role that a configuration gives to a store."""
@@ -26,9 +31,7 @@ class MemberRole(StrEnum):
     EMPTY = "empty"
     """There is no configuration yet."""
     OUTSIDE = "outside"
-    """The configuration lists a different store for this replica, or none. Its votes and acknowledgements are
-    ignored.
-    """
+    """The configuration does not list this store, so its votes and acknowledgements are ignored."""
     LEARNER = "learner"
     VOTER = "voter"
 
@@ -222,12 +225,6 @@ class ConfigurationHistory:
     def _set_history(self, history: list[tuple[int, Configuration]]) -> None:
         self._history = history
         self.index, self.current = history[-1] if history else (0, None)
-
-
-VOTERS_MAX = 5
-"""Replicas added beyond this limit stay learners, because more voters make every write wait for more disks."""
-MEMBERS_MAX = 15
-QUORUM_AT_RISK = "quorum-at-risk"
 
 
 class AddMember(Struct, frozen=True):

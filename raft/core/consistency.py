@@ -119,7 +119,6 @@ class ConsistencyChecker:
     # -- comparing digests --
 
     def _compare(self, index: int) -> None:
-        """Compare the known digests at `index`."""
         state = self._state
         voters = {store: self._replica_name(store) for half in state.halves for store in half}
         reported = {store: self._reported.get(store, {}).get(index, "") for store in sorted(voters)}

@@ -84,8 +84,6 @@ RaftMessage = (
 """Messages of the Raft protocol proper, as opposed to bootstrap and digest messages. Most frequent first."""
 _RESPONSES = (AppendReply, VoteReply, SnapshotReply)
 
-__all__ = ["Core", "CoreConfig", "Recovered"]
-
 
 class Core:
     """One replica's consensus state, driven by events."""

@@ -137,7 +137,7 @@ class Elections:
             and self._is_up_to_date(request.last_term, request.last_index)
         )
         if granted:
-            assert not state.is_leader, "a leader voted for itself and for nobody else"
+            assert not state.is_leader, "a leader has already voted for itself"
             state.vote(sender)
             state.reset_election_timer()
         state.send(sender, VoteReply(state.term, granted, False, request.sent_ns), after_persist=True)

@@ -52,9 +52,8 @@ def check_append(message: Append) -> None:
 def on_append(state: State, sender: str, message: Append) -> None:
     """Handle an Append from the current or an earlier term. The caller has already adopted any later term."""
     if message.term < state.term:
-        state.send(
-            sender, _rejection(state, message, 0, state.log.last_index + 1)
-        )  # tells a deposed leader the new term
+        # tells a deposed leader the new term
+        state.send(sender, _rejection(state, message, 0, state.log.last_index + 1))
         return
     follow(state, sender, message.term)
     if message.prev_index < state.log.base_index:

@@ -105,17 +105,17 @@ class Log:
 
     def entry(self, index: int) -> Entry:
         """The entry at `index`, which must be held."""
-        assert self.base_index < index <= self.last_index, "an entry outside the log was asked for"
+        assert self.base_index < index <= self.last_index, "entry outside the log"
         return self._entries[index - self.base_index - 1]
 
     def slice(self, first: int, last: int) -> tuple[Entry, ...]:
         """Entries `first`..`last`, both included."""
-        assert self.base_index < first <= last + 1 <= self.last_index + 1, "a slice outside the log was asked for"
+        assert self.base_index < first <= last + 1 <= self.last_index + 1, "slice outside the log"
         return tuple(self._entries[first - self.base_index - 1 : last - self.base_index])
 
     def hash_at(self, index: int) -> int:
         """Rolling hash over all entries up to `index`, compacted ones included."""
-        assert index >= self.base_index, "the hash of a compacted prefix was asked for"
+        assert index >= self.base_index, "the prefix is compacted"
         return self._hashes[index - self.base_index]
 
     def bytes_between(self, after: int, upto: int) -> int:
@@ -154,7 +154,7 @@ class Log:
         del self._ends[offset:]
 
     def first_index_of_term(self, index: int) -> int:
-        """First index of the run of equal terms that ends at or covers `index`."""
+        """Return the first index in the log that has the same term as `index`."""
         term = self.term_at(index)
         low, high = self.first_index, index
         while low < high:  # terms never decrease along the log, so bisection works
@@ -238,7 +238,7 @@ class Unstable:
         self._number += 1
         self._inflight.append(_Write(self._number, last_index, with_hard_state, now_ns))
         self._hard_state_writes += with_hard_state
-        self._note()
+        self._refresh()
         return self._number
 
     def overwritten(self, from_index: int) -> None:
@@ -250,15 +250,15 @@ class Unstable:
     def completed(self, number: int, last_term: int, last_index: int, log: Log) -> None:
         """Mark all writes up to `number` as durable. The log on disk now ends at (last_term, last_index)."""
         assert number <= self._number, "an unknown write completed"
-        proven = 0
+        written_index = 0
         while self._inflight and self._inflight[0].number <= number:
             write = self._inflight.popleft()
             self._hard_state_writes -= write.with_hard_state
-            proven = write.last
-        self._note()
+            written_index = write.last
+        self._refresh()
         if log.matches(last_index, last_term):
-            self.index = max(self.index, min(proven, last_index))
+            self.index = max(self.index, min(written_index, last_index))
 
-    def _note(self) -> None:
+    def _refresh(self) -> None:
         self.hard_state_durable = self._hard_state_writes == 0
         self.oldest_write_ns = self._inflight[0].started_ns if self._inflight else None

@@ -121,7 +121,7 @@ class Membership:
             pass  # an operator's change takes priority
         elif not state.is_voter:
             self._replication.heartbeat()  # announces the commit, so that followers need not wait for the next leader
-            state.become(Role.FOLLOWER, None, "the new configuration, now committed, is without this leader (§4.2.2)")
+            state.become(Role.FOLLOWER, None, "a configuration without this leader was committed (§4.2.2)")
         elif (replacement := self._next_replacement(configuration)) is not None:
             self._replication.reconfigure(replace_store(configuration, *replacement))
         elif (learner := self._caught_up_learner(configuration)) is not None:

@@ -20,6 +20,9 @@ from raft.messages import ReadIndexRequest, ReadIndexResponse
 BOOTSTRAP_INDEX = 1
 """Index of the bootstrap entry, which no leader wrote."""
 
+ROUNDS_MAX = 4
+"""Maximum concurrent quorum rounds for reads. Further reads share the next round or heartbeat."""
+
 
 class LeaderLease:
     """Let the leader serve reads without a quorum round, following LeaseGuard ("the log is the lease").
@@ -75,9 +78,6 @@ class LeaderLease:
         newest_ns = self._append_times[-1][1] if self._append_times else self._start_ns
         return lease_ns > 0 and newest_ns is not None and state.now_ns >= newest_ns + lease_ns // 2
 
-
-ROUNDS_MAX = 4
-"""Maximum concurrent quorum rounds for reads. Further reads share the next round or heartbeat."""
 
 PendingRead = int | tuple[str, int]
 """A local call id, or (follower, request number) for a forwarded read."""

@@ -42,7 +42,7 @@ class Replication:
         config = state.config
         self._messages_max = config.max_inflight_messages
         self._bytes_max = config.max_inflight_bytes
-        # kept for no-ops, which a new leader needs to commit
+        # Part of the log is reserved for no-ops, which a new leader needs to commit
         self._entries_reserved = min(1024, config.log_entries_max // 8)
         self._bytes_reserved = min(1 << 20, config.log_bytes_max // 8)
         self.sequence = 0
@@ -234,7 +234,6 @@ class Replication:
         self._send_append(peer, progress, prev, 0, self.sequence if expect_reply else NO_REPLY)
 
     def _send_entries(self, peer: str, progress: Progress, last: int) -> None:
-        """Send entries from `next` to `last`."""
         self._send_append(peer, progress, progress.next - 1, last, self.sequence)
 
     def _send_append(self, peer: str, progress: Progress, prev: int, last: int, sequence: int) -> None:
@@ -364,7 +363,7 @@ def commit(state: State, index: int) -> None:
     """Advance the commit index and emit the newly committed entries in order."""
     assert index <= state.log.last_index, "a commit index beyond the log"
     first = state.commit_index + 1
-    assert first <= index, "a commit index that does not rise"
+    assert first <= index, "the commit index must increase"
     state.commit_index = index
     state.effects.append(Committed(state.term, first, index, state.log.sample_hashes(first, index)))
     for start in range(first, index + 1, APPLY_ENTRIES_MAX):

@@ -40,7 +40,7 @@ def on_snapshot_taken(state: State, event: SnapshotTaken) -> None:
     snapshot = event.snapshot
     if state.snapshot is not None and snapshot.index <= state.snapshot.index:
         return  # a newer snapshot was installed meanwhile
-    assert snapshot.index <= state.applied_index, "a snapshot of what was not applied"
+    assert snapshot.index <= state.applied_index, "a snapshot must not be ahead of the applied index"
     state.snapshot = snapshot
     compact(state, max(snapshot.header.tail.index, state.log.base_index))
 

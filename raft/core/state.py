@@ -243,7 +243,7 @@ class State:
         """Feed a latency into the adaptive election timeout. `what` and `peer` describe it in the trace."""
         if self._election_timeout.observe(latency_ns, self.now_ns):
             self.timeout_ns = self._election_timeout.timeout_ns
-            self._report_timeout(TimeoutKind.ELECTION, self._election_timeout, latency_ns, f"{what} of {peer}")
+            self._report_timeout(TimeoutKind.ELECTION, self._election_timeout, latency_ns, f"{what} from {peer}")
 
     def observe_reply(self, sender: str, sent_ns: int) -> None:
         """Measure the round trip of a message that was stamped with `sent_ns`.
@@ -257,7 +257,7 @@ class State:
         latency_ns = self.now_ns - sent_ns
         since_ns, fastest_ns, last_ns = self._reply_windows.get(sender, (self.now_ns, latency_ns, self.now_ns))
         if self.now_ns - since_ns > self.config.election_timeout_ns // 8:
-            self.observe_latency(fastest_ns, "an answer", sender)
+            self.observe_latency(fastest_ns, "a response", sender)
             after_outage = self.now_ns - last_ns >= 2 * self.timeout_ns
             since_ns, fastest_ns = self.now_ns, 0 if after_outage else latency_ns
         self._reply_windows[sender] = (since_ns, min(fastest_ns, latency_ns), self.now_ns)
@@ -286,7 +286,7 @@ class State:
         """
         silence_ns = self.now_ns - self.leader_heard_ns
         if silence_ns < 2 * self.timeout_ns:
-            self.observe_latency(silence_ns, "a silence", leader)
+            self.observe_latency(silence_ns, "waiting for a message", leader)
         self.leader_heard_ns = self.now_ns
         self.reset_election_timer()
 

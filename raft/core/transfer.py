@@ -14,6 +14,12 @@ from raft.core.progress import ProgressState
 from raft.core.state import NEVER_NS, State
 from raft.messages import TimeoutNow
 
+SLOW_NS = 20_000_000
+"""A disk with a write latency below this is never slow, however fast the others are."""
+SLOW_FACTOR = 5
+PERIODS = 3
+"""Consecutive periods for which the leader's disk must be slow before it transfers leadership."""
+
 
 class LeadershipTransfer:
     """The leadership transfer in progress, if any. Concurrent requests share it.
@@ -79,7 +85,7 @@ class LeadershipTransfer:
         if ready:
             self._transferee = max(ready, key=lambda peer: (state.progress[peer].heard_ns, peer))
             leases = state.configuration is not None and state.configuration.lease_ns > 0
-            # implies that earlier leases expired
+            # A commit in this term implies that the leases of earlier leaders have expired.
             released = leases and state.log.term_at(state.commit_index) == state.term
             state.released_term = state.term if released else -1
             state.send(self._transferee, TimeoutNow(state.term, released))
@@ -105,13 +111,6 @@ class LeadershipTransfer:
     def _finish(self) -> None:
         self._call_ids, self._transferee = [], None
         self.deadline_ns, self.in_progress = NEVER_NS, False
-
-
-SLOW_NS = 20_000_000
-"""A disk with a write latency below this is never slow, however fast the others are."""
-SLOW_FACTOR = 5
-PERIODS = 3
-"""Consecutive periods for which the leader's disk must be slow before it transfers leadership."""
 
 
 class SlowDiskDetector:

@@ -12,9 +12,10 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from raft.core.confchange import Change
-from raft.core.core import Core, CoreConfig
+from raft.core.core import Core
 from raft.core.events import Proposal, RoleChanged
 from raft.core.progress import ProgressState
+from raft.core.state import CoreConfig
 from raft.errors import SkerryError, StoreError
 from raft.messages import Message, Snapshot
 from raft.node.pending import (
@@ -27,11 +28,19 @@ from raft.node.pending import (
 )
 from raft.node.raw_node import RawNode
 from raft.node.telemetry import ConsistencyStatus, Counters, DriverStatus, status_of
-from raft.node.workers import Job, JobQueue, JobThread, LogWriter, SegmentPreallocator, SystemThreads, WriteResult
-from raft.protocols import Clock, File, Observer, Rng, StateMachine, Threads, Transport
+from raft.node.workers import Batch, Job, JobQueue, SystemThreads, WriteResult, write_batch
+from raft.protocols import Clock, File, Observer, Rng, StateMachine, Threads, Transport, Worker
 from raft.storage.log_store import LogStore
 
 _DELAY_MAX_S = 3600.0
+
+_PREALLOCATE_S = 1.0
+_REPORT_S = 5.0
+_STOP_S = 10.0
+_TIMER_SLACK_S = 0.001
+"""Added to timer delays. uvloop rounds to milliseconds, and a timer that fires early would be rearmed in a loop."""
+TRANSFER_S_MAX = 120.0
+"""A call deadline longer than any election timeout. The core times a transfer out before this."""
 
 
 class TimerHandle(Protocol):
@@ -83,15 +92,6 @@ class DeadlineTimer:
         self._callback()
 
 
-_PREALLOCATE_S = 1.0
-_REPORT_S = 5.0
-_STOP_S = 10.0
-_TIMER_SLACK_S = 0.001
-"""Added to timer delays. uvloop rounds to milliseconds, and a timer that fires early would be rearmed in a loop."""
-TRANSFER_S_MAX = 120.0
-"""A call deadline longer than any election timeout. The core times a transfer out before this."""
-
-
 class Driver:
     """A running Raft replica.
 
@@ -138,11 +138,15 @@ class Driver:
         threads = threads or SystemThreads()
         self._threads_ended = asyncio.Semaphore(0)
         self._closed = asyncio.Event()
-        self._writer = LogWriter(store, clock, threads, self._from_writer, self._from_thread_end)
-        self._preallocator = SegmentPreallocator(store, threads, self._from_preallocator, self._from_thread_end)
+        self._write_submitted_ns = 0
+        self._preallocating = False
+        on_exit = self._from_thread_end
+        self._writer = threads.worker("raft-writer", self._write_in_thread, on_exit)
+        self._preallocator = threads.worker("raft-filler", self._preallocate_in_thread, on_exit)
         self._job_threads = {
-            name: JobThread(name, clock, threads, self._from_job_thread, self._from_thread_end) for name in JobQueue
+            name: threads.worker(f"raft-state-{name}", self._run_job_in_thread, on_exit) for name in JobQueue
         }
+        self._threads: list[Worker[Any]] = [self._writer, self._preallocator, *self._job_threads.values()]
 
     # -- public interface --
 
@@ -305,18 +309,16 @@ class Driver:
         await waiter
 
     async def run(self) -> None:
-        """Drive until `stop`.
+        """Run the replica until `stop` is called.
 
         Raises:
-            StoreError: a write failed; the process must end.
-            Exception: core or state machine failed; the process must end.
+            StoreError: A write failed. The process must exit.
+            Exception: The core or the state machine failed. The process must exit.
         """
         self._loop = asyncio.get_running_loop()
         self._stopped = self._loop.create_future()
-        self._writer.start()
-        self._preallocator.start()
-        for job_thread in self._job_threads.values():
-            job_thread.start()
+        for thread in self._threads:
+            thread.start()
         self._node.tracer.recovered()
         tasks = [self._every(_REPORT_S, self._report_disk), self._every(_PREALLOCATE_S, self._preallocate)]
         periodic = [self._loop.create_task(task) for task in tasks]
@@ -388,6 +390,7 @@ class Driver:
         """Submit the pending write batch, if any, so that the disk works while entries are applied."""
         batch = self._node.next_batch()
         if batch is not None:
+            self._write_submitted_ns = self._clock.now_ns()
             self._writer.submit(batch)
 
     # -- threads ---------------------------------------------------------------------------------
@@ -398,19 +401,23 @@ class Driver:
             self._preallocate()
 
     def _preallocate(self) -> None:
-        if self._store.needs_spare:
-            self._preallocator.request()
+        if self._store.needs_spare and not self._preallocating:
+            self._preallocating = True
+            self._preallocator.submit(None)
 
-    def _from_writer(self, written: WriteResult) -> None:
-        """Pass a write result from the writer thread to the event loop."""
+    def _write_in_thread(self, batch: Batch) -> None:
+        written = write_batch(self._store, batch, self._clock, self._write_submitted_ns)
         self._from_thread(self._run_guarded, self._on_written, written)
 
-    def _from_preallocator(self, error: BaseException | None) -> None:
-        if error is not None:
+    def _preallocate_in_thread(self, _: None) -> None:
+        try:
+            self._store.prepare_spare()
+        except BaseException as error:
             self._from_thread(self._fail, error)
+        self._preallocating = False
 
-    def _from_job_thread(self, job: Job) -> None:
-        """Pass a finished job from its thread to the event loop."""
+    def _run_job_in_thread(self, job: Job) -> None:
+        job.run(self._clock)
         self._from_thread(self._run_guarded, self._node.job_done, job)
 
     def _from_thread_end(self) -> None:
@@ -461,16 +468,11 @@ class Driver:
         self._expiry.cancel()
         self._store.interrupt()
         self._node.snapshots.interrupt()
-        threads: list[LogWriter | SegmentPreallocator | JobThread] = [
-            self._writer,
-            self._preallocator,
-            *self._job_threads.values(),
-        ]
-        for thread in threads:
+        for thread in self._threads:
             thread.stop()
         try:
             async with asyncio.timeout(_STOP_S):
-                for _ in threads:
+                for _ in self._threads:
                     await self._threads_ended.acquire()
         except TimeoutError as error:
             raise StoreError("the last write did not finish", hint="the disk is not responding; check it") from error

@@ -117,7 +117,7 @@ class PendingCalls:
             return
         for call in calls:
             if call.position == (term, index):
-                self._resolve(call.id, Outcome(index, term, result))
+                self.done(call.id, Outcome(index, term, result))
             else:
                 self.fail(call.id, dropped_error(index))
 
@@ -132,11 +132,13 @@ class PendingCalls:
         waiting = self._by_applied
         while waiting and waiting[0][0] <= index:
             wanted, call_id = heappop(waiting)
-            self._resolve(call_id, wanted)
+            self.done(call_id, wanted)
 
     def done(self, call_id: int, value: Any) -> None:
         """Resolve a call with a value."""
-        self._resolve(call_id, value)
+        call = self._close(call_id)
+        if call is not None and not call.waiter.done():
+            call.waiter.set_result(value)
 
     def fail(self, call_id: int, error: SkerryError) -> None:
         """Fail a call with an error."""
@@ -166,11 +168,6 @@ class PendingCalls:
                 self.fail(call.id, call.timeout_error())
         if len(self._by_applied) > 2 * len(self._pending) + 64:
             self._by_applied = sorted(item for item in self._by_applied if item[1] in self._pending)
-
-    def _resolve(self, call_id: int, value: Any) -> None:
-        call = self._close(call_id)
-        if call is not None and not call.waiter.done():
-            call.waiter.set_result(value)
 
     def _close(self, call_id: int) -> PendingCall | None:
         call = self._pending.pop(call_id, None)
@@ -224,7 +221,7 @@ def rejection_error(code: str, leader: str | None) -> SkerryError:
             return DiskFull("the disk has no space for the log", hint="free space on the disk of the data directory")
         case "no-quorum":
             return no_quorum_error()
-    raise AssertionError(f"unknown refusal {code}")
+    raise AssertionError(f"unknown rejection code {code}")
 
 
 _CHANGE_HINTS = {

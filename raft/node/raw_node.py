@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raft.core.confchange import Change
-from raft.core.core import Core, CoreConfig, Recovered
+from raft.core.core import Core
 from raft.core.events import (
     Appended,
     Apply,
@@ -56,6 +56,7 @@ from raft.core.events import (
     VoteCast,
     WritesTimed,
 )
+from raft.core.state import CoreConfig
 from raft.errors import Overloaded, ProtocolViolation
 from raft.messages import ENTRY_BYTES_MAX, Append, Message
 from raft.node.pending import PendingCalls, membership_error, rejection_error
@@ -96,9 +97,7 @@ class RawNode:
         observer: Observer,
     ) -> None:
         assert config.store_id == store.store_id, "a core is bound to the store it votes with"
-        found = store.recovered
-        recovered = Recovered(found.hard_state, found.entries, found.base, found.snapshot)
-        self.core = Core(config, recovered, rng, clock.now_ns())
+        self.core = Core(config, store.recovered, rng, clock.now_ns())
         self.counters = Counters()
         self.applier = Applier(machine, clock, config.digest_every)
         self.calls = PendingCalls()
@@ -112,7 +111,7 @@ class RawNode:
             machine=machine,
             applier=self.applier,
             counters=self.counters,
-            report=self.tracer,
+            tracer=self.tracer,
             step=self._step,
         )
         self.digester = Digester(
@@ -123,7 +122,7 @@ class RawNode:
             machine=machine,
             applier=self.applier,
             snapshots=self.snapshots,
-            report=self.tracer,
+            tracer=self.tracer,
             step=self._step,
         )
         self.on_role: list[Callable[[RoleChanged], None]] = []
@@ -322,7 +321,7 @@ class RawNode:
 
     def job_done(self, job: Job) -> None:
         """Handle a finished job. Any exception is fatal to the replica."""
-        self.snapshots.done(job)
+        job.callback(job)
         self._resolve_snapshot_calls()
 
     def _step(self, event: Event) -> None:
@@ -349,7 +348,6 @@ class RawNode:
     def _step_proposals(self) -> None:
         waiting = self._proposals
         batch = tuple([waiting.popleft() for _ in range(min(PROPOSALS_PER_STEP, len(waiting)))])
-        self.counters.proposed += len(batch)
         if self._store.full and not self._write_queue.has_space(
             sum(len(one.data) + PROPOSAL_OVERHEAD_BYTES for one in batch)
         ):
@@ -380,7 +378,6 @@ class RawNode:
             callback()
 
     def _do_rejected(self, effect: ProposalRefused | ReadRefused | TransferRefused | ChangeRefused) -> None:
-        self.counters.refused += 1
         why = effect.why if isinstance(effect, ChangeRefused) else ""
         self.calls.fail(
             effect.id, membership_error(effect.code, why) if why else rejection_error(effect.code, effect.leader)

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from raft.core.core import Core, CoreConfig
+from raft.core.core import Core
 from raft.core.events import (
     Apply,
     ChunkTaken,
@@ -30,6 +30,7 @@ from raft.core.events import (
     TakeDigest,
     TakeSnapshot,
 )
+from raft.core.state import CoreConfig
 from raft.errors import StoreError
 from raft.messages import Entry, Snapshot, SnapshotChunk
 from raft.node.telemetry import ConsistencyStatus, Counters, Tracer
@@ -39,9 +40,16 @@ from raft.storage.log_store import LogStore
 from raft.storage.snapshots import SnapshotDamaged
 
 BATCH_NS = 1_000_000
-"""Target duration of one batch."""
+"""Target duration of one batch of applied entries."""
 _ENTRIES_MAX = 1024
 _ENTRIES_FIRST = 32
+
+RETRY_NS = 10_000_000_000
+"""Delay before retrying a snapshot that failed because the disk was full."""
+_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
+
+DIGESTS_IN_PROGRESS_MAX = 2
+"""Maximum digests in progress. Digests that fall due beyond this are skipped."""
 
 
 class Applier:
@@ -108,11 +116,6 @@ class Applier:
             self._size = min(_ENTRIES_MAX, self._size * 2)
 
 
-RETRY_NS = 10_000_000_000
-"""Delay before retrying a snapshot that failed because the disk was full."""
-_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
-
-
 class Interrupted(Exception):
     """The snapshot being written is abandoned because the replica is stopping."""
 
@@ -139,7 +142,7 @@ class Snapshotter:
         machine: StateMachine,
         applier: Applier,
         counters: Counters,
-        report: Tracer,
+        tracer: Tracer,
         step: Callable[[Event], None],
     ) -> None:
         self._core = core
@@ -150,7 +153,7 @@ class Snapshotter:
         self._machine = machine
         self._applier = applier
         self._counters = counters
-        self._report = report
+        self._tracer = tracer
         self._step = step
         self.queued: list[Job] = []
         self._frozen: Frozen | None = None
@@ -168,16 +171,12 @@ class Snapshotter:
         if snapshot is not None:
             self._restore(snapshot, "snapshot-install")
         for name in self._store.snapshots.damaged:
-            self._report.note(f"the snapshot file {name} is damaged; using the previous snapshot and the log")
+            self._tracer.note(f"the snapshot file {name} is damaged; using the previous snapshot and the log")
 
     def jobs(self) -> list[Job]:
-        """Return and clear the queued jobs. Each must be passed to `done` when it finishes."""
+        """Return and clear the queued jobs. The callback of each must be run when it finishes."""
         jobs, self.queued = self.queued, []
         return jobs
-
-    def done(self, job: Job) -> None:
-        """Run a finished job's callback. Any exception is fatal to the replica."""
-        job.callback(job)
 
     def interrupt(self) -> None:
         """Abort the snapshot being written, because the replica is stopping."""
@@ -200,9 +199,7 @@ class Snapshotter:
         if core.durable_index < index:
             return  # a snapshot must not be ahead of the durable log
         self._requested_after = None
-        started_ns = self._clock.now_ns()
         frozen = self._frozen = self._machine.freeze()
-        self._counters.freezes.observe(self._clock.now_ns() - started_ns)
         header = core.describe_snapshot(index)
         snapshots = self._store.snapshots
         self._queue_job(
@@ -242,7 +239,7 @@ class Snapshotter:
         if job.error is None:
             snapshot: Snapshot = job.result
             self._counters.snapshots += 1
-            self._report.snapshot("snapshot-write", snapshot, job.duration_ns)
+            self._tracer.snapshot("snapshot-write", snapshot, job.duration_ns)
             self._step(SnapshotTaken(self._clock.now_ns(), snapshot))
             self._collect_garbage()
         elif not isinstance(job.error, Interrupted):
@@ -253,12 +250,7 @@ class Snapshotter:
         """Queue a job that deletes obsolete snapshots and log segments."""
         complete = self._store.snapshots.complete
         needed = [snapshot.id for snapshot in complete if self._core.is_sending(snapshot.id)]
-        self._queue_job(JobQueue.OWN, lambda: self._store.collect_garbage(needed), self._on_collected)
-
-    def _on_collected(self, job: Job) -> None:
-        if job.error is not None:
-            raise job.error
-        self._counters.segments_removed += job.result
+        self._queue_job(JobQueue.OWN, lambda: self._store.collect_garbage(needed), _raise_on_error)
 
     # -- to followers ------------------------------------------------------------------------------
 
@@ -279,13 +271,12 @@ class Snapshotter:
         if not self._core.is_sending(effect.snapshot):
             return  # the transfer has ended, and its file may be deleted
         if isinstance(job.error, SnapshotDamaged):
-            self._report.note(f"{job.error.message}; taking a new snapshot")
+            self._tracer.note(f"{job.error.message}; taking a new snapshot")
             self._requested_after = 0
             self._step(SnapshotLost(self._clock.now_ns(), effect.snapshot))
         elif job.error is not None:
             raise job.error
         elif job.result:
-            self._counters.chunks_sent += 1
             self._transport.send(effect.to, SnapshotChunk(effect.term, effect.snapshot, effect.offset, job.result))
 
     # -- from the leader ---------------------------------------------------------------------------
@@ -321,14 +312,14 @@ class Snapshotter:
 
     def installed(self, effect: Installed) -> None:
         """Report an installed snapshot and delete the files that it replaces."""
-        self._report.installed(effect)
+        self._tracer.installed(effect)
         self._collect_garbage()
 
     def _restore(self, snapshot: Snapshot, operation: str) -> None:
         started_ns = self._clock.now_ns()
         self._applier.restored(snapshot.index)
         self._machine.restore(snapshot.index, snapshot.term, self._store.snapshots.chunks(snapshot))
-        self._report.snapshot(operation, snapshot, self._clock.now_ns() - started_ns)
+        self._tracer.snapshot(operation, snapshot, self._clock.now_ns() - started_ns)
 
     # -- jobs --------------------------------------------------------------------------------------
 
@@ -341,11 +332,7 @@ class Snapshotter:
             raise error
         if error.errno not in _DISK_FULL_ERRNOS:
             raise StoreError(f"{what}: {error}", hint="check the disk, then restart the replica") from error
-        self._report.note(f"{what}: the disk is full")
-
-
-DIGESTS_IN_PROGRESS_MAX = 2
-"""Maximum digests in progress. Digests that fall due beyond this are skipped."""
+        self._tracer.note(f"{what}: the disk is full")
 
 
 class Digester:
@@ -369,7 +356,7 @@ class Digester:
         machine: StateMachine,
         applier: Applier,
         snapshots: Snapshotter,
-        report: Tracer,
+        tracer: Tracer,
         step: Callable[[Event], None],
     ) -> None:
         self._core = core
@@ -379,7 +366,7 @@ class Digester:
         self._machine = machine
         self._applier = applier
         self._snapshots = snapshots
-        self._report = report
+        self._tracer = tracer
         self._step = step
         self.queued: list[Job] = []
         self._in_progress = 0
@@ -444,10 +431,9 @@ class Digester:
         def hashed(job: Job) -> None:
             self._in_progress -= 1
             frozen.release()
-            if job.error is not None:
-                raise job.error
+            _raise_on_error(job)
             if generation == self._generation:
-                self._report.digest(index, job.result)
+                self._tracer.digest(index, job.result)
                 self._step(Digested(self._clock.now_ns(), index, job.result))
 
         self.queued.append(Job(JobQueue.DIGEST, frozen.digest, hashed))
@@ -456,13 +442,13 @@ class Digester:
 
     def diverged(self, effect: Diverged) -> None:
         """Stop applying to, snapshotting and serving a state that differs from the majority's."""
-        self._report.diverged(effect)
+        self._tracer.diverged(effect)
         self._discard_state()
         self._mark(diverged=True)
 
     def split(self, effect: Split) -> None:
         """Report the start or end of a split with no majority."""
-        self._report.split(effect)
+        self._tracer.split(effect)
         self._notify_if_changed()
 
     def restored(self) -> None:

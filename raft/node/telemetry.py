@@ -31,7 +31,13 @@ from raft.protocols import Observer
 _FIRST_BOUND_NS = 31_250
 
 BOUNDS_NS = tuple(_FIRST_BOUND_NS << power for power in range(16))
-"""Upper bounds of the histograms' buckets: 31 µs to 1 s, each twice the one before."""
+"""Default upper bounds of the histogram buckets: 31 µs to 1 s, each twice the one before."""
+
+SLOW_NS = 20_000_000
+"""Writes slower than this get their own trace event."""
+
+LEARNER = "learner"
+"""The role shown to users for a follower that cannot vote."""
 
 
 class Histogram:
@@ -39,35 +45,29 @@ class Histogram:
 
     Attributes:
         counts: Non-cumulative count per bucket.
-        total_ns, count, last_ns, max_ns: Statistics over all observations.
+        total_ns, count, max_ns: Statistics over all observations.
     """
 
-    __slots__ = ("count", "counts", "last_ns", "max_ns", "total_ns")
+    __slots__ = ("_bounds_ns", "count", "counts", "max_ns", "total_ns")
 
-    def __init__(self) -> None:
-        self.counts = [0] * (len(BOUNDS_NS) + 1)
+    def __init__(self, bounds_ns: Sequence[int] = BOUNDS_NS) -> None:
+        self._bounds_ns = bounds_ns
+        self.counts = [0] * (len(bounds_ns) + 1)
         self.total_ns = 0
         self.count = 0
-        self.last_ns = 0
         self.max_ns = 0
 
-    def observe(self, duration_ns: int) -> None:
-        """Count one duration."""
-        self.counts[bisect_left(BOUNDS_NS, duration_ns)] += 1
-        self.total_ns += duration_ns
-        self.count += 1
-        self.last_ns = duration_ns
+    def observe(self, duration_ns: int, count: int = 1) -> None:
+        """Record `count` operations that took `duration_ns` each."""
+        self.counts[bisect_left(self._bounds_ns, duration_ns)] += count
+        self.total_ns += duration_ns * count
+        self.count += count
         if duration_ns > self.max_ns:
             self.max_ns = duration_ns
 
-    def quantile_ns(self, quantile: float) -> int:
-        """Return the upper bound of the bucket that contains the quantile, or 0 if there are no observations."""
-        bound_ns = quantile_ns(self.counts, quantile)
-        return bound_ns if bound_ns <= BOUNDS_NS[-1] else self.max_ns
-
 
 def quantile_ns(counts: Sequence[int], quantile: float) -> int:
-    """Return the upper bound of the bucket that contains the quantile, or 0 if all counts are 0.
+    """Return the upper bound of the `BOUNDS_NS` bucket that contains the quantile, or 0 if all counts are 0.
 
     The overflow bucket's bound is taken to be twice the last bound.
     """
@@ -85,13 +85,10 @@ class Counters:
     Attributes:
         writes, written_bytes: Latency and total size of log writes.
         turns: How long each driver turn blocked the event loop.
-        freezes: How long freezing the state blocked the event loop.
         steps: Events passed to the core.
         received, received_dropped: Messages processed, and messages dropped as invalid or because the inbox was full.
-        proposed, refused: Proposals received, and calls rejected.
         snapshots, installed: Snapshots written locally, and installed from a leader.
-        chunks_sent, chunks_taken: Snapshot chunks sent and received.
-        segments_removed: Log segments deleted after snapshots.
+        chunks_taken: Snapshot chunks received.
         lease_reads: Reads served by lease.
         applied: Entries applied.
         elections: Elections won.
@@ -100,25 +97,16 @@ class Counters:
     def __init__(self) -> None:
         self.writes = Histogram()
         self.turns = Histogram()
-        self.freezes = Histogram()
         self.snapshots = 0
         self.installed = 0
-        self.chunks_sent = 0
         self.chunks_taken = 0
-        self.segments_removed = 0
         self.written_bytes = 0
         self.steps = 0
         self.received = 0
         self.received_dropped = 0
-        self.proposed = 0
-        self.refused = 0
         self.lease_reads = 0
         self.applied = 0
         self.elections = 0
-
-
-SLOW_NS = 20_000_000
-"""Writes slower than this get their own trace event."""
 
 
 def hex_hash(value: int) -> str:
@@ -331,10 +319,6 @@ def _hexes(marks: Sequence[tuple[int, int]]) -> list[tuple[int, str]]:
     return [(index, f"{value:016x}") for index, value in marks]  # `hex_hash` inlined
 
 
-LEARNER = "learner"
-"""The role shown to users for a follower that cannot vote."""
-
-
 class ConsistencyStatus(StrEnum):
     """The result of comparing this replica's state digest with the others'.
 
@@ -348,10 +332,10 @@ class ConsistencyStatus(StrEnum):
 
 
 class FollowerStatus(Struct, frozen=True):
-    """The leader's view of one follower. `pace` is its `ProgressState`; `heard_ns` is on the leader's clock."""
+    """The leader's view of one follower. `state` is its `ProgressState`; `heard_ns` is on the leader's clock."""
 
     id: str
-    pace: str
+    state: str
     match_index: int
     next_index: int
     inflight_messages: int
@@ -406,7 +390,7 @@ def status_of(core: Core, applied_index: int, *, disk_full: bool) -> DriverStatu
         progress=tuple(
             FollowerStatus(
                 id=peer,
-                pace=progress.state.value,
+                state=progress.state.value,
                 match_index=progress.match,
                 next_index=progress.next,
                 inflight_messages=progress.inflight_messages,

@@ -1,4 +1,4 @@
-"""Background threads for blocking work, and the queue of pending log writes.
+"""Blocking work for the driver's background threads: log writes, the queue that batches them, and jobs.
 
 One thread writes the log, one preallocates segments, and three run snapshot and digest jobs. `SystemThreads` is the
 only place where Raft starts a thread, so the simulator can replace it.
@@ -18,8 +18,11 @@ from msgspec.structs import replace
 
 from raft.core.events import Persist, Send
 from raft.messages import Append, Base, Entry, HardState
-from raft.protocols import Clock, Threads, Worker
+from raft.protocols import Clock, Worker
 from raft.storage.log_store import ENTRY_OVERHEAD_BYTES, FRAME_OVERHEAD_BYTES, LogStore
+
+PROPOSAL_OVERHEAD_BYTES = ENTRY_OVERHEAD_BYTES + FRAME_OVERHEAD_BYTES
+"""Upper bound on a proposal's disk usage beyond its data, even if it is alone in its frame."""
 
 
 class Batch(Struct, frozen=True):
@@ -69,91 +72,14 @@ def merge(persists: Sequence[Persist]) -> Batch:
     return Batch(persists[-1].write, hard_state, entries, base)
 
 
-class LogWriter:
-    """The thread that appends to the log, one batch at a time. It calls `done` with each result."""
-
-    def __init__(
-        self,
-        store: LogStore,
-        clock: Clock,
-        threads: Threads,
-        done: Callable[[WriteResult], None],
-        on_exit: Callable[[], None],
-    ) -> None:
-        self._store = store
-        self._clock = clock
-        self._done = done
-        self._submitted_ns = 0
-        self._thread = threads.worker("raft-writer", self._work, on_exit)
-
-    def start(self) -> None:
-        """Start the thread."""
-        self._thread.start()
-
-    def submit(self, batch: Batch) -> None:
-        """Write `batch`. Must not be called until `done` was called for the previous batch."""
-        self._submitted_ns = self._clock.now_ns()
-        self._thread.submit(batch)
-
-    def stop(self) -> None:
-        """Stop the thread after the write in flight, then call `on_exit`."""
-        self._thread.stop()
-
-    def _work(self, batch: Batch) -> None:
-        self._done(self._write(batch))
-
-    def _write(self, batch: Batch) -> WriteResult:
-        store = self._store
-        size, error = 0, None
-        try:
-            size = store.append(batch.hard_state, batch.entries, batch.base)
-        except BaseException as raised:
-            error = raised
-        duration_ns = self._clock.now_ns() - self._submitted_ns
-        return WriteResult(batch.write, store.last_term, store.last_index, size, duration_ns, error)
-
-
-class SegmentPreallocator:
-    """The thread that creates the next log segment while the current one is being written."""
-
-    def __init__(
-        self,
-        store: LogStore,
-        threads: Threads,
-        done: Callable[[BaseException | None], None],
-        on_exit: Callable[[], None],
-    ) -> None:
-        self._store = store
-        self._done = done
-        self._thread = threads.worker("raft-filler", self._work, on_exit)
-        self.busy = False
-
-    def start(self) -> None:
-        """Start the thread."""
-        self._thread.start()
-
-    def request(self) -> None:
-        """Create a spare segment unless one is being created. The thread calls `done` afterwards."""
-        if not self.busy:
-            self.busy = True
-            self._thread.submit(None)
-
-    def stop(self) -> None:
-        """Stop the thread after the current segment, then call `on_exit`."""
-        self._thread.stop()
-
-    def _work(self, _: None) -> None:
-        error: BaseException | None = None
-        try:
-            self._store.prepare_spare()
-        except BaseException as raised:
-            error = raised
-        self.busy = False
-        self._done(error)
-
-
-PROPOSAL_OVERHEAD_BYTES = ENTRY_OVERHEAD_BYTES + FRAME_OVERHEAD_BYTES
-"""Upper bound on a proposal's disk usage beyond its data, even if it is alone in its frame."""
+def write_batch(store: LogStore, batch: Batch, clock: Clock, submitted_ns: int) -> WriteResult:
+    """Append `batch` to the log and return the result. Blocks, and never raises."""
+    size, error = 0, None
+    try:
+        size = store.append(batch.hard_state, batch.entries, batch.base)
+    except BaseException as raised:
+        error = raised
+    return WriteResult(batch.write, store.last_term, store.last_index, size, clock.now_ns() - submitted_ns, error)
 
 
 class WriteQueue:
@@ -263,33 +189,6 @@ class Job:
         except BaseException as error:
             self.error = error
         self.duration_ns = clock.now_ns() - started
-
-
-class JobThread:
-    """A thread that runs jobs in order. It calls `done` after each job and `on_exit` once after `stop`."""
-
-    def __init__(
-        self, name: JobQueue, clock: Clock, threads: Threads, done: Callable[[Job], None], on_exit: Callable[[], None]
-    ) -> None:
-        self._clock = clock
-        self._done = done
-        self._thread = threads.worker(f"raft-state-{name}", self._work, on_exit)
-
-    def start(self) -> None:
-        """Start the thread."""
-        self._thread.start()
-
-    def submit(self, job: Job) -> None:
-        """Queue a job. The caller must bound the number of queued jobs."""
-        self._thread.submit(job)
-
-    def stop(self) -> None:
-        """Stop the thread after the queued jobs."""
-        self._thread.stop()
-
-    def _work(self, job: Job) -> None:
-        job.run(self._clock)
-        self._done(job)
 
 
 Item = TypeVar("Item")

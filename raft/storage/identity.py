@@ -11,12 +11,12 @@ import google_crc32c
 import msgspec
 from msgspec import Struct
 
-from raft.errors import StoreCloned, StoreCorrupt, StoreForeign, StoreTooNew
+from raft.errors import StoreCloned, StoreCorrupt, StoreForeign, StoreTooNew, StoreTooOld
 from raft.messages import StoreId
 from raft.protocols import Disk, Rng
 from raft.storage.segments import create_segment, planned_bytes
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
 IDENTITY_NAME = "identity.json"
 _NEW_NAME = "identity.new"
 _BYTES_MAX = 1 << 16
@@ -55,9 +55,15 @@ _identity_decoder = msgspec.json.Decoder(Identity)
 
 
 def new_identity(*, node: str, cluster: str, inode: str, rng: Rng, replaces: str = "") -> Identity:
-    """An identity with a fresh random store id."""
+    """Create an identity with a fresh random store id."""
     blank = Identity(FORMAT_VERSION, node, rng.token(_STORE_ID_BYTES).hex(), cluster, inode, "", replaces)
     return msgspec.structs.replace(blank, crc32c=blank.compute_checksum())
+
+
+def with_inode(identity: Identity, inode: str) -> Identity:
+    """The same identity, bound to another directory."""
+    moved = msgspec.structs.replace(identity, inode=inode)
+    return msgspec.structs.replace(moved, crc32c=moved.compute_checksum())
 
 
 def write_identity(disk: Disk, identity: Identity) -> None:
@@ -73,11 +79,12 @@ def write_identity(disk: Disk, identity: Identity) -> None:
 
 
 def read_identity(disk: Disk) -> Identity | None:
-    """The identity, or None in a directory without one.
+    """Read the identity file, or return None if the directory has none.
 
     Raises:
-        StoreTooNew: a newer version wrote it.
-        StoreCorrupt: it cannot be read.
+        StoreTooNew: A newer version wrote it.
+        StoreTooOld: Its format is no longer supported.
+        StoreCorrupt: The file is damaged.
     """
     try:
         file = disk.open(IDENTITY_NAME)
@@ -96,6 +103,13 @@ def read_identity(disk: Disk) -> Identity | None:
         raise _damaged(f"it does not parse: {error}") from error
     if identity.crc32c != identity.compute_checksum():
         raise _damaged("checksum mismatch")
+    if version < FORMAT_VERSION:
+        raise StoreTooOld(
+            f"the data directory has format {version}; this version supports only {FORMAT_VERSION}",
+            hint="start the version of Skerry that wrote it, or start with an empty directory",
+            found=version,
+            expected=FORMAT_VERSION,
+        )
     return identity
 
 
@@ -118,7 +132,8 @@ def check_identity(identity: Identity, *, node: str, cluster: str, inode: str) -
     if identity.inode != inode:
         raise StoreCloned(
             f"the data directory is a copy: it was created as inode {identity.inode} and is now {inode}",
-            hint="a copy could vote twice: use the original directory, or start with an empty one",
+            hint="a copy could vote twice: use the original directory, start with an empty one, "
+            "or start a new generation from it with `skerry recover`",
             found=identity.inode,
             expected=inode,
         )

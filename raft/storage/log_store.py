@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from msgspec import Struct
 
 from raft.core.confchange import members
-from raft.core.log import EMPTY_BASE
+from raft.core.state import Recovered
 from raft.errors import DiskFull, StoreCorrupt, StoreError
 from raft.messages import (
     RETIRED_MAX,
@@ -23,7 +23,6 @@ from raft.messages import (
     Configuration,
     Entry,
     HardState,
-    Snapshot,
     SnapshotHeader,
     SnapshotId,
     encode_configuration,
@@ -36,6 +35,7 @@ from raft.storage.identity import (
     new_identity,
     read_identity,
     retire,
+    with_inode,
     write_identity,
 )
 from raft.storage.recovery import (
@@ -47,8 +47,8 @@ from raft.storage.recovery import (
     replay,
     snapshots_to_keep,
 )
-from raft.storage.segments import FRAME_HEADER_BYTES as FRAME_HEADER_BYTES
 from raft.storage.segments import (
+    FRAME_HEADER_BYTES,
     SEGMENT_BYTES,
     SEGMENT_HEADER_BYTES,
     FillInterrupted,
@@ -74,15 +74,6 @@ _RESERVE_BYTES_MIN = 4096
 _DIVERGED_NAME = "state-diverged"
 
 
-class RecoveredLog(Struct, frozen=True):
-    """The hard state, log and snapshot found when the store was opened."""
-
-    hard_state: HardState
-    entries: tuple[Entry, ...]
-    base: Base = EMPTY_BASE
-    snapshot: Snapshot | None = None
-
-
 class LogStore:
     """An open data directory. Create it with `LogStore.open`.
 
@@ -96,7 +87,7 @@ class LogStore:
         diverged: The snapshots hold a diverged state, so only the log and vote may be used.
         full: The last attempt to create a segment failed for lack of space.
         torn_bytes: Bytes that `open` erased because of a torn frame.
-        frames, bytes_written: Totals since `open`.
+        frames: Frames written since `open`.
     """
 
     def __init__(
@@ -110,11 +101,11 @@ class LogStore:
         rng: Rng,
         segment_bytes: int,
     ) -> None:
-        assert replayed.live is not None, "recovery chose a segment to go on in"
+        assert replayed.live is not None, "recovery must choose a live segment"
         self.store_id = identity.store
         self.replaces = identity.replaces
         self.retired: Retirement | None = None
-        self.recovered = RecoveredLog(merged.hard_state, merged.entries, merged.base, merged.snapshot)
+        self.recovered = Recovered(merged.hard_state, merged.entries, merged.base, merged.snapshot)
         self.snapshots = snapshots
         self.hard_state = replayed.hard_state
         self.last_index, self.last_term = _end(merged)
@@ -122,8 +113,8 @@ class LogStore:
         self.diverged = _DIVERGED_NAME in disk.names()
         self.full = False
         self.frames = 0
-        self.bytes_written = 0
         self._disk = disk
+        self._identity = identity
         self._rng = rng
         self._segment_bytes = segment_bytes
         self._sequence = replayed.sequence
@@ -151,12 +142,14 @@ class LogStore:
         rng: Rng,
         segment_bytes: int = SEGMENT_BYTES,
         retire_damaged: bool = False,
+        accept_copy: bool = False,
     ) -> LogStore:
         """Lock the directory, check its identity and recover the log. Create a new store if there is none.
 
         Args:
             segment_bytes: Maximum segment size. Tests use small values.
             retire_damaged: Replace a corrupt store with an empty one that has a new id (see `retired`).
+            accept_copy: Open a copied directory too. It must not vote before `force_new_cluster`.
 
         Raises:
             StoreLocked, StoreTooNew, StoreForeign, StoreCloned, DiskFull: See `raft.errors`.
@@ -166,14 +159,14 @@ class LogStore:
         disk.lock()
         try:
             try:
-                store = cls._recover(disk, node_id, cluster_name, rng, segment_bytes)
+                store = cls._recover(disk, node_id, cluster_name, rng, segment_bytes, accept_copy)
             except StoreCorrupt as damage:
                 if not retire_damaged:
                     raise
                 retired = retire(
                     disk, damage, node_id=node_id, cluster_name=cluster_name, rng=rng, segment_bytes=segment_bytes
                 )
-                store = cls._recover(disk, node_id, cluster_name, rng, segment_bytes)
+                store = cls._recover(disk, node_id, cluster_name, rng, segment_bytes, accept_copy)
                 store.retired = retired
         except BaseException as error:
             disk.close()
@@ -183,11 +176,14 @@ class LogStore:
         return store
 
     @classmethod
-    def _recover(cls, disk: Disk, node_id: str, cluster_name: str, rng: Rng, segment_bytes: int) -> LogStore:
+    def _recover(
+        cls, disk: Disk, node_id: str, cluster_name: str, rng: Rng, segment_bytes: int, accept_copy: bool
+    ) -> LogStore:
         identity = read_identity(disk)
         if identity is None:
             identity = _create_store(disk, node_id, cluster_name, rng, segment_bytes)
-        check_identity(identity, node=node_id, cluster=cluster_name, inode=disk.inode())
+        inode = identity.inode if accept_copy else disk.inode()
+        check_identity(identity, node=node_id, cluster=cluster_name, inode=inode)
         disk.sync_directory()  # the names listed here may not be durable yet
         replayed = replay(disk, identity.store)
         snapshots = SnapshotStore.open(disk)
@@ -196,6 +192,11 @@ class LogStore:
         if merged.superseded:  # a crash came between receiving a snapshot and resetting the log
             store.append(merged.hard_state, (), merged.base)
         return store
+
+    def bind_to_directory(self) -> None:
+        """If the directory is a copy, make it an original. Raises OSError."""
+        if self._identity.inode != self._disk.inode():
+            write_identity(self._disk, with_inode(self._identity, self._disk.inode()))
 
     # -- preallocation --
 
@@ -252,7 +253,6 @@ class LogStore:
         for part in _split_into_frames(entries):
             written += self._append_frame(hard_state or self.hard_state, part, base)
             base = None
-        self.bytes_written += written
         return written
 
     def collect_garbage(self, needed: Iterable[SnapshotId] = ()) -> int:
@@ -470,4 +470,5 @@ def force_new_cluster(
     finally:
         frozen.release()
     store.append(HardState(term, None), (), base)
+    store.bind_to_directory()  # last, so that a copy can never vote in the generation of its original
     return configuration

@@ -35,6 +35,8 @@ from raft.storage.segments import (
 _CHUNK_BYTES = 1 << 20
 _ZEROS = bytes(_CHUNK_BYTES)
 
+SNAPSHOTS_KEPT = 2
+
 
 class Replay:
     """The state built up while replaying the log.
@@ -249,7 +251,6 @@ def _zero_from(segment: Segment, offset: int) -> int:
 
 
 def _all_zero(data: bytes) -> bool:
-    """Whether every byte is zero, by comparing blocks."""
     return all(
         data[start : start + _CHUNK_BYTES] == _ZEROS[: min(_CHUNK_BYTES, len(data) - start)]
         for start in range(0, len(data), _CHUNK_BYTES)
@@ -258,9 +259,6 @@ def _all_zero(data: bytes) -> bool:
 
 def _location(stop: _ReadEnd) -> str:
     return f"segment {stop.segment.number} at byte {stop.offset}"
-
-
-SNAPSHOTS_KEPT = 2
 
 
 class RecoveredState(Struct, frozen=True):

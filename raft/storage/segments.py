@@ -43,13 +43,19 @@ SEGMENT_BYTES = 64 << 20
 FIRST_SEGMENT_BYTES = 4 << 20
 _GROWTH_BITS = 2
 SEGMENT_HEADER_BYTES = 512
-SEGMENT_BYTES_MAX = 1 << 32
 _FILL_CHUNK_BYTES = 256 << 10
 _MAGIC = b"SkSg"
 _HEADER = struct.Struct("<IQQQ16s")  # format, number, id, capacity, store id
 _U32 = struct.Struct("<I")
 _SUFFIX, _NEW_SUFFIX = ".seg", ".new"
 _ID_BYTES = 8
+
+FRAME_MAGIC = b"SkF1"
+FRAME_HEADER_BYTES = 72
+ALIGNMENT_BYTES = 8
+
+_FRAME_HEADER = struct.Struct("<QQQQQQIII4x")  # bytes 8..72
+_FRAME_HEADER_WITHOUT_SUM = struct.Struct("<QQQQQQII")  # bytes 8..64, what the frame's own checksum covers
 
 
 def segment_name(number: int) -> str:
@@ -109,12 +115,14 @@ class FillInterrupted(Exception):
     """Creating a segment was cancelled before it finished."""
 
 
-def _always() -> bool:
-    return True
-
-
 def create_segment(
-    disk: Disk, *, number: int, capacity: int, store_id: str, rng: Rng, should_continue: Callable[[], bool] = _always
+    disk: Disk,
+    *,
+    number: int,
+    capacity: int,
+    store_id: str,
+    rng: Rng,
+    should_continue: Callable[[], bool] = lambda: True,
 ) -> Segment:
     """Create a zero-filled segment under a temporary name, sync it and rename it into place.
 
@@ -218,14 +226,6 @@ def _abandon(disk: Disk, file: File | None, name: str) -> None:
         return
 
 
-FRAME_MAGIC = b"SkF1"
-FRAME_HEADER_BYTES = 72
-ALIGNMENT_BYTES = 8
-
-_FRAME_HEADER = struct.Struct("<QQQQQQIII4x")  # bytes 8..72
-_FRAME_HEADER_WITHOUT_SUM = struct.Struct("<QQQQQQII")  # bytes 8..64, what the frame's own checksum covers
-
-
 class FrameBody(Struct, frozen=True, array_like=True):
     """A frame's payload: the new hard state, and entries that replace the log from the first one's index on.
 
@@ -273,9 +273,7 @@ def encode_body(hard_state: HardState, entries: Sequence[Entry], base: Base | No
 def encode_frame(
     body: bytes, *, segment_id: int, sequence: int, first: tuple[int, int], last: tuple[int, int], previous: int
 ) -> tuple[bytes, int]:
-    """Return an encoded frame and its checksum. `first` and `last` are (index, term), or (0, 0) if it has no
-    entries.
-    """
+    """Return an encoded frame and its checksum. `first` and `last` are (index, term); (0, 0) without entries."""
     covered = _FRAME_HEADER_WITHOUT_SUM.pack(segment_id, sequence, *first, *last, previous, len(body))
     checksum = google_crc32c.extend(google_crc32c.value(covered), body)
     header = covered + _U32.pack(checksum) + bytes(4)

@@ -373,7 +373,6 @@ class SnapshotStore:
         return snapshot
 
     def _discard_incoming(self) -> None:
-        """Delete the partial file being received."""
         if self._incoming is not None:
             name = file_name(self._incoming.snapshot, _PART)
             self.close()

@@ -18,7 +18,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from cluster.http.server import Call
 from raft.errors import SkerryError
 from scheduler.api.profiles import check_profile
-from scheduler.api.services import WRITE_S, ReadQuery, Services, disconnected_nodes, encode_in_chunks, session_holders
+from scheduler.api.services import WRITE_S, ReadQuery, Services, encode_in_chunks
 from scheduler.controllers.periodic import next_run_ms
 from scheduler.errors import CommandRejected, JobError, JobNotFound, NeverFits
 from scheduler.explain.dry_run import dry_run
@@ -30,6 +30,7 @@ from scheduler.explain.placement import (
     reason_only,
     why_not_placed,
 )
+from scheduler.jobspec.cron import check_fires
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import PromoteJob, StopJob, SubmitJob
 from scheduler.model.lifecycle import JobState
@@ -42,6 +43,8 @@ INLINE_MAX = 256
 """Jobs with more allocations than this are serialised in a thread."""
 JobObject = Annotated[dict[str, Any], Meta(extra_json_schema={"$ref": "#/components/schemas/JobSpec"})]
 """Validated by `resolve_object` instead of the HTTP layer, so that errors name the field and give a hint."""
+
+_NAME = re.compile(NAME_PATTERN)
 
 
 class SubmitRequest(Struct, forbid_unknown_fields=True):
@@ -99,7 +102,7 @@ class JobWriteResponse(Struct, frozen=True):
 
 
 class JobHandlers:
-    """Handlers for `/v1/jobs` and `/v1/plan`."""
+    """Handlers for `/v1/jobs`, `/v1/plan` and `/v1/explain`."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -109,6 +112,7 @@ class JobHandlers:
         """Create or replace a job."""
         body: SubmitRequest = call.body
         job = resolve_object(body.job)
+        check_fires(job.cron, self._services.wall_ms())
         check_profile(job, self._services.state.profiles)
         name = job_id(job.workload.namespace, job.workload.job)
         version = body.expected_version if isinstance(body.expected_version, int) else ANY_VERSION
@@ -125,10 +129,11 @@ class JobHandlers:
         """Report what submitting a job would do, without changing anything."""
         services = self._services
         job = resolve_object(call.body.job)
+        check_fires(job.cron, services.wall_ms())
         check_profile(job, services.state.profiles)
         command = SubmitJob(job, "plan", ANY_VERSION, services.wall_ms())
         await services.read_barrier(call.query)
-        disconnected = disconnected_nodes(services.state, session_holders(await services.replica_statuses()))
+        disconnected = await services.disconnected_nodes()
         frozen = services.state.freeze()
         response = await asyncio.to_thread(dry_run, frozen, command, disconnected, services.state.profiles)
         return {"v": 1, "index": frozen.index, **response}
@@ -241,13 +246,27 @@ class JobHandlers:
             head |= job_summary(state.store, job)
         return {**head, "allocations": msgspec.Raw(allocations)}
 
+    async def explain(self, call: Call) -> dict[str, Any]:
+        """Explain a job's placement, or why it is pending. Nodes without a session count as disconnected."""
+        await self._services.read_barrier(call.query)
+        disconnected = await self._services.disconnected_nodes()
+        state = self._services.state
+        key = job_id(*job_path(call))
+        try:
+            found = explain(state, key, self._services.wall_ms(), disconnected)
+        except JobError as error:
+            found = reason_only(state, *await self._services.quarantine(error, key))
+        if found is None:
+            raise self._services.job_not_found(key)
+        return {"v": 1, "index": state.index, **found}
+
     async def _reason(self, job: dict[str, Any]) -> str:
         """Explain in one line why allocations are pending or remain on a draining node. Return "" if none are."""
         state = self._services.state
         if not job["counts"]["waiting"]:
             return describe_drain(state.store, state.store.jobs.by_id[job["job"]])
-        sessions = session_holders(await self._services.replica_statuses())
-        return why_not_placed(state, job["job"], self._services.wall_ms(), disconnected_nodes(state, sessions))
+        disconnected = await self._services.disconnected_nodes()
+        return why_not_placed(state, job["job"], self._services.wall_ms(), disconnected)
 
     async def _reject_infeasible(self, job: ResolvedJob, name: str, request_id: str) -> None:
         """Reject a job that no registered node could ever run.
@@ -307,9 +326,6 @@ class JobHandlers:
         return JobWriteResponse(1, key, result.version, result.index, state, result.outcome)
 
 
-_NAME = re.compile(NAME_PATTERN)
-
-
 def job_path(call: Call) -> tuple[str, str]:
     """Return (namespace, name) from the path. Raise JobNotFound if either is malformed."""
     namespace, name = call.path["namespace"], call.path["name"]
@@ -318,24 +334,3 @@ def job_path(call: Call) -> tuple[str, str]:
             f"{namespace[:64]}/{name[:64]} is not a valid job name", hint="namespace and name must be DNS labels"
         )
     return namespace, name
-
-
-class ExplainHandler:
-    """Handler for `/v1/explain`."""
-
-    def __init__(self, services: Services) -> None:
-        self._services = services
-
-    async def show(self, call: Call) -> dict[str, Any]:
-        """Explain a job's placement, or why it is pending. Nodes without a session count as disconnected."""
-        await self._services.read_barrier(call.query)
-        sessions = session_holders(await self._services.replica_statuses())
-        state = self._services.state
-        key = job_id(*job_path(call))
-        try:
-            found = explain(state, key, self._services.wall_ms(), disconnected_nodes(state, sessions))
-        except JobError as error:
-            found = reason_only(state, *await self._services.quarantine(error, key))
-        if found is None:
-            raise self._services.job_not_found(key)
-        return {"v": 1, "index": state.index, **found}

@@ -15,6 +15,8 @@ from scheduler.state.tables.sessions_locks import LockRow
 
 WAIT_MS_MAX = 60_000
 
+_NAME = re.compile(LOCK_PATTERN)
+
 
 class OpenSessionRequest(Struct, forbid_unknown_fields=True):
     """Request to open a session. `ttl_ms` is its lifetime without renewal, and `client` is a display name."""
@@ -110,9 +112,6 @@ class LockHandlers:
 
     def _token(self, index: int) -> str:
         return f"{self._services.generation()}:{index}"
-
-
-_NAME = re.compile(LOCK_PATTERN)
 
 
 def _lock_path(call: Call) -> str:

@@ -18,7 +18,7 @@ from cluster.http.server import Call
 from scheduler.api.services import ReadQuery, Services
 from scheduler.errors import AllocationNotFound
 from scheduler.model.lifecycle import LIVE
-from scheduler.model.types import AllocationState, job_id
+from scheduler.model.types import NO_CRON, AllocationState, job_id
 from scheduler.sessions.logs import ALLOCATIONS_MAX, LINES_MAX, WAIT_MS_MAX
 
 CURSOR_BYTES_MAX = 16 << 10
@@ -50,11 +50,13 @@ class LogsHandler:
         cursors = decode_cursor(query.cursor)
         await self._services.read_barrier(query)
         allocations = self._allocations(call.path["namespace"], call.path["name"])
+        job = self._services.state.store.jobs.by_id[allocations[0]["id"].rpartition(".")[0]]
+        scheduled = job.spec.cron != NO_CRON and not job.stopped
         placed = [entry for entry in allocations if entry["node"] is not None][:ALLOCATIONS_MAX]
         nodes = {entry["id"]: entry["node"] for entry in placed}
-        output = await self._services.output.read(nodes, cursors, lines_max=query.lines_max, wait_ms=query.wait_ms)
+        output = await self._services.log_reader.read(nodes, cursors, lines_max=query.lines_max, wait_ms=query.wait_ms)
         # An agent knows only that its attempt has ended. The cluster state says whether another will follow.
-        finished = not any(entry["waiting"] or entry["state"] in LIVE for entry in allocations)
+        finished = not scheduled and not any(entry["waiting"] or entry["state"] in LIVE for entry in allocations)
         if output.ended and not finished and not output.lines:
             await asyncio.sleep(min(query.wait_ms, RESTART_POLL_MS) / 1000)
         starting = {entry["id"] for entry in placed if entry["state"] == AllocationState.PLACED}

@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 from cluster.config.quantities import UnitError
 from cluster.errors import BadRequest
 from cluster.http.server import Call
-from scheduler.api.services import WRITE_S, Services
+from scheduler.api.services import Services
 from scheduler.model.commands import QUOTAS_MAX, WEIGHT_MAX, QuotaName, SetNamespace
 from scheduler.model.types import NAME_PATTERN
 from scheduler.state.tables.namespaces import parse_amount
@@ -55,18 +55,15 @@ class NamespaceHandlers:
             put = {name: parse_amount(name, text) for name, text in body.put.items()}
         except UnitError as error:
             raise BadRequest(str(error), hint=error.hint) from None
-        return await self._propose(SetNamespace(_name(call), put, body.remove, body.weight or 0, self._now_ms()))
+        command = SetNamespace(_name(call), put, body.remove, body.weight or 0, self._services.wall_ms())
+        return await self._propose(command)
 
     async def remove(self, call: Call) -> dict[str, Any]:
         """Remove all quotas and reset the weight."""
-        return await self._propose(SetNamespace(_name(call), {}, (), 1, self._now_ms(), reset=True))
-
-    def _now_ms(self) -> int:
-        return self._services.wall_ms()
+        return await self._propose(SetNamespace(_name(call), {}, (), 1, self._services.wall_ms(), reset=True))
 
     async def _propose(self, command: SetNamespace) -> dict[str, Any]:
-        result = (await self._services.proposer.propose(command, timeout_s=WRITE_S)).checked_result()
-        return {"v": 1, "namespace": command.namespace, "index": result.index, "outcome": result.outcome}
+        return {"v": 1, "namespace": command.namespace, **await self._services.write(command)}
 
 
 def _name(call: Call) -> str:

@@ -34,6 +34,8 @@ from scheduler.state.results import NodeResult
 _SET_BY_AGENTS: Final = {POOL_LABEL: "agent.pool", GPU_LABEL: "agent.gpus"}
 """Labels that come from the agent's configuration, with the setting for each. The API cannot set them."""
 
+_NODE = re.compile(NAME_PATTERN)
+
 
 class LabelRequest(Struct, forbid_unknown_fields=True):
     """Request to set labels, or remove them by key."""
@@ -85,7 +87,7 @@ class NodeHandlers:
         """Show one node with its allocations."""
         node = _node_path(call)
         await self._services.read_barrier(call.query)
-        found = self._services.state.node(node)
+        found = self._services.state.node(node, self._services.wall_ms())
         if found is None:
             raise _not_found(node)
         sessions = session_holders(await self._services.replica_statuses())
@@ -160,9 +162,6 @@ def _with_session(node: dict[str, Any], sessions: dict[str, tuple[str, tuple[int
     session, usage = sessions.get(node["id"], (None, (0, 0)))
     used = None if session is None else {"cpu_ns": usage[0], "memory_bytes": usage[1]}
     return {**node, "session": session, "connected": session is not None, "used": used}
-
-
-_NODE = re.compile(NAME_PATTERN)
 
 
 def _node_path(call: Call) -> str:

@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 from cluster.config.quantities import UnitError
 from cluster.errors import BadRequest
 from cluster.http.server import Call
-from scheduler.api.services import WRITE_S, Services
+from scheduler.api.services import Services
 from scheduler.errors import PoolNotFound
 from scheduler.model.commands import RemovePool, SetPool
 from scheduler.model.resources import parse_factor
@@ -72,8 +72,7 @@ class PoolHandlers:
         return await self._propose(RemovePool(_name(call), self._services.wall_ms()))
 
     async def _propose(self, command: SetPool | RemovePool) -> dict[str, Any]:
-        result = (await self._services.proposer.propose(command, timeout_s=WRITE_S)).checked_result()
-        return {"v": 1, "pool": command.pool, "index": result.index, "outcome": result.outcome}
+        return {"v": 1, "pool": command.pool, **await self._services.write(command)}
 
 
 def _name(call: Call) -> str:

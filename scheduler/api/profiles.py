@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 
 from cluster.errors import BadRequest
 from cluster.http.server import Call
-from scheduler.api.services import WRITE_S, Services
+from scheduler.api.services import Services
 from scheduler.engine.profiles import SPREAD
 from scheduler.errors import JobFileError
 from scheduler.model.commands import SetProfile
@@ -46,8 +46,7 @@ class ProfileHandlers:
         if body.profile is not None and (hint := unknown_profile_hint(body.profile, self._services.state.profiles)):
             raise BadRequest(f"there is no profile {body.profile}", hint=hint)
         command = SetProfile(body.namespace or "", body.profile or "", self._services.wall_ms())
-        result = (await self._services.proposer.propose(command, timeout_s=WRITE_S)).checked_result()
-        return {"v": 1, "namespace": body.namespace, "index": result.index, "outcome": result.outcome}
+        return {"v": 1, "namespace": body.namespace, **await self._services.write(command)}
 
 
 def unknown_profile_hint(profile: str, known: Mapping[str, object]) -> str:

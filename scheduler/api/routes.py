@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -18,12 +18,10 @@ from cluster.http.streams import StreamLimits, StreamServer, stream_handler
 from cluster.net.interfaces import ListenLimits, Response
 from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
 from raft.errors import MembershipRefused, NoQuorum, OutcomeUnknown, SkerryError, SnapshotLate, StateDiverged
-from scheduler.api.backup import BACKUP_MEDIA_TYPE as MEDIA_BACKUP
-from scheduler.api.backup import BackupHandler
-from scheduler.api.events import EventsQuery, EventStreamHandler
+from scheduler.api.backup import BACKUP_MEDIA_TYPE, BackupHandler
+from scheduler.api.events import NDJSON, EventsQuery, EventStreamHandler
 from scheduler.api.jobs import (
     DryRunRequest,
-    ExplainHandler,
     JobHandlers,
     JobsQuery,
     JobWriteResponse,
@@ -40,7 +38,7 @@ from scheduler.api.nodes import LabelRequest, NodeHandlers, TaintRequest
 from scheduler.api.pools import PoolHandlers, SetPoolRequest
 from scheduler.api.profiles import ProfileHandlers, SetProfileRequest
 from scheduler.api.services import IdempotencyQuery, ReadQuery, Services
-from scheduler.api.status import ReadyHandler, StatusHandler
+from scheduler.api.status import StatusHandler
 from scheduler.api.trace import TRACE_MEDIA_TYPE, TraceHandlers, TraceQuery
 from scheduler.errors import (
     AllocationNotFound,
@@ -102,7 +100,7 @@ SCHEDULER_STATUSES: dict[str, int] = {
 _READ = (NoQuorum,)
 _WRITE = (NoQuorum, OutcomeUnknown, BadRequest)
 _WITHOUT_STATE = ("/v1/status", "/v1/members", "/v1/trace", "/metrics", "/healthz", "/readyz")
-_PING = {"v": 1, "ok": True}
+_JSON_OBJECT = dict[str, Any]
 
 
 def problem(error: SkerryError, leader: str | None = None) -> Response:
@@ -130,175 +128,109 @@ def _guarded(route: Route, check_usable: Callable[[], None]) -> Route:
 
 def _table(services: Services, events: EventStreamHandler, metrics: Metrics, trace: TraceHandlers) -> list[Route]:
     jobs, nodes, members = JobHandlers(services), NodeHandlers(services), MemberHandlers(services.members)
-    read: dict[str, Any] = {"query": ReadQuery, "returns": dict[str, Any], "errors": _READ}
-    change: dict[str, Any] = {"scope": Scope.SUBMIT, "returns": JobWriteResponse}
+    namespaces, pools, profiles = NamespaceHandlers(services), PoolHandlers(services), ProfileHandlers(services)
+    locks, status = LockHandlers(services), StatusHandler(services)
+    job, node, member = "/v1/jobs/{namespace}/{name}", "/v1/nodes/{node}", "/v1/members/{member}"
+    namespace, pool = "/v1/namespaces/{namespace}", "/v1/pools/{pool}"
+    session, lock = "/v1/sessions/{session}", "/v1/locks/{lock}"
+
+    # Route templates. Each takes (path, handler, summary), and keywords that override its defaults.
+    get = partial(_route, method="GET", returns=_JSON_OBJECT)
+    download = partial(get, returns=None, stream=True)
+    read = partial(get, query=ReadQuery, errors=_READ)
+    read_job = partial(read, errors=(*_READ, JobNotFound))
+    write = partial(_route, method="POST", scope=Scope.OPERATE, returns=_JSON_OBJECT, errors=_WRITE)
+    write_job = partial(write, scope=Scope.SUBMIT, returns=JobWriteResponse, errors=(*_WRITE, JobNotFound))
+    write_node = partial(write, query=IdempotencyQuery, errors=(*_WRITE, NodeNotFound, SessionExpired))
+    write_session = partial(write, scope=Scope.SUBMIT, errors=(*_WRITE, SessionExpired))
+    write_member = partial(write, errors=(*_WRITE, MembershipRefused))
 
     async def metrics_text(call: Call) -> bytes:
         return metrics.render()
 
     async def healthz(call: Call) -> dict[str, Any]:
-        return _PING
+        return {"v": 1, "ok": True}
 
-    job = "/v1/jobs/{namespace}/{name}"
-    found = {**read, "errors": (*_READ, JobNotFound)}
     return [
-        _get("/v1/status", StatusHandler(services).show, "Show cluster health; works without a quorum.", **_plain()),
-        Route(
-            method="POST", path="/v1/jobs", handler=jobs.submit, body=SubmitRequest, schemas=job_schemas,
-            summary="Create or replace a job; acknowledged once durable on a majority.",
-            errors=(*_WRITE, JobFileError, NeverFits), **change,
+        get("/v1/status", status.show, "Show cluster health; works without a quorum."),
+        write_job(
+            "/v1/jobs", jobs.submit, "Create or replace a job; acknowledged once durable on a majority.",
+            body=SubmitRequest, schemas=job_schemas, errors=(*_WRITE, JobFileError, NeverFits),
         ),
-        Route(
-            method="POST", path="/v1/plan", handler=jobs.plan, body=DryRunRequest, query=ReadQuery,
-            returns=dict[str, Any],
-            summary="Dry-run a job submission.", errors=(*_READ, JobFileError),
+        read(
+            "/v1/plan", jobs.plan, "Dry-run a job submission.",
+            method="POST", body=DryRunRequest, errors=(*_READ, JobFileError),
         ),
-        _get("/v1/jobs", jobs.ls, "List jobs.", **{**read, "query": JobsQuery}),
-        _get(job, jobs.show, "Show a job and its allocations.", **found),
-        Route(
-            method="POST", path=f"{job}/stop", handler=jobs.stop, body=StopRequest, summary="Stop a job.",
-            errors=(*_WRITE, JobNotFound), **change,
-        ),
-        Route(
-            method="POST", path=f"{job}/promote", handler=jobs.promote, body=PromoteRequest,
-            summary="Promote a rollout's canaries.", errors=(*_WRITE, JobNotFound), **change,
-        ),
-        Route(
-            method="POST", path=f"{job}/rollback", handler=jobs.rollback, body=RollbackRequest,
-            summary="Roll a job back to an earlier revision.", errors=(*_WRITE, JobNotFound), **change,
-        ),
-        _get(f"{job}/history", jobs.history, "List a job's revisions, newest first.", **found),
-        _get("/v1/explain/{namespace}/{name}", ExplainHandler(services).show, "Explain a job's placement.", **found),
-        _get(
+        read("/v1/jobs", jobs.ls, "List jobs.", query=JobsQuery),
+        read_job(job, jobs.show, "Show a job and its allocations."),
+        write_job(f"{job}/stop", jobs.stop, "Stop a job.", body=StopRequest),
+        write_job(f"{job}/promote", jobs.promote, "Promote a rollout's canaries.", body=PromoteRequest),
+        write_job(f"{job}/rollback", jobs.rollback, "Roll a job back to an earlier revision.", body=RollbackRequest),
+        read_job(f"{job}/history", jobs.history, "List a job's revisions, newest first."),
+        read_job("/v1/explain/{namespace}/{name}", jobs.explain, "Explain a job's placement."),
+        read(
             "/v1/logs/{namespace}/{name}", LogsHandler(services).show, "Read a job's or allocation's logs.",
-            **{**found, "query": LogsQuery, "errors": (*_READ, JobNotFound, AllocationNotFound, NodeUnreachable)},
+            query=LogsQuery, errors=(*_READ, JobNotFound, AllocationNotFound, NodeUnreachable),
         ),
-        _get("/v1/nodes", nodes.ls, "List nodes.", **read),
-        _get("/v1/nodes/{node}", nodes.show, "Show a node.", **{**read, "errors": (NodeNotFound,)}),
-        *(
-            Route(
-                method="POST", path=f"/v1/nodes/{{node}}/{action}", handler=handler, summary=summary,
-                query=IdempotencyQuery, scope=Scope.OPERATE, returns=dict[str, Any],
-                errors=(*_WRITE, NodeNotFound, SessionExpired),
-            )
-            for action, handler, summary in (
-                ("cordon", nodes.cordon, "Mark a node unschedulable."),
-                ("drain", nodes.drain, "Move allocations off a node, within their disruption budgets."),
-                ("uncordon", nodes.uncordon, "Make a node schedulable again."),
-                ("remove", nodes.remove, "Permanently remove a lost node and reschedule its allocations."),
-            )
+        read("/v1/nodes", nodes.ls, "List nodes."),
+        read(node, nodes.show, "Show a node.", errors=(NodeNotFound,)),
+        write_node(f"{node}/cordon", nodes.cordon, "Mark a node unschedulable."),
+        write_node(f"{node}/drain", nodes.drain, "Move allocations off a node, within their disruption budgets."),
+        write_node(f"{node}/uncordon", nodes.uncordon, "Make a node schedulable again."),
+        write_node(f"{node}/remove", nodes.remove, "Permanently remove a lost node and reschedule its allocations."),
+        write_node(f"{node}/labels", nodes.label, "Set or remove a node's labels.", body=LabelRequest),
+        write_node(f"{node}/taints", nodes.taint, "Add or remove a node's taints.", body=TaintRequest),
+        read("/v1/namespaces", namespaces.ls, "List namespaces with their quotas and usage."),
+        read(namespace, namespaces.show, "Show a namespace."),
+        write(namespace, namespaces.set, "Set quotas and weight.", body=SetNamespaceRequest),
+        write(f"{namespace}/remove", namespaces.remove, "Remove quotas and weight."),
+        read("/v1/pools", pools.ls, "List node pools with their capacity and allocated resources."),
+        read(pool, pools.show, "Show a pool.", errors=(PoolNotFound,)),
+        write(pool, pools.set, "Create or configure a pool.", body=SetPoolRequest),
+        write(f"{pool}/remove", pools.remove, "Remove a pool's settings."),
+        read("/v1/scheduler", profiles.show, "Show the scheduler profiles."),
+        write(
+            "/v1/scheduler", profiles.choose, "Set the scheduler profile of the cluster or a namespace.",
+            body=SetProfileRequest,
         ),
-        *(
-            Route(
-                method="POST", path=f"/v1/nodes/{{node}}/{action}", handler=handler, summary=summary, body=body,
-                query=IdempotencyQuery, scope=Scope.OPERATE, returns=dict[str, Any],
-                errors=(*_WRITE, NodeNotFound, SessionExpired),
-            )
-            for action, handler, body, summary in (
-                ("labels", nodes.label, LabelRequest, "Set or remove a node's labels."),
-                ("taints", nodes.taint, TaintRequest, "Add or remove a node's taints."),
-            )
+        write_session("/v1/sessions", locks.open, "Open a client session.", body=OpenSessionRequest),
+        write_session(f"{session}/renew", locks.renew, "Renew a client session."),
+        write_session(f"{session}/close", locks.close, "Close a session, freeing its locks."),
+        read("/v1/locks", locks.ls, "List held locks."),
+        read(lock, locks.show, "Show a lock's holder and queue."),
+        write_session(
+            f"{lock}/acquire", locks.acquire, "Acquire a lock for a session, or queue for it.", body=AcquireRequest
         ),
-        *_namespace_routes(NamespaceHandlers(services), read),
-        *_pool_routes(PoolHandlers(services), read),
-        _get("/v1/scheduler", ProfileHandlers(services).show, "Show the scheduler profiles.", **read),
-        Route(
-            method="POST", path="/v1/scheduler", handler=ProfileHandlers(services).choose, body=SetProfileRequest,
-            summary="Set the scheduler profile of the cluster or a namespace.",
-            scope=Scope.OPERATE, returns=dict[str, Any], errors=_WRITE,
+        write_session(f"{lock}/release", locks.release, "Release a lock.", body=ReleaseRequest),
+        get("/v1/members", members.ls, "List the replicas; works without a quorum."),
+        write_member(
+            "/v1/members", members.add, "Add a replica; it votes once it has caught up.", body=AddMemberRequest
         ),
-        *_client_routes(LockHandlers(services), read),
-        _get("/v1/members", members.ls, "List the replicas; works without a quorum.", **_plain()),
-        *(
-            Route(
-                method="POST", path=path, handler=handler, summary=summary, body=body,
-                scope=Scope.OPERATE, returns=dict[str, Any], errors=(*_WRITE, MembershipRefused),
-            )
-            for path, handler, body, summary in (
-                ("/v1/members", members.add, AddMemberRequest, "Add a replica; it votes once it has caught up."),
-                ("/v1/members/transfer", members.transfer, TransferRequest, "Transfer leadership."),
-                ("/v1/members/{member}/remove", members.remove, None, "Remove a replica."),
-                ("/v1/members/{member}/promote", members.promote, None, "Promote a learner to voter."),
-            )
-        ),
-        _get(
+        write_member("/v1/members/transfer", members.transfer, "Transfer leadership.", body=TransferRequest),
+        write_member(f"{member}/remove", members.remove, "Remove a replica."),
+        write_member(f"{member}/promote", members.promote, "Promote a learner to voter."),
+        download(
             "/v1/backup", BackupHandler(services).stream, "Download a backup for `skerry restore`.",
-            media=MEDIA_BACKUP, stream=True, scope=Scope.OPERATE, errors=(*_READ, SnapshotLate),
+            media=BACKUP_MEDIA_TYPE, scope=Scope.OPERATE, errors=(*_READ, SnapshotLate),
         ),
-        _get(
-            "/v1/events", events.stream, "Stream committed changes as JSON lines.",
-            query=EventsQuery, media="application/x-ndjson", stream=True,
+        download(
+            "/v1/events", events.stream, "Stream committed changes as JSON lines.", query=EventsQuery, media=NDJSON
         ),
-        _get("/v1/trace", trace.ls, "List the trace files on this replica.", **_plain()),
-        _get(
+        get("/v1/trace", trace.ls, "List the trace files on this replica."),
+        download(
             "/v1/trace/{file}", trace.stream, "Download a trace file from ?offset= to its last complete line.",
-            query=TraceQuery, media=TRACE_MEDIA_TYPE, stream=True, errors=(TraceNotFound,),
+            query=TraceQuery, media=TRACE_MEDIA_TYPE, errors=(TraceNotFound,),
         ),
-        _get("/metrics", metrics_text, "Prometheus metrics.", media=CONTENT_TYPE),
-        _get("/healthz", healthz, "Liveness check.", returns=dict[str, Any], scope=Scope.PUBLIC),
-        _get(
-            "/readyz", ReadyHandler(services).show, "Readiness check: the replica knows a leader and is caught up.",
-            errors=(NotReady,), **_plain(),
+        get("/metrics", metrics_text, "Prometheus metrics.", returns=None, media=CONTENT_TYPE),
+        get("/healthz", healthz, "Liveness check.", scope=Scope.PUBLIC),
+        get(
+            "/readyz", status.ready, "Readiness check: the replica knows a leader and is caught up.", errors=(NotReady,)
         ),
     ]  # fmt: skip
 
 
-def _namespace_routes(namespaces: NamespaceHandlers, read: dict[str, Any]) -> list[Route]:
-    """Return the routes for namespace quotas and weights."""
-    path = "/v1/namespaces/{namespace}"
-    change: dict[str, Any] = {
-        "method": "POST", "scope": Scope.OPERATE, "returns": dict[str, Any], "errors": _WRITE,
-    }  # fmt: skip
-    return [
-        _get("/v1/namespaces", namespaces.ls, "List namespaces with their quotas and usage.", **read),
-        _get(path, namespaces.show, "Show a namespace.", **read),
-        Route(path=path, handler=namespaces.set, body=SetNamespaceRequest, summary="Set quotas and weight.", **change),
-        Route(path=f"{path}/remove", handler=namespaces.remove, summary="Remove quotas and weight.", **change),
-    ]
-
-
-def _pool_routes(pools: PoolHandlers, read: dict[str, Any]) -> list[Route]:
-    """Return the routes for node pools."""
-    path = "/v1/pools/{pool}"
-    change: dict[str, Any] = {
-        "method": "POST", "scope": Scope.OPERATE, "returns": dict[str, Any], "errors": _WRITE,
-    }  # fmt: skip
-    return [
-        _get("/v1/pools", pools.ls, "List node pools with their capacity and allocated resources.", **read),
-        _get(path, pools.show, "Show a pool.", **{**read, "errors": (PoolNotFound,)}),
-        Route(path=path, handler=pools.set, body=SetPoolRequest, summary="Create or configure a pool.", **change),
-        Route(path=f"{path}/remove", handler=pools.remove, summary="Remove a pool's settings.", **change),
-    ]
-
-
-def _client_routes(clients: LockHandlers, read: dict[str, Any]) -> list[Route]:
-    """Return the routes for client sessions and locks."""
-    change: dict[str, Any] = {
-        "method": "POST", "scope": Scope.SUBMIT, "returns": dict[str, Any], "errors": (*_WRITE, SessionExpired),
-    }  # fmt: skip
-    session, lock = "/v1/sessions/{session}", "/v1/locks/{lock}"
-    return [
-        Route(path="/v1/sessions", handler=clients.open, body=OpenSessionRequest, summary="Open a client session.",
-        **change),
-        Route(path=f"{session}/renew", handler=clients.renew, summary="Renew a client session.", **change),
-        Route(path=f"{session}/close", handler=clients.close, summary="Close a session, freeing its locks.", **change),
-        _get("/v1/locks", clients.ls, "List held locks.", **read),
-        _get(lock, clients.show, "Show a lock's holder and queue.", **read),
-        Route(
-            path=f"{lock}/acquire", handler=clients.acquire, body=AcquireRequest,
-            summary="Acquire a lock for a session, or queue for it.", **change,
-        ),
-        Route(path=f"{lock}/release", handler=clients.release, body=ReleaseRequest, summary="Release a lock.",
-        **change),
-    ]  # fmt: skip
-
-
-def _plain() -> dict[str, Any]:
-    return {"returns": dict[str, Any]}
-
-
-def _get(path: str, handler: Any, summary: str, **more: Any) -> Route:
-    return Route(method="GET", path=path, handler=handler, summary=summary, **more)
+def _route(path: str, handler: Any, summary: str, **options: Any) -> Route:
+    return Route(path=path, handler=handler, summary=summary, **options)
 
 
 def make_api(
@@ -315,7 +247,7 @@ def make_api(
         routes(services, events, metrics, TraceHandlers(Path(config.trace.dir) if config.trace.dir else None)),
         title="Skerry",
         version="1",
-        authority=Authorizer({config.security.api_token: Scope.OPERATE}),
+        authorizer=Authorizer({config.security.api_token: Scope.OPERATE}),
         leader=leader,
         statuses=SCHEDULER_STATUSES,
         limits=HttpLimits(
@@ -332,7 +264,7 @@ def make_streams(config: Config, api: Api, leader: Callable[[], str | None]) -> 
     return StreamServer(
         node=config.replica.id,
         serve=stream_handler(api),
-        authority=api.authority,
+        authorizer=api.authorizer,
         leader=leader,
         limits=StreamLimits(body_bytes_max=config.http.body_bytes_max),
         statuses=api.statuses,

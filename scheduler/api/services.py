@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator
 from itertools import islice
 from typing import Annotated, Any, Protocol
 
@@ -15,7 +15,7 @@ from raft.protocols import File
 from scheduler.errors import JobError, JobNotFound
 from scheduler.explain.placement import quarantine_reason
 from scheduler.leases.clients import ClientSessions
-from scheduler.model.commands import NodeChange, Serial
+from scheduler.model.commands import Command, NodeChange, Serial
 from scheduler.protocols import Trace
 from scheduler.replication.events import EventBroker
 from scheduler.replication.health import ClusterHealth, ReplicaStatus
@@ -52,14 +52,6 @@ class IdempotencyQuery(Struct, frozen=True):
     serial: Serial = 0
 
 
-class Leader(Protocol):
-    """A source of the current leader's ID."""
-
-    def __call__(self) -> str | None:
-        """Return the leader, if one is known."""
-        ...
-
-
 class Snapshots(Protocol):
     """A source of durable snapshots of this replica's state."""
 
@@ -68,54 +60,34 @@ class Snapshots(Protocol):
         ...
 
 
-class Services:
+class Services(Struct, frozen=True, kw_only=True):
     """The parts of a replica that the API handlers use.
 
-    Args:
+    Attributes:
         node: This replica's ID.
         state: The replicated state. Handlers only read it.
         proposer: Proposes commands and takes read barriers.
         wall_ms: Returns Unix time in milliseconds.
         check_usable: Raises StateDiverged while the local state must not be used.
         clients: Client sessions and locks.
-        quarantine: Commits the quarantine of a job.
+        commit_quarantine: Commits the quarantine of a job.
         generation: Returns the cluster generation, which every restore increments.
     """
 
-    def __init__(
-        self,
-        *,
-        node: str,
-        state: FSM,
-        proposer: Proposer,
-        roster: ClusterHealth,
-        output: LogReader,
-        members: Members,
-        snapshot: Snapshots,
-        event_broker: EventBroker,
-        trace: Trace,
-        leader: Leader,
-        wall_ms: Callable[[], int],
-        check_usable: Callable[[], None],
-        clients: ClientSessions,
-        quarantine: Callable[[JobError], Awaitable[None]],
-        generation: Callable[[], int],
-    ) -> None:
-        self.node = node
-        self.check_usable = check_usable
-        self.state = state
-        self.proposer = proposer
-        self.roster = roster
-        self.output = output
-        self.members = members
-        self.snapshot = snapshot
-        self.event_broker = event_broker
-        self.trace = trace
-        self.leader = leader
-        self.wall_ms = wall_ms
-        self.clients = clients
-        self._quarantine = quarantine
-        self.generation = generation
+    node: str
+    state: FSM
+    proposer: Proposer
+    health: ClusterHealth
+    log_reader: LogReader
+    members: Members
+    snapshot: Snapshots
+    event_broker: EventBroker
+    trace: Trace
+    wall_ms: Callable[[], int]
+    check_usable: Callable[[], None]
+    clients: ClientSessions
+    commit_quarantine: Callable[[JobError], Awaitable[None]]
+    generation: Callable[[], int]
 
     async def read_barrier(self, query: ReadQuery) -> None:
         """Wait for a read barrier, unless the query allows stale data.
@@ -135,14 +107,14 @@ class Services:
         return JobNotFound(f"there is no job {key}", hint=hint, job=key)
 
     async def quarantine(self, error: JobError, key: str) -> tuple[JobRecord, str]:
-        """Quarantine the job that a read of job `key` failed on. Return job `key` and the reason to show.
+        """Quarantine the job that raised `error` while job `key` was read. Return job `key` and the reason to show.
 
         Raises:
             JobNotFound: job `key` has been garbage collected.
         """
         failed = self.state.store.jobs.get(error.job)
         if failed is not None and can_quarantine(self.state.store, failed):
-            await self._quarantine(error)
+            await self.commit_quarantine(error)
         job = self.state.store.jobs.get(key)
         if job is None:
             raise self.job_not_found(key)
@@ -152,7 +124,7 @@ class Services:
         """Propose a node change and wait until it is applied. With a session in `query`, it applies at most once.
 
         Raises:
-            RefusedByState: The state machine rejected the command.
+            CommandRejected: The state machine rejected the command.
             SkerryError: The proposal failed, or its outcome is unknown.
         """
         if query.session:
@@ -161,9 +133,19 @@ class Services:
         applied.checked_result()
         return applied
 
+    async def write(self, command: Command) -> dict[str, Any]:
+        """Propose a command and return the ``index`` and ``outcome`` of its response. Raises like `change`."""
+        result = (await self.proposer.propose(command, timeout_s=WRITE_S)).checked_result()
+        return {"index": result.index, "outcome": result.outcome}
+
+    async def disconnected_nodes(self) -> list[str]:
+        """Return the registered nodes that have no agent session on any replica, sorted."""
+        sessions = session_holders(await self.replica_statuses())
+        return [node for node in sorted(self.state.store.nodes.slot_of) if node not in sessions]
+
     async def replica_statuses(self, *, digest: bool = False) -> list[ReplicaStatus]:
         """Collect the status of every replica, with a short timeout."""
-        return await self.roster.gather(timeout_s=STATUS_TIMEOUT_S, digest=digest)
+        return await self.health.gather(timeout_s=STATUS_TIMEOUT_S, digest=digest)
 
 
 def session_holders(rows: list[ReplicaStatus]) -> dict[str, tuple[str, tuple[int, int]]]:
@@ -181,8 +163,3 @@ async def encode_in_chunks(
             parts.append(msgspec.json.encode(kept)[1:-1])
         await asyncio.sleep(0)
     return msgspec.Raw(b"[" + b",".join(parts) + b"]")
-
-
-def disconnected_nodes(state: FSM, sessions: Mapping[str, object]) -> list[str]:
-    """Return the registered nodes that have no agent session, sorted."""
-    return [node for node in sorted(state.store.nodes.slot_of) if node not in sessions]

@@ -24,7 +24,7 @@ NAMES_PER_ALERT_MAX = 5
 
 
 class StatusHandler:
-    """Handler for `/v1/status`."""
+    """Handlers for `/v1/status` and `/readyz`."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -68,6 +68,17 @@ class StatusHandler:
             "replicas": [_row(row) for row in rows],
             "nodes": nodes,
         }
+
+    async def ready(self, call: Call) -> dict[str, Any]:
+        """Return the leader and the applied index, or raise NotReady.
+
+        A replica is ready if it knows a leader and has applied every entry that it knows to be committed. A partitioned
+        replica passes `/healthz` but is not ready.
+        """
+        row = self._services.health.own()
+        if reason := not_ready_reason(row):
+            raise NotReady(reason, hint="retry later; `skerry status` shows the cluster's health")
+        return {"v": 1, "ready": True, "id": row.id, "leader": row.leader, "applied_index": row.applied_index}
 
 
 def alert(noun: str, names: Sequence[str], problem: str) -> str:
@@ -123,24 +134,6 @@ def _row(row: ReplicaStatus) -> dict[str, Any]:
         "election_timeout_ms": row.election_timeout_ms,
         "program": row.version,
     }
-
-
-class ReadyHandler:
-    """Handler for `/readyz`.
-
-    A replica is ready if it knows a leader and has applied every entry that it knows to be committed. A partitioned
-    replica passes `/healthz` but is not ready.
-    """
-
-    def __init__(self, services: Services) -> None:
-        self._services = services
-
-    async def show(self, call: Call) -> dict[str, Any]:
-        """Return the leader and the applied index, or raise NotReady."""
-        row = self._services.roster.own()
-        if reason := not_ready_reason(row):
-            raise NotReady(reason, hint="retry later; `skerry status` shows the cluster's health")
-        return {"v": 1, "ready": True, "id": row.id, "leader": row.leader, "applied_index": row.applied_index}
 
 
 def not_ready_reason(row: ReplicaStatus) -> str:

@@ -7,7 +7,8 @@ lost when the leader changes.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any
 
 from cluster.runtime.clock import Wakeup
 from cluster.telemetry.log import Logger
@@ -21,8 +22,10 @@ from scheduler.state import FSM
 READY_S = 5.0
 RETRY_S = 0.1
 
-LeaderTask = Callable[[], Awaitable[None]]
+LeaderTask = Callable[[], Coroutine[Any, Any, None]]
 """Starts one leader-only task, which runs until it is cancelled."""
+
+PROPOSE_S = 10.0
 
 
 class LeaderLoop:
@@ -67,7 +70,7 @@ class LeaderLoop:
         await self._catch_up()
         async with asyncio.TaskGroup() as group:
             for task in self._tasks:
-                group.create_task(_run(task))
+                group.create_task(task())
 
     async def _catch_up(self) -> None:
         """Wait until all entries committed before this term are applied locally."""
@@ -78,14 +81,6 @@ class LeaderLoop:
                 await asyncio.sleep(RETRY_S)
             else:
                 return
-
-
-async def _run(task: LeaderTask) -> None:
-    await task()
-
-
-PROPOSE_S = 10.0
-RESTART_S = 0.1
 
 
 class Controller:
@@ -114,7 +109,7 @@ class Controller:
                 self._log.warning("quarantining a job", job=error.job, why=error.reason, exc_info=error)
                 command = QuarantineJob(error.job, error.version, error.reason, self._wall_ms())
                 await self._propose(command, "the job was not quarantined")
-                await asyncio.sleep(RESTART_S)
+                await asyncio.sleep(RETRY_S)
 
     async def _propose(self, command: Command, failure: str) -> Committed | None:
         """Commit a command. On an error, log `failure` and return None: the next pass proposes it again."""

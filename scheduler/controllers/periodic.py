@@ -11,7 +11,7 @@ from itertools import takewhile
 from math import inf
 from typing import Any, NamedTuple
 
-from scheduler.controllers.leader import Controller
+from scheduler.controllers.leader import RETRY_S, Controller
 from scheduler.jobspec.cron import last_ms, next_ms
 from scheduler.model.commands import Run, StartRuns
 from scheduler.state.apply.job_lifecycle import must_rewind
@@ -20,9 +20,10 @@ from scheduler.state.tables.jobs import JobRecord
 IDLE_S = 30.0
 CLOCK_CHECK_S = 1.0
 """Longest sleep while any job has a schedule: the wall clock may be stepped."""
-RETRY_S = 0.1
 JOBS_PER_BATCH = 64
-"""Jobs evaluated or started per batch. A batch takes a few milliseconds."""
+"""Jobs evaluated or started per batch. A batch usually takes a few milliseconds."""
+BATCH_MS = 20
+"""A batch ends early after this long, because a schedule that rarely matches takes milliseconds to evaluate."""
 
 
 class _NextRun(NamedTuple):
@@ -58,20 +59,31 @@ class PeriodicController(Controller):
             now_ms = self._wall_ms()
             if due := self._due(now_ms):
                 if await self._propose(StartRuns(due, now_ms), "runs were not started") is not None:
-                    self._skip_ignored(due, now_ms)
+                    await self._skip_ignored(due, now_ms)
                 await asyncio.sleep(RETRY_S)
             else:
                 soonest_ms = min((next_run.at_ms for next_run in self._next.values()), default=inf)
                 idle_s = CLOCK_CHECK_S if self._next else IDLE_S
                 await self._woken.wait(max(0.001, min(idle_s, (soonest_ms - now_ms) / 1000)))
 
-    def _skip_ignored(self, committed: tuple[Run, ...], now_ms: int) -> None:
+    async def _skip_ignored(self, committed: tuple[Run, ...], now_ms: int) -> None:
         """Wait for the next scheduled time of every job that the command left unchanged, instead of retrying."""
         jobs = self._state.store.jobs
+        began_ms = self._wall_ms()
         for run in committed:
+            if self._batch_is_over(began_ms):
+                began_ms = await self._next_batch()
             if (job := jobs.get(run.job)) is not None and jobs.periodic.get(job.number, inf) <= self._seen:
                 self._log.warning("scheduled run had no effect", job=run.job, due_ms=run.due_ms)
                 self._schedule(job, now_ms)
+
+    def _batch_is_over(self, began_ms: int) -> bool:
+        return abs(self._wall_ms() - began_ms) >= BATCH_MS  # uvloop's clock stands still until the task yields
+
+    async def _next_batch(self) -> int:
+        """Let other tasks run, and return the time at which the next batch begins."""
+        await asyncio.sleep(0)
+        return self._wall_ms()
 
     def _schedule(self, job: JobRecord, since_ms: int) -> None:
         with self._state.store.jobs.guard(job, "evaluating its schedule"):
@@ -83,9 +95,10 @@ class PeriodicController(Controller):
         jobs = self._state.store.jobs
         changed = list(takewhile(lambda one: one[1] > self._seen, reversed(jobs.periodic.items())))
         self._seen = jobs.periodic_stamp
+        began_ms = self._wall_ms()
         for position, (number, _) in enumerate(changed):
-            if position and position % JOBS_PER_BATCH == 0:
-                await asyncio.sleep(0)
+            if position and (position % JOBS_PER_BATCH == 0 or self._batch_is_over(began_ms)):
+                began_ms = await self._next_batch()
             if number in jobs.periodic:
                 job = jobs.by_number[number]
                 self._schedule(job, job.status.cursor_ms)
@@ -105,7 +118,7 @@ class PeriodicController(Controller):
                 else:
                     with jobs.guard(job, "evaluating its schedule"):
                         due.append(Run(job.id, job.version, last_ms(job.spec.cron, now_ms) or int(next_run.at_ms)))
-                if len(due) == JOBS_PER_BATCH:
+                if len(due) == JOBS_PER_BATCH or self._batch_is_over(now_ms):
                     break
         return tuple(due)
 

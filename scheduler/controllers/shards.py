@@ -54,7 +54,7 @@ class ShardController:
         members: Returns the IDs of all replicas.
         following: Returns the peers that have healthy links and follow the log.
         on_live: Called with the live replicas after every poll, and with None when leadership ends.
-        owners_max: Maximum number of owners, or 0 for no limit.
+        shard_owners_max: Maximum number of owners, or 0 for no limit.
     """
 
     def __init__(

@@ -20,27 +20,26 @@ from cluster.runtime.clock import Wakeup
 from cluster.telemetry.log import Logger
 from cluster.telemetry.metrics import LATENCY_BUCKETS_S, Durations
 from raft.errors import OutcomeUnknown, SkerryError
+from scheduler.controllers.leader import PROPOSE_S, READY_S, RETRY_S
 from scheduler.errors import JobError
 from scheduler.model.commands import Placement, Plan, QuarantineJob
 from scheduler.planner.blocked import LONG_QUEUE_JOBS
+from scheduler.planner.inflight import AttemptKey
 from scheduler.planner.planner import Planner, ProposedPlan
 from scheduler.replication.health import ClusterHealth, NodePresence
 from scheduler.replication.proposals import Applied, Consensus, Proposer
-from scheduler.state import FSM, evaluations
+from scheduler.state import FSM
 from scheduler.state.apply.preemption import victims_of
 from scheduler.state.results import PlanResult, RejectedPlacement
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 
 DECISIONS = 16
-"""Decisions per planner call, which blocks the event loop for about half a millisecond. The planner counts an expensive
-decision as several.
-"""
+"""Decisions per planner call, which takes about half a millisecond. An expensive decision counts as several."""
 PLACEMENTS_MAX = 48
 """Placements per plan. Applying a plan blocks every replica's event loop for 1 to 2 ms."""
 PLANS_MAX = 4
 """Maximum number of plans in flight."""
-PROPOSE_S = 10.0
 UNKNOWN_OUTCOME_S = 30.0
 """How long the placements of a plan with an unknown outcome stay in flight."""
 IDLE_S = 5.0
@@ -50,33 +49,20 @@ BACKOFF_FIRST_S = 1.0
 BACKOFF_MAX_S = 30.0
 BACKOFFS_MAX = 65_536
 
-Key = tuple[str, int]
-"""(allocation, attempt)."""
+OUTCOMES: Final = ("placed", "spare", "nominated", "refused", "error")
+"""Placed on the chosen node, placed on a fallback node, waiting for preemption, rejected at apply, or not committed."""
+_WAIT_BUCKETS_S: Final = (*LATENCY_BUCKETS_S[2:], 30.0, 60.0, 300.0, 1800.0)
 
-
-class PlannerResult(Protocol):
-    """The result of one planner call."""
-
-    @property
-    def placements(self) -> tuple[Placement, ...]:
-        """Placements to propose, in order."""
-        ...
-
-    @property
-    def more(self) -> bool:
-        """Whether the limit was reached before all pending allocations were examined."""
-        ...
-
-    @property
-    def ring_epoch(self) -> int:
-        """The shard ownership epoch that the placements were planned under."""
-        ...
+APPLIED_S = 10.0
+"""How long a committed plan may take to be applied locally."""
 
 
 class Engine(Protocol):
     """What the worker needs from the planner and the state."""
 
-    def plan(self, *, limit: int, in_flight: Mapping[Key, Placement], skip: frozenset[Key]) -> PlannerResult:
+    def plan(
+        self, *, limit: int, in_flight: Mapping[AttemptKey, Placement], skip: frozenset[AttemptKey]
+    ) -> ProposedPlan:
         """Place due allocations other than `in_flight` and `skip`, counting `in_flight` as allocated."""
         ...
 
@@ -84,7 +70,7 @@ class Engine(Protocol):
         """Return the seconds until the earliest restart backoff ends, or None."""
         ...
 
-    def is_placed(self, key: Key) -> bool:
+    def is_placed(self, key: AttemptKey) -> bool:
         """Return whether this attempt is already committed."""
         ...
 
@@ -93,9 +79,9 @@ class Backoffs:
     """Per-attempt rejection counts and backoff deadlines."""
 
     def __init__(self) -> None:
-        self._rejections: dict[Key, tuple[int, float]] = {}
+        self._rejections: dict[AttemptKey, tuple[int, float]] = {}
 
-    def rejected(self, key: Key, now_s: float) -> float:
+    def rejected(self, key: AttemptKey, now_s: float) -> float:
         """Count a rejection and return the backoff in seconds, which is 0 for the first two."""
         count = self._rejections.pop(key, (0, 0.0))[0] + 1
         pause_s = 0.0
@@ -106,11 +92,11 @@ class Backoffs:
             del self._rejections[next(iter(self._rejections))]
         return pause_s
 
-    def placed(self, key: Key) -> None:
+    def placed(self, key: AttemptKey) -> None:
         """Forget an attempt."""
         self._rejections.pop(key, None)
 
-    def waiting(self, now_s: float) -> frozenset[Key]:
+    def waiting(self, now_s: float) -> frozenset[AttemptKey]:
         """Return the attempts that are backing off."""
         return frozenset(key for key, (_, until_s) in self._rejections.items() if until_s > now_s)
 
@@ -151,7 +137,7 @@ class Worker:
         self._quarantine = quarantine
         self._woken = Wakeup()
         self._backoffs = Backoffs()
-        self._in_flight: dict[Key, Placement] = {}
+        self._in_flight: dict[AttemptKey, Placement] = {}
         self._plans = 0
 
     @property
@@ -212,7 +198,6 @@ class Worker:
         await self._woken.wait(timeout_s)
 
     async def _submit(self, plan: Plan) -> None:
-        """Propose `plan` and record its outcome."""
         try:
             applied = await self._propose(plan, PROPOSE_S)
         except SkerryError as error:
@@ -255,13 +240,6 @@ class Worker:
                     "a placement was rejected again", allocation=key[0], node=rejection.node, code=rejection.code,
                     why=rejection.reason, pause_s=pause_s,
                 )  # fmt: skip
-
-
-OUTCOMES: Final = ("placed", "spare", "nominated", "refused", "error")
-"""Placed on the chosen node; placed on a spare; waiting for preemption; rejected at apply; not known to be
-committed.
-"""
-_WAIT_BUCKETS_S: Final = (*LATENCY_BUCKETS_S[2:], 30.0, 60.0, 300.0, 1800.0)
 
 
 class PlanStats:
@@ -314,12 +292,6 @@ def _is_on_spare(store: StateStore, placement: Placement, index: int) -> bool:
     return row != NONE and store.nodes.names[store.attempts.node[row]] != placement.node
 
 
-READY_S = 5.0
-RETRY_S = 0.1
-APPLIED_S = 10.0
-"""How long a committed plan may take to be applied locally."""
-
-
 class StateEngine:
     """Run the planner on the jobs that `is_responsible` selects. Plans nothing unless `fresh` returns true."""
 
@@ -343,7 +315,9 @@ class StateEngine:
         self._fresh = fresh
         self._wall_ms = wall_ms
 
-    def plan(self, *, limit: int, in_flight: Mapping[Key, Placement], skip: frozenset[Key]) -> ProposedPlan:
+    def plan(
+        self, *, limit: int, in_flight: Mapping[AttemptKey, Placement], skip: frozenset[AttemptKey]
+    ) -> ProposedPlan:
         """Run the planner once. See `Engine.plan`."""
         if not self._fresh():
             return ProposedPlan((), (), more=False)
@@ -358,10 +332,10 @@ class StateEngine:
 
     def next_due_s(self) -> float | None:
         """Return the seconds until the earliest restart backoff ends, or None."""
-        due_ms = evaluations.next_due_ms(self._state)
+        due_ms = self._state.store.jobs.queue.next_due_ms()
         return None if due_ms is None else (due_ms - self._wall_ms()) / 1000
 
-    def is_placed(self, key: Key) -> bool:
+    def is_placed(self, key: AttemptKey) -> bool:
         """Return whether attempt `key` is committed."""
         allocation = self._state.allocation(key[0])
         return allocation is None or int(allocation["attempt"]) >= key[1]

@@ -21,6 +21,8 @@ from scheduler.engine.rules.domain_counts import DomainCounter, WorkloadIndex
 from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.model.types import GpuShare
 
+_NO_PEERS: Final[Mapping[int, int]] = {}
+
 
 class AssumedWorkloads:
     """A planner's assumed allocations, counted by topology domain.
@@ -67,9 +69,6 @@ class AssumedWorkloads:
             self._generation = self._workloads.generation
             return False
         return True
-
-
-_NO_PEERS: Final[Mapping[int, int]] = {}
 
 
 class Assumption(Struct, frozen=True):
@@ -206,7 +205,6 @@ class AssumeCache:
         return True
 
     def _update_node(self, slot: int, used: list[int], *, ready: bool) -> None:
-        """Record a node's new usage and readiness."""
         before, had, total = self._used[slot], self._free_of[slot], self._sizes[slot]
         self._used[slot] = list(used)
         for left, size, now in zip(self._left_of, total, used, strict=True):
@@ -233,12 +231,12 @@ class AssumeCache:
         if assumption.request.gpu_thousandths and self._gpus_reported is not None:
             self._update_reported_gpus(self._gpus_reported, assumption, sign)
 
-    def _update_reported_gpus(self, shown: Int64s, assumption: Assumption, sign: int) -> None:
-        """Update `shown`, so that `gpus` does not log the assumption's node a second time."""
+    def _update_reported_gpus(self, reported: Int64s, assumption: Assumption, sign: int) -> None:
+        """Update the free GPUs that were last reported, so that `gpus` does not log the assumption's node again."""
         if sign < 0:
-            shown[assumption.slot] = self.devices(assumption.slot, ())
+            reported[assumption.slot] = self.devices(assumption.slot, ())
         elif self._gpus_left is None:
-            self._take_gpus(shown, assumption)
+            self._take_gpus(reported, assumption)
 
     def discount_changes(self, count: int) -> None:
         """Exclude `count` recent assumptions from `changes`, so that they do not wake unschedulable jobs.

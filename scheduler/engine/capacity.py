@@ -13,7 +13,10 @@ from scheduler.model.resources import EXTENDED_FROM, RESOURCES
 
 CHANGES_KEPT: Final = 65_536
 NAMES_MAX: Final = 64
-"""The most named resources in a cluster. Each one adds a number to every node."""
+"""The most extended resources in a cluster. Each one adds a number to every node."""
+
+LEVELS_MAX: Final = 64
+"""The most distinct priorities tracked. Allocations of further priorities are never found for preemption."""
 
 
 class NodeChangeLog:
@@ -67,13 +70,13 @@ class NodeCapacities:
         self.changes = NodeChangeLog()
 
     def can_track(self, slot: int | None, names: Iterable[str]) -> bool:
-        """Return whether a node with these named resources stays within `NAMES_MAX`. Unused names do not count."""
+        """Return whether a node with these extended resources stays within `NAMES_MAX`. Unused names do not count."""
         if len(dict.fromkeys((*self.resources[EXTENDED_FROM:], *names))) <= NAMES_MAX:
             return True
         return len(dict.fromkeys((*names, *(self.resources[position] for position in self._in_use(slot))))) <= NAMES_MAX
 
     def track_resources(self, names: Collection[str]) -> None:
-        """Start tracking these named resources, reusing the positions of unused names."""
+        """Start tracking these extended resources, reusing the positions of unused names."""
         new = sorted(name for name in names if name not in self.resources)
         if not new:
             return
@@ -94,9 +97,7 @@ class NodeCapacities:
         self.resources = tuple(known)
 
     def _in_use(self, excluded: int | None = None) -> list[int]:
-        """Return the positions of the named resources that are allocated anywhere or offered by a node other than
-        `excluded`.
-        """
+        """Return the positions of extended resources that are allocated, or offered by a node other than `excluded`."""
         offered = [sizes for slot, sizes in enumerate(self.allocatable) if slot != excluded]
         return [
             position
@@ -130,10 +131,6 @@ class NodeCapacities:
         return not any(map(gt, need, self.largest[slot]))
 
 
-LEVELS_MAX: Final = 64
-"""The most distinct priorities tracked. Allocations of further priorities are never found for preemption."""
-
-
 class UsageByPriority:
     """Allocated amounts by priority and node. Preemption uses them to shortlist nodes."""
 
@@ -145,7 +142,7 @@ class UsageByPriority:
         self._untracked: dict[int, None] = {}
         """Rows of the attempts beyond `LEVELS_MAX`."""
 
-    def count_resources(self, number: int) -> None:
+    def resize(self, number: int) -> None:
         """Extend the arrays to `number` resources. New resources start at zero."""
         for priority, allocated in self._allocated.items():
             self._store(priority, np.pad(allocated, ((0, number - len(allocated)), (0, 0))))

@@ -12,8 +12,7 @@ from msgspec import Struct
 
 from scheduler.engine import scores
 from scheduler.engine.inputs import PlacementRequest
-from scheduler.engine.rules import pod_affinity, selectors, topology_spread
-from scheduler.engine.rules import taints as marks
+from scheduler.engine.rules import pod_affinity, selectors, taints, topology_spread
 from scheduler.engine.rules.domain_counts import NO_POD_AFFINITY, DomainFilter, WorkloadIndex
 from scheduler.engine.rules.pod_affinity import AffinityContext
 from scheduler.engine.rules.selectors import Int64s, Mask, Topology
@@ -141,11 +140,11 @@ def _spread_nodes(nodes_meta: NodeMetadata, request: PlacementRequest) -> topolo
         lambda: (
             node_affinity_mask(nodes_meta, request)
             & nodes_meta.topology.cached_mask(
-                ("pool", request.pool), lambda: marks.in_pool(request.pool, labels, count)
+                ("pool", request.pool), lambda: taints.in_pool(request.pool, labels, count)
             )
-            & marks.selector_mask(request.selector, labels, count)
+            & taints.selector_mask(request.selector, labels, count)
         ),
-        lambda: marks.tolerated_mask(request.tolerations, nodes_meta.taints, count),
+        lambda: taints.tolerated_mask(request.tolerations, nodes_meta.taints, count),
     )
 
 

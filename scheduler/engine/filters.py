@@ -38,7 +38,7 @@ FILTERS: Final = (
     "ports",
     *WORKLOAD_FILTERS,
 )
-"""The filters of every request. Each named resource that a request needs adds another (`filter_names`)."""
+"""The filters of every request. Each extended resource that a request needs adds another (`filter_names`)."""
 FITS: Final = 255
 _RESOURCES_END: Final = FILTERS.index(RESOURCES[-1]) + 1
 

@@ -1,6 +1,4 @@
-"""The inputs of node selection: the cluster as arrays over node slots, the placement request and the scoring
-profile.
-"""
+"""The inputs of node selection: the cluster view, the placement request and the scoring profile."""
 
 from __future__ import annotations
 
@@ -39,7 +37,7 @@ class ClusterView(Struct, frozen=True):
     ports: Mapping[int, Mapping[int, int]]
     """Port key -> the slots on which it is in use. Valid until the state changes."""
     resources: tuple[str, ...] = RESOURCES
-    """The resource names: `RESOURCES`, then the named resources that nodes have or had."""
+    """The resource names: `RESOURCES`, then the extended resources that nodes have or had."""
     gpus: Int64s | None = None
     """(nodes, devices): thousandths left of each GPU; None where no node has any."""
     labels: Mapping[tuple[str, str], Mapping[int, object]] = {}
@@ -92,13 +90,13 @@ class PlacementRequest(Struct, frozen=True):
     gpu_thousandths: int = 0
     """Whole GPUs, or a share of one."""
     extended: Mapping[str, int] = {}
-    """Named resources. Those that the view knows are in `need` too."""
+    """Extended resources. Those that the view knows are in `need` too."""
     pool: str = ALL_POOLS
     profile: str = ""
     """The job's own profile. Empty means that of its namespace or the cluster."""
 
     def needs_unknown_resource(self, view: ClusterView) -> bool:
-        """Return whether the request needs a named resource that no node has."""
+        """Return whether the request needs an extended resource that no node has."""
         return any(name not in view.resources for name in self.extended)
 
 
@@ -126,18 +124,18 @@ class Profile(Struct, frozen=True):
 
     name: str
     weights: Mapping[str, int]
-    """The weights of all parts. Their sum must stay below 2,800, so that totals fit in 28 bits
-    (`scores.FIT_THRESHOLD`).
-    """
+    """The weight of each part. The sum must stay below 2,800, so that totals fit in 28 bits."""
     score_nodes: Callable[[NodeBatch, PlacementRequest], ScoreParts]
     """Computes the parts that depend on free capacity. Each node is scored independently."""
     local_bonus: int
-    """The hidden bonus for nodes in the planner's own shard. It is less than the cost of a soft taint. With job-spread,
-    it applies only to nodes without an attempt of the job.
+    """The bonus for nodes in the planner's own shard, which is not shown in scores.
+
+    It is less than the cost of a soft taint. With job-spread, it applies only to nodes without an attempt of the job.
     """
     dynamic_total: Callable[[Any, Any, Any], Any] | None = None
-    """A fast form of `score_nodes`, less `static_total`, for arrays or scalars. Takes both results of `scores.free` and
-    the request's own skew. None means that `score_nodes` must be called.
+    """A fast form of `score_nodes` without `static_total`, for arrays or scalars.
+
+    It takes both results of `scores.free` and the request's own skew. None means that `score_nodes` must be called.
     """
     static_total: Callable[[Int32s], Int32s] | None = None
     """The part of the total that no allocation changes, from the request's weighted size."""

@@ -1,4 +1,4 @@
-"""Adapt third-party filter and score functions to scoring profiles. See docs/plugins.md."""
+"""Adapt third-party filter and score functions to scoring profiles. See docs/guides/plugins.md."""
 
 from __future__ import annotations
 
@@ -104,7 +104,6 @@ def _plugin_arguments(batch: NodeBatch, request: PlacementRequest) -> tuple[Node
 
 
 def _read_only(values: Any) -> Any:
-    """Return a read-only view of a shared array."""
     read_only = np.asarray(values).view()
     read_only.flags.writeable = False
     return read_only

@@ -80,9 +80,7 @@ SPREAD: Final = Profile(
     _least_allocated, local_bonus=36,
     dynamic_total=lambda free, skew, requested: free, static_total=lambda requested: -requested,
 )  # fmt: skip
-"""The default. The local shard bonus (36) is smaller than the cost of a second attempt of the job on a node (40) or of
-a soft taint (48).
-"""
+"""The default. Its local shard bonus (36) is below the cost of a second attempt on a node (40) or a soft taint (48)."""
 BINPACK: Final = Profile(
     "binpack", {"cpu-used": FREE_WEIGHT, "memory-used": FREE_WEIGHT, "untainted": 176}, _most_allocated, local_bonus=84,
     packs=True,

@@ -24,7 +24,7 @@ from scheduler.engine.rules.gpus import FragmentationModel
 from scheduler.engine.rules.selectors import Int32s, Int64s, Mask, Topology
 from scheduler.engine.scores import FIT_THRESHOLD, NO_FIT
 
-KINDS_MAX: Final = 512
+CLASSES_MAX: Final = 512
 """The most cached rows. The least recently used one is evicted."""
 _NEVER: Final = -CHANGES_KEPT - 1
 """The log position of a row that was never computed. It is older than any log entry."""
@@ -124,7 +124,7 @@ class ScoreTable:
         if entry is None:
             self.rows_built += 1
             entry = self._build_row(request, profile, self._cached_static(static_key, request))
-            if len(self._rows) >= KINDS_MAX:
+            if len(self._rows) >= CLASSES_MAX:
                 del self._rows[next(iter(self._rows))]
         self._rows[need, static_key] = entry
         self._refresh(entry)
@@ -141,7 +141,7 @@ class ScoreTable:
     def _cached_static(self, static_key: Hashable, request: PlacementRequest) -> _StaticScores:
         static = self._static_scores.get(static_key)
         if static is None:
-            if len(self._static_scores) >= KINDS_MAX:
+            if len(self._static_scores) >= CLASSES_MAX:
                 self._static_scores.clear()
             static = self._static_scores[static_key] = _compute_static(self.view, request)
         return static

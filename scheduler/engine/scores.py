@@ -23,7 +23,6 @@ AMOUNT_MAX: Final = resources.PRODUCT_MAX // UNIT
 FREE_WEIGHT: Final = 40
 """The weight of free CPU, and that of free memory."""
 JOB_SPREAD_WEIGHT: Final = 80
-"""The weight of job-spread."""
 NO_FIT: Final = -(1 << 29)
 """The total of an infeasible node. The sum of two still fits in 32 bits."""
 FIT_THRESHOLD: Final = NO_FIT // 2
@@ -32,6 +31,12 @@ NO_SKEW: Final = NO_FIT // (2 * FREE_WEIGHT)
 """The skew of an unschedulable node. Once weighted, it is below `FIT_THRESHOLD`."""
 JOB_SPREAD_MAX: Final = JOB_SPREAD_WEIGHT * UNIT
 """The job-spread total of a node without attempts of the job."""
+
+SCALE: Final = 100
+"""Kubernetes' score scale. The planner uses the finer `UNIT`."""
+
+_MIXER: Final = 0x9E3779B1
+"""2^32 divided by the golden ratio, which maps similar ids far apart (Knuth, volume 3, section 6.4)."""
 
 
 def free(capacity: ByResource, used: ByResource) -> tuple[Int32s, Int32s]:
@@ -62,14 +67,8 @@ def requested(capacity: ByResource, need: Sequence[int]) -> tuple[Int32s, Int32s
     return (FREE_WEIGHT * (cpu + memory)).astype(np.int32), (cpu - memory).astype(np.int32)
 
 
-def peer_penalty(peers: Int64s) -> Int32s:
-    """Return how much these numbers of attempts of the same job subtract from `JOB_SPREAD_MAX`."""
-    taken: Int32s = (JOB_SPREAD_MAX - JOB_SPREAD_WEIGHT * (UNIT // (1 + peers))).astype(np.int32)
-    return taken
-
-
-def peer_penalty_of(peers: int) -> int:
-    """Like `peer_penalty`, for one node."""
+def peer_penalty(peers: int) -> int:
+    """Return how much `peers` attempts of the same job on a node subtract from `JOB_SPREAD_MAX`."""
     return JOB_SPREAD_MAX - JOB_SPREAD_WEIGHT * (UNIT // (1 + peers))
 
 
@@ -85,10 +84,6 @@ def untainted(view: ClusterView, request: PlacementRequest) -> Int64s:
     if not any(taint.effect is TaintEffect.PREFER_NO_SCHEDULE for taint in view.taints):
         return np.full(len(view), UNIT, dtype=np.int64)
     return UNIT // (1 + taints.count_soft_taints(request.tolerations, view.taints, len(view)))
-
-
-SCALE: Final = 100
-"""Kubernetes' score scale. The planner uses the finer `UNIT`."""
 
 
 def normalize(raw: Int64s, unit: int = SCALE) -> Int64s:
@@ -112,14 +107,8 @@ def normalize_reversed(raw: Int64s, counted: Mask, unit: int = SCALE) -> Int64s:
     return np.where(counted, scaled, 0)
 
 
-_MIXER: Final = 0x9E3779B1
-"""2^32 divided by the golden ratio, which maps similar ids far apart (Knuth, volume 3, section 6.4)."""
-
-
 def tie_break_start(allocation: str, count: int) -> int:
-    """Return the slot at which tie-breaking starts. It is seeded by the allocation id, so equal nodes share the
-    load.
-    """
+    """Return the slot at which tie-breaking starts. It depends on the allocation ID, so equal nodes share the load."""
     return ((crc32(allocation.encode()) * _MIXER & 0xFFFFFFFF) * count) >> 32
 
 

@@ -23,6 +23,22 @@ from scheduler.engine.rules.selectors import Int32s, Int64s, Mask
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import FIT_THRESHOLD, NO_FIT
 
+SPARES_MAX: Final = 2
+_SETUP_COST = 2
+"""The cost of starting on a job, in decisions."""
+_RULES_COST, _ADJUST_COST, _NEW_ROW_COST, _SMALL_CLUSTER_NODES = 3, 5, 8, 1_000
+"""The costs, in decisions, of evaluating workload rules, adjusting a whole row and building a new row.
+
+They apply only to clusters with more than `_SMALL` nodes.
+"""
+_TRIES: Final = 8
+"""Checking this many nodes one by one is cheaper than filtering all."""
+_FEW: Final = 4
+"""If fewer than one in this many domains pass, only their nodes are examined."""
+_NO_LIMIT: Final = np.iinfo(np.int32).max
+_MANY: Final = 64
+"""For a job on more nodes than this, the job-spread penalty is vectorized."""
+
 
 class Decision(Struct, frozen=True):
     """The chosen node. `slot` and `node` are None if no node fits."""
@@ -60,29 +76,6 @@ def preference_scores(view: ClusterView, request: PlacementRequest, fits: Mask) 
     return found
 
 
-SPARES_MAX: Final = 2
-_SETUP_COST = 2
-"""The cost of starting on a job, in decisions."""
-_RULES_COST, _ADJUST_COST, _NEW_ROW_COST, _SMALL = 3, 5, 8, 1_000
-"""Costs in decisions: evaluating workload rules, adjusting a whole row and building a new row. They apply only to
-clusters with more than `_SMALL` nodes.
-"""
-_TRIES: Final = 8
-"""Checking this many nodes one by one is cheaper than filtering all."""
-_FEW: Final = 4
-"""If fewer than one in this many domains pass, only their nodes are examined."""
-_NO_LIMIT: Final = np.iinfo(np.int32).max
-_MANY: Final = 64
-"""For a job on more nodes than this, the job-spread penalty is vectorized."""
-
-
-def decide(table: ScoreTable, job: str, request: PlacementRequest) -> Decision:
-    """Return the best node for `request` without assuming it."""
-    picker = NodePicker(table, job, request)
-    slot = picker.best(request.allocation)
-    return NO_NODE if slot is None else Decision(slot, table.view.names[slot], picker.score(slot))
-
-
 class NodePicker:
     """Pick nodes for the allocations of one job in sequence. Nothing else may be assumed in the meantime."""
 
@@ -106,7 +99,7 @@ class NodePicker:
         self._has_rules = table.has_workload_rules(request)
         self._count = len(table.view)
         self.setup_cost = _SETUP_COST + (
-            _NEW_ROW_COST * (table.rows_built - rows_before) if self._count > _SMALL else 0
+            _NEW_ROW_COST * (table.rows_built - rows_before) if self._count > _SMALL_CLUSTER_NODES else 0
         )
         """The cost of this setup, in decisions."""
         self._readjusts = self._has_rules or self._on_devices
@@ -124,7 +117,7 @@ class NodePicker:
     @property
     def cost(self) -> int:
         """The cost of the last decision. A plain table lookup costs 1."""
-        if not self._readjusts or self._count <= _SMALL:
+        if not self._readjusts or self._count <= _SMALL_CLUSTER_NODES:
             return 1
         return _RULES_COST if self._row is None else _ADJUST_COST
 
@@ -146,7 +139,7 @@ class NodePicker:
     def least_penalized(
         self, allocation: str, penalties: Mapping[int, int], excluded: Sequence[int] = ()
     ) -> int | None:
-        """Like `best`, among the feasible nodes with the lowest penalty.  Every `excluded` node has a penalty."""
+        """Like `best`, among the feasible nodes with the lowest penalty. Every `excluded` node must have a penalty."""
         slot = self.best(allocation)
         if slot is None or slot not in penalties:
             return slot
@@ -284,11 +277,10 @@ class NodePicker:
         if not self._spreads or (not peers and not assumed):
             return row
         if isinstance(peers, NodeCounts) and len(peers) > _MANY:
-            penalties = peers.dense(len(row), scores.peer_penalty_of)
+            penalties = peers.dense(len(row), scores.peer_penalty)
             row = row - penalties
-            row -= np.minimum(
-                penalties, self._entry.static.local_bonus
-            )  # a node with an attempt loses the local shard bonus
+            # A node with an attempt loses the local shard bonus.
+            row -= np.minimum(penalties, self._entry.static.local_bonus)
         else:
             row = row.copy()
             for slot, count in peers.items():
@@ -304,10 +296,9 @@ class NodePicker:
         Each further attempt costs less than the one before, so the bonus would otherwise pile attempts onto local
         nodes.
         """
-        return scores.peer_penalty_of(peers) + self._entry.static.local_bonus.item(slot) if peers else 0
+        return scores.peer_penalty(peers) + self._entry.static.local_bonus.item(slot) if peers else 0
 
     def _with_gpus(self, row: Int32s) -> Int32s:
-        """Adjust a row for a GPU request."""
         view = replace(self._table.view, gpus=self._table.cache.gpus())
         row = np.where(filters.gpu_free(view, self._request.gpu_thousandths), row, np.int32(NO_FIT))
         return (
@@ -317,7 +308,6 @@ class NodePicker:
         )
 
     def _with_workload_rules(self, row: Int32s) -> Int32s:
-        """Adjust a row for pod affinity and spread."""
         row = _filtered(row, self._filters)
         if not constraints.has_workload_preferences(self._request.rules):
             return row
@@ -329,7 +319,6 @@ class NodePicker:
         return np.where(fits, self._with_preferences(preferred, row), np.int32(NO_FIT))
 
     def _with_preferences(self, preferred: Mapping[str, Int64s], row: Int32s) -> Int32s:
-        """Add preference parts to a row."""
         self._preferred += len(preferred)
         for values in preferred.values():
             row = row + PREFERENCE_WEIGHT * values.astype(np.int32)

@@ -21,7 +21,7 @@ from scheduler.model.types import RESOURCE_PATTERN, Capacity
 
 ALLOCATIONS: Final = "allocations"
 DIMENSIONS: Final = (*RESOURCES, GPU, ALLOCATIONS)
-"""In millicores, bytes, counts and thousandths of a GPU. Named resources are dimensions too."""
+"""In millicores, bytes, counts and thousandths of a GPU. Extended resources are dimensions too."""
 _NAMED: Final = re.compile(RESOURCE_PATTERN)
 UNIT: Final = 1 << 40
 """The share that stands for the whole cluster."""
@@ -36,7 +36,7 @@ def is_dimension(name: str) -> bool:
 
 
 def in_order(amounts: Amounts) -> dict[str, int]:
-    """Sort amounts for display: `DIMENSIONS` first, then named resources."""
+    """Sort amounts for display: `DIMENSIONS` first, then extended resources."""
     named = sorted(name for name in amounts if name not in DIMENSIONS)
     return {name: amounts[name] for name in (*DIMENSIONS, *named) if name in amounts}
 

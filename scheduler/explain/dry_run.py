@@ -67,7 +67,6 @@ class _DryRun:
         """Preempted allocations of other jobs, mapped to their nodes."""
 
     def run(self, command: SubmitJob) -> dict[str, Any]:
-        """See `dry_run`."""
         job, now_ms = job_id(command.job.workload.namespace, command.job.workload.job), command.time_ms
         record = self.state.store.jobs.get(job)
         before, spec = self._placed(job), None if record is None else record.spec

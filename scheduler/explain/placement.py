@@ -19,7 +19,7 @@ from scheduler.engine.filters import FITS, Verdicts
 from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.engine.rules import gpus, selectors, taints, topology_spread
 from scheduler.engine.rules.domain_counts import combined_mask
-from scheduler.engine.rules.resources import format_port as shown_port
+from scheduler.engine.rules.resources import format_port
 from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.engine.selection import preference_scores
 from scheduler.explain.reasons import (
@@ -27,20 +27,20 @@ from scheduler.explain.reasons import (
     blocking_quota,
     describe_blocking_budgets,
     describe_failures,
+    describe_unknown,
     reason,
     replacements,
-    unknown,
 )
 from scheduler.jobspec.affinity import RESERVED_PREFIX
 from scheduler.model.resources import RESOURCES, STORAGE, requests_of
 from scheduler.model.types import ALL_POOLS, NodeTerm, ResolvedJob, format_taint, job_id
 from scheduler.model.units import format_cpu, format_memory
 from scheduler.planner import gang
+from scheduler.state import views
 from scheduler.state.apply.preemption import valid_nominations
 from scheduler.state.fsm import FSM
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import Registration, pool_exists
-from scheduler.state.views import counts as job_counts
 from scheduler.state.views import request_for, state_of
 
 NODES_SHOWN: Final = 1_000
@@ -97,7 +97,7 @@ def quarantine_reason(job: JobRecord) -> str:
 
 def reason_only(state: FSM, record: JobRecord, why: str) -> dict[str, Any]:
     """Return the result of `explain` for a job whose filters and scores cannot be evaluated."""
-    allocation_counts = job_counts(state.store, record)
+    allocation_counts = views.counts(state.store, record)
     return {
         "job": record.id,
         "state": state_of(state.store, record, allocation_counts),
@@ -120,35 +120,33 @@ def _explain(state: FSM, record: JobRecord, now_ms: int, absent: Sequence[str]) 
     row = -1 if ordinal is None else record.newest_row(ordinal)
     request = request_for(record, state.store.nodes.capacities.resources, ordinal or 0)
     if not state.store.is_live(row):
-        world = state.cluster_view(absent)
-        used = np.array(state.store.reservations.used_for(record, world.used))
+        view = state.cluster_view(absent)
+        used = np.array(state.store.reservations.used_for(record, view.used))
         for holder, each in valid_nominations(state.store):
             if each.held and holder is not record:
                 used[:, each.slot] += state.store.nodes.vector(holder.need)
-        world = replace(world, used=used)
-        return _build_explanation(state, record, ordinal, world, request, now_ms)
-    world, request = _without_attempt(state, state.cluster_view(absent), request, row)
+        view = replace(view, used=used)
+        return _build_explanation(state, record, ordinal, view, request, now_ms)
+    view, request = _without_attempt(state, state.cluster_view(absent), request, row)
     with state.store.jobs.workloads.without(record.id, state.store.attempts.node[row]):
-        return _build_explanation(state, record, ordinal, world, request, now_ms)
+        return _build_explanation(state, record, ordinal, view, request, now_ms)
 
 
 def _build_explanation(
-    state: FSM, record: JobRecord, ordinal: int | None, world: ClusterView, request: PlacementRequest, now_ms: int
+    state: FSM, record: JobRecord, ordinal: int | None, view: ClusterView, request: PlacementRequest, now_ms: int
 ) -> dict[str, Any]:
     row = -1 if ordinal is None else record.newest_row(ordinal)
-    verdicts = filters.verdicts(world, request, world.used)
-    nearest = None if state.store.is_live(row) or (verdicts == FITS).any() else _nearest(state, world, request)
+    verdicts = filters.verdicts(view, request, view.used)
+    nearest = None if state.store.is_live(row) or (verdicts == FITS).any() else _nearest(state, view, request)
     node_counts = _node_counts(state, verdicts, request)
     gang_size = record.pending.ready_count() if record.spec.gang else 0
-    blocking_budgets = (
-        describe_blocking_budgets(state, record, world, request, verdicts) if nearest or gang_size else ""
-    )
+    blocking_budgets = describe_blocking_budgets(state, record, view, request, verdicts) if nearest or gang_size else ""
     gang_capacity = (
-        (_gang_capacity(world, request, verdicts), _gang_capacity_if_empty(state, world, request))
+        (_gang_capacity(view, request, verdicts), _gang_capacity_if_empty(state, view, request))
         if gang_size
         else (0, 0)
     )
-    allocation_counts = job_counts(state.store, record)
+    allocation_counts = views.counts(state.store, record)
     return {
         "job": record.id,
         "state": state_of(state.store, record, allocation_counts),
@@ -157,11 +155,11 @@ def _build_explanation(
         "placed": not len(record.pending) and not record.stopped,
         "reason": reason(state, record, row, node_counts, nearest, now_ms, blocking_budgets, gang_capacity),
         "counts": {**allocation_counts, **node_counts},
-        "nodes": _nodes(state, world, request, verdicts),
+        "nodes": _nodes(state, view, request, verdicts),
         "nearest": nearest,
         "quota": blocking_quota(state, record),
-        "profile": profiles.profile_of(world, request).name,
-        "scores": _scores(world, request, verdicts, state.store.failures.penalties(record, ordinal or 0)),
+        "profile": profiles.profile_of(view, request).name,
+        "scores": _scores(view, request, verdicts, state.store.failures.penalties(record, ordinal or 0)),
         "replaced": replacements(state.store, record),
     }
 
@@ -169,7 +167,7 @@ def _build_explanation(
 def why_not_placed(state: FSM, job: str, now_ms: int, absent: Sequence[str] = ()) -> str:
     """Return a one-line reason why the job is not fully placed, or "" if it is."""
     record = state.store.jobs.get(job)
-    if record is None or not (len(record.pending) or unknown(state, record)):
+    if record is None or not (len(record.pending) or describe_unknown(state, record)):
         return ""
     explanation = explain(state, job, now_ms, absent)
     return "" if explanation is None else str(explanation["reason"])
@@ -183,9 +181,9 @@ def check_feasible(state: FSM, job: ResolvedJob) -> dict[str, Any] | None:
         nearest as in `explain`, based on total capacity.
     """
     nodes = state.store.nodes
-    need, room = nodes.vector(requests_of(job)), nodes.capacities
+    need, capacities = nodes.vector(requests_of(job)), nodes.capacities
     if not (job.gpu_thousandths or job.extended) and any(
-        all(map(le, need, map(min, room.allocatable[slot], room.largest[slot])))
+        all(map(le, need, map(min, capacities.allocatable[slot], capacities.largest[slot])))
         for slot in (range(len(nodes)) if job.pool == ALL_POOLS else nodes.slots_in_pool(job.pool))
     ):
         return None  # fast path: the first node usually fits
@@ -195,7 +193,7 @@ def check_feasible(state: FSM, job: ResolvedJob) -> dict[str, Any] | None:
     everywhere = np.ones(len(real), dtype=bool)
     empty = tuple(np.zeros(len(real), dtype=np.int64) for _ in real.resources)
     unused = state.store.nodes.gpus.total(len(real))
-    world = replace(
+    view = replace(
         real,
         used=empty,
         ready=everywhere,
@@ -208,14 +206,14 @@ def check_feasible(state: FSM, job: ResolvedJob) -> dict[str, Any] | None:
     )
     name = job_id(job.workload.namespace, job.workload.job)
     request = PlacementRequest(name, need, gpu_thousandths=job.gpu_thousandths, extended=job.extended, pool=job.pool)
-    verdicts = filters.verdicts(world, request, world.used)
+    verdicts = filters.verdicts(view, request, view.used)
     if (verdicts == FITS).any():
         return None
-    nearest, node_counts = _nearest(state, world, request, whole=True), _node_counts(state, verdicts, request)
+    nearest, node_counts = _nearest(state, view, request, if_empty=True), _node_counts(state, verdicts, request)
     return {
         "reason": f"no node could ever hold it, even empty: {describe_failures(node_counts)}",
         "counts": node_counts,
-        "nodes": _nodes(state, world, request, verdicts),
+        "nodes": _nodes(state, view, request, verdicts),
         "nearest": nearest,
     }
 
@@ -238,25 +236,25 @@ def _ordinal_to_explain(job: JobRecord) -> int | None:
 
 
 def _without_attempt(
-    state: FSM, world: ClusterView, request: PlacementRequest, row: int
+    state: FSM, view: ClusterView, request: PlacementRequest, row: int
 ) -> tuple[ClusterView, PlacementRequest]:
-    """Return the cluster snapshot and request with a live attempt's resources released."""
+    """Return the cluster view and the request with a live attempt's resources released."""
     attempts = state.store.attempts
     slot = attempts.node[row]
-    used = np.array(world.used)
+    used = np.array(view.used)
     used[:, slot] -= state.store.nodes.vector(attempts.need(row))
     own = attempts.ports.get(row, ())
     ports = {
         port: {place: holder for place, holder in holders.items() if port not in own or holder != row}
-        for port, holders in world.ports.items()
+        for port, holders in view.ports.items()
         if port in request.ports
     }
     peers = dict(request.peers)
     peers[slot] = peers[slot] - 1
-    left = None if world.gpus is None else world.gpus.copy()
+    left = None if view.gpus is None else view.gpus.copy()
     if left is not None and (held := attempts.gpus.get(row)) is not None:
         left[slot, list(held.devices)] += held.thousandths
-    return replace(world, used=used, ports=ports, gpus=left), replace(request, peers=peers)
+    return replace(view, used=used, ports=ports, gpus=left), replace(request, peers=peers)
 
 
 def _node_counts(state: FSM, verdicts: Verdicts, request: PlacementRequest) -> dict[str, int]:
@@ -264,57 +262,56 @@ def _node_counts(state: FSM, verdicts: Verdicts, request: PlacementRequest) -> d
     return {"nodes": len(verdicts), "fit": int((verdicts == FITS).sum()), **filters.count_failures(verdicts, request)}
 
 
-def _gang_capacity(world: ClusterView, request: PlacementRequest, verdicts: Verdicts) -> int:
+def _gang_capacity(view: ClusterView, request: PlacementRequest, verdicts: Verdicts) -> int:
     """Return how many allocations fit at once on the feasible nodes. Spread constraints may allow fewer."""
     if not (verdicts == FITS).any():
         return 0
-    left = [whole - taken for whole, taken in zip(world.capacity, world.used, strict=True)]
-    alone = np.where(verdicts == FITS, gang.fit_counts(request, left, world.gpus), 0)
-    return int(gang.domain_fit_counts(world, request, alone).max())
+    left = [whole - taken for whole, taken in zip(view.capacity, view.used, strict=True)]
+    alone = np.where(verdicts == FITS, gang.fit_counts(request, left, view.gpus), 0)
+    return int(gang.domain_fit_counts(view, request, alone).max())
 
 
-def _gang_capacity_if_empty(state: FSM, world: ClusterView, request: PlacementRequest) -> int:
+def _gang_capacity_if_empty(state: FSM, view: ClusterView, request: PlacementRequest) -> int:
     """Like `_gang_capacity`, for an empty cluster."""
-    nothing = tuple(np.zeros(len(world), dtype=np.int64) for _ in world.resources)
-    empty = replace(world, used=nothing, ports={}, workloads=None, gpus=state.store.nodes.gpus.total(len(world)))
+    nothing = tuple(np.zeros(len(view), dtype=np.int64) for _ in view.resources)
+    empty = replace(view, used=nothing, ports={}, workloads=None, gpus=state.store.nodes.gpus.total(len(view)))
     return _gang_capacity(empty, request, filters.verdicts(empty, request, nothing))
 
 
-def _nodes(state: FSM, world: ClusterView, request: PlacementRequest, verdicts: Verdicts) -> list[dict[str, Any]]:
+def _nodes(state: FSM, view: ClusterView, request: PlacementRequest, verdicts: Verdicts) -> list[dict[str, Any]]:
     listed: list[dict[str, Any]] = []
     names, slots = filters.filter_names(request), state.store.nodes.slot_of
     for slot in [slots[name] for name in sorted(slots)[:NODES_SHOWN]]:
         verdict = int(verdicts[slot])
         if verdict == FITS:
-            listed.append({"node": world.names[slot], "filter": None, "need": None, "have": None})
+            listed.append({"node": view.names[slot], "filter": None, "need": None, "have": None})
         else:
-            need, have = filters.need_and_have(world, request, slot, verdict)
+            need, have = filters.need_and_have(view, request, slot, verdict)
             if names[verdict] == "node-ready":
                 have = _unschedulable_reason(state.store.nodes.entries[slot])
-            listed.append({"node": world.names[slot], "filter": names[verdict], "need": need, "have": have})
+            listed.append({"node": view.names[slot], "filter": names[verdict], "need": need, "have": have})
     return listed
 
 
 def _unschedulable_reason(entry: Registration) -> str:
-    """Describe why a node is not schedulable."""
     if not entry.lost_index and not entry.settled:
         return "waiting for the lease of its previous sandboxer to expire"
     return entry.display_state
 
 
 def _scores(
-    world: ClusterView, request: PlacementRequest, verdicts: Verdicts, penalties: Mapping[int, int]
+    view: ClusterView, request: PlacementRequest, verdicts: Verdicts, penalties: Mapping[int, int]
 ) -> list[dict[str, Any]]:
-    preferred = preference_scores(world, request, verdicts == FITS)
-    divisor = profiles.profile_of(world, request).divisor(len(preferred))
-    total = profiles.totals(world, request, world.used, preferred) // divisor
-    parts = {**profiles.parts(world, request, world.used), **preferred}
+    preferred = preference_scores(view, request, verdicts == FITS)
+    divisor = profiles.profile_of(view, request).divisor(len(preferred))
+    total = profiles.totals(view, request, view.used, preferred) // divisor
+    parts = {**profiles.parts(view, request, view.used), **preferred}
     fitting = np.flatnonzero(verdicts == FITS)
     order = fitting[np.argsort(-total[fitting], kind="stable")].tolist()
     order.sort(key=lambda slot: penalties.get(slot, 0))
     return [
         {
-            "node": world.names[slot],
+            "node": view.names[slot],
             "score": int(total[slot]),
             "of": scores.UNIT,
             "parts": {name: int(values[slot]) for name, values in parts.items()},
@@ -325,44 +322,44 @@ def _scores(
 
 
 def _nearest(
-    state: FSM, world: ClusterView, request: PlacementRequest, *, whole: bool = False
+    state: FSM, view: ClusterView, request: PlacementRequest, *, if_empty: bool = False
 ) -> dict[str, Any] | None:
     """Return the node that comes closest to fitting, and the changes that would make it fit."""
     known = list(state.store.nodes.slot_of.values())
     if not known:
         return None
-    gpu_penalty = np.where(_gpus_enough(state, world, request), 0, _COST_UNFIXABLE)
-    slot = known[int(np.argmin((_distance(world, request) + gpu_penalty)[known]))]
-    changes = _changes(state, world, request, slot, whole=whole)
-    return {"node": world.names[slot], "change": "; ".join(changes)}
+    gpu_penalty = np.where(_gpus_enough(state, view, request), 0, _COST_UNFIXABLE)
+    slot = known[int(np.argmin((_distance(view, request) + gpu_penalty)[known]))]
+    changes = _changes(state, view, request, slot, if_empty=if_empty)
+    return {"node": view.names[slot], "change": "; ".join(changes)}
 
 
-def _gpus_enough(state: FSM, world: ClusterView, request: PlacementRequest) -> Mask:
+def _gpus_enough(state: FSM, view: ClusterView, request: PlacementRequest) -> Mask:
     """Return a mask of the nodes whose GPUs would suffice if all were free."""
-    unused = replace(world, gpus=state.store.nodes.gpus.total(len(world)))
+    unused = replace(view, gpus=state.store.nodes.gpus.total(len(view)))
     return filters.gpu_free(unused, request.gpu_thousandths)
 
 
-def _distance(world: ClusterView, request: PlacementRequest) -> Int64s:
-    total = np.zeros(len(world), dtype=np.int64)
-    total += np.where(world.ready, 0, _COSTS["node-ready"])
-    total += np.where(world.present, 0, _COSTS["node-connected"])
-    total += np.where(taints.in_pool(request.pool, world.labels, len(world)), 0, _COST_UNFIXABLE)
+def _distance(view: ClusterView, request: PlacementRequest) -> Int64s:
+    total = np.zeros(len(view), dtype=np.int64)
+    total += np.where(view.ready, 0, _COSTS["node-ready"])
+    total += np.where(view.present, 0, _COSTS["node-connected"])
+    total += np.where(taints.in_pool(request.pool, view.labels, len(view)), 0, _COST_UNFIXABLE)
     for label in request.selector:
         cost = _COST_UNFIXABLE if label[0].startswith(RESERVED_PREFIX) else _COSTS["node-selector"]
-        total += np.where(taints.selector_mask((label,), world.labels, len(world)), 0, cost)
-    total += np.where(constraints.node_affinity_mask(filters.node_metadata(world), request), 0, _COSTS["node-affinity"])
-    for sieves in filters.workload_filters(world, request):
-        total += np.where(combined_mask(sieves, len(world)), 0, _COST_UNFIXABLE)
-    total += np.where(taints.tolerated_mask(request.tolerations, world.taints, len(world)), 0, _COSTS["taints"])
-    total += np.where(profiles.profile_mask(world, request), 0, _COST_UNFIXABLE)
-    total += np.where(filters.port_free(world, request.ports), 0, _COSTS["ports"])
+        total += np.where(taints.selector_mask((label,), view.labels, len(view)), 0, cost)
+    total += np.where(constraints.node_affinity_mask(filters.node_metadata(view), request), 0, _COSTS["node-affinity"])
+    for domain_filters in filters.workload_filters(view, request):
+        total += np.where(combined_mask(domain_filters, len(view)), 0, _COST_UNFIXABLE)
+    total += np.where(taints.tolerated_mask(request.tolerations, view.taints, len(view)), 0, _COSTS["taints"])
+    total += np.where(profiles.profile_mask(view, request), 0, _COST_UNFIXABLE)
+    total += np.where(filters.port_free(view, request.ports), 0, _COSTS["ports"])
     if gpu := request.gpu_thousandths:
-        total += _PPM if world.gpus is None else gpus.missing(world.gpus, gpu) * _PPM // gpu
+        total += _PPM if view.gpus is None else gpus.missing(view.gpus, gpu) * _PPM // gpu
     for name in (*RESOURCES, *request.extended):
         need, (allocatable, free) = (
-            filters.requested_amount(world, request, name),
-            filters.available_amounts(world, world.used, name),
+            filters.requested_amount(view, request, name),
+            filters.available_amounts(view, view.used, name),
         )
         if name in request.extended:
             total += np.where(need > allocatable, _COST_UNFIXABLE, 0)
@@ -374,10 +371,10 @@ def _distance(world: ClusterView, request: PlacementRequest) -> Int64s:
     return total
 
 
-def _changes(state: FSM, world: ClusterView, request: PlacementRequest, slot: int, *, whole: bool) -> list[str]:
-    node = world.names[slot]
+def _changes(state: FSM, view: ClusterView, request: PlacementRequest, slot: int, *, if_empty: bool) -> list[str]:
+    node = view.names[slot]
     changes = []
-    if not world.ready[slot]:
+    if not view.ready[slot]:
         entry = state.store.nodes.entries[slot]
         if entry.lost_index:
             changes.append(f"bring {node} back, it is lost")
@@ -385,55 +382,56 @@ def _changes(state: FSM, world: ClusterView, request: PlacementRequest, slot: in
             changes.append(f"wait until the lease of {node}'s previous sandboxer has expired")
         else:
             changes.append(f"uncordon {node}")
-    if not world.present[slot]:
+    if not view.present[slot]:
         changes.append(f"bring the agent of {node} back")
-    if not taints.in_pool(request.pool, world.labels, len(world))[slot]:
-        pool = filters.pool_of(world, slot)
+    if not taints.in_pool(request.pool, view.labels, len(view))[slot]:
+        pool = filters.pool_of(view, slot)
         changes.append(f"add a node to pool {request.pool}, or move the job to pool {pool}, which contains {node}")
-    for label in filters.labels_missing(world, request, slot):
+    for label in filters.labels_missing(view, request, slot):
         text = filters.format_labels([label])
         own = label[0].startswith(RESERVED_PREFIX)
         changes.append(f"remove the selector {text}, which cannot be set on {node}" if own else f"label {node} {text}")
-    for taint in filters.untolerated_taints(world, request, slot):
+    for taint in filters.untolerated_taints(view, request, slot):
         if taint in state.store.nodes.entries[slot].given_taints:
             fix = f"untaint {node} {format_taint(taint)}"
         else:
             fix = TAINT_REMEDIES.get(taint.key, f"remove {format_taint(taint)} from agent.taints of {{}}").format(node)
         changes.append(f"{fix}, or tolerate it")
-    if not profiles.profile_mask(world, request)[slot]:
-        changes.append(f"choose a profile other than {profiles.profile_of(world, request).name}, which excludes {node}")
-    changes += _rule_changes(world, request, slot)
+    if not profiles.profile_mask(view, request)[slot]:
+        changes.append(f"choose a profile other than {profiles.profile_of(view, request).name}, which excludes {node}")
+    changes += _rule_changes(view, request, slot)
     for name in (*RESOURCES, *sorted(request.extended)):
-        allocatable, free = (int(amounts[slot]) for amounts in filters.available_amounts(world, world.used, name))
-        need = filters.requested_amount(world, request, name)
+        allocatable, free = (int(amounts[slot]) for amounts in filters.available_amounts(view, view.used, name))
+        need = filters.requested_amount(view, request, name)
         if need > free:
-            changes.append(_resource_change(name, need, free, allocatable, node, whole=whole))
-    if not filters.gpu_free(world, request.gpu_thousandths)[slot]:
-        wanted, left = filters.need_and_have(world, request, slot, filters.filter_names(request).index("gpu"))
-        enough = _gpus_enough(state, world, request)[slot]
+            changes.append(_resource_change(name, need, free, allocatable, node, if_empty=if_empty))
+    if not filters.gpu_free(view, request.gpu_thousandths)[slot]:
+        wanted, left = filters.need_and_have(view, request, slot, filters.filter_names(request).index("gpu"))
+        enough = _gpus_enough(state, view, request)[slot]
         fix = f"free {wanted} on {node}, which has {left}" if enough else f"add a node with {wanted}"
         changes.append(f"{fix}, or request less")
     for port in request.ports:
-        row = world.ports.get(port, {}).get(slot)
+        row = view.ports.get(port, {}).get(slot)
         if row is not None:
-            changes.append(f"free port {shown_port(port)} on {node} (held by {state.store.allocation_of(row)})")
+            changes.append(f"free port {format_port(port)} on {node} (held by {state.store.allocation_of(row)})")
     return changes
 
 
-def _rule_changes(world: ClusterView, request: PlacementRequest, slot: int) -> list[str]:
+def _rule_changes(view: ClusterView, request: PlacementRequest, slot: int) -> list[str]:
     """List the changes that would make a node pass the affinity and spread rules."""
-    node, rules, changes = world.names[slot], request.rules, []
-    if not constraints.node_affinity_mask(filters.node_metadata(world), request)[slot]:
+    node, rules, changes = view.names[slot], request.rules, []
+    if not constraints.node_affinity_mask(filters.node_metadata(view), request)[slot]:
         terms = rules.node_terms or ()
-        attainable = [term for term in terms if _fixable_by_labels(world, term, slot)]
+        attainable = [term for term in terms if _fixable_by_labels(view, term, slot)]
         description = " or ".join(map(filters.format_node_term, attainable or terms))
         changes.append(
             f"label {node} so that {description}" if attainable else f"relax {description}, which no label can satisfy"
         )
     spread_ok, affinity_ok, anti_affinity_ok = (
-        all(sieve.admits(slot) for sieve in sieves) for sieves in filters.workload_filters(world, request)
+        all(domain_filter.admits(slot) for domain_filter in domain_filters)
+        for domain_filters in filters.workload_filters(view, request)
     )
-    if missing_keys := filters.domains_missing(world, request, slot):
+    if missing_keys := filters.domains_missing(view, request, slot):
         changes.append(f"label {node} with its {' and '.join(missing_keys)}")
     elif not spread_ok:
         names = ", ".join(filters.format_spread(each) for each in topology_spread.hard(rules.spread))
@@ -445,16 +443,16 @@ def _rule_changes(world: ClusterView, request: PlacementRequest, slot: int) -> l
     return changes
 
 
-def _fixable_by_labels(world: ClusterView, term: NodeTerm, slot: int) -> bool:
+def _fixable_by_labels(view: ClusterView, term: NodeTerm, slot: int) -> bool:
     """Return whether adding labels could make the node match a term. Reserved labels must match already."""
     own = tuple(row for row in term.match_expressions if row.key.startswith(RESERVED_PREFIX))
     fixed = NodeTerm(own, term.match_fields)
-    return fixed == NodeTerm() or bool(selectors.match_term(fixed, world.names, world.labels)[slot])
+    return fixed == NodeTerm() or bool(selectors.match_term(fixed, view.names, view.labels)[slot])
 
 
-def _resource_change(name: str, need: int, free: int, allocatable: int, node: str, *, whole: bool) -> str:
+def _resource_change(name: str, need: int, free: int, allocatable: int, node: str, *, if_empty: bool) -> str:
     formatter = _FORMATTERS.get(name, str)
-    if whole or need > allocatable:
+    if if_empty or need > allocatable:
         if not allocatable:
             return f"add a node with {formatter(need)} {name}"
         return (

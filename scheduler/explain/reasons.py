@@ -1,6 +1,4 @@
-"""Human-readable reasons: why a job is in its current state, which budgets block it, and why allocations were
-replaced.
-"""
+"""Human-readable reasons for a job's state, for blocked preemptions and for replaced allocations."""
 
 from __future__ import annotations
 
@@ -15,6 +13,7 @@ from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.model.resources import RESOURCES
 from scheduler.model.types import DISK_PRESSURE, LEAVING, NO_CRON, Exit, ExitReason, RestartPolicy
 from scheduler.planner.preemption import passing_without
+from scheduler.state import views
 from scheduler.state.apply.labels_taints import describe_evictions
 from scheduler.state.apply.migration import check_rate_limit, may_trigger_move
 from scheduler.state.apply.preemption import valid_nominations
@@ -24,11 +23,14 @@ from scheduler.state.tables.allocations import NONE, UNKNOWN_CODE
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.namespaces import over_quota
 from scheduler.state.views import count_unfinished, describe_drain
-from scheduler.state.views import counts as job_counts
 
 NODES_NAMED: Final = 4
 TAINT_REMEDIES: Final = {DISK_PRESSURE: "free disk space on {}", LEAVING: "start the agent of {} again"}
 """How to clear each taint that an agent sets automatically, by key."""
+
+REPLACEMENTS_SHOWN: Final = 10
+
+BUDGETS_NAMED: Final = 4
 
 
 def reason(
@@ -48,13 +50,13 @@ def reason(
         gang_capacity: How many members of a gang fit at once: now, and on empty nodes.
     """
     store = state.store
-    counts = job_counts(store, job)
+    counts = views.counts(store, job)
     surplus = _surplus(state, job)
     eviction_note = (
         "".join(f"; {why}" for why in (describe_drain(store, job), describe_evictions(store, job, now_ms)) if why)
         + surplus
     )
-    notes = f"; {lost}{eviction_note}" if (lost := unknown(state, job)) else eviction_note
+    notes = f"; {lost}{eviction_note}" if (lost := describe_unknown(state, job)) else eviction_note
     if job.stopped:
         left = count_unfinished(store, job)
         return (
@@ -130,8 +132,8 @@ def _reservation_note(state: FSM, job: JobRecord) -> str:
     reservation = state.store.reservations.active()
     if reservation is None or reservation[0].spec.priority < job.spec.priority:
         return ""
-    nodes = list(dict.fromkeys(state.store.nodes.names[seat.slot] for seat in reservation[1].nodes_reserved))
-    shown = ", ".join(nodes[:NODES_NAMED]) + (", …" if len(nodes) > NODES_NAMED else "")
+    nodes = list(dict.fromkeys(state.store.nodes.names[reserved.slot] for reserved in reservation[1].nodes_reserved))
+    shown = _format_nodes(nodes)
     return (
         f"; {shown} reserved for {'it' if reservation[0] is job else reservation[0].id + ', which has waited longer'}"
     )
@@ -157,7 +159,7 @@ def _preemption_note(state: FSM, job: JobRecord) -> str:
         if any((job.number, each.ordinal, each.slot) == (move.job, move.ordinal, move.target) for each in nominations):
             return f"capacity is reserved on {names[move.target]}"
     nodes = [names[each.slot] for each in nominations]
-    shown = ", ".join(nodes[:NODES_NAMED]) + (", …" if len(nodes) > NODES_NAMED else "")
+    shown = _format_nodes(nodes)
     return f"lower-priority allocations are being preempted for {len(nodes)} ({shown})"
 
 
@@ -175,7 +177,7 @@ def _priority_note(state: FSM, job: JobRecord) -> str:
     return f" with priority {job.spec.priority}, after {before} of higher priority" if before else ""
 
 
-def unknown(state: FSM, job: JobRecord) -> str:
+def describe_unknown(state: FSM, job: JobRecord) -> str:
     """Describe the allocations on lost nodes that are not replaced, or return "" if there are none."""
     attempts = state.store.attempts
     rows = job.newest[: job.replicas]
@@ -185,7 +187,7 @@ def unknown(state: FSM, job: JobRecord) -> str:
     nodes = sorted(dict.fromkeys(state.store.nodes.entries[attempts.node[row]].node for row in kept))
     if not kept:
         return ""
-    shown = ", ".join(nodes[:NODES_NAMED]) + (", …" if len(nodes) > NODES_NAMED else "")
+    shown = _format_nodes(nodes)
     where = "its node is lost" if len(nodes) == 1 else "their nodes are lost"
     return f"{len(kept)} unknown, not replaced: {where}; on_disconnect keep ({shown})"
 
@@ -197,11 +199,15 @@ def _surplus(state: FSM, job: JobRecord) -> str:
     if not rows:
         return ""
     nodes = sorted(dict.fromkeys(state.store.nodes.names[attempts.node[row]] for row in rows))
-    shown = ", ".join(nodes[:NODES_NAMED]) + (", …" if len(nodes) > NODES_NAMED else "")
+    shown = _format_nodes(nodes)
     text = f"; {len(rows)} may still be running on lost nodes ({shown})"
     if stopping := sum(attempts.stop_index[row] > 0 for row in rows):
         return f"{text}, {stopping} will be stopped on reconnect"
     return f"{text}, not replaced: restartPolicy Never" if job.policy is RestartPolicy.NEVER else text
+
+
+def _format_nodes(nodes: list[str]) -> str:
+    return ", ".join(nodes[:NODES_NAMED]) + (", …" if len(nodes) > NODES_NAMED else "")
 
 
 def _last_exit(state: FSM, row: int) -> str:
@@ -223,9 +229,6 @@ def describe_failures(nodes: dict[str, int]) -> str:
     failing = {name: count for name, count in nodes.items() if name not in ("nodes", "fit")}
     listed = ", ".join(f"{count} fail {name}" for name, count in failing.items() if count)
     return listed or "no node is registered"
-
-
-REPLACEMENTS_SHOWN: Final = 10
 
 
 def replacements(store: StateStore, job: JobRecord) -> list[dict[str, Any]]:
@@ -277,22 +280,19 @@ def _replacement_reason(store: StateStore, old: int, new: int) -> str:
     return f"it was stopped at log index {stop_index}"
 
 
-BUDGETS_NAMED: Final = 4
-
-
 def describe_blocking_budgets(
-    state: FSM, job: JobRecord, world: ClusterView, request: PlacementRequest, verdicts: Verdicts
+    state: FSM, job: JobRecord, view: ClusterView, request: PlacementRequest, verdicts: Verdicts
 ) -> str:
     """Describe the disruption budgets that keep a job from preempting others, or return "" if they are not the cause.
 
     Args:
         state: The applied state.
         job: The pending job.
-        world: The cluster snapshot.
+        view: The nodes.
         request: The request of the unschedulable allocation or gang member.
         verdicts: The first failing filter of each node.
     """
-    store, count, priority = state.store, len(world), job.spec.priority
+    store, count, priority = state.store, len(view), job.spec.priority
     wanted = job.pending.ready_count() if job.spec.gang else 1
     held = store.budgets.protected_below(priority, anywhere=wanted > 1)
     levels = list(store.nodes.by_priority.below(priority, count))
@@ -306,12 +306,14 @@ def describe_blocking_budgets(
     # How many allocations fit on each node if all lower priorities are preempted, and if budgets are respected.
     ignoring_budgets = np.where(eligible, wanted, 0)
     within_budgets = ignoring_budgets.copy()
-    for sieve in [sieve for sieves in filters.workload_filters(world, request) for sieve in sieves]:
-        ignoring_budgets[~passing_without(store.jobs, sieve, priority, None)] = 0
-        within_budgets[~passing_without(store.jobs, sieve, priority, held)] = 0
+    for domain_filter in [
+        domain_filter for domain_filters in filters.workload_filters(view, request) for domain_filter in domain_filters
+    ]:
+        ignoring_budgets[~passing_without(store.jobs, domain_filter, priority, None)] = 0
+        within_budgets[~passing_without(store.jobs, domain_filter, priority, held)] = 0
     for resource, protected in enumerate(held.up_to(priority - 1, count)):
         if need := request.need[resource]:
-            free = world.capacity[resource] - world.used[resource] + freed[resource]
+            free = view.capacity[resource] - view.used[resource] + freed[resource]
             np.minimum(ignoring_budgets, np.maximum(free // need, 0), out=ignoring_budgets)
             np.minimum(within_budgets, np.maximum((free - protected) // need, 0), out=within_budgets)
     if within_budgets.sum() >= wanted or ignoring_budgets.sum() < wanted:

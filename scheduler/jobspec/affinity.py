@@ -24,6 +24,10 @@ from scheduler.model.types import (
 )
 from scheduler.model.units import whole_number
 
+RESERVED_PREFIX: Final = "skerry/"
+NODE_NAME: Final = "metadata.name"
+_HARD: Final = "DoNotSchedule"
+
 
 def contradictory_key(requirements: Iterable[Requirement]) -> str:
     """Return the first label key whose requirements contradict each other, or "" if all can be met."""
@@ -57,11 +61,6 @@ def _matches(requirement: Requirement, value: str) -> bool:
         return True
     number, bound = whole_number(value), whole_number(requirement.values[0]) or 0
     return number is not None and (number > bound if requirement.operator == "Gt" else number < bound)
-
-
-RESERVED_PREFIX: Final = "skerry/"
-NODE_NAME: Final = "metadata.name"
-_HARD: Final = "DoNotSchedule"
 
 
 def resolve_rules(spec: JobSpec) -> PlacementRules:

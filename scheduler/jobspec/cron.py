@@ -23,6 +23,8 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND: Final = timedelta(seconds=1)
 _DAY_S: Final = 86_400
 """A UTC offset changes by at most this much, and at most once in this time."""
+_SEARCH_S: Final = 50 * 366 * _DAY_S
+"""How far ahead a search looks. The rarest date, February 29 on a given weekday, recurs within 40 years."""
 SCHEDULE_HINT: Final = 'write minute, hour, day, month and weekday, such as "30 2 * * *" or "*/5 * * * *"'
 _MACROS: Final = {
     "@hourly": "0 * * * *",
@@ -67,7 +69,7 @@ def _check(cron: CronSchedule) -> None:
             field="timeZone",
         ) from None  # fmt: skip
     try:
-        fires = next_ms(cron, 0) is not None
+        check_fires(cron, 0)
     except CronSimError as error:
         zoned = "TZ=" in cron.schedule
         raise JobFileError(
@@ -75,24 +77,37 @@ def _check(cron: CronSchedule) -> None:
             hint="name the zone in timeZone" if zoned else SCHEDULE_HINT,
             field="schedule",
         ) from None
-    if not fires:
-        raise JobFileError(f"schedule {cron.schedule!r} never fires", hint="check its day and month", field="schedule")
 
 
-def next_ms(cron: CronSchedule, after_ms: int) -> int | None:
-    """Return the first scheduled time after `after_ms`, or None. Times are Unix milliseconds."""
+def check_fires(cron: CronSchedule, now_ms: int) -> None:
+    """Raise JobFileError if there is a schedule and it has no run after `now_ms`. A zone's rules change over time."""
+    if cron != NO_CRON and next_ms(cron, now_ms) is None:
+        raise JobFileError(
+            f"schedule {cron.schedule!r} never fires",
+            hint="check its day and month, and that daylight saving time does not skip its hour",
+            field="schedule",
+        )
+
+
+def next_ms(cron: CronSchedule, after_ms: int, until_ms: int | None = None) -> int | None:
+    """Return the first scheduled time after `after_ms`, up to `until_ms` and within 50 years, or None.
+
+    Times are Unix milliseconds.
+    """
+    start_s = after_ms // 1000 + 1
+    end_s = start_s + _SEARCH_S if until_ms is None else min(start_s + _SEARCH_S, until_ms // 1000)
     try:
-        return 1000 * _first_s(cron.schedule, _zone(cron.zone), after_ms // 1000 + 1)
+        found_s = _first_s(cron.schedule, _zone(cron.zone), start_s, end_s)
     except (StopIteration, OverflowError):  # no match in 50 years, or past the year 9999
         return None
+    return None if found_s is None or found_s > end_s else 1000 * found_s
 
 
 def last_ms(cron: CronSchedule, until_ms: int) -> int | None:
     """Return the last scheduled time up to `until_ms`. Searches with `next_ms`, so the two always agree."""
 
     def first_after(after_ms: int) -> int | None:
-        found_ms = next_ms(cron, after_ms)
-        return found_ms if found_ms is not None and found_ms <= until_ms else None
+        return next_ms(cron, after_ms, until_ms)
 
     span_ms = 1000
     while (low_ms := first_after(max(0, until_ms - span_ms))) is None:
@@ -107,8 +122,11 @@ def last_ms(cron: CronSchedule, until_ms: int) -> int | None:
     return low_ms
 
 
-def _first_s(schedule: str, zone: tzinfo, start_s: int) -> int:
-    """Return the first scheduled Unix second from `start_s` on, searching one period of constant offset at a time."""
+def _first_s(schedule: str, zone: tzinfo, start_s: int, end_s: int) -> int | None:
+    """Return the first scheduled Unix second from `start_s` on, searching one period of constant offset at a time.
+
+    Gives up after `end_s`: every match may lie in an hour that daylight saving time skips.
+    """
 
     def local(time_s: int) -> datetime:
         return (_EPOCH + time_s * _SECOND).astimezone(zone)
@@ -118,7 +136,7 @@ def _first_s(schedule: str, zone: tzinfo, start_s: int) -> int:
 
     fixed = not any(field.startswith("*") for field in schedule.split()[-5:-3])
     naive_epoch = _EPOCH.replace(tzinfo=None)
-    while True:
+    while start_s <= end_s:
         if fixed and local(start_s).fold:
             start_s = _change_s(lambda time_s: local(time_s).fold, start_s, start_s + _DAY_S)
         # At a forward shift, the previous second's offset includes the skipped local times.
@@ -132,6 +150,7 @@ def _first_s(schedule: str, zone: tzinfo, start_s: int) -> int:
             return due_s
         else:  # shifts that are more than a day from both ends cannot produce a match
             start_s = max(horizon_s, due_s - _DAY_S)
+    return None
 
 
 def _change_s(value: Callable[[int], int], start_s: int, end_s: int) -> int:

@@ -11,8 +11,23 @@ from msgspec import Struct
 from scheduler.model.types import ResolvedJob
 from scheduler.model.units import format_cpu, format_gpu, format_memory
 
-_INLINE: Final = ("workload", "rules", "update", "cron")
+_INLINE: Final = ("workload", "task", "rules", "update", "cron")
 """Structs whose own name does not appear in job file paths."""
+
+_RENAMED: Final = {
+    "extended": "resources.requests",
+    "container_ports": "ports.containerPort",
+    "protocols": "ports.protocol",
+    "node_selector": "nodeSelector",
+    "node_terms": "affinity.nodeAffinity",
+    "node_preferences": "affinity.nodeAffinity",
+    "pod_affinity.required": "affinity.podAffinity",
+    "pod_affinity.preferred": "affinity.podAffinity",
+    "pod_affinity.required_anti": "affinity.podAntiAffinity",
+    "pod_affinity.preferred_anti": "affinity.podAntiAffinity",
+    "spread": "topologySpreadConstraints",
+}
+"""Path prefixes with another name in the job file. The rest of the path is kept."""
 
 
 def _seconds(milliseconds: int) -> int:
@@ -32,8 +47,6 @@ _FORMATTED: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "limits.cpu_millicores": ("resources.limits.cpu", format_cpu),
     "limits.memory_bytes": ("resources.limits.memory", format_memory),
     "limits.pids": ("resources.limits.pids", int),
-    "grace_s": ("terminationGracePeriodSeconds", int),
-    "active_deadline_s": ("activeDeadlineSeconds", int),
     "restart_policy": ("restartPolicy", str),
     "backoff_limit": ("backoffLimit", _backoff_limit),
     "preemption": ("preemptionPolicy", str),
@@ -48,20 +61,6 @@ _FORMATTED: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "overlap": ("concurrencyPolicy", str),
 }
 """Fields with another name or unit in the job file: (name, formatter)."""
-_RENAMED: Final = {
-    "extended": "resources.requests",
-    "container_ports": "ports.containerPort",
-    "protocols": "ports.protocol",
-    "node_selector": "nodeSelector",
-    "node_terms": "affinity.nodeAffinity",
-    "node_preferences": "affinity.nodeAffinity",
-    "pod_affinity.required": "affinity.podAffinity",
-    "pod_affinity.preferred": "affinity.podAffinity",
-    "pod_affinity.required_anti": "affinity.podAntiAffinity",
-    "pod_affinity.preferred_anti": "affinity.podAntiAffinity",
-    "spread": "topologySpreadConstraints",
-}
-"""Path prefixes with another name in the job file. The rest of the path is kept."""
 
 
 def diff_jobs(before: ResolvedJob, after: ResolvedJob) -> list[dict[str, Any]]:
@@ -73,8 +72,8 @@ def _diff(path: str, before: Any, after: Any) -> Iterator[dict[str, Any]]:
     if before == after:
         return
     if isinstance(before, Struct) and type(before) is type(after):
-        for field in before.__struct_fields__:
-            inner = path if field in _INLINE else f"{path}{field}."
+        for field, name in zip(before.__struct_fields__, before.__struct_encode_fields__, strict=True):
+            inner = path if field in _INLINE else f"{path}{name}."
             yield from _diff(inner, getattr(before, field), getattr(after, field))
     elif isinstance(before, dict) and isinstance(after, dict):
         for key in sorted({**before, **after}):

@@ -33,6 +33,7 @@ from scheduler.jobspec.schema import (
     Strategy,
     WorkloadAffinity,
 )
+from scheduler.model.task import Task
 from scheduler.model.types import (
     JOB_FILE_BYTES_MAX,
     LabelSelector,
@@ -49,7 +50,14 @@ _PATH: Final = re.compile(r" - at (?:`key` in )?`(?:key in )?\$?([^`]*)`$")
 _UNKNOWN: Final = re.compile(r"Object contains unknown field `([^`]*)`")
 _MISSING: Final = re.compile(r"Object missing required field `([^`]*)`")
 
+_TASK_SCHEMAS: Final = msgspec.json.schema(Task)["$defs"]["Task"]["properties"]
 HINTS: Final = {
+    **{
+        name: f"use {form['description']}"
+        for name, schema in _TASK_SCHEMAS.items()
+        for form in (schema, *schema.get("anyOf", ()))
+        if "description" in form
+    },
     "name": "add a name of lowercase letters, digits and hyphens, such as: name: my-job",
     "namespaces": "write a list of names of lowercase letters, digits and hyphens",
     "namespace": "use lowercase letters, digits and hyphens, 63 at most",
@@ -318,7 +326,7 @@ def reject_foreign(document: object) -> None:
 def _foreign(what: str) -> JobFileError:
     return JobFileError(
         f"this looks like {what}, not a Skerry job",
-        hint='to convert it, see "Coming from Kubernetes or Nomad" in docs/jobs.md',
+        hint='to convert it, see "Coming from Kubernetes or Nomad" in docs/guides/jobs.md',
         field="",
     )
 
@@ -334,7 +342,7 @@ def check_plain(value: object, path: str = "", depth: int = 0) -> None:
     if isinstance(value, str):
         _check_text(value, path)
     elif isinstance(value, int) and value.bit_length() > _INTEGER_BITS_MAX:
-        raise JobFileError(f"{path}: the number is too large", hint="see Limits in docs/jobs.md", field=path)
+        raise JobFileError(f"{path}: the number is too large", hint="see Limits in docs/guides/jobs.md", field=path)
     elif isinstance(value, dict):
         for key, inner in value.items():
             if not isinstance(key, str):

@@ -37,6 +37,7 @@ from scheduler.jobspec.schema import (
     RollingUpdate,
     Strategy,
 )
+from scheduler.model.task import Task
 from scheduler.model.types import (
     AT_ONCE,
     EXTENDED_MAX,
@@ -284,16 +285,13 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         job=spec.name,
         namespace=spec.namespace,
         kind=spec.kind,
-        command=spec.command,
-        env=dict(sorted(spec.env.items())),
+        task=_task(spec),
         limits=limits,
         ports=tuple((port.name, port.host_port) for port in spec.ports),
-        grace_s=spec.termination_grace_period_seconds,
         on_disconnect=spec.on_disconnect,
         network=network_mode(spec),
         container_ports=container_ports(spec),
         protocols=protocols(spec),
-        active_deadline_s=spec.active_deadline_seconds or 0,
     )
     backoff = DEFAULT_BACKOFF_LIMIT[spec.kind] if spec.backoff_limit is None else spec.backoff_limit
     job = ResolvedJob(
@@ -324,6 +322,12 @@ def resolve(spec: JobSpec) -> ResolvedJob:
             field="",
         )
     return job
+
+
+def _task(spec: JobSpec) -> Task:
+    """Extract the task. The environment is sorted so that its order in the file does not affect the encoding."""
+    fields = {name: getattr(spec, name) for name in Task.__struct_fields__}
+    return Task(**fields | {"env": dict(sorted(spec.env.items()))})
 
 
 def _spec(value: Mapping[str, Any]) -> JobSpec:

@@ -11,14 +11,11 @@ import msgspec
 from msgspec import Meta, Struct, field
 
 from cluster.config.quantities import QUANTITY_PATTERN
+from scheduler.model.task import Task
 from scheduler.model.types import (
-    ACTIVE_DEADLINE_S_MAX,
     BACKOFF_LIMIT_MAX,
-    COMMAND_ARGUMENTS_MAX,
     DEFAULT_POOL,
-    ENVIRONMENT_MAX,
     EXTENDED_MAX,
-    GRACE_S_MAX,
     LABELS_MAX,
     MIN_READY_S_MAX,
     PORTS_MAX,
@@ -63,64 +60,82 @@ class NodeTerms(Struct, frozen=True, forbid_unknown_fields=True, rename="camel")
     """Node selector terms, of which at least one must match."""
 
     node_selector_terms: Annotated[tuple[NodeTerm, ...], Meta(min_length=1, max_length=TERMS_MAX)]
+    """Terms with `matchExpressions` or `matchFields`. A node must match at least one term."""
 
 
 class NodeAffinity(Struct, frozen=True, forbid_unknown_fields=True):
     """The nodes that a job requires or prefers."""
 
     required: NodeTerms | None = field(default=None, name=REQUIRED)
+    """Nodes that the job may run on."""
     preferred: Annotated[tuple[WeightedNodeTerm, ...], Meta(max_length=TERMS_MAX)] = field(default=(), name=PREFERRED)
+    """Nodes that the job prefers, as terms with a `weight` and a `preference`."""
 
 
 class WorkloadAffinity(Struct, frozen=True, forbid_unknown_fields=True):
     """Required and preferred terms of pod affinity or anti-affinity."""
 
     required: Annotated[tuple[PodAffinityTerm, ...], Meta(max_length=TERMS_MAX)] = field(default=(), name=REQUIRED)
+    """Terms that must all hold, each with a `topologyKey` and a `labelSelector`."""
     preferred: Annotated[tuple[WeightedPodAffinityTerm, ...], Meta(max_length=TERMS_MAX)] = field(
         default=(), name=PREFERRED
     )
+    """Terms that should hold, each with a `weight` and a `podAffinityTerm`."""
 
 
 class Affinity(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     """Node affinity, pod affinity and pod anti-affinity, as in Kubernetes."""
 
     node_affinity: NodeAffinity | None = None
+    """Select nodes by their labels."""
     pod_affinity: WorkloadAffinity | None = None
+    """Run in the same topology domain as matching allocations."""
     pod_anti_affinity: WorkloadAffinity | None = None
+    """Avoid topology domains that have matching allocations."""
 
 
 class Port(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     """A port that the workload needs on its node's address."""
 
     name: Name
+    """The port's name, such as `http`."""
     host_port: PortNumber
+    """The port on the node. Only one allocation per node can hold it."""
     container_port: PortNumber | None = None
-    """The port inside the workload's network namespace. None means the same as the host port."""
+    """The port inside the workload's network namespace. Default: the host port."""
     protocol: Literal["TCP", "UDP"] = "TCP"
+    """UDP ports need the `host` network."""
 
 
 class ResourceSet(Struct, frozen=True, forbid_unknown_fields=True):
     """Amounts as written by the user."""
 
     cpu: Quantity | None = None
+    """CPU in cores or millicores, such as `0.5` or `500m`."""
     memory: Quantity | None = None
+    """Memory in bytes, with an optional suffix, such as `64Mi` or `1G`."""
     pids: Annotated[int, Meta(ge=1, le=4_194_304)] | None = None
+    """The number of processes and threads."""
 
 
 class Requests(ResourceSet, frozen=True, forbid_unknown_fields=True):
     """The resources to allocate. `gpu` is a whole number of GPUs or a fraction of one."""
 
     gpu: Quantity | None = None
+    """A whole number of GPUs, or a fraction of one. Fractions are not enforced."""
     storage: Quantity | None = field(default=None, name="ephemeral-storage")
+    """Disk space for the working directory, such as `10Gi`. It is not enforced."""
     extended: Extended = field(default_factory=dict, name="/")
-    """Extended resources. A job file lists them next to cpu and memory."""
+    """Extended resources, such as `"example.com/fpga" = 2`. A job file lists them next to cpu and memory."""
 
 
 class Resources(Struct, frozen=True, forbid_unknown_fields=True):
     """The resources that the scheduler allocates (`requests`) and that the cgroup enforces (`limits`)."""
 
     requests: Requests = field(default_factory=Requests)
+    """What the scheduler allocates on the node."""
     limits: ResourceSet = field(default_factory=ResourceSet)
+    """What the kernel enforces through the workload's cgroup."""
 
 
 Percentage = Annotated[
@@ -132,13 +147,16 @@ class RollingUpdate(Struct, frozen=True, forbid_unknown_fields=True, rename="cam
     """How many allocations may be unavailable at a time during an update."""
 
     max_unavailable: Annotated[int, Meta(ge=1, le=REPLICAS_MAX)] | Percentage = "25%"
+    """A number, or a percentage of the replicas (rounded down, but at least 1)."""
 
 
 class Strategy(Struct, frozen=True, forbid_unknown_fields=True):
     """How a changed service replaces its allocations."""
 
     type: Literal["RollingUpdate", "Recreate"] = "RollingUpdate"
+    """`RollingUpdate` replaces a few allocations at a time. `Recreate` replaces all at once."""
     rolling_update: RollingUpdate = field(default_factory=RollingUpdate, name="rollingUpdate")
+    """The pace of a rolling update."""
     canary: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
     """Replace this many allocations first, then wait until the revision is promoted."""
     auto_rollback: bool = False
@@ -149,65 +167,78 @@ class DisruptionBudget(Struct, frozen=True, forbid_unknown_fields=True, rename="
     """How many allocations must stay available during preemption and drains. Set exactly one field."""
 
     min_available: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Percentage | None = None
+    """The number or percentage of allocations that must keep running."""
     max_unavailable: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Percentage | None = None
+    """The number or percentage of allocations that may be unavailable."""
 
 
-class JobSpec(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """A job file (TOML, YAML or JSON), as written."""
+class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_defaults=False):
+    """A job file (TOML, YAML or JSON), as written: the task, and how to schedule it."""
 
     name: Name
+    """The job's name, a DNS label that is unique within its namespace."""
     namespace: Name = "default"
+    """The namespace whose quota and fair share the job uses."""
     pool: Name = DEFAULT_POOL
-    """The node pool, or `ALL_POOLS`."""
+    """The node pool to run in, or `all` for every pool."""
     kind: Literal["service", "batch"] = "service"
+    """A `service` runs until it is stopped. Each allocation of a `batch` job runs to completion once."""
     replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 1
-    command: Annotated[
-        tuple[Annotated[str, Meta(max_length=32_768)], ...], Meta(min_length=1, max_length=COMMAND_ARGUMENTS_MAX)
-    ]
-    env: Annotated[dict[str, Annotated[str, Meta(max_length=32_768)]], Meta(max_length=ENVIRONMENT_MAX)] = field(
-        default_factory=dict
-    )
+    """The number of allocations."""
     resources: Resources = field(default_factory=Resources)
+    """Resource requests and limits."""
     ports: Annotated[tuple[Port, ...], Meta(max_length=PORTS_MAX)] = ()
+    """Ports to reserve on the node."""
     network: Literal["host", "none", "bridge"] | None = None
+    """The workload's network. Default: `bridge` on nodes that support it, otherwise `host`."""
     restart_policy: RestartPolicy | None = field(default=None, name="restartPolicy")
+    """When to restart a workload that exited. Default: `Always` for a service, `OnFailure` for a batch job."""
     backoff_limit: Annotated[int, Meta(ge=0, le=BACKOFF_LIMIT_MAX)] | None = field(default=None, name="backoffLimit")
-    termination_grace_period_seconds: Annotated[int, Meta(ge=0, le=GRACE_S_MAX)] = field(
-        default=5, name="terminationGracePeriodSeconds"
-    )
-    active_deadline_seconds: Annotated[int, Meta(ge=1, le=ACTIVE_DEADLINE_S_MAX)] | None = field(
-        default=None, name="activeDeadlineSeconds"
-    )
+    """How many times a failed allocation is retried. Default: 6 for a batch job, no limit for a service."""
     on_disconnect: Literal["replace", "keep", "stop"] = "replace"
+    """When the node is lost: `replace` the allocation at once, `keep` waiting, or `stop` it before replacing it."""
     priority: Annotated[int, Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
+    """Jobs with a higher priority are placed first and may preempt jobs with a lower one."""
     preemption_policy: Literal["PreemptLowerPriority", "Never"] = field(
         default="PreemptLowerPriority", name="preemptionPolicy"
     )
+    """With `Never`, the job waits for capacity instead of preempting other jobs."""
     gang: bool = False
     """Place all pending allocations at once, or none."""
     node_selector: Annotated[dict[LabelKey, LabelValue], Meta(max_length=LABELS_MAX)] = field(
         default_factory=dict, name="nodeSelector"
     )
+    """Labels that a node must have."""
     tolerations: Annotated[tuple[Toleration, ...], Meta(max_length=TOLERATIONS_MAX)] = ()
+    """The node taints that the job tolerates."""
     labels: Annotated[dict[LabelKey, LabelValue], Meta(max_length=LABELS_MAX)] = field(default_factory=dict)
+    """Labels of the job's allocations, matched by pod affinity and topology spread constraints."""
     affinity: Affinity | None = None
+    """Rules that attract allocations to nodes or to other allocations, or keep them apart."""
     spread: Annotated[tuple[SpreadConstraint, ...], Meta(max_length=TERMS_MAX)] = field(
         default=(), name="topologySpreadConstraints"
     )
+    """Rules that spread allocations evenly over zones, racks or other topology domains."""
     strategy: Strategy | None = None
+    """How a service replaces its allocations when the job changes. Default: a rolling update."""
     min_ready_seconds: Annotated[int, Meta(ge=0, le=MIN_READY_S_MAX)] | None = field(
         default=None, name="minReadySeconds"
     )
+    """How long an allocation of a service must run before it counts as ready. Default: 5."""
     progress_deadline_seconds: Annotated[int, Meta(ge=1, le=PROGRESS_DEADLINE_S_MAX)] | None = field(
         default=None, name="progressDeadlineSeconds"
     )
+    """A rollout is stalled if no further allocation becomes ready within this time. Default: 600."""
     disruption_budget: DisruptionBudget | None = field(default=None, name="disruptionBudget")
+    """Limits how many allocations preemption and node drains may stop at a time."""
     schedule: Annotated[str, Meta(max_length=128)] | None = None
     """The cron schedule of a batch job, such as ``*/5 * * * *``."""
     time_zone: Annotated[str, Meta(max_length=64)] | None = field(default=None, name="timeZone")
+    """The time zone of `schedule`, such as `Europe/Zurich`. Default: UTC."""
     concurrency_policy: Literal["Forbid", "Replace"] | None = field(default=None, name="concurrencyPolicy")
+    """If the previous scheduled run is still active: `Forbid` (default) skips the new run, `Replace` stops the old."""
     scheduler_name: Name | None = field(default=None, name="schedulerName")
-    """The scheduling profile."""
+    """The scheduling profile, such as `binpack`. Default: that of the namespace or the cluster."""
 
 
 def job_schemas() -> dict[str, Any]:

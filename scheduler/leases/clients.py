@@ -37,6 +37,8 @@ EXPIRED_CODES = frozenset({"session-expired", "answer-forgotten"})
 LOCK_WAITERS_MAX = 256
 """Maximum number of blocked lock requests per replica. Further clients keep their queue position and poll."""
 
+EXPIRE_BATCH = 32
+
 
 class ClientSessions:
     """Serve client session and lock requests on any replica.
@@ -153,9 +155,9 @@ class ClientSessions:
 
     def applied(self, index: int) -> None:
         """Wake the blocked lock requests if any lock changed."""
-        moved_index = self._state.store.locks.changed_index
-        if moved_index != self._locks_index:
-            self._locks_index = moved_index
+        changed_index = self._state.store.locks.changed_index
+        if changed_index != self._locks_index:
+            self._locks_index = changed_index
             self._locks_changed.set()
             self._locks_changed = asyncio.Event()
 
@@ -175,8 +177,6 @@ def _checked(result: Result) -> Any:
         raise CommandRejected(result.code, result.message, result.hint)
     return result
 
-
-EXPIRE_BATCH = 32
 
 Tables = dict[int, LeaseTable]
 """One lease table per TTL in milliseconds."""
@@ -200,7 +200,7 @@ class ClientLeaseManager(LeaseManager):
         """
         tables = self._active_tables()
         recorded = [self._record(tables, renewal) for renewal in request.renewals]
-        shortest_ns = min([table.rules.lease_ns for table in recorded if table is not None], default=0)
+        shortest_ns = min([table.timing.lease_ns for table in recorded if table is not None], default=0)
         wait_s = batch_delay_s(shortest_ns, request)
         index = await self._consensus.read_index(timeout_s=request.timeout_ms / 1000, wait_s=wait_s)
         if self._active_tables() is not tables:
@@ -261,8 +261,8 @@ class ClientLeaseManager(LeaseManager):
 
     def _table(self, tables: Tables, row: SessionRow, now_ns: int) -> LeaseTable:
         if row.ttl_ms not in tables:
-            rules = replace(self._rules, lease_ns=row.ttl_ms * MS_NS, reconnect_ns=0)
-            tables[row.ttl_ms] = LeaseTable(rules, now_ns, pauses=False)
+            timing = replace(self._timing, lease_ns=row.ttl_ms * MS_NS, reconnect_ns=0)
+            tables[row.ttl_ms] = LeaseTable(timing, now_ns, pauses=False)
         return tables[row.ttl_ms]
 
     async def _expire_due(self, tables: Tables) -> int:

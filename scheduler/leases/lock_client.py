@@ -20,7 +20,6 @@ WAIT_S = 20.0
 """Maximum wait of one acquire request. The next request keeps the queue position."""
 PAUSE_S = 0.5
 RENEWALS_PER_TTL = 3
-"""Renewals per TTL."""
 ACQUIRE_SERIAL, RELEASE_SERIAL = 1, 2
 """Request serials within a session that exists for a single lock."""
 
@@ -185,7 +184,6 @@ class Lock:
                 await asyncio.sleep(PAUSE_S)
 
     async def _renew_loop(self) -> None:
-        """Renew the session periodically until it ends."""
         while True:
             await asyncio.sleep(self.left_s - self._ttl_s * (1 - 1 / RENEWALS_PER_TTL))
             try:

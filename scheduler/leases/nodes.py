@@ -79,7 +79,7 @@ class NodeLeaseManager(LeaseManager):
         table = self._active_table()
         now_ns = self._now_ns()
         recorded = [table.receive(r.node, r.incarnation, r.number, now_ns) for r in request.renewals]
-        wait_s = batch_delay_s(self._rules.lease_ns, request)
+        wait_s = batch_delay_s(self._timing.lease_ns, request)
         index = await self._consensus.read_index(timeout_s=request.timeout_ms / 1000, wait_s=wait_s)
         if self._active_table() is not table:
             raise self._not_leader()
@@ -97,7 +97,7 @@ class NodeLeaseManager(LeaseManager):
         if granted:
             self._trace.emit(
                 "lease", do="confirm", node=self._node, number=0, deadline_ns=0, term=self._term,
-                nodes=granted[:TRACED_RENEWALS_MAX], lease_ms=self._rules.lease_ns // MS_NS,
+                nodes=granted[:TRACED_RENEWALS_MAX], lease_ms=self._timing.lease_ns // MS_NS,
                 waited_us=(self._now_ns() - received_ns) // 1000,
             )  # fmt: skip
 
@@ -118,7 +118,7 @@ class NodeLeaseManager(LeaseManager):
             self._trace_rejection(renewal, code)
             return Grant(code, 0, 0)
         self._rejected.pop(renewal.node, None)
-        return Grant(GRANTED, self._rules.lease_ns // MS_NS, confirmed.registration)
+        return Grant(GRANTED, self._timing.lease_ns // MS_NS, confirmed.registration)
 
     def _trace_rejection(self, renewal: Renewal, code: str) -> None:
         """Trace only the first of a node's consecutive rejections."""
@@ -135,8 +135,8 @@ class NodeLeaseManager(LeaseManager):
         reboot. The leader can tell them apart: after a real reboot, the previous agent no longer renews its lease.
 
         Raises:
-            NodeInUse: the registered agent may still be alive.
-            NotLeader: this replica does not track the leases.
+            NodeInUse: The registered agent may still be alive.
+            NotLeader: This replica does not track the leases.
         """
         registration = self._state.registration(command.node)
         if registration is None or registration.lost_index:
@@ -145,7 +145,7 @@ class NodeLeaseManager(LeaseManager):
         if conflict is None and command.boot_id == registration.boot_id:
             return
         table, now_ns = self._active_table(), self._now_ns()
-        if conflict is None and now_ns - table.last_seen_ns(registration.node) >= self._rules.lease_ns // 2:
+        if conflict is None and now_ns - table.last_seen_ns(registration.node) >= self._timing.lease_ns // 2:
             return
         earlier = self._recent_duplicate(registration.node)
         first_ns = earlier.first_ns if earlier else now_ns
@@ -200,7 +200,7 @@ class NodeLeaseManager(LeaseManager):
     def _start_term(self) -> LeaseTable:
         self._term = self._current_term()
         now_ns = self._now_ns()
-        table, self._flaps = LeaseTable(self._rules, now_ns), FlapDetector(now_ns)
+        table, self._flaps = LeaseTable(self._timing, now_ns), FlapDetector(now_ns)
         self._unsettled, self._settling, self._rejected, self._duplicates = {}, {}, {}, {}
         self._seen_index = self._state.index
         for node in sorted(self._state.store.nodes.slot_of):
@@ -232,7 +232,8 @@ class NodeLeaseManager(LeaseManager):
             return now_ns + int(RETRY_S * 1e9)  # the leader loop is about to cancel this task
         expiry = table.check_expiry(now_ns, self._grace_ns)
         self._report_pause(expiry.paused)
-        for batch in _batches(expiry.lost):
+        for first in range(0, len(expiry.lost), LOSSES_MAX):
+            batch = expiry.lost[first : first + LOSSES_MAX]
             for overdue in batch:
                 table.begin_loss(overdue, now_ns)
             group.create_task(self._declare_lost(table, batch), name="loss")
@@ -257,13 +258,14 @@ class NodeLeaseManager(LeaseManager):
 
     async def _declare_lost(self, table: LeaseTable, batch: tuple[Overdue, ...]) -> None:
         """Propose that these nodes are lost until the outcome is known. Their renewals are rejected in the meantime."""
+        timing = self._timing
         for overdue in batch:
             silent_ms = overdue.silent_ns // MS_NS
             self._log.warning("declaring a node lost", node=overdue.node, silent_ms=silent_ms)
             self._trace.emit(
                 "lease", do="lost", node=overdue.node, number=overdue.number, deadline_ns=0, silent_ms=silent_ms,
-                term=self._term, lease_ms=self._rules.lease_ns // MS_NS, delta_ms=self._rules.fence_margin_ns // MS_NS,
-                drift_ppm=self._rules.drift_ppm, grace_ms=self._grace_ns(overdue.node) // MS_NS,
+                term=self._term, lease_ms=timing.lease_ns // MS_NS, delta_ms=timing.fence_margin_ns // MS_NS,
+                drift_ppm=timing.drift_ppm, grace_ms=self._grace_ns(overdue.node) // MS_NS,
             )  # fmt: skip
         losses = tuple(
             Loss(overdue.node, overdue.incarnation, overdue.registration, overdue.silent_ns // MS_NS)
@@ -293,9 +295,7 @@ class NodeLeaseManager(LeaseManager):
             )
 
     def _settle(self, table: LeaseTable, group: asyncio.TaskGroup, now_ns: int) -> Iterator[int]:
-        """Make nodes schedulable once their previous incarnation's lease has expired. Yields the pending expiry
-        times.
-        """
+        """Make nodes schedulable once their previous incarnation's lease has expired. Yield the pending deadlines."""
         for node in list(self._unsettled):
             due_ns = table.settled_at_ns(node, self._grace_ns(node))
             if due_ns > now_ns:
@@ -320,8 +320,3 @@ def _registration_error(registration: Registration | None, renewal: Renewal) -> 
     if registration.lost_index:
         return "node-lost"
     return "" if registration.incarnation == renewal.incarnation else "stale-incarnation"
-
-
-def _batches(overdue: tuple[Overdue, ...]) -> Iterator[tuple[Overdue, ...]]:
-    for first in range(0, len(overdue), LOSSES_MAX):
-        yield overdue[first : first + LOSSES_MAX]

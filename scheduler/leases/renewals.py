@@ -20,7 +20,7 @@ from raft.errors import NotLeader, SkerryError
 from raft.messages import DECODE_ERRORS
 from scheduler.leases.table import MS_NS, LeaseTiming
 from scheduler.model.commands import Command, encode
-from scheduler.replication.proposals import BadRpc, Batcher, Consensus, Peers
+from scheduler.replication.proposals import BadRpc, Batcher, Consensus, Peers, decode_rpc
 from scheduler.state import FSM
 
 RENEW = "renew"
@@ -104,7 +104,7 @@ class LeaseManager:
         consensus: The local Raft driver.
         term: Returns the current Raft term.
         state: The replicated state, read-only here.
-        rules: Lease timing, which must be equal on all replicas. Client sessions use only its drift and margin.
+        timing: Lease timing, which must be equal on all replicas. Client sessions use only its drift and margin.
         now_ns: Nanoseconds on CLOCK_BOOTTIME.
         wall_ms: Unix milliseconds, for display only.
     """
@@ -116,7 +116,7 @@ class LeaseManager:
         consensus: Consensus,
         term: Callable[[], int],
         state: FSM,
-        rules: LeaseTiming,
+        timing: LeaseTiming,
         log: Logger,
         now_ns: Callable[[], int],
         wall_ms: Callable[[], int],
@@ -125,7 +125,7 @@ class LeaseManager:
         self._consensus = consensus
         self._current_term = term
         self._state = state
-        self._rules = rules
+        self._timing = timing
         self._log = log
         self._now_ns = now_ns
         self._wall_ms = wall_ms
@@ -186,10 +186,7 @@ class RenewalForwarder:
 
     async def serve(self, body: bytes) -> bytes:
         """Handle a batch of renewals from another replica."""
-        try:
-            request = _request_decoder.decode(body)
-        except DECODE_ERRORS as error:
-            raise BadRpc(f"malformed renewal request: {error}") from None
+        request = decode_rpc(_request_decoder.decode, body)
         return msgspec.msgpack.encode(await self._manager.renew(request))
 
     async def run(self) -> None:

@@ -26,6 +26,11 @@ STORM_PERCENT: Final = 20
 PAUSED_POLL_NS: Final = 1_000 * MS_NS
 """How often to check again while node loss detection is paused."""
 
+FLAPPING: Final = Taint("skerry/flapping", "", TaintEffect.PREFER_NO_SCHEDULE)
+FLAP_LOSSES: Final = 3
+FLAP_WINDOW_NS: Final = 600 * 10**9
+"""A node flaps after `FLAP_LOSSES` losses within this window, until it has had none for a whole window."""
+
 
 class LeaseTiming(Struct, frozen=True, kw_only=True):
     """Lease duration and safety margins, in nanoseconds and parts per million."""
@@ -95,13 +100,13 @@ class LeaseTable:
     Invariant: `_entries` is ordered by `seen_ns`, oldest first, so an expiry check only visits the silent nodes.
 
     Args:
-        rules: The lease timing.
+        timing: The lease timing.
         elected_ns: When this leader was elected.
         pauses: Whether to pause loss detection while too many nodes are silent at once (a "storm").
     """
 
-    def __init__(self, rules: LeaseTiming, elected_ns: int, *, pauses: bool = True) -> None:
-        self.rules = rules
+    def __init__(self, timing: LeaseTiming, elected_ns: int, *, pauses: bool = True) -> None:
+        self.timing = timing
         self._pauses = pauses
         self._elected_ns = elected_ns
         self._entries: OrderedDict[str, _Entry] = OrderedDict()
@@ -117,7 +122,7 @@ class LeaseTable:
 
     def inherit(self, holder: LeaseHolder) -> None:
         """Add a node that was registered before this term. Its lease counts from the election."""
-        duration_ns = max(self.rules.lease_ns, self.rules.reconnect_ns)
+        duration_ns = max(self.timing.lease_ns, self.timing.reconnect_ns)
         self._entries[holder.node] = _Entry(holder, self._elected_ns, duration_ns, self._elected_ns)
 
     def registered(self, holder: LeaseHolder, now_ns: int) -> None:
@@ -129,7 +134,7 @@ class LeaseTable:
             self._proposed.pop(holder.node)
         entry = self._entries.get(holder.node)
         if entry is None:
-            self._entries[holder.node] = _Entry(holder, now_ns, self.rules.lease_ns, self._elected_ns)
+            self._entries[holder.node] = _Entry(holder, now_ns, self.timing.lease_ns, self._elected_ns)
         elif entry.holder != holder:
             if entry.holder.incarnation != holder.incarnation:
                 entry.previous_seen_ns, entry.number = entry.seen_ns, 0
@@ -172,7 +177,7 @@ class LeaseTable:
 
     def _touch(self, entry: _Entry, now_ns: int) -> None:
         entry.seen_ns = max(entry.seen_ns, now_ns)
-        entry.duration_ns = self.rules.lease_ns
+        entry.duration_ns = self.timing.lease_ns
         self._entries.move_to_end(entry.holder.node)
 
     # -- losses ------------------------------------------------------------------------------------
@@ -181,15 +186,15 @@ class LeaseTable:
         """Return when `node` may be declared lost, given its longest grace period. The node must be in the table."""
         entry = self._entries[node]
         # After an election, `duration_ns` covers any lease that the former leader granted.
-        return entry.seen_ns + self.rules.horizon_ns(entry.duration_ns, grace_ns)
+        return entry.seen_ns + self.timing.horizon_ns(entry.duration_ns, grace_ns)
 
     def settled_at_ns(self, node: str, grace_ns: int) -> int:
         """Return when the lease of the node's previous incarnation is certain to have expired."""
         previous_seen_ns = self._entries[node].previous_seen_ns
-        duration_ns = self.rules.lease_ns
+        duration_ns = self.timing.lease_ns
         if previous_seen_ns == self._elected_ns:
-            duration_ns = max(duration_ns, self.rules.reconnect_ns)
-        return previous_seen_ns + self.rules.horizon_ns(duration_ns, grace_ns)
+            duration_ns = max(duration_ns, self.timing.reconnect_ns)
+        return previous_seen_ns + self.timing.horizon_ns(duration_ns, grace_ns)
 
     def check_expiry(self, now_ns: int, grace_ns: Callable[[str], int]) -> ExpiryCheck:
         """Find the nodes that are overdue at `now_ns`. `grace_ns` returns a node's longest grace period."""
@@ -198,8 +203,8 @@ class LeaseTable:
         next_ns: int | None = None
         for node, entry in self._entries.items():
             silent_ns = now_ns - entry.seen_ns
-            if silent_ns < self.rules.lease_ns // 2:
-                wake_ns = entry.seen_ns + self.rules.lease_ns // 2
+            if silent_ns < self.timing.lease_ns // 2:
+                wake_ns = entry.seen_ns + self.timing.lease_ns // 2
                 next_ns = wake_ns if next_ns is None else min(next_ns, wake_ns)
                 break
             if node in self._proposed:
@@ -228,9 +233,7 @@ class LeaseTable:
         self._declared.pop(node, None)
 
     def _pause_reason(self, silent: int, now_ns: int) -> str:
-        """Return why loss detection must pause, or "". When many nodes go silent at once, the network is the likely
-        cause.
-        """
+        """Return why loss detection must pause, or "". Many silent nodes at once suggest a network fault."""
         for node in [node for node, at_ns in self._declared.items() if at_ns <= now_ns - STORM_WINDOW_NS]:
             del self._declared[node]
         losing = silent + len(self._declared)
@@ -238,12 +241,6 @@ class LeaseTable:
         if losing <= STORM_NODES or losing * 100 <= STORM_PERCENT * total:
             return ""
         return f"{losing} of {total} nodes would be lost within a minute"
-
-
-FLAPPING: Final = Taint("skerry/flapping", "", TaintEffect.PREFER_NO_SCHEDULE)
-FLAP_LOSSES: Final = 3
-FLAP_WINDOW_NS: Final = 600 * 10**9
-"""A node flaps after `FLAP_LOSSES` losses within this window, until it has had none for a whole window."""
 
 
 class FlapDetector:

@@ -18,7 +18,7 @@ from scheduler.model.types import DEFAULT_POOL, NO_GPUS, Capacity, Gpus, PoolNam
 
 SESSION_PATH = "/v1/agents"
 FRAME_BYTES_MAX = 4 << 20
-PROTOCOL_VERSION = 1
+PROTOCOL_VERSION = 2
 
 
 LogicalClock = Annotated[int, Meta(ge=0, lt=1 << 62)]
@@ -27,6 +27,9 @@ Key = tuple[str, int]
 
 
 NO_CAPACITY = Capacity(0, 0, 0)
+
+REDIRECT_PREFIX = "owner is "
+"""The prefix of a `Goodbye.why` that redirects the agent. The ID of its shard's owner follows."""
 
 
 class AgentHello(Struct, frozen=True, gc=False, array_like=True, tag=1):
@@ -47,8 +50,6 @@ class AgentHello(Struct, frozen=True, gc=False, array_like=True, tag=1):
     installation: str = ""
     """The random ID of the agent's data directory. Two directories cannot act as the same node at once."""
     gpus: Gpus = NO_GPUS
-    takes_changes: bool = False
-    """Whether the agent supports deltas (`Desired.since`). If not, it gets the full set each time."""
     pool: PoolName = DEFAULT_POOL
 
 
@@ -71,8 +72,9 @@ class SessionRefused(Struct, frozen=True, gc=False, array_like=True, tag=3):
 
 
 class Heartbeat(Struct, frozen=True, gc=False, array_like=True, tag=4):
-    """A lease renewal. `number` increases per agent process. `usage` maps allocations to (cpu_ns, memory_bytes,
-    pids).
+    """A lease renewal. `number` increases within one agent process.
+
+    `usage` maps each allocation to (cpu_ns, memory_bytes, pids).
     """
 
     number: Serial
@@ -191,10 +193,6 @@ class LogsReply(Struct, frozen=True, gc=False, array_like=True, tag=10):
     """Whether everything written so far has been read."""
 
 
-REDIRECT_PREFIX = "owner is "
-"""The prefix of a `Goodbye.why` that redirects the agent. The ID of its shard's owner follows."""
-
-
 class Goodbye(Struct, frozen=True, gc=False, array_like=True, tag=11):
     """A graceful close. An agent that receives it reconnects to another replica."""
 
@@ -230,7 +228,7 @@ _decoder = msgspec.msgpack.Decoder(Frame)
 
 
 def encode_frame(frame: Frame) -> bytes:
-    """Wire bytes of a frame."""
+    """Encode a frame."""
     return _encoder.encode(frame)
 
 

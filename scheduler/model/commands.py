@@ -14,14 +14,11 @@ from msgspec import Meta, Struct
 from raft.messages import DECODE_ERRORS
 from scheduler.errors import REASON_MAX, BadCommand, CommandTooNew
 from scheduler.model.resources import CpuPercent, MemoryPercent
+from scheduler.model.task import task_fields
 from scheduler.model.types import (
-    AT_ONCE,
     DEFAULT_POOL,
     LABELS_MAX,
-    NO_CRON,
     NO_GPUS,
-    NO_RULES,
-    OUT_OF_SERVICE,
     TAINTS_MAX,
     Capacity,
     Exit,
@@ -29,19 +26,26 @@ from scheduler.model.types import (
     LabelKey,
     LabelValue,
     Name,
-    NodeState,
     PoolName,
     ResolvedJob,
     Taint,
 )
 
-VERSION = 9
+VERSION = 2
 """The newest command version that this build supports."""
-RULES = 7
+RULES = 1
 """The newest version that changed the behaviour of an existing command.
 
 The leader stamps it on every entry once all replicas support it. Entries with a lower version keep the old behaviour.
 """
+TASK_FIELD_VERSIONS = {
+    "command": 1,
+    "env": 1,
+    "terminationGracePeriodSeconds": 1,
+    "activeDeadlineSeconds": 1,
+    "workingDir": 2,
+}
+"""The command version that introduced each field of `Task`."""
 COMMAND_BYTES_MAX = 1 << 20
 
 TimeMs = Annotated[int, Meta(ge=0, le=1 << 47)]
@@ -350,7 +354,7 @@ class Reserve(Struct, frozen=True, gc=False, array_like=True, tag=61):
 class Move(Struct, frozen=True, gc=False, array_like=True, tag=66):
     """Migrate a running allocation so that a GPU request fits, reserving capacity for both."""
 
-    helped: Placement
+    beneficiary: Placement
     """The placement of the pending allocation. Its only victim is the allocation to migrate."""
     moved: Placement
     """The placement of the migrated allocation's next attempt."""
@@ -466,68 +470,11 @@ def encode(command: Command, rules: int = 1) -> bytes:
         raise BadCommand.because(error) from None
 
 
-def version_of(command: Command | AcquireLock | ReleaseLock) -> int:
-    """Return the lowest version that supports a command.
-
-    - 2: affinity and spread rules, Gt and Lt tolerations.
-    - 3: client sessions, rollouts, drains.
-    - 4: GPUs.
-    - 5: preemption, gangs.
-    - 6: namespaces, reservations, periodic jobs, spares, storage, extended resources, UDP ports, active deadlines,
-      pools, profiles, disruption budgets, the out-of-service taint.
-    - 7: ``tolerationSeconds``. From these rules on, preemption victims no longer count for pod affinity, and taint
-      evictions use the tolerations of the allocation's own revision.
-    - 8: node removal.
-    - 9: migrations.
-    """
-    match command:
-        case Once(command=inner):
-            return max(3, version_of(inner))
-        case Move():
-            return 9
-        case RemoveNode():
-            return 8
-        case Evict():
-            return 7
-        case SubmitJob(job=job) if job.shortest_toleration_s:
-            return 7
-        case RegisterNode(capacity=capacity, pool=pool) if (
-            capacity.storage_bytes or capacity.extended or pool != DEFAULT_POOL
-        ):
-            return 6
-        case SubmitJob(job=job) if (
-            job.storage_bytes
-            or job.extended
-            or job.workload.protocols
-            or job.workload.active_deadline_s
-            or job.pool != DEFAULT_POOL
-            or job.profile
-            or job.available_min
-        ):
-            return 6
-        case Plan(placements=placements) if any(placement.spares for placement in placements):
-            return 6
-        case Plan(placements=placements) if any(placement.victims is not None for placement in placements):
-            return 5
-        case SetNamespace() | StartRuns() | Reserve() | SetPool() | RemovePool() | SetProfile():
-            return 6
-        case SubmitJob(job=job) if job.cron != NO_CRON:
-            return 6
-        case SubmitJob(job=job) if job.gang or job.preemption == "Never":
-            return 5
-        case RegisterNode(gpus=gpus) if gpus != NO_GPUS:
-            return 4
-        case SubmitJob(job=job):
-            if job.gpu_thousandths:
-                return 4
-            if job.update != AT_ONCE:
-                return 3
-            compares = any(toleration.operator in ("Gt", "Lt") for toleration in job.tolerations)
-            return 2 if compares or job.rules != NO_RULES else 1
-        case SetNodeTaints(put=put) if any(taint.key == OUT_OF_SERVICE for taint in put):
-            return 6
-        case SetNodeState(state=NodeState.DRAINING) | RollOut() | PromoteJob() | OpenSession() | EndSessions():
-            return 3
+def version_of(command: Command) -> int:
+    """Return the lowest version that supports a command. Only commands that use a newer feature need more than 1."""
+    inner = command.command if isinstance(command, Once) else command
+    if isinstance(inner, SubmitJob):
+        return max(TASK_FIELD_VERSIONS[name] for name in task_fields(inner.job.workload.task))
     return 1
 
 
@@ -564,5 +511,5 @@ def _check_version(version: int) -> None:
     if version > VERSION:
         raise CommandTooNew(
             f"the log holds a command of version {version}, but this replica supports up to {VERSION}",
-            hint="start a newer version of Skerry on this data directory",
+            hint="start the version of Skerry that wrote this data directory, or use an empty directory",
         )

@@ -18,6 +18,14 @@ STABLE_AFTER_MS: Final = 60_000
 CRASH_LOOP_EXITS: Final = 3
 """This many short-lived attempts in a row are a crash loop."""
 
+_S = AllocationState
+
+HOLDING: Final = (_S.PLACED, _S.RUNNING, _S.STOPPING)
+"""States that block the allocation's next attempt."""
+
+LIVE: Final = (*HOLDING, _S.UNKNOWN)
+"""States that hold capacity and ports. An unknown attempt keeps them on its lost node."""
+
 
 class AttemptEvent(StrEnum):
     """An event that changes an attempt's state."""
@@ -31,7 +39,6 @@ class AttemptEvent(StrEnum):
     NODE_LOST = "node-lost"
 
 
-_S = AllocationState
 _E = AttemptEvent
 
 TRANSITIONS: Final[dict[tuple[AllocationState, AttemptEvent], AllocationState]] = {
@@ -65,14 +72,6 @@ TRANSITIONS: Final[dict[tuple[AllocationState, AttemptEvent], AllocationState]] 
     (_S.UNKNOWN, _E.NODE_LOST): _S.UNKNOWN,
 }
 """All legal transitions. The four terminal states have none."""
-
-HOLDING: Final = (_S.PLACED, _S.RUNNING, _S.STOPPING)
-"""States that block the allocation's next attempt."""
-
-LIVE: Final = (*HOLDING, _S.UNKNOWN)
-"""States that hold capacity and ports. An unknown attempt keeps them on its lost node."""
-
-ENDED: Final = (_S.COMPLETE, _S.FAILED, _S.STOPPED, _S.LOST)
 
 
 def next_state(state: AllocationState, event: AttemptEvent) -> AllocationState | None:

@@ -28,6 +28,13 @@ _FACTOR: Final = re.compile(r"([0-9]{1,4})(?:\.([0-9]{1,2}))?", re.A)
 _OFFERED_MAX: Final = 1 << 60
 """Upper bound per node and resource, so that the sum of two fits in int64."""
 
+STORAGE: Final = "ephemeral-storage"
+RESOURCES: Final = ("cpu", "memory", "pids", STORAGE)
+"""The order of vector elements. The units are millicores, bytes, count and bytes."""
+EXTENDED_FROM: Final = len(RESOURCES)
+GPU: Final = "gpu"
+"""Measured in thousandths of a GPU. Not part of vectors, because GPUs are tracked per device."""
+
 
 class Overcommit(Struct, frozen=True, array_like=True):
     """A pool's overcommit factors, in whole percent so that every replica computes the same result.
@@ -82,14 +89,6 @@ def _scale(amount: int, percent: int) -> int:
     return max(amount, min(amount * percent // 100, _OFFERED_MAX))
 
 
-STORAGE: Final = "ephemeral-storage"
-RESOURCES: Final = ("cpu", "memory", "pids", STORAGE)
-"""The order of vector elements. The units are millicores, bytes, count and bytes."""
-EXTENDED_FROM: Final = len(RESOURCES)
-GPU: Final = "gpu"
-"""Measured in thousandths of a GPU. Not part of vectors, because GPUs are tracked per device."""
-
-
 def vector(amounts: Capacity, resources: Sequence[str] = RESOURCES) -> tuple[int, ...]:
     """Return the amounts in the order of `resources`, which must start with `RESOURCES`. Others are dropped."""
     built_in = (amounts.cpu_millicores, amounts.memory_bytes, amounts.pids, amounts.storage_bytes)
@@ -122,11 +121,6 @@ def capacity_fields(amounts: Capacity) -> dict[str, int]:
 def requests_of(job: ResolvedJob) -> Capacity:
     """Return the resources that one allocation of a job requests, excluding GPUs and ports."""
     return Capacity(job.cpu_millicores, job.memory_bytes, job.pids, job.storage_bytes, job.extended)
-
-
-def requests_by_name(job: ResolvedJob) -> dict[str, int]:
-    """Return the non-zero requests of one allocation of a job, by resource name."""
-    return amounts_by_name(requests_of(job), job.gpu_thousandths)
 
 
 def amounts_by_name(need: Capacity, gpu_thousandths: int) -> dict[str, int]:

@@ -101,7 +101,6 @@ def next_step(
 def _phase(
     update: UpdatePolicy, ready_times: NDArray[np.int64], outdated: int, began_ms: int, promoted: bool, now_ms: int
 ) -> tuple[Phase, int | None]:
-    """Return the phase of an unfinished rollout and its progress deadline."""
     if update.canary and not promoted and outdated and len(ready_times) >= update.canary:
         return Phase.CANARY, None
     if not update.deadline_ms:

@@ -14,6 +14,7 @@ from typing import Annotated, Final, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from cluster.config.quantities import UnitError
+from scheduler.model.task import Task
 from scheduler.model.units import GPUS_MAX
 
 NAME_PATTERN = r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$(?!\n)"
@@ -53,15 +54,11 @@ TERMS_MAX = 32
 REQUIREMENTS_MAX = 32
 VALUES_MAX = 256
 PRIORITY_MAX = 1_000_000_000
-GRACE_S_MAX = 3_600
-ACTIVE_DEADLINE_S_MAX = 31_536_000
 MIN_READY_S_MAX = 3_600
 PROGRESS_DEADLINE_S_MAX = 86_400
 BACKOFF_LIMIT_MAX = 1_000
 SPREAD_MAX = 1_000_000
 """Limit of maxSkew and minDomains. `TERMS_MAX` such skews in 32-bit fixed point fit in int64."""
-COMMAND_ARGUMENTS_MAX = 256
-ENVIRONMENT_MAX = 256
 PORTS_MAX = 64
 JOB_FILE_BYTES_MAX = 256 << 10
 DEFAULT_POOL = "default"
@@ -217,11 +214,9 @@ class Workload(Struct, frozen=True, gc=False, array_like=True):
     job: str
     namespace: str
     kind: str
-    command: tuple[str, ...]
-    env: dict[str, str]
+    task: Task
     limits: Limits
     ports: tuple[tuple[str, PortNumber], ...]
-    grace_s: Annotated[int, Meta(ge=0, le=GRACE_S_MAX)]
     on_disconnect: str
     network: str = ""
     """host | none | bridge; empty: bridge where the node has one, else host."""
@@ -229,8 +224,6 @@ class Workload(Struct, frozen=True, gc=False, array_like=True):
     """One for each of `ports`, or empty if they equal the host ports."""
     protocols: tuple[str, ...] = ()
     """TCP | UDP, one for each of `ports`; empty: all TCP."""
-    active_deadline_s: Annotated[int, Meta(ge=0, le=ACTIVE_DEADLINE_S_MAX)] = 0
-    """How long one attempt may run, or 0 for no limit."""
 
     def __post_init__(self) -> None:
         """Raise ValueError if the port fields are inconsistent. This also runs on decoding."""
@@ -280,9 +273,9 @@ AT_ONCE = UpdatePolicy()
 class CronSchedule(Struct, frozen=True, gc=False, array_like=True):
     """The schedule of a periodic batch job. With an empty schedule the job runs once."""
 
-    schedule: str = ""
+    schedule: Annotated[str, Meta(max_length=128)] = ""
     """Minute, hour, day, month and weekday, as in crontab(5)."""
-    zone: str = "UTC"
+    zone: Annotated[str, Meta(max_length=64)] = "UTC"
     """The time zone, by its tz database name."""
     overlap: Literal["Forbid", "Replace"] = "Forbid"
     """If the previous run is still active: skip the new run (Forbid) or stop the previous one (Replace)."""

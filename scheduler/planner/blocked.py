@@ -10,16 +10,16 @@ from __future__ import annotations
 import heapq
 from collections import OrderedDict
 from collections.abc import Hashable
-from typing import TYPE_CHECKING, Final, Literal, get_args
+from typing import Final, Literal, get_args
 
 from msgspec import Struct
 
-if TYPE_CHECKING:
-    from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.jobs import JobRecord
 
 BlockCause = Literal["full", "held", "foreign"]
-"""Why a job is blocked. `full`: only freed capacity helps. `held`: any change may help. `foreign`: another replica
-plans it.
+"""Why a job is blocked.
+
+`full`: only freed capacity helps. `held`: any change may help. `foreign`: another replica plans the job.
 """
 CAUSES: Final[tuple[BlockCause, ...]] = get_args(BlockCause)
 LONG_QUEUE_JOBS: Final = 512

@@ -20,7 +20,7 @@ from scheduler.engine.selection import preference_scores
 from scheduler.model.commands import Move, Placement
 from scheduler.state import FSM
 from scheduler.state.apply import migration
-from scheduler.state.apply.reservation import JOBS_MAX, KINDS_MAX, NODES_MAX, TURN_MS, starving
+from scheduler.state.apply.reservation import CLASSES_MAX, JOBS_MAX, NODES_MAX, TURN_MS, starving
 from scheduler.state.evaluations import next_attempt
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.views import request_for
@@ -46,7 +46,7 @@ def search(state: FSM, now_ms: int, absent: Sequence[str] = ()) -> Iterator[Move
         classes.setdefault(_job_class(state, job), (job, ordinals[0]))
     if len(store.jobs.pending) > JOBS_MAX:  # scanning the queue counts as a step, even without GPU requests
         yield None
-    selected, turn = _page(list(classes.values()), KINDS_MAX, now_ms // TURN_MS)
+    selected, turn = _page(list(classes.values()), CLASSES_MAX, now_ms // TURN_MS)
     finder = _Search(state, now_ms, absent)
     for job, ordinal in selected:
         yield None
@@ -63,9 +63,7 @@ def _page(items: list[T], size: int, turn: int) -> tuple[list[T], int]:
 
 
 def _job_class(state: FSM, job: JobRecord) -> Hashable:
-    """Return a key shared by jobs that fit on the same nodes. If any job has affinity rules, each job is its own
-    class.
-    """
+    """Return a key shared by jobs that fit on the same nodes. With affinity rules, each job is its own class."""
     return (
         job.id
         if state.store.jobs.with_workload_rules
@@ -84,16 +82,16 @@ class _Search:
 
     def sources(self, job: JobRecord) -> list[int]:
         """Return the nodes where the job would fit if they were empty, by GPU shortfall. Empty if it already fits."""
-        world, requested = self._state.cluster_view(self._absent), job.spec.gpu_thousandths
-        request = request_for(job, world.resources)
-        if world.gpus is None or (filters.verdicts(world, request, world.used) == filters.FITS).any():
+        view, requested = self._state.cluster_view(self._absent), job.spec.gpu_thousandths
+        request = request_for(job, view.resources)
+        if view.gpus is None or (filters.verdicts(view, request, view.used) == filters.FITS).any():
             return []
-        eligible = world.ready & world.present & filters.large_enough(world, request.need)
-        for passes in filters.static_masks(world, request):
+        eligible = view.ready & view.present & filters.large_enough(view, request.need)
+        for passes in filters.static_masks(view, request):
             eligible &= passes
         slots = np.array(self._state.store.nodes.gpus.slots(gpus.split_request(requested)[0]), dtype=np.int64)
         slots = slots[eligible[slots]]
-        found: list[int] = slots[np.lexsort((slots, gpus.missing(world.gpus[slots], requested)))].tolist()
+        found: list[int] = slots[np.lexsort((slots, gpus.missing(view.gpus[slots], requested)))].tolist()
         return found
 
     def moves_from(self, slot: int, job: JobRecord, ordinal: int) -> Iterator[Move | None]:
@@ -107,25 +105,25 @@ class _Search:
                     self._targets[job_class] = self._best_two(candidate)
                 yield None
             if targets := [target for target in self._targets[job_class] if target != slot]:
-                helped = self._placement(job, ordinal, slot, ((candidate.allocation(number), epoch),))
-                move = Move(helped, self._placement(candidate, number, targets[0]), self._now_ms)
+                beneficiary = self._placement(job, ordinal, slot, ((candidate.allocation(number), epoch),))
+                move = Move(beneficiary, self._placement(candidate, number, targets[0]), self._now_ms)
                 yield None if migration.check_move(store, move) else move
 
     def _best_two(self, candidate: JobRecord) -> list[int]:
         """Return the two best nodes for one more allocation of a job. One may be its current node."""
-        store, world = self._state.store, self._state.cluster_view(self._absent)
-        request = request_for(candidate, world.resources)
-        fits = filters.verdicts(world, request, store.reservations.used_for(candidate, world.used)) == filters.FITS
+        store, view = self._state.store, self._state.cluster_view(self._absent)
+        request = request_for(candidate, view.resources)
+        fits = filters.verdicts(view, request, store.reservations.used_for(candidate, view.used)) == filters.FITS
         if not len(slots := np.flatnonzero(fits)):
             return []
-        totals = profiles.totals(world, request, world.used, preference_scores(world, request, fits))
+        totals = profiles.totals(view, request, view.used, preference_scores(view, request, fits))
         best = slots[np.argsort(-totals[slots], kind="stable")][:NODES_MAX].tolist()
         return list(islice((slot for slot in best if migration.is_stable(store, slot)), 2))
 
     def _placement(
         self, job: JobRecord, ordinal: int, slot: int, victims: tuple[tuple[str, int], ...] | None = None
     ) -> Placement:
-        entry, attempt = self._state.store.nodes.entries[slot], next_attempt(self._state, job, ordinal)
+        entry, attempt = self._state.store.nodes.entries[slot], next_attempt(job, self._state.store.attempts, ordinal)
         return Placement(job.allocation(ordinal), attempt, job.version, entry.node, entry.generation, victims)
 
 

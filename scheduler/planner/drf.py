@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.usage import UNIT, Usage, count_within_limits, dominant_share
 from scheduler.planner.inflight import InFlightTracker
-
-if TYPE_CHECKING:
-    from scheduler.state.store import StateStore
-    from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.store import StateStore
+from scheduler.state.tables.jobs import JobRecord
 
 LEAD_MAX: Final = UNIT >> 10
 """How far one turn may put a namespace ahead of the next. Shorter turns cost more."""

@@ -7,7 +7,6 @@ others do not fit, so such domains are filtered out first.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -19,10 +18,8 @@ from scheduler.engine.rules.selectors import ByResource, Int64s, Mask
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import FIT_THRESHOLD
 from scheduler.planner.preemption import PRIORITY_LOWEST
-
-if TYPE_CHECKING:
-    from scheduler.state.fsm import FSM
-    from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.fsm import FSM
+from scheduler.state.tables.jobs import JobRecord
 
 
 def domain_fit_counts(view: ClusterView, request: PlacementRequest, per_node: Int64s, *preferred: Int64s) -> Int64s:
@@ -67,9 +64,7 @@ def domains_with_capacity(
 
 
 def preferred(table: ScoreTable, request: PlacementRequest, count: int) -> Iterator[tuple[Int64s, DomainFilter]]:
-    """Yield the gang's preferred topologies, smallest first, each with a filter for the domains that fit `count`
-    now.
-    """
+    """Yield the gang's preferred topologies, smallest first, each with a filter for domains that fit `count` now."""
     view = table.view
     for domain_of in constraints.preferred_colocation_domains(
         filters.node_metadata(view), request, view.workloads or WorkloadIndex()

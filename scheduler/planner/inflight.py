@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from scheduler.engine.assume_cache import Assumption
 from scheduler.model.commands import Placement
 from scheduler.model.types import PRIORITY_MAX
-
-if TYPE_CHECKING:
-    from scheduler.state.fsm import FSM
-    from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.fsm import FSM
+from scheduler.state.tables.jobs import JobRecord
 
 AttemptKey = tuple[str, int]
 """(allocation, attempt)."""
@@ -109,9 +106,7 @@ class InFlightTracker:
     def untracked(
         self, in_flight: Mapping[AttemptKey, Placement]
     ) -> list[tuple[AttemptKey, Placement, JobRecord, int]]:
-        """Return the placements of `in_flight` that are not tracked yet and whose allocation is pending or
-        migrating.
-        """
+        """Return the untracked placements of `in_flight` whose allocation is pending or migrating."""
         found = []
         if len(self._by_key) < len(in_flight):
             migrating = self._state.store.moves.in_progress()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 from msgspec import Struct
@@ -31,17 +31,15 @@ from scheduler.planner.drf import NamespaceShares, namespace_turns
 from scheduler.planner.inflight import AttemptKey, InFlightPlacement, InFlightTracker
 from scheduler.planner.preemption import Preemption, find_preemption, lacks_capacity
 from scheduler.planner.repack import Repacker
-from scheduler.state import evaluations
 from scheduler.state.evaluations import next_attempt
+from scheduler.state.fsm import FSM
+from scheduler.state.tables.budgets import ProtectedAttempts
+from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.reservations import Reservation
 from scheduler.state.views import request_for
 
-if TYPE_CHECKING:
-    from scheduler.state.fsm import FSM
-    from scheduler.state.tables.budgets import ProtectedAttempts
-    from scheduler.state.tables.jobs import JobRecord
-    from scheduler.state.tables.reservations import Reservation
-
-
+FAIR_SHARE: Final = 32
+"""Allocations taken from one job before moving on to the next."""
 _PREEMPTION_COST = 16
 """The cost of a preemption search, in placement decisions."""
 _BLOCKED_PER_CYCLE_MAX: Final = 64
@@ -49,6 +47,11 @@ _BLOCKED_PER_CYCLE_MAX: Final = 64
 _SMALL_CLUSTER_NODES: Final = 64
 """Placements name fallback nodes on clusters up to this size, where planners often collide."""
 Victims = tuple[tuple[str, int], ...]
+
+PLACEMENTS_PER_CYCLE_MAX: Final = 256
+_RETIRED_PER_DECISION: Final = 4
+"""Retiring this many in-flight placements costs as much as one decision."""
+NO_PLACEMENTS: Final[Mapping[AttemptKey, Placement]] = {}
 
 
 class Unschedulable(Struct, frozen=True):
@@ -106,10 +109,10 @@ class SchedulingCycle:
         """Return a stamp that changes whenever jobs blocked for `cause` may have become schedulable."""
         if cause == "foreign":
             return self._ownership
-        cache, planner, eased = self.table.cache, self._planner, self._state.store.jobs.unblock_events
+        cache, planner, unblock_events = self.table.cache, self._planner, self._state.store.jobs.unblock_events
         # A failed attempt must change none of these, or each cycle would trigger another.
         counters = (cache.gains,) if cause == "full" else (cache.state_version, planner.tracker.changes)
-        return planner.generation, eased, counters
+        return planner.generation, unblock_events, counters
 
     def _block(self, job: JobRecord, cause: BlockCause) -> None:
         """Move a job from the queue to `BlockedEvals`, if the queue is long."""
@@ -175,7 +178,7 @@ class SchedulingCycle:
         self.budget -= len(self.placements)
 
     def _victims_have_exited(self, job: JobRecord, placement: Placement) -> bool:
-        """Return whether all victims of a nominated placement have exited."""
+        """Return whether a nominated placement fits now that its victims may have exited."""
         nodes = self._state.store.nodes
         slot = nodes.slot_of[placement.node]
         with self._state.store.jobs.guard(job, "planning"):
@@ -194,7 +197,7 @@ class SchedulingCycle:
         """Let the namespaces of one priority, and their jobs, take turns until nothing more can be placed."""
         jobs, shares = self._state.store.jobs, self._shares
         counts = jobs.queue.counts(priority)
-        longest = self.budget if sum(counts.values()) == 1 else evaluations.FAIR_SHARE
+        longest = self.budget if sum(counts.values()) == 1 else FAIR_SHARE
         for namespace, share_limit in namespace_turns(counts, shares, self.placements):
             if self.budget <= 0:
                 return
@@ -219,7 +222,9 @@ class SchedulingCycle:
             if self._planner.tracker.of(job.id):
                 return
         request = replace(self._request_for(job), ports=())
-        self._reserved = [Assumption(job.id, request, seat.slot) for seat in reservation.nodes_reserved]
+        self._reserved = [
+            Assumption(job.id, request, reserved_node.slot) for reserved_node in reservation.nodes_reserved
+        ]
         self._withheld += self._reserved
         for assumption in self._reserved:
             self.table.cache.assume(assumption)
@@ -317,7 +322,7 @@ class SchedulingCycle:
         """
         tracker, request = self._planner.tracker, self._request_for(job)
         keys = {
-            ordinal: (job.allocation(ordinal), evaluations.next_attempt(self._state, job, ordinal))
+            ordinal: (job.allocation(ordinal), next_attempt(job, self._state.store.attempts, ordinal))
             for ordinal in job.pending.ready()
         }
         holds, cache = list[Assumption](self._gang_holds.get(job.id, {}).values()), self.table.cache
@@ -432,16 +437,14 @@ class SchedulingCycle:
         in_flight = self._planner.tracker.of(job.id)
         for ordinal in job.pending.ready():
             if ordinal not in in_flight:
-                key = job.allocation(ordinal), evaluations.next_attempt(self._state, job, ordinal)
+                key = job.allocation(ordinal), next_attempt(job, self._state.store.attempts, ordinal)
                 if key not in self._skip:
                     yield key, ordinal
 
     def _preempt(
         self, job: JobRecord, request: PlacementRequest, limit: int = 1, within: Sequence[DomainFilter] = ()
     ) -> Preemption | None:
-        """Find victims whose capacity fits one to `limit` allocations of the job. Return None if preemption cannot
-        help.
-        """
+        """Find victims whose capacity fits 1 to `limit` allocations of the job, or return None."""
         if job.spec.preemption == "Never":
             return None
         if not self._state.store.nodes.by_priority.any_below(job.spec.priority):
@@ -466,7 +469,6 @@ class SchedulingCycle:
         return NodePicker(self.table, job.id, request, within, self._reserved).best(job.id) is not None
 
     def _victim_ids(self, preempted: Preemption) -> Victims:
-        """Return the victims as (allocation, epoch) pairs."""
         store = self._state.store
         return tuple((store.allocation_of(row), store.attempts.epoch[row]) for row in preempted.rows)
 
@@ -499,14 +501,7 @@ class SchedulingCycle:
 
     @cached_property
     def _lowest_in_flight_priority(self) -> int:
-        """The lowest priority of any placement in flight."""
         return self._planner.tracker.lowest_priority()
-
-
-PLACEMENTS_PER_CYCLE_MAX: Final = 256
-_RETIRED_PER_DECISION: Final = 4
-"""Retiring this many in-flight placements costs as much as one decision."""
-NO_PLACEMENTS: Final[Mapping[AttemptKey, Placement]] = {}
 
 
 class ProposedPlan(Struct, frozen=True):
@@ -563,7 +558,7 @@ class Planner:
         """Run one scheduling cycle over the allocations that are ready.
 
         Args:
-            now_ms: Unix milliseconds. Decides which back-offs have ended.
+            now_ms: Unix milliseconds. Decides which backoffs have ended.
             limit: The most placements in the plan.
             absent: Nodes without a live session. They get no placements.
             in_flight: Placements that are proposed but not yet applied. They are assumed first and not planned again.
@@ -628,7 +623,7 @@ class Planner:
                 if job.pending.ready_count() > len(in_flight) + len(skip):
                     return False
                 for ordinal in job.pending.ready():
-                    key = job.allocation(ordinal), next_attempt(self.state, job, ordinal)
+                    key = job.allocation(ordinal), next_attempt(job, self.state.store.attempts, ordinal)
                     if key not in in_flight and key not in skip:
                         return False
         return True
@@ -643,8 +638,9 @@ class Planner:
         return reserved
 
     def _stopping_rows(self, in_flight: Mapping[AttemptKey, Placement]) -> dict[int, None]:
-        """Return the rows of live attempts whose preemption is in flight. A plan with an unknown outcome may outlast
-        them.
+        """Return the rows of the live attempts whose preemption is in flight.
+
+        A plan with an unknown outcome may stay in flight after its victims have ended.
         """
         if self._victims[0] != self.state.index:
             self._victims = self.state.index, {}

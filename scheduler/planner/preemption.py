@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from operator import add, sub
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import numpy as np
 from msgspec import Struct
@@ -27,17 +27,22 @@ from scheduler.engine.rules.selectors import Int64s, Mask, matches
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import FIT_THRESHOLD
 from scheduler.model.types import PRIORITY_MAX, GpuShare, Requirement
-
-if TYPE_CHECKING:
-    from scheduler.state.fsm import FSM
-    from scheduler.state.tables.budgets import ProtectedAttempts
-    from scheduler.state.tables.jobs import JobRecord, JobTable
-
+from scheduler.state.fsm import FSM
+from scheduler.state.tables.budgets import ProtectedAttempts
+from scheduler.state.tables.jobs import JOB_LABEL, JobRecord, JobTable
 
 PRIORITY_LOWEST: Final = -(1 << 31)
 
+_BELOW_ALL: Final = -PRIORITY_MAX - 1
+_ABOVE_ALL: Final = PRIORITY_MAX + 1
 
-class Running(Struct, frozen=True):
+CANDIDATE_NODES: Final = 4
+"""The number of nodes on which victims are computed."""
+CONSTRAINT_CANDIDATE_NODES: Final = 16
+"""The same for affinity and spread conflicts, where nodes cannot be ranked beforehand."""
+
+
+class RunningWorkload(Struct, frozen=True):
     """A running workload that may become a victim."""
 
     name: str
@@ -81,12 +86,12 @@ class Candidate(Struct, frozen=True):
     """The number of victims that exceed a budget."""
 
 
-def importance(workload: Running) -> tuple[int, int]:
+def importance(workload: RunningWorkload) -> tuple[int, int]:
     """Return a sort key that puts the highest priority first, and then the longest running."""
     return -workload.priority, workload.started
 
 
-def over_budget(order: Sequence[int], running: Sequence[Running], budgets: Sequence[Budget]) -> list[int]:
+def over_budget(order: Sequence[int], running: Sequence[RunningWorkload], budgets: Sequence[Budget]) -> list[int]:
     """Return the workloads that exceed a budget when disrupted in this order."""
     left = [budget.allowed for budget in budgets]
     violating = []
@@ -104,7 +109,7 @@ def over_budget(order: Sequence[int], running: Sequence[Running], budgets: Seque
 def select_victims(
     slot: int,
     on_node: Sequence[int],
-    running: Sequence[Running],
+    running: Sequence[RunningWorkload],
     priority: int,
     budgets: Sequence[Budget],
     trial: TrialNode,
@@ -141,7 +146,7 @@ def select_victims(
     return Candidate(slot, tuple(victims), violations)
 
 
-def best_candidate(candidates: Sequence[Candidate], running: Sequence[Running]) -> Candidate | None:
+def best_candidate(candidates: Sequence[Candidate], running: Sequence[RunningWorkload]) -> Candidate | None:
     """Return the least harmful candidate, the first among equals.
 
     The criteria, in order: fewest budget violations, lowest top victim priority, lowest sum of priorities, fewest
@@ -150,7 +155,7 @@ def best_candidate(candidates: Sequence[Candidate], running: Sequence[Running]) 
     return min(candidates, key=lambda candidate: _harm(candidate, running), default=None)
 
 
-def _harm(candidate: Candidate, running: Sequence[Running]) -> tuple[int, int, int, int, int]:
+def _harm(candidate: Candidate, running: Sequence[RunningWorkload]) -> tuple[int, int, int, int, int]:
     victims = [running[each] for each in candidate.victims]
     if not victims:
         return candidate.violations, PRIORITY_LOWEST - 1, 0, 0, 0
@@ -160,18 +165,13 @@ def _harm(candidate: Candidate, running: Sequence[Running]) -> tuple[int, int, i
     return candidate.violations, highest, total, len(victims), -earliest
 
 
-def _budget_applies(budget: Budget, workload: Running) -> bool:
-    """Return whether disrupting the workload counts against the budget."""
+def _budget_applies(budget: Budget, workload: RunningWorkload) -> bool:
     return (
         budget.namespace == workload.namespace
         and bool(workload.labels)
         and bool(budget.selector)
         and matches(budget.selector, workload.labels)
     )
-
-
-_BELOW_ALL: Final = -PRIORITY_MAX - 1
-_ABOVE_ALL: Final = PRIORITY_MAX + 1
 
 
 class PortAndGpuHolders:
@@ -227,13 +227,6 @@ class PortAndGpuHolders:
         return found
 
 
-CANDIDATE_NODES: Final = 4
-"""The number of nodes on which victims are computed."""
-CONSTRAINT_CANDIDATE_NODES: Final = 16
-"""The same for affinity and spread conflicts, where nodes cannot be ranked beforehand."""
-JOB_LABEL: Final = "skerry/job"
-
-
 class AttemptUsage(Struct, frozen=True):
     """The resources that one attempt holds on its node."""
 
@@ -244,7 +237,9 @@ class AttemptUsage(Struct, frozen=True):
 class ConstraintTrial:
     """Evaluate affinity and spread on one node while some of its workloads are hypothetically removed."""
 
-    def __init__(self, view: ClusterView, request: PlacementRequest, slot: int, running: Sequence[Running]) -> None:
+    def __init__(
+        self, view: ClusterView, request: PlacementRequest, slot: int, running: Sequence[RunningWorkload]
+    ) -> None:
         assert view.workloads is not None, "some job has such rules"
         self.running = running
         self._view, self._workloads = view, view.workloads
@@ -363,9 +358,7 @@ def find_preemption(
     for up_to, slots in _shortlist(state, table, job.spec.priority, request, protected, within):
         search = _VictimSearch(state, table, up_to + 1, stopping, request)
         candidates = [search.evaluate(slot) for slot in slots]
-        best = best_candidate(
-            [candidate for candidate in candidates if candidate and search.is_admitted(candidate)], search.running
-        )
+        best = search.best_of(candidates)
         if best is not None and not best.violations:
             break
     if best is None and table.view.workloads is not None:
@@ -373,9 +366,7 @@ def find_preemption(
         slots = _constraint_shortlist(state, table, job.spec.priority, request, protected)
         slots = [slot for slot in slots if all(domain_filter.admits(slot) for domain_filter in within)]
         candidates = [search.evaluate_with_constraints(slot) for slot in slots]
-        best = best_candidate(
-            [candidate for candidate in candidates if candidate and search.is_admitted(candidate)], search.running
-        )
+        best = search.best_of(candidates)
     if best is None:
         return None
     if limit > 1 and not request.ports and not has_workload_rules(request.rules):
@@ -413,7 +404,7 @@ class _VictimSearch:
         self._taken: list[AttemptUsage] = []
         self._ending: dict[int, list[int]] = {}
         """By node, the rows of the attempts that are stopping anyway."""
-        self.running: list[Running] = []
+        self.running: list[RunningWorkload] = []
         self.count = 1
         """The number of allocations that fit on the last node evaluated."""
 
@@ -447,7 +438,7 @@ class _VictimSearch:
                 self._rows.append(row)
                 self._taken.append(self._usage_of(row))
                 self.running.append(
-                    Running(job.id, job.namespace, {JOB_LABEL: job.name}, priority, attempts.placed_ms[row])
+                    RunningWorkload(job.id, job.namespace, {JOB_LABEL: job.name}, priority, attempts.placed_ms[row])
                 )
         leaving = [gpu_share for row in ending if (gpu_share := attempts.gpus.get(row)) is not None]
         devices = self._cache.devices(slot, leaving) if self._gpus else None
@@ -469,6 +460,10 @@ class _VictimSearch:
         if self._ports:
             amounts += tuple([int(port in attempts.ports.get(row, ())) for port in self._ports])
         return AttemptUsage(amounts, attempts.gpus.get(row))
+
+    def best_of(self, candidates: Sequence[Candidate | None]) -> Candidate | None:
+        """Return the least harmful candidate that affinity and spread allow."""
+        return best_candidate([each for each in candidates if each and self.is_admitted(each)], self.running)
 
     def leaving(self, candidate: Candidate) -> list[int]:
         """Return the rows of the attempts that must exit before the allocation fits."""
@@ -544,11 +539,11 @@ def _shortlist(
     within: Sequence[DomainFilter],
 ) -> Iterator[tuple[int, list[int]]]:
     """Yield (highest priority to preempt, the nodes closest to fitting), lowest priority first."""
-    cache, kind, admits = table.cache, table.row_for(request), _eligible_nodes(table, request)
+    cache, class_row, admits = table.cache, table.row_for(request), _eligible_nodes(table, request)
     if not np.count_nonzero(admits):
         return
     # Most resources are plentiful on every node and need no check.
-    scarce = [(resource, need) for resource, need in kind.need if cache.left[resource].min() < need]
+    scarce = [(resource, need) for resource, need in class_row.need if cache.left[resource].min() < need]
     holders = PortAndGpuHolders(state, request, protected, len(admits))
     for domain_filters in (within, *filters.workload_filters(table.view, request)):
         admits &= combined_mask(domain_filters, len(admits))
@@ -560,7 +555,7 @@ def _shortlist(
             freed = freed.copy()
             for resource, amounts in enumerate(protected.up_to(level, len(admits))):
                 freed[resource] -= amounts
-            helps = _with_capacity(helps, cache.left, freed, kind.need)
+            helps = _with_capacity(helps, cache.left, freed, class_row.need)
         slots = np.flatnonzero(helps & holders.free_without(level))
         if len(slots):
             shortfall = np.zeros(len(slots), dtype=np.int64)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -19,16 +19,16 @@ from scheduler.engine.inputs import PlacementRequest
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import FIT_THRESHOLD, UNIT
 from scheduler.planner.inflight import AttemptKey, InFlightPlacement
+from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.views import request_for
-
-if TYPE_CHECKING:
-    from scheduler.state.tables.jobs import JobRecord
-
 
 ITEMS_MAX: Final = 16
 NODES_MAX: Final = 32
 STEPS_MAX: Final = 100
 """Search steps per item, about 3 µs each. Nearly all searches need less than a third of them."""
+
+WAITED_MS: Final = 5_000
+_JUST_NOW: Final = -(1 << 62)
 
 
 class Item(Struct, frozen=True):
@@ -136,10 +136,6 @@ class _Packing:
             free[resource] -= sign * amount
 
 
-WAITED_MS: Final = 5_000
-_JUST_NOW: Final = -(1 << 62)
-
-
 class Repacker:
     """Collects the candidates for repacking during one cycle.
 
@@ -154,7 +150,7 @@ class Repacker:
         self._table = table
 
     def can_repack(self, request: PlacementRequest) -> bool:
-        """Return whether the request can be repacked."""
+        """Return whether the cluster is small enough, and the request simple enough, for repacking."""
         return self._table.view.node_count <= NODES_MAX and self._table.is_capacity_only(request)
 
     def find_better(

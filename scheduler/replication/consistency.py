@@ -14,7 +14,6 @@ from cluster.telemetry.log import Logger
 from raft.errors import StateDiverged
 from raft.node.telemetry import ConsistencyStatus
 from scheduler.state import FSM
-from scheduler.state.snapshot import FrozenState
 
 
 class Suspendable(Protocol):
@@ -109,9 +108,5 @@ class StateDigester:
         async with self._lock:
             if self._last[0] != self._state.index or self._store is not self._state.store:
                 frozen, self._store = self._state.freeze(), self._state.store  # a restore replaces the store
-                self._last = (frozen.index, await asyncio.to_thread(_digest, frozen))
+                self._last = (frozen.index, await asyncio.to_thread(frozen.digest))
             return self._last
-
-
-def _digest(frozen: FrozenState) -> str:
-    return frozen.digest()

@@ -8,15 +8,17 @@ are encoded only once and Python's garbage collector does not traverse them.
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Sequence
-from typing import Any
+from operator import itemgetter
 
 import msgspec
 
+from scheduler.state.results import Change
+
 CHANGES_MAX = 65_536
 
-Change = tuple[str, dict[str, Any]]
 
 _encoder = msgspec.json.Encoder()
 
@@ -84,7 +86,7 @@ class EventBroker:
             (last index, number of changes, encoded lines), or (`index`, 0, b"") if there are none.
         """
         count, chunks = 0, []
-        for at in range(self._position(index), len(self._ring)):
+        for at in range(bisect_right(self._ring, index, key=itemgetter(0)), len(self._ring)):
             index, changes, data = self._ring[at]
             chunks.append(data)
             count += changes
@@ -103,14 +105,3 @@ class EventBroker:
         except TimeoutError:
             return False
         return True
-
-    def _position(self, index: int) -> int:
-        """Binary-search the first buffer position with a higher index."""
-        low, high = 0, len(self._ring)
-        while low < high:
-            middle = (low + high) // 2
-            if self._ring[middle][0] <= index:
-                low = middle + 1
-            else:
-                high = middle
-        return low

@@ -22,6 +22,10 @@ STATUS_RPC = "row"
 UNREACHABLE = "unreachable"
 LEADER = "leader"
 
+POLL_S = 2.0
+POLL_TIMEOUT_S = 0.5
+ABSENT_S = 6.0
+
 
 class StatusRequest(Struct, frozen=True, array_like=True):
     """A request for a replica's status. The digest is optional, because it hashes the changed part of the state.
@@ -56,7 +60,7 @@ class ReplicaStatus(Struct, frozen=True, array_like=True):
     election_timeout_ms: int = 0
     """The current adaptive election timeout."""
     version: str = ""
-    """The Skerry version, or "" if the replica does not report it."""
+    """The Skerry version."""
     warning: str = ""
     """Advice that does not make the cluster degraded, such as a slow disk."""
 
@@ -118,7 +122,7 @@ class ClusterHealth:
         return self._own()
 
     async def serve(self, sender: str, body: bytes) -> bytes:
-        """Handle the ``row`` (status) RPC. Raises BadRpc."""
+        """Handle a `STATUS_RPC` request. Raises BadRpc."""
         request = decode_rpc(_request_decoder.decode, body)
         if request.sessions is not None:
             self._on_sessions(sender, request.sessions)
@@ -220,11 +224,6 @@ def _unavailable_reason(
 
 def _voter_noun(rows: Sequence[ReplicaStatus], voters: Sequence[str]) -> str:
     return "replicas" if len(voters) == len(rows) else "voters"
-
-
-POLL_S = 2.0
-POLL_TIMEOUT_S = 0.5
-ABSENT_S = 6.0
 
 
 class NodePresence:

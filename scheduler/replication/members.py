@@ -60,7 +60,7 @@ class MembersRequest(Struct, frozen=True, array_like=True):
 
     operation: Operation
     timeout_ms: int
-    term: int = 0
+    term: int
 
 
 class Member(Struct, frozen=True):
@@ -165,10 +165,7 @@ class Members:
             response = proposals.error_response(error)
         return proposals.encode_response(response)
 
-    # --- internals ----------------------------------------------------------------------------
-
     async def _run_on_leader(self, operation: Operation, timeout_s: float) -> LeaderResponse:
-        """Run `operation` on the leader."""
         in_doubt = False
 
         async def attempt(leader: str, left_s: float) -> LeaderResponse:
@@ -228,7 +225,6 @@ class Members:
         return await self._driver.transfer_leadership(to or None)
 
     def _local_view(self) -> Membership:
-        """Return the membership as this replica knows it."""
         core = self._driver.core
         configuration = core.configuration
         if configuration is None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
@@ -26,6 +26,27 @@ ROUNDS_MAX = 32
 
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
+
+ROUND_S = 1.5
+"""Timeout of one quorum round. All callers in a failed round get its error."""
+ROUND_GAP_S = 0.05
+
+PROPOSE = "propose"
+
+WAITING_MAX = 4096
+"""Maximum number of pending proposals, local and forwarded."""
+LEADERLESS_S = 1.5
+"""How long a request waits for a leader. It is short, so that the client gets a definite error before it times out."""
+PAUSE_S = 0.025
+PAUSE_S_MAX = 0.2
+"""Upper bound of the retry delay, which doubles until the leader changes."""
+TIMEOUT_S_MAX = 60.0
+"""Upper bound of a forwarded request's timeout."""
+
+# Error codes that call for a retry, possibly at another replica.
+RETRYABLE_CODES = frozenset({"not-leader", "no-quorum", "proposal-dropped", "peer-unreachable", "state-diverged"})
+
+T = TypeVar("T")
 
 
 class Batcher(Generic[RequestT, ResponseT]):
@@ -82,9 +103,7 @@ class Batcher(Generic[RequestT, ResponseT]):
                 self._group = None
 
     def _start(self) -> None:
-        """Start the next round if requests are queued. Requests that arrive before its task first runs still join
-        it.
-        """
+        """Start the next round if requests are queued. Requests can join it until its task first runs."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -116,11 +135,6 @@ class Batcher(Generic[RequestT, ResponseT]):
         finally:
             self._running -= 1
             self._start()
-
-
-ROUND_S = 1.5
-"""Timeout of one quorum round. All callers in a failed round get its error."""
-ROUND_GAP_S = 0.05
 
 
 class ReadBarriers:
@@ -160,19 +174,16 @@ class ReadBarriers:
         return [await self._confirm(ROUND_S)] * len(callers)
 
 
-PROPOSE = "propose"
-
-
 class ProposeRequest(Struct, frozen=True, gc=False, array_like=True):
     """A request to commit and apply `data` within `timeout_ms`.
 
-    `term` is the leader's term as the sender knows it, or 0 from an older version. A request from another term is
-    stale: its sender has retried since, and may have sent later requests.
+    `term` is the leader's term as the sender knows it. A request from another term is stale: its sender has retried
+    since, and may have sent later requests.
     """
 
     data: bytes
     timeout_ms: int
-    term: int = 0
+    term: int
 
 
 class Failure(Struct, frozen=True, gc=False, array_like=True):
@@ -200,7 +211,7 @@ class RemoteError(SkerryError):
 
     def __init__(self, failure: Failure) -> None:
         super().__init__(failure.message, hint=failure.hint, **failure.details)
-        self.code = failure.code  # type: ignore[misc]  # per answer, not per class
+        self.code = failure.code  # type: ignore[misc]  # set per instance
         self.retryable = failure.retryable  # type: ignore[misc]
         self.outcome = failure.outcome  # type: ignore[misc]
 
@@ -213,11 +224,6 @@ _response_decoder = msgspec.msgpack.Decoder(LeaderResponse)
 def encode_request(request: Struct) -> bytes:
     """Encode a request."""
     return _encoder.encode(request)
-
-
-def decode_propose(body: bytes) -> ProposeRequest:
-    """Decode a forwarded proposal. Raises msgspec.DecodeError or ValidationError."""
-    return _propose_decoder.decode(body)
 
 
 def encode_response(response: LeaderResponse) -> bytes:
@@ -247,24 +253,6 @@ def decode_response(body: bytes) -> LeaderResponse:
     if response.failure is not None:
         raise RemoteError(response.failure)
     return response
-
-
-WAITING_MAX = 4096
-"""Maximum number of pending proposals, local and forwarded."""
-LEADERLESS_S = 1.5
-"""How long a request waits for a leader. It is short so that the client gets a definite error before its own
-timeout.
-"""
-PAUSE_S = 0.025
-PAUSE_S_MAX = 0.2
-"""Upper bound of the retry delay, which doubles until the leader changes."""
-TIMEOUT_S_MAX = 60.0
-"""Upper bound of a forwarded request's timeout."""
-
-# Error codes that call for a retry, possibly at another replica.
-RETRYABLE_CODES = frozenset({"not-leader", "no-quorum", "proposal-dropped", "peer-unreachable", "state-diverged"})
-
-T = TypeVar("T")
 
 
 class Applied(Struct, frozen=True):
@@ -396,8 +384,8 @@ class Proposals:
         return self._term()
 
     def check_term(self, request_term: int) -> None:
-        """Raise NotLeader for a delayed request from another term. Older versions send 0, which is accepted."""
-        if request_term not in (0, self._term()):
+        """Raise NotLeader for a delayed request from another term."""
+        if request_term != self._term():
             raise NotLeader("the request is from another term", hint="retry shortly", leader=self._consensus.leader)
 
     def leader_changed(self) -> None:
@@ -437,7 +425,7 @@ class Proposals:
                 in_doubt = before or error.outcome == "unknown"
                 raise
 
-        with self._slot():
+        with self._count_pending():
             return await self.through_leader(attempt, timeout_s)
 
     async def barrier(self, *, timeout_s: float) -> int:
@@ -456,12 +444,10 @@ class Proposals:
             response = error_response(error)
         return encode_response(response)
 
-    # --- internals ----------------------------------------------------------------------------
-
     async def _serve_propose(self, body: bytes) -> LeaderResponse:
-        request = decode_rpc(decode_propose, body)
+        request = decode_rpc(_propose_decoder.decode, body)
         self.check_term(request.term)
-        with self._slot():
+        with self._count_pending():
             applied = await self._consensus.propose(request.data, timeout_s=timeout_seconds(request.timeout_ms))
         return LeaderResponse(applied.index, applied.term, self._encode_result(applied.result), None)
 
@@ -487,9 +473,7 @@ class Proposals:
     async def through_leader(
         self, attempt: Callable[[str, float], Awaitable[T]], timeout_s: float, *, writes: bool = True
     ) -> T:
-        """Retry ``attempt(leader, seconds_left)`` until it has a final result or time runs out. Raises like
-        `propose`.
-        """
+        """Retry ``attempt(leader, seconds_left)`` until it has a final result or times out. Raises like `propose`."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_s
         last: SkerryError | None = None
@@ -513,7 +497,9 @@ class Proposals:
                 wait_s = left_s if unknown else leader_seen_s + LEADERLESS_S - clock()
                 if wait_s <= 0:
                     break
-            await self._pause(changed, max(0.0, min(wait_s, deadline - clock())))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(max(0.0, min(wait_s, deadline - clock()))):
+                    await changed.wait()
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
         if unknown:
             raise OutcomeUnknown(
@@ -542,15 +528,8 @@ class Proposals:
         finally:
             del self._attempts[timeout]
 
-    async def _pause(self, event: asyncio.Event, timeout_s: float) -> None:
-        try:
-            async with asyncio.timeout(timeout_s):
-                await event.wait()
-        except TimeoutError:
-            pass
-
     @contextmanager
-    def _slot(self) -> Iterator[None]:
+    def _count_pending(self) -> Iterator[None]:
         if self._waiting >= self._waiting_max:
             raise Overloaded(
                 f"replica {self._node} already has {self._waiting} pending proposals", hint="slow down and retry"

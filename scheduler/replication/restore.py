@@ -101,23 +101,23 @@ def restore(backup: Path, directory: Path, owner: DirectoryOwner, rng: Rng, wall
         raise RestoreError(
             f"{directory} is not empty", hint="restore into a new directory; an old store is never overwritten"
         )
-    ancestry = PreviousGeneration(decode_configuration(snapshot.header.configuration), snapshot.header.base)
+    previous = PreviousGeneration(decode_configuration(snapshot.header.configuration), snapshot.header.base)
     store = _open(directory, owner, rng)
     try:
-        configuration = force_new_cluster(store, owner.node, ancestry, _freezer(state), wall_us)
+        configuration = force_new_cluster(store, owner.node, previous, _freezer(state), wall_us)
     except BaseException:
         _empty(directory)
         raise
     finally:
         store.close()
     _sync(directory.parent)
-    return _result(ancestry, configuration)
+    return _result(previous, configuration)
 
 
 def open_survivor(
     directory: Path, owner: DirectoryOwner, rng: Rng, until_index: int | None = None
 ) -> tuple[LogStore, PreviousGeneration]:
-    """Open the data directory of a surviving replica. The caller closes the store.
+    """Open the data directory of a surviving replica, or a copy of it. The caller closes the store.
 
     The returned history ends at `until_index`, by default at the end of the log.
 
@@ -128,15 +128,15 @@ def open_survivor(
     """
     if not (directory / "identity.json").exists():
         raise RestoreError(f"{directory} holds no replica", hint="name the data directory of the survivor")
-    store = _open(directory, owner, rng)
+    store = _open(directory, owner, rng, accept_copy=True)
     try:
-        return store, _ancestry(store, directory, until_index)
+        return store, _previous_generation(store, directory, until_index)
     except BaseException:
         store.close()
         raise
 
 
-def recover(store: LogStore, ancestry: PreviousGeneration, owner: DirectoryOwner, wall_us: int) -> RestoreResult:
+def recover(store: LogStore, previous: PreviousGeneration, owner: DirectoryOwner, wall_us: int) -> RestoreResult:
     """Make a survivor the only replica of a new generation.
 
     All entries up to the end of `ancestry` are applied, including unacknowledged ones. Later entries are discarded.
@@ -144,12 +144,12 @@ def recover(store: LogStore, ancestry: PreviousGeneration, owner: DirectoryOwner
     Raises:
         RestoreError: an entry cannot be applied; nothing was changed.
     """
-    state = _replay(store, ancestry.end.index)
-    configuration = force_new_cluster(store, owner.node, ancestry, _freezer(state), wall_us)
-    return _result(ancestry, configuration)
+    state = _replay(store, previous.end.index)
+    configuration = force_new_cluster(store, owner.node, previous, _freezer(state), wall_us)
+    return _result(previous, configuration)
 
 
-def _ancestry(store: LogStore, directory: Path, until_index: int | None) -> PreviousGeneration:
+def _previous_generation(store: LogStore, directory: Path, until_index: int | None) -> PreviousGeneration:
     recovered, configurations = store.recovered, ConfigurationHistory()
     configurations.appended(recovered.entries)
     if recovered.snapshot is not None:
@@ -201,18 +201,19 @@ def _freezer(state: FSM) -> Callable[[int, int], Frozen]:
     return freeze_at
 
 
-def _result(ancestry: PreviousGeneration, configuration: Configuration) -> RestoreResult:
-    before = tuple(sorted(ancestry.configuration.voters))
-    return RestoreResult(configuration.cluster_id, configuration.generation, ancestry.end.index, before)
+def _result(previous: PreviousGeneration, configuration: Configuration) -> RestoreResult:
+    before = tuple(sorted(previous.configuration.voters))
+    return RestoreResult(configuration.cluster_id, configuration.generation, previous.end.index, before)
 
 
-def _open(directory: Path, owner: DirectoryOwner, rng: Rng) -> LogStore:
+def _open(directory: Path, owner: DirectoryOwner, rng: Rng, *, accept_copy: bool = False) -> LogStore:
     return LogStore.open(
         RealDisk(directory),
         node_id=owner.node,
         cluster_name=owner.cluster,
         rng=rng,
         segment_bytes=owner.segment_bytes,
+        accept_copy=accept_copy,
     )
 
 

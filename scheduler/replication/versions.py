@@ -11,9 +11,6 @@ from raft.messages import DECODE_ERRORS
 from scheduler.errors import BadCommand, CommandTooNew, NotUpgraded
 from scheduler.model import commands
 
-DEFAULT_VERSION = 6
-"""The command version assumed for replicas that do not announce one."""
-
 
 class VersionGate:
     """Validate every proposal, local or forwarded, before the leader appends it.
@@ -23,7 +20,7 @@ class VersionGate:
 
     Args:
         node: This replica's ID.
-        others: Returns the newest command version of each connected replica, 0 if it announces none.
+        others: Returns the newest command version of each connected replica.
         rules: `commands.RULES`.
         check: Raises a `SkerryError` to reject a well-formed command.
     """
@@ -60,7 +57,7 @@ class VersionGate:
         if isinstance(command, commands.SubmitJob | commands.Once) and len(data) > commands.COMMAND_BYTES_MAX:
             raise BadCommand.because(f"it is larger than {commands.COMMAND_BYTES_MAX} bytes")
         version = max(envelope.version, commands.version_of(command))
-        known = {node: announced or DEFAULT_VERSION for node, announced in self._others().items()}
+        known = self._others()
         if behind := sorted(node for node, newest in known.items() if newest < version):
             raise _not_upgraded(behind)
         self._check(command)

@@ -28,6 +28,10 @@ PLUGIN_SLOW_S: Final = 0.1
 PLUGIN_ERRORS_MAX: Final = 16
 """Distinct errors logged per plugin. A broken plugin may fail on every placement."""
 
+EXIT_OK, EXIT_FAILED, EXIT_USAGE, EXIT_BUG = 0, 1, 2, 70
+SWITCH_INTERVAL_S = 0.0005
+"""How long a thread may hold the GIL. It is short so that the log writer does not delay the event loop."""
+
 
 def load_profiles(log: Logger) -> Mapping[str, Profile]:
     """Return the built-in scheduling profiles and those of installed plugins.
@@ -48,9 +52,7 @@ def load_profiles(log: Logger) -> Mapping[str, Profile]:
 
 
 def _timed(plugin: Any, log: Logger, profile: str) -> Any:
-    """Wrap a plugin's functions to log the first slow call of each. A slow plugin can cost the leader its
-    leadership.
-    """
+    """Wrap a plugin's functions to log the first slow call of each. A slow plugin can cause an election."""
 
     def timed(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
         slow = False
@@ -86,11 +88,6 @@ def _error_reporter(log: Logger, profile: str) -> plugins.ReportError:
             )
 
     return report
-
-
-EXIT_OK, EXIT_FAILED, EXIT_USAGE, EXIT_BUG = 0, 1, 2, 70
-SWITCH_INTERVAL_S = 0.0005
-"""How long a thread may hold the GIL. It is short so that the log writer does not delay the event loop."""
 
 
 def check_config(loaded: LoadedConfig) -> None:
@@ -135,12 +132,9 @@ def _log_fatal(log: structlog.stdlib.BoundLogger, error: BaseException) -> int:
     if not isinstance(error, SkerryError):
         log.error("the replica is exiting after an internal error", exc_info=error)
         return EXIT_BUG
-    log.error(error.message, code=error.code, hint=error.hint, **_log_fields(error.details))
+    details = {f"about_{key}": str(value) for key, value in error.details.items()}
+    log.error(error.message, code=error.code, hint=error.hint, **details)
     return EXIT_USAGE if isinstance(error, ConfigError) else EXIT_FAILED
-
-
-def _log_fields(details: dict[str, object]) -> dict[str, str]:
-    return {f"about_{key}": str(value) for key, value in details.items()}
 
 
 def main_replica(loaded: LoadedConfig) -> int:

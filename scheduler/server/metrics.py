@@ -37,33 +37,32 @@ def add_metrics(
     wall_ms: Callable[[], int],
 ) -> None:
     """Register a replica's metrics. Their values are read from the given components at each scrape."""
-    read = metrics.read
-    read("term", "Current term", lambda: [((), float(driver.core.term))])
-    read("leading", "1 while this replica leads", lambda: [((), float(driver.leader == node))])
-    read(
-        "raft_election_timeout_ms",
-        "Current adaptive election timeout",
-        lambda: [((), driver.core.timeout_ns / 1e6)],
-    )
-    read("commit_index", "Highest committed index", lambda: [((), float(driver.core.commit_index))])
-    read("applied_index", "Highest applied index", lambda: [((), float(driver.applied_index))])
-    read(
-        "state_standing",
+
+    def read(name: str, description: str, value: Callable[[], float], *, counts: bool = False) -> None:
+        metrics.read(name, description, lambda: [((), float(value()))], counts=counts)
+
+    read("term", "Current term", lambda: driver.core.term)
+    read("leading", "1 while this replica leads", lambda: driver.leader == node)
+    read("raft_election_timeout_ms", "Current adaptive election timeout", lambda: driver.core.timeout_ns / 1e6)
+    read("commit_index", "Highest committed index", lambda: driver.core.commit_index)
+    read("applied_index", "Highest applied index", lambda: driver.applied_index)
+    metrics.read(
+        "state_consistency",
         "Result of the state consistency check (1 for the current status)",
         lambda: [((each.value,), float(driver.consistency is each)) for each in ConsistencyStatus],
-        labels=("standing",),
+        labels=("status",),
     )
-    read("disk_full", "1 while the disk is full", lambda: [((), float(driver.status().disk_full))])
-    read("sessions", "Agent sessions on this replica", lambda: [((), float(len(sessions.usage())))])
-    read("client_sessions", "Client sessions open", lambda: [((), float(len(state.store.clients)))])
-    read("locks_held", "Locks held", lambda: [((), float(len(state.store.locks.named)))])
-    read("ring_epoch", "Epoch of the shard owners", lambda: [((), float(state.store.shards.epoch))])
-    read("proposals_waiting", "Pending proposals on this replica", lambda: [((), float(proposals.waiting))])
-    read("placements_in_flight", "Placements proposed, not decided", lambda: [((), float(scheduling.in_flight))])
-    read("elections_won", "Elections won", lambda: [((), float(driver.counters.elections))], counts=True)
-    read("lease_reads", "Reads answered by lease", lambda: [((), float(driver.counters.lease_reads))], counts=True)
-    read("entries_applied", "Entries applied", lambda: [((), float(driver.counters.applied))], counts=True)
-    read("migrations", "Allocations moved for GPU requests", lambda: [((), float(reservations.moves))], counts=True)
+    read("disk_full", "1 while the disk is full", lambda: driver.status().disk_full)
+    read("sessions", "Agent sessions on this replica", lambda: len(sessions.usage()))
+    read("client_sessions", "Client sessions open", lambda: len(state.store.clients))
+    read("locks_held", "Locks held", lambda: len(state.store.locks.named))
+    read("ring_epoch", "Epoch of the shard owners", lambda: state.store.shards.epoch)
+    read("proposals_waiting", "Pending proposals on this replica", lambda: proposals.waiting)
+    read("placements_in_flight", "Placements proposed, not decided", lambda: scheduling.in_flight)
+    read("elections_won", "Elections won", lambda: driver.counters.elections, counts=True)
+    read("lease_reads", "Reads answered by lease", lambda: driver.counters.lease_reads, counts=True)
+    read("entries_applied", "Entries applied", lambda: driver.counters.applied, counts=True)
+    read("migrations", "Allocations moved for GPU requests", lambda: reservations.moves, counts=True)
     metrics.read_many(lambda: plan_metrics(scheduling.stats, wall_ms() / 1000))
     metrics.read_many(lambda: cluster_metrics(state.store))
 
@@ -72,7 +71,7 @@ def plan_metrics(stats: PlanStats, now_s: float) -> Iterator[Metric]:
     """Yield the metrics of this replica's own plans. `now_s` is in Unix seconds."""
     for name, description, label, counts in (
         ("placements", "Placements proposed here", "outcome", stats.outcomes),
-        ("placement_refusals", "Placements proposed here and rejected at apply", "code", stats.rejections),
+        ("placement_rejections", "Placements proposed here and rejected at apply", "code", stats.rejections),
     ):
         yield family(
             name, description, [((key,), count) for key, count in counts.items()], labels=(label,), counts=True
@@ -98,9 +97,9 @@ def cluster_metrics(store: StateStore) -> Iterator[Metric]:
     whole, free = nodes.gpus.total(count), nodes.gpus.free(count)
     if whole is not None and free is not None:
         by_resource[GPU] = utilisation(sum_devices(whole) * ready, sum_devices(whole - free))
-        usual = FragmentationModel(store.jobs.gpu_demand.sizes(), free.shape[1])
+        fragmentation = FragmentationModel(store.jobs.gpu_demand.sizes(), free.shape[1])
         cpu_free = nodes.allocatable[0].dense(count) - nodes.allocated[0].dense(count)
-        unusable = fragmented(usual, cpu_free[ready], free[ready]) / WHOLE
+        unusable = fragmented(fragmentation, cpu_free[ready], free[ready]) / WHOLE
         yield family("gpus_fragmented", "Idle GPUs that the typical workload cannot use", [((), unusable)])
     rows = [
         ((resource,), each, _DIVISORS.get(resource, 1)) for resource, each in by_resource.items() if each is not None
@@ -112,7 +111,7 @@ def cluster_metrics(store: StateStore) -> Iterator[Metric]:
             [(key, each.offered / divisor) for key, each, divisor in rows],
         ),
         (
-            "booked",
+            "allocated",
             "Allocated capacity of ready nodes",
             [(key, each.allocated / divisor) for key, each, divisor in rows],
         ),

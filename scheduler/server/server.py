@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from typing import Any
 
 import structlog
 
@@ -19,10 +20,9 @@ from cluster.runtime.host import Host, SystemHost
 from cluster.telemetry.metrics import Metrics
 from cluster.transport.framing import RETIRED_STORE
 from cluster.transport.transport import LinkIdentity, PeerTransport
-from raft.core.confchange import banned_stores
-from raft.core.confchange import members as configuration_members
-from raft.core.core import CoreConfig
+from raft.core import confchange
 from raft.core.events import Role, RoleChanged
+from raft.core.state import CoreConfig
 from raft.errors import Removed, SkerryError, StoreCorrupt
 from raft.messages import Message
 from raft.node.driver import Driver
@@ -62,6 +62,13 @@ from scheduler.sessions.redirect import Redirector
 from scheduler.sessions.registry import SessionRegistry
 from scheduler.state import FSM
 from scheduler.state.results import decode_result, encode_result
+
+STOP_S = 1.8
+TRANSFER_S = 1.0
+LINK_HEALTHY_NS = 1_500_000_000
+"""A peer link counts as healthy only if it was verified within this time."""
+LINKS_REQUESTS_MIN = 1024
+"""Lower bound of the limit on concurrent forwarded requests."""
 
 
 def core_config(config: Config, store_id: str, *, bootstrap: bool = True) -> CoreConfig:
@@ -103,14 +110,6 @@ def lease_timing(config: Config) -> LeaseTiming:
     )
 
 
-STOP_S = 1.8
-TRANSFER_S = 1.0
-LINK_HEALTHY_NS = 1_500_000_000
-"""A peer link counts as healthy only if it was verified within this time."""
-LINKS_REQUESTS_MIN = 1024
-"""Lower bound of the limit on concurrent forwarded requests."""
-
-
 class Replica:
     """One scheduler server with all its components.
 
@@ -146,8 +145,8 @@ class Replica:
             cluster_name=config.cluster.name,
             rng=host.rng,
             segment_bytes=config.raft.segment_bytes,
-            retire_damaged=len(settings.peers) > 1
-            or bool(settings.join),  # a single replica has no peer to recover from
+            # A single replica has no peer to recover from.
+            retire_damaged=len(settings.peers) > 1 or bool(settings.join),
         )
         self.tracer = host.tracer(
             settings.id,
@@ -231,7 +230,6 @@ class Replica:
         self._members_changed()
 
     def _report_retired_store(self, store: LogStore) -> None:
-        """Log and trace that a corrupt log store was retired."""
         retired = store.retired
         if retired is None:
             return
@@ -246,29 +244,20 @@ class Replica:
 
     def _add_leases(self) -> None:
         """Create the lease managers, which run on the leader, and the forwarders that send renewals to them."""
-        self.node_leases = NodeLeaseManager(
-            node=self.node,
-            consensus=self.driver,
-            term=lambda: self.driver.core.term,
-            state=self.state,
-            rules=lease_timing(self.config),
-            trace=self.tracer,
-            log=self._log,
-            now_ns=self._clock.now_ns,
-            wall_ms=self._wall_ms,
-        )
+        shared: dict[str, Any] = {
+            "node": self.node,
+            "consensus": self.driver,
+            "term": lambda: self.driver.core.term,
+            "state": self.state,
+            "timing": lease_timing(self.config),
+            "log": self._log,
+            "now_ns": self._clock.now_ns,
+            "wall_ms": self._wall_ms,
+        }
+        self.node_leases = NodeLeaseManager(trace=self.tracer, **shared)
+        self.client_leases = ClientLeaseManager(**shared)
         self.renewals = RenewalForwarder(
             node=self.node, leader=self._leader, peers=self.links, manager=self.node_leases
-        )
-        self.client_leases = ClientLeaseManager(
-            node=self.node,
-            consensus=self.driver,
-            term=lambda: self.driver.core.term,
-            state=self.state,
-            rules=lease_timing(self.config),
-            log=self._log,
-            now_ns=self._clock.now_ns,
-            wall_ms=self._wall_ms,
         )
         self.client_renewals = RenewalForwarder(
             node=self.node,
@@ -280,14 +269,13 @@ class Replica:
 
     def _add_controllers(self) -> None:
         """Create the scheduling worker and the leader-only controllers."""
-        now_s = self._now_s
         self.scheduling = SchedulingService(
             node=self.node,
             consensus=self.driver,
             proposer=self.proposals,
             state=self.state,
             health=self.health,
-            now_s=now_s,
+            now_s=self._now_s,
             wall_ms=self._wall_ms,
             log=self._log,
         )
@@ -298,24 +286,22 @@ class Replica:
             members=lambda: sorted(self._replicas()),
             following=self._replicating_peers,
             on_live=self.scheduling.set_live_replicas,
-            now_s=now_s,
+            now_s=self._now_s,
             wall_ms=self._wall_ms,
             log=self._log,
             shard_owners_max=self.config.cluster.shard_owners_max,
         )
-        self.gc_controller = GcController(consensus=self.driver, state=self.state, wall_ms=self._wall_ms, log=self._log)
-        self.deployment_controller = DeploymentController(
-            consensus=self.driver, state=self.state, wall_ms=self._wall_ms, log=self._log
-        )
-        self.periodic_controller = PeriodicController(
-            consensus=self.driver, state=self.state, wall_ms=self._wall_ms, log=self._log
-        )
-        self.eviction_controller = EvictionController(
-            consensus=self.driver, state=self.state, wall_ms=self._wall_ms, log=self._log
-        )
-        self.reservation_controller = ReservationController(
-            consensus=self.driver, state=self.state, wall_ms=self._wall_ms, log=self._log
-        )
+        shared: dict[str, Any] = {
+            "consensus": self.driver,
+            "state": self.state,
+            "wall_ms": self._wall_ms,
+            "log": self._log,
+        }
+        self.gc_controller = GcController(**shared)
+        self.deployment_controller = DeploymentController(**shared)
+        self.periodic_controller = PeriodicController(**shared)
+        self.eviction_controller = EvictionController(**shared)
+        self.reservation_controller = ReservationController(**shared)
         self.leader_loop = LeaderLoop(
             consensus=self.driver,
             tasks=(
@@ -342,14 +328,14 @@ class Replica:
             proposer=self.proposals,
             trace=self.tracer,
             log=log,
-            authorize=lambda authorization: void(link_authority.check(authorization, Scope.OPERATE)),
+            authorize=lambda authorization: link_authority.check(authorization, Scope.OPERATE),
             error_response=lambda error: problem(error, self._leader()),
             cluster=lambda: (self._cluster_id(), self._generation()),
             leader=self._leader,
             wait_applied=self.driver.wait_applied,
             wall_ms=self._wall_ms,
             renewals=self.renewals,
-            added=self._added_addresses,
+            joined_addresses=self._added_addresses,
             lease_ms=config.lease.duration_ms,
         )
         self.consistency_guard = ConsistencyGuard(
@@ -366,7 +352,7 @@ class Replica:
             targets=self._linked_peers,
             now_s=self._now_s,
         )
-        self.output = LogReader(others=self._peer_ids, sessions=self.sessions, peers=self.links)
+        self.log_reader = LogReader(others=self._peer_ids, sessions=self.sessions, peers=self.links)
         self.members = Members(
             node=self.node,
             driver=self.driver,
@@ -381,17 +367,16 @@ class Replica:
             node=self.node,
             state=self.state,
             proposer=self.proposals,
-            roster=self.health,
-            output=self.output,
+            health=self.health,
+            log_reader=self.log_reader,
             members=self.members,
             snapshot=self.driver.snapshot,
             event_broker=self.event_broker,
             trace=self.tracer,
-            leader=self._leader,
             wall_ms=self._wall_ms,
             check_usable=self.consistency_guard.check,
             clients=self.clients,
-            quarantine=self.scheduling.quarantine,
+            commit_quarantine=self.scheduling.quarantine,
             generation=self._generation,
         )
         self.events = EventStreamHandler(self.services)
@@ -516,7 +501,7 @@ class Replica:
             case health.STATUS_RPC:
                 return await self.health.serve(sender, body)
             case logs.SESSION_LOGS:
-                return await self.output.serve(body)
+                return await self.log_reader.serve(body)
             case members.MEMBERS:
                 return await self.members.serve(body)
         raise BadRpc(f"replica {sender} called unknown method {method!r}", hint="check the replicas' versions")
@@ -539,7 +524,7 @@ class Replica:
         configured, configuration = self.config.replica.peers, self.driver.core.configuration
         if configuration is None:
             return configured
-        known = {member: configured.get(member, "") for member in configuration_members(configuration)}
+        known = {member: configured.get(member, "") for member in confchange.members(configuration)}
         return known | configuration.addresses
 
     def _added_addresses(self) -> tuple[str, ...]:
@@ -599,7 +584,7 @@ class Replica:
 
     def _retired_stores(self) -> tuple[str, ...]:
         configuration = self.driver.core.committed_configuration
-        return banned_stores(configuration) if configuration else ()
+        return confchange.banned_stores(configuration) if configuration else ()
 
     def _now_s(self) -> float:
         return self._clock.now_ns() / 1e9
@@ -615,7 +600,3 @@ class Replica:
 
     def _wall_ms(self) -> int:
         return self._clock.wall_ns() // 1_000_000
-
-
-def void(_: object) -> None:
-    """Discard a value, for callbacks that must return None."""

@@ -29,14 +29,12 @@ class DesiredStateTracker:
         state: The replicated state.
         node: The agent's node, which must be registered.
         generation: The cluster generation. With the log index, it orders the messages.
-        takes_changes: Whether the agent supports deltas. If not, it gets the full set each time.
     """
 
-    def __init__(self, state: FSM, node: str, generation: int, *, takes_changes: bool) -> None:
+    def __init__(self, state: FSM, node: str, generation: int) -> None:
         self._state = state
         self._node = node
         self._generation = generation
-        self._takes_changes = takes_changes
         self._store: StateStore | None = None
         """The store that the sent rows refer to. A snapshot restore replaces it and renumbers the rows."""
         self.reset()
@@ -80,10 +78,6 @@ class DesiredStateTracker:
         if self._state.store is not self._store:
             self._store = self._state.store
             self.reset()
-        desired = self._delta(self._store)
-        if desired is None or self._takes_changes or not desired.since:
-            return desired
-        self.reset()
         return self._delta(self._store)
 
     def _delta(self, store: StateStore) -> Desired | None:
@@ -111,9 +105,7 @@ class DesiredStateTracker:
         )
 
     def _attempt_changes(self, store: StateStore, slot: int) -> tuple[list[Key], list[Assignment | StopOrder]]:
-        """Return the attempts that are gone, and those that are new or must now stop. Attempts change in no other
-        way.
-        """
+        """Return (attempts that are gone, attempts that are new or must now stop). No other change is possible."""
         rows, sent, new = store.nodes.rows[slot], self._sent, []
         # rows are in creation order, so all rows after the last sent one are new
         for row, epoch in reversed(rows.items()):

@@ -1,7 +1,7 @@
 """Redirect agents to the replica that owns their node's shard.
 
-This is only a preference: any replica can serve any node. A session is redirected after `SETTLED_S`, provided that the
-owner is reachable. An agent that comes back probably cannot reach its owner, so the delay doubles each time.
+This is only a preference: any replica can serve any node. A session is redirected after `REDIRECT_AFTER_S` if the owner
+is reachable. An agent that comes back probably cannot reach its owner, so the delay doubles each time.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Protocol
 from scheduler.model.agent_protocol import REDIRECT_PREFIX
 
 POLL_S = 1.0
-SETTLED_S = 10.0
-SETTLED_S_MAX = 640.0
+REDIRECT_AFTER_S = 10.0
+REDIRECT_AFTER_S_MAX = 640.0
 REDIRECTS_MAX = 50
 """Maximum number of redirects per poll, so that a large shard moves gradually."""
 REDIRECT_INTERVAL_S = POLL_S / REDIRECTS_MAX
@@ -63,7 +63,7 @@ class RedirectPolicy:
                 continue
             before, times = self._redirected.get(node, ("", 0))
             times = times if before == owner else 0
-            if now_s - known[1] >= min(SETTLED_S * 2.0 ** min(times, 16), SETTLED_S_MAX):
+            if now_s - known[1] >= min(REDIRECT_AFTER_S * 2.0 ** min(times, 16), REDIRECT_AFTER_S_MAX):
                 self._redirected[node] = (owner, times + 1)
                 redirects.append((node, owner))
                 if len(redirects) >= REDIRECTS_MAX:

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any
 
 from cluster.net.interfaces import NotAnUpgrade, Response, UpgradeHandler, UpgradeRequest
 from cluster.telemetry.log import Logger
@@ -22,15 +21,15 @@ from scheduler.model.resources import vector
 from scheduler.model.types import NAME_PATTERN
 from scheduler.protocols import Trace
 from scheduler.replication.proposals import Proposer
-from scheduler.sessions.session import AgentSession, BadFrame, SessionConnection, SessionLost, Throttle
+from scheduler.sessions.session import CLOSE_S, AgentSession, BadFrame, SessionConnection, SessionLost, Throttle
 from scheduler.state import FSM
+from scheduler.state.tables.nodes import Registration
 
 SESSIONS_MAX = 10_000
 HELLO_S = 5.0
 BARRIER_S = 3.0
 REGISTER_S = 5.0
 GOODBYE_S = 1.0
-CLOSE_S = 1.0
 AMOUNT_MAX = 1 << 50
 REPORT_INTERVAL_S = 0.05
 """Minimum interval between batches of status reports, which make up most of the log."""
@@ -43,7 +42,7 @@ class SessionDenied(SkerryError):
 
     def __init__(self, code: str, message: str, hint: str) -> None:
         super().__init__(message, hint=hint)
-        self.code = code  # type: ignore[misc]  # per refusal, not per class
+        self.code = code  # type: ignore[misc]  # per rejection, not per class
 
 
 class SessionRegistry:
@@ -60,7 +59,7 @@ class SessionRegistry:
         wait_applied: Waits until an index is applied locally.
         wall_ms: Unix milliseconds, for display only.
         renewals: Forwards lease renewals to the leader.
-        added: Returns the addresses of the replicas that joined after bootstrap.
+        joined_addresses: Returns the addresses of the replicas that joined after bootstrap.
         lease_ms: The lease duration, from which agents derive their heartbeat interval.
     """
 
@@ -72,14 +71,14 @@ class SessionRegistry:
         proposer: Proposer,
         trace: Trace,
         log: Logger,
-        authorize: Callable[[str], None],
+        authorize: Callable[[str], object],
         error_response: Callable[[SkerryError], Response],
         cluster: Callable[[], tuple[str, int]],
         leader: Callable[[], str | None],
         wait_applied: Callable[..., Awaitable[None]],
         wall_ms: Callable[[], int],
         renewals: Renewer,
-        added: Callable[[], tuple[str, ...]],
+        joined_addresses: Callable[[], tuple[str, ...]],
         lease_ms: int,
         sessions_max: int = SESSIONS_MAX,
     ) -> None:
@@ -95,12 +94,12 @@ class SessionRegistry:
         self._wait_applied = wait_applied
         self._wall_ms = wall_ms
         self._renewals = renewals
-        self._added = added
+        self._joined_addresses = joined_addresses
         self._lease_ms = lease_ms
         self._sessions_max = sessions_max
-        self._reports = Throttle(REPORT_INTERVAL_S)
+        self._report_throttle = Throttle(REPORT_INTERVAL_S)
         self._by_node: dict[str, AgentSession] = {}
-        self._open = 0
+        self._open_connections = 0
         self._seen_index = 0
         self._stopping = False
         self._suspended = ""
@@ -140,11 +139,9 @@ class SessionRegistry:
         await self._end_all(why)
 
     async def _end_all(self, why: str) -> None:
-        try:
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(GOODBYE_S):
                 await asyncio.gather(*(session.end(why) for session in self._by_node.values()))
-        except TimeoutError:
-            pass
 
     def resume(self) -> None:
         """Admit agents again."""
@@ -155,10 +152,10 @@ class SessionRegistry:
     async def _handle(self, request: UpgradeRequest) -> Response | None:
         try:
             self._authorize(request.header("Authorization"))
-            self._check_admission(more=0)
+            self._check_admission()
         except SkerryError as error:
             return self._error_response(error)
-        self._open += 1
+        self._open_connections += 1
         try:
             channel = await request.accept(frame_bytes_max=FRAME_BYTES_MAX, close_s=CLOSE_S)
             await self._serve(SessionConnection(channel, self._trace))
@@ -170,32 +167,32 @@ class SessionRegistry:
             self._log.info("an agent's connection broke", why=repr(error))
             return Response(400)  # the connection is gone, so this is never sent
         finally:
-            self._open -= 1
+            self._open_connections -= 1
         return None
 
-    def _check_admission(self, more: int = 1) -> None:
-        """Raise SessionDenied unless this replica can accept `more` additional agents."""
+    def _check_admission(self) -> None:
+        """Raise SessionDenied if this replica is suspended, stopping or over its session limit."""
         if self._suspended:
             raise SessionDenied(
                 "state-diverged", f"replica {self._replica}: {self._suspended}", "connect to another replica"
             )
-        if self._stopping or self._open + more > self._sessions_max:
+        if self._stopping or self._open_connections > self._sessions_max:
             raise SessionDenied(
                 "overloaded", f"replica {self._replica} accepts no more agents", "connect to another replica"
             )
 
-    async def _serve(self, wire: SessionConnection) -> None:
+    async def _serve(self, connection: SessionConnection) -> None:
         try:
-            hello = await self._hello(wire)
+            hello = await self._hello(connection)
             await self._register(hello)
-            self._check_admission(more=0)
+            self._check_admission()
         except SkerryError as error:
-            self._log.warning("an agent was not admitted", node=wire.peer, code=error.code, why=error.message)
-            await wire.reject(error.code, error.message, error.hint)
+            self._log.warning("an agent was not admitted", node=connection.peer, code=error.code, why=error.message)
+            await connection.reject(error.code, error.message, error.hint)
             return
         cluster_id, generation = self._cluster()
         session = AgentSession(
-            wire=wire,
+            connection=connection,
             hello=hello,
             generation=generation,
             state=self._state,
@@ -204,8 +201,8 @@ class SessionRegistry:
             wall_ms=self._wall_ms,
             wait_applied=self._wait_applied,
             renewals=self._renewals,
-            added=self._added,
-            reports=self._reports,
+            joined_addresses=self._joined_addresses,
+            report_throttle=self._report_throttle,
         )
         previous = self._by_node.get(hello.node)
         self._by_node[hello.node] = session
@@ -213,7 +210,7 @@ class SessionRegistry:
         try:
             if previous is not None:
                 await previous.end("replaced")
-            await wire.send(SessionAccepted(cluster_id, self._replica, self._leader(), self._lease_ms))
+            await connection.send(SessionAccepted(cluster_id, self._replica, self._leader(), self._lease_ms))
             self._trace.emit("conn", peer=hello.node, what="opened", why="session")
             self._log.info("a session started", node=hello.node, incarnation=hello.incarnation)
             why = await session.serve()
@@ -223,18 +220,18 @@ class SessionRegistry:
             self._trace.emit("conn", peer=hello.node, what="closed", why=why)
             self._log.info("a session ended", node=hello.node, why=why)
 
-    async def _hello(self, wire: SessionConnection) -> AgentHello:
+    async def _hello(self, connection: SessionConnection) -> AgentHello:
         """Receive and validate the first frame."""
         try:
             async with asyncio.timeout(HELLO_S):
-                hello = await wire.receive()
+                hello = await connection.receive()
         except BadFrame as error:
             raise SessionDenied(
                 "bad-frame", f"the hello cannot be read: {error}", "upgrade the replicas before the agents"
             ) from None
         if not isinstance(hello, AgentHello):
             raise SessionDenied("bad-frame", "a session begins with AgentHello", "this path is only for agents")
-        wire.peer = hello.node
+        connection.peer = hello.node
         await self._check(hello)
         return hello
 
@@ -293,8 +290,7 @@ class SessionRegistry:
         await self._wait_applied(applied.index, timeout_s=REGISTER_S)
 
 
-def _matches(registration: Any, hello: AgentHello) -> bool:
-    """Return whether the stored registration matches the hello."""
+def _matches(registration: Registration, hello: AgentHello) -> bool:
     fields = (
         "incarnation", "boot_id", "capacity", "isolation", "isolation_why", "address", "labels", "taints",
         "installation", "gpus", "pool",

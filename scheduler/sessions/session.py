@@ -39,6 +39,21 @@ from scheduler.replication.proposals import Proposer
 from scheduler.sessions.desired_state import DesiredStateTracker, split_frames
 from scheduler.state import FSM
 
+SEND_S = 5.0
+"""The session is closed if a send blocks for this long."""
+CLOSE_S = 1.0
+
+IDLE_S = 15.0
+"""A session without a frame for this long is closed."""
+BARRIER_S = 2.0
+PROPOSE_S = 5.0
+RETRY_S = 0.2
+STATUSES_MAX = 16
+REPORTS_MAX = 256
+"""Maximum number of status reports per command."""
+LOGS_MAX = 64
+"""Maximum number of concurrent log requests per session."""
+
 
 class Throttle:
     """Let the first caller through at once, and release later callers in batches, at most once per `interval_s`."""
@@ -64,11 +79,6 @@ class Throttle:
         assert self._released is not None, "the first waiter creates the event"
         self._released.set()
         self._released, self._next_s = None, loop.time() + self._interval_s
-
-
-SEND_S = 5.0
-"""The session is closed if a send blocks for this long."""
-CLOSE_S = 1.0
 
 
 class SessionLost(Exception):
@@ -102,7 +112,7 @@ class SessionConnection:
         traced = not isinstance(body, HeartbeatConfirmed) or body.number == self._traced_heartbeat
         data = encode_frame(Frame(message if traced else "", lamport, hybrid, body))
         if traced:
-            self._trace.emit("send", m=message, to=self.peer, type=message_type(body), bytes=len(data))
+            self._trace.emit("send", m=message, to=self.peer, type=type(body).__name__, bytes=len(data))
         try:
             if not self._channel.try_send(data):
                 async with asyncio.timeout(SEND_S):
@@ -128,8 +138,7 @@ class SessionConnection:
             if isinstance(frame.body, Heartbeat):
                 self._traced_heartbeat = frame.body.number
             self.peer = getattr(frame.body, "node", self.peer)
-            size = len(data)
-            self._trace.emit("recv", m=frame.m, fr=self.peer, type=message_type(frame.body), bytes=size)
+            self._trace.emit("recv", m=frame.m, fr=self.peer, type=type(frame.body).__name__, bytes=len(data))
         return frame.body
 
     async def reject(self, code: str, message: str, hint: str) -> None:
@@ -156,39 +165,22 @@ class SessionConnection:
         await self.close(why)
 
 
-def message_type(body: SessionMessage) -> str:
-    """Return the name of a message's type."""
-    return type(body).__name__
-
-
-IDLE_S = 15.0
-"""A session without a frame for this long is closed."""
-BARRIER_S = 2.0
-PROPOSE_S = 5.0
-RETRY_S = 0.2
-STATUSES_MAX = 16
-REPORTS_MAX = 256
-"""Maximum number of status reports per command."""
-LOGS_MAX = 64
-"""Maximum number of concurrent log requests per session."""
-
-
 class AgentSession:
     """An accepted agent session.
 
     Args:
-        wire: The connection, whose hello has been read.
+        connection: The connection, whose hello has been read.
         hello: The agent's first message.
         generation: The cluster generation. With the log index, it orders `Desired` messages.
         wall_ms: Unix milliseconds, for display only.
-        added: Returns the addresses of the replicas that joined after bootstrap.
-        reports: Throttles status commits across all sessions of this replica.
+        joined_addresses: Returns the addresses of the replicas that joined after bootstrap.
+        report_throttle: Throttles status commits across all sessions of this replica.
     """
 
     def __init__(
         self,
         *,
-        wire: SessionConnection,
+        connection: SessionConnection,
         hello: AgentHello,
         generation: int,
         state: FSM,
@@ -197,30 +189,29 @@ class AgentSession:
         wall_ms: Callable[[], int],
         wait_applied: Callable[..., Awaitable[None]],
         renewals: Renewer,
-        added: Callable[[], tuple[str, ...]],
-        reports: Throttle,
+        joined_addresses: Callable[[], tuple[str, ...]],
+        report_throttle: Throttle,
     ) -> None:
         self.node = hello.node
         self.hello = hello
-        self.usage: dict[str, tuple[int, int, int]] = {}
         self.node_usage: tuple[int, int] = (0, 0)
-        self._wire = wire
+        self._connection = connection
         self._state = state
         self._proposer = proposer
         self._log = log
         self._wall_ms = wall_ms
         self._wait_applied = wait_applied
         self._renewals = renewals
-        self._added = added
-        self._reports = reports
+        self._joined_addresses = joined_addresses
+        self._report_throttle = report_throttle
         self._dirty = Wakeup()
         self._dirty.set()
-        self._desired = DesiredStateTracker(state, hello.node, generation, takes_changes=hello.takes_changes)
+        self._desired = DesiredStateTracker(state, hello.node, generation)
         self._heartbeat = 0
         self._heartbeat_received = Wakeup()
         self._statuses: asyncio.Queue[Status] = asyncio.Queue(STATUSES_MAX)
         self._log_requests: dict[int, asyncio.Future[LogsReply]] = {}
-        self._requests = 0
+        self._log_request_number = 0
 
     def mark_dirty(self) -> None:
         """Signal that the node's desired state may have changed."""
@@ -241,7 +232,7 @@ class AgentSession:
 
     async def end(self, reason: str) -> None:
         """Send `Goodbye` and close the connection, which makes `serve` return."""
-        await self._wire.goodbye(reason)
+        await self._connection.goodbye(reason)
 
     async def logs(self, allocation: str, cursor: str, lines_max: int, wait_ms: int, *, timeout_s: float) -> LogsReply:
         """Request an allocation's logs from the agent.
@@ -252,12 +243,12 @@ class AgentSession:
         """
         if len(self._log_requests) >= LOGS_MAX:
             raise Overloaded(f"node {self.node} already has {LOGS_MAX} pending log requests", hint="retry later")
-        self._requests += 1
-        number = self._requests
+        self._log_request_number += 1
+        number = self._log_request_number
         future: asyncio.Future[LogsReply] = asyncio.get_running_loop().create_future()
         self._log_requests[number] = future
         try:
-            await self._wire.send(LogsRequest(number, allocation, cursor, lines_max, wait_ms))
+            await self._connection.send(LogsRequest(number, allocation, cursor, lines_max, wait_ms))
             async with asyncio.timeout(timeout_s + wait_ms / 1000):
                 return await future
         except (TimeoutError, SessionLost):
@@ -273,16 +264,16 @@ class AgentSession:
         """Receive messages until the session ends and return the reason."""
         try:
             async with asyncio.timeout(IDLE_S) as idle:
-                while (body := await self._wire.receive()) is not None:
+                while (body := await self._connection.receive()) is not None:
                     if (ended := self._received(body)) is not None:
                         return ended
                     idle.reschedule(asyncio.get_running_loop().time() + IDLE_S)
         except TimeoutError:
-            await self._wire.close("idle")
+            await self._connection.close("idle")
             return "idle"
         except BadFrame as error:
             self._log.warning("an agent sent a malformed frame", node=self.node, why=str(error))
-            await self._wire.reject(
+            await self._connection.reject(
                 "bad-frame", f"a frame cannot be read: {error}", "upgrade the replicas before the agents"
             )
             return "bad-frame"
@@ -293,7 +284,7 @@ class AgentSession:
         match body:
             case Heartbeat():
                 self._heartbeat = body.number
-                self.usage, self.node_usage = body.usage, body.node_usage
+                self.node_usage = body.node_usage
                 self._heartbeat_received.set()
             case Status():
                 if not self._statuses.full():  # otherwise the agent resends it
@@ -305,7 +296,7 @@ class AgentSession:
             case Goodbye():
                 return f"agent left: {body.why}"
             case _:
-                return f"unexpected {message_type(body)}"
+                return f"unexpected {type(body).__name__}"
         return None
 
     # --- desired set --------------------------------------------------------------------------
@@ -327,7 +318,7 @@ class AgentSession:
                 continue
             try:
                 for frame in split_frames(desired):
-                    await self._wire.send(frame)
+                    await self._connection.send(frame)
             except SessionLost:
                 return
 
@@ -348,14 +339,16 @@ class AgentSession:
             except (SkerryError, TimeoutError):
                 continue
             if grant.code in REREGISTER_CODES:
-                await self._wire.reject(grant.code, "the node has to register again", "open a new session")
+                await self._connection.reject(grant.code, "the node has to register again", "open a new session")
                 return
             if grant.code != GRANTED:
                 continue
-            added = self._added()
-            changed, sent = added if added != sent else (), added
+            joined_addresses = self._joined_addresses()
+            changed, sent = joined_addresses if joined_addresses != sent else (), joined_addresses
             try:
-                await self._wire.send(HeartbeatConfirmed(number, index, grant.lease_ms, grant.registration, changed))
+                await self._connection.send(
+                    HeartbeatConfirmed(number, index, grant.lease_ms, grant.registration, changed)
+                )
             except SessionLost:
                 return
 
@@ -367,19 +360,19 @@ class AgentSession:
             status = await self._statuses.get()
             try:
                 await self._wait_applied(status.known_index, timeout_s=PROPOSE_S)
-                await self._reports.wait()
+                await self._report_throttle.wait()
                 index = await self._commit_reports(status.reports)
                 index = max(index, await self._stop_unknown(status.unknown))
                 if not index:
                     index = await self._proposer.barrier(timeout_s=BARRIER_S)
             except StaleIncarnation as error:
-                await self._wire.reject("stale-incarnation", str(error), "open a new session")
+                await self._connection.reject("stale-incarnation", str(error), "open a new session")
                 return
             except SkerryError as error:
                 self._log.warning("a status could not be committed", node=self.node, code=error.code, why=error.message)
                 continue
             try:
-                await self._wire.send(StatusCommitted(status.number, index))
+                await self._connection.send(StatusCommitted(status.number, index))
             except SessionLost:
                 return
 

@@ -35,9 +35,8 @@ from scheduler.state.results import Result
 from scheduler.state.snapshot import FrozenState, restore_store
 from scheduler.state.store import StateStore
 from scheduler.state.tables import namespaces, sessions_locks, shards
-from scheduler.state.tables import nodes as pools
 from scheduler.state.tables.jobs import JobRecord
-from scheduler.state.tables.nodes import Registration
+from scheduler.state.tables.nodes import Registration, remove_pool, set_pool
 
 
 class FSM:
@@ -134,9 +133,9 @@ class FSM:
                 store.jobs.unblock_events += 1
                 return namespaces.set_namespace(store.namespaces, index, command)
             case commands.SetPool():
-                return pools.set_pool(store.pools, store.nodes, index, command)
+                return set_pool(store.pools, store.nodes, index, command)
             case commands.RemovePool():
-                return pools.remove_pool(store.pools, store.nodes, index, command)
+                return remove_pool(store.pools, store.nodes, index, command)
             case commands.SetProfile():
                 return namespaces.set_profile(store.profiles, index, command)
             case commands.StartRuns():
@@ -195,7 +194,7 @@ class FSM:
         """Return the valid nominations as placements, by (allocation, attempt)."""
         found = {}
         for job, each in preemption.valid_nominations(self.store) if len(self.store.nominations) else ():
-            allocation, attempt = job.allocation(each.ordinal), next_attempt(self, job, each.ordinal)
+            allocation, attempt = job.allocation(each.ordinal), next_attempt(job, self.store.attempts, each.ordinal)
             node = self.store.nodes.names[each.slot]
             found[allocation, attempt] = commands.Placement(allocation, attempt, job.version, node, each.generation)
         return found
@@ -272,20 +271,15 @@ class FSM:
             if (slot := self.store.nodes.slot_of.get(name)) is not None:
                 yield views.node(self.store, slot)
 
-    def node(self, node: str) -> dict[str, Any] | None:
-        """Describe a node with its allocations, or return None."""
+    def node(self, node: str, now_ms: int = 0) -> dict[str, Any] | None:
+        """Describe a node with its allocations, or return None. Readiness is judged at `now_ms`."""
         slot = self.store.nodes.slot_of.get(node)
-        return None if slot is None else views.node_detail(self.store, slot)
+        return None if slot is None else views.node_detail(self.store, slot, now_ms)
 
     def desired_for(self, node: str) -> tuple[tuple[Assignment, ...], tuple[StopOrder, ...]]:
         """Return the node's assignments and stop orders. Both are empty for an unknown node."""
         slot = self.store.nodes.slot_of.get(node)
         return ((), ()) if slot is None else views.desired(self.store, slot)
-
-    def unknown_attempts_on(self, node: str) -> tuple[tuple[str, int], ...]:
-        """Return (allocation, epoch) for the attempts that a returned node has not reported yet."""
-        slot = self.store.nodes.slot_of.get(node)
-        return () if slot is None else node_lifecycle.unknown_attempts(self.store, slot)
 
     def stop_grace_s(self, node: str) -> int | None:
         """Return the longest stop grace period of the node's fenced workloads, or None if it has none."""

@@ -29,6 +29,12 @@ _COMPRESSION: Final = 1
 T = TypeVar("T")
 D = TypeVar("D")
 
+PAGE_ROWS = 4096
+"""Must be a power of two. Changing it makes existing snapshots unreadable."""
+_FEW: Final = 64
+"""Up to this many rows are read one by one, which is faster than scanning all pages."""
+GENERATION: Final = "row_generation"
+
 
 class Page:
     """An immutable page."""
@@ -63,10 +69,6 @@ class Section(Protocol):
 
     def load(self, content: bytes) -> None:
         """Append a page from a snapshot. Raise ValueError or msgspec.DecodeError if it is invalid."""
-        ...
-
-    def reencode(self) -> None:
-        """Drop the cached digests of loaded pages, which another version may have encoded differently."""
         ...
 
 
@@ -172,10 +174,6 @@ class Objects(Generic[T]):
         self._frozen.append(_objects_page(values, content))
         self._count += len(values)
 
-    def reencode(self) -> None:
-        """See `Section`."""
-        self._frozen = [None] * len(self._pages)
-
     def _make_writable(self, page: int) -> None:
         self._pages[page] = dict(self._pages[page])
         self._frozen[page] = None
@@ -203,9 +201,6 @@ class Value(Generic[T]):
         """See `Section`."""
         self._put(self._decoder.decode(content))
 
-    def reencode(self) -> None:
-        """Do nothing: no encoding is cached."""
-
 
 def _objects_page(values: dict[int, Any], content: bytes | None = None) -> Page:
     return Page(lambda: _encoded(sorted(values.items())), content)
@@ -218,12 +213,6 @@ def _value_page(value: Any) -> Page:
 def _encoded(value: Any) -> bytes:
     return msgspec.msgpack.encode(value, order="deterministic")
 
-
-PAGE_ROWS = 4096
-"""Must be a power of two. Changing it makes existing snapshots unreadable."""
-_FEW: Final = 64
-"""Up to this many rows are read one by one, which is faster than scanning all pages."""
-GENERATION: Final = "row_generation"
 
 Int64s = NDArray[np.int64]
 
@@ -342,9 +331,6 @@ class Column:
         else:
             self._add(*_blank(PAGE_ROWS))
 
-    def reencode(self) -> None:
-        """Do nothing: integers have only one encoding."""
-
 
 def fill(columns: Iterable[Column], row: int, values: Iterable[int]) -> None:
     """Write a new, zeroed row to several columns. Much faster than separate assignments."""
@@ -412,10 +398,6 @@ class Table:
     def rows_used(self) -> int:
         """Return the number of rows in use."""
         return self.rows - len(self._free)
-
-    def free_rows(self) -> int:
-        """Return the number of freed rows that are not reused yet."""
-        return len(self._free)
 
     def snapshot(self) -> Table:
         """Return a copy-on-write snapshot in O(pages)."""

@@ -51,10 +51,10 @@ class NodeResult(Result, frozen=True, gc=False, kw_only=True):
 
 
 class JobResult(Result, frozen=True, gc=False, kw_only=True):
-    """The result of SubmitJob, StopJob or PromoteJob.
+    """The result of SubmitJob, StopJob, PromoteJob or QuarantineJob.
 
-    A repeated request id gets the first result again, with its `index` and with `repeated` set. `outcome`: created |
-    replaced | unchanged | stopped | promoted.
+    `outcome`: created | replaced | unchanged | stopped | promoted | quarantined.
+    A repeated request ID gets the first result again, with its `index` and with `repeated` set.
     """
 
     job: str

@@ -1,9 +1,9 @@
 """Serialize the state to a snapshot, and restore it.
 
-A snapshot is a stream of frames, each a 4-byte little-endian length and a MessagePack array:
+A snapshot is a stream of MessagePack objects:
 
 - head: [format, index, term, [[section, pages], ...]]
-- one frame per page, in the order of the head: [compressed content]
+- one binary per page, in the order of the head: its compressed content
 - tail: [digest]
 
 The digest covers the index, the term and each section's name and page digests. A section that is missing from the
@@ -14,11 +14,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
-from typing import Final
+from typing import Any, Final
 
+import msgpack
 import msgspec
 import numpy as np
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from raft.messages import DECODE_ERRORS
 from scheduler.errors import SnapshotTooNew
@@ -125,20 +127,19 @@ def _rebuild_queue(store: StateStore, job: JobRecord) -> None:
         store.update_pending(job, ordinal)
 
 
-FORMAT: Final = 5
+FORMAT: Final = 6
 """The version of the stream and the digest. Raise it whenever the bytes of a page change."""
 CHUNK_BYTES: Final = 256 << 10
-OPTIONAL_SECTIONS: Final = ("nodes/removed", "moves/rows", "jobs/quarantined")
-"""Sections that are omitted while empty, so that older versions, which reject them, can still read the snapshot."""
-_LENGTH_BYTES: Final = 4
-_FRAME_BYTES_MAX: Final = PAGE_BYTES_MAX
+_OBJECT_BYTES_MAX: Final = PAGE_BYTES_MAX
+_LENGTH_MAX: Final = 1024
+"""Limit on the length of arrays and strings, which occur only in the head and the tail."""
 
 
 Sections = tuple[tuple[str, Sequence[Page]], ...]
 
 
 class Head(Struct, frozen=True, array_like=True):
-    """The first frame. For a newer format, only the first field is read."""
+    """The first object. For another format, only the first field is read."""
 
     format: int
     index: int
@@ -148,14 +149,9 @@ class Head(Struct, frozen=True, array_like=True):
 
 
 class Tail(Struct, frozen=True, array_like=True):
-    """The last frame."""
+    """The last object."""
 
     digest: str
-
-
-_page_decoder = msgspec.msgpack.Decoder(tuple[bytes])
-_head_decoder = msgspec.msgpack.Decoder(Head)
-_tail_decoder = msgspec.msgpack.Decoder(Tail)
 
 
 class FrozenState:
@@ -167,10 +163,7 @@ class FrozenState:
     def __init__(self, index: int, term: int, store: StateStore) -> None:
         self.index = index
         self.term = term
-        frozen = ((name, section.freeze()) for name, section in store.sections().items())
-        self._sections: Sections = tuple(
-            (name, pages) for name, pages in frozen if pages or name not in OPTIONAL_SECTIONS
-        )
+        self._sections: Sections = tuple((name, section.freeze()) for name, section in store.sections().items())
         self._hash: str | None = None
 
     def digest(self) -> str:
@@ -191,9 +184,8 @@ class FrozenState:
     def chunks(self) -> Iterator[bytes]:
         """Yield the stream in chunks of about `CHUNK_BYTES`."""
         pending = bytearray()
-        for frame in self._frames():
-            pending += len(frame).to_bytes(_LENGTH_BYTES, "little")
-            pending += frame
+        for item in self._objects():
+            pending += msgpack.packb(item)
             if len(pending) >= CHUNK_BYTES:
                 yield bytes(pending)
                 pending.clear()
@@ -203,14 +195,13 @@ class FrozenState:
         """Release the pages."""
         self._sections = ()
 
-    def _frames(self) -> Iterator[bytes]:
-        encode = msgspec.msgpack.encode
+    def _objects(self) -> Iterator[object]:
         named = tuple((name, len(pages)) for name, pages in self._sections)
-        yield encode(Head(FORMAT, self.index, self.term, named))
+        yield astuple(Head(FORMAT, self.index, self.term, named))
         for _, pages in self._sections:
             for page in pages:
-                yield encode([page.packed()])
-        yield encode(Tail(self._content_hash()))
+                yield page.packed()
+        yield astuple(Tail(self._content_hash()))
 
 
 def restore_store(index: int, term: int, chunks: Iterable[bytes]) -> StateStore:
@@ -222,18 +213,18 @@ def restore_store(index: int, term: int, chunks: Iterable[bytes]) -> StateStore:
         chunks: The stream, split at any points.
 
     Raises:
-        ValueError: The stream is corrupt or has another index or term.
+        ValueError: The stream is corrupt, has an older format, or has another index or term.
         SnapshotTooNew: A newer version wrote it.
     """
-    frames = _split_frames(chunks)
+    objects = _unpack(chunks)
     try:
-        head = _head(_next(frames))
+        head = _head(_next(objects))
         if (head.index, head.term) != (index, term):
             raise ValueError(f"this is the state at {head.index} of term {head.term}, not {index} of {term}")
         store = StateStore()
-        _load(store, head, frames)
-        tail = _tail_decoder.decode(_next(frames))
-        if next(frames, None) is not None:
+        _load(store, head, objects)
+        tail = msgspec.convert(_next(objects), Tail)
+        for _ in objects:
             raise ValueError("something follows the end of the state")
         rebuild(store, index)
     except DECODE_ERRORS as error:
@@ -242,9 +233,6 @@ def restore_store(index: int, term: int, chunks: Iterable[bytes]) -> StateStore:
     found: Sections = tuple((name, sections[name].freeze()) for name, _ in head.sections)
     if _digest(index, term, found) != tail.digest:
         raise ValueError("the state does not have the digest that it was frozen with")
-    if head.format < FORMAT:
-        for section in sections.values():
-            section.reencode()  # replicas compare what they would write, not what they read
     return store
 
 
@@ -257,17 +245,19 @@ def _digest(index: int, term: int, sections: Sections) -> str:
     return summary.hexdigest()
 
 
-def _head(frame: bytes) -> Head:
-    version = msgspec.msgpack.decode(frame)
-    if isinstance(version, list) and version and isinstance(version[0], int) and version[0] > FORMAT:
+def _head(first: Any) -> Head:
+    version = first[0] if isinstance(first, list) and first and isinstance(first[0], int) else 0
+    if version > FORMAT:
         raise SnapshotTooNew(
-            f"the snapshot has format {version[0]}, this version supports {FORMAT}",
+            f"the snapshot has format {version}, this version supports {FORMAT}",
             hint="use the version that wrote it, or a newer one",
         )
-    return _head_decoder.decode(frame)
+    if version < FORMAT:
+        raise ValueError(f"the snapshot is damaged or older than format {FORMAT}")
+    return msgspec.convert(first, Head)
 
 
-def _load(store: StateStore, head: Head, frames: Iterator[bytes]) -> None:
+def _load(store: StateStore, head: Head, objects: Iterator[Any]) -> None:
     sections = store.sections()
     for name, pages in head.sections:
         section = sections.get(name)
@@ -277,32 +267,32 @@ def _load(store: StateStore, head: Head, frames: Iterator[bytes]) -> None:
                 hint="use the version that wrote it, or a newer one",
             )
         for _ in range(pages):
-            (packed,) = _page_decoder.decode(_next(frames))
+            packed = msgspec.convert(_next(objects), bytes, builtin_types=(bytes,))
             section.load(unpacked(packed))
 
 
-def _next(frames: Iterator[bytes]) -> bytes:
-    frame = next(frames, None)
-    if frame is None:
-        raise ValueError("the state is cut short")
-    return frame
+def _next(objects: Iterator[Any]) -> Any:
+    for item in objects:
+        return item
+    raise ValueError("the state is cut short")
 
 
-def _split_frames(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Split a stream into frames."""
-    pending = bytearray()
-    for chunk in chunks:
-        pending += chunk
-        start = 0
-        while len(pending) - start >= _LENGTH_BYTES:
-            length = int.from_bytes(pending[start : start + _LENGTH_BYTES], "little")
-            if length > _FRAME_BYTES_MAX:
-                raise ValueError(f"a frame of {length} bytes is too long")
-            end = start + _LENGTH_BYTES + length
-            if len(pending) < end:
-                break
-            yield bytes(pending[start + _LENGTH_BYTES : end])
-            start = end
-        del pending[:start]
-    if pending:
+def _unpack(chunks: Iterable[bytes]) -> Iterator[Any]:
+    """Yield the objects of a stream. Raise ValueError if one is malformed, too large or incomplete."""
+    unpacker = msgpack.Unpacker(
+        max_buffer_size=_OBJECT_BYTES_MAX, max_array_len=_LENGTH_MAX, max_str_len=_LENGTH_MAX, max_map_len=0
+    )
+    received = complete = 0
+    try:
+        for chunk in chunks:
+            received += len(chunk)
+            if received - complete > _OBJECT_BYTES_MAX:
+                raise ValueError(f"an object is larger than {_OBJECT_BYTES_MAX} bytes")
+            unpacker.feed(chunk)
+            for item in unpacker:
+                complete = unpacker.tell()
+                yield item
+    except msgpack.UnpackException as error:
+        raise ValueError(f"invalid snapshot: {error!r}") from None
+    if complete < received:
         raise ValueError("the state is cut short")

@@ -90,7 +90,7 @@ class StateStore:
         row = attempts.add(
             job=job.number, ordinal=ordinal, attempt=attempt, epoch=index, node=slot, version=job.version,
             need=job.need, ports=job.ports, placed_ms=time_ms, previous=before, fence=job.fence,
-            priority=job.spec.priority,
+            priority=job.spec.priority, draining=self.nodes.draining,
         )  # fmt: skip
         attempts.replaceable[row] = int(job.spec.workload.on_disconnect == "replace")
         if before != NONE:
@@ -265,9 +265,9 @@ class StateStore:
 
     def note_finished(self, job: JobRecord, time_ms: int) -> None:
         """Update `jobs.finished`. A job is finished if it has no live or pending allocations and will get none."""
-        idle_ordinals = job.live == 0 and not len(job.pending) and not job.quarantine
+        is_idle = job.live == 0 and not len(job.pending) and not job.quarantine
         ends = job.spec.cron == NO_CRON and (job.replicas > 0 or job.spec.workload.kind == "batch")
-        if idle_ordinals and (job.stopped or ends):
+        if is_idle and (job.stopped or ends):
             self.jobs.finished.setdefault(job.number, time_ms)
         else:
             self.jobs.finished.pop(job.number, None)

@@ -13,12 +13,13 @@ import numpy as np
 from scheduler.engine import constraints
 from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.engine.rules import pod_affinity
-from scheduler.engine.rules.resources import Amounts
-from scheduler.engine.rules.resources import format_port as shown_port
+from scheduler.engine.rules.resources import Amounts, format_port
 from scheduler.engine.usage import UNIT, dominant_share, total_capacity
+from scheduler.jobspec.schema import DEFAULT_MIN_READY_S
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.lifecycle import JobState, job_state
 from scheduler.model.resources import amounts_of, capacity_fields, vector
+from scheduler.model.task import task_fields
 from scheduler.model.types import (
     DEFAULT_POOL,
     NO_CRON,
@@ -34,6 +35,15 @@ from scheduler.state.tables.allocations import IS_LIVE, NONE, STATE_CODE, STATES
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.namespaces import format_amounts
 
+LISTING_BATCH: Final = 128
+"""Allocations encoded at a time. One batch takes a fraction of a millisecond."""
+
+_STATE_NAMES: Final = tuple(state.value for state in STATES)
+_FEW: Final = 4
+"""Up to this many allocations, a Python loop is faster than NumPy. Most jobs in long lists are this small."""
+_POOL_NODES_LISTED: Final = 100
+"""The most node names listed for a pool."""
+
 
 def drain_blockers(store: StateStore, slot: int) -> list[dict[str, Any]]:
     """List ``{job, allocations, why}`` for the allocations on a draining node that have no stop order yet."""
@@ -43,8 +53,8 @@ def drain_blockers(store: StateStore, slot: int) -> list[dict[str, Any]]:
     return [{"job": job.id, "allocations": remaining[job.number], "why": _drain_reason(store, job)} for job in jobs]
 
 
-def displaced(store: StateStore, slot: int) -> list[dict[str, Any]]:
-    """List ``{job, allocations}`` for service allocations that left a node and have not started anywhere since."""
+def displaced(store: StateStore, slot: int, now_ms: int) -> list[dict[str, Any]]:
+    """List ``{job, allocations}`` for service allocations that left a node and have not been ready anywhere since."""
     attempts, rows = store.attempts, store.attempts.used_rows()
     rows = rows[attempts.node.gather(rows) == slot]
     counts = Counter[str]()
@@ -55,9 +65,29 @@ def displaced(store: StateStore, slot: int) -> list[dict[str, Any]]:
         newest = job.newest_row(ordinal)
         later = list(takewhile(lambda row: attempts.node[row] != slot, attempts.chain(newest)))
         starting = bool(later) and store.is_live(newest) and not attempts.stop_index[newest]
-        if (ordinal in job.pending or starting) and not any(attempts.started_ms[row] for row in later):
+        gave_up = (
+            bool(later)
+            and attempts.state(newest) is AllocationState.FAILED
+            and attempts.stop_index[attempts.previous(later[-1])] > 0
+            and ordinal < job.replicas
+            and not job.stopped
+        )
+        if (ordinal in job.pending or starting or gave_up) and not _has_been_ready(store, job, later, now_ms):
             counts[job.id] += 1
     return [{"job": job, "allocations": count} for job, count in sorted(counts.items())]
+
+
+def _has_been_ready(store: StateStore, job: JobRecord, rows: Sequence[int], now_ms: int) -> bool:
+    """Return whether one of these attempts ran for `minReadySeconds`, or at least the default if one has ended."""
+    attempts, update = store.attempts, job.spec.update
+    ready_ms = update.ready_ms
+    if not update.unavailable_max or not all(map(store.is_live, rows)):
+        ready_ms = max(ready_ms, DEFAULT_MIN_READY_S * 1000)
+    for row in rows:
+        until_ms = now_ms if attempts.state(row) is AllocationState.RUNNING else attempts.ended_ms[row]
+        if attempts.started_ms[row] and max(0, until_ms - attempts.started_ms[row]) >= ready_ms:
+            return True
+    return False
 
 
 def describe_drain(store: StateStore, job: JobRecord) -> str:
@@ -84,10 +114,6 @@ def _drain_reason(store: StateStore, job: JobRecord) -> str:
         bound = "pod affinity keeps them together: with strategy Recreate all would move at once"
         return f"it moves {unavailable_max} at a time, but {bound}"
     return f"it moves {unavailable_max} at a time, each after the previous ones are ready"
-
-
-LISTING_BATCH: Final = 128
-"""Allocations encoded at a time. One batch takes a fraction of a millisecond."""
 
 
 class AllocationListing:
@@ -189,13 +215,6 @@ def _unplaced(allocation: str) -> dict[str, Any]:
     }  # fmt: skip
 
 
-_STATE_NAMES: Final = tuple(state.value for state in STATES)
-FEW: Final = 4
-"""Up to this many allocations, a Python loop is faster than NumPy. Most jobs in long lists are this small."""
-NAMED_MAX: Final = 100
-"""The most node names listed for a pool."""
-
-
 def cluster_view(store: StateStore, absent: Sequence[str], owner: str = "") -> ClusterView:
     """Return all nodes as dense arrays. With `owner`, also mark that replica's shard."""
     nodes, columns, capacities = store.nodes, store.nodes.table.columns, store.nodes.capacities
@@ -226,7 +245,7 @@ def cluster_view(store: StateStore, absent: Sequence[str], owner: str = "") -> C
 def counts(store: StateStore, job: JobRecord) -> dict[str, int]:
     """Count a job's allocations by state. `replicas` is the desired number."""
     rows, states = job.newest[: job.replicas], store.attempts.table.columns["state"]
-    if len(rows) <= FEW:
+    if len(rows) <= _FEW:
         by_code = [0] * len(STATES)
         for row in rows.tolist():
             if row != NONE:
@@ -280,7 +299,7 @@ def _exit_streak(store: StateStore, job: JobRecord, state_counts: Mapping[str, i
 def _failures(store: StateStore, job: JobRecord) -> int:
     """Count the failed attempts that count towards `backoffLimit`, over all allocations."""
     rows, failures = job.newest[: job.replicas], store.attempts.failures
-    if len(rows) <= FEW:
+    if len(rows) <= _FEW:
         return sum(failures[row] for row in rows.tolist() if row != NONE)
     rows = rows[rows != NONE]
     return int(failures.gather(rows).sum()) if len(rows) else 0
@@ -296,7 +315,7 @@ def count_unfinished(store: StateStore, job: JobRecord) -> int:
 def _count_finished(store: StateStore, job: JobRecord) -> tuple[int, int]:
     """Return (complete, failed) for the allocations that have ended and will not be retried."""
     states = store.attempts.table.columns["state"]
-    if job.replicas <= FEW:
+    if job.replicas <= _FEW:
         newest = enumerate(job.newest[: job.replicas].tolist())
         ended = [states[row] for ordinal, row in newest if row != NONE and ordinal not in job.pending]
         ended = [code for code in ended if not IS_LIVE[code]]
@@ -342,7 +361,7 @@ def job_head(store: StateStore, job: JobRecord) -> dict[str, Any]:
     workload = job.spec.workload
     return {
         **job_summary(store, job),
-        "command": list(workload.command),
+        **{name: value for name, value in task_fields(workload.task).items() if name != "env"},  # env may hold secrets
         "requests": capacity_fields(job.need) | ({"gpu_thousandths": gpu} if (gpu := job.spec.gpu_thousandths) else {}),
         "limits": limits(job),
         "nodeSelector": dict(job.spec.node_selector),
@@ -354,7 +373,6 @@ def job_head(store: StateStore, job: JobRecord) -> dict[str, Any]:
         ],
         "restartPolicy": job.policy.value,
         "backoffLimit": job.spec.backoff_limit,
-        **({"activeDeadlineSeconds": workload.active_deadline_s} if workload.active_deadline_s else {}),
         **({"schedulerName": job.spec.profile} if job.spec.profile else {}),
         **_schedule(job),
         **_budget(store, job),
@@ -362,7 +380,6 @@ def job_head(store: StateStore, job: JobRecord) -> dict[str, Any]:
 
 
 def _budget(store: StateStore, job: JobRecord) -> dict[str, Any]:
-    """Describe the job's disruption budget, if it has one."""
     if not job.spec.available_min:
         return {}
     now = store.budgets.status(job)
@@ -383,7 +400,6 @@ def _schedule(job: JobRecord) -> dict[str, Any]:
 
 
 def _rules(job: JobRecord) -> dict[str, Any]:
-    """Describe the job's affinity and spread rules, if it has any."""
     rules = job.spec.rules
     if rules == NO_RULES:
         return {}
@@ -424,7 +440,7 @@ def node(store: StateStore, slot: int) -> dict[str, Any]:
         "capacity": capacity_fields(entry.capacity),
         "offered": capacity_fields(store.nodes.offered(entry)),
         "allocated": capacity_fields(store.nodes.used(slot)),
-        "overbooked": store.nodes.overallocated(slot),
+        "overallocated": store.nodes.overallocated(slot),
         **gpus(store, slot),
         "allocations": len(store.nodes.rows[slot]),
         "incarnation": entry.incarnation,
@@ -482,7 +498,7 @@ def pool(store: StateStore, name: str) -> dict[str, Any]:
         "nodes": len(slots),
         "offered": capacity_fields(amounts_of(offered.sum(axis=1).tolist(), nodes.capacities.resources)),
         "allocated": capacity_fields(amounts_of(taken.sum(axis=1).tolist(), nodes.capacities.resources)),
-        "overbooked": [nodes.names[slot] for slot in slots[(taken > offered).any(axis=0)][:NAMED_MAX]],
+        "overallocated": [nodes.names[slot] for slot in slots[(taken > offered).any(axis=0)][:_POOL_NODES_LISTED]],
     }
 
 
@@ -495,15 +511,15 @@ def gpus(store: StateStore, slot: int) -> dict[str, Any]:
     return {"gpus": {"model": held.model, "free_thousandths": [max(0, left) for left in free]}}
 
 
-def node_detail(store: StateStore, slot: int) -> dict[str, Any]:
+def node_detail(store: StateStore, slot: int, now_ms: int) -> dict[str, Any]:
     """Describe a node with its live attempts, ports and stop orders."""
     attempts = store.attempts
     placed = sorted(store.nodes.rows[slot], key=lambda row: (attempts.job[row], attempts.ordinal[row]))
     return {
         **node(store, slot),
-        **({"displaced": displaced(store, slot)} if slot in store.nodes.draining else {}),
+        **({"displaced": displaced(store, slot, now_ms)} if slot in store.nodes.draining else {}),
         "allocations": [_attempt(store, row) for row in placed],
-        "ports": [shown_port(port) for port, holders in sorted(store.nodes.port_holders.items()) if slot in holders],
+        "ports": [format_port(port) for port, holders in sorted(store.nodes.port_holders.items()) if slot in holders],
         "stops": [
             {"id": stop.allocation, "epoch": stop.epoch, "index": stop.index} for stop in desired(store, slot)[1]
         ],

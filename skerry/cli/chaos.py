@@ -144,22 +144,24 @@ def run_scenario(
             _print_result(result, verbose)
         if runs > 1:
             _print_summary(_summary(results))
+    return {"pass": OK, "fail": FAILED, "unknown": UNKNOWN}[_worst_verdict(results)]
+
+
+def _worst_verdict(results: list[Any]) -> str:
     verdicts = {result.verdict for result in results}
-    return FAILED if "fail" in verdicts else OK if verdicts == {"pass"} else UNKNOWN
+    return "fail" if "fail" in verdicts else "pass" if verdicts == {"pass"} else "unknown"
 
 
 def _summary(results: list[Any]) -> dict[str, Any]:
     """Summarize several runs: the worst verdict, each run's result, and the range of each metric."""
-    verdicts = [result.verdict for result in results]
     spread: dict[str, dict[str, float]] = {}
     for name in results[0].metrics:
         values = [result.metrics[name] for result in results if result.metrics.get(name) is not None]
         if values:
             spread[name] = {"min": min(values), "median": statistics.median(values), "max": max(values)}
-    worst = "fail" if "fail" in verdicts else "pass" if set(verdicts) == {"pass"} else "unknown"
     return {
         "scenario": results[0].scenario,
-        "verdict": worst,
+        "verdict": _worst_verdict(results),
         "runs": [msgspec.to_builtins(result) for result in results],
         "metrics": spread,
         "trace": results[0].trace,
@@ -285,7 +287,9 @@ def _print_result(result: Any, verbose: bool) -> None:
 @directory_option
 @output_option
 def heal(address: str | None, token: str | None, chaos_api: str | None, directory: Path | None, output: str) -> int:
-    """Remove all faults: delete toxics, resume paused processes and restart killed ones.
+    """Remove all faults.
+
+    Deletes the proxy's network faults (toxics), resumes paused processes and restarts killed ones.
 
     For a remote cluster (--chaos-api), only toxics are removed.
     """
@@ -334,7 +338,9 @@ def proxy(
     token_file: TextIO | None,
     parent_pid: int | None,
 ) -> int:
-    """Run the chaos proxy: a Toxiproxy-compatible API, with byte counters and a trace of every fault.
+    """Run the chaos proxy, which injects network faults.
+
+    It has a Toxiproxy-compatible API, byte counters and a trace of every fault.
 
     A token is required unless the API listens on a loopback address.
     """

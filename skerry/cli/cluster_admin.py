@@ -11,22 +11,32 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from cluster.config.loader import LoadedConfig
 from cluster.config.settings import ADDRESS_PATTERN, ID_PATTERN
-from skerry.cli.common import Target, call, escape_controls, output_option, print_json, print_table, target_options
+from cluster.runtime.rng import SystemRng
+from skerry.cli.common import (
+    Target,
+    call,
+    escape_controls,
+    output_option,
+    print_json,
+    print_result,
+    print_table,
+    target_options,
+)
 from skerry.cli.config import load_settings, settings_options
 from skerry.client.client import Client
 from skerry.errors import FAILED, OK, UsageError
 
-if TYPE_CHECKING:
-    from cluster.config.loader import LoadedConfig
+if TYPE_CHECKING:  # imported lazily, to keep `skerry status` fast
     from scheduler.replication.restore import DirectoryOwner, RestoreResult
 
 
 def data_dir_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options that identify a replica's data directory."""
-    command = click.option("--id", "id_", help="The replica's ID, such as n1.  [replica.id]")(command)
+    command = click.option("--id", "id_", help="The replica's ID, such as n1.  [config: replica.id]")(command)
     command = click.option(
-        "--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [replica.data_dir]"
+        "--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [config: replica.data_dir]"
     )(command)
     return settings_options(output_option(command))
 
@@ -53,11 +63,7 @@ def backup(target: Target, out: Path) -> int:
     finally:
         temporary.unlink(missing_ok=True)
     summary = {"file": str(out), "index": snapshot.index, "bytes": snapshot.size_bytes}
-    if target.output == "json":
-        print_json(summary)
-    else:
-        print(f"{out}: state up to index {snapshot.index}, {snapshot.size_bytes} bytes")
-    return 0
+    return print_result(target, summary, f"{out}: state up to index {snapshot.index}, {snapshot.size_bytes} bytes")
 
 
 @click.command()
@@ -70,13 +76,12 @@ def restore(
 
     Then start the replica and let others join it. The old replicas are rejected; agents and their workloads are kept.
     """
-    from cluster.runtime.rng import SystemRng
-    from scheduler.replication.restore import restore as restore_
+    from scheduler.replication import restore as recovery
 
     loaded = load_settings(config, settings, {"replica.id": id_, "replica.data_dir": directory})
     owner = _owner(loaded)
-    revived = restore_(file, Path(loaded.config.replica.data_dir), owner, SystemRng(), _wall_us())
-    return _print_restored(owner, revived, output)
+    result = recovery.restore(file, Path(loaded.config.replica.data_dir), owner, SystemRng(), _wall_us())
+    return _print_restored(owner, result, output)
 
 
 @click.command()
@@ -105,17 +110,15 @@ def recover(
 
     If a log entry crashes every replica, pass the index before it as --until-index.
     """
-    from cluster.runtime.rng import SystemRng
-    from scheduler.replication.restore import open_survivor
-    from scheduler.replication.restore import recover as recover_
+    from scheduler.replication import restore as recovery
 
     loaded = load_settings(config, settings, {"replica.id": id_, "replica.data_dir": directory})
     owner = _owner(loaded)
-    store, ancestry = open_survivor(Path(loaded.config.replica.data_dir), owner, SystemRng(), until_index)
+    store, previous = recovery.open_survivor(Path(loaded.config.replica.data_dir), owner, SystemRng(), until_index)
     try:
         if not accept_data_loss:
-            others = ", ".join(each for each in sorted(ancestry.configuration.voters) if each != owner.node) or "others"
-            kept, last = ancestry.end.index, store.last_index
+            others = ", ".join(each for each in sorted(previous.configuration.voters) if each != owner.node) or "others"
+            kept, last = previous.end.index, store.last_index
             discarded = f"entries {kept + 1} to {last} would be discarded; " if kept < last else ""
             raise UsageError(
                 f"{owner.node} has the log up to index {last} (term {store.last_term}); {discarded}"
@@ -123,7 +126,7 @@ def recover(
                 hint="restore a majority if you can; otherwise pick the survivor with the highest term, "
                 "then index, and repeat with --accept-data-loss",
             )
-        return _print_restored(owner, recover_(store, ancestry, owner, _wall_us()), output)
+        return _print_restored(owner, recovery.recover(store, previous, owner, _wall_us()), output)
     finally:
         store.close()
 
@@ -149,19 +152,19 @@ def _wall_us() -> int:
     return time.time_ns() // 1000
 
 
-def _print_restored(owner: DirectoryOwner, revived: RestoreResult, output: str) -> int:
+def _print_restored(owner: DirectoryOwner, result: RestoreResult, output: str) -> int:
     if output == "json":
         print_json(
             {
                 "id": owner.node,
-                "cluster": revived.cluster_id,
-                "generation": revived.generation,
-                "index": revived.index,
-                "members_before": list(revived.members_before),
+                "cluster": result.cluster_id,
+                "generation": result.generation,
+                "index": result.index,
+                "members_before": list(result.members_before),
             }
         )
         return 0
-    print(f"{owner.node} is now a one-replica cluster: generation {revived.generation}, index {revived.index}")
+    print(f"{owner.node} is now a one-replica cluster: generation {result.generation}, index {result.index}")
     print("start it as before, then let others join with empty directories: skerry replica --join")
     return 0
 
@@ -174,7 +177,7 @@ def member() -> None:
 @member.command("ls")
 @target_options
 def list_members(target: Target) -> int:
-    """List the replicas with their role, address and replication progress."""
+    """List replicas with their role, address and lag."""
     response = call(target, lambda client: client.members())
     if target.output == "json":
         print_json(response)
@@ -205,7 +208,9 @@ def list_members(target: Target) -> int:
 @click.option("--learner", is_flag=True, help="Add it as a non-voting learner until it is promoted.")
 @target_options
 def add_member(target: Target, name: str, links_address: str, *, learner: bool) -> int:
-    """Add the replica ID, whose link port is reachable at HOST:PORT.
+    """Add a replica to the cluster.
+
+    HOST:PORT is the address at which the other replicas reach it (see `skerry replica --listen-links`).
 
     `skerry replica --join` does this automatically. The ID of a dead replica can be reused on another machine.
     """
@@ -214,7 +219,7 @@ def add_member(target: Target, name: str, links_address: str, *, learner: bool) 
     if not re.fullmatch(ADDRESS_PATTERN, links_address):
         raise UsageError(f"{links_address!r} is not a valid address", hint="write HOST:PORT, such as 192.0.2.4:7100")
     response = call(target, lambda client: client.add_member(name, links_address, learner=learner))
-    return _print_member_result(
+    return print_result(
         target, response, f"{name} was added at {links_address}: start it there with `skerry replica --join`"
     )
 
@@ -223,17 +228,20 @@ def add_member(target: Target, name: str, links_address: str, *, learner: bool) 
 @click.argument("name", metavar="ID")
 @target_options
 def remove_member(target: Target, name: str) -> int:
-    """Remove the replica ID, whether or not it is running. Its data directory cannot be used again."""
-    return _print_member_result(target, call(target, lambda client: client.remove_member(name)), f"{name} is removed")
+    """Remove a replica, whether or not it is running.
+
+    Its data directory cannot be used again.
+    """
+    return print_result(target, call(target, lambda client: client.remove_member(name)), f"{name} is removed")
 
 
 @member.command("promote")
 @click.argument("name", metavar="ID")
 @target_options
 def promote_member(target: Target, name: str) -> int:
-    """Promote the learner ID to a voter once it has caught up."""
+    """Promote a learner to voter once it has caught up."""
     response = call(target, lambda client: client.promote_member(name))
-    return _print_member_result(target, response, f"{name} becomes a voter once it has caught up")
+    return print_result(target, response, f"{name} becomes a voter once it has caught up")
 
 
 @member.command("transfer")
@@ -244,15 +252,7 @@ def promote_member(target: Target, name: str) -> int:
 def transfer(target: Target, successor: str) -> int:
     """Transfer leadership to another voter."""
     response = call(target, lambda client: client.transfer(successor))
-    return _print_member_result(target, response, f"{response['leader']} is the leader")
-
-
-def _print_member_result(target: Target, response: dict[str, Any], text: str) -> int:
-    if target.output == "json":
-        print_json(response)
-    else:
-        print(text)
-    return 0
+    return print_result(target, response, f"{response['leader']} is the leader")
 
 
 @click.command()

@@ -9,7 +9,7 @@ import os
 import re
 import sys
 import textwrap
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from skerry.client.client import Client
 from skerry.dev.detached import read_cluster_info
-from skerry.errors import UsageError
+from skerry.errors import OK, UsageError
 
 DEV_DIRECTORY = "skerry-dev"
 POLL_S = 0.2
@@ -82,7 +82,8 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         type=click.FloatRange(0.1, 3600),
         default=10.0,
         show_default=True,
-        help="Timeout of each request, in seconds.",
+        metavar="SECONDS",
+        help="Timeout of each request.",
     )
     @functools.wraps(command)
     def with_target(
@@ -157,6 +158,39 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
     widths = [max(len(row[i]) for row in cells) for i in range(len(columns))]
     for row in cells:
         print("  ".join(value.ljust(width) for value, width in zip(row, widths, strict=True)).rstrip())
+
+
+def print_result(target: Target, response: dict[str, Any], text: str) -> int:
+    """Print `response` as JSON if that was requested, or else `text`. Return the exit code for success."""
+    if target.output == "json":
+        print_json(response)
+    else:
+        print(text)
+    return OK
+
+
+def print_list(target: Target, response: dict[str, Any], columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> int:
+    """Print `response` as JSON if that was requested, or else a table. Return the exit code for success."""
+    if target.output == "json":
+        print_json(response)
+    else:
+        print_table(columns, list(rows))
+    return OK
+
+
+def wait_options(help_text: str, default_s: float) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Return a decorator that adds ``--wait`` and ``--wait-timeout``."""
+    wait = click.option("--wait/--no-wait", "wait", default=False, help=help_text)
+    timeout = click.option(
+        "--wait-timeout",
+        "wait_s",
+        type=click.FloatRange(0, 86_400),
+        default=default_s,
+        show_default=True,
+        metavar="SECONDS",
+        help="With --wait: how long to wait.",
+    )
+    return lambda command: wait(timeout(command))
 
 
 def verbose_option(command: Callable[..., Any]) -> Callable[..., Any]:

@@ -98,11 +98,13 @@ def mutations_by_role(breaks: tuple[str, ...]) -> dict[str, list[str]]:
 
 
 @click.command()
-@click.option("--id", "id_", help="This replica's ID, such as n1.  [replica.id]")
-@click.option("--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [replica.data_dir]")
-@click.option("--listen-links", help="HOST:PORT for replicas and agents.  [replica.listen_links]")
-@click.option("--listen-api", help="HOST:PORT for the HTTP API.  [replica.listen_api]")
-@click.option("--join", "join_", help="API addresses of a running cluster to join.  [replica.join]")
+@click.option("--id", "id_", help="This replica's ID, such as n1.  [config: replica.id]")
+@click.option("--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [config: replica.data_dir]")
+@click.option(
+    "--listen-links", help="HOST:PORT for connections from replicas and agents.  [config: replica.listen_links]"
+)
+@click.option("--listen-api", help="HOST:PORT for the HTTP API.  [config: replica.listen_api]")
+@click.option("--join", "join_", help="API addresses of a running cluster to join.  [config: replica.join]")
 @die_with_option
 @break_option
 @settings_options
@@ -143,9 +145,9 @@ def replica(
 
 
 @click.command()
-@click.option("--id", "id_", help="This node's ID, such as a1.  [agent.id]")
-@click.option("--pool", help="This node's pool.  [agent.pool, default: default]")
-@click.option("--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [agent.data_dir]")
+@click.option("--id", "id_", help="This node's ID, such as a1.  [config: agent.id]")
+@click.option("--pool", help="This node's pool.  [config: agent.pool; default: default]")
+@click.option("--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [config: agent.data_dir]")
 @die_with_option
 @break_option
 @settings_options

@@ -12,17 +12,19 @@ import click
 from skerry.cli.common import DEV_DIRECTORY, output_option, print_json, progress
 from skerry.cli.daemons import break_option, mutations_by_role
 from skerry.dev.detached import start_detached, stop_detached
-from skerry.dev.layout import ClusterLayout, load_or_make_plan
+from skerry.dev.layout import AGENTS_MAX, REPLICAS_MAX, ClusterLayout, load_or_make_layout
 from skerry.errors import UsageError
 
 
 @click.group(invoke_without_command=True)
 @click.option(
     "--replicas",
-    type=click.IntRange(1, 9),
+    type=click.IntRange(1, REPLICAS_MAX),
     help="Number of replicas, usually 1, 3 or 5.  [default: 3, or as saved in --dir]",
 )
-@click.option("--agents", type=click.IntRange(0, 64), help="Number of agents.  [default: 4, or as saved in --dir]")
+@click.option(
+    "--agents", type=click.IntRange(0, AGENTS_MAX), help="Number of agents.  [default: 4, or as saved in --dir]"
+)
 @click.option(
     "--dir",
     "directory",
@@ -73,15 +75,15 @@ def dev(
         mutations_by_role(breaks)
     extra = _settings(settings)
     home = directory.absolute()
-    plan = _plan(home, replicas, agents, agent_cpu, agent_memory)
-    _check_names(extra, plan)
+    layout = _load_layout(home, replicas, agents, agent_cpu, agent_memory)
+    _check_names(extra, layout)
     if detach:
         arguments = [word for setting in settings for word in ("--set", setting)]
         arguments += [word for name in breaks for word in ("--break", name)]
-        arguments += [f"--agent-cpu={plan.agent_cpu_millicores}m", f"--agent-memory={plan.agent_memory_bytes}"]
+        arguments += [f"--agent-cpu={layout.agent_cpu_millicores}m", f"--agent-memory={layout.agent_memory_bytes}"]
         _announce(start_detached(home, arguments, progress), output)
         return 0
-    return _run(home, plan, extra, breaks, output)
+    return _run(home, layout, extra, breaks, output)
 
 
 def _settings(settings: tuple[str, ...]) -> dict[str, str]:
@@ -98,18 +100,17 @@ def _settings(settings: tuple[str, ...]) -> dict[str, str]:
     return extra
 
 
-def _check_names(extra: dict[str, str], plan: ClusterLayout) -> None:
-    processes = [*(member.id for member in plan.replicas), *plan.agents]
+def _check_names(extra: dict[str, str], layout: ClusterLayout) -> None:
+    processes = [*(member.id for member in layout.replicas), *layout.agents]
     for key in extra:
         name, colon, _ = key.partition(":")
         if colon and name not in processes:
             raise UsageError(f"--set {key}: there is no {name}", hint=f"name one of {', '.join(processes)}")
 
 
-def _plan(
+def _load_layout(
     directory: Path, replicas: int | None, agents: int | None, cpu: str | None, memory: str | None
 ) -> ClusterLayout:
-    """Load the directory's cluster layout, or create one."""
     from cluster.config.quantities import UnitError
     from scheduler.model.units import parse_cpu_millicores, parse_memory_bytes
 
@@ -118,15 +119,15 @@ def _plan(
         memory_bytes = None if memory is None else parse_memory_bytes(memory)
     except UnitError as error:
         raise UsageError(str(error), hint="--agent-cpu takes 500m or 2, --agent-memory 512Mi or 4Gi") from None
-    return load_or_make_plan(directory, replicas, agents, cpu_millicores, memory_bytes)
+    return load_or_make_layout(directory, replicas, agents, cpu_millicores, memory_bytes)
 
 
-def _run(directory: Path, plan: ClusterLayout, extra: dict[str, str], breaks: tuple[str, ...], output: str) -> int:
+def _run(directory: Path, layout: ClusterLayout, extra: dict[str, str], breaks: tuple[str, ...], output: str) -> int:
     import uvloop
 
     from skerry.dev.supervisor import Supervisor
 
-    supervisor = Supervisor(directory, plan, extra, progress, mutations_by_role(breaks))
+    supervisor = Supervisor(directory, layout, extra, progress, mutations_by_role(breaks))
     uvloop.run(supervisor.run(lambda info: _announce(info, output)))
     return 0
 
@@ -152,7 +153,7 @@ def _announce(info: dict[str, Any], output: str) -> None:
     "directory",
     envvar="SKERRY_DIR",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Directory of the cluster.",
+    help=f"Directory of the cluster.  [default: {DEV_DIRECTORY}; env: SKERRY_DIR]",
 )
 @output_option
 @click.pass_obj

@@ -19,51 +19,59 @@ from scheduler.jobspec.schema import DEFAULT_MIN_READY_S, JobSpec
 from scheduler.model.lifecycle import JobState
 from scheduler.model.types import JOB_FILE_BYTES_MAX
 from scheduler.model.units import format_cpu, format_memory
-from skerry.cli.common import POLL_S, Target, call, format_exit, print_json, print_table, progress, target_options
+from skerry.cli.common import (
+    POLL_S,
+    Target,
+    call,
+    format_exit,
+    print_json,
+    print_result,
+    print_table,
+    progress,
+    target_options,
+    wait_options,
+)
 from skerry.client.client import Client, new_request_id
 from skerry.errors import JobFailed, NotComplete, NotPlaced, UsageError
 
 ENDED_STATES = {"complete", "failed"}
-FINAL_STATES = ENDED_STATES | {"stopped", "scheduled"}
+TERMINAL_STATES = {*ENDED_STATES, "stopped"}
+"""Job states in which nothing more will be placed."""
+FINAL_STATES = {*TERMINAL_STATES, "scheduled"}
+"""Job states in which ``--wait`` has nothing more to wait for."""
 STDIN = Path("-")
 STALL_NOTICE_S = 2.0
 """How long a job must make no progress before ``--wait`` prints the reason."""
+
+UNLIMITED_V1 = 1 << 62
+"""A cgroup v1 memory limit at or above this value means "no limit"."""
 
 
 @click.command("run")
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @click.option("--request-id", help="Idempotency key: retrying with the same ID submits the job only once.")
-@click.option("--wait/--no-wait", "wait", default=False, help="Wait until a service is ready or a batch is complete.")
-@click.option(
-    "--wait-timeout",
-    "wait_s",
-    type=click.FloatRange(0, 86_400),
-    default=60.0,
-    show_default=True,
-    help="Seconds to wait.",
-)
+@wait_options("Wait until a service is ready or a batch is complete.", default_s=60.0)
 @target_options
 def run_job(target: Target, file: Path, request_id: str | None, wait: bool, wait_s: float) -> int:
     """Submit the job in FILE (TOML, YAML or JSON); use - for standard input.
 
     A service is ready when all its allocations have been running for minReadySeconds (default 5).
 
-    Exit codes: 0 success; 1 rejected, or with --wait the job failed, is crash-looping or was stopped; 3 accepted, but
-    not ready or complete in time; 4 no leader; 6 unknown outcome: retry with the same --request-id.
+    \b
+    Exit codes:
+      0  success
+      1  rejected; with --wait also failed, crash-looping or stopped
+      3  accepted, but not ready or complete in time
+      4  no leader is reachable
+      6  unknown outcome: retry with the same --request-id
     """
     spec = read_job_file(file)
     request = request_id or new_request_id()
     body: dict[str, Any] = msgspec.to_builtins(spec)
     response = call(target, lambda client: submit_and_wait(client, body, request, wait, wait_s))
     response["request_id"] = request
-    if target.output == "json":
-        print_json(response)
-    else:
-        print(
-            f"job {response['job']} version {response['version']} committed at "
-            f"index {response['index']}: {response['state']}"
-        )
-    return 0
+    committed = f"job {response['job']} version {response['version']} committed at index {response['index']}"
+    return print_result(target, response, f"{committed}: {response['state']}")
 
 
 async def submit_and_wait(
@@ -85,6 +93,7 @@ async def submit_and_wait(
         return response
     progress(f"job {response['job']} accepted at index {response['index']}; waiting for it")
     last, since, reason_printed = "", time.monotonic(), False
+    attempts: list[int | None] = []
     try:
         async with asyncio.timeout(wait_s):
             while True:
@@ -100,6 +109,8 @@ async def submit_and_wait(
                 elif current.get("reason") and not reason_printed and time.monotonic() - since > STALL_NOTICE_S:
                     progress(f"  {current['reason']}")
                     reason_printed = True
+                if (newest := [each.get("epoch") for each in current["allocations"]]) != attempts:
+                    attempts, since = newest, time.monotonic()  # a restart between two polls
                 if _wait_is_over(current, body, unchanged_s=time.monotonic() - since):
                     break
                 await asyncio.sleep(POLL_S)
@@ -141,11 +152,19 @@ def _wait_is_over(current: dict[str, Any], body: dict[str, Any], *, unchanged_s:
     rollout, strategy = current["rollout"], body.get("strategy") or {}
     if current["state"] == "crash-looping":
         return not (strategy.get("auto_rollback") and rollout["phase"] in ("rolling", "stalled"))
-    if strategy.get("type") == "Recreate":  # has no rollout, so the server does not time readiness
-        ready_s = body.get("minReadySeconds")
-        if unchanged_s < (DEFAULT_MIN_READY_S if ready_s is None else ready_s):
-            return False
+    ready_s = body.get("minReadySeconds")
+    restarted = any(map(_follows_an_exit, current["allocations"]))
+    if restarted and ready_s is not None and max(ready_s, unchanged_s) < DEFAULT_MIN_READY_S:
+        return False  # with a short minReadySeconds, a crash loop looks ready between its exits
+    recreates = strategy.get("type") == "Recreate"  # has no rollout, so the server does not time readiness
+    if recreates and unchanged_s < (DEFAULT_MIN_READY_S if ready_s is None else ready_s):
+        return False
     return bool(rollout["phase"] in ("done", "canary") and rollout["ready"] >= current["replicas"])
+
+
+def _follows_an_exit(allocation: dict[str, Any]) -> bool:
+    """Return whether the allocation's previous attempt exited by itself."""
+    return any(attempt["state"] in ENDED_STATES for attempt in allocation.get("previous", ())[:1])
 
 
 def last_exit(allocation: dict[str, Any]) -> str:
@@ -205,15 +224,7 @@ def _parse_and_validate(data: bytes, **options: str) -> JobSpec:
 def stop_job(target: Target, job: str, request_id: str | None) -> int:
     """Stop every allocation of JOB (name, or namespace/name)."""
     response = call(target, lambda client: client.stop(job, request_id=request_id))
-    if target.output == "json":
-        print_json(response)
-    else:
-        print(f"job {response['job']}: stop committed at index {response['index']}")
-    return 0
-
-
-UNLIMITED_V1 = 1 << 62
-"""A cgroup v1 memory limit at or above this value means "no limit"."""
+    return print_result(target, response, f"job {response['job']}: stop committed at index {response['index']}")
 
 
 class KernelLimits(Struct, frozen=True):
@@ -281,7 +292,7 @@ def _quota_v2(file: Path) -> int | None:
 
 @click.group()
 def job() -> None:
-    """Inspect, update and roll back jobs."""
+    """Inspect, update and roll back jobs. JOB is a name, or namespace/name."""
 
 
 @job.command("ls")
@@ -303,7 +314,7 @@ def list_jobs(target: Target, namespace: str, state: str | None) -> int:
 
 
 @job.command("show")
-@click.argument("name")
+@click.argument("name", metavar="JOB")
 @click.option("--limits", is_flag=True, help="Show each process's cgroup limits (only on the same machine).")
 @target_options
 def show_job(target: Target, name: str, limits: bool) -> int:
@@ -339,7 +350,6 @@ def show_job(target: Target, name: str, limits: bool) -> int:
 
 
 def _format_schedule(response: dict[str, Any]) -> str:
-    """Describe the schedule of a periodic job."""
     runs = [f"runs at {response['schedule']} ({response['timeZone']})"]
     for when, time_ms in (("last due", response["last_run_ms"]), ("next", response.get("next_run_ms"))):
         if time_ms:
@@ -355,7 +365,9 @@ def _format_time(time_ms: int) -> str:
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @target_options
 def plan_job(target: Target, file: Path) -> int:
-    """Dry-run FILE: show what would change and where allocations would be placed.
+    """Preview a job file without submitting it.
+
+    Shows what would change and where allocations would be placed.
 
     Exits 1 if the job would be rejected, and 3 if some allocations would stay pending.
     """
@@ -403,11 +415,7 @@ def _format_value(value: Any) -> str:
 @job.command("update")
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @click.option("--request-id", help="Idempotency key: retrying with the same ID updates the job only once.")
-@click.option("--wait/--no-wait", "wait", default=False, help="Wait for the rollout to finish.")
-@click.option(
-    "--wait-timeout", "wait_s", type=click.FloatRange(0, 86_400), default=600.0, show_default=True,
-    help="Seconds to wait.",
-)  # fmt: skip
+@wait_options("Wait for the rollout to finish.", default_s=600.0)
 @target_options
 def update_job(target: Target, file: Path, request_id: str | None, wait: bool, wait_s: float) -> int:
     """Update an existing job from FILE.
@@ -425,10 +433,13 @@ def update_job(target: Target, file: Path, request_id: str | None, wait: bool, w
 
 
 @job.command("history")
-@click.argument("name")
+@click.argument("name", metavar="JOB")
 @target_options
 def job_history(target: Target, name: str) -> int:
-    """List the retained revisions of a job and what each changed, newest first."""
+    """List a job's revisions, newest first.
+
+    Only retained revisions are listed, each with what it changed.
+    """
     response = call(target, lambda client: client.history(name))
     if target.output == "json":
         print_json(response)
@@ -444,7 +455,7 @@ def job_history(target: Target, name: str) -> int:
 
 
 @job.command("promote")
-@click.argument("name")
+@click.argument("name", metavar="JOB")
 @click.option("--version", type=click.IntRange(1), help="The version to promote.  [default: the current one]")
 @target_options
 def promote_job(target: Target, name: str, version: int | None) -> int:
@@ -457,7 +468,7 @@ def promote_job(target: Target, name: str, version: int | None) -> int:
 
 
 @job.command("rollback")
-@click.argument("name")
+@click.argument("name", metavar="JOB")
 @click.option(
     "--to", "version", type=click.IntRange(1), help="A version from `skerry job history`.  [default: the previous]"
 )
@@ -469,17 +480,15 @@ def rollback_job(target: Target, name: str, version: int | None, request_id: str
 
 
 def _print_job_result(target: Target, response: dict[str, Any]) -> int:
-    if target.output == "json":
-        print_json(response)
-    else:
-        print(f"job {response['job']} version {response['version']}, index {response['index']}: {response['outcome']}")
-    return 0
+    return print_result(
+        target,
+        response,
+        f"job {response['job']} version {response['version']}, index {response['index']}: {response['outcome']}",
+    )
 
 
 def _add_kernel_limits(response: dict[str, Any]) -> list[str]:
-    """Add the cgroup limits of each running allocation to `response`; return the IDs of those that differ from
-    the job.
-    """
+    """Add each running allocation's cgroup limits to `response`, and return the IDs that differ from the job."""
     requested = response["limits"]
     mismatched = []
     for allocation in response["allocations"]:
@@ -507,10 +516,6 @@ def _print_limits(response: dict[str, Any]) -> None:
     print_table(("limits of", *keys, ""), rows)
 
 
-TERMINAL_STATES = ("complete", "failed", "stopped")
-"""Job states in which nothing more will be placed."""
-
-
 @click.command()
 @click.argument("job")
 @target_options
@@ -528,7 +533,7 @@ def explain(target: Target, job: str) -> int:
         return 0
     if (nearest := response["nearest"]) and nearest["change"] not in response["reason"]:
         print(f"nearest: {nearest['node']}: {nearest['change']}")
-    if replaced := response.get("replaced"):  # missing from older replicas
+    if replaced := response["replaced"]:
         print("\nmoved or restarted, newest first:")
         columns = ("allocation", "from", "to", "why")
         print_table(columns, [[row[name] or "-" for name in columns] for row in replaced])

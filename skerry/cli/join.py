@@ -13,14 +13,13 @@ from cluster.config.loader import LoadedConfig
 from cluster.errors import ConfigError
 from cluster.runtime.rng import SystemRng
 from raft.errors import SkerryError
+from raft.storage.identity import IDENTITY_NAME
 from scheduler.replication.restore import DirectoryOwner, open_survivor
 from skerry.client.client import Client
 from skerry.errors import Unreachable
 
 JOIN_TIMEOUT_S = 30.0
 WILDCARDS = ("", "0.0.0.0", "[::]")  # noqa: S104  rejected, never bound
-IDENTITY_FILE = "identity.json"
-"""Present in a data directory that has been used before, and may already know its peers."""
 
 
 async def join(loaded: LoadedConfig, on_progress: Callable[[str], None]) -> LoadedConfig:
@@ -36,7 +35,7 @@ async def join(loaded: LoadedConfig, on_progress: Callable[[str], None]) -> Load
     loaded.require("replica.id", "replica.data_dir", "security.api_token")
     section = loaded.config.replica
     address = advertised_address(loaded)
-    has_identity = (Path(section.data_dir) / IDENTITY_FILE).exists()
+    has_identity = (Path(section.data_dir) / IDENTITY_NAME).exists()
     async with Client(section.join, token=loaded.config.security.api_token) as client:
         try:
             members = await _ensure_member(

@@ -18,7 +18,14 @@ from scheduler.errors import LockLost
 from scheduler.leases.lock_client import Lock
 from scheduler.model.commands import TTL_MS_MAX, TTL_MS_MIN
 from skerry.cli import lock_supervisor
-from skerry.cli.common import Target, call, print_json, print_table, progress, target_options
+from skerry.cli.common import (
+    Target,
+    call,
+    print_list,
+    print_result,
+    progress,
+    target_options,
+)
 from skerry.errors import UsageError
 
 STOP_SHARE: Final = 0.25
@@ -73,11 +80,11 @@ def acquire_lock(target: Target, name: str, command: tuple[str, ...], ttl_s: flo
     if command:
         return call(target, lambda client: _run_under(client.lock(name, ttl_s=ttl_s, wait_s=wait_s), command, ttl_s))
     held = call(target, lambda client: _acquire_only(client.lock(name, ttl_s=ttl_s, wait_s=wait_s)))
-    if target.output == "json":
-        print_json(held)
-    else:
-        print(f"lock {name} is held for {held['left_s']:.1f} s, token {held['token']}, session {held['session']}")
-    return 0
+    return print_result(
+        target,
+        held,
+        f"lock {name} is held for {held['left_s']:.1f} s, token {held['token']}, session {held['session']}",
+    )
 
 
 @lock.command("renew")
@@ -87,11 +94,9 @@ def acquire_lock(target: Target, name: str, command: tuple[str, ...], ttl_s: flo
 def renew_lock(target: Target, name: str, session: str) -> int:
     """Extend the lock NAME by another TTL."""
     response = call(target, lambda client: client.renew_lock(name, session))
-    if target.output == "json":
-        print_json(response)
-    else:
-        print(f"lock {name} is held for {response['ttl_ms'] / 1000:g} s, token {response['token']}")
-    return 0
+    return print_result(
+        target, response, f"lock {name} is held for {response['ttl_ms'] / 1000:g} s, token {response['token']}"
+    )
 
 
 @lock.command("release")
@@ -101,26 +106,16 @@ def renew_lock(target: Target, name: str, session: str) -> int:
 def release_lock(target: Target, name: str, session: str) -> int:
     """Release the lock NAME."""
     response = call(target, lambda client: client.release_lock(name, session))
-    if target.output == "json":
-        print_json(response)
-    else:
-        print(f"lock {name}: {response['state']}")
-    return 0
+    return print_result(target, response, f"lock {name}: {response['state']}")
 
 
 @lock.command("ls")
 @target_options
 def list_locks(target: Target) -> int:
-    """List held locks with their holders and the number of waiters."""
+    """List held locks with their holders and waiters."""
     response = call(target, lambda client: client.locks())
-    if target.output == "json":
-        print_json(response)
-    else:
-        columns = ("lock", "holder", "token", "waiting", "session")
-        print_table(
-            columns, [[row["client"] if c == "holder" else row[c] for c in columns] for row in response["locks"]]
-        )
-    return 0
+    rows = ([row["lock"], row["client"], row["token"], row["waiting"], row["session"]] for row in response["locks"])
+    return print_list(target, response, ("lock", "holder", "token", "waiting", "session"), rows)
 
 
 async def _acquire_only(held: Lock) -> dict[str, Any]:

@@ -76,18 +76,15 @@ def run(arguments: list[str], command: click.Command = root, name: str = "skerry
         return result if isinstance(result, int) else errors.OK
     except click.exceptions.Exit as end:
         return end.exit_code
-    except click.Abort:
-        print("interrupted", file=sys.stderr)
-        return 130
     except click.UsageError as error:
         error.show()
         return errors.USAGE
     except click.ClickException as error:
         error.show()
         return errors.FAILED
-    except KeyboardInterrupt:
+    except (click.Abort, KeyboardInterrupt):
         print("interrupted", file=sys.stderr)
-        return 130
+        return errors.INTERRUPTED
     except BrokenPipeError:
         sys.stderr.close()
         return errors.OK

@@ -12,7 +12,18 @@ import click
 from cluster.config.quantities import UnitError
 from scheduler.model.types import TaintEffect, parse_label, parse_taint
 from scheduler.model.units import format_gpu
-from skerry.cli.common import POLL_S, Target, call, format_resources, print_json, print_table, progress, target_options
+from skerry.cli.common import (
+    POLL_S,
+    Target,
+    call,
+    format_resources,
+    print_json,
+    print_list,
+    print_result,
+    progress,
+    target_options,
+    wait_options,
+)
 from skerry.client.client import Client
 from skerry.errors import NotPlaced, UsageError
 
@@ -30,25 +41,19 @@ def node() -> None:
 def list_nodes(target: Target) -> int:
     """List nodes with their offered and allocated resources."""
     response = call(target, lambda client: client.nodes())
-    if target.output == "json":
-        print_json(response)
-    else:
-        print_table(
-            ("node", "pool", "state", "offered", "allocated", "taints", "isolation"),
-            [
-                [
-                    n["id"],
-                    n["pool"],
-                    n["state"] + _drain_summary(n),
-                    format_resources(n["offered"]),
-                    format_resources(n["allocated"]) + " (over)" * bool(n["overbooked"]),
-                    ", ".join(n["taints"]),
-                    n["isolation"]["level"],
-                ]
-                for n in response["nodes"]
-            ],
-        )
-    return 0
+    rows = (
+        [
+            n["id"],
+            n["pool"],
+            n["state"] + _drain_summary(n),
+            format_resources(n["offered"]),
+            format_resources(n["allocated"]) + " (over)" * bool(n["overallocated"]),
+            ", ".join(n["taints"]),
+            n["isolation"]["level"],
+        ]
+        for n in response["nodes"]
+    )
+    return print_list(target, response, ("node", "pool", "state", "offered", "allocated", "taints", "isolation"), rows)
 
 
 def _drain_summary(node: dict[str, Any]) -> str:
@@ -76,7 +81,7 @@ def show_node(target: Target, name: str) -> int:
     if response["offered"] != response["capacity"]:
         print(f"offered    {format_resources(response['offered'])}")
     print(f"allocated  {format_resources(response['allocated'])}")
-    if over := response["overbooked"]:
+    if over := response["overallocated"]:
         print(f"  more {' and '.join(over)} allocated than offered: new allocations wait until enough is freed")
     if gpus := response.get("gpus"):
         free = ", ".join(format_gpu(left) for left in gpus["free_thousandths"])
@@ -98,13 +103,7 @@ def cordon_node(target: Target, name: str) -> int:
 
 @node.command("drain")
 @click.argument("name")
-@click.option(
-    "--wait/--no-wait", "wait", default=False, help="Wait until the node is empty and its services run elsewhere."
-)
-@click.option(
-    "--wait-timeout", "wait_s", type=click.FloatRange(0, 86_400), default=600.0, show_default=True,
-    help="Seconds to wait.",
-)  # fmt: skip
+@wait_options("Wait until the node is empty and its services run elsewhere.", default_s=600.0)
 @target_options
 def drain_node(target: Target, name: str, wait: bool, wait_s: float) -> int:
     """Cordon the node and migrate its allocations to other nodes.
@@ -113,7 +112,7 @@ def drain_node(target: Target, name: str, wait: bool, wait_s: float) -> int:
     everything immediately, ignoring budgets, taint the node with drain=now:NoExecute.
 
     A service is stopped even if no other node has capacity, unless its disruption budget forbids that. --wait names
-    such services, and exits 3 if the node is not empty or they are not running by the timeout.
+    such services, and exits 3 if the node is not empty or they are not ready by the timeout.
     """
     response = call(target, lambda client: _drain(client, name, wait_s if wait else 0.0))
     if target.output == "json":
@@ -147,7 +146,7 @@ async def _drain(client: Client, name: str, wait_s: float) -> dict[str, Any]:
         if not remaining:
             raise NotPlaced(
                 f"after {wait_s:g} s {name} is empty, but {reason}",
-                hint=f"add capacity, or undo the drain with `skerry node uncordon {name}`",
+                hint=f"add capacity or fix the job, or undo the drain with `skerry node uncordon {name}`",
             ) from None
         raise NotPlaced(
             f"after {wait_s:g} s {len(remaining)} allocations are still on {name}: {reason}",
@@ -161,7 +160,11 @@ async def _drain_status(client: Client, name: str) -> dict[str, Any]:
     node = await client.node(name)
     displaced = node.get("displaced", [])
     for each in displaced[:JOBS_NAMED]:
-        each["why"] = (await client.job(each["job"]))["reason"] or "starting"
+        job = await client.job(each["job"])
+        if job["state"] in ("restarting", "crash-looping", "failed"):
+            each["why"] = f"{job['state']}, see `skerry logs {each['job']}`"
+        else:
+            each["why"] = job["reason"] or "not ready yet"
     allocations = [each["id"] for each in node["allocations"]]
     return {"allocations": allocations, "waits_for": node.get("waits_for", []), "displaced": displaced}
 
@@ -197,7 +200,7 @@ def remove_node(target: Target, name: str) -> int:
 
     Its allocations are rescheduled. Make sure that the machine is off, or they may run twice.
     """
-    return _print_result(target, name, call(target, lambda client: client.remove_node(name)))
+    return _print_node_result(target, name, call(target, lambda client: client.remove_node(name)))
 
 
 @node.command("label")
@@ -209,7 +212,7 @@ def label_node(target: Target, name: str, labels: tuple[str, ...]) -> int:
     put = dict(_parse_argument(parse_label, text) for text in labels if not text.endswith("-"))
     remove = [text[:-1] for text in labels if text.endswith("-")]
     response = call(target, lambda client: client.label(name, put=put, remove=remove))
-    return _print_result(target, name, response)
+    return _print_node_result(target, name, response)
 
 
 @node.command("taint")
@@ -217,14 +220,16 @@ def label_node(target: Target, name: str, labels: tuple[str, ...]) -> int:
 @click.argument("taints", nargs=-1, required=True, metavar="KEY[=VALUE]:EFFECT...")
 @target_options
 def taint_node(target: Target, name: str, taints: tuple[str, ...]) -> int:
-    """Taint the node, to keep away jobs that do not tolerate the taint.
+    """Add taints to the node.
+
+    Jobs that do not tolerate a taint are kept away.
 
     EFFECT is NoSchedule, PreferNoSchedule or NoExecute. NoExecute also evicts running allocations.
     """
     parsed = [_parse_argument(parse_taint, text) for text in taints]
     put = [{"key": taint.key, "value": taint.value, "effect": taint.effect.value} for taint in parsed]
     response = call(target, lambda client: client.taint(name, put=put))
-    return _print_result(target, name, response)
+    return _print_node_result(target, name, response)
 
 
 @node.command("untaint")
@@ -240,7 +245,7 @@ def untaint_node(target: Target, name: str, taints: tuple[str, ...]) -> int:
             raise UsageError(f"{effect!r} is not an effect", hint=f"use one of {', '.join(TaintEffect)}, or omit it")
         remove.append({"key": key.partition("=")[0], "effect": effect})
     response = call(target, lambda client: client.taint(name, remove=remove))
-    return _print_result(target, name, response)
+    return _print_node_result(target, name, response)
 
 
 def _parse_argument(parse: Callable[[str], T], text: str) -> T:
@@ -250,18 +255,10 @@ def _parse_argument(parse: Callable[[str], T], text: str) -> T:
         raise UsageError(str(error), hint=error.hint) from None
 
 
-def _print_result(target: Target, name: str, response: dict[str, Any]) -> int:
-    if target.output == "json":
-        print_json(response)
-    else:
-        print(f"node {name}: {response['outcome']}")
-    return 0
+def _print_node_result(target: Target, name: str, response: dict[str, Any]) -> int:
+    return print_result(target, response, f"node {name}: {response['outcome']}")
 
 
 def _set_cordon(target: Target, name: str, *, on: bool) -> int:
     response = call(target, lambda client: client.cordon(name, on=on))
-    if target.output == "json":
-        print_json(response)
-    else:
-        print(f"node {name}: {'cordoned' if on else 'ready'}")
-    return 0
+    return print_result(target, response, f"node {name}: {'cordoned' if on else 'ready'}")

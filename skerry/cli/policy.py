@@ -6,7 +6,16 @@ from typing import Any
 
 import click
 
-from skerry.cli.common import Target, call, format_resources, print_json, print_table, target_options
+from skerry.cli.common import (
+    Target,
+    call,
+    format_resources,
+    print_json,
+    print_list,
+    print_result,
+    print_table,
+    target_options,
+)
 from skerry.errors import UsageError
 
 
@@ -20,21 +29,15 @@ def namespace() -> None:
 def list_namespaces(target: Target) -> int:
     """List namespaces with their quotas and usage."""
     response = call(target, lambda client: client.namespaces())
-    if target.output == "json":
-        print_json(response)
-    else:
-        rows = [
-            [n["namespace"], n["weight"], f"{n['share_percent']}%", _format_usage(n)] for n in response["namespaces"]
-        ]
-        print_table(("namespace", "weight", "share", "used / quota"), rows)
-    return 0
+    rows = ([n["namespace"], n["weight"], f"{n['share_percent']}%", _format_usage(n)] for n in response["namespaces"])
+    return print_list(target, response, ("namespace", "weight", "share", "used / quota"), rows)
 
 
 @namespace.command("show")
 @click.argument("name")
 @target_options
 def show_namespace(target: Target, name: str) -> int:
-    """Show a namespace's weight, share of the cluster, quotas and usage."""
+    """Show a namespace's weight, share, quotas and usage."""
     response = call(target, lambda client: client.namespace(name))
     if target.output == "json":
         print_json(response)
@@ -53,7 +56,9 @@ def show_namespace(target: Target, name: str) -> int:
 @click.option("--weight", type=click.IntRange(1), help="Fair-share weight.  [default: unchanged, or 1]")
 @target_options
 def set_namespace(target: Target, name: str, quotas: tuple[str, ...], weight: int | None) -> int:
-    """Set a namespace's quotas (cpu=8 memory=16Gi allocations=100), or remove one (cpu-).
+    """Set a namespace's quotas and weight.
+
+    For example, `cpu=8 memory=16Gi allocations=100` sets three quotas, and `cpu-` removes one.
 
     RESOURCE is cpu, memory, pids, ephemeral-storage, gpu, allocations, or an extended resource such as
     example.com/fpga. Lowering a quota does not stop running allocations; new ones stay pending.
@@ -65,9 +70,8 @@ def set_namespace(target: Target, name: str, quotas: tuple[str, ...], weight: in
         raise UsageError(f"{duplicates[0]} is set more than once", hint="name each resource once")
     remove = [text[:-1] for text in quotas if text.endswith("-") and "=" not in text]
     put = dict(_parse_quota(text) for text in quotas if text[:-1] not in remove)
-    return _print_namespace_result(
-        target, name, call(target, lambda client: client.set_namespace(name, put, remove, weight))
-    )
+    response = call(target, lambda client: client.set_namespace(name, put, remove, weight))
+    return print_result(target, response, f"namespace {name}: {response['outcome']}")
 
 
 @namespace.command("rm")
@@ -75,9 +79,8 @@ def set_namespace(target: Target, name: str, quotas: tuple[str, ...], weight: in
 @target_options
 def remove_namespace(target: Target, name: str) -> int:
     """Remove all quotas and the weight of a namespace. Its jobs are kept."""
-    return _print_namespace_result(
-        target, name, call(target, lambda client: client.remove_namespace(name)), "has no quota and weight 1"
-    )
+    response = call(target, lambda client: client.remove_namespace(name))
+    return print_result(target, response, f"namespace {name}: has no quota and weight 1")
 
 
 def _parse_quota(text: str) -> tuple[str, str]:
@@ -95,14 +98,6 @@ def _format_usage(row: dict[str, Any]) -> str:
     return ", ".join(f"{name} {row['used'].get(name, '0')}/{row['quota'].get(name, '-')}" for name in names)
 
 
-def _print_namespace_result(target: Target, name: str, response: dict[str, Any], done: str = "") -> int:
-    if target.output == "json":
-        print_json(response)
-    else:
-        print(f"namespace {name}: {done or response['outcome']}")
-    return 0
-
-
 @click.group()
 def pool() -> None:
     """Manage node pools and overcommit."""
@@ -113,30 +108,18 @@ def pool() -> None:
 def list_pools(target: Target) -> int:
     """List pools with their offered and allocated resources."""
     response = call(target, lambda client: client.pools())
-    if target.output == "json":
-        print_json(response)
-    else:
-        print_table(
-            ("pool", "nodes", "overcommit", "offered", "allocated"),
-            [
-                [
-                    p["pool"],
-                    p["nodes"],
-                    _format_factors(p),
-                    format_resources(p["offered"]),
-                    format_resources(p["allocated"]),
-                ]
-                for p in response["pools"]
-            ],
-        )
-    return 0
+    rows = (
+        [p["pool"], p["nodes"], _format_factors(p), format_resources(p["offered"]), format_resources(p["allocated"])]
+        for p in response["pools"]
+    )
+    return print_list(target, response, ("pool", "nodes", "overcommit", "offered", "allocated"), rows)
 
 
 @pool.command("show")
 @click.argument("name")
 @target_options
 def show_pool(target: Target, name: str) -> int:
-    """Show a pool and its overbooked nodes."""
+    """Show a pool, and any nodes allocated beyond their capacity."""
     response = call(target, lambda client: client.pool(name))
     if target.output == "json":
         print_json(response)
@@ -145,8 +128,8 @@ def show_pool(target: Target, name: str) -> int:
     print(f"nodes      {response['nodes']}")
     print(f"offered    {format_resources(response['offered'])}")
     print(f"allocated  {format_resources(response['allocated'])}")
-    if over := response["overbooked"]:
-        print(f"overbooked {', '.join(over)}: allocations keep running, but new ones wait until enough is freed")
+    if over := response["overallocated"]:
+        print(f"overallocated {', '.join(over)}: allocations keep running, but new ones wait until enough is freed")
     return 0
 
 
@@ -159,10 +142,11 @@ def set_pool(target: Target, name: str, cpu: str | None, memory: str | None) -> 
     """Create a pool or change its overcommit factors. Omitted factors are unchanged.
 
     Overcommit affects placement only; limits are still enforced. Lowering a factor does not stop running allocations,
-    but an overbooked node accepts no new requests for that resource until enough is freed.
+    but an overallocated node accepts no new requests for that resource until enough is freed.
     """
     factors = {resource: text for resource, text in (("cpu", cpu), ("memory", memory)) if text is not None}
-    return _print_pool_result(target, name, call(target, lambda client: client.set_pool(name, factors)))
+    response = call(target, lambda client: client.set_pool(name, factors))
+    return print_result(target, response, f"pool {name}: {response['outcome']}")
 
 
 @pool.command("rm")
@@ -170,20 +154,13 @@ def set_pool(target: Target, name: str, cpu: str | None, memory: str | None) -> 
 @target_options
 def remove_pool(target: Target, name: str) -> int:
     """Remove a pool's overcommit settings. Its nodes and jobs are kept."""
-    return _print_pool_result(target, name, call(target, lambda client: client.remove_pool(name)))
+    response = call(target, lambda client: client.remove_pool(name))
+    return print_result(target, response, f"pool {name}: {response['outcome']}")
 
 
 def _format_factors(row: dict[str, Any]) -> str:
     """Format overcommit factors, such as ``cpu 1.5, memory 1``."""
     return ", ".join(f"{resource} {factor}" for resource, factor in row["overcommit"].items())
-
-
-def _print_pool_result(target: Target, name: str, response: dict[str, Any]) -> int:
-    if target.output == "json":
-        print_json(response)
-    else:
-        print(f"pool {name}: {response['outcome']}")
-    return 0
 
 
 _namespace_option = click.option("--namespace", metavar="NAME", help="Apply to this namespace.  [default: the cluster]")
@@ -197,7 +174,7 @@ def scheduler() -> None:
 @scheduler.command("show")
 @target_options
 def show_scheduler(target: Target) -> int:
-    """Show the profiles of the cluster and of namespaces, and list the available ones."""
+    """Show the selected and the available profiles."""
     response = call(target, lambda client: client.scheduler())
     if target.output == "json":
         print_json(response)
@@ -224,16 +201,15 @@ def set_profile(target: Target, profile: str, namespace: str | None) -> int:
 @_namespace_option
 @target_options
 def remove_profile(target: Target, namespace: str | None) -> int:
-    """Reset the profile: a namespace falls back to the cluster's, and the cluster to spread."""
+    """Reset the profile to its default.
+
+    A namespace falls back to the cluster's profile, and the cluster to spread.
+    """
     return _apply_profile(target, None, namespace)
 
 
 def _apply_profile(target: Target, profile: str | None, namespace: str | None) -> int:
     response = call(target, lambda client: client.set_profile(profile, namespace))
-    if target.output == "json":
-        print_json(response)
-    else:
-        scope = f"namespace {namespace}" if namespace else "the cluster"
-        outcome = "removed" if profile is None and response["outcome"] == "set" else response["outcome"]
-        print(f"profile of {scope}: {outcome}")
-    return 0
+    scope = f"namespace {namespace}" if namespace else "the cluster"
+    outcome = "removed" if profile is None and response["outcome"] == "set" else response["outcome"]
+    return print_result(target, response, f"profile of {scope}: {outcome}")

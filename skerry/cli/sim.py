@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from skerry.cli.common import output_option, prepare_trace_dir, print_json, print_table, progress, rewrite_table
-from skerry.errors import FAILED, OK, UNKNOWN, UsageError
+from skerry.errors import FAILED, INTERRUPTED, OK, UNKNOWN, UsageError
 
 if TYPE_CHECKING:
     from chaos.fuzz.campaign import RunOptions
@@ -20,15 +20,22 @@ SEEDS_DEFAULT = 20
 SEEDS_MAX = 10_000_000
 COMPARED_DEFAULT = 20
 SHRINK_TRIALS = 48
-INTERRUPTED = 130
 
 
 def run_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options that override what a seed would choose."""
     for option in (
-        click.option("--policy", type=click.Choice(["fifo", "random", "pct"]), help="Task scheduling policy."),
+        click.option(
+            "--policy",
+            type=click.Choice(["fifo", "random", "pct"]),
+            help="Order in which ready asyncio tasks run.  [default: chosen by the seed]",
+        ),
         click.option("--faults", help="Inject only these of the seed's faults, such as 0,3 or none."),
-        click.option("--transport", type=click.Choice(["direct", "http"]), help="[default: http for 5% of seeds]"),
+        click.option(
+            "--transport",
+            type=click.Choice(["direct", "http"]),
+            help="Pass messages directly, or through the real HTTP stack.  [default: http for 5% of seeds]",
+        ),
         click.option("--break", "breaks", multiple=True, help="Enable a deliberate bug; see `skerry sim breaks`."),
     ):
         command = option(command)
@@ -102,11 +109,18 @@ def sim(
     help="Measure how many seeds each mutation survives, and update the table in this document.",
 )
 @click.option(
-    "--starts", type=click.IntRange(1, 5), default=5, show_default=True, help="With --docs: campaigns for each."
+    "--starts",
+    type=click.IntRange(1, 5),
+    default=5,
+    show_default=True,
+    help="With --docs: fuzz campaigns per mutation.",
 )
 @output_option
 def breaks_command(names: tuple[str, ...], docs: Path | None, starts: int, output: str) -> int:
-    """List the mutations (deliberate bugs) and the checker that must catch each, or measure how quickly it does."""
+    """List the deliberate bugs that --break can enable.
+
+    Each is shown with the checker that must catch it. With --docs, measure how quickly it does.
+    """
     from chaos.errors import BreakUnknown
     from chaos.mutations import MUTATIONS, find_mutations
 
@@ -127,8 +141,9 @@ def breaks_command(names: tuple[str, ...], docs: Path | None, starts: int, outpu
 
 
 def _measure(names: list[str], docs: Path, starts: int, output: str) -> int:
-    """Measure each mutation and update its row in `docs`. Exit 1 if one is missed, or its seed also fails without
-    it.
+    """Measure each mutation and update its row in `docs`.
+
+    Fails if a mutation is missed, or if its seed also fails without it.
     """
     import msgspec
 
@@ -154,7 +169,9 @@ def _measure(names: list[str], docs: Path, starts: int, output: str) -> int:
 )
 @output_option
 def exhaustive(scopes: tuple[str, ...], states: int, output: str) -> int:
-    """Model-check Raft: visit every state of a three-replica cluster within small bounds.
+    """Model-check Raft within small bounds.
+
+    Visits every state of a three-replica cluster. A SCOPE names a set of bounds.
 
     Exits 1 if an invariant is violated, and prints the shortest path to the violation.
     """
@@ -251,7 +268,8 @@ def _show_plan(overrides: RunOptions, seed: int, output: str) -> int:
     profile = plan.profile
     print(f"seed {seed}: {len(profile.replicas)} replicas, {len(profile.agents)} agents, over {profile.transport}")
     print(f"lease {profile.lease.duration_ms} ms, election timeout {profile.raft.election_timeout_ms} ms")
-    print(f"phase one {profile.safety_ms} ms, {len(plan.load)} calls; core of phase two: {', '.join(plan.core)}")
+    print(f"fault phase {profile.safety_ms} ms, {len(plan.load)} requests")
+    print(f"healthy in the recovery phase: {', '.join(plan.core)}")
     rows = [
         (
             number,

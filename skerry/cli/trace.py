@@ -79,7 +79,10 @@ def fetch(target: Target, out: Path) -> int:
 @output_option
 @verbose_option
 def explain(directory: Path, output: str, verbose: bool) -> int:
-    """Summarize the trace in DIRECTORY in plain sentences; --verbose adds the event IDs behind each."""
+    """Summarize the trace in DIRECTORY in plain sentences.
+
+    With --verbose, each sentence lists the IDs of its events.
+    """
     from chaos.explain.summary import explain_directory
 
     sentences = explain_directory(directory)
@@ -99,9 +102,9 @@ def explain(directory: Path, output: str, verbose: bool) -> int:
 @click.option("--out", type=click.Path(path_type=Path, dir_okay=False), required=True, help="The HTML file to write.")
 @output_option
 def view(directory: Path, out: Path, output: str) -> int:
-    """Render the trace in DIRECTORY as an HTML timeline of messages, faults and their causes.
+    """Render the trace in DIRECTORY as an HTML timeline.
 
-    The page is self-contained and works offline.
+    The page shows messages, faults and their causes. It is self-contained and works offline.
     """
     from chaos.view.page import view_directory
 

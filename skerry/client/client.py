@@ -24,7 +24,7 @@ from yarl import URL
 from cluster.net.tcp import SocketClient
 from cluster.runtime.clock import SystemClock
 from raft.errors import OutcomeUnknown, SkerryError
-from scheduler.errors import LockLost, NotUpgraded
+from scheduler.errors import LockLost
 from scheduler.leases.lock_client import RELEASE_SERIAL, Lock, lock_path
 from skerry.client.retry import EventCursor, WriteSession
 from skerry.client.stream import CONNECT_TIMEOUT_S, Stream, StreamPool
@@ -69,7 +69,7 @@ class Client:
             addresses = [address.strip() for address in addresses.split(",") if address.strip()]
         if not addresses:
             raise Unreachable("no address was given", hint="pass at least one replica's API address")
-        self._addresses = [_base_url(address) for address in addresses]
+        self._addresses = [base_url(address) for address in addresses]
         self._token = (token or "").strip()  # a token read from a file ends with a newline
         if not self._token.isprintable():
             raise ClientMisused("the token contains control characters", hint="pass the token as a single line")
@@ -233,7 +233,7 @@ class Client:
         return await self._call("GET", "/v1/pools")
 
     async def pool(self, pool: str) -> dict[str, Any]:
-        """Get one pool: ``{overcommit, nodes, offered, allocated, overbooked}``."""
+        """Get one pool: ``{overcommit, nodes, offered, allocated, overallocated}``."""
         return await self._call("GET", f"/v1/pools/{quote(pool, safe='')}")
 
     async def set_pool(self, pool: str, overcommit: Mapping[str, str] | None = None) -> dict[str, Any]:
@@ -275,9 +275,8 @@ class Client:
 
     async def release_lock(self, name: str, session: str) -> dict[str, Any]:
         """Release a lock taken by `Lock.acquire`. Repeating the call returns the first response."""
-        serial = RELEASE_SERIAL + crc32(
-            name.encode()
-        )  # per name, so a rejected typo is not replayed for the right name
+        # The serial depends on the name, so that the rejection of a mistyped name is not replayed for the right one.
+        serial = RELEASE_SERIAL + crc32(name.encode())
         return await self._call("POST", f"{lock_path(name)}/release", {"session": session, "serial": serial})
 
     async def locks(self) -> dict[str, Any]:
@@ -412,11 +411,6 @@ class Client:
             except ApiError as error:
                 if error.code == "session-expired":
                     self._write_session.discard(key)
-                if error.code == "not-found":  # newer versions serve all older paths, so this replica must be older
-                    raise NotUpgraded(
-                        f"{error.message}: the replica at {error.address} runs an older version",
-                        hint="upgrade all replicas first; `skerry status` shows their versions",
-                    ) from None
                 raise
 
     async def _call(
@@ -607,7 +601,8 @@ def _job_path(job: str) -> str:
     return f"/v1/jobs/{namespace}/{name}"
 
 
-def _base_url(address: str) -> str:
+def base_url(address: str) -> str:
+    """Turn ``host:port`` or a URL into a URL without a trailing slash."""
     url = address if "://" in address else f"http://{address}"
     return url.rstrip("/")
 
@@ -628,4 +623,4 @@ def _to_api_error(status: int, raw: bytes, url: str) -> ApiError:
     if "code" not in problem:  # from a proxy, which may have forwarded the request before failing
         problem = {"detail": f"HTTP {status} from {url}: {raw[:200]!r}", "hint": CHECK_HINT}
         problem["outcome"] = "unknown" if status >= 500 else "not-done"
-    return ApiError(problem, status, URL(url).authority)
+    return ApiError(problem, status)

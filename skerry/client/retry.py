@@ -13,6 +13,9 @@ from scheduler.leases.lock_client import Call
 REQUESTS_MAX: Final = 1_024
 CLOSE_S = 1.0
 
+_FINAL_KINDS = ("end", "dropped")
+_CONTROL_KINDS = ("heartbeat", "gap", *_FINAL_KINDS)
+
 
 class WriteSession:
     """Assigns a (session, serial) key to writes that have no request ID, so that the cluster can deduplicate retries.
@@ -61,10 +64,6 @@ class WriteSession:
         body = {"ttl_ms": round(2 * self._retry_window_s * 1000), "client": self._client}
         self._session = (await self._call("POST", "/v1/sessions", body, timeout_s=self._retry_window_s / 2))["session"]
         self._serial, self._until_ns = 0, requested_ns + int(self._retry_window_s * 1e9)
-
-
-_FINAL_KINDS = ("end", "dropped")
-_CONTROL_KINDS = ("heartbeat", "gap", *_FINAL_KINDS)
 
 
 class EventCursor:

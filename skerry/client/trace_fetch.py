@@ -15,6 +15,7 @@ import aiohttp
 import msgspec
 from msgspec import Struct
 
+from skerry.client.client import base_url
 from skerry.errors import ApiError, Unreachable
 
 FILE_NAME = re.compile(r"[a-z][a-z0-9-]{0,63}-[0-9a-z]{1,32}(\.[0-9]{1,6})?\.jsonl")
@@ -51,7 +52,7 @@ async def fetch_trace(addresses: Sequence[str], *, token: str, out: Path) -> Fet
         Unreachable: No replica responded, or a download was interrupted. Retry to resume.
         ApiError: A replica rejected the request.
     """
-    urls = [(address if "://" in address else f"http://{address}").rstrip("/") for address in addresses]
+    urls = [base_url(address) for address in addresses]
     await asyncio.to_thread(out.mkdir, parents=True, exist_ok=True)
     limits = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S, sock_read=READ_TIMEOUT_S)
     async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {token}"}, timeout=limits) as session:

@@ -1,4 +1,6 @@
-"""Control a development cluster through its supervisor's Unix socket, and present clusters to the scenario runner.
+"""Control a development cluster through its supervisor's Unix socket.
+
+`DevCluster` and `RemoteCluster` are the targets that chaos scenarios run against.
 
 The protocol is one JSON object per line in each direction. The operations are kill, start, pause, resume, pids and
 stop.
@@ -13,7 +15,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from skerry.client.client import Client
+from skerry.client.client import Client, base_url
 from skerry.errors import DevError, NoProcessControl, Unreachable, UsageError
 
 SOCKET = "control.sock"
@@ -106,7 +108,7 @@ class DevControl:
 
     async def stop(self) -> list[str]:
         """Start shutting the cluster down, and return the manually started processes, which keep running."""
-        others: list[str] = (await self.request("stop")).get("others", [])  # missing from older supervisors
+        others: list[str] = (await self.request("stop"))["others"]
         return others
 
     async def request(self, op: str, name: str = "") -> dict[str, Any]:
@@ -217,7 +219,7 @@ async def find_apis(addresses: Sequence[str], token: str) -> dict[str, str]:
     """
 
     async def identify(address: str) -> tuple[str, str, list[str]]:
-        url = (address if "://" in address else f"http://{address}").rstrip("/")
+        url = base_url(address)
         async with Client([url], token=token, timeout_s=10.0) as client:
             status = await client.status()
         return status["answered_by"], url, [row["id"] for row in status["replicas"]]

@@ -92,7 +92,7 @@ class ClusterLayout(Struct, frozen=True):
         return ["proxy", *(r.id for r in self.replicas), *self.agents]
 
 
-def make_plan(replicas: int, agents: int, cpu_millicores: int, memory_bytes: int) -> ClusterLayout:
+def make_layout(replicas: int, agents: int, cpu_millicores: int, memory_bytes: int) -> ClusterLayout:
     """Choose names and free ports for a new cluster.
 
     Raises:
@@ -141,7 +141,7 @@ def port_is_free(port: int) -> bool:
     return True
 
 
-def load_or_make_plan(
+def load_or_make_layout(
     directory: Path, replicas: int | None, agents: int | None, cpu_millicores: int | None, memory_bytes: int | None
 ) -> ClusterLayout:
     """Load the layout saved in `directory`, or create one. None selects the saved or default value.
@@ -160,61 +160,63 @@ def load_or_make_plan(
             )
         replicas = REPLICAS_DEFAULT if replicas is None else replicas
         agents = AGENTS_DEFAULT if agents is None else agents
-        plan = make_plan(replicas, agents, cpu_millicores or CPU_DEFAULT, memory_bytes or MEMORY_DEFAULT)
+        layout = make_layout(replicas, agents, cpu_millicores or CPU_DEFAULT, memory_bytes or MEMORY_DEFAULT)
         directory.mkdir(parents=True, exist_ok=True)
-        write_plan(directory, plan)
-        return plan
+        write_layout(directory, layout)
+        return layout
     try:
-        plan = msgspec.json.decode(file.read_bytes(), type=ClusterLayout)
+        layout = msgspec.json.decode(file.read_bytes(), type=ClusterLayout)
     except msgspec.MsgspecError as error:
         raise DevError(f"{file} is corrupt: {error}", hint="remove the directory to start over") from None
-    if replicas not in (None, len(plan.replicas)) or agents not in (None, len(plan.agents)):
+    if replicas not in (None, len(layout.replicas)) or agents not in (None, len(layout.agents)):
         raise DevError(
-            f"{directory} holds a cluster of {len(plan.replicas)} replicas and {len(plan.agents)} agents",
-            hint=f"pass --replicas {len(plan.replicas)} --agents {len(plan.agents)}, or another --dir",
+            f"{directory} holds a cluster of {len(layout.replicas)} replicas and {len(layout.agents)} agents",
+            hint=f"pass --replicas {len(layout.replicas)} --agents {len(layout.agents)}, or another --dir",
         )
     return replace(
-        plan,
-        agent_cpu_millicores=cpu_millicores or plan.agent_cpu_millicores,
-        agent_memory_bytes=memory_bytes or plan.agent_memory_bytes,
+        layout,
+        agent_cpu_millicores=cpu_millicores or layout.agent_cpu_millicores,
+        agent_memory_bytes=memory_bytes or layout.agent_memory_bytes,
     )
 
 
-def write_plan(directory: Path, plan: ClusterLayout) -> None:
+def write_layout(directory: Path, layout: ClusterLayout) -> None:
     """Save the layout for the next start."""
-    write_private(directory / "plan.json", json.dumps(msgspec.to_builtins(plan), indent=1))
+    write_private(directory / "plan.json", json.dumps(msgspec.to_builtins(layout), indent=1))
 
 
-def taken_ports(plan: ClusterLayout) -> list[int]:
+def taken_ports(layout: ClusterLayout) -> list[int]:
     """Return the layout's ports that are already in use."""
-    ports = [p for r in plan.replicas for p in (r.links_port, r.api_port)]
-    ports += [link.port for link in plan.links] + [plan.chaos_port]
+    ports = [p for r in layout.replicas for p in (r.links_port, r.api_port)]
+    ports += [link.port for link in layout.links] + [layout.chaos_port]
     return [port for port in ports if not port_is_free(port)]
 
 
-def write_files(directory: Path, plan: ClusterLayout, extra: dict[str, str]) -> None:
+def write_files(directory: Path, layout: ClusterLayout, extra: dict[str, str]) -> None:
     """Write the layout, credentials and each process's configuration file. Existing credentials are kept.
 
     Args:
         extra: Additional settings by dotted key. A prefix such as ``a4:`` limits a key to one process.
     """
-    write_plan(directory, plan)
+    write_layout(directory, layout)
     for name in ("token", "link-token"):
         if not (directory / name).exists():
             write_private(directory / name, secrets.token_hex(32) + "\n")
     for sub in ("trace", "logs"):
         (directory / sub).mkdir(exist_ok=True)
-    for member in plan.replicas:
+    for member in layout.replicas:
         write_config(
             directory / f"{member.id}.toml",
-            _replica_settings(directory, plan, member) | _settings_for(extra, member.id),
+            _replica_settings(directory, layout, member) | _settings_for(extra, member.id),
         )
-    for agent in plan.agents:
-        write_config(directory / f"{agent}.toml", _agent_settings(directory, plan, agent) | _settings_for(extra, agent))
-    links_ports = {r.id: r.links_port for r in plan.replicas}
+    for agent in layout.agents:
+        write_config(
+            directory / f"{agent}.toml", _agent_settings(directory, layout, agent) | _settings_for(extra, agent)
+        )
+    links_ports = {r.id: r.links_port for r in layout.replicas}
     proxies = [
         {"name": link.name, "listen": f"{HOST}:{link.port}", "upstream": f"{HOST}:{links_ports[link.target]}"}
-        for link in plan.links
+        for link in layout.links
     ]
     write_private(directory / "proxy.json", json.dumps(proxies, indent=1))
 
@@ -225,35 +227,34 @@ def _settings_for(extra: dict[str, str], process: str) -> dict[str, str]:
     return {key: value for key, value in extra.items() if ":" not in key} | own
 
 
-def _common_settings(directory: Path, plan: ClusterLayout) -> dict[str, Any]:
+def _common_settings(directory: Path, layout: ClusterLayout) -> dict[str, Any]:
     return {
-        "cluster.name": plan.cluster,
+        "cluster.name": layout.cluster,
         "security.link_token_file": str(directory / "link-token"),
         "security.api_token_file": str(directory / "token"),
         "trace.dir": str(directory / "trace"),
     }
 
 
-def _replica_settings(directory: Path, plan: ClusterLayout, member: Replica) -> dict[str, Any]:
-    return _common_settings(directory, plan) | {
+def _replica_settings(directory: Path, layout: ClusterLayout, member: Replica) -> dict[str, Any]:
+    return _common_settings(directory, layout) | {
         "replica.id": member.id,
         "replica.data_dir": str(directory / member.id),
         "replica.listen_links": f"{HOST}:{member.links_port}",
         "replica.listen_api": f"{HOST}:{member.api_port}",
-        "replica.peers": plan.links_of(member.id) | {member.id: f"{HOST}:{member.links_port}"},
-        "links.routes": plan.routes_of(member.id),
-        "replica.api_peers": {r.id: f"{HOST}:{r.api_port}" for r in plan.replicas},
+        "replica.peers": layout.links_of(member.id) | {member.id: f"{HOST}:{member.links_port}"},
+        "links.routes": layout.routes_of(member.id),
     }
 
 
-def _agent_settings(directory: Path, plan: ClusterLayout, agent: str) -> dict[str, Any]:
-    return _common_settings(directory, plan) | {
+def _agent_settings(directory: Path, layout: ClusterLayout, agent: str) -> dict[str, Any]:
+    return _common_settings(directory, layout) | {
         "agent.id": agent,
         "agent.data_dir": str(directory / agent),
-        "agent.replicas": list(plan.links_of(agent).values()),
-        "links.routes": plan.routes_of(agent),
-        "agent.cpu": f"{plan.agent_cpu_millicores}m",
-        "agent.memory": str(plan.agent_memory_bytes),
+        "agent.replicas": list(layout.links_of(agent).values()),
+        "links.routes": layout.routes_of(agent),
+        "agent.cpu": f"{layout.agent_cpu_millicores}m",
+        "agent.memory": str(layout.agent_memory_bytes),
         "agent.stop_workloads_on_exit": True,
     }
 

@@ -21,6 +21,11 @@ from skerry.dev.detached import LOCK, stop_sandboxer
 from skerry.dev.layout import HOST, ClusterLayout, taken_ports, write_files, write_private
 from skerry.errors import ApiError, DevError, Unreachable
 
+READY_S = 60.0
+POLL_S = 0.1
+AGENT_GRACE_S = 15.0
+GRACE_S = 5.0
+
 
 class Child:
     """One supervised process; its output is appended to `log`."""
@@ -67,7 +72,7 @@ class Child:
                 env=self._environment,
                 start_new_session=True,
             )
-        self._close_pidfd()
+        self.close()
         with contextlib.suppress(ProcessLookupError):
             self._pidfd = os.pidfd_open(self._process.pid)
         self.paused = False
@@ -98,7 +103,9 @@ class Child:
 
     def close(self) -> None:
         """Release the pidfd."""
-        self._close_pidfd()
+        if self._pidfd >= 0:
+            os.close(self._pidfd)
+            self._pidfd = -1
 
     def log_tail(self, lines: int = 12) -> str:
         """Return the last lines logged since the most recent start."""
@@ -108,16 +115,6 @@ class Child:
             return ""
         return "\n".join(text.splitlines()[-lines:])
 
-    def _close_pidfd(self) -> None:
-        if self._pidfd >= 0:
-            os.close(self._pidfd)
-            self._pidfd = -1
-
-
-READY_S = 60.0
-POLL_S = 0.1
-AGENT_GRACE_S = 15.0
-GRACE_S = 5.0
 
 OnProgress = Callable[[str], None]
 
@@ -127,7 +124,7 @@ class Supervisor:
 
     Args:
         directory: The absolute path of the cluster's directory.
-        plan: Names and ports.
+        layout: Names and ports.
         settings: Extra settings; see `write_files`.
         on_progress: Prints a progress message.
         breaks: Mutations to enable, by process role.
@@ -136,17 +133,17 @@ class Supervisor:
     def __init__(
         self,
         directory: Path,
-        plan: ClusterLayout,
+        layout: ClusterLayout,
         settings: dict[str, str],
         on_progress: OnProgress,
         breaks: dict[str, list[str]] | None = None,
     ) -> None:
         self._directory = directory
-        self._plan = plan
+        self._layout = layout
         self._settings = settings
         self._on_progress = on_progress
         self._breaks = breaks or {}
-        self._children = {name: self._child(name) for name in plan.process_names()}
+        self._children = {name: self._child(name) for name in layout.process_names()}
         self._control = ControlServer(directory, self._handle)
         self._stopping = asyncio.Event()
 
@@ -154,13 +151,13 @@ class Supervisor:
         common = ["--die-with", str(os.getpid())]
         if name == "proxy":
             arguments = [
-                "chaos", "proxy", "--listen", f"{HOST}:{self._plan.chaos_port}",
+                "chaos", "proxy", "--listen", f"{HOST}:{self._layout.chaos_port}",
                 "--proxies", str(self._directory / "proxy.json"),
                 "--token-file", str(self._directory / "token"),
                 "--trace", str(self._directory / "trace"), *common,
             ]  # fmt: skip
         else:
-            role = "agent" if name in self._plan.agents else "replica"
+            role = "agent" if name in self._layout.agents else "replica"
             arguments = [role, "--config", str(self._directory / f"{name}.toml"), *common]
             arguments += [word for each in self._breaks.get(role, ()) for word in ("--break", each)]
         environment = {k: v for k, v in os.environ.items() if not k.startswith("SKERRY_")}
@@ -178,12 +175,12 @@ class Supervisor:
         lock = self._take_lock()
         try:
             (self._directory / "dev.json").unlink(missing_ok=True)
-            if taken := taken_ports(self._plan):
+            if taken := taken_ports(self._layout):
                 raise DevError(
                     f"port {taken[0]} of this cluster is in use by another program",
                     hint=f"stop that program, or use another --dir (ports are kept in {self._directory})",
                 )
-            write_files(self._directory, self._plan, self._settings)
+            write_files(self._directory, self._layout, self._settings)
             await self._start_all()
             if self._stopping.is_set():
                 return
@@ -215,24 +212,24 @@ class Supervisor:
         await self._control.start()
         await self._children["proxy"].start()
         await self._wait_for_chaos_api()
-        for replica in self._plan.replicas:
+        for replica in self._layout.replicas:
             await self._children[replica.id].start()
-        self._on_progress(f"{len(self._plan.replicas)} replicas started; waiting for a leader")
+        self._on_progress(f"{len(self._layout.replicas)} replicas started; waiting for a leader")
         leader = await self._wait_for(self._leader, "no leader was elected")
         if self._stopping.is_set():
             return
         self._on_progress(f"{leader} is the leader")
-        for agent in self._plan.agents:
+        for agent in self._layout.agents:
             await self._children[agent].start()
-        if self._plan.agents:
-            self._on_progress(f"{len(self._plan.agents)} agents started; waiting for them to register")
+        if self._layout.agents:
+            self._on_progress(f"{len(self._layout.agents)} agents started; waiting for them to register")
             await self._wait_for(self._nodes_ready, "not all nodes registered")
         await self._report_non_members()
 
     async def _wait_for_chaos_api(self) -> None:
         async def listens() -> bool:
             try:
-                _, writer = await asyncio.open_connection(HOST, self._plan.chaos_port)
+                _, writer = await asyncio.open_connection(HOST, self._layout.chaos_port)
             except OSError:
                 return False
             writer.close()
@@ -271,7 +268,7 @@ class Supervisor:
         nodes = (await self._status()).get("nodes", ())
         # drained nodes count too
         registered = [node["id"] for node in nodes if node["state"] != "lost" and node.get("session")]
-        return all(agent in registered for agent in self._plan.agents)
+        return all(agent in registered for agent in self._layout.agents)
 
     async def _status(self) -> dict[str, Any]:
         return await self._query(Client.status)
@@ -280,7 +277,7 @@ class Supervisor:
         """Call the API, returning {} on failure."""
         token = (self._directory / "token").read_text(encoding="utf-8").strip()
         try:
-            async with Client(list(self._plan.apis().values()), token=token, timeout_s=2.0) as client:
+            async with Client(list(self._layout.apis().values()), token=token, timeout_s=2.0) as client:
                 return await method(client)
         except (ApiError, Unreachable):
             return {}
@@ -288,12 +285,12 @@ class Supervisor:
     async def _report_non_members(self) -> None:
         """Report replicas that are not members, because they were removed or the cluster was restored without them."""
         members = (await self._query(Client.members)).get("members", ())
-        apis = {name: api.removeprefix("http://") for name, api in self._plan.apis().items()}
-        inside = [member["id"] for member in members if member["id"] in apis]
-        for name in [name for name in apis if inside and name not in inside]:
+        apis = {name: api.removeprefix("http://") for name, api in self._layout.apis().items()}
+        member_ids = [member["id"] for member in members if member["id"] in apis]
+        for name in [name for name in apis if member_ids and name not in member_ids]:
             self._on_progress(
                 f"{name} is not a member of the cluster; to rejoin, remove {self._directory / name} and start with "
-                f"--set {name}:replica.join={apis[inside[0]]} (its links then bypass the chaos proxy)"
+                f"--set {name}:replica.join={apis[member_ids[0]]} (its links then bypass the chaos proxy)"
             )
 
     def _cluster_info(self) -> dict[str, Any]:
@@ -301,9 +298,9 @@ class Supervisor:
             "v": 1,
             "ready": True,
             "dir": str(self._directory),
-            "cluster": self._plan.cluster,
-            "apis": self._plan.apis(),
-            "chaos_api": f"http://{HOST}:{self._plan.chaos_port}",
+            "cluster": self._layout.cluster,
+            "apis": self._layout.apis(),
+            "chaos_api": f"http://{HOST}:{self._layout.chaos_port}",
             "token_file": str(self._directory / "token"),
             "trace": str(self._directory / "trace"),
             "control": str(self._directory / SOCKET),
@@ -360,10 +357,10 @@ class Supervisor:
         """Stop the agents first, so that they can still report their stopped workloads, then everything else."""
         self._on_progress("stopping: workloads and agents, then replicas")
         children = self._children
-        await asyncio.gather(*(children[name].terminate(AGENT_GRACE_S) for name in self._plan.agents))
-        for name in self._plan.agents:
+        await asyncio.gather(*(children[name].terminate(AGENT_GRACE_S) for name in self._layout.agents))
+        for name in self._layout.agents:
             await stop_sandboxer(self._directory / name)
-        await asyncio.gather(*(children[replica.id].terminate(GRACE_S) for replica in self._plan.replicas))
+        await asyncio.gather(*(children[replica.id].terminate(GRACE_S) for replica in self._layout.replicas))
         await children["proxy"].terminate(GRACE_S)
         for child in children.values():
             child.close()

@@ -31,34 +31,34 @@ def all_of(length: int) -> Any:
 
 
 BREAKS: dict[str, Any] = {
-    "affinity.in_term": lambda term, names, labels: all_of(len(names)),
-    "affinity.required": lambda terms, names, labels: all_of(len(names)),
-    "affinity.preferred": lambda terms, names, labels: np.zeros(len(names), dtype=np.int64),
-    "affinity.nodes_accepted": lambda requirement, labels, count: all_of(count),
-    "marks.selected": lambda selector, labels, count: all_of(count),
-    "marks.admitted": lambda tolerations, taints, count: all_of(count),
-    "marks.reluctance": lambda tolerations, taints, count: np.zeros(count, dtype=np.int64),
-    "marks.tolerates": lambda toleration, taint: toleration.key == taint.key,
-    "ports.free": lambda wanted, held, count: all_of(count),
-    "resources.room": lambda left, need: all_of(len(left)),
-    "spread.limits": lambda *_: [],
-    "spread.crowding": lambda constraints, namespace, crowd, nodes, candidates: (
+    "engine.rules.selectors.match_term": lambda term, names, labels: all_of(len(names)),
+    "engine.rules.selectors.required_node_affinity": lambda terms, names, labels: all_of(len(names)),
+    "engine.rules.selectors.preferred_node_affinity": lambda terms, names, labels: np.zeros(len(names), dtype=np.int64),
+    "engine.rules.selectors.nodes_accepted": lambda requirement, labels, count: all_of(count),
+    "engine.rules.taints.selector_mask": lambda selector, labels, count: all_of(count),
+    "engine.rules.taints.tolerated_mask": lambda tolerations, taints, count: all_of(count),
+    "engine.rules.taints.count_soft_taints": lambda tolerations, taints, count: np.zeros(count, dtype=np.int64),
+    "engine.rules.taints.tolerates": lambda toleration, taint: toleration.key == taint.key,
+    "engine.rules.resources.ports_free": lambda wanted, held, count: all_of(count),
+    "engine.rules.resources.fit_mask": lambda left, need: all_of(len(left)),
+    "engine.rules.topology_spread.spread_filters": lambda *_: [],
+    "engine.rules.topology_spread.spread_score": lambda constraints, namespace, crowd, nodes, candidates: (
         np.zeros(len(nodes.topology), dtype=np.int64),
         candidates,
     ),
-    "spread._eligible": lambda constraint, nodes: all_of(len(nodes.topology)),
-    "spread._everywhere": lambda places, count: all_of(count),
-    "spread._fewest": lambda constraint, sums, present: 0,
-    "neighbours.near": lambda new, here: [],
-    "neighbours.apart": lambda new, here: [],
-    "neighbours.unopposed": lambda new, here: [],
-    "neighbours.liking": lambda new, here: np.zeros(len(here.topology), dtype=np.int64),
-    "neighbours.means": lambda term, owner, namespace, labels, known: True,
-    "normal.by_range": lambda raw, unit=100: raw,
-    "normal.by_absence": lambda raw, counted, unit=100: raw,
-    "preemption.victims_on": lambda slot, there, running, priority, budgets, spare: None,
-    "preemption.importance": lambda workload: (workload.priority, 0),
-    "preemption.best": lambda candidates, running: candidates[0] if candidates else None,
+    "engine.rules.topology_spread._eligible": lambda constraint, nodes: all_of(len(nodes.topology)),
+    "engine.rules.topology_spread._in_all_topologies": lambda places, count: all_of(count),
+    "engine.rules.topology_spread._min_count": lambda constraint, sums, present: 0,
+    "engine.rules.pod_affinity.affinity_filters": lambda new, here: [],
+    "engine.rules.pod_affinity.anti_affinity_filters": lambda new, here: [],
+    "engine.rules.pod_affinity.existing_anti_affinity_filters": lambda new, here: [],
+    "engine.rules.pod_affinity.preference_score": lambda new, here: np.zeros(len(here.topology), dtype=np.int64),
+    "engine.rules.pod_affinity.term_matches": lambda term, owner, namespace, labels, known: True,
+    "engine.scores.normalize": lambda raw, unit=100: raw,
+    "engine.scores.normalize_reversed": lambda raw, counted, unit=100: raw,
+    "planner.preemption.select_victims": lambda slot, there, running, priority, budgets, spare: None,
+    "planner.preemption.importance": lambda workload: (workload.priority, 0),
+    "planner.preemption.best_candidate": lambda candidates, running: candidates[0] if candidates else None,
 }
 
 
@@ -83,8 +83,8 @@ def test_kube_scheduler_cases_pass_or_are_unsupported() -> None:
 
 @pytest.mark.parametrize("function", BREAKS)
 def test_a_broken_rule_is_caught(function: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    module, name = function.split(".")
-    monkeypatch.setattr(importlib.import_module(f"scheduler.engine.{module}"), name, BREAKS[function])
+    module, name = function.rsplit(".", 1)
+    monkeypatch.setattr(importlib.import_module(f"scheduler.{module}"), name, BREAKS[function])
     assert report(CASES)["failed"]
 
 
@@ -192,7 +192,8 @@ def test_expected_error_fails_if_the_job_is_admitted() -> None:
 
 def test_preemption_prefers_fewer_budget_violations_to_lower_priority() -> None:
     running = [
-        preemption.Running(name, "x", {"app": name}, priority) for name, priority in (("a", 0), ("a", 0), ("b", 5))
+        preemption.RunningWorkload(name, "x", {"app": name}, priority)
+        for name, priority in (("a", 0), ("a", 0), ("b", 5))
     ]
     budget = preemption.Budget("x", (Requirement("app", "In", ("a",)),), allowed=1)
     assert preemption.over_budget([0, 1, 2], running, [budget]) == [1]

@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from skerry.dev.layout import ClusterLayout, make_plan
+from skerry.dev.layout import ClusterLayout, make_layout
 from tests.support.dev_cluster import COMMAND_S, EXAMPLES, Cluster
 
 pytestmark = pytest.mark.root
@@ -227,7 +227,7 @@ def test_stop_reports_a_manually_started_agent(tmp_path):
 def test_startup_failure_is_reported_once(tmp_path):
     cluster = Cluster(tmp_path / "c")
     cluster.directory.mkdir()
-    plan = make_plan(1, 0, 1000, 1 << 30)
+    plan = make_layout(1, 0, 1000, 1 << 30)
     (cluster.directory / "plan.json").write_bytes(msgspec.json.encode(plan))
     with socket.create_server(("127.0.0.1", plan.chaos_port)):
         error = cluster.json("dev", "--detach", code=1)["error"]

@@ -1,6 +1,6 @@
-"""A sandboxer with one function replaced, ``dying_sandboxer.py STEP`` and its usual arguments.
+"""Run a sandboxer with an injected fault: ``dying_sandboxer.py STEP``, followed by the usual arguments.
 
-It kills itself at that step, or (`kernel-cannot-tell`) runs on a kernel without PIDFD_INFO_EXIT.
+The sandboxer kills itself at STEP. The step `kernel-cannot-tell` instead simulates a kernel without PIDFD_INFO_EXIT.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""A root that may make every namespace but a user namespace: ``forbidding_run.py DIRECTORY``.
+"""Run a sandboxer as a root user that cannot create user namespaces: ``forbidding_run.py DIRECTORY``.
 
-The limit is set in a user namespace made for this, which ends with it; the machine's own stays as it is.
+The limit is set inside a temporary user namespace, so the host's setting does not change.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Sandboxers for tests, and proof that they touch nothing but their own cgroups."""
+"""Start real sandboxers for tests, and check that they touch only their own cgroups."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from agents.sandboxer.cgroups import detect
 from agents.sandboxer.linux import uids
 from agents.sandboxer_client import SandboxClient, SandboxerOptions, WorkloadEvent, WorkloadRecord
 from scheduler.model.agent_protocol import NO_CAPACITY, Assignment
+from scheduler.model.task import Task
 from scheduler.model.types import Capacity, Limits, Workload
 
 DEADLINE_S = 30.0
@@ -35,25 +36,30 @@ def assignment(
     network: str = "",
     ports: dict[int, int] | None = None,
     active_deadline_s: int = 0,
+    working_dir: str | None = None,
     booked: Capacity = NO_CAPACITY,
 ) -> Assignment:
     namespace, _, name = allocation.partition("/")
     limits = Limits(cpu, memory, pids)
     hosts = tuple((f"p{number}", number) for number in ports or {})
     inner = tuple((ports or {}).values())
+    task = Task(
+        command=command,
+        env=env or {},
+        termination_grace_period_seconds=grace_s,
+        active_deadline_seconds=active_deadline_s or None,
+        working_dir=working_dir,
+    )
     workload = Workload(
         name.split(".")[0],
         namespace,
         "service",
-        command,
-        env or {},
+        task,
         limits,
         hosts,
-        grace_s,
         on_disconnect,
         network,
         inner,
-        active_deadline_s=active_deadline_s,
     )
     return Assignment(allocation, epoch, attempt, workload, requests=booked)
 

@@ -1,4 +1,4 @@
-"""A sandboxer without any privilege, driven by the conformance suite's client: ``unprivileged_run.py DIRECTORY``."""
+"""Run an unprivileged sandboxer with the conformance tests' client: ``unprivileged_run.py DIRECTORY``."""
 
 from __future__ import annotations
 

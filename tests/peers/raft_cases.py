@@ -1,10 +1,9 @@
-"""The production core against cases of another implementation, restated as data.
+"""Run another Raft implementation's test cases against the production core.
 
-    python tests/peers/raft_cases.py FILE
-
-FILE has cases of joint quorums, of configuration changes, or of whole replicas that interact; which, its form says.
-Prints one JSON object: passed, failed, cases [id, ok, expected, got], differs [case, reason]; exit code 1 when a
-case failed.  `differs` are interaction cases where our rule is another one on purpose, each with the reason.
+Usage: ``python tests/peers/raft_cases.py FILE``. FILE holds quorum, configuration change or interaction cases; the kind
+is detected. The output is one JSON object: passed, failed, cases [id, ok, expected, got] and differs [case, reason].
+`differs` lists the interaction cases in which Skerry deliberately behaves differently. The exit code is 1 if a case
+failed.
 """
 
 from __future__ import annotations

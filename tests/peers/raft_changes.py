@@ -1,4 +1,4 @@
-"""Changes of configurations in the words of the peers' cases, made by our functions."""
+"""Run the peer's configuration change cases through Skerry's functions, and report results in the peer's terms."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def target(configuration: Configuration, changes: list[str]) -> tuple[dict[str, 
     return voters, learners
 
 
-def configuration_told(configuration: Configuration) -> str:
+def describe_configuration(configuration: Configuration) -> str:
     """A configuration in their words."""
 
     def listed(names: list[str]) -> str:
@@ -110,7 +110,7 @@ def confchange_cases(files: list[Case]) -> tuple[list[Case], list[Case]]:
                     name: one for name, one in progress.items() if name not in removed or name in configuration.outgoing
                 }
                 progress = track_members(kept, members(configuration), max(last_index, 1), 0)
-                got = [configuration_told(configuration), *_progress_told(configuration, progress)]
+                got = [describe_configuration(configuration), *_progress_told(configuration, progress)]
             except InvalidChange as refusal:
                 got = [THEIR_WORDS.get(str(refusal), str(refusal))]
             except Exception as error:

@@ -1,6 +1,6 @@
-"""Judging the interaction cases: what was told of each replica after a command, against what a case expects.
+"""Compare each replica's state after a command with what an interaction case expects.
 
-A difference is on purpose only if the replicas themselves show its cause; whatever else differs is a failure.
+A difference counts as deliberate only if the replicas' state shows its cause. Any other difference is a failure.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from raft.core.confchange import leave_joint, members
-from tests.peers.raft_changes import configuration_told
+from tests.peers.raft_changes import describe_configuration
 from tests.peers.raft_node import Node
 from tests.peers.raft_world import World
 
@@ -107,7 +107,7 @@ def _joins(world: World, number: str) -> bool:
 def _on_the_same_way(world: World, differences: Differences) -> bool:
     """Whether configurations were changed, and each that is expected is one that ours had, has or comes to next."""
     way = [each for node in world.nodes.values() for each in node.configurations]
-    told = [configuration_told(each) for each in [*way, *(leave_joint(each) for each in way if each.outgoing)]]
+    told = [describe_configuration(each) for each in [*way, *(leave_joint(each) for each in way if each.outgoing)]]
     return bool(world.changes) and all(
         unlike["config"][0] in told for unlike in differences.values() if "config" in unlike
     )

@@ -1,8 +1,8 @@
-"""One replica of the interaction cases: the production core, and what their node would have said of it so far.
+"""One replica in an interaction case: the production core, adapted to the peer's node interface.
 
-Their node decides in steps and hands everything over in a `Ready`: what to write, to send and to apply.  So do our
-effects: they wait here until `process_ready`.  What a case knows of a node is what was printed last, which may be
-older than what is so now; therefore `told` changes only when their node would print something.
+The peer's node returns writes, messages and committed entries in a `Ready` batch. Skerry's effects are likewise held
+until `process_ready`. A case sees only the state that was last printed, so the reported state changes only when the
+peer's node would print.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raft.core.confchange import MemberRole, member_role
-from raft.core.core import Core, CoreConfig, RaftMessage, Recovered
+from raft.core.core import Core, RaftMessage
 from raft.core.events import (
     Apply,
     ApplyDone,
@@ -39,6 +39,7 @@ from raft.core.events import (
 )
 from raft.core.log import EMPTY_BASE
 from raft.core.progress import ProgressState
+from raft.core.state import CoreConfig, Recovered
 from raft.messages import (
     CONFIGURATION,
     Admission,
@@ -56,7 +57,7 @@ from raft.messages import (
     VoteRequest,
     decode_configuration,
 )
-from tests.peers.raft_changes import NOBODY, configuration_told, number_of, store_of
+from tests.peers.raft_changes import NOBODY, describe_configuration, number_of, store_of
 
 ELECTION_TICKS = 3
 T = 3_000_000_000
@@ -301,7 +302,7 @@ class Node:
         self.core._state.now_ns = self.now  # what is asked of the core between its steps depends on the time
         for write in self.core._state.unstable._inflight:
             write.started_ns = self.now
-        self.core._state.unstable._note()
+        self.core._state.unstable._refresh()
         if leads:
             self.step(Tick(self.now))
             if self.core._transfer.in_progress and self._ticks_led % ELECTION_TICKS == 0:
@@ -385,7 +386,7 @@ class Node:
 
     def _configured(self, configuration: Configuration) -> None:
         self._applied = configuration
-        self.told["config"] = configuration_told(configuration)
+        self.told["config"] = describe_configuration(configuration)
 
     # -- words ---------------------------------------------------------------------------------
 
@@ -405,7 +406,7 @@ class Node:
     @property
     def known(self) -> dict[str, Any]:
         """What was told last, and what is so now where nothing was told yet."""
-        config = configuration_told(self._applied or NOBODY)
+        config = describe_configuration(self._applied or NOBODY)
         return self._hard_state() | self.state | {"config": config} | self.told
 
 

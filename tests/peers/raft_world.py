@@ -1,7 +1,7 @@
-"""The interaction cases: several replicas, the messages between them in one row, and commands that move them.
+"""The environment of an interaction case: several replicas, one message queue and the commands that drive them.
 
-Nothing moves but by a command.  `process-ready` lets a replica write, send and apply what it has decided on,
-`deliver-msgs` brings it what is in the row for it, `stabilize` repeats both until nothing is left.
+Only commands make progress. `process-ready` lets a replica write, send and apply. `deliver-msgs` delivers its queued
+messages. `stabilize` repeats both until no work is left.
 """
 
 from __future__ import annotations

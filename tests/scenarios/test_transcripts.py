@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import raft
-from tests.support.raft.transcript_env import Stage
+from tests.support.raft.transcript_env import TranscriptEnv
 from tests.support.raft.transcripts import check, parse, play
 
 FILES = sorted(Path(__file__).parent.glob("*.txt"))
@@ -50,11 +50,11 @@ def test_changed_output_fails_until_rewritten(tmp_path: Path) -> None:
 
 
 def test_transcript_error_reports_its_line() -> None:
-    with pytest.raises(AssertionError, match=r"line 4: 'jump n1': Mistake: there is no command 'jump'"):
+    with pytest.raises(AssertionError, match=r"line 4: 'jump n1': TranscriptError: there is no command 'jump'"):
         play("members 3\n----\n\njump n1\n----\n")
 
 
 def test_every_command_is_used_somewhere() -> None:
     used = {command.split()[0] for path in FILES for block in parse(path.read_text()) for command in block.commands}
-    known = {name.removeprefix("do_").replace("_", "-") for name in vars(Stage) if name.startswith("do_")}
+    known = {name.removeprefix("do_").replace("_", "-") for name in vars(TranscriptEnv) if name.startswith("do_")}
     assert used == known

@@ -1,4 +1,4 @@
-"""An agent as a process of its own, with a configuration file, for tests that kill it."""
+"""Run an agent as a separate process with a configuration file, for tests that kill it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ START = """
 import sys
 from pathlib import Path
 from agents.agent import main_agent
-from cluster.config import load
+from cluster.config.loader import load
 from cluster.telemetry.log import configure
 loaded = load(Path(sys.argv[1]))
 configure(level=loaded.config.log.level, form=loaded.config.log.format)

@@ -1,4 +1,4 @@
-"""A headless Chromium, driven over its debugging protocol by aiohttp."""
+"""Drive a headless Chromium through the DevTools protocol."""
 
 from __future__ import annotations
 

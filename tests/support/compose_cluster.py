@@ -1,4 +1,4 @@
-"""A cluster of containers for tests, driven by Docker's and Skerry's public commands alone."""
+"""A Docker Compose cluster for tests, driven only through Docker's and Skerry's public commands."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class ComposeCluster:
         return self._containers[service]
 
     def forget_containers(self) -> None:
-        """A container was made anew: ask for the ids again."""
+        """Refresh the container IDs after a container was recreated."""
         self._containers = {}
 
     def health(self) -> dict[str, str]:

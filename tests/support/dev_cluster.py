@@ -1,4 +1,4 @@
-"""A development cluster for tests, driven by public commands alone."""
+"""A development cluster for tests, driven only through public commands."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An agent as the replicas see it: speaks the session protocol, runs nothing."""
+"""A fake agent that speaks the session protocol but runs no workloads."""
 
 from __future__ import annotations
 

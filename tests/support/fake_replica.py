@@ -1,4 +1,4 @@
-"""The replica's half of a session, for tests of the agent: records what it hears, says what it is told to."""
+"""A fake replica for agent tests. It records the messages it receives and sends those that the test gives it."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ WAIT_S = 20.0
 TOKEN = "a-link-token"
 
 
-class ReplicaHalf:
+class FakeReplica:
     """One listening replica.  Switches: `confirms`, `commits`, `refusal`, `garbage`."""
 
     def __init__(self, name: str = "n1", cluster_id: str = "cluster-1") -> None:
@@ -72,7 +72,7 @@ class ReplicaHalf:
     def connected(self) -> bool:
         return self._socket is not None
 
-    async def open(self) -> ReplicaHalf:
+    async def open(self) -> FakeReplica:
         application = web.Application()
         application.router.add_get(SESSION_PATH, self._serve)
         self._runner = web.AppRunner(application, shutdown_timeout=0.1)

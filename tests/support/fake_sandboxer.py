@@ -1,4 +1,4 @@
-"""A sandboxer without processes, for tests of the agent's own behaviour."""
+"""An in-memory sandboxer that starts no processes, for agent tests."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
 
-from agents import fingerprint
+from agents.sandboxer.linux.syscalls import LINUX
 from agents.sandboxer_client import SandboxerGone, SandboxerRefused, Usage, WorkloadEvent, WorkloadRecord
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.types import Exit
@@ -63,7 +63,7 @@ class MemoryClient:
         self.incarnation = sandboxer.incarnation
         self.hello: Any = SimpleNamespace(
             incarnation=sandboxer.incarnation, isolation="memory", isolation_why="a test", sequence=sandboxer.sequence,
-            boot_id=fingerprint.boot_id(),
+            boot_id=LINUX.boot_id(),
         )  # fmt: skip
 
     def tell(self, event: WorkloadEvent | None) -> None:

@@ -1,9 +1,8 @@
-"""What programs of one cluster say to each other and find on their disks, as a text to compare with that of today.
+"""Describe the wire and disk formats as text, so that a test can detect incompatible changes.
 
-A line is a type, with its tag and its fields in order; those with a default are marked by `=`.
-`python -m tests.support.formats` writes the text anew, unless an older program could not follow: see Upgrades in
-scheduler/DESIGN.md.
-Where a name alone is another one, change it in the text by hand.
+Each line is a type with its tag and its fields in order. `=` marks a field with a default. `python -m
+tests.support.formats` regenerates formats.txt, unless the change is incompatible (see Upgrades in scheduler/DESIGN.md).
+After a pure rename, edit the text by hand.
 """
 
 from __future__ import annotations

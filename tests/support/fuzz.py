@@ -1,7 +1,4 @@
-"""Bytes that nobody sends on purpose: valid ones made up for any type, and what can go wrong with them on the way.
-
-Owns: making and spoiling.  Must not know: what is decoded with them, or what must come of it.
-"""
+"""Generate valid values of any type, and corrupt their encodings, to fuzz decoders."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ TEXTS = (
 NUMBERS = (0, 1, 2, 7, 100, 1_000, 65_535, 1 << 31, 1 << 61)
 
 
-def made_up(kind: Any, random: Random, depth: int = 0) -> Any:
+def random_value(kind: Any, random: Random, depth: int = 0) -> Any:
     """A value of a msgspec type as plain data, mostly within its limits."""
     match kind:
         case types.IntType(ge=least, le=most):
@@ -36,7 +33,7 @@ def made_up(kind: Any, random: Random, depth: int = 0) -> Any:
         case types.BytesType():
             return random.randbytes(random.choice((0, 1, 30)))
         case types.Metadata(type=inner):
-            return made_up(inner, random, depth)
+            return random_value(inner, random, depth)
         case types.NoneType():
             return None
         case types.LiteralType(values=values):
@@ -44,16 +41,16 @@ def made_up(kind: Any, random: Random, depth: int = 0) -> Any:
         case types.EnumType(cls=enum):
             return random.choice(list(enum)).value
         case types.UnionType(types=several):
-            return made_up(random.choice(several if depth < 6 else several[-1:]), random, depth + 1)
+            return random_value(random.choice(several if depth < 6 else several[-1:]), random, depth + 1)
         case types.DictType(key_type=key, value_type=value):
             count = random.randrange(3) if depth < 6 else 0
-            return {made_up(key, random, depth + 1): made_up(value, random, depth + 1) for _ in range(count)}
+            return {random_value(key, random, depth + 1): random_value(value, random, depth + 1) for _ in range(count)}
         case types.TupleType(item_types=several):
-            return [made_up(each, random, depth + 1) for each in several]
+            return [random_value(each, random, depth + 1) for each in several]
         case types.ListType(item_type=item) | types.VarTupleType(item_type=item) | types.SetType(item_type=item):
-            return [made_up(item, random, depth + 1) for _ in range(random.randrange(4) if depth < 6 else 0)]
+            return [random_value(item, random, depth + 1) for _ in range(random.randrange(4) if depth < 6 else 0)]
         case types.StructType(fields=fields, tag=tag, tag_field=tag_field, array_like=is_array):
-            values = {field.encode_name: made_up(field.type, random, depth + 1) for field in fields}
+            values = {field.encode_name: random_value(field.type, random, depth + 1) for field in fields}
             if is_array:
                 return [*([tag] if tag is not None else []), *values.values()]
             return ({tag_field: tag} if tag is not None else {}) | values
@@ -65,7 +62,7 @@ _inspected = cache(types.type_info)
 
 def example(kind: Any, random: Random, *, json: bool = False) -> bytes:
     """Encoded data of a type."""
-    value = made_up(_inspected(kind), random)
+    value = random_value(_inspected(kind), random)
     return (msgspec.json if json else msgspec.msgpack).encode(value)
 
 

@@ -1,7 +1,7 @@
-"""Commands that were committed once, and what each made of the state: what apply must go on doing with them.
+"""Recorded command logs and the state digests they produce, to detect changes in how commands are applied.
 
-They come from the random histories of tests/simulation.  `python -m tests.support.recorded` works the digests out anew
-where `snapshot.FORMAT` is another one: only then may they differ.
+The logs come from the random histories in tests/simulation. The digests may change only with `snapshot.FORMAT`. `python
+-m tests.support.recorded` then recomputes them.
 """
 
 from __future__ import annotations

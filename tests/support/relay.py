@@ -1,4 +1,4 @@
-"""A TCP relay that can swallow everything without closing anything: a partition, seen from inside."""
+"""A TCP relay that simulates a partition by dropping all data without closing connections."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real replica processes for integration tests: start, kill, ask."""
+"""Start, kill and query real replica processes in integration tests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ import msgspec
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAM = """
 import os, sys
-from cluster.config import load
+from cluster.config.loader import load
 from cluster.telemetry.log import configure
 from scheduler.server.main import main_replica
 loaded = load(environ=os.environ)
@@ -96,7 +96,7 @@ class ReplicaProcess:
         return self.log.read_text()
 
 
-class Answered(Exception):
+class ProblemResponse(Exception):
     """The API answered with a problem document."""
 
     def __init__(self, status: int, problem: dict[str, Any]) -> None:
@@ -175,7 +175,7 @@ class ReplicaCluster:
         for name in self.names:
             try:
                 status = await self.call("GET", "/v1/status", via=name)
-            except (OSError, aiohttp.ClientError, Answered):
+            except (OSError, aiohttp.ClientError, ProblemResponse):
                 continue
             if status["available"]:
                 return str(status["leader"])
@@ -215,7 +215,7 @@ class ReplicaCluster:
     async def call(
         self, method: str, path: str, body: Any = None, *, via: str, token: str | None = None, timeout_s: float = 15.0
     ) -> dict[str, Any]:
-        """One API call; raises Answered for problem documents, aiohttp errors when nobody listens."""
+        """One API call; raises ProblemResponse for an error response, or an aiohttp error if unreachable."""
         assert self.http is not None
         headers = {"Authorization": f"Bearer {self.api_token if token is None else token}"}
         async with self.http.request(
@@ -224,7 +224,7 @@ class ReplicaCluster:
             answer = msgspec.json.decode(await response.read())
             if response.status >= 400:
                 assert response.content_type == "application/problem+json", response.content_type
-                raise Answered(response.status, answer)
+                raise ProblemResponse(response.status, answer)
             assert isinstance(answer, dict)
             return answer
 

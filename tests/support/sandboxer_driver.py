@@ -1,7 +1,8 @@
-"""A sandboxer's core, stepped by hand."""
+"""Step the sandboxer's core manually in unit tests."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, TypeVar
 
 from agents.sandboxer import events
@@ -13,18 +14,28 @@ CALLER = events.Caller(1, 1)
 Kind = TypeVar("Kind")
 
 
-def spec(allocation: str = "default/web.0", epoch: int = 5, **more: Any) -> Spec:
+def spec(
+    allocation: str = "default/web.0",
+    epoch: int = 5,
+    *,
+    command: Sequence[str] = ("sleep", "9"),
+    grace_ms: int = 1000,
+    active_deadline_ms: int = 0,
+    **more: Any,
+) -> Spec:
     fields = {
         "allocation": allocation,
         "epoch": epoch,
         "attempt": 1,
         "job": "default/web",
-        "command": ["sleep", "9"],
-        "env": {},
+        "task": {
+            "command": list(command),
+            "terminationGracePeriodSeconds": grace_ms / 1000,
+            "activeDeadlineSeconds": active_deadline_ms / 1000,
+        },
         "cpu_millicores": 100,
         "memory_bytes": 1 << 20,
         "pids": 4,
-        "grace_ms": 1000,
         "on_disconnect": "keep",
     }
     return parse({**fields, **more})

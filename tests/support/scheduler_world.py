@@ -1,4 +1,4 @@
-"""A state and short words to drive it, for tests of the scheduler's pure half."""
+"""A scheduler state machine with shortcuts for applying commands, for tests without I/O."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ import numpy as np
 
 from scheduler.engine.rules import gpus
 from scheduler.model import commands
+from scheduler.model.task import Task
 from scheduler.model.types import NO_GPUS, Capacity, Exit, Gpus, Limits, ResolvedJob, RestartPolicy, Workload
 from scheduler.planner.planner import make_plan
-from scheduler.state import FSM, JobResult, NodeResult, PlanResult, StatusResult
-from scheduler.state.results import LossResult, PoolResult
+from scheduler.state import FSM
+from scheduler.state.results import JobResult, LossResult, NodeResult, PlanResult, PoolResult, StatusResult
 
 GIB = 1 << 30
 MIB = 1 << 20
@@ -32,14 +33,16 @@ def job(name: str = "web", **changes: Any) -> ResolvedJob:
         job=name,
         namespace=changes.pop("namespace", "default"),
         kind=kind,
-        command=changes.pop("command", ("/bin/sleep", "60")),
-        env=changes.pop("env", {}),
+        task=Task(
+            command=changes.pop("command", ("/bin/sleep", "60")),
+            env=changes.pop("env", {}),
+            termination_grace_period_seconds=changes.pop("grace_s", 5),
+            active_deadline_seconds=changes.pop("active_deadline_s", 0) or None,
+        ),
         limits=changes.pop("limits", Limits(0, 0, 0)),
         ports=tuple((f"p{number}", number) for number in (*ports, *udp)),
         protocols=("TCP",) * len(ports) + ("UDP",) * len(udp) if udp else (),
-        grace_s=changes.pop("grace_s", 5),
         on_disconnect=changes.pop("on_disconnect", "keep"),
-        active_deadline_s=changes.pop("active_deadline_s", 0),
     )
     values: dict[str, Any] = {
         "replicas": 1,

@@ -1,7 +1,7 @@
-"""Replicas that place, in one process and in virtual time: real states, placers and owner keepers over a plain log.
+"""Replicas with real state machines, workers and shard controllers, in one process and in virtual time.
 
-Consensus is replaced by a list: what is proposed while a leader is up is appended, and each replica
-applies it a little later, in order.  A killed replica loses everything but the list.
+A list replaces Raft. Proposals are appended while a leader is up, and each replica applies them in order after a short
+delay. A killed replica loses everything except the list.
 """
 
 from __future__ import annotations
@@ -84,11 +84,11 @@ class SimReplica:
             wall_ms=self.cluster.wall_ms, log=self.cluster.log,
         )  # fmt: skip
 
-        async def reign() -> None:
+        async def leader_loop() -> None:
             await self.barrier(timeout_s=5.0)
             await keeper.run()
 
-        self.tasks.append(asyncio.create_task(reign()))
+        self.tasks.append(asyncio.create_task(leader_loop()))
 
     async def kill(self) -> None:
         self.up = False

@@ -1,4 +1,4 @@
-"""A state as plain data, derived parts included, to compare one that was read back with one that lived on."""
+"""Convert a state, including derived data, to plain values, to compare a restored state with the original."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A bed for link tests: replicas' links on kernel-given ports, and a TCP relay that can cut directions."""
+"""Transports on ephemeral ports, and a TCP relay that can cut either direction, for link tests."""
 
 from __future__ import annotations
 

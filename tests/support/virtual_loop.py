@@ -1,4 +1,4 @@
-"""An event loop whose time passes only when nothing else is to do: real coroutines, no waiting."""
+"""An event loop with virtual time, which jumps to the next timer whenever the loop is idle."""
 
 from __future__ import annotations
 

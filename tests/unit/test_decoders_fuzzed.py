@@ -44,11 +44,12 @@ from raft.storage.segments import decode_body, decode_header, encode_body, encod
 from raft.storage.snapshots import SnapshotDamaged, read_file, write_file
 from scheduler.errors import CommandTooNew, SnapshotTooNew
 from scheduler.model import commands
+from scheduler.model.task import Task
 from scheduler.replication.proposals import BadRpc, decode_rpc
 from scheduler.state import results
 from scheduler.state.fsm import FSM
 from tests.support.fuzz import example, spoiled
-from tests.support.raft.manual_cluster import Table
+from tests.support.raft.manual_cluster import ManualCluster
 from tests.support.scheduler_world import World, job
 
 SECONDS = float(os.environ.get("SKERRY_FUZZ_S", "0"))
@@ -202,7 +203,7 @@ def test_arbitrary_entry_leaves_the_state_usable() -> None:
         ("protocols", ("TCP", "UDP")),
         ("container_ports", (80, 81)),
         ("ports", (("a", 80), ("b", 80))),
-        ("grace_s", (1 << 63) - 1),
+        ("task", Task(command=("x",), termination_grace_period_seconds=(1 << 63) - 1)),
         ("priority", 1 << 63),
     ],
 )
@@ -220,7 +221,7 @@ def test_replica_handles_any_message_or_raises_protocol_violation() -> None:
     def take(data: bytes) -> None:
         message = decoder.decode(data)
         for role in ("n1", "n2"):
-            table = Table(names)
+            table = ManualCluster(names)
             table.elect("n1")
             for sender in ("n3", "n3", "n1" if role == "n2" else "n2"):
                 with suppress(ProtocolViolation):

@@ -15,10 +15,11 @@ IN_THREADS = sorted(
     str(path.relative_to(ROOT))
     for path in (
         *ROOT.glob("raft/**/*.py"),
-        *ROOT.glob("scheduler/state/*.py"),
+        *ROOT.glob("scheduler/state/**/*.py"),
         *ROOT.glob("chaos/trace/*.py"),
+        ROOT / "chaos" / "checkers" / "runner.py",
         ROOT / "agents" / "logs.py",
-        ROOT / "chaos" / "sim" / "swarm" / "soak.py",
+        ROOT / "chaos" / "fuzz" / "soak.py",
     )
 )
 

@@ -27,6 +27,8 @@ QUOTA_US_MIN: Final = 1_000
 """The kernel's minimum CPU quota. With `PERIOD_US`, this is 10 millicores."""
 WEIGHT_MAX: Final = 10_000
 """The kernel's maximum for ``cpu.weight``."""
+PROBE: Final = "probe@0"
+"""Name of the temporary cgroup that checks whether a backend works."""
 LOCK_WAIT_S: Final = 1.0
 """How long to wait for an exiting sandboxer to release its lock."""
 
@@ -83,17 +85,17 @@ class CgroupBackend(ABC):
     def join_fds(self, name: str) -> list[int]:
         """Open the ``cgroup.procs`` files that a process writes "0" to in order to join. The caller closes them."""
 
-    @abstractmethod
     def identity(self, name: str) -> bytes | None:
         """Return the cgroup's identity, or None."""
+        return get_identity(self.path(name))
 
-    @abstractmethod
     def write_identity(self, name: str, identity: bytes) -> None:
         """Replace the identity."""
+        set_identity(self.path(name), identity)
 
-    @abstractmethod
     def names(self) -> list[str]:
         """Return the names of all cgroups in the tree, sorted."""
+        return subdirectories(self.tree_path())
 
     @abstractmethod
     def members(self, name: str) -> list[int]:
@@ -127,9 +129,9 @@ class CgroupBackend(ABC):
     def remove_tree(self) -> bool:
         """Remove the node's tree. Return False if it still has cgroups."""
 
-    @abstractmethod
     def path(self, name: str) -> str:
-        """Return the cgroup's main directory, for display."""
+        """Return the cgroup's main directory, which stores its identity."""
+        return f"{self.tree_path()}/{name}"
 
     @abstractmethod
     def tree_path(self) -> str:
@@ -142,15 +144,6 @@ class CgroupBackend(ABC):
     def load_lease(self) -> bytes | None:
         """Return the lease saved by `save_lease`, or None."""
         return get_attribute(self.tree_path(), LEASE_ATTRIBUTES)
-
-
-def write(path: str, value: str) -> None:
-    """Write a control file; raises OSError."""
-    fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
-    try:
-        os.write(fd, value.encode())
-    finally:
-        os.close(fd)
 
 
 def read(path: str) -> str:
@@ -199,7 +192,7 @@ def limit_tree_memory(memory_limit: str) -> None:
     """Limit the total memory of all workloads, so that the OOM killer hits a workload before the system."""
     with contextlib.suppress(OSError):  # usage is already above the limit; the next sandboxer retries
         total = syscalls.memory_bytes()
-        write(memory_limit, str(total - total // MEMORY_RESERVED_SHARE))
+        syscalls.write_kernel_file(memory_limit, str(total - total // MEMORY_RESERVED_SHARE))
 
 
 def set_identity(path: str, identity: bytes) -> None:
@@ -271,6 +264,25 @@ def subdirectories(path: str) -> list[str]:
             return sorted(entry.name for entry in entries if entry.is_dir(follow_symlinks=False))
     except FileNotFoundError:
         return []
+
+
+@contextlib.contextmanager
+def probing(backend: CgroupBackend) -> Iterator[None]:
+    """Check the tree that the block prepares by creating a cgroup with limits. On failure, remove the tree.
+
+    Raises:
+        CgroupError: The block or the check raised OSError.
+    """
+    try:
+        yield
+        remove_directories(backend.path(PROBE))
+        backend.create(PROBE, Limits(500, 64 << 20, 16), b"{}")
+        backend.remove(PROBE)
+    except OSError as error:
+        with contextlib.suppress(OSError):
+            backend.remove(PROBE)
+            backend.remove_tree()
+        raise CgroupError(f"{error.strerror}: {error.filename or 'a limit'}") from error
 
 
 def kill_members(backend: CgroupBackend, name: str) -> int:

@@ -16,6 +16,10 @@ from agents.sandboxer.cgroups.v1 import CONTROLLERS, V1, Hybrid
 from agents.sandboxer.cgroups.v2 import V2
 from agents.sandboxer.linux import syscalls
 
+KINDS: Final = ("auto", "v1", "hybrid", "v2", "none")
+FALLBACK_DIRECTORY: Final = "groups"
+_ESCAPE: Final = re.compile(r"\\([0-7]{3})")
+
 
 class NoCgroups(CgroupBackend):
     """Fallback backend for when cgroups are unavailable, for example without root. It enforces no limits.
@@ -31,34 +35,25 @@ class NoCgroups(CgroupBackend):
         self._directory = directory
 
     def prepare(self) -> None:
-        """See `Backend.prepare`."""
+        """See `CgroupBackend.prepare`."""
         os.makedirs(self._directory, exist_ok=True)
 
     def create(self, name: str, limits: Limits, identity: bytes) -> None:
-        """See `Backend.create`."""
+        """See `CgroupBackend.create`."""
         os.mkdir(self.path(name))
         self.write_identity(name, identity)
 
     def join_fds(self, name: str) -> list[int]:
-        """See `Backend.join_fds`."""
+        """See `CgroupBackend.join_fds`."""
         return []
 
     def identity(self, name: str) -> bytes | None:
-        """See `Backend.identity`."""
-        with contextlib.suppress(OSError), open(f"{self.path(name)}/identity", "rb") as file:
-            return file.read()
-        return None
+        """See `CgroupBackend.identity`."""
+        return _read_file(f"{self.path(name)}/identity")
 
     def write_identity(self, name: str, identity: bytes) -> None:
-        """See `Backend.write_identity`."""
-        temporary = f"{self.path(name)}/identity.new"
-        with open(temporary, "wb") as file:
-            file.write(identity)
-        os.rename(temporary, f"{self.path(name)}/identity")
-
-    def names(self) -> list[str]:
-        """See `Backend.names`."""
-        return base.subdirectories(self._directory)
+        """See `CgroupBackend.write_identity`."""
+        _replace_file(f"{self.path(name)}/identity", identity)
 
     def members(self, name: str) -> list[int]:
         """Return the live processes in the main process's session."""
@@ -100,21 +95,21 @@ class NoCgroups(CgroupBackend):
                     fields = file.read().rpartition(b")")[2].split()
                 ticks += int(fields[11]) + int(fields[12])
                 memory += int(fields[21]) * os.sysconf("SC_PAGE_SIZE")
-        return ticks * (1_000_000_000 // os.sysconf("SC_CLK_TCK")), memory, len(members)
+        return ticks * syscalls.TICK_NS, memory, len(members)
 
     def oom_kills(self, name: str) -> int:
-        """See `Backend.oom_kills`."""
+        """See `CgroupBackend.oom_kills`."""
         return 0
 
     def remove(self, name: str) -> bool:
-        """See `Backend.remove`."""
+        """See `CgroupBackend.remove`."""
         if self.members(name):
             return False
         shutil.rmtree(self.path(name), ignore_errors=True)
         return True
 
     def remove_tree(self) -> bool:
-        """See `Backend.remove_tree`."""
+        """See `CgroupBackend.remove_tree`."""
         if self.names():
             return False
         with contextlib.suppress(FileNotFoundError):
@@ -123,31 +118,29 @@ class NoCgroups(CgroupBackend):
             os.rmdir(self._directory)
         return True
 
-    def path(self, name: str) -> str:
-        """See `Backend.path`."""
-        return f"{self._directory}/{name}"
-
     def tree_path(self) -> str:
-        """See `Backend.home`."""
+        """See `CgroupBackend.tree_path`."""
         return self._directory
 
     def save_lease(self, lease: bytes) -> None:
         """Save the lease in a file, because not every file system supports extended attributes."""
-        temporary = f"{self._directory}/lease.new"
-        with open(temporary, "wb") as file:
-            file.write(lease)
-        os.rename(temporary, f"{self._directory}/lease")
+        _replace_file(f"{self._directory}/lease", lease)
 
     def load_lease(self) -> bytes | None:
-        """See `Backend.load_lease`."""
-        with contextlib.suppress(OSError), open(f"{self._directory}/lease", "rb") as file:
-            return file.read()
-        return None
+        """See `CgroupBackend.load_lease`."""
+        return _read_file(f"{self._directory}/lease")
 
 
-KINDS: Final = ("auto", "v1", "hybrid", "v2", "none")
-FALLBACK_DIRECTORY: Final = "groups"
-_ESCAPE: Final = re.compile(r"\\([0-7]{3})")
+def _read_file(path: str) -> bytes | None:
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        return file.read()
+    return None
+
+
+def _replace_file(path: str, data: bytes) -> None:
+    with open(f"{path}.new", "wb") as file:
+        file.write(data)
+    os.rename(f"{path}.new", path)
 
 
 @dataclass(frozen=True, slots=True)

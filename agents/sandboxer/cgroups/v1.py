@@ -13,10 +13,10 @@ from typing import Final
 
 from agents.sandboxer.cgroups import base
 from agents.sandboxer.cgroups.base import CgroupBackend, CgroupError, Limits
+from agents.sandboxer.linux.syscalls import write_kernel_file
 
 CONTROLLERS: Final = ("pids", "memory", "cpu", "cpuacct", "freezer")
 FREEZE_NS_MAX: Final = 200_000_000
-PROBE: Final = "probe@0"
 SHARES: Final = 1024
 """The kernel's default ``cpu.shares``, used here for a request of one CPU."""
 
@@ -34,24 +34,16 @@ class V1(CgroupBackend):
         self._other_trees = sorted(set(self._trees.values()) - {self._trees["pids"]})
 
     def prepare(self) -> None:
-        """See `Backend.prepare`."""
-        try:
+        """See `CgroupBackend.prepare`."""
+        with base.probing(self):
             for tree in (self._trees["pids"], *self._other_trees):
                 base.make_tree(tree)
             base.lock_tree(self._trees["pids"])
             base.limit_tree_memory(f"{self._trees['memory']}/memory.limit_in_bytes")
             self._sweep()
-            base.remove_directories(self._dir("pids", PROBE))
-            self.create(PROBE, Limits(500, 64 << 20, 16), b"{}")
-            self.remove(PROBE)
-        except OSError as error:
-            with contextlib.suppress(OSError):
-                self.remove(PROBE)
-                self.remove_tree()
-            raise CgroupError(f"{error.strerror}: {error.filename or 'a limit'}") from error
 
     def create(self, name: str, limits: Limits, identity: bytes) -> None:
-        """See `Backend.create`."""
+        """See `CgroupBackend.create`."""
         try:
             for tree in (self._trees["pids"], *self._other_trees):
                 os.mkdir(f"{tree}/{name}")
@@ -64,35 +56,23 @@ class V1(CgroupBackend):
     def _set_limits(self, name: str, limits: Limits) -> None:
         cpu, memory = self._dir("cpu", name), self._dir("memory", name)
         if limits.cpu_millicores:
-            base.write(f"{cpu}/cpu.cfs_period_us", str(base.PERIOD_US))
-            base.write(f"{cpu}/cpu.cfs_quota_us", str(limits.quota_us))
+            write_kernel_file(f"{cpu}/cpu.cfs_period_us", str(base.PERIOD_US))
+            write_kernel_file(f"{cpu}/cpu.cfs_quota_us", str(limits.quota_us))
         if limits.cpu_request_millicores:
-            base.write(f"{cpu}/cpu.shares", str(limits.weight * SHARES // 100))
+            write_kernel_file(f"{cpu}/cpu.shares", str(limits.weight * SHARES // 100))
         if limits.memory_bytes:
-            base.write(f"{memory}/memory.limit_in_bytes", str(limits.memory_bytes))
+            write_kernel_file(f"{memory}/memory.limit_in_bytes", str(limits.memory_bytes))
             with contextlib.suppress(FileNotFoundError):  # a kernel without swap accounting
-                base.write(f"{memory}/memory.memsw.limit_in_bytes", str(limits.memory_bytes))
+                write_kernel_file(f"{memory}/memory.memsw.limit_in_bytes", str(limits.memory_bytes))
         with contextlib.suppress(OSError):
-            base.write(f"{memory}/memory.swappiness", "0")
+            write_kernel_file(f"{memory}/memory.swappiness", "0")
         if limits.pids:
-            base.write(f"{self._dir('pids', name)}/pids.max", str(limits.pids))
+            write_kernel_file(f"{self._dir('pids', name)}/pids.max", str(limits.pids))
 
     def join_fds(self, name: str) -> list[int]:
-        """See `Backend.join_fds`."""
+        """See `CgroupBackend.join_fds`."""
         files = [f"{tree}/{name}/cgroup.procs" for tree in (self._trees["pids"], *self._other_trees)]
         return _open_all(files)
-
-    def identity(self, name: str) -> bytes | None:
-        """See `Backend.identity`."""
-        return base.get_identity(self._dir("pids", name))
-
-    def write_identity(self, name: str, identity: bytes) -> None:
-        """See `Backend.write_identity`."""
-        base.set_identity(self._dir("pids", name), identity)
-
-    def names(self) -> list[str]:
-        """See `Backend.names`."""
-        return base.subdirectories(self._trees["pids"])
 
     def members(self, name: str) -> list[int]:
         """Return the members across all hierarchies, because a process may have joined only some."""
@@ -102,7 +82,7 @@ class V1(CgroupBackend):
         return sorted(found)
 
     def kill(self, name: str) -> None:
-        """See `Backend.kill`."""
+        """See `CgroupBackend.kill`."""
         if not self.members(name):
             return
         freezer = f"{self._dir('freezer', name)}/freezer.state"
@@ -111,17 +91,17 @@ class V1(CgroupBackend):
             base.kill_members(self, name)
         finally:
             with contextlib.suppress(FileNotFoundError):
-                base.write(freezer, "THAWED")  # a frozen process handles even SIGKILL only after thawing
+                write_kernel_file(freezer, "THAWED")  # a frozen process handles even SIGKILL only after thawing
 
     def _freeze(self, freezer: str) -> None:
         deadline = time.monotonic_ns() + FREEZE_NS_MAX
         with contextlib.suppress(OSError):
-            base.write(freezer, "FROZEN")
+            write_kernel_file(freezer, "FROZEN")
             while base.read(freezer) != "FROZEN" and time.monotonic_ns() < deadline:
-                base.write(freezer, "FROZEN")
+                write_kernel_file(freezer, "FROZEN")
 
     def usage(self, name: str) -> tuple[int, int, int]:
-        """See `Backend.usage`."""
+        """See `CgroupBackend.usage`."""
         return (
             base.read_number(f"{self._dir('cpuacct', name)}/cpuacct.usage"),
             base.read_number(f"{self._dir('memory', name)}/memory.usage_in_bytes"),
@@ -129,7 +109,7 @@ class V1(CgroupBackend):
         )
 
     def oom_kills(self, name: str) -> int:
-        """See `Backend.oom_kills`."""
+        """See `CgroupBackend.oom_kills`."""
         return base.read_number(f"{self._dir('memory', name)}/memory.oom_control", "oom_kill")
 
     def watch_oom(self, name: str) -> int:
@@ -139,7 +119,7 @@ class V1(CgroupBackend):
         try:
             control = os.open(f"{memory}/memory.oom_control", os.O_RDONLY | os.O_CLOEXEC)
             try:
-                base.write(f"{memory}/cgroup.event_control", f"{event} {control}")
+                write_kernel_file(f"{memory}/cgroup.event_control", f"{event} {control}")
             finally:
                 os.close(control)
         except OSError:
@@ -148,24 +128,20 @@ class V1(CgroupBackend):
         return event
 
     def remove(self, name: str) -> bool:
-        """See `Backend.remove`."""
+        """See `CgroupBackend.remove`."""
         removed = [base.remove_directories(f"{tree}/{name}") for tree in self._other_trees]
         return all(removed) and base.remove_directories(self._dir("pids", name))
 
     def remove_tree(self) -> bool:
-        """See `Backend.remove_tree`."""
+        """See `CgroupBackend.remove_tree`."""
         self._sweep()
         if self.names():
             return False
         removed = [_rmdir(tree) for tree in (*self._other_trees, self._trees["pids"])]
         return all(removed)
 
-    def path(self, name: str) -> str:
-        """See `Backend.path`."""
-        return self._dir("pids", name)
-
     def tree_path(self) -> str:
-        """See `Backend.home`."""
+        """See `CgroupBackend.tree_path`."""
         return self._trees["pids"]
 
     def _dir(self, controller: str, name: str) -> str:
@@ -213,9 +189,9 @@ class Hybrid(V1):
         self._other_trees = [*self._other_trees, self._unified]
 
     def prepare(self) -> None:
-        """See `Backend.prepare`."""
+        """See `CgroupBackend.prepare`."""
         super().prepare()
-        probe = f"{self._unified}/probe@0"
+        probe = f"{self._unified}/{base.PROBE}"
         os.mkdir(probe)
         try:
             if not os.path.exists(f"{probe}/cgroup.kill"):
@@ -224,9 +200,9 @@ class Hybrid(V1):
             os.rmdir(probe)
 
     def kill(self, name: str) -> None:
-        """See `Backend.kill`."""
+        """See `CgroupBackend.kill`."""
         try:
-            base.write(f"{self._unified}/{name}/cgroup.kill", "1")
+            write_kernel_file(f"{self._unified}/{name}/cgroup.kill", "1")
         except FileNotFoundError:
             return
         if set(self.members(name)) - set(base.processes(f"{self._unified}/{name}")):

@@ -12,9 +12,9 @@ from typing import Final
 
 from agents.sandboxer.cgroups import base
 from agents.sandboxer.cgroups.base import CgroupBackend, CgroupError, Limits
+from agents.sandboxer.linux.syscalls import write_kernel_file
 
 CONTROLLERS: Final = ("cpu", "memory", "pids")
-PROBE: Final = "probe@0"
 
 
 class V2(CgroupBackend):
@@ -27,25 +27,17 @@ class V2(CgroupBackend):
         self._tree = os.path.join(mount, tree)
 
     def prepare(self) -> None:
-        """See `Backend.prepare`."""
+        """See `CgroupBackend.prepare`."""
         available = _words(f"{self._mount}/cgroup.controllers")
         missing = [controller for controller in CONTROLLERS if controller not in available]
         if missing:
             raise CgroupError(f"the v2 hierarchy lacks {', '.join(missing)}")
-        try:
+        with base.probing(self):
             self._delegate()
             base.make_tree(self._tree)
             base.lock_tree(self._tree)
             base.limit_tree_memory(f"{self._tree}/memory.max")
             _enable(self._tree)
-            base.remove_directories(f"{self._tree}/{PROBE}")
-            self.create(PROBE, Limits(500, 64 << 20, 16), b"{}")
-            self.remove(PROBE)
-        except OSError as error:
-            with contextlib.suppress(OSError):
-                self.remove(PROBE)
-                self.remove_tree()
-            raise CgroupError(f"{error.strerror}: {error.filename or 'a limit'}") from error
 
     def _delegate(self) -> None:
         """Enable the controllers from the mount point down to the tree's parent."""
@@ -61,50 +53,38 @@ class V2(CgroupBackend):
                 ) from error
 
     def create(self, name: str, limits: Limits, identity: bytes) -> None:
-        """See `Backend.create`."""
+        """See `CgroupBackend.create`."""
         group = self.path(name)
         os.mkdir(group)
         try:
             base.set_identity(group, identity)
             if limits.cpu_millicores:
-                base.write(f"{group}/cpu.max", f"{limits.quota_us} {base.PERIOD_US}")
+                write_kernel_file(f"{group}/cpu.max", f"{limits.quota_us} {base.PERIOD_US}")
             if limits.cpu_request_millicores:
-                base.write(f"{group}/cpu.weight", str(limits.weight))
+                write_kernel_file(f"{group}/cpu.weight", str(limits.weight))
             if limits.memory_bytes:
-                base.write(f"{group}/memory.max", str(limits.memory_bytes))
+                write_kernel_file(f"{group}/memory.max", str(limits.memory_bytes))
             with contextlib.suppress(FileNotFoundError):  # a kernel without swap
-                base.write(f"{group}/memory.swap.max", "0")
-            base.write(f"{group}/memory.oom.group", "1")
+                write_kernel_file(f"{group}/memory.swap.max", "0")
+            write_kernel_file(f"{group}/memory.oom.group", "1")
             if limits.pids:
-                base.write(f"{group}/pids.max", str(limits.pids))
+                write_kernel_file(f"{group}/pids.max", str(limits.pids))
         except OSError:
             self.remove(name)
             raise
 
     def join_fds(self, name: str) -> list[int]:
-        """See `Backend.join_fds`."""
+        """See `CgroupBackend.join_fds`."""
         return [os.open(f"{self.path(name)}/cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)]
 
-    def identity(self, name: str) -> bytes | None:
-        """See `Backend.identity`."""
-        return base.get_identity(self.path(name))
-
-    def write_identity(self, name: str, identity: bytes) -> None:
-        """See `Backend.write_identity`."""
-        base.set_identity(self.path(name), identity)
-
-    def names(self) -> list[str]:
-        """See `Backend.names`."""
-        return base.subdirectories(self._tree)
-
     def members(self, name: str) -> list[int]:
-        """See `Backend.members`."""
+        """See `CgroupBackend.members`."""
         return sorted(base.processes(self.path(name)))
 
     def kill(self, name: str) -> None:
-        """See `Backend.kill`."""
+        """See `CgroupBackend.kill`."""
         try:
-            base.write(f"{self.path(name)}/cgroup.kill", "1")
+            write_kernel_file(f"{self.path(name)}/cgroup.kill", "1")
         except FileNotFoundError:
             if os.path.isdir(self.path(name)):
                 self._kill_frozen(name)  # Linux < 5.14
@@ -112,13 +92,13 @@ class V2(CgroupBackend):
     def _kill_frozen(self, name: str) -> None:
         freeze = f"{self.path(name)}/cgroup.freeze"
         with contextlib.suppress(OSError):
-            base.write(freeze, "1")
+            write_kernel_file(freeze, "1")
         base.kill_members(self, name)
         with contextlib.suppress(OSError):
-            base.write(freeze, "0")
+            write_kernel_file(freeze, "0")
 
     def usage(self, name: str) -> tuple[int, int, int]:
-        """See `Backend.usage`."""
+        """See `CgroupBackend.usage`."""
         group = self.path(name)
         return (
             base.read_number(f"{group}/cpu.stat", "usage_usec") * 1000,
@@ -127,25 +107,21 @@ class V2(CgroupBackend):
         )
 
     def oom_kills(self, name: str) -> int:
-        """See `Backend.oom_kills`."""
+        """See `CgroupBackend.oom_kills`."""
         return base.read_number(f"{self.path(name)}/memory.events", "oom_kill")
 
     def remove(self, name: str) -> bool:
-        """See `Backend.remove`."""
+        """See `CgroupBackend.remove`."""
         return base.remove_directories(self.path(name))
 
     def remove_tree(self) -> bool:
-        """See `Backend.remove_tree`."""
+        """See `CgroupBackend.remove_tree`."""
         if self.names():
             return False
         return base.remove_directories(self._tree)
 
-    def path(self, name: str) -> str:
-        """See `Backend.path`."""
-        return f"{self._tree}/{name}"
-
     def tree_path(self) -> str:
-        """See `Backend.home`."""
+        """See `CgroupBackend.tree_path`."""
         return self._tree
 
 
@@ -161,4 +137,4 @@ def _enable(path: str) -> None:
     enabled = base.read(control).split()
     wanted = [f"+{controller}" for controller in CONTROLLERS if controller not in enabled]
     if wanted:
-        base.write(control, " ".join(wanted))
+        write_kernel_file(control, " ".join(wanted))

@@ -17,6 +17,7 @@ import stat
 from typing import Final, NoReturn
 
 from agents.sandboxer.linux import syscalls
+from agents.sandboxer.linux.syscalls import write_kernel_file
 
 _READONLY_PROC_PATHS: Final = ("sys", "sysrq-trigger", "irq", "bus", "fs")
 """Paths under /proc to make read-only. UID 0 owns them, and so can write them without any capability."""
@@ -24,6 +25,13 @@ HOSTNAME_BYTES_MAX: Final = 63
 _PRIVATE_FLAGS: Final = syscalls.MS_NOSUID | syscalls.MS_NODEV | syscalls.MS_NOEXEC
 SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - a mount point
 MESSAGE_QUEUES: Final = "/dev/mqueue"
+
+GO: Final = b"go"
+SYNC_BYTES_MAX: Final = 512
+
+_CREATED: Final = b"made"
+_MAPPED: Final = b"mapped"
+_INIT_PID: Final = 1
 
 
 def hostname_of(allocation: str) -> str:
@@ -108,19 +116,6 @@ def _probe_in_child(rootless: bool) -> None:
         syscalls.setns(before, syscalls.CLONE_NEWPID)
 
 
-def write_kernel_file(path: str, text: str) -> None:
-    """Write a kernel file with a single write call. Raises OSError."""
-    fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
-    try:
-        os.write(fd, text.encode())
-    finally:
-        os.close(fd)
-
-
-GO: Final = b"go"
-SYNC_BYTES_MAX: Final = 512
-
-
 class SyncSocket:
     """Socket pair that synchronizes a workload's init and main process before exec, like runc's sync pipe.
 
@@ -156,11 +151,6 @@ class SyncSocket:
         return self._own.recv(SYNC_BYTES_MAX)
 
 
-_MADE: Final = b"made"
-_MAPPED: Final = b"mapped"
-_INIT_PID: Final = 1
-
-
 def create_userns(sync: SyncSocket) -> None:
     """In init: create the user namespace, wait for its UID map, and become root in it. Raises OSError."""
     try:
@@ -169,7 +159,7 @@ def create_userns(sync: SyncSocket) -> None:
         sync.send(str(error).encode())
         sync.receive()  # wait: if init exits now, the main process dies before it can report
         raise
-    sync.send(_MADE)
+    sync.send(_CREATED)
     if sync.receive() != _MAPPED:
         raise OSError("the main process is gone")
     _become_root()
@@ -178,7 +168,7 @@ def create_userns(sync: SyncSocket) -> None:
 def join_userns(sync: SyncSocket, uid: int) -> None:
     """In the main process: map root in init's user namespace to host `uid`, and join it. Raises OSError."""
     message = sync.receive()
-    if message != _MADE:
+    if message != _CREATED:
         raise OSError(message.decode(errors="replace") or "its init is gone")
     for kind in ("uid", "gid"):
         write_kernel_file(f"/proc/{_INIT_PID}/{kind}_map", f"0 {uid} 1")
@@ -198,7 +188,7 @@ def _become_root() -> None:
 
 def probe_userns(uid: int, directory: str) -> str:
     """Try a user namespace with a scratch directory under `directory`. Return an error message, or ""."""
-    scratch = os.path.join(os.path.realpath(directory), f"trial-{os.getpid()}")
+    scratch = os.path.join(os.path.realpath(directory), f"probe-{os.getpid()}")
     try:
         os.makedirs(scratch)
         os.chown(scratch, uid, uid)

@@ -23,6 +23,7 @@ from typing import Any, Final
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.linux.port_forward import PortPublisher
 
+# Netlink message types, flags and attributes.
 _NEW_LINK, _DEL_LINK, _GET_LINK, _NEW_ADDRESS, _GET_ROUTE = 16, 17, 18, 20, 26
 _ERROR, _DONE = 2, 3
 _REQUEST, _ACK, _DUMP, _CREATE, _EXCLUSIVE = 0x1, 0x4, 0x300, 0x400, 0x200
@@ -39,7 +40,13 @@ _ATTRIBUTE: Final = struct.Struct("=HH")
 _BUFFER_BYTES: Final = 1 << 17
 _TIMEOUT_S: Final = 5.0
 WORKLOAD_INTERFACE: Final = "eth0"
-NAME_BYTES_MAX: Final = 15
+
+HOST, NONE, BRIDGE = "host", "none", "bridge"
+POOL: Final = IPv4Network("10.192.0.0/10")
+SUBNET_PREFIX: Final = 22
+"""Allows about 1,000 workloads per node and 4,000 nodes per machine."""
+GATEWAY_OFFSET: Final = 1
+FIRST_OFFSET: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +92,7 @@ class Netlink:
 
     def add_bridge(self, name: str, alias: str) -> None:
         """Create a bridge, bring it up and set its alias. Raises FileExistsError if the name is taken."""
-        body = _interface(0, _UP) + _text(_NAME, name) + _nested(_LINK_INFO, _text(_INFO_KIND, "bridge"))
+        body = _interface(0, _UP) + _text(_NAME, name) + _attribute(_LINK_INFO, _text(_INFO_KIND, "bridge"))
         self._request(_NEW_LINK, _CREATE | _EXCLUSIVE, body)
         set_alias = _INTERFACE.pack(socket.AF_UNSPEC, 0, socket.if_nametoindex(name), 0, 0) + _text(_ALIAS, alias)
         self._request(_NEW_LINK, 0, set_alias)
@@ -95,8 +102,8 @@ class Netlink:
         peer_body = _interface(0, 0) + _text(_NAME, peer)
         if peer_network is not None:
             peer_body += _number(_NETNS_FD, peer_network)
-        pair = _text(_INFO_KIND, "veth") + _nested(_INFO_DATA, _nested(_VETH_PEER, peer_body))
-        body = _interface(0, _UP) + _text(_NAME, name) + _number(_MASTER, master) + _nested(_LINK_INFO, pair)
+        pair = _text(_INFO_KIND, "veth") + _attribute(_INFO_DATA, _attribute(_VETH_PEER, peer_body))
+        body = _interface(0, _UP) + _text(_NAME, name) + _number(_MASTER, master) + _attribute(_LINK_INFO, pair)
         self._request(_NEW_LINK, _CREATE | _EXCLUSIVE, body)
 
     def set_up(self, index: int) -> None:
@@ -203,10 +210,6 @@ def _number(kind: int, value: int) -> bytes:
     return _attribute(kind, struct.pack("=I", value))
 
 
-def _nested(kind: int, data: bytes) -> bytes:
-    return _attribute(kind, data)
-
-
 def _attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
     while len(data) >= _ATTRIBUTE.size:
         size, kind = _ATTRIBUTE.unpack_from(data)
@@ -214,14 +217,6 @@ def _attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
             return
         yield kind & 0x3FFF, data[_ATTRIBUTE.size : size]
         data = data[-(-size // 4) * 4 :]
-
-
-HOST, NONE, BRIDGE = "host", "none", "bridge"
-POOL: Final = IPv4Network("10.192.0.0/10")
-SUBNET_PREFIX: Final = 22
-"""Allows about 1,000 workloads per node and 4,000 nodes per machine."""
-GATEWAY_OFFSET: Final = 1
-FIRST_OFFSET: Final = 2
 
 
 class NetworkUnavailable(OSError):
@@ -341,15 +336,12 @@ class Network:
         bridge = self._find_bridge()
         if bridge is None:
             return
-        netlink = Netlink()
-        try:
+        with contextlib.closing(Netlink()) as netlink:
             for item in netlink.interfaces():
                 ours = item.master == bridge.index and item.name.startswith(f"{self._name}-")
                 if (ours and item.name not in used) or (item.index == bridge.index and not used):
                     with contextlib.suppress(OSError):  # the kernel may already be removing it
                         netlink.remove(item.index)
-        finally:
-            netlink.close()
         if not used:
             self._bridge, self._subnet = 0, None
 
@@ -361,14 +353,11 @@ class Network:
         found = self._find_bridge()
         subnet = None if found is None else self._subnet_of(found)
         if found is None or subnet is None:
-            netlink = Netlink()
-            try:
+            with contextlib.closing(Netlink()) as netlink:
                 subnet = self._choose_subnet(netlink)
                 netlink.add_bridge(self._name, f"{self._owner}{subnet}")
                 index = socket.if_nametoindex(self._name)
                 netlink.add_address(index, str(subnet[GATEWAY_OFFSET]), subnet.prefixlen)
-            finally:
-                netlink.close()
         else:
             index = found.index
         self._bridge, self._subnet = index, subnet
@@ -401,11 +390,8 @@ class Network:
             socket.if_nametoindex(self._name)
         except OSError:
             return None
-        netlink = Netlink()
-        try:
+        with contextlib.closing(Netlink()) as netlink:
             found = next(item for item in netlink.interfaces() if item.name == self._name)
-        finally:
-            netlink.close()
         if found.alias and not found.alias.startswith(self._owner):
             raise NetworkUnavailable(f"the interface {self._name} belongs to another node")
         return found
@@ -430,7 +416,7 @@ def probe_bridge() -> str:
 def _probe_in_child() -> None:
     syscalls.unshare(syscalls.CLONE_NEWNET)
     netlink = Netlink()
-    netlink.add_bridge("sk", "trial")
+    netlink.add_bridge("sk", "probe")
     netlink.add_veth("sk-1", socket.if_nametoindex("sk"), WORKLOAD_INTERFACE, None)
     netlink.add_address(socket.if_nametoindex(WORKLOAD_INTERFACE), "10.192.0.2", SUBNET_PREFIX)
 

@@ -31,6 +31,11 @@ CHUNK_BYTES: Final = 64 << 10
 MESSAGE_BYTES_MAX: Final = 64 << 10
 DESCRIPTORS_MAX: Final = 64
 
+BACKLOG: Final = 512
+RESTART_S: Final = 0.05
+SEND_TIMEOUT_S: Final = 1.0
+HELPER_NAME: Final = "skerry-forward"
+
 
 @dataclass(slots=True)
 class Endpoint:
@@ -193,17 +198,6 @@ class Forwarder:
                 self._socket_counts[each.name] -= 1
 
 
-def run(control: socket.socket) -> None:
-    """Forward connections until `control` closes."""
-    Forwarder(control).run()
-
-
-BACKLOG: Final = 512
-RESTART_S: Final = 0.05
-SEND_TIMEOUT_S: Final = 1.0
-HELPER_NAME: Final = "skerry-forward"
-
-
 @dataclass(slots=True)
 class _Published:
     address: str
@@ -334,12 +328,9 @@ def _helper_main(control: socket.socket, parent: int) -> None:
         if os.getppid() != parent:
             os._exit(0)
         syscalls.set_name(HELPER_NAME)
-        for entry in os.listdir("/proc/self/fd"):
-            if int(entry) > 2 and int(entry) != control.fileno():
-                with contextlib.suppress(OSError):
-                    os.close(int(entry))
+        syscalls.close_all_but(control.fileno())
         syscalls.drop_capabilities()
         syscalls.prctl(syscalls.PR_SET_NO_NEW_PRIVS, 1)
-        run(control)
+        Forwarder(control).run()
     finally:
         os._exit(0)

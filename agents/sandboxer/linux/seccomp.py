@@ -83,19 +83,6 @@ UNIMPLEMENTED: Final = {
 }
 """Calls that return ENOSYS, so that programs use an alternative."""
 
-
-def allowed_syscalls(machine: str) -> dict[str, int]:
-    """Return {name: number} of the unconditionally allowed calls. Raises KeyError for an unknown architecture."""
-    column = 1 + {name: index for index, name in enumerate(MACHINES)}[machine]
-    rows = (entry.split() for entry in _ALLOWED.replace("\n", " ").split(","))
-    return {row[0]: int(row[column]) for row in rows if row[column] != "-"}
-
-
-def syscall_numbers(table: dict[str, tuple[int, int]], machine: str) -> dict[str, int]:
-    """Return {name: number} of the calls in `table` for one architecture."""
-    return {name: row[MACHINES.index(machine)] for name, row in table.items()}
-
-
 _AUDIT_ARCH: Final = {"x86_64": 0xC000_003E, "aarch64": 0xC000_00B7}
 _X32_BIT: Final = 0x4000_0000
 _RET_KILL: Final = 0x8000_0000
@@ -111,6 +98,19 @@ TERMINAL_INJECTION: Final = (0x5412, 0x541C)
 """TIOCSTI and TIOCLINUX, which can inject input into another process's terminal."""
 _OPTION_FILTER: Final = 22
 _MODE_FILTER: Final = 2
+
+
+def allowed_syscalls(machine: str) -> dict[str, int]:
+    """Return {name: number} of the unconditionally allowed calls. Raises KeyError for an unknown architecture."""
+    column = 1 + {name: index for index, name in enumerate(MACHINES)}[machine]
+    rows = (entry.split() for entry in _ALLOWED.replace("\n", " ").split(","))
+    return {row[0]: int(row[column]) for row in rows if row[column] != "-"}
+
+
+def syscall_numbers(table: dict[str, tuple[int, int]], machine: str) -> dict[str, int]:
+    """Return {name: number} of the calls in `table` for one architecture."""
+    return {name: row[MACHINES.index(machine)] for name, row in table.items()}
+
 
 Instruction = tuple[int, int, int, int]
 """(code, jump if true, jump if false, operand)"""

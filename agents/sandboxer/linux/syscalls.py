@@ -1,4 +1,4 @@
-"""Wrappers for Linux system calls that Python 3.11 lacks, for capabilities, and for process data in /proc."""
+"""Wrappers for Linux system calls that Python 3.11 lacks, capabilities, file locks and process data in /proc."""
 
 from __future__ import annotations
 
@@ -23,8 +23,6 @@ CLONE_NEWIPC: Final = 0x0800_0000
 CLONE_NEWUSER: Final = 0x1000_0000
 CLONE_NEWPID: Final = 0x2000_0000
 CLONE_NEWNET: Final = 0x4000_0000
-MS_RDONLY: Final = 0x1
-MS_REMOUNT: Final = 0x20
 MS_BIND: Final = 0x1000
 MS_NOSUID: Final = 0x2
 MS_NODEV: Final = 0x4
@@ -50,6 +48,13 @@ PIDFD_INFO_EXIT: Final = 1 << 3
 _PIDFD_INFO_BYTES: Final = 64
 _PIDFD_GET_INFO: Final = (3 << 30) | (_PIDFD_INFO_BYTES << 16) | (0xFF << 8) | 11
 _PIDFD_INFO_EXIT_CODE_AT: Final = 60
+
+_CAPBSET_READ, _CAPBSET_DROP, _SET_SECUREBITS, _CAP_AMBIENT = 23, 24, 28, 47
+_AMBIENT_CLEAR_ALL: Final = 4
+_SECUREBITS_NO_ROOT: Final = 0b10_1111
+"""Set and lock SECBIT_NOROOT and NO_SETUID_FIXUP, and lock KEEP_CAPS off. UID 0 then gains nothing from exec."""
+CAP_SETPCAP: Final = 8
+_CAPABILITY_MAX: Final = 63
 
 
 def _check(result: int, what: str) -> None:
@@ -123,12 +128,6 @@ def effective_capabilities() -> int:
     return int(data[0]) | int(data[3]) << 32
 
 
-def clear_capabilities() -> None:
-    """Clear the permitted, effective and inheritable capability sets. Raises OSError."""
-    header = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0)
-    _check(_libc.capset(header, (ctypes.c_uint32 * 6)()), "capset")
-
-
 def try_in_child(action: Callable[[], object]) -> str:
     """Run `action` in a throwaway child process. Return an error message, or "" on success."""
     read, write = os.pipe2(os.O_CLOEXEC)
@@ -154,6 +153,23 @@ def punch_hole(fd: int, offset: int, length: int) -> None:
     _check(_libc.fallocate(fd, flags, ctypes.c_int64(offset), ctypes.c_int64(length)), "fallocate")
 
 
+def write_kernel_file(path: str, text: str) -> None:
+    """Write a file in /proc or a cgroup with a single write call. Raises OSError."""
+    fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
+    try:
+        os.write(fd, text.encode())
+    finally:
+        os.close(fd)
+
+
+def close_all_but(*kept: int) -> None:
+    """Close all file descriptors except stdio and `kept`, so that a forked child holds no sockets or pipes open."""
+    last = 2
+    for fd in (*sorted(fd for fd in kept if fd > last), os.sysconf("SC_OPEN_MAX")):
+        os.closerange(last + 1, fd)
+        last = fd
+
+
 def lock(fd: int, wait_s: float) -> bool:
     """Take a POSIX file lock, which children do not inherit. Return False if it is still held after `wait_s`."""
     deadline = time.monotonic() + wait_s
@@ -166,24 +182,6 @@ def lock(fd: int, wait_s: float) -> bool:
             time.sleep(0.01)
         else:
             return True
-
-
-def exit_status_of_pidfd(pidfd: int) -> int | None:
-    """Return a reaped process's wait status through PIDFD_INFO_EXIT (Linux ≥ 6.15).
-
-    Return None if it has not been reaped yet, or if the kernel is too old.
-    """
-    buffer = bytearray(_PIDFD_INFO_BYTES)
-    struct.pack_into("<Q", buffer, 0, PIDFD_INFO_EXIT)
-    try:
-        fcntl.ioctl(pidfd, _PIDFD_GET_INFO, buffer)
-    except OSError:
-        return None
-    (mask,) = struct.unpack_from("<Q", buffer, 0)
-    if not mask & PIDFD_INFO_EXIT:
-        return None
-    status: int = struct.unpack_from("<i", buffer, _PIDFD_INFO_EXIT_CODE_AT)[0]
-    return status
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,18 +235,13 @@ def in_other_pid_namespace(pid: int) -> bool:
         return True
 
 
-def boot_id() -> str:
-    """Random id of this boot."""
-    with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
-        return file.read().strip()
-
-
 class LinuxKernel:
     """The real implementation of the `Kernel` interface, which the simulator replaces."""
 
     def boot_id(self) -> str:
-        """Random id of this boot."""
-        return boot_id()
+        """Return the kernel's random ID for this boot."""
+        with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
+            return file.read().strip()
 
     def wall_ms(self) -> int:
         """Return Unix time in milliseconds, for display only."""
@@ -279,8 +272,18 @@ class LinuxKernel:
         return ExitStatus(code, None if code is not None else result.si_status)
 
     def reaped_status(self, pidfd: int) -> int | None:
-        """Return the wait status of any reaped process, or None if it is unreaped or the kernel is too old."""
-        return exit_status_of_pidfd(pidfd)
+        """Return the wait status of any reaped process, or None if it is unreaped or Linux is older than 6.15."""
+        buffer = bytearray(_PIDFD_INFO_BYTES)
+        struct.pack_into("<Q", buffer, 0, PIDFD_INFO_EXIT)
+        try:
+            fcntl.ioctl(pidfd, _PIDFD_GET_INFO, buffer)
+        except OSError:
+            return None
+        (mask,) = struct.unpack_from("<Q", buffer, 0)
+        if not mask & PIDFD_INFO_EXIT:
+            return None
+        status: int = struct.unpack_from("<i", buffer, _PIDFD_INFO_EXIT_CODE_AT)[0]
+        return status
 
     def can_read_zombie_status(self) -> bool:
         """Return whether /proc shows this process the wait status of other processes' zombies."""
@@ -312,13 +315,6 @@ class LinuxKernel:
 
 LINUX: Final = LinuxKernel()
 
-_CAPBSET_READ, _CAPBSET_DROP, _SET_SECUREBITS, _CAP_AMBIENT = 23, 24, 28, 47
-_AMBIENT_CLEAR_ALL: Final = 4
-_SECUREBITS_NO_ROOT: Final = 0b10_1111
-"""Set and lock SECBIT_NOROOT and NO_SETUID_FIXUP, and lock KEEP_CAPS off. UID 0 then gains nothing from exec."""
-CAP_SETPCAP: Final = 8
-_CAPABILITY_MAX: Final = 63
-
 
 def drop_bounding_set() -> None:
     """Clear the bounding and ambient sets and lock the securebits. Does nothing without CAP_SETPCAP."""
@@ -335,7 +331,8 @@ def drop_bounding_set() -> None:
 def drop_capabilities() -> None:
     """Permanently clear all five capability sets. Raises OSError."""
     drop_bounding_set()
-    clear_capabilities()
+    header = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0)
+    _check(_libc.capset(header, (ctypes.c_uint32 * 6)()), "capset")
 
 
 def probe_capabilities() -> str:

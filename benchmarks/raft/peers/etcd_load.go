@@ -66,10 +66,10 @@ func load(read bool, endpoint string, outstanding int, seconds, warm float64) {
 		callers.Add(1)
 		go func(i int) {
 			defer callers.Done()
-			client, dice := connections[i%len(connections)], rand.New(rand.NewSource(int64(i)))
+			client, rng := connections[i%len(connections)], rand.New(rand.NewSource(int64(i)))
 			for begun := time.Now(); begun.Before(end); begun = time.Now() {
 				var err error
-				key := fmt.Sprintf("k%08d", dice.Intn(keys))
+				key := fmt.Sprintf("k%08d", rng.Intn(keys))
 				if read {
 					_, err = client.Get(context.Background(), key)
 				} else {

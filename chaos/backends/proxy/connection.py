@@ -12,7 +12,6 @@ import socket
 import struct
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol
 
 from chaos.backends.proxy.toxics import STREAMS, Stage, Stream
 
@@ -22,6 +21,8 @@ BUFFER_HIGH_BYTES = 4 << 20
 BUFFER_LOW_BYTES = 1 << 20
 
 _scratch = memoryview(bytearray(READ_BYTES))
+
+DIAL_TIMEOUT_S = 10.0
 
 
 class Counters:
@@ -39,34 +40,6 @@ class Counters:
         return {"received": self.received, "forwarded": self.forwarded, "discarded": self.discarded}
 
 
-class PipeOwner(Protocol):
-    """The connection that a pipe belongs to."""
-
-    def on_read_error(self, pipe: Pipe) -> None:
-        """Handle a read error, such as RST."""
-        ...
-
-    def on_write_error(self, pipe: Pipe) -> None:
-        """Handle a write error."""
-        ...
-
-    def on_eof(self, pipe: Pipe) -> None:
-        """Handle the delivery of EOF to the sink."""
-        ...
-
-    def on_blackholed_eof(self, pipe: Pipe) -> None:
-        """Handle EOF from the source while the pipe is blackholed. The sink must not see it."""
-        ...
-
-    def close(self) -> None:
-        """Close both sides."""
-        ...
-
-    def reset(self) -> None:
-        """Close both sides with RST."""
-        ...
-
-
 class Pipe:
     """Move bytes in one direction, from a source socket through toxic stages to a sink socket.
 
@@ -74,7 +47,7 @@ class Pipe:
     already buffered. A byte counts as forwarded once the kernel accepts it for the sink.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, owner: PipeOwner, counters: Counters) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, owner: Connection, counters: Counters) -> None:
         self.loop = loop
         self.owner = owner
         self.counters = counters
@@ -297,9 +270,6 @@ class Pipe:
     def reset(self) -> None:
         """Reset the connection."""
         self.owner.reset()
-
-
-DIAL_TIMEOUT_S = 10.0
 
 
 def _tune(sock: socket.socket) -> None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import socket
 from random import Random
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
+from msgspec import Struct
 
 from chaos.backends.proxy.connection import Connection, Counters, Pipe
 from chaos.backends.proxy.toxics import (
@@ -23,6 +24,7 @@ from chaos.backends.proxy.toxics import (
     parse_proxy,
     parse_toxic,
 )
+from raft.protocols import Observer
 
 CONNECTIONS_MAX = 1024
 """Maximum connections per proxy. Further ones are closed immediately."""
@@ -30,29 +32,22 @@ TOXICS_MAX = 64
 ACCEPTS_AT_ONCE = 64
 BACKLOG = 512
 
-
-class Emitter(Protocol):
-    """Receives trace events."""
-
-    def emit(self, kind: str, /, **fields: Any) -> object:
-        """Record one event."""
-        ...
+PROXIES_MAX = 4096
 
 
-class _ActiveFault:
+class _ActiveFault(Struct):
     """An active fault: its ID, and the byte counters when it began."""
 
-    def __init__(self, id: str, kind: str, forwarded: int, discarded: int) -> None:
-        self.id = id
-        self.kind = kind
-        self.forwarded = forwarded
-        self.discarded = discarded
+    id: str
+    kind: str
+    forwarded: int
+    discarded: int
 
 
 class Proxy:
     """One proxy: a listener that forwards to one upstream address, through its toxics."""
 
-    def __init__(self, spec: ProxySpec, emitter: Emitter, rng: Random, run_id: str) -> None:
+    def __init__(self, spec: ProxySpec, emitter: Observer, rng: Random, run_id: str) -> None:
         self.spec = spec
         self.toxics: dict[str, Toxic] = {}
         self.counters: dict[Stream, Counters] = {stream: Counters() for stream in STREAMS}
@@ -288,9 +283,6 @@ def _text_address(listener: socket.socket) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-PROXIES_MAX = 4096
-
-
 class NotFound(LookupError):
     """No proxy or toxic has that name."""
 
@@ -308,7 +300,7 @@ class Registry:
         run_id: Makes fault IDs unique across server restarts.
     """
 
-    def __init__(self, emitter: Emitter, *, seed: int | str = 0, run_id: str = "0") -> None:
+    def __init__(self, emitter: Observer, *, seed: int | str = 0, run_id: str = "0") -> None:
         self._emitter = emitter
         self._seed = seed
         self._run_id = run_id
@@ -326,7 +318,7 @@ class Registry:
             raise NotFound("proxy not found") from None
 
     async def create(self, body: Any) -> Proxy:
-        """Create and open one proxy; raises BadRequest, Exists or OSError."""
+        """Create and open one proxy; raises BadRequest, AlreadyExists or OSError."""
         spec = parse_proxy(body)
         if spec.name in self._proxies:
             raise AlreadyExists("proxy already exists")

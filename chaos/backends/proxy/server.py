@@ -34,6 +34,9 @@ BODY_BYTES_MAX = 1 << 20
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
+PROXIES_FILE_BYTES_MAX = 4 << 20
+SHUTDOWN_S = 2.0
+
 
 def _error(status: int, text: str) -> web.Response:
     return web.json_response({"error": text, "status": status}, status=status)
@@ -214,10 +217,6 @@ def application(registry: Registry, *, token: str | None = None) -> web.Applicat
         ]
     )
     return app
-
-
-PROXIES_FILE_BYTES_MAX = 4 << 20
-SHUTDOWN_S = 2.0
 
 
 class ProxyConfig(Struct, frozen=True, kw_only=True):

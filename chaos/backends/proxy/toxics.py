@@ -225,6 +225,7 @@ class Stage:
         self.next: Outlet
         self.buffered_bytes = 0
         """Number of bytes buffered in this stage."""
+        self._timer: Cancellable | None = None
 
     def push(self, data: bytes) -> None:
         """Accept the next bytes of the stream."""
@@ -246,7 +247,13 @@ class Stage:
 
     def close(self) -> None:
         """Discard all buffered data and cancel timers, because the connection closed."""
+        self._disarm()
         self.drop()
+
+    def _disarm(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
 
 class DelayLine(Stage):
@@ -255,7 +262,6 @@ class DelayLine(Stage):
     def __init__(self, toxic: Toxic, timers: Timers, rng: Random, host: StageHost) -> None:
         super().__init__(toxic, timers, rng, host)
         self._queue: deque[tuple[float, bytes | None]] = deque()
-        self._timer: Cancellable | None = None
         self._last = 0.0
 
     def put(self, due: float, data: bytes | None) -> None:
@@ -305,11 +311,6 @@ class DelayLine(Stage):
         if self._timer is None and self._queue and self._queue[0][0] < math.inf:
             self._timer = self.timers.call_at(self._queue[0][0], self._on_timer)
 
-    def _disarm(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
     def _on_timer(self) -> None:
         self._timer = None
         now = self.timers.time() + 1e-4  # a timer may fire one clock tick early
@@ -333,9 +334,7 @@ class Bandwidth(DelayLine):
 
     PIECE_S = 0.02
 
-    def __init__(self, toxic: Toxic, timers: Timers, rng: Random, host: StageHost) -> None:
-        super().__init__(toxic, timers, rng, host)
-        self._free_at = 0.0
+    _free_at = 0.0
 
     def push(self, data: bytes) -> None:
         """Split the data into 20 ms chunks and pace them."""
@@ -402,7 +401,6 @@ class Timeout(Stage):
 
     def __init__(self, toxic: Toxic, timers: Timers, rng: Random, host: StageHost) -> None:
         super().__init__(toxic, timers, rng, host)
-        self._timer: Cancellable | None = None
         self.update()
 
     def update(self) -> None:
@@ -416,22 +414,9 @@ class Timeout(Stage):
         self._disarm()
         self.host.close()
 
-    def close(self) -> None:
-        """Cancel the timer."""
-        self._disarm()
-
-    def _disarm(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
 
 class ResetPeer(Stage):
     """Discard all data, and send RST to both sides ``timeout`` ms after the first byte."""
-
-    def __init__(self, toxic: Toxic, timers: Timers, rng: Random, host: StageHost) -> None:
-        super().__init__(toxic, timers, rng, host)
-        self._timer: Cancellable | None = None
 
     def push(self, data: bytes) -> None:
         """Discard the data, starting the timer at the first byte."""
@@ -451,19 +436,12 @@ class ResetPeer(Stage):
             self._timer.cancel()
             self.host.reset()
 
-    def close(self) -> None:
-        """Cancel the timer."""
-        if self._timer is not None:
-            self._timer.cancel()
-
 
 class LimitData(Stage):
     """Close the connection after forwarding ``bytes`` bytes."""
 
-    def __init__(self, toxic: Toxic, timers: Timers, rng: Random, host: StageHost) -> None:
-        super().__init__(toxic, timers, rng, host)
-        self._forwarded = 0
-        self._limit_reached = False
+    _forwarded = 0
+    _limit_reached = False
 
     def push(self, data: bytes) -> None:
         """Forward data up to the limit."""

@@ -40,9 +40,7 @@ class AffinityModel(Struct, frozen=True):
         return any("affinity" in file or "topologySpreadConstraints" in file for file in self.files.values())
 
     def violation(self, job: str, node: str, placed: Sequence[Placement]) -> str:
-        """Return why `job` may not place another allocation on `node`, given the existing placements, or "" if it
-        may.
-        """
+        """Return the rule that one more allocation of `job` on `node` would violate, or "" if there is none."""
         return next(self._violations(job, node, placed), "")
 
     def _violations(self, job: str, node: str, placed: Sequence[Placement]) -> Iterator[str]:
@@ -64,9 +62,7 @@ class AffinityModel(Struct, frozen=True):
                 yield f"its skew over {rule['topologyKey']} would be {skew}"
 
     def _skew(self, rule: Mapping[str, Any], job: str, node: str, placed: Sequence[Placement]) -> int:
-        """Return the topology skew that placing `job` on `node` would cause. Below `minDomains`, the minimum counts as
-        0.
-        """
+        """Return the skew after placing `job` on `node`. With fewer than `minDomains` domains, the minimum is 0."""
         key = rule["topologyKey"]
         counted = [name for name in self.nodes if self._is_eligible(job, name)]
         each = Counter({self.nodes[name][key]: 0 for name in counted})

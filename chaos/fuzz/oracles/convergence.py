@@ -14,6 +14,7 @@ from msgspec import UNSET
 
 from chaos.fuzz.oracles.affinity import NO_AFFINITY, AffinityModel
 from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, Call, plan_name, qualified_name
+from chaos.sim.os.kernel import Workload
 from chaos.sim.profile import EVICTING_TAINT, SPECIAL_TAINT, NodeProfile
 from scheduler.model.resources import capacity_fields
 from scheduler.model.types import OUT_OF_SERVICE, AllocationState, NodeState, format_taint
@@ -22,6 +23,23 @@ from scheduler.state.apply.preemption import valid_nominations_on
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import Registration
+
+AttemptKey = tuple[str, int]
+"""(allocation, epoch)."""
+
+JobFiles = Mapping[str, Mapping[str, Any]]
+"""The last acknowledged job file of each job, by job name."""
+LATE_MS: Final = 2_000
+"""Allowed lateness of a periodic run: the leader's clock may be 500 ms behind, and commits take time."""
+_SPECIAL = SPECIAL_TAINT.partition("=")[0]
+NODE_STATE_AFTER = {"cordon": "cordoned", "drain": "draining", "uncordon": "ready"}
+
+_GROUPS = {
+    "state": tuple(NODE_STATE_AFTER),
+    "label": ("label",),
+    "taint": ("taint", "untaint"),
+    "evict": ("evict", "unevict"),
+}
 
 
 class ReplicaView(Protocol):
@@ -117,7 +135,7 @@ def check_placement(state: FSM, reachable: Collection[str], now_ms: int, affinit
     Capacity that could be freed by preemption counts as available.
     """
     store = state.store
-    there = [
+    placed = [
         (store.job_of(row).id, node) for node, slot in store.nodes.slot_of.items() for row in store.nodes.rows[slot]
     ]
     for record in state.store.jobs:
@@ -129,22 +147,17 @@ def check_placement(state: FSM, reachable: Collection[str], now_ms: int, affinit
         needed = len(record.pending) if record.spec.gang else 1
         if state.store.namespaces.shortfalls(record.namespace, record.usage, needed):
             continue
-        entries = {node: _entry(state, node) for node in sorted(reachable)}
+        entries = {node: state.registration(node) for node in sorted(reachable)}
         feasible = [
             node
             for node, entry in entries.items()
             if entry is not None
             and _fits(state, record, entry, node)
-            and not affinity.violation(record.id, node, there)
+            and not affinity.violation(record.id, node, placed)
         ]
         if len(feasible) >= needed:
             return f"{record.id} is pending, but fits on {', '.join(feasible)}"
     return ""
-
-
-def _entry(state: FSM, node: str) -> Registration | None:
-    slot = state.store.nodes.slot_of.get(node)
-    return None if slot is None else state.store.nodes.entries[slot]
 
 
 def _fits(state: FSM, record: JobRecord, entry: Registration, node: str) -> bool:
@@ -197,10 +210,6 @@ def _unpreemptible(state: FSM, record: JobRecord, slot: int) -> list[int]:
     return staying
 
 
-AttemptKey = tuple[str, int]
-"""(allocation, epoch)."""
-
-
 def check_processes(state: FSM, processes: Mapping[str, Collection[AttemptKey]]) -> str:
     """Check that every process belongs to a live attempt on its node, and every running attempt has a process.
 
@@ -213,8 +222,8 @@ def check_processes(state: FSM, processes: Mapping[str, Collection[AttemptKey]])
         for key in sorted(running):
             if key not in allocated:
                 return f"{key[0]} of epoch {key[1]} runs on {node}, but the state has no such attempt there"
-        for key, standing in sorted(allocated.items()):
-            if standing is AllocationState.RUNNING and key not in running:
+        for key, attempt_state in sorted(allocated.items()):
+            if attempt_state is AllocationState.RUNNING and key not in running:
                 return f"{key[0]} of epoch {key[1]} is marked running on {node}, but has no process there"
     return ""
 
@@ -223,9 +232,9 @@ def check_no_transient_attempts(state: FSM, nodes: Iterable[str]) -> str:
     """Check that no attempt on these nodes is in a transient state: placed, stopping or unknown."""
     transient = (AllocationState.PLACED, AllocationState.STOPPING, AllocationState.UNKNOWN)
     for node in nodes:
-        for key, standing in sorted(attempts_on(state, node).items()):
-            if standing in transient:
-                return f"{key[0]} of epoch {key[1]} on {node} is still {standing.value}"
+        for key, attempt_state in sorted(attempts_on(state, node).items()):
+            if attempt_state in transient:
+                return f"{key[0]} of epoch {key[1]} on {node} is still {attempt_state.value}"
     return ""
 
 
@@ -241,8 +250,8 @@ def check_drains(state: FSM) -> str:
             record = store.job_of(row)
             busy = record.status.rolling_out or len(record.pending) > 0
             states = [store.attempts.state(each) for each in record.newest[: record.replicas].tolist() if each >= 0]
-            there = states.count(AllocationState.RUNNING) + states.count(AllocationState.PLACED)
-            if record.spec.workload.kind == "service" and not busy and record.spec.available_min < there:
+            active = states.count(AllocationState.RUNNING) + states.count(AllocationState.PLACED)
+            if record.spec.workload.kind == "service" and not busy and record.spec.available_min < active:
                 return f"{store.allocation_of(row)} is still on {node}, which is drained"
     return ""
 
@@ -313,29 +322,7 @@ def attempts_on(state: FSM, node: str) -> dict[AttemptKey, AllocationState]:
     return found
 
 
-JobFiles = Mapping[str, Mapping[str, Any]]
-"""The last acknowledged job file of each job, by job name."""
-LATE_MS: Final = 2_000
-"""Allowed lateness of a periodic run: the leader's clock may be 500 ms behind, and commits take time."""
-_SPECIAL = SPECIAL_TAINT.partition("=")[0]
-NODE_STATE_AFTER = {"cordon": "cordoned", "drain": "draining", "uncordon": "ready"}
-
-
-class RunningProcess(Protocol):
-    """A running process, as it was started."""
-
-    @property
-    def command(self) -> tuple[str, ...]:
-        """The command and its arguments."""
-        ...
-
-    @property
-    def env(self) -> Mapping[str, str]:
-        """The environment, including the variables added by the node."""
-        ...
-
-
-def check_job_specs(state: FSM, processes: Mapping[str, Mapping[AttemptKey, RunningProcess]], files: JobFiles) -> str:
+def check_job_specs(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Workload]], files: JobFiles) -> str:
     """Check that every job has the replica count, command and environment of its last acknowledged job file.
 
     Jobs with a custom rollout strategy, pending allocations or failed attempts may still run an older revision.
@@ -381,8 +368,7 @@ def check_periodic_runs(state: FSM, files: JobFiles, now_ms: int) -> str:
         if record is None or "schedule" not in file:
             continue
         every_ms = 1_000 * int(file["schedule"].removeprefix("*/").partition(" ")[0])
-        standing = record.status
-        silent_ms = now_ms - max(standing.run_ms, standing.time_ms)
+        silent_ms = now_ms - max(record.status.run_ms, record.status.time_ms)
         if silent_ms > every_ms + LATE_MS:
             return f"{record.id} should run every {every_ms} ms, but has not run for {silent_ms} ms"
     return ""
@@ -447,14 +433,6 @@ def check_node_records(state: FSM, millicores: Mapping[str, int], operations: Ma
             if group in last and (last[group] == group) != given:
                 return f"{node} has the taints {entry.given_taints}, but the last operation was {last[group]}"
     return ""
-
-
-_GROUPS = {
-    "state": tuple(NODE_STATE_AFTER),
-    "label": ("label",),
-    "taint": ("taint", "untaint"),
-    "evict": ("evict", "unevict"),
-}
 
 
 def _job_of(key: AttemptKey) -> str:

@@ -65,9 +65,7 @@ def check_restarts(state: FSM, *, check_backoff: bool = True) -> str:
 
 
 def _history(state: FSM, record: JobRecord, ordinal: int) -> tuple[list[AttemptRecord], bool]:
-    """Return an allocation's attempts in the current revision and run, oldest first, and whether the list is
-    complete.
-    """
+    """Return the attempts of the current revision and run, oldest first, and whether the list is complete."""
     attempts = state.store.attempts
     chain = attempts.chain(record.newest_row(ordinal))
     rows = [row for row in chain if record.is_current(attempts.version[row], attempts.epoch[row])]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine, Iterable, Mapping
 from itertools import cycle
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from msgspec import Struct
 
@@ -16,6 +16,7 @@ from chaos.fuzz.report import Failure
 from chaos.fuzz.workloads.clients import Clients
 from chaos.fuzz.workloads.generator import Call
 from chaos.fuzz.workloads.watch import OpenStream
+from chaos.sim.cluster import SimCluster
 from chaos.sim.configs import peer_address
 from chaos.sim.os.disk import FaultyDisk
 from chaos.sim.profile import stream
@@ -29,6 +30,12 @@ BACKUP_RETRY_S: Final = 0.5
 
 Acknowledged = Mapping[str, tuple[str, str, int]]
 """(job, call kind, log index) by request id."""
+
+MEMBERSHIP_TIMEOUT_S: Final = 3.0
+MEMBERSHIP_RETRY_S: Final = 0.25
+
+NODE_LOSS_TIMEOUT_S: Final = 3.0
+NODE_LOSS_RETRY_S: Final = 0.5
 
 
 class Backup(Struct, frozen=True):
@@ -98,28 +105,12 @@ def check_backup(saved: Backup | None, files: Mapping[str, Mapping[str, Any]], l
     return [Failure("backup-restorable", f"restored from a backup: {problem}")] if problem else []
 
 
-MEMBERSHIP_TIMEOUT_S: Final = 3.0
-MEMBERSHIP_RETRY_S: Final = 0.25
-
-
-class ElasticMachines(Protocol):
-    """A cluster to which machines can be added."""
-
-    def add_replica(self, name: str) -> None:
-        """Start a replica on a new machine."""
-        ...
-
-    def retire(self, name: str) -> None:
-        """Power a machine off permanently."""
-        ...
-
-
 class MembershipWorkload:
     """Add and remove extra replicas, one membership change at a time."""
 
-    def __init__(self, api: Api, machines: ElasticMachines) -> None:
+    def __init__(self, api: Api, cluster: SimCluster) -> None:
         self._api = api
-        self._machines = machines
+        self._cluster = cluster
         self._last: asyncio.Task[None] | None = None
 
     def add(self, name: str, *, learner: bool = False) -> None:
@@ -148,11 +139,11 @@ class MembershipWorkload:
 
     async def _join(self, name: str, learner: bool) -> None:
         await self._request("/v1/members", {"id": name, "address": peer_address(name), "learner": learner})
-        self._machines.add_replica(name)
+        self._cluster.add_replica(name)
 
     async def _leave(self, name: str) -> None:
         await self._request(f"/v1/members/{name}/remove", {})
-        self._machines.retire(name)
+        self._cluster.retire(name)
 
     async def _request(self, path: str, body: dict[str, Any]) -> None:
         """Retry a request on each replica in turn. ``no-such-member`` means that an earlier removal succeeded."""
@@ -167,25 +158,13 @@ class MembershipWorkload:
             await asyncio.sleep(MEMBERSHIP_RETRY_S)
 
 
-NODE_LOSS_TIMEOUT_S: Final = 3.0
-NODE_LOSS_RETRY_S: Final = 0.5
-
-
-class RetirableMachines(Protocol):
-    """A cluster whose machines can be retired."""
-
-    def retire(self, name: str) -> None:
-        """Power a machine off permanently."""
-        ...
-
-
 class NodeLossWorkload:
     """Power a node off permanently, then remove it or taint it as out of service."""
 
-    def __init__(self, node_loss: NodeLoss | None, api: Api, machines: RetirableMachines, trace: Emitter) -> None:
+    def __init__(self, node_loss: NodeLoss | None, api: Api, cluster: SimCluster, trace: Emitter) -> None:
         self._node_loss = node_loss
         self._api = api
-        self._machines = machines
+        self._cluster = cluster
         self._trace = trace
         self._reporting: asyncio.Task[None] | None = None
 
@@ -195,7 +174,7 @@ class NodeLossWorkload:
             return
         await asyncio.sleep(self._node_loss.at_ms / 1000)
         node = self._node_loss.node
-        self._machines.retire(node)
+        self._cluster.retire(node)
         by, args = {"rule": "simulator"}, {"fault": "power-agent"}
         self._trace.emit("fault", id=f"node-loss:{node}", kind="kill", target=node, args=args, by=by)
         self._reporting = asyncio.get_running_loop().create_task(self._report(self._node_loss))

@@ -29,6 +29,11 @@ PROMOTED: Final = 2
 Outcome = tuple[str, dict[str, Any], str]
 """(phase, value, error code) of one attempt."""
 
+RETRYABLE_CODES: Final = ("unreachable", "no-quorum", "no-leader", "overloaded", "not-leader", "disk-full", "not-ready")
+"""Error codes that mean the call was not applied and can be retried."""
+
+PROBE_JOB: Final = "watched"
+
 
 class Clients:
     """Make the calls of a plan and track their outcomes.
@@ -36,7 +41,6 @@ class Clients:
     Attributes:
         acknowledged: (job, call kind, log index) of each acknowledged write, by request id.
         unknown: Writes with an unknown outcome, by request id.
-        attempts: The number of attempts so far.
     """
 
     def __init__(self, calls: tuple[Call, ...], api: Api, trace: Emitter) -> None:
@@ -45,7 +49,6 @@ class Clients:
         self._trace = trace
         self.acknowledged: dict[str, tuple[str, str, int]] = {}
         self.unknown: dict[str, Call] = {}
-        self.attempts = 0
         self._node_operations: dict[str, list[tuple[int, Call]]] = {}
         self._uncertain_nodes: dict[str, None] = {}
         """Nodes with an operator request of unknown outcome."""
@@ -66,9 +69,7 @@ class Clients:
         return len(self.unknown)
 
     def job_files(self) -> dict[str, dict[str, Any]]:
-        """Return the job file of each job whose last write was an acknowledged submit and that has no unknown
-        writes.
-        """
+        """Return the last acknowledged job file of each job, omitting stopped jobs and those with unknown writes."""
         calls = {call.request: call for call in self._calls}
         last: dict[str, tuple[int, str]] = {}
         for request, (job, _, index) in self.acknowledged.items():
@@ -105,7 +106,6 @@ class Clients:
 
     async def _attempt(self, call: Call, replica: str) -> tuple[str, bool]:
         """Make one attempt and return (phase, whether to retry)."""
-        self.attempts += 1
         write = call.kind in ("submit", "stop")
         key = key_of(call)
         operation = "read" if call.kind == "list" else call.kind
@@ -142,10 +142,6 @@ class Clients:
         except NoResponse as error:
             return "info", {}, error.code
         return classify_response(call, response.status, response.document)
-
-
-RETRYABLE_CODES: Final = ("unreachable", "no-quorum", "no-leader", "overloaded", "not-leader", "disk-full", "not-ready")
-"""Error codes that mean the call was not applied and can be retried."""
 
 
 def key_of(call: Call) -> str:
@@ -208,9 +204,6 @@ def classify_response(call: Call, status: int, document: Any) -> Outcome:
     if call.kind in ("read", "list"):
         return ("ok", {"version": 0}, code) if code == "no-such-job" else ("fail", {}, code)
     return ("fail" if document.get("outcome") == "not-done" else "info"), {}, code
-
-
-PROBE_JOB: Final = "watched"
 
 
 class CallExecutor(Protocol):

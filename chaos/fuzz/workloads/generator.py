@@ -20,87 +20,14 @@ AFFINITY_PERCENT: Final = 30
 TOPOLOGIES: Final = ("skerry/node", "zone")
 _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 
-
-def draw_affinity_jobs(rng: Random, job: dict[str, Any]) -> list[dict[str, Any]]:
-    """Draw job files with affinity and spread rules, based on `job`. Most seeds get none.
-
-    ``host`` has no rules. ``guest`` has affinity to ``host``. ``hermit`` has anti-affinity to ``guest`` and itself.
-    ``flock`` has affinity to itself. ``even`` has a hard spread constraint and possibly a soft one.
-    """
-    if rng.randrange(100) >= AFFINITY_PERCENT:
-        return []
-    common = job | {"nodeSelector": {}}
-    drawn = {
-        "host": _affinity("podAffinity"),
-        "guest": _affinity("podAffinity", _term(rng, "host")),
-        "hermit": _affinity("podAntiAffinity", _term(rng, "hermit"), _term(rng, "guest")),
-        "flock": _affinity("podAffinity", _term(rng, "flock")),
-        "even": {"topologySpreadConstraints": _spread(rng, "even")},
-    }
-    chosen = ["host", "guest", *rng.sample(("hermit", "flock", "even"), rng.randint(1, 3))]
-    rng.shuffle(chosen)
-    return [common | {"name": name, "replicas": rng.randint(1, 4)} | drawn[name] for name in chosen]
-
-
-def _affinity(kind: str, *terms: dict[str, Any]) -> dict[str, Any]:
-    return {"affinity": {kind: {_REQUIRED: list(terms)}}} if terms else {}
-
-
-def _term(rng: Random, about: str) -> dict[str, Any]:
-    return {"topologyKey": rng.choice(TOPOLOGIES), "labelSelector": _job_selector(about)}
-
-
-def _spread(rng: Random, name: str) -> list[dict[str, Any]]:
-    strict, loose = rng.sample(TOPOLOGIES, 2)
-    hard = {"topologyKey": strict, "maxSkew": rng.choice((1, 1, 2)), "whenUnsatisfiable": "DoNotSchedule"}
-    soft = {"topologyKey": loose, "maxSkew": 1, "whenUnsatisfiable": "ScheduleAnyway"}
-    return [each | {"labelSelector": _job_selector(name)} for each in (hard, soft)[: rng.randint(1, 2)]]
-
-
-def _job_selector(name: str) -> dict[str, Any]:
-    return {"matchLabels": {"skerry/job": name}}
-
-
 TEAM: Final = "team"
 """The second namespace."""
 _DEFAULT_PREFIX: Final = "default/"
-
-
-def qualified_name(target: str) -> str:
-    """Return a job's qualified name: ``web`` becomes ``default/web``."""
-    return target if "/" in target else _DEFAULT_PREFIX + target
-
-
-def plan_name(job: str) -> str:
-    """Return a job's name as plans use it, without the default namespace."""
-    return job.removeprefix(_DEFAULT_PREFIX)
-
 
 CONFLICT_PERCENT: Final = 20
 """Percentage of seeds with services that cannot share a node."""
 EXCLUSIVE_LABELS: Final = {"loud": "yes"}
 _EXCLUSIVE_TERM: Final = {"topologyKey": "skerry/node", "labelSelector": {"matchLabels": EXCLUSIVE_LABELS}}
-
-
-def draw_conflicting_jobs(rng: Random, job: dict[str, Any]) -> list[dict[str, Any]]:
-    """Maybe draw job files, based on `job`, that conflict through host ports or anti-affinity."""
-    if rng.randrange(100) >= CONFLICT_PERCENT:
-        return []
-    common = job | {"nodeSelector": {}, "replicas": 1, "priority": 0}
-    files = []
-    for number in range(rng.randint(4, 7)):
-        file = common | {"name": f"r{number}"}
-        if rng.random() < 0.5:
-            ports = rng.sample((8080, 8081, 8082), 2)
-            file["ports"] = [{"name": f"p{port}", "hostPort": port} for port in ports]
-        else:
-            file["labels"] = EXCLUSIVE_LABELS
-            file["affinity"] = {
-                "podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [_EXCLUSIVE_TERM]}
-            }
-        files.append(file)
-    return files
-
 
 JOBS: Final = 50
 """Minimum number of jobs per plan. Ordinary jobs fill whatever the special cases leave."""
@@ -155,6 +82,74 @@ START_MS: Final = 1_200
 CLIENT_TIMEOUT_MS: Final = 4_000
 
 
+def draw_affinity_jobs(rng: Random, job: dict[str, Any]) -> list[dict[str, Any]]:
+    """Draw job files with affinity and spread rules, based on `job`. Most seeds get none.
+
+    ``host`` has no rules. ``guest`` has affinity to ``host``. ``hermit`` has anti-affinity to ``guest`` and itself.
+    ``flock`` has affinity to itself. ``even`` has a hard spread constraint and possibly a soft one.
+    """
+    if rng.randrange(100) >= AFFINITY_PERCENT:
+        return []
+    common = job | {"nodeSelector": {}}
+    drawn = {
+        "host": _affinity("podAffinity"),
+        "guest": _affinity("podAffinity", _term(rng, "host")),
+        "hermit": _affinity("podAntiAffinity", _term(rng, "hermit"), _term(rng, "guest")),
+        "flock": _affinity("podAffinity", _term(rng, "flock")),
+        "even": {"topologySpreadConstraints": _spread(rng, "even")},
+    }
+    chosen = ["host", "guest", *rng.sample(("hermit", "flock", "even"), rng.randint(1, 3))]
+    rng.shuffle(chosen)
+    return [common | {"name": name, "replicas": rng.randint(1, 4)} | drawn[name] for name in chosen]
+
+
+def _affinity(kind: str, *terms: dict[str, Any]) -> dict[str, Any]:
+    return {"affinity": {kind: {_REQUIRED: list(terms)}}} if terms else {}
+
+
+def _term(rng: Random, about: str) -> dict[str, Any]:
+    return {"topologyKey": rng.choice(TOPOLOGIES), "labelSelector": _job_selector(about)}
+
+
+def _spread(rng: Random, name: str) -> list[dict[str, Any]]:
+    strict, loose = rng.sample(TOPOLOGIES, 2)
+    hard = {"topologyKey": strict, "maxSkew": rng.choice((1, 1, 2)), "whenUnsatisfiable": "DoNotSchedule"}
+    soft = {"topologyKey": loose, "maxSkew": 1, "whenUnsatisfiable": "ScheduleAnyway"}
+    return [each | {"labelSelector": _job_selector(name)} for each in (hard, soft)[: rng.randint(1, 2)]]
+
+
+def _job_selector(name: str) -> dict[str, Any]:
+    return {"matchLabels": {"skerry/job": name}}
+
+
+def qualified_name(target: str) -> str:
+    """Return a job's qualified name: ``web`` becomes ``default/web``."""
+    return target if "/" in target else _DEFAULT_PREFIX + target
+
+
+def plan_name(job: str) -> str:
+    """Return a job's name as plans use it, without the default namespace."""
+    return job.removeprefix(_DEFAULT_PREFIX)
+
+
+def draw_conflicting_jobs(rng: Random, job: dict[str, Any]) -> list[dict[str, Any]]:
+    """Maybe draw job files, based on `job`, that conflict through host ports or anti-affinity."""
+    if rng.randrange(100) >= CONFLICT_PERCENT:
+        return []
+    common = job | {"nodeSelector": {}, "replicas": 1, "priority": 0}
+    files = []
+    for number in range(rng.randint(4, 7)):
+        file = common | {"name": f"r{number}"}
+        if rng.random() < 0.5:
+            ports = rng.sample((8080, 8081, 8082), 2)
+            file["ports"] = [{"name": f"p{port}", "hostPort": port} for port in ports]
+        else:
+            file["labels"] = EXCLUSIVE_LABELS
+            file |= _affinity("podAntiAffinity", _EXCLUSIVE_TERM)
+        files.append(file)
+    return files
+
+
 class Call(Struct, frozen=True, omit_defaults=True):
     """One planned API call.
 
@@ -187,14 +182,12 @@ def draw_load(profile: Profile) -> tuple[Call, ...]:
     contention = _contention_calls(stream(seed, "crowd"), profile, end)
     periodic = _periodic_calls(stream(seed, "clock"), profile, end)
     overcommit = _overcommit_calls(stream(seed, "overcommit"), profile, end)
-    together = _rollout_calls(stream(seed, "rolled"), profile, end) + _conflict_calls(
-        stream(seed, "rivals"), profile, end
-    )
-    together += _scaling_calls(stream(seed, "scaled"), profile, end) + _affinity_calls(
-        stream(seed, "company"), profile, end
-    )
+    services = _rollout_calls(stream(seed, "rolled"), profile, end)
+    services += _conflict_calls(stream(seed, "rivals"), profile, end)
+    services += _scaling_calls(stream(seed, "scaled"), profile, end)
+    services += _affinity_calls(stream(seed, "company"), profile, end)
     preemption = _preemption_calls(stream(seed, "displaced"), profile, end)
-    special = len(job_names((*contention, *periodic, *overcommit, *together, *preemption)))
+    special = len(job_names((*contention, *periodic, *overcommit, *services, *preemption)))
 
     rng = stream(seed, "load")
     moments = _CallTimes(rng, end)
@@ -205,7 +198,7 @@ def draw_load(profile: Profile) -> tuple[Call, ...]:
     _add_deadlines(stream(seed, "deadlines"), calls)
     calls += periodic + _quota_calls(stream(seed, "quota"), profile, end) + overcommit
     _resize(profile, calls)
-    calls += together
+    calls += services
     _choose_nodes(profile, calls)
     calls += _eviction_calls(stream(seed, "evicted"), profile, calls, end)
     calls += _defrag_calls(stream(seed, "cramped"), profile, end)
@@ -306,9 +299,7 @@ def _resize(profile: Profile, calls: list[Call]) -> None:
 
 
 def _rollout_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
-    """Maybe roll out a service: a plain update, a canary, a broken revision, or a drain limited by a disruption
-    budget.
-    """
+    """Maybe roll out a service: a plain update, a canary, a broken revision or a drain under a disruption budget."""
     if rng.randrange(100) >= ROLLOUT_PERCENT:
         return []
     job = _job(rng, "rolled", batch=False) | {
@@ -413,9 +404,9 @@ def _eviction_calls(rng: Random, profile: Profile, calls: list[Call], end_ms: in
     if rng.randrange(100) >= EVICTED_PERCENT:
         return []
     for call in calls:
-        if call.job and (stays_s := stream(profile.seed, f"stay of {call.target}").choice((0, 0, 1, 3))):
+        if call.job and (toleration_s := stream(profile.seed, f"stay of {call.target}").choice((0, 0, 1, 3))):
             own = call.job.get("tolerations", [])
-            call.job["tolerations"] = [*own, {**EVICTION_TOLERATION, "tolerationSeconds": stays_s}]
+            call.job["tolerations"] = [*own, {**EVICTION_TOLERATION, "tolerationSeconds": toleration_s}]
     node, at_ms = rng.choice(profile.agent_names[1:]), rng.randint(START_MS + 2_000, end_ms - 6_000)
     begins = _call(rng, profile, at_ms, "evict", node, 5)
     return [begins, _call(rng, profile, at_ms + rng.randint(1_000, 6_000), "unevict", node, 6)]
@@ -464,8 +455,8 @@ def _defrag_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
     anywhere = {"pool": "all", "nodeSelector": {}, "tolerations": [{"operator": "Exists"}]}
 
     def submit(at_ms: int, name: str, gpu: str, where: dict[str, Any]) -> Call:
-        asks = {"resources": {"requests": {"cpu": "10m", "memory": "16Mi", "gpu": gpu}}, "replicas": 1, "priority": 15}
-        job = _job(rng, name, batch=False) | anywhere | asks | where | {"schedulerName": "fragmentation"}
+        size = {"resources": {"requests": {"cpu": "10m", "memory": "16Mi", "gpu": gpu}}, "replicas": 1, "priority": 15}
+        job = _job(rng, name, batch=False) | anywhere | size | where | {"schedulerName": "fragmentation"}
         return _call(rng, profile, at_ms, "submit", name, 1, job=job)
 
     return [
@@ -525,7 +516,6 @@ def _call(rng: Random, profile: Profile, at_ms: int, kind: str, target: str, num
 
 
 def _job(rng: Random, name: str, batch: bool) -> dict[str, Any]:
-    """Draw a job file."""
     job: dict[str, Any] = {
         "name": name,
         "kind": "batch" if batch else "service",

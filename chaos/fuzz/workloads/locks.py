@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
 from chaos.fuzz.plan import LockUse
+from chaos.sim.effects import Token
 from raft.errors import OutcomeUnknown, SkerryError
 from scheduler.errors import CommandRejected
 from scheduler.leases.lock_client import ACQUIRE_SERIAL, RELEASE_SERIAL, Lock, lock_path
@@ -24,8 +25,6 @@ LATE_S: Final = 1.6
 """Delay of duplicate requests and stale writes."""
 REDUNDANT_RELEASE: Final = 3
 """Serial number of a redundant second release."""
-
-Token = tuple[int, int]
 
 
 class LockWorkload:

@@ -17,10 +17,6 @@ EPOCH_NS: Final = 1_800_000_000_000_000_000
 MILLION: Final = 1_000_000
 
 
-def _noop() -> None:
-    """Do nothing."""
-
-
 class TrueClock:
     """The simulation's reference clock, without offset or drift. Implements `WallClock`."""
 
@@ -64,7 +60,7 @@ class SimClock:
         self._wall_shift_ns = EPOCH_NS + loop.now + wall_offset_ns - boot_ns
         """Wall time minus CLOCK_BOOTTIME."""
         self.ppm = rate_ppm
-        self.on_rate: Callable[[], None] = _noop
+        self.on_rate: Callable[[], None] = lambda: None
         """Called whenever the rate changes."""
         self._seen_ns, self._reading_ns = loop.now, boot_ns
         """Cache of the last reading, because one step often reads the clock several times."""

@@ -20,13 +20,13 @@ from contextvars import Context, copy_context
 from functools import partial
 from math import ceil
 from random import Random
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 from chaos.errors import ChaosError
 from chaos.sim.loop.incarnation import INCARNATION, ROOT, Incarnation
 from chaos.sim.loop.tasks import SimFuture, SimHandle, SimTask
+from chaos.sim.profile import Policy
 
-Policy = Literal["fifo", "random", "pct"]
 Choose = Callable[[deque[Any]], SimHandle]
 """Removes and returns the next handle from a non-empty ready queue."""
 
@@ -38,6 +38,14 @@ PCT_FAIR: Final = 200
 """Every this many decisions the oldest handle runs, so that a busy-waiting task cannot starve the others."""
 CALLBACK_PRIORITY: Final = 0.5
 """The priority of all plain callbacks, in the middle of the range for tasks."""
+
+TASKS_SHOWN_MAX: Final = 60
+
+LIVELOCK_STEPS: Final = 1_000_000
+"""This many steps without time advancing count as a livelock."""
+_OWNERS: Final = ("handle", "task", "future")
+COMPACT_AT: Final = 64
+"""Cancelled timers are purged when the heap exceeds twice its size after the last purge by this many entries."""
 
 
 class RandomOrder:
@@ -112,9 +120,6 @@ def chooser(policy: Policy, rng: Random) -> Choose:
     return (RandomOrder if policy == "random" else PctOrder)(rng).choose
 
 
-TASKS_SHOWN_MAX: Final = 60
-
-
 class Deadlock(ChaosError):
     """No callback is ready and no timer is set, but the run has not finished."""
 
@@ -180,13 +185,6 @@ def _describe_awaited(awaited: Any) -> str:
 def _format_tasks(waiting: list[str]) -> str:
     more = len(waiting) - TASKS_SHOWN_MAX
     return "\n".join(waiting[:TASKS_SHOWN_MAX]) + (f"\n  … and {more} more" if more > 0 else "")
-
-
-LIVELOCK_STEPS: Final = 1_000_000
-"""This many steps without time advancing count as a livelock."""
-_OWNERS: Final = ("handle", "task", "future")
-COMPACT_AT: Final = 64
-"""Cancelled timers are purged when the heap exceeds twice its size after the last purge by this many entries."""
 
 
 class SimLoop(asyncio.BaseEventLoop):

@@ -10,6 +10,8 @@ import time
 from contextvars import ContextVar
 from typing import Any, Final, Protocol
 
+from cluster.telemetry.trace import Tracer
+
 NS_PER_S: Final = 1_000_000_000
 
 
@@ -30,12 +32,6 @@ class IncarnationClock(Protocol):
     def true_delay_ns(self, delay_ns: int) -> int:
         """Convert a delay on this clock to true nanoseconds, rounding up."""
         ...
-
-
-class SwitchableTracer(Protocol):
-    """A tracer that can be disabled."""
-
-    enabled: bool
 
 
 class _RealClock:
@@ -70,9 +66,9 @@ class Incarnation:
         """Callbacks that came due while the process was paused, in order."""
         self.sockets: dict[Any, None] = {}
         """Open endpoints and listeners, which the machine closes when the process exits."""
-        self._tracers: list[SwitchableTracer] = []
+        self._tracers: list[Tracer] = []
 
-    def attach_tracer(self, tracer: SwitchableTracer) -> None:
+    def attach_tracer(self, tracer: Tracer) -> None:
         """Register a tracer to be disabled the moment this process dies."""
         tracer.enabled = tracer.enabled and not self.dead
         self._tracers.append(tracer)
@@ -92,4 +88,4 @@ class Incarnation:
 ROOT: Final = Incarnation("world", None, _RealClock())
 """The test harness, which uses true time and is never paused or killed."""
 
-INCARNATION: Final[ContextVar[Incarnation]] = ContextVar("skerry_life", default=ROOT)
+INCARNATION: Final[ContextVar[Incarnation]] = ContextVar("incarnation", default=ROOT)

@@ -37,6 +37,14 @@ from raft.errors import ProtocolViolation
 UNCONSUMED_MAX_BYTES: Final = 256 << 10
 """`drain` blocks while more than this many bytes are in flight or unread."""
 
+UPGRADED: Final = Response(101)
+HEAD_BYTES: Final = 300
+"""Size charged for request or response headers on a throttled link."""
+
+SHUTDOWN_S: Final = 1.0
+NOT_FOUND: Final = Response(404)
+FAILED: Final = Response(500)
+
 
 class MessageEndpoint(Endpoint):
     """An endpoint that carries whole messages. On the server side, `on_open` is called with the first segment."""
@@ -235,11 +243,6 @@ async def dial(net: SimNetwork, host: str, port: int) -> MessageEndpoint:
     return end
 
 
-UPGRADED: Final = Response(101)
-HEAD_BYTES: Final = 300
-"""Size charged for request or response headers on a throttled link."""
-
-
 class WireRequest(Struct, frozen=True):
     """A client's first message: an HTTP request or a WebSocket upgrade. Header names are in lower case."""
 
@@ -334,11 +337,6 @@ class DirectChannel:
             return ChannelClosed(code, reason)
         end.close()
         return ChannelClosed(BROKEN, "" if end.error is None else type(end.error).__name__)
-
-
-SHUTDOWN_S: Final = 1.0
-NOT_FOUND: Final = Response(404)
-FAILED: Final = Response(500)
 
 
 class DirectUpgradeRequest:
@@ -438,7 +436,6 @@ class DirectServer:
             task.cancel()
 
     def _on_connection(self, end: MessageEndpoint) -> None:
-        """Start serving a new connection."""
         if len(self._serving) >= self._limits.connections_max:
             end.abort()
             return
@@ -454,7 +451,7 @@ class DirectServer:
             end.abort()
             return
         try:
-            answer = await (
+            response = await (
                 self._handle_upgrade(end, wire_request)
                 if wire_request.upgrade
                 else self._handle_request(end, wire_request)
@@ -465,11 +462,11 @@ class DirectServer:
         except Exception as error:
             message = f"the handler for {wire_request.target} failed"
             asyncio.get_running_loop().call_exception_handler({"message": message, "exception": error})
-            answer = FAILED
-        if answer is None:
+            response = FAILED
+        if response is None:
             end.close((NORMAL, ""))
         elif not end.closed:
-            end.send(answer, HEAD_BYTES + len(answer.body))
+            end.send(response, HEAD_BYTES + len(response.body))
             end.close()
 
     async def _handle_upgrade(self, end: MessageEndpoint, wire_request: WireRequest) -> Response | None:
@@ -478,16 +475,16 @@ class DirectServer:
         if handler is None:
             return NOT_FOUND
         upgrade = DirectUpgradeRequest(end, wire_request)
-        answer = await handler(upgrade)
-        return None if upgrade.accepted else answer or FAILED
+        response = await handler(upgrade)
+        return None if upgrade.accepted else response or FAILED
 
     async def _handle_request(self, end: MessageEndpoint, wire_request: WireRequest) -> Response | None:
         """Run the API handler. Return its response, or None if the response was streamed."""
         if self._api is None:
             return NOT_FOUND
         request = DirectRequest(end, wire_request)
-        answer = await self._api.respond(request)
-        return None if request.begun else answer or FAILED
+        response = await self._api.respond(request)
+        return None if request.begun else response or FAILED
 
 
 class DirectClient:
@@ -590,7 +587,7 @@ class DirectNetwork:
             listening.open(port)
         except OSError as error:
             raise PortInUse(
-                f"port {port} ({key} = {address}) is in use: {error}", hint="free it", key=key, address=address
+                f"port {port} ({key} = {address}) is in use: {error}", hint="use another port", key=key, address=address
             ) from None
         return listening
 

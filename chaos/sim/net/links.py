@@ -89,11 +89,6 @@ class Link:
         if self.impairments.pop(name, None) is not None:
             self._changed()
 
-    def set_baseline(self, base_ns: int, span_ns: int, loss: float) -> None:
-        """Set the latency and loss that the link has without faults."""
-        self.baseline_ns, self.baseline_span_ns, self.baseline_loss = base_ns, span_ns, loss
-        self._changed()
-
     def queue_ns(self, now_ns: int, size_bytes: int) -> int:
         """Reserve bandwidth for a segment and return its queueing plus transmission time."""
         start_ns = max(now_ns, self.free_ns)

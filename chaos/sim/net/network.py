@@ -29,25 +29,14 @@ RTO_MAX_NS: Final = 120 * NS_PER_S
 RETRIES_MAX: Final = 15
 OVERHEAD_BYTES: Final = 64
 
+_NO_PROCESS: Final = Context()
+"""An empty context for callbacks that belong to no process."""
 
-class PipeEnd(Protocol):
-    """The interface of an endpoint that a pipe needs."""
-
-    incarnation: Incarnation
-    context: Context
-    host: Any
-
-    def arrive(self, kind: int, data: Any) -> None:
-        """Handle a segment. Runs in `context`, and only while the process is running."""
-        ...
-
-    def arrive_halted(self, kind: int, data: Any) -> None:
-        """Handle a segment for a dead or paused process."""
-        ...
-
-    def broken(self, error: OSError) -> None:
-        """Fail the connection because retransmission gave up."""
-        ...
+LATENCY_NS: Final = (200 * US, 800 * US)
+LOOPBACK_NS: Final = (20 * US, 40 * US)
+SYN_RETRIES: Final = 6
+EPHEMERAL_PORT: Final = 32_768
+LOCAL_NAMES: Final = frozenset({"", "localhost", "127.0.0.1", "0.0.0.0", "::", "::1"})  # noqa: S104  names, not a bind
 
 
 class Pipe:
@@ -65,7 +54,7 @@ class Pipe:
         "_rto_ns",
         "clear",
         "far",
-        "flight",
+        "in_flight",
         "last_ns",
         "link",
         "near",
@@ -74,7 +63,7 @@ class Pipe:
         "waiting",
     )
 
-    def __init__(self, net: SimNetwork, near: PipeEnd, far: PipeEnd, link: Link, route: Link) -> None:
+    def __init__(self, net: SimNetwork, near: Endpoint, far: Endpoint, link: Link, route: Link) -> None:
         self._net = net
         self._loop = net.loop
         self._random = net.random
@@ -82,7 +71,7 @@ class Pipe:
         self.far = far
         self.link = link
         self.route = route
-        self.flight: deque[SimHandle] = deque()
+        self.in_flight: deque[SimHandle] = deque()
         self.waiting: deque[tuple[int, Any]] = deque()
         """Segments awaiting retransmission, and those queued behind them."""
         self.last_ns = 0
@@ -105,7 +94,7 @@ class Pipe:
             if at <= self.last_ns:
                 at = self.last_ns + 1
             self.last_ns = at
-            self.flight.append(loop.at_root(at, self.far.context, self._arrive, kind, data))
+            self.in_flight.append(loop.at_root(at, self.far.context, self._arrive, kind, data))
         elif not self.stopped:
             if self.waiting:
                 self.waiting.append((kind, data))
@@ -135,15 +124,15 @@ class Pipe:
         self.waiting.clear()
         self._detach()
 
-    def lose_flight(self) -> None:
+    def lose_in_flight(self) -> None:
         """Drop the segments in flight and queue them for retransmission."""
-        if self.flight:
+        if self.in_flight:
             self._lose(self._cancel_in_flight(), "cut")
 
     def link_changed(self, *, cut_now: bool) -> None:
         """React to a change in the impairments of the link or route."""
         if cut_now:
-            self.lose_flight()
+            self.lose_in_flight()
         self.clear = self.link.plain and not self.route.impairments and not self.waiting and not self.stopped
 
     @property
@@ -165,12 +154,12 @@ class Pipe:
             if each.bytes_per_s:
                 at += each.queue_ns(loop.now, _size(data))
         self.last_ns = at = max(at, self.last_ns + 1)
-        self.flight.append(loop.at_root(at, self.far.context, self._arrive, kind, data))
+        self.in_flight.append(loop.at_root(at, self.far.context, self._arrive, kind, data))
         return True
 
     def _lose_one(self, reason: str, kind: int, data: Any) -> bool:
         """Drop a segment at send time. Return False if it will be retransmitted."""
-        self._net.dropped(reason, self.link, 1)
+        self._net.dropped(reason, 1)
         if kind == RESET:
             return True  # resets are not retransmitted; the peer finds out when it next sends
         self.waiting.appendleft((kind, data))
@@ -200,7 +189,7 @@ class Pipe:
         self._retries += 1
         if self._retries > RETRIES_MAX:
             self.stop()
-            self.near.broken(TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
+            self.near.on_timeout(TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
             return
         self._rto_ns = min(2 * self._rto_ns, RTO_MAX_NS)
         while self.waiting:
@@ -212,7 +201,7 @@ class Pipe:
     # -- delivery -------------------------------------------------------------------------------
 
     def _arrive(self, kind: int, data: Any) -> None:
-        self.flight.popleft()
+        self.in_flight.popleft()
         far = self.far
         halted = far.incarnation.halted
         if halted and not far.host.powered:
@@ -229,15 +218,15 @@ class Pipe:
 
     def _cancel_in_flight(self) -> list[tuple[int, Any]]:
         """Cancel and return the segments in flight."""
-        segments = [timer._args for timer in self.flight]
-        for timer in self.flight:
+        segments = [timer._args for timer in self.in_flight]
+        for timer in self.in_flight:
             timer.cancel()
-        self.flight.clear()
+        self.in_flight.clear()
         return segments
 
     def _lose(self, segments: list[tuple[int, Any]], reason: str) -> None:
         """Drop segments and put them at the front of the retransmission queue."""
-        self._net.dropped(reason, self.link, len(segments))
+        self._net.dropped(reason, len(segments))
         if not self.stopped:
             self.waiting.extendleft(reversed(segments))
             self.clear = False
@@ -251,22 +240,11 @@ class Pipe:
         self.route.pipes.pop(self, None)
 
 
-_NO_PROCESS: Final = Context()
-"""An empty context for callbacks that belong to no process."""
-
-
 def _size(data: Any) -> int:
     """Estimate a segment's size in bytes. The data is a list of stream chunks or a (size, message) pair."""
     if isinstance(data, list):
         return sum(map(len, data)) + OVERHEAD_BYTES
     return (data[0] if isinstance(data, tuple) else 0) + OVERHEAD_BYTES
-
-
-LATENCY_NS: Final = (200 * US, 800 * US)
-LOOPBACK_NS: Final = (20 * US, 40 * US)
-SYN_RETRIES: Final = 6
-EPHEMERAL_PORT: Final = 32_768
-LOCAL_NAMES: Final = frozenset({"", "localhost", "127.0.0.1", "0.0.0.0", "::", "::1"})  # noqa: S104  names, not a bind
 
 
 class NetworkHost(Protocol):
@@ -335,8 +313,6 @@ class SimNetwork:
         self.hosts: dict[str, NetworkHost] = {}
         self.drops: dict[str, int] = {}
         """Segments lost so far, by reason: cut, loss, down."""
-        self.on_drop: Callable[[str, str, str, int], None] | None = None
-        """Called with (reason, source, target, segments)."""
         self.closed = False
         self._by_address: dict[str, NetworkHost] = {}
         self._links: dict[tuple[str, str], Link] = {}
@@ -389,11 +365,9 @@ class SimNetwork:
                 end.reset_by_network()
         return len(pipes)
 
-    def dropped(self, reason: str, link: Link, count: int) -> None:
+    def dropped(self, reason: str, count: int) -> None:
         """Count lost segments."""
         self.drops[reason] = self.drops.get(reason, 0) + count
-        if self.on_drop is not None:
-            self.on_drop(reason, link.source, link.target, count)
 
     def shut_down(self) -> None:
         """Drop all hosts and links at the end of the simulation."""
@@ -471,14 +445,14 @@ class SimNetwork:
             return None
         await self.loop.sleep_until(self.loop.now + self._draw_ns(forward) + self._draw_ns(route))
         if forward.cut or route.cut or not target.powered:
-            self.dropped("down" if not target.powered else "cut", forward, 1)
+            self.dropped("down" if not target.powered else "cut", 1)
             return None
         listener = None if forward.refuse or route.refuse else target.listeners.get(port)
         if self._lost(back):
             return None
         await self.loop.sleep_until(self.loop.now + self._draw_ns(back))
         if back.cut or route.cut:
-            self.dropped("cut", back, 1)
+            self.dropped("cut", 1)
             return None
         if listener is None:
             raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
@@ -486,10 +460,10 @@ class SimNetwork:
 
     def _lost(self, link: Link) -> bool:
         if link.cut:
-            self.dropped("cut", link, 1)
+            self.dropped("cut", 1)
             return True
         if link.loss and self.random() < link.loss:
-            self.dropped("loss", link, 1)
+            self.dropped("loss", 1)
             return True
         return False
 
@@ -516,7 +490,7 @@ class SimNetwork:
         far.out = Pipe(self, far, near, self.link(target.name, source.name), route)
         for end in (near, far):
             if end.incarnation.dead:
-                end.mark_closed()
+                end.gone = True  # its process died during the handshake
             else:
                 end.incarnation.sockets[end] = None
         near.out.send(OPEN, None)
@@ -594,7 +568,7 @@ class Endpoint:
         for kind, data in backlog:
             self.arrive(kind, data)
 
-    def broken(self, error: OSError) -> None:
+    def on_timeout(self, error: OSError) -> None:
         """Fail the connection because retransmission gave up."""
         self._reset(error)
 
@@ -623,10 +597,6 @@ class Endpoint:
         self.incarnation.abandoned.append(self)
         self.gone = True
         self.out.silence()
-
-    def mark_closed(self) -> None:
-        """Mark the endpoint closed, because its process died during the handshake."""
-        self.gone = True
 
     # -- internals ------------------------------------------------------------------------------
 

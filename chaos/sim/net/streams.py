@@ -295,7 +295,7 @@ class SimServer(asyncio.AbstractServer):
 
     @property
     def sockets(self) -> tuple[SimSocket, ...]:
-        """One socket while it listens."""
+        """The listening socket, or none after `close`."""
         return self._sockets if self._listener.open else ()
 
     def close(self) -> None:
@@ -303,11 +303,11 @@ class SimServer(asyncio.AbstractServer):
         self._listener.close()
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
-        """The world's loop."""
+        """Return the simulation's event loop."""
         return asyncio.get_running_loop()
 
     def is_serving(self) -> bool:
-        """Whether it listens."""
+        """Return whether the server is listening."""
         return self._listener.open
 
     async def start_serving(self) -> None:

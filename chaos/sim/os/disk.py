@@ -207,7 +207,7 @@ class FaultyDisk:
             self._state.change_names(rename_entry(old, new, content))
 
     def set_aside(self, name: str, directory: str) -> None:
-        """Move a file into the sub-directory `folder`; durable after `sync_directory`."""
+        """Move a file into the subdirectory `directory`; durable after `sync_directory`."""
         with self._state.mutex:
             self._begin_operation("rename")
             content = self._state.names.get(name)
@@ -294,10 +294,6 @@ class FaultyDisk:
     def stored(self) -> list[str]:
         """Return all file names, sorted. Works on a dead handle."""
         return sorted(self._state.names)
-
-    def size_of(self, name: str) -> int:
-        """Return the durable size of a file in bytes. Works on a dead handle."""
-        return len(self._state.names[name].durable)
 
     def durable(self, name: str) -> bytes:
         """Return the durable contents of a file. Works on a dead handle."""
@@ -504,18 +500,6 @@ class Disks:
             handle.kill()
             for handles in self._open.values():
                 handles.pop(directory, None)
-
-    def rot(self, directory: str, rng: Random, *, suffix: str = "") -> str:
-        """Flip one bit in a random file with this suffix. Return the location, or "" if there is no such file."""
-        handle = self._handles[directory]
-        sizes = {name: handle.size_of(name) for name in handle.stored() if name.endswith(suffix)}
-        names = [name for name, size in sizes.items() if size]
-        if not names:
-            return ""
-        name = rng.choice(names)
-        offset, mask = rng.randrange(sizes[name]), 1 << rng.randrange(8)
-        handle.rot(name, offset, mask)
-        return f"{name}@{offset}^{mask:#04x}"
 
     def _limit(self, capacity_bytes: int | None) -> None:
         self._capacity_bytes = capacity_bytes

@@ -22,11 +22,22 @@ from typing import Any, Final, Protocol
 
 from agents.sandboxer.cgroups.base import CgroupBackend, Limits
 from agents.sandboxer.linux.syscalls import TICK_NS, ProcessStat
-from chaos.sim.os.programs import FOREVER_NS, IGNORES, OBEYS, Program
+from chaos.sim.os.programs import FOREVER_NS, IGNORES, MS_NS, OBEYS, Program
+from cluster.telemetry.trace import Tracer
 
 CGROUP_ROOT: Final = "/sim"
 CPU_SHARE: Final = 10
 """A simulated workload uses 1/CPU_SHARE of a CPU."""
+
+PID_FIRST: Final = 300
+PID_MAX: Final = 4_096
+FORK_NS: Final = (MS_NS // 2, 2 * MS_NS)
+FORK_NS_BUSY: Final = (2 * MS_NS, 100 * MS_NS)
+BUSY_PERCENT: Final = 5
+REAP_NS_MAX: Final = 5 * MS_NS
+REAP_AT_ONCE_PERCENT: Final = 30
+PID_REUSE_PERCENT: Final = 30
+UNRELATED_LIFETIME_NS: Final = (500 * MS_NS, 10_000 * MS_NS)
 
 
 class Supervisor(Protocol):
@@ -167,22 +178,6 @@ class SimCgroups(CgroupBackend):
         return self._lease
 
 
-class KernelTracer(Protocol):
-    """The part of a tracer that is used."""
-
-    def emit(self, kind: str, /, **fields: Any) -> object:
-        """Record one event."""
-        ...
-
-    def clocks(self) -> tuple[int, int]:
-        """(Lamport, hybrid) clocks after everything emitted so far."""
-        ...
-
-    def observe(self, lc: int, hlc: int) -> None:
-        """Merge the clocks of a received message."""
-        ...
-
-
 class Timers(Protocol):
     """A machine's clock and timers. Timers are deferred by a pause and cancelled by a power loss."""
 
@@ -255,18 +250,6 @@ class Workload:
     env: Mapping[str, str] = field(default_factory=dict)
 
 
-MS_NS: Final = 1_000_000
-PID_FIRST: Final = 300
-PID_MAX: Final = 4_096
-FORK_NS: Final = (MS_NS // 2, 2 * MS_NS)
-FORK_NS_BUSY: Final = (2 * MS_NS, 100 * MS_NS)
-BUSY_PERCENT: Final = 5
-REAP_NS_MAX: Final = 5 * MS_NS
-REAP_AT_ONCE_PERCENT: Final = 30
-PID_REUSE_PERCENT: Final = 30
-UNRELATED_LIFETIME_NS: Final = (500 * MS_NS, 10_000 * MS_NS)
-
-
 class Kernel:
     """The kernel of one machine, from boot to power-off.
 
@@ -276,7 +259,7 @@ class Kernel:
         timers: The machine's clock and timers.
         rng: The source of randomness.
         tracer: Records what really ran.
-        traits: The features that this kernel supports.
+        features: The features that this kernel supports.
         write: Writes to the external store, given (key, token, node, pid).
     """
 
@@ -286,8 +269,8 @@ class Kernel:
         boot_id: str,
         timers: Timers,
         rng: Random,
-        tracer: KernelTracer,
-        traits: KernelFeatures,
+        tracer: Tracer,
+        features: KernelFeatures,
         write: Callable[[str, str, str, int], object],
     ) -> None:
         self.node = node
@@ -295,7 +278,7 @@ class Kernel:
         self.timers = timers
         self.rng = rng
         self.tracer = tracer
-        self.traits = traits
+        self.features = features
         self.groups = SimCgroups(self)
         self._write = write
         self._processes: dict[int, Process] = {}
@@ -460,7 +443,7 @@ class Kernel:
             return
         workload.oom_killed = True
         self.groups.count_oom(process.group)
-        if self.traits.oom_groups:
+        if self.features.oom_groups:
             self.kill_group(process.group)
         else:
             self.terminate(process, int(SIGKILL), "oom")

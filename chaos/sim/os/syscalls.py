@@ -15,11 +15,21 @@ from typing import Final
 from agents.sandboxer.events import ExitStatus
 from agents.sandboxer.linux.syscalls import ProcessStat
 from agents.sandboxer.process import EXEC_MARK, FAILED_STATUS, PRE_EXEC_NAME, SpawnConfig
-from chaos.sim.os.kernel import MS_NS, Kernel, KernelTracer, Process, Workload
-from chaos.sim.os.programs import program_of
+from chaos.sim.os.kernel import Kernel, Process, Workload
+from chaos.sim.os.programs import MS_NS, program_of
+from cluster.telemetry.trace import Tracer
 
 FIRST_FD: Final = 3
 Callback = Callable[[], None]
+
+EXEC_NS_MAX: Final = 3 * MS_NS
+CGROUP_CREATED, FORKED, RECORDED, EXEC_ALLOWED, REAPED = "group-made", "forked", "recorded", "let-go", "waited"
+CRASH_POINTS: Final = (CGROUP_CREATED, FORKED, RECORDED, EXEC_ALLOWED, REAPED)
+"""Where a sandboxer can be crashed.
+
+In order: before the fork, after the fork, after recording the PIDs on the cgroup, after allowing the exec, and between
+reaping a workload and journaling its exit status.
+"""
 
 
 @dataclass(slots=True)
@@ -113,14 +123,6 @@ class DescriptorTable:
             self._ready(fd, descriptor)
 
 
-EXEC_NS_MAX: Final = 3 * MS_NS
-GROUP_MADE, FORKED, RECORDED, LET_GO, WAITED = "group-made", "forked", "recorded", "let-go", "waited"
-CRASH_POINTS: Final = (GROUP_MADE, FORKED, RECORDED, LET_GO, WAITED)
-"""Where a sandboxer can be crashed: before the fork, after the fork, after recording the PIDs on the cgroup, after
-allowing the exec, and between reaping a workload and journaling its exit status.
-"""
-
-
 class SimulatedCrash(BaseException):
     """Unwinds the sandboxer's stack at a crash point. Only the simulator catches it."""
 
@@ -135,16 +137,14 @@ class Syscalls:
         rng: Returns the RNG for a workload, keyed by allocation and epoch so that faults do not change its behaviour.
     """
 
-    def __init__(
-        self, kernel: Kernel, defer: Callable[[Callback], None], tracer: KernelTracer, rng: Callable[[str], Random]
-    ):
+    def __init__(self, kernel: Kernel, defer: Callable[[Callback], None], tracer: Tracer, rng: Callable[[str], Random]):
         self._kernel = kernel
         self._tracer = tracer
         self._rng = rng
         self._descriptors = DescriptorTable(defer)
         self._waiting: dict[int, Process] = {}
         self._die_at = ""
-        self._on_death: Callback = _noop
+        self._on_death: Callback = lambda: None
         self.dead = False
         self.spent_ns = 0
         """Virtual time consumed by the current step. Forking takes time and blocks the sandboxer."""
@@ -157,9 +157,7 @@ class Syscalls:
         self._die_at, self._on_death = step, then
 
     def die(self) -> None:
-        """Clean up after the process: close its descriptors, end children that have not exec'd and orphan the
-        others.
-        """
+        """Close the process's descriptors, terminate the children that have not exec'd and orphan the others."""
         if self.dead:
             return
         self.dead = True
@@ -221,7 +219,7 @@ class Syscalls:
         self._kernel.reap(process)
         self.sync_from_kernel()
         if process.workload is not None:
-            self._crash_point(WAITED)
+            self._crash_point(REAPED)
         number = process.status & 0x7F
         return ExitStatus(None, number) if number else ExitStatus(process.status >> 8, None)
 
@@ -229,7 +227,7 @@ class Syscalls:
         """Return the wait status of a reaped process, if the kernel supports PIDFD_INFO_EXIT."""
         process = self._descriptors.process(pidfd)
         self.sync_from_kernel()
-        return process.status if process.reaped and self._kernel.traits.pidfd_exit_info else None
+        return process.status if process.reaped and self._kernel.features.pidfd_exit_info else None
 
     def can_read_zombie_status(self) -> bool:
         """Return True: a zombie's exit status is readable."""
@@ -268,7 +266,7 @@ class Syscalls:
 
     def spawn(self, config: SpawnConfig) -> SimChild:
         """Fork an init process and a main process that waits for permission to exec."""
-        self._crash_point(GROUP_MADE)
+        self._crash_point(CGROUP_CREATED)
         self.spent_ns += self._kernel.fork_ns()
         init = self._kernel.fork("skerry-init", self, dies_with=self if config.die_with_parent else None)
         try:
@@ -291,7 +289,7 @@ class Syscalls:
         env = child.plan.env
         key = f"{env['SKERRY_ALLOCATION']}:{env['SKERRY_EPOCH']}"
         rng = self._rng(f"work:{key}")
-        program = program_of(child.plan.command, rng)
+        program = program_of(child.plan.task.command, rng)
         token = env.get("SKERRY_FENCING_TOKEN", "")
 
         def execute() -> None:
@@ -306,12 +304,12 @@ class Syscalls:
                 return
             self._descriptors.feed(child.report, EXEC_MARK)
             workload = Workload(env["SKERRY_ALLOCATION"], int(env["SKERRY_EPOCH"]), token, program)
-            workload.command, workload.env = child.plan.command, env
-            self._kernel.execute(child.main, workload, child.plan.command[0].rpartition("/")[2][:15])
+            workload.command, workload.env = child.plan.task.command, env
+            self._kernel.execute(child.main, workload, child.plan.task.command[0].rpartition("/")[2][:15])
             self._descriptors.feed_eof(child.report)
 
         self._kernel.timers.after(self.spent_ns + rng.randrange(EXEC_NS_MAX), execute)
-        self._crash_point(LET_GO)
+        self._crash_point(EXEC_ALLOWED)
 
     def abandon(self, child: SimChild) -> None:
         """Kill and reap a child that has not exec'd."""
@@ -327,7 +325,7 @@ class Syscalls:
     def watch_oom(self, name: str) -> int:
         """Return a descriptor that becomes readable on an OOM kill, or -1 if none is needed."""
         group = self._kernel.groups.group(name)
-        if self._kernel.traits.oom_groups or group is None:
+        if self._kernel.features.oom_groups or group is None:
             return -1
         descriptor = Descriptor()
         fd = self._descriptors.add(descriptor)
@@ -388,7 +386,3 @@ class SimChild:
 def _group_of(plan: SpawnConfig) -> str:
     """Return the cgroup name, which equals the name of the output directory."""
     return plan.directory.rpartition("/")[2]
-
-
-def _noop() -> None:
-    """Do nothing."""

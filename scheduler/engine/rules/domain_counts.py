@@ -166,7 +166,7 @@ class WorkloadIndex:
         """Job -> (counter, weight) for each counter that its workloads count in."""
         self._counters_by_key: dict[Hashable, list[DomainCounter]] = {}
         """Index key -> the counters restricted to it. Unrestricted counters are under None."""
-        self._others: ExtraWorkloads | None = None
+        self._assumed: ExtraWorkloads | None = None
         self.generation = 0
         for job, group in (groups or {}).items():
             self.put(job, group)
@@ -205,10 +205,6 @@ class WorkloadIndex:
         """Return the topology keys used by any anti-affinity term."""
         return list(self._anti_affinity_terms)
 
-    def has_group(self, job: str) -> bool:
-        """Return whether the job has a group."""
-        return job in self._groups
-
     def groups_with_rules(self) -> Iterable[WorkloadGroup]:
         """Return the groups that have pod affinity rules."""
         return (self._groups[job] for job in self._jobs_by_key.get(HAS_RULES, ()))
@@ -234,17 +230,17 @@ class WorkloadIndex:
         return 0 if group is None else counter.query.weigh(group)
 
     @contextmanager
-    def assuming(self, others: ExtraWorkloads | None) -> Iterator[None]:
+    def assuming(self, assumed: ExtraWorkloads | None) -> Iterator[None]:
         """Count these assumed workloads, and no other assumed ones, inside the context."""
-        before, self._others = self._others, others
+        before, self._assumed = self._assumed, assumed
         try:
             yield
         finally:
-            self._others = before
+            self._assumed = before
 
     def sums(self, counter: DomainCounter) -> Int64s:
         """Return a counter's sums by domain. The array is read-only and its last entry is 0."""
-        return counter.sums if self._others is None else self._others.sums_with(counter)
+        return counter.sums if self._assumed is None else self._assumed.sums_with(counter)
 
     def add(self, job: str, slot: int, number: int = 1) -> None:
         """Count hypothetical workloads of a job on a node. `number` may be negative."""

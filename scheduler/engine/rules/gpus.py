@@ -17,6 +17,8 @@ from scheduler.model.units import format_gpu
 
 WHOLE: Final = 1000
 
+_WIDTH: Final = WHOLE + 1
+
 
 def split_request(thousandths: int) -> tuple[int, int]:
     """Split a request into (number of GPUs, thousandths of each)."""
@@ -78,9 +80,11 @@ def after_placing(free: Int64s, thousandths: int) -> Int64s:
 
 
 def assign(free: Int64s, thousandths: int) -> GpuShare:
-    """Assign devices on a node where the request fits."""
+    """Assign devices on a node where the request fits: the first idle ones, or the tightest fit for a share."""
     gpus, share = split_request(thousandths)
-    return GpuShare(devices(free, gpus, share), share)
+    if not gpus or share == WHOLE:
+        return GpuShare(tuple(np.flatnonzero(free == WHOLE)[:gpus].tolist()), share)
+    return GpuShare((int(np.where(free >= share, free, WHOLE + 1).argmin()),), share)
 
 
 def left_after(free: Int64s, thousandths: int) -> Int64s:
@@ -131,9 +135,7 @@ class GpuCapacity:
             self._free = np.pad(self._free, ((0, more), (0, max(0, devices - width))))
 
     def free(self, nodes: int) -> Int64s | None:
-        """Return the free thousandths, or None if no node has GPUs. A removed device that is still in use is
-        negative.
-        """
+        """Return the free thousandths, or None if no node has GPUs. A removed device still in use is negative."""
         if not self._counts:
             return None
         self._ensure_size(nodes - 1, 0)
@@ -180,24 +182,6 @@ class GpuCapacity:
             self._free[slot, list(held.devices)] += held.thousandths
 
 
-def devices(free: Int64s, gpus: int, share: int) -> tuple[int, ...]:
-    """Pick the devices for a request that fits: the first idle ones for whole GPUs, the tightest fit for a share.
-
-    Args:
-        free: Free thousandths of each device of the node.
-        gpus: The number of devices.
-        share: Thousandths of each.
-    """
-    if not gpus:
-        return ()
-    if share == WHOLE:
-        return tuple(np.flatnonzero(free == WHOLE)[:gpus].tolist())
-    return (int(np.where(free >= share, free, WHOLE + 1).argmin()),)
-
-
-_WIDTH: Final = WHOLE + 1
-
-
 class FragmentationModel:
     """Measure GPU fragmentation against the typical mix of requests.
 
@@ -213,9 +197,9 @@ class FragmentationModel:
         devices: The largest number of GPUs on any node.
     """
 
-    def __init__(self, kinds: Sequence[tuple[int, int, int]], devices: int) -> None:
-        self.tasks = sum(count for *_, count in kinds)
-        fitting = [kind for kind in kinds if 0 < kind[1] <= devices * WHOLE]
+    def __init__(self, demand: Sequence[tuple[int, int, int]], devices: int) -> None:
+        self.tasks = sum(count for *_, count in demand)
+        fitting = [kind for kind in demand if 0 < kind[1] <= devices * WHOLE]
         self._levels = np.unique(np.array([cpu for cpu, *_ in fitting], dtype=np.int64))
         one = np.zeros((len(self._levels) + 1, _WIDTH), dtype=np.int64)
         several = np.zeros((len(self._levels) + 1, devices + 1), dtype=np.int64)

@@ -165,8 +165,12 @@ def _scoring_terms(new: IncomingWorkload, workloads: WorkloadIndex) -> Iterable[
     """Yield every weighted term that may affect the score."""
     yield from _preferred_terms(new.rules)
     for group in workloads.groups_with_rules():
-        yield from _preferred_terms(group.rules)
-        yield from ((1, term) for term in group.rules.required)
+        yield from _existing_terms(group)
+
+
+def _existing_terms(group: WorkloadGroup) -> Iterable[tuple[int, PodAffinityTerm]]:
+    yield from _preferred_terms(group.rules)
+    yield from ((1, term) for term in group.rules.required)
 
 
 def _preferred_terms(rules: PodAffinityRules) -> Iterable[tuple[int, PodAffinityTerm]]:
@@ -190,22 +194,16 @@ def _weigh_anti_affinity(new: IncomingWorkload, key: str, namespace_labels: Name
 def _weigh_preferences(new: IncomingWorkload, key: str, namespace_labels: Namespaces) -> Weigh:
     """Weigh a group by the preferred terms over `key` that match in either direction."""
 
-    def weigh(group: WorkloadGroup) -> int:
-        total = 0
-        for weight, term in _preferred_terms(new.rules):
-            if term.topology_key == key and term_matches(
-                term, new.namespace, group.namespace, group.labels, namespace_labels
-            ):
-                total += weight
-        theirs = [*_preferred_terms(group.rules), *((1, term) for term in group.rules.required)]
-        for weight, term in theirs:
-            if term.topology_key == key and term_matches(
-                term, group.namespace, new.namespace, new.labels, namespace_labels
-            ):
-                total += weight
-        return total
+    def total(terms: Iterable[tuple[int, PodAffinityTerm]], owner: str, other: IncomingWorkload | WorkloadGroup) -> int:
+        return sum(
+            weight
+            for weight, term in terms
+            if term.topology_key == key and term_matches(term, owner, other.namespace, other.labels, namespace_labels)
+        )
 
-    return weigh
+    return lambda group: (
+        total(_preferred_terms(new.rules), new.namespace, group) + total(_existing_terms(group), group.namespace, new)
+    )
 
 
 def _all_match(

@@ -14,6 +14,8 @@ Amounts = Mapping[str, int]
 PRODUCT_MAX: Final = 1 << 62
 """The limit for an amount times a score unit, so that it fits in int64. Larger amounts are clamped."""
 
+_UDP: Final = 1 << 16
+
 
 def fit_mask(left: Int64s, need: int) -> Mask:
     """Return the nodes on which `need` fits. A need of 0 fits even on an overallocated node."""
@@ -31,9 +33,6 @@ def used_share(capacity: Int64s, used: Int64s | int, need: int, unit: int) -> In
     total = np.minimum(capacity, PRODUCT_MAX // unit)
     taken = np.minimum(np.maximum(used + need, 0), total)
     return (taken * unit) // np.maximum(total, 1)
-
-
-_UDP: Final = 1 << 16
 
 
 def port_key(number: int, protocol: str = "TCP") -> int:

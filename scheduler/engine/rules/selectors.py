@@ -30,26 +30,15 @@ _KEY: Final = re.compile(LABEL_KEY_PATTERN)
 _VALUE: Final = re.compile(LABEL_VALUE_PATTERN)
 
 
-def requirement_error(requirement: Requirement) -> str:
-    """Return why a requirement is invalid, or "" if it is valid."""
-    key, operator, values = requirement.key, requirement.operator, requirement.values
-    if not _KEY.fullmatch(key):
-        return f'Invalid value: "{key}"'
-    if operator in ("In", "NotIn") and not values:
-        return f"{operator} needs at least one value"
-    if operator in ("Exists", "DoesNotExist") and values:
-        return f"{operator} takes no values"
-    if operator in ("Gt", "Lt") and (len(values) != 1 or whole_number(values[0]) is None):
-        return f"{operator} needs one whole number"
-    if operator not in ("In", "NotIn", "Exists", "DoesNotExist", "Gt", "Lt"):
-        return f"{operator} is no operator"
-    wrong = [value for value in values if not _VALUE.fullmatch(value)]
-    return f'Invalid value: "{wrong[0]}"' if wrong else ""
-
-
-def first_requirement_error(requirements: Sequence[Requirement]) -> str:
-    """Return the error of the first invalid requirement, or ""."""
-    return next((error for requirement in requirements if (error := requirement_error(requirement))), "")
+def _is_valid(requirement: Requirement) -> bool:
+    operator, values = requirement.operator, requirement.values
+    if not _KEY.fullmatch(requirement.key) or not all(map(_VALUE.fullmatch, values)):
+        return False
+    if operator in ("In", "NotIn"):
+        return bool(values)
+    if operator in ("Exists", "DoesNotExist"):
+        return not values
+    return operator in ("Gt", "Lt") and len(values) == 1 and whole_number(values[0]) is not None
 
 
 def accepts(requirement: Requirement, value: str | None) -> bool:
@@ -177,7 +166,7 @@ def _values(requirement: Requirement, labels: LabelIndex) -> Iterator[tuple[str,
 def match_term(term: NodeTerm, names: Sequence[str], labels: LabelIndex) -> Mask:
     """Return the nodes that match all expressions of a term. An empty or invalid term matches none."""
     count = len(names)
-    if not (term.match_expressions or term.match_fields) or _term_error(term):
+    if not (term.match_expressions or term.match_fields) or not _is_valid_term(term):
         return np.zeros(count, dtype=bool)
     mask = np.ones(count, dtype=bool)
     for requirement in term.match_expressions:
@@ -205,13 +194,9 @@ def preferred_node_affinity(terms: Sequence[WeightedNodeTerm], names: Sequence[s
     return total
 
 
-def _term_error(term: NodeTerm) -> str:
-    fields = (
-        f"{field.key} takes In or NotIn, with one value"
-        for field in term.match_fields
-        if len(field.values) != 1 or field.operator not in ("In", "NotIn")
-    )
-    return first_requirement_error(term.match_expressions) or next(fields, "")
+def _is_valid_term(term: NodeTerm) -> bool:
+    fields_ok = all(len(field.values) == 1 and field.operator in ("In", "NotIn") for field in term.match_fields)
+    return fields_ok and all(map(_is_valid, term.match_expressions))
 
 
 def _match_field(requirement: Requirement, names: Sequence[str]) -> Mask:

@@ -153,7 +153,6 @@ def _query_name(kind: str, constraint: SpreadConstraint, namespace: str) -> Hash
 
 
 def _query(kind: str, constraint: SpreadConstraint, namespace: str) -> CountQuery:
-    """Return the query for the workloads that the constraint selects."""
     label = required_label(constraint.label_selector)
     return CountQuery(
         _query_name(kind, constraint, namespace),

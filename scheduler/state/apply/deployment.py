@@ -109,7 +109,7 @@ def archive_revision(store: StateStore, job: JobRecord, index: int) -> None:
 
 
 def _rows_of(store: StateStore, job: JobRecord, revision: Revision) -> Int64s:
-    """Return the newest attempts of a job that belong to a revision."""
+    """Return the rows of the job's newest attempts that belong to a revision."""
     rows = job.newest[job.newest != NONE]
     versions = store.attempts.version.gather(rows)
     selected: Int64s = rows[(revision.version <= versions) & (versions <= revision.last_version)]
@@ -352,19 +352,17 @@ def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
     return next((each for each in reversed(usable) if runtime_spec(each.spec) != runtime_spec(job.spec)), None)
 
 
-def earlier_spec(store: StateStore, job: JobRecord, version: int | None) -> ResolvedJob | None:
-    """Return an earlier revision (by default the last) with the job's current replicas, priority and budget."""
+def rollback_spec(store: StateStore, job: JobRecord, version: int | None) -> ResolvedJob | None:
+    """Return an earlier revision (by default the last) with the job's current replicas, priority and budget.
+
+    The current update strategy is kept too, because it was computed for the current replicas.
+    """
     for revision in reversed(store.jobs.revisions.get(job.number) or ()):
         if version is None or revision.version <= version <= revision.last_version:
             now = job.spec
-            return replace(revision.spec, replicas=job.replicas, priority=now.priority, available_min=now.available_min)
+            spec = replace(revision.spec, replicas=job.replicas, priority=now.priority, available_min=now.available_min)
+            return replace(spec, update=now.update) if spec.workload.kind == now.workload.kind else spec
     return None
-
-
-def rollback_spec(store: StateStore, job: JobRecord, version: int | None) -> ResolvedJob | None:
-    """Like `earlier_spec`, but keep the current update strategy, which was computed for the current replicas."""
-    spec, now = earlier_spec(store, job, version), job.spec
-    return spec if spec is None or spec.workload.kind != now.workload.kind else replace(spec, update=now.update)
 
 
 def _roll_back(store: StateStore, job: JobRecord, index: int, time_ms: int) -> list[Change]:

@@ -53,8 +53,8 @@ def check_gang(
     placements = [placement for _, placement in members]
     if any((placement.victims is None) != (placements[0].victims is None) for placement in placements):
         return "gang-incomplete", "some members would be placed while others wait for preemption"
-    if (broken := preemption.check_budgets(store, *placements)) is not None:
-        return broken
+    if (rejection := preemption.check_budgets(store, *placements)) is not None:
+        return rejection
     by_node: dict[str, list[Placement]] = {}
     for placement in placements:
         by_node.setdefault(placement.node, []).append(placement)
@@ -97,7 +97,7 @@ def next_gang_action(
     """Decide what to do about a gang that may be incomplete.
 
     Args:
-        books: The state.
+        store: The state.
         job: The gang.
         now_ms: Unix milliseconds.
         may_fit: Whether capacity is expected for these ordinals without stopping other members.
@@ -119,7 +119,7 @@ def next_gang_action(
         return idle
     preempts = not all(each.held for each in nominations)
     if preempts or any((due_ms(job, store.attempts, ordinal) or 0) > now_ms for ordinal in pending):
-        return idle  # bounded by the victims' grace period, or by the back-off
+        return idle  # bounded by the victims' grace period, or by the backoff
     if not since_ms or since_ms > now_ms:
         return "start-timer"
     return "requeue" if now_ms - since_ms >= (INCOMPLETE_MS_MAX if may_fit(pending) else INCOMPLETE_MS_MIN) else None

@@ -13,14 +13,13 @@ from itertools import chain
 from typing import Final
 
 import msgspec
-from msgspec import Struct
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from scheduler.engine.usage import allocation_usage
 from scheduler.model.commands import QuarantineJob, Run, StartRuns, StopJob, SubmitJob
 from scheduler.model.lifecycle import BACKOFF_MAX_MS
 from scheduler.model.resources import requests_of
-from scheduler.model.types import AT_ONCE, DEFAULT_POOL, NO_CRON, NO_RULES, ResolvedJob, job_id
+from scheduler.model.types import NO_CRON, ResolvedJob, job_id
 from scheduler.state.apply import deployment
 from scheduler.state.evaluations import due_ms
 from scheduler.state.results import Change, JobResult, Result
@@ -28,12 +27,16 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import ALLOCATIONS_MAX, JOBS_MAX, AcceptedRequest, JobRecord
 from scheduler.state.tables.namespaces import format_amount
 
+CLOCK_SKEW_MS: Final = 60_000
+"""A schedule waits for a clock that is up to this far behind it. Beyond that, the schedule is rewound."""
+RECENT_RUNS_KEPT: Final = 4
+
 
 def submit(store: StateStore, index: int, command: SubmitJob) -> JobResult:
     """Create or replace a job; idempotent by (namespace, job, request id)."""
     workload = command.job.workload
     name = job_id(workload.namespace, workload.job)
-    digest = _digest("submit", [_body(command.job), command.expected_version])
+    digest = _digest("submit", [command.job, command.expected_version])
     job = store.jobs.get(name)
     repeated = _repeated(job, name, command.request_id, digest, index)
     if repeated is not None:
@@ -140,7 +143,7 @@ def _accept(
         **({"needed": job.spec.available_min} if job.spec.available_min and not job.stopped else {}),
         **({"together": job.replicas} if job.spec.gang and not job.stopped else {}),
         **({"stays_s": job.spec.shortest_toleration_s} if job.spec.shortest_toleration_s else {}),
-        **({"grace_s": job.spec.workload.grace_s} if job.spec.workload.grace_s else {}),
+        **({"grace_s": grace_s} if (grace_s := job.spec.workload.task.termination_grace_period_seconds) else {}),
         **({"overlap": job.spec.cron.overlap} if job.spec.cron != NO_CRON else {}),
         **({"rolls": deployment.rollout_limits(job)} if job.status.rolling_out else {}),
     })  # fmt: skip
@@ -208,43 +211,16 @@ def _over_quota(store: StateStore, job: JobRecord | None, spec: ResolvedJob, ind
             )
             return JobResult(
                 index=index, job=name, code="over-quota",
-                message=(f"{name} needs {need} {shortfall.resource} at once, the "
-f"quota of namespace {namespace} is {limit}"),
+                message=f"{name} needs {need} {shortfall.resource} at once, "
+                f"the quota of namespace {namespace} is {limit}",
                 hint=f"ask for less, or raise it: skerry namespace set {namespace} {shortfall.resource}={need}",
             )  # fmt: skip
     return None
 
 
-_JOB_TRAILING_DEFAULTS: Final[tuple[object, ...]] = (
-    *(0, "", DEFAULT_POOL, {}, 0, NO_CRON, False, "PreemptLowerPriority", 0, AT_ONCE, NO_RULES),
-)
-"""The defaults of the trailing fields of `ResolvedJob`, last field first."""
-_WORKLOAD_TRAILING_DEFAULTS: Final[tuple[object, ...]] = (0, ())
-
-
-def _body(job: ResolvedJob) -> list[object]:
-    """Return the fields to hash. Trailing defaults are omitted, so adding a field does not change old digests."""
-    _, *fields = _without_trailing_defaults(job, _JOB_TRAILING_DEFAULTS)
-    return [_without_trailing_defaults(job.workload, _WORKLOAD_TRAILING_DEFAULTS), *fields]
-
-
-def _without_trailing_defaults(struct: Struct, defaults: tuple[object, ...]) -> list[object]:
-    fields = list(astuple(struct))
-    for default in defaults:
-        if fields[-1] != default:
-            break
-        fields.pop()
-    return fields
-
-
 def _digest(kind: str, body: list[object]) -> bytes:
     encoded = msgspec.msgpack.encode([kind, body], order="deterministic")
     return blake2b(encoded, digest_size=16).digest()
-
-
-CLOCK_SKEW_MS: Final = 60_000
-"""A schedule waits for a clock that is up to this far behind it. Beyond that, the schedule is rewound."""
-RECENT_RUNS_KEPT: Final = 4
 
 
 def must_rewind(cursor_ms: int, now_ms: int) -> bool:

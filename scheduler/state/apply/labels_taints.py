@@ -144,10 +144,9 @@ def _eviction_deadlines(store: StateStore, slot: int) -> Iterator[tuple[int, flo
     taints = [(taint, added_ms.get(format_taint(taint), 0)) for taint in _no_execute_taints(entry)]
     out_of_service = _is_out_of_service(entry)
     for row in sorted(store.nodes.rows[slot]):
-        told = attempts.stop_index[row] and (
-            attempts.fence[row] or not out_of_service
-        )  # otherwise it still has to be fenced
-        if told or attempts.job[row] not in store.jobs.with_timed_tolerations or store.job_of(row).quarantine:
+        # A stopping attempt on an out-of-service node still has to be fenced.
+        is_stopping = attempts.stop_index[row] and (attempts.fence[row] or not out_of_service)
+        if is_stopping or attempts.job[row] not in store.jobs.with_timed_tolerations or store.job_of(row).quarantine:
             continue
         with store.jobs.guard(store.job_of(row), "checking its tolerations"):
             tolerations = store.jobs.spec_of(store.job_of(row), attempts.version[row]).tolerations

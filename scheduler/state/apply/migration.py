@@ -37,7 +37,7 @@ def move(store: StateStore, index: int, command: Move) -> Result:
     """Stop the victim and nominate both nodes, or change nothing."""
     if (found := check_rate_limit(store, command.time_ms) or check_move(store, command)) is not None:
         return Result(index=index, code=found[0], message=found[1], hint="the leader retries automatically")
-    beneficiary, moved, slots = command.helped, command.moved, store.nodes.slot_of
+    beneficiary, moved, slots = command.beneficiary, command.moved, store.nodes.slot_of
     (job, ordinal), (victim_job, number) = store.locate(beneficiary.allocation), store.locate(moved.allocation)
     assert job is not None, "a checked move names a pending job"
     assert victim_job is not None, "a checked move names a running job"
@@ -58,9 +58,7 @@ def may_trigger_move(store: StateStore, job: JobRecord) -> bool:
 
 
 def may_move(store: StateStore, victim_job: JobRecord, job: JobRecord) -> bool:
-    """Return whether `victim_job` may be migrated for `job`. Batch jobs may not, since they would lose their
-    progress.
-    """
+    """Return whether `victim_job` may be migrated for `job`. Batch jobs may not: they would lose their progress."""
     restarts = victim_job.spec.workload.kind == "service" and victim_job.policy is not RestartPolicy.NEVER
     return restarts and victim_job.spec.priority <= job.spec.priority and _takes_part(store, victim_job)
 
@@ -87,7 +85,7 @@ def check_rate_limit(store: StateStore, time_ms: int) -> Rejection | None:
 
 def check_move(store: StateStore, command: Move) -> Rejection | None:
     """Return why this move is invalid, apart from the rate limits, or None."""
-    beneficiary, moved = command.helped, command.moved
+    beneficiary, moved = command.beneficiary, command.moved
     (job, ordinal), (victim_job, number) = store.locate(beneficiary.allocation), store.locate(moved.allocation)
     if job is None or victim_job is None:
         return "no-such-job", "the job is gone"
@@ -107,7 +105,12 @@ def check_move(store: StateStore, command: Move) -> Rejection | None:
 
 def _check_victim_attempt(store: StateStore, victim_job: JobRecord, ordinal: int, command: Move) -> Rejection | None:
     """Check that the attempt to stop belongs to the allocation that gets the new node."""
-    beneficiary, moved, row, attempts = command.helped, command.moved, victim_job.newest_row(ordinal), store.attempts
+    beneficiary, moved, row, attempts = (
+        command.beneficiary,
+        command.moved,
+        victim_job.newest_row(ordinal),
+        store.attempts,
+    )
     if moved.job_version != victim_job.version or ordinal >= victim_job.replicas:
         return "job-changed", f"{victim_job.id} is at version {victim_job.version}"
     is_there = store.is_live(row) and attempts.node[row] == store.nodes.slot_of.get(beneficiary.node)

@@ -50,7 +50,9 @@ def settle(store: StateStore, index: int, command: NodeSettled) -> NodeResult:
     entry = store.nodes.entry(command.node)
     if entry is None or entry.registered_index != command.registered_index or entry.settled:
         code = "no-such-node" if entry is None else "node-changed"
-        return NodeResult(index=index, node=command.node, code=code, message=f"{command.node} is not waiting for it")
+        return NodeResult(
+            index=index, node=command.node, code=code, message=f"{command.node} is not waiting for that lease to expire"
+        )
     entry = replace(entry, settled=True, generation=entry.generation + 1)
     slot = store.nodes.slot_of[command.node]
     store.nodes.put(slot, entry)
@@ -160,7 +162,7 @@ def register(store: StateStore, index: int, command: RegisterNode) -> NodeResult
     old = nodes.entry(command.node)
     if old is None:
         return _join(store, index, command)
-    rejected = reject_if_in_use(store, index, old, command) or _too_many_names(store, index, command)
+    rejected = reject_if_in_use(store, index, old, command) or _too_many_resources(store, index, command)
     if rejected is not None:
         return rejected
     outcome = "returned" if has_returned(old, command) else _outcome(old, command)
@@ -193,19 +195,13 @@ def set_state(store: StateStore, index: int, command: SetNodeState) -> NodeResul
     """Cordon, drain or uncordon."""
     slot = store.nodes.slot_of.get(command.node)
     if slot is None:
-        return NodeResult(
-            index=index,
-            node=command.node,
-            code="no-such-node",
-            message=f"there is no node {command.node}",
-            hint="list nodes with: node ls",
-        )
+        return no_such_node(index, command.node)
     if command.state not in tuple(NodeState):
         return NodeResult(
             index=index,
             node=command.node,
             code="bad-node-state",
-            message=f"{command.state!r} is no state of a node",
+            message=f"{command.state!r} is not a node state",
             hint=f"use one of: {', '.join(NodeState)}",
         )
     entry = store.nodes.entries[slot]
@@ -250,7 +246,7 @@ def _join(store: StateStore, index: int, command: RegisterNode) -> NodeResult:
             message=f"{NODES_MAX} nodes are registered",
             hint="start another cluster",
         )
-    if (rejected := _too_many_names(store, index, command)) is not None:
+    if (rejected := _too_many_resources(store, index, command)) is not None:
         return rejected
     entry = _registration(command, NodeState.READY, 1, index)
     slot = store.nodes.add(entry)
@@ -260,7 +256,7 @@ def _join(store: StateStore, index: int, command: RegisterNode) -> NodeResult:
     return NodeResult(index=index, node=command.node, generation=1, outcome="registered", changes=tuple(changes))
 
 
-def _too_many_names(store: StateStore, index: int, command: RegisterNode) -> NodeResult | None:
+def _too_many_resources(store: StateStore, index: int, command: RegisterNode) -> NodeResult | None:
     if store.nodes.capacities.can_track(store.nodes.slot_of.get(command.node), command.capacity.extended):
         return None
     return NodeResult(

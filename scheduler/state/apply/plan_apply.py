@@ -20,12 +20,32 @@ from scheduler.model.commands import Placement, Plan
 from scheduler.model.types import ALL_POOLS, format_taint
 from scheduler.state.apply.gang_lifecycle import check_gang
 from scheduler.state.apply.preemption import Rejection, check_capacity, check_gpus, check_victims, nominate, victims_of
+from scheduler.state.evaluations import next_attempt
 from scheduler.state.results import Change, PlanResult, RejectedPlacement
 from scheduler.state.store import StateStore
-from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import Registration
 from scheduler.state.views import request_for
+
+_WORKLOAD_CHECKS: Final = (
+    (
+        "topology-spread",
+        constraints.spread_filters,
+        "the node's domain would exceed the maxSkew of a spread constraint",
+    ),
+    (
+        "affinity",
+        constraints.affinity_filters,
+        "the node's domain has no workload that the job's pod affinity requires",
+    ),
+    (
+        "anti-affinity",
+        constraints.anti_affinity_filters,
+        "a workload in the node's domain conflicts with pod anti-affinity",
+    ),
+)
+_NO_RESOURCE_FIELDS: Final[Mapping[str, Any]] = {"requests": {}, "ports": []}
+"""The trace fields for the resources of a rejected placement."""
 
 
 @contextmanager
@@ -49,32 +69,12 @@ def check_constraints(store: StateStore, job: JobRecord, node: str) -> tuple[str
         return "node-affinity", "the node matches no term of the job's required node affinity"
     if not store.jobs.with_workload_rules:
         return None
-    for filters_for, code, reason in (
-        (
-            constraints.spread_filters,
-            "topology-spread",
-            "the node's domain would exceed the maxSkew of a spread constraint",
-        ),
-        (
-            constraints.affinity_filters,
-            "affinity",
-            "the node's domain has no workload that the job's pod affinity requires",
-        ),
-        (
-            constraints.anti_affinity_filters,
-            "anti-affinity",
-            "a workload in the node's domain conflicts with pod anti-affinity",
-        ),
-    ):
+    for code, filters_for, reason in _WORKLOAD_CHECKS:
         if not all(
             domain_filter.admits(slot) for domain_filter in filters_for(nodes_meta, request, store.jobs.workloads)
         ):
             return code, reason
     return None
-
-
-_NO_RESOURCE_FIELDS: Final[Mapping[str, Any]] = {"requests": {}, "ports": []}
-"""The trace fields for the resources of a rejected placement."""
 
 
 def apply_plan(store: StateStore, index: int, plan: Plan) -> PlanResult:
@@ -222,7 +222,7 @@ def check_job(store: StateStore, job: JobRecord, ordinal: int, placement: Placem
         return "already-placed", f"epoch {store.attempts.epoch[row]} of it is still live"
     if ordinal not in job.pending:
         return "not-wanted", "the allocation needs no attempt"
-    expected = 1 if row == NONE else store.attempts.attempt[row] + 1
+    expected = next_attempt(job, store.attempts, ordinal)
     if placement.attempt != expected:
         return "already-placed", f"the next attempt is {expected}, not {placement.attempt}"
     return None
@@ -240,7 +240,6 @@ def _selects(store: StateStore, job: JobRecord, slot: int) -> bool:
 
 
 def _unschedulable_reason(node: Registration) -> Rejection:
-    """Return why a node is unschedulable."""
     if node.lost_index:
         return "node-lost", "the node was declared lost"
     if not node.settled:

@@ -132,7 +132,7 @@ def _check_amounts(capacities: NodeCapacities, slot: int, job: JobRecord, in_use
     for name, want, total, used, largest in requested:
         if want > (free := max(0, min(total - used, largest))):
             return f"no-{name}", f"needs {want} {name}, {free} of {total} are free"
-    # Replicas may order named resources differently, but must give the same reason.
+    # Replicas may order extended resources differently, but must give the same reason.
     for name, want in sorted(job.need.extended.items()):
         position = capacities.resources.index(name) if name in capacities.resources else None
         total, used = (0, 0) if position is None else (capacities.allocatable[slot][position], in_use[position])

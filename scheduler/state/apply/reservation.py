@@ -38,7 +38,7 @@ WAITED_MS: Final = 10_000
 RESERVATION_TTL_MS: Final = 300_000
 """After this long, another starving job may take over the reservation."""
 JOBS_MAX: Final = 256
-KINDS_MAX: Final = 4
+CLASSES_MAX: Final = 4
 """Equivalence classes examined per pass. The next ones get their turn `TURN_MS` later."""
 TURN_MS: Final = 5_000
 NODES_MAX: Final = 64
@@ -59,17 +59,15 @@ def reserve(store: StateStore, index: int, command: Reserve) -> Result:
         return Result(index=index, changes=tuple(changes))
     store.reservations.put(found)
     job, names = store.jobs.by_number.get(found.job), store.nodes.names
-    nodes = sorted(dict.fromkeys(names[each_node.slot] for each_node in found.nodes_reserved))
+    nodes = sorted(dict.fromkeys(names[reserved_node.slot] for reserved_node in found.nodes_reserved))
     change: Change = ("reserve", {"index": index, "job": "" if job is None else job.id, "nodes": nodes})
     return Result(index=index, changes=(*changes, change))
 
 
 def reservation_due(store: StateStore, now_ms: int) -> Reserve | None:
     """Return the Reserve command to propose at `now_ms` (Unix milliseconds), if any."""
-    actions, reservation = (
-        list(_gang_actions(store, now_ms)),
-        choose_reservation(store, now_ms),
-    )  # both may raise JobError
+    # Evaluate both, so that a JobError in either reaches the controller.
+    actions, reservation = list(_gang_actions(store, now_ms)), choose_reservation(store, now_ms)
     return Reserve(now_ms) if actions or reservation is not None or store.failures.is_outdated(now_ms) else None
 
 
@@ -112,9 +110,9 @@ def choose_reservation(store: StateStore, time_ms: int) -> Reservation | None:
     for job, ordinals in starving(store, time_ms):
         if job is not holder and (priority is None or job.spec.priority > priority):
             with store.jobs.guard(job, "reserving capacity"):
-                classes.setdefault(_equivalence_class(job, len(ordinals)), (job, ordinals))
-    first = time_ms // TURN_MS * KINDS_MAX % len(classes) if len(classes) > KINDS_MAX else 0
-    for job, ordinals in list(classes.values())[first : first + KINDS_MAX]:
+                classes.setdefault((job.feasibility_key, len(ordinals)), (job, ordinals))
+    first = time_ms // TURN_MS * CLASSES_MAX % len(classes) if len(classes) > CLASSES_MAX else 0
+    for job, ordinals in list(classes.values())[first : first + CLASSES_MAX]:
         with store.jobs.guard(job, "reserving capacity"):
             reserved = _choose_nodes(store, job, ordinals, excluded_nodes(store, job))
         if reserved is not None:
@@ -122,14 +120,9 @@ def choose_reservation(store: StateStore, time_ms: int) -> Reservation | None:
     return NO_RESERVATION if is_futile else None
 
 
-def _equivalence_class(job: JobRecord, count: int) -> Hashable:
-    """Return a key that is equal for jobs that fit on the same nodes."""
-    return job.feasibility_key, count
-
-
 def _will_fit(store: StateStore, job: JobRecord, kept: Reservation) -> bool:
     """Return whether a reservation can still be met. A higher-priority service may have taken its capacity."""
-    reserved = Counter(each_node.slot for each_node in kept.nodes_reserved)
+    reserved = Counter(reserved_node.slot for reserved_node in kept.nodes_reserved)
     with store.jobs.guard(job, "reserving capacity"):
         return all(_eventual_fit_count(store, job, slot) >= count for slot, count in reserved.items())
 
@@ -139,7 +132,7 @@ def starving(
 ) -> Iterator[tuple[JobRecord, list[int]]]:
     """Yield starving jobs with the ordinals to place together, by priority and then by waiting time."""
     since_ms = time_ms - WAITED_MS
-    jobs, late = store.jobs, list[tuple[int, int, int]]()
+    jobs, overdue = store.jobs, list[tuple[int, int, int]]()
     for name in jobs.pending:  # there may be tens of thousands
         job = jobs.by_id[name]
         if (
@@ -147,9 +140,9 @@ def starving(
             and job.number not in jobs.with_workload_rules
             and (only is None or only(job))
         ):
-            late.append((-job.spec.priority, began_ms, job.number))
+            overdue.append((-job.spec.priority, began_ms, job.number))
     nominated = dict.fromkeys(job.number for job, _ in valid_nominations(store))
-    for _, _, number in heapq.nsmallest(JOBS_MAX, late):
+    for _, _, number in heapq.nsmallest(JOBS_MAX, overdue):
         job = jobs.by_number[number]
         if job.number in nominated:
             continue  # it is already waiting for victims to exit

@@ -24,10 +24,10 @@ _UNREPORTED_EXIT = Exit(
 
 
 def report(store: StateStore, index: int, command: ReportStatus) -> StatusResult:
-    """Apply a node's reports in their order.
+    """Apply a node's reports in order.
 
-    A report counts only from the node's registered incarnation, and only with a higher
-    sequence than the last one about that attempt.
+    A report counts only if it comes from the node's registered incarnation and has a higher sequence number than the
+    attempt's last report.
     """
     entry = store.nodes.entry(command.node)
     if entry is None:

@@ -7,7 +7,7 @@ Each attempt is one row of `AttemptTable`. The attempts of an allocation form a 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Final
 
 import numpy as np
@@ -29,6 +29,25 @@ RUNNING_CODE: Final = STATE_CODE[AllocationState.RUNNING]
 NONE: Final = -1
 _NO_RESOURCES: Final[dict[str, int]] = {}
 
+_COLUMNS: Final = (
+    "job", "ordinal", "attempt", "epoch", "node", "state", "version", "cpu", "memory", "pids", "storage",
+    "pid", "sequence", "placed_ms", "started_ms", "ended_ms", "streak", "failures", "stop_index", "previous",
+    "fence", "lost_index", "priority", "replaceable",
+)  # fmt: skip
+
+_PLACED: Final = (
+    "job", "ordinal", "attempt", "epoch", "node", "version", "cpu", "memory", "pids", "storage", "placed_ms", "fence",
+    "priority", "sequence", "state",
+)  # fmt: skip
+"""The columns that are set when an attempt is created."""
+
+FAILURE_TTL_MS: Final = 300_000
+NODES_PER_JOB_MAX: Final = 64
+SUSPECT_ALLOCATIONS: Final = 3
+"""Distinct allocations that must fail on a node, while their jobs work elsewhere, to make it suspect."""
+WORKING_AFTER_MS: Final = 2_000
+"""A running attempt counts as working after this long plus twice the longest failed run."""
+
 
 def _state_mask(*states: AllocationState) -> NDArray[np.bool_]:
     """Return a lookup array that says, for each state code, whether it is one of `states`."""
@@ -47,19 +66,6 @@ IS_STOPPABLE: Final = _state_mask(
         and state is not AllocationState.STOPPING
     )
 )
-
-_COLUMNS: Final = (
-    "job", "ordinal", "attempt", "epoch", "node", "state", "version", "cpu", "memory", "pids", "storage",
-    "pid", "sequence", "placed_ms", "started_ms", "ended_ms", "streak", "failures", "stop_index", "previous",
-    "fence", "lost_index", "priority", "replaceable",
-)  # fmt: skip
-
-
-_PLACED: Final = (
-    "job", "ordinal", "attempt", "epoch", "node", "version", "cpu", "memory", "pids", "storage", "placed_ms", "fence",
-    "priority", "sequence", "state",
-)  # fmt: skip
-"""The columns that are set when an attempt is created."""
 
 
 class AttemptTable:
@@ -88,7 +94,7 @@ class AttemptTable:
         self._placed = tuple(c[name] for name in _PLACED)
         self.ports: Objects[tuple[int, ...]] = Objects(tuple[int, ...])
         self.extended: Objects[dict[str, int]] = Objects(dict[str, int])
-        """Named resources, for the attempts that have any."""
+        """Extended resources, for the attempts that have any."""
         self.gpus: Objects[GpuShare] = Objects(GpuShare)
         self.cgroups: Objects[str] = Objects(str)
         self.exits: Objects[Exit] = Objects(Exit)
@@ -96,7 +102,8 @@ class AttemptTable:
         """Why the cluster stopped an attempt. Not in snapshots, so no decision may depend on it."""
 
     def add(self, *, job: int, ordinal: int, attempt: int, epoch: int, node: int, version: int, need: Capacity,
-            ports: tuple[int, ...], placed_ms: int, previous: int, fence: int, priority: int) -> int:  # fmt: skip
+            ports: tuple[int, ...], placed_ms: int, previous: int, fence: int, priority: int,
+            draining: Container[int] = ()) -> int:  # fmt: skip
         """Add an attempt in state `placed` and return its row. `previous` is the row of its predecessor or `NONE`."""
         row = self.table.new_row()
         fill(self._placed, row, (
@@ -109,7 +116,7 @@ class AttemptTable:
             self.extended[row] = need.extended
         if previous != NONE:
             self._previous[row] = previous + 1
-            self._trim(row)
+            self._trim(row, draining)
         return row
 
     def state(self, row: int) -> AllocationState:
@@ -219,14 +226,18 @@ class AttemptTable:
         for row in dropped.tolist():
             self._forget(row)
 
-    def _trim(self, newest: int) -> None:
-        """Free ended attempts beyond `HISTORY_KEPT`. Live attempts on lost nodes stay, however old."""
+    def _trim(self, newest: int, draining: Container[int]) -> None:
+        """Free ended attempts beyond `HISTORY_KEPT`. Live attempts on lost nodes stay, however old.
+
+        So does the last attempt on each `draining` node, which shows that the drain displaced this allocation.
+        """
         rows = self.chain(newest)
         if len(rows) <= HISTORY_KEPT + 1:
             return
         kept = rows[HISTORY_KEPT : HISTORY_KEPT + 1]
+        drained = {self.node[row]: row for row in reversed(rows) if self.node[row] in draining}
         for row in rows[HISTORY_KEPT + 1 :]:
-            if self._state[row] in LIVE_CODES:
+            if self._state[row] in LIVE_CODES or row in drained.values():
                 kept.append(row)
             else:
                 self._free(row)
@@ -271,14 +282,6 @@ class AttemptTable:
         return {**self.table.sections("attempts"), **objects}
 
 
-FAILURE_TTL_MS: Final = 300_000
-NODES_PER_JOB_MAX: Final = 64
-SUSPECT_ALLOCATIONS: Final = 3
-"""Distinct allocations that must fail on a node, while their jobs work elsewhere, to make it suspect."""
-WORKING_AFTER_MS: Final = 2_000
-"""A running attempt works once it has run this long plus twice as long as the failed ones."""
-
-
 class NodeFailures(Struct, frozen=True, array_like=True):
     """Consecutive failures of one job revision on one node."""
 
@@ -317,7 +320,7 @@ class Failures:
         return [each for each in self._rows.get(job.number, ()) if each.revision == job.revision_start]
 
     def record(self, job: JobRecord, row: int) -> None:
-        """Count an attempt that just ended.  A success clears the job's failures on that node."""
+        """Count an attempt that just ended. A success clears the job's failures on that node."""
         attempts = self._attempts
         failed = attempts.state(row) is AllocationState.FAILED
         clears = job.number in self._rows and attempts.state(row) is AllocationState.COMPLETE
@@ -337,11 +340,11 @@ class Failures:
         self._rows.discard(job.number)
 
     def repeated(self, job: JobRecord) -> list[int]:
-        """Return the nodes on which the job failed repeatedly.  On a suspect node one failure is enough."""
+        """Return the nodes on which the job failed repeatedly. On a suspect node one failure is enough."""
         return [each.slot for each in self.of(job) if each.is_repeated or each.slot in self.suspects]
 
     def penalties(self, job: JobRecord, ordinal: int) -> Mapping[int, int]:
-        """Return penalties by node slot for the allocation's next attempt.  The lowest wins; absent means zero.
+        """Return penalties by node slot for the allocation's next attempt. The lowest wins; absent means zero.
 
         Each of the allocation's own failures outweighs those of its job, which outweigh those of other jobs.
         """

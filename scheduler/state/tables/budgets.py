@@ -107,7 +107,7 @@ class Budgets:
 class ProtectedAttempts:
     """Attempts that disruption budgets protect.
 
-    Used only to shortlist nodes and to explain decisions, because it ignores named resources.
+    Used only to shortlist nodes and to explain decisions, because it ignores extended resources.
     """
 
     def __init__(self, rows: Int64s, job: Int64s, node: Int64s, priority: Int64s, amounts: Sequence[Int64s]) -> None:

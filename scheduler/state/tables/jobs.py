@@ -11,8 +11,7 @@ from msgspec import Struct, field
 from scheduler.engine.constraints import has_workload_rules
 from scheduler.engine.rules.domain_counts import NodeCounts, WorkloadGroup, WorkloadIndex
 from scheduler.engine.rules.pod_affinity import IncomingWorkload
-from scheduler.engine.rules.resources import Amounts, port_key
-from scheduler.engine.rules.resources import format_port as port_shown
+from scheduler.engine.rules.resources import Amounts, format_port, port_key
 from scheduler.engine.usage import allocation_usage
 from scheduler.errors import JobError
 from scheduler.model.resources import capacity_fields, requests_of
@@ -25,6 +24,13 @@ REQUEST_SIZES_MAX: Final = 64
 
 RequestSize = tuple[int, int]
 """Millicores, thousandths of a GPU."""
+
+REQUESTS_KEPT: Final = 64
+JOBS_MAX: Final = 100_000
+ALLOCATIONS_MAX: Final = 1_000_000
+JOB_LABEL: Final = "skerry/job"
+"""The label that holds the job's name on all its workloads."""
+_NONE: Final = -1
 
 
 class GpuDemand:
@@ -72,14 +78,6 @@ class GpuDemand:
         return self._cached
 
 
-REQUESTS_KEPT: Final = 64
-JOBS_MAX: Final = 100_000
-ALLOCATIONS_MAX: Final = 1_000_000
-JOB_LABEL: Final = "skerry/job"
-"""The label that holds the job's name on all its workloads."""
-_NONE: Final = -1
-
-
 class AcceptedRequest(Struct, frozen=True, gc=False, array_like=True):
     """An accepted request, kept for idempotent retries: the digest of its body and its result."""
 
@@ -122,9 +120,9 @@ class JobStatus(Struct, frozen=True, gc=False, array_like=True):
     stable: bool = False
     """All allocations of this revision were ready at once, so it is a target for automatic rollbacks."""
     gang_incomplete_ms: int = 0
-    """When the gang was first seen holding capacity with members that could not be placed; 0 = it is not."""
+    """When the gang was first seen holding capacity with members that could not be placed, or 0."""
     gang_failed_index: int = 0
-    """Log index at which the gang was stopped because a member failed permanently; 0 = never."""
+    """The log index at which the gang was stopped because a member failed permanently, or 0."""
 
 
 class JobRow(Struct, frozen=True, gc=False, array_like=True):
@@ -198,7 +196,8 @@ class JobRecord(Struct, eq=False, gc=False):
         self.need = requests_of(spec)
         self.usage = allocation_usage(self.need, spec.gpu_thousandths)
         self.ports = tuple(port_key(*port) for port in spec.workload.host_ports())
-        self.fence = 1 + spec.workload.grace_s if spec.workload.on_disconnect == "stop" else 0
+        grace_s = spec.workload.task.termination_grace_period_seconds
+        self.fence = 1 + grace_s if spec.workload.on_disconnect == "stop" else 0
         self.resource_fields = resource_fields_of(self.need, self.ports)
         self.policy = spec.restart_policy
         labels = {**dict(spec.rules.labels), JOB_LABEL: self.name}
@@ -359,17 +358,10 @@ class JobTable:
         self._update_indexes(record)
 
     def _update_indexes(self, record: JobRecord) -> None:
-        """Update the derived indexes for a job."""
         self.workloads.put(record.id, record.group)
         self.gpu_demand.put(record.number, record.spec)
-        if record.spec.gang:
-            self.gangs[record.number] = None
-        else:
-            self.gangs.pop(record.number, None)
-        if record.status.rolling_out:
-            self.rolling[record.number] = None
-        else:
-            self.rolling.pop(record.number, None)
+        set_member(self.gangs, record.number, record.spec.gang)
+        set_member(self.rolling, record.number, record.status.rolling_out)
         self.periodic.pop(record.number, None)
         if record.spec.cron != NO_CRON and not record.stopped and not record.quarantine:
             self.periodic_stamp += 1
@@ -380,14 +372,8 @@ class JobTable:
             if record.spec.available_min:
                 self.budgeted[record.number] = record.spec.available_min
         specs = (record.spec, *(revision.spec for revision in self.revisions.get(record.number) or ()))
-        if any(spec.shortest_toleration_s for spec in specs):
-            self.with_timed_tolerations[record.number] = None
-        else:
-            self.with_timed_tolerations.pop(record.number, None)
-        if has_workload_rules(record.spec.rules):
-            self.with_workload_rules[record.number] = None
-        else:
-            self.with_workload_rules.pop(record.number, None)
+        set_member(self.with_timed_tolerations, record.number, any(spec.shortest_toleration_s for spec in specs))
+        set_member(self.with_workload_rules, record.number, has_workload_rules(record.spec.rules))
 
     def update_queue(self, record: JobRecord) -> None:
         """Update `pending` and `queue` after the record's pending allocations changed."""
@@ -404,7 +390,7 @@ class JobTable:
                 self.update_queue(record)
 
     def promote(self, now_ms: int) -> None:
-        """Make the allocations whose back-off has ended ready."""
+        """Make the allocations whose backoff has ended ready."""
 
         def make_ready(job: str) -> None:
             record = self.by_id[job]
@@ -472,7 +458,15 @@ class JobTable:
 
 def resource_fields_of(need: Capacity, ports: tuple[int, ...]) -> dict[str, Any]:
     """Return the trace fields for an allocation's resources, without GPUs."""
-    return {"requests": capacity_fields(need), "ports": [port_shown(port) for port in ports]}
+    return {"requests": capacity_fields(need), "ports": [format_port(port) for port in ports]}
+
+
+def set_member(index: dict[int, None], key: int, is_member: bool) -> None:
+    """Add `key` to an ordered set, or remove it."""
+    if is_member:
+        index[key] = None
+    else:
+        index.pop(key, None)
 
 
 def is_ordinal(text: str) -> bool:

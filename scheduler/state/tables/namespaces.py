@@ -30,6 +30,18 @@ from scheduler.state.results import NamespaceResult
 
 AMOUNT_MAX: Final = 1 << 60
 
+_PARSE: Final[dict[str, Callable[[str], int]]] = {
+    "cpu": parse_cpu_millicores,
+    "memory": parse_memory_bytes,
+    STORAGE: parse_memory_bytes,
+    "gpu": parse_gpu_total,
+}
+_FORMAT: Final[dict[str, Callable[[int], str]]] = {
+    "cpu": format_cpu, "memory": format_memory, STORAGE: format_memory, "gpu": format_gpu
+}  # fmt: skip
+
+NAMESPACES_MAX: Final = 10_000
+
 
 def parse_amount(name: str, text: str) -> int:
     """Parse the amount of a quota dimension. 0 is allowed.
@@ -58,19 +70,6 @@ def _parse_count(text: str) -> int:
     if count is None or not 0 <= count <= AMOUNT_MAX:
         raise UnitError(f"{text[:80]!r} is not a count", hint=f"write a whole number of at most {AMOUNT_MAX}")
     return count
-
-
-_PARSE: Final[dict[str, Callable[[str], int]]] = {
-    "cpu": parse_cpu_millicores,
-    "memory": parse_memory_bytes,
-    STORAGE: parse_memory_bytes,
-    "gpu": parse_gpu_total,
-}
-_FORMAT: Final[dict[str, Callable[[int], str]]] = {
-    "cpu": format_cpu, "memory": format_memory, STORAGE: format_memory, "gpu": format_gpu
-}  # fmt: skip
-
-NAMESPACES_MAX: Final = 10_000
 
 
 class NamespaceRow(Struct, frozen=True, array_like=True):

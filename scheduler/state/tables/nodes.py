@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from hashlib import blake2b
-from typing import Final, Protocol, TypeVar
+from typing import Final, TypeVar
 
 import numpy as np
 from msgspec import UNSET, Struct, UnsetType
@@ -33,20 +33,19 @@ from scheduler.model.types import (
 )
 from scheduler.state.pages import Column, NamedRows, Objects, Section, Table
 from scheduler.state.results import Change, PoolResult
+from scheduler.state.tables.jobs import set_member
 
 M = TypeVar("M", bound=Hashable)
 
+POOLS_MAX: Final = 1_000
 
-class LabelledNode(Protocol):
-    """A node with its labels and taints."""
+NODES_MAX: Final = 100_000
+_SIZES: Final = ("cpu", "memory", "pids", "storage")
+"""Column names, in the order of `RESOURCES`."""
+_USED: Final = tuple(f"used_{name}" for name in _SIZES)
+_COLUMNS: Final = (*_SIZES, *_USED, "generation", "ready", "hash")
 
-    def all_labels(self) -> dict[str, str]:
-        """Return the labels that selectors see."""
-        ...
-
-    def all_taints(self) -> tuple[Taint, ...]:
-        """Return the taints that placement sees."""
-        ...
+NODE_LABEL: Final = "skerry/node"
 
 
 class LabelTaintIndex:
@@ -60,7 +59,7 @@ class LabelTaintIndex:
         """Counts changes."""
         self._by_slot: dict[int, tuple[tuple[tuple[str, str], ...], tuple[Taint, ...]]] = {}
 
-    def put(self, slot: int, node: LabelledNode) -> None:
+    def put(self, slot: int, node: Registration) -> None:
         """Replace the labels and taints of a node."""
         self._put(slot, tuple(node.all_labels().items()), node.all_taints())
 
@@ -86,9 +85,6 @@ def _reindex(index: dict[M, dict[int, None]], slot: int, old: Iterable[M], new: 
             del index[key]
     for key in new:
         index.setdefault(key, {})[slot] = None
-
-
-POOLS_MAX: Final = 1_000
 
 
 class PoolRow(Struct, frozen=True, array_like=True):
@@ -194,16 +190,6 @@ class StopRecords:
             self.pages.discard(slot)
 
 
-NODES_MAX: Final = 100_000
-_SIZES: Final = ("cpu", "memory", "pids", "storage")
-"""Column names, in the order of `RESOURCES`."""
-_USED: Final = tuple(f"used_{name}" for name in _SIZES)
-_COLUMNS: Final = (*_SIZES, *_USED, "generation", "ready", "hash")
-
-
-NODE_LABEL: Final = "skerry/node"
-
-
 class Registration(Struct, frozen=True):
     """A node's replicated record. Its field names are part of the snapshot format."""
 
@@ -232,8 +218,9 @@ class Registration(Struct, frozen=True):
     """False while the previous incarnation's lease may still be valid. The node gets no work until then."""
     pool: str = DEFAULT_POOL
     tainted_ms: dict[str, int] | UnsetType = UNSET
-    """When each NoExecute taint was added, in Unix milliseconds, by its text form. Taints added while no job had
-    `tolerationSeconds` are omitted.
+    """When each NoExecute taint was added, in Unix milliseconds, keyed by the formatted taint.
+
+    Taints that were added while no job had `tolerationSeconds` are omitted.
     """
 
     @property
@@ -300,7 +287,7 @@ class NodeTable:
         self.allocatable = [Column() for _ in _SIZES]
         """Allocatable capacity: the physical capacity times the pool's overcommit factors."""
         self.allocated = [self.table.columns[name] for name in _USED]
-        """Allocated amounts. Those of named resources are derived."""
+        """Allocated amounts. Those of extended resources are derived."""
 
     def __len__(self) -> int:
         return len(self.names)
@@ -323,12 +310,12 @@ class NodeTable:
         return vector(amounts, self.capacities.resources)
 
     def track_resources(self, names: Collection[str]) -> None:
-        """Start tracking these named resources."""
+        """Start tracking these extended resources."""
         before = self.capacities.resources
         self.capacities.track_resources(names)
         if self.capacities.resources is before:
             return
-        self.by_priority.count_resources(len(self.capacities.resources))
+        self.by_priority.resize(len(self.capacities.resources))
         for columns in (self.allocatable, self.allocated):
             columns += [Column() for _ in self.capacities.resources[len(columns) :]]
         self._grow()
@@ -372,7 +359,6 @@ class NodeTable:
         return gone
 
     def _init_derived(self, slot: int, registration: Registration) -> None:
-        """Initialize the derived data for a node."""
         if slot not in self.removed:
             self.slot_of[registration.node] = slot
         self.names.append(registration.node)
@@ -388,14 +374,10 @@ class NodeTable:
             self.label_index.put(slot, registration)
 
     def _note_state(self, slot: int, registration: Registration) -> None:
-        if registration.state is NodeState.DRAINING:
-            self.draining[slot] = None
-        else:
-            self.draining.pop(slot, None)
-        if any(taint.effect is TaintEffect.NO_EXECUTE for taint in registration.all_taints()):
-            self.evicting[slot] = None
-        else:
-            self.evicting.pop(slot, None)
+        set_member(self.draining, slot, registration.state is NodeState.DRAINING)
+        set_member(
+            self.evicting, slot, any(taint.effect is TaintEffect.NO_EXECUTE for taint in registration.all_taints())
+        )
 
     def rebuild(self, index: int) -> None:
         """Rebuild the derived data after loading. Every node counts as changed at `index`."""
@@ -429,7 +411,6 @@ class NodeTable:
         self.touch(slot, registration.registered_index)
 
     def _update_capacity(self, slot: int, registration: Registration) -> None:
-        """Update a node's physical and allocatable capacity."""
         self.track_resources(registration.capacity.extended)
         physical = self.vector(registration.capacity)
         for column, amount in zip(self.physical, physical, strict=False):

@@ -18,7 +18,7 @@ _HOLES_MIN: Final = 1_024
 
 
 class PendingAllocations(Struct, eq=False, gc=False):
-    """The ordinals of one job that need a placement: ready ones and those in back-off.
+    """The ordinals of one job that need a placement: ready ones and those in backoff.
 
     `promote` uses the caller's clock, so replicas may disagree on which are ready, but not on which are pending.
     """
@@ -36,7 +36,7 @@ class PendingAllocations(Struct, eq=False, gc=False):
         return ordinal in self._ready or ordinal in self._due
 
     def add(self, ordinal: int, not_before_ms: int) -> None:
-        """Add an ordinal. It is in back-off until `not_before_ms`, unless that is 0."""
+        """Add an ordinal. It is in backoff until `not_before_ms`, unless that is 0."""
         self.discard(ordinal)
         if not_before_ms <= 0:
             self._ready[ordinal] = None
@@ -71,7 +71,7 @@ class PendingAllocations(Struct, eq=False, gc=False):
         self._heap.clear()
 
     def promote(self, now_ms: int) -> None:
-        """Make the ordinals ready whose back-off ends at or before `now_ms`."""
+        """Make the ordinals ready whose backoff ends at or before `now_ms`."""
         while self._heap and self._heap[0][0] <= now_ms:
             due_ms, ordinal = heapq.heappop(self._heap)
             if self._due.get(ordinal) == due_ms:
@@ -83,7 +83,7 @@ class PendingAllocations(Struct, eq=False, gc=False):
         return iter(self._ready)
 
     def in_backoff(self) -> Iterator[int]:
-        """Iterate over the ordinals in back-off, oldest first."""
+        """Iterate over the ordinals in backoff, oldest first."""
         return iter(self._due)
 
     def ready_count(self) -> int:
@@ -91,18 +91,18 @@ class PendingAllocations(Struct, eq=False, gc=False):
         return len(self._ready)
 
     def backing_off(self) -> int:
-        """Return the number of ordinals in back-off."""
+        """Return the number of ordinals in backoff."""
         return len(self._due)
 
     def next_due_ms(self) -> int | None:
-        """Return when the next back-off ends, in Unix milliseconds, or None."""
+        """Return when the next backoff ends, in Unix milliseconds, or None."""
         while self._heap and self._due.get(self._heap[0][1]) != self._heap[0][0]:
             heapq.heappop(self._heap)
         return self._heap[0][0] if self._heap else None
 
 
 class JobQueue:
-    """A round-robin queue of jobs for each priority and namespace, and a timer heap for back-offs."""
+    """A round-robin queue of jobs for each priority and namespace, and a timer heap for backoffs."""
 
     def __init__(self) -> None:
         self._queues: dict[int, dict[str, OrderedDict[str, None]]] = {}
@@ -146,13 +146,13 @@ class JobQueue:
             del self._queues[priority]
 
     def next_due_ms(self) -> int | None:
-        """Return when the earliest back-off ends, in Unix milliseconds, or None."""
+        """Return when the earliest backoff ends, in Unix milliseconds, or None."""
         while self._heap and self._due.get(self._heap[0][1]) != self._heap[0][0]:
             heapq.heappop(self._heap)
         return self._heap[0][0] if self._heap else None
 
     def promote(self, now_ms: int, on_due: Callable[[str], None]) -> None:
-        """Call `on_due` for each job with a back-off that has ended."""
+        """Call `on_due` for each job with a backoff that has ended."""
         while (due_ms := self.next_due_ms()) is not None and due_ms <= now_ms:
             _, job = heapq.heappop(self._heap)
             del self._due[job]
@@ -165,10 +165,6 @@ class JobQueue:
     def priorities(self) -> list[int]:
         """Return the priorities of the queued jobs, highest first."""
         return sorted(self._queues, reverse=True)
-
-    def of(self, priority: int) -> list[str]:
-        """Return the jobs of one priority, in queue order within each namespace."""
-        return [job for queue in self._queues.get(priority, {}).values() for job in queue]
 
     def counts(self, priority: int) -> dict[str, int]:
         """Return the number of queued jobs of one priority, by namespace."""

@@ -19,6 +19,9 @@ from scheduler.state.tables.allocations import NONE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord, JobTable
 from scheduler.state.tables.nodes import NodeTable
 
+WINDOW_MS: Final = 3_600_000
+"""How long a migration counts against the rate limit."""
+
 
 class Nomination(Struct, frozen=True, array_like=True):
     """The node that is kept for one allocation of a job."""
@@ -30,7 +33,7 @@ class Nomination(Struct, frozen=True, array_like=True):
     version: int
     """The version of the job."""
     held: bool = False
-    """The capacity of a gang member's previous attempt.  The next attempt may go there or elsewhere."""
+    """Whether this keeps the capacity of a gang member's previous attempt. The next attempt may still go elsewhere."""
 
 
 class Nominations:
@@ -192,10 +195,6 @@ class Reservations:
         return {"reservations/rows": self._rows}
 
 
-WINDOW_MS: Final = 3_600_000
-"""How long a migration counts against the rate limit."""
-
-
 class Migration(Struct, frozen=True, array_like=True):
     """The migration of the attempt with this `epoch` between two node slots."""
 
@@ -230,8 +229,8 @@ class Migrations:
         return [move for move in self.all() if abs(time_ms - move.time_ms) < WINDOW_MS]
 
     def in_progress(self) -> tuple[JobRecord, int] | None:
-        """Return (job, ordinal) of the migrating allocation until its exit is reported. It is nominated but not
-        pending.
+        """Return (job, ordinal) of the migrating allocation until its exit is reported. It is not pending until
+        then.
         """
         if not (moves := self.all()) or (job := self._jobs.by_number.get(moves[-1].job)) is None or job.stopped:
             return None

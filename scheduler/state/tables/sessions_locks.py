@@ -28,6 +28,12 @@ WAITING_MAX: Final = 1_024
 SESSION_LOCKS_MAX: Final = 1_024
 """The most locks that one session may hold or wait for."""
 
+SESSIONS_MAX: Final = 10_000
+WINDOW: Final = 1_024
+"""Cached responses per session, and so the most requests that may be outstanding."""
+RESPONSES_MAX: Final = 1 << 18
+"""Cached responses in all sessions together."""
+
 
 class LockRow(Struct, frozen=True, array_like=True):
     """A held lock. Free locks have no row."""
@@ -62,7 +68,7 @@ class LockTable:
         self.changed_index = index
         return _lock_event("grant", row.lock, session, index, index)
 
-    def pass_on(self, row: LockRow, index: int, why: str, time_ms: int) -> list[Change]:
+    def release_to_next(self, row: LockRow, index: int, why: str, time_ms: int) -> list[Change]:
         """Release a lock and grant it to the first waiter."""
         self._forget(row.session, row.lock)
         self.changed_index = index
@@ -95,7 +101,7 @@ class LockTable:
         for lock in sorted(touched):
             row = self.remove_waiters(self.named.rows[self.named.number_of[lock]], gone, index)
             if row.session in gone:
-                changes += self.pass_on(row, index, why, time_ms)
+                changes += self.release_to_next(row, index, why, time_ms)
         return changes
 
     def rebuild(self, index: int) -> None:
@@ -151,7 +157,7 @@ def release(locks: LockTable, index: int, session: str, command: ReleaseLock) ->
     """Release the lock if the session holds it, or stop waiting for it."""
     lock, row = command.lock, locks.get(command.lock)
     if row is not None and row.session == session:
-        changes = locks.pass_on(row, index, "release", command.time_ms)
+        changes = locks.release_to_next(row, index, "release", command.time_ms)
         return LockResult(index=index, lock=lock, outcome="released", token=row.token, changes=tuple(changes))
     if row is not None and session in row.waiting:
         locks.remove_waiters(row, (session,), index)
@@ -174,13 +180,6 @@ def _rejected_lock(index: int, lock: str, code: str, message: str, hint: str) ->
 def _lock_event(do: str, lock: str, session: str, token: int, index: int) -> Change:
     fields: dict[str, Any] = {"do": do, "index": index, "lock": lock, "session": session, "token": token}
     return "lock", fields
-
-
-SESSIONS_MAX: Final = 10_000
-WINDOW: Final = 1_024
-"""Cached responses per session, and so the most requests that may be outstanding."""
-ANSWERS_MAX: Final = 1 << 18
-"""Cached responses in all sessions together."""
 
 
 class SessionRow(Struct, frozen=True, array_like=True):
@@ -274,7 +273,7 @@ def apply_once(sessions: SessionTable, index: int, command: Once, execute: Calla
     number = sessions.named.number_of.get(command.session)
     if number is None:
         return _rejected_request(
-            index, "session-expired", f"the session {command.session} is over",
+            index, "session-expired", f"the session {command.session} has ended",
             "an earlier try may have taken effect: check its outcome, then open a new session",
         )  # fmt: skip
     slot = number * WINDOW + command.serial % WINDOW
@@ -286,9 +285,9 @@ def apply_once(sessions: SessionTable, index: int, command: Once, execute: Calla
             index, "answer-forgotten", f"request {command.serial} is older than the last {WINDOW} of its session",
             "use increasing serials, and retry only requests that have no response",
         )  # fmt: skip
-    if cached is None and len(sessions.responses) >= ANSWERS_MAX:
+    if cached is None and len(sessions.responses) >= RESPONSES_MAX:
         return _rejected_request(
-            index, "too-many-answers", f"{ANSWERS_MAX} responses are cached for client sessions",
+            index, "too-many-answers", f"{RESPONSES_MAX} responses are cached for client sessions",
             "close sessions that are not needed",
         )  # fmt: skip
     result = execute()

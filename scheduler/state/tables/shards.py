@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 import numpy as np
-from numpy.typing import NDArray
 
 from cluster.sharding import HISTORY_MAX, Int64s, Ring, ShardAssignment, moved_share, positions, ring_of
+from scheduler.engine.rules.selectors import Mask
 from scheduler.model.commands import SetOwners
 from scheduler.state.pages import Section, Value
 from scheduler.state.results import OwnersResult
@@ -21,8 +21,6 @@ OWNERS_MAX: Final = 64
 KEYS_KEPT: Final = 200_000
 PROBES: Final = tuple(f"probe-{number}" for number in range(32))
 """Sample keys whose owners are traced with every change, so that checkers can see which shards moved."""
-
-Mask = NDArray[np.bool_]
 
 
 class ShardTable:
@@ -90,9 +88,7 @@ class ShardTable:
         return self._own[replica]
 
     def moved_since(self, node: str, epoch: int) -> bool:
-        """Return whether the node changed owners after `epoch`. Assume so if the history does not reach back that
-        far.
-        """
+        """Return whether the node changed owners after `epoch`. True if the history does not reach back that far."""
         if epoch >= self.epoch:
             return False
         since = [assigned.owners for assigned in self.history if assigned.epoch > epoch]

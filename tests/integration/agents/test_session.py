@@ -14,18 +14,20 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from agents import fingerprint, runner
+from agents import runner
 from agents.agent import Agent
 from agents.data_dir import DataDir, LockedDirectory
 from agents.errors import DirectoryInUse, ForeignDirectory, NotAdmitted
 from agents.reconcile import EXITED_RETAINED_MAX
+from agents.sandboxer.linux.syscalls import LINUX
 from agents.sandboxer_client import SandboxerGone, SandboxerRefused, SandboxerUnavailable
 from agents.settings import AgentSettings
 from cluster.runtime.clock import SystemClock
 from cluster.telemetry.trace import file_tracer
 from scheduler.model.agent_protocol import AgentHello, Assignment, Desired, SessionRefused, StopOrder
+from scheduler.model.task import Task
 from scheduler.model.types import Exit, Limits, Taint, TaintEffect, Workload
-from tests.support.fake_replica import TOKEN, ReplicaHalf
+from tests.support.fake_replica import TOKEN, FakeReplica
 from tests.support.fake_sandboxer import MemoryClient, MemorySandboxer
 
 # aiohttp warns of a connection that a refused dial leaves to the garbage collector.
@@ -37,7 +39,7 @@ pytestmark = [
 ALLOCATION = "default/web.0"
 
 
-def settings_for(directory: Path, *replicas: ReplicaHalf, **changes) -> AgentSettings:
+def settings_for(directory: Path, *replicas: FakeReplica, **changes) -> AgentSettings:
     given = {
         "node": "a1",
         "directory": directory,
@@ -86,21 +88,21 @@ async def agent(settings: AgentSettings, sandboxer: MemorySandboxer, **options: 
 
 
 @pytest.fixture
-async def replica() -> AsyncIterator[ReplicaHalf]:
-    one = await ReplicaHalf().open()
+async def replica() -> AsyncIterator[FakeReplica]:
+    one = await FakeReplica().open()
     yield one
     await one.close()
 
 
 @pytest.fixture
-async def other() -> AsyncIterator[ReplicaHalf]:
-    one = await ReplicaHalf("n2").open()
+async def other() -> AsyncIterator[FakeReplica]:
+    one = await FakeReplica("n2").open()
     yield one
     await one.close()
 
 
 class FirstReplicaFirst:
-    """Dice that dial the replicas in the order of the settings."""
+    """An RNG that makes the agent dial the replicas in the configured order."""
 
     def below(self, bound: int) -> int:
         return 0
@@ -112,7 +114,15 @@ def in_order(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def assignment(allocation: str = ALLOCATION, epoch: int = 50, grace_s: int = 7) -> Assignment:
-    work = Workload("web", "default", "service", ("sleep", "9"), {}, Limits(0, 0, 0), (), grace_s, "keep")
+    work = Workload(
+        "web",
+        "default",
+        "service",
+        Task(command=("sleep", "9"), termination_grace_period_seconds=grace_s),
+        Limits(0, 0, 0),
+        (),
+        "keep",
+    )
     return Assignment(allocation, epoch, 1, work)
 
 
@@ -124,7 +134,7 @@ async def test_agent_registers_starts_assignments_and_reports_them(tmp_path, rep
         await replica.until(lambda: any(ALLOCATION in beat.usage for beat in replica.beats))
     [hello] = replica.hellos
     assert (hello.node, hello.incarnation, hello.cluster_id, hello.capacity.cpu_millicores) == ("a1", "s1", "", 1000)
-    assert (hello.boot_id, hello.pool) == (fingerprint.boot_id(), "batch")
+    assert (hello.boot_id, hello.pool) == (LINUX.boot_id(), "batch")
     assert box.starts == [(ALLOCATION, 50)]
     assert [beat.number for beat in replica.beats] == list(range(1, len(replica.beats) + 1))
     assert json.loads((tmp_path / "agent.json").read_text())["cluster_id"] == "cluster-1"
@@ -304,7 +314,7 @@ async def test_a_frame_above_the_limit_closes_the_link(tmp_path, replica):
 
 
 async def test_agent_exits_when_every_replica_rejects_its_token(tmp_path, replica, monkeypatch):
-    monkeypatch.setattr("agents.session.PAUSE_MAX_S", 0.05)
+    monkeypatch.setattr("agents.session.BACKOFF_MAX_S", 0.05)
     async with agent(settings_for(tmp_path, replica, token="wrong-token"), MemorySandboxer()) as running:
         with pytest.raises(NotAdmitted, match="bad-token"):
             await asyncio.wait_for(running.task, 10)
@@ -322,7 +332,7 @@ async def test_transient_rejection_is_retried(tmp_path, replica):
 
 
 async def test_previously_accepted_agent_survives_later_rejections(tmp_path, replica, monkeypatch):
-    monkeypatch.setattr("agents.session.PAUSE_MAX_S", 0.05)
+    monkeypatch.setattr("agents.session.BACKOFF_MAX_S", 0.05)
     async with agent(settings_for(tmp_path, replica), MemorySandboxer()) as running:
         await replica.until(lambda: replica.beats)
         replica.refusal = SessionRefused("wrong-cluster", "not ours", "")
@@ -333,7 +343,7 @@ async def test_previously_accepted_agent_survives_later_rejections(tmp_path, rep
 
 
 async def test_agent_does_not_join_a_different_cluster(tmp_path, replica, monkeypatch):
-    monkeypatch.setattr("agents.session.PAUSE_MAX_S", 0.05)
+    monkeypatch.setattr("agents.session.BACKOFF_MAX_S", 0.05)
     box = MemorySandboxer()
     async with agent(settings_for(tmp_path, replica), box) as running:
         await replica.until(lambda: replica.beats)
@@ -513,7 +523,7 @@ async def test_agent_survives_a_port_that_speaks_another_protocol(tmp_path, repl
 
 
 async def test_agent_exits_if_the_sandboxer_cannot_start(tmp_path, replica, monkeypatch):
-    monkeypatch.setattr("agents.agent.SANDBOXER_PAUSE_S", 0.01)
+    monkeypatch.setattr("agents.agent.SANDBOXER_RETRY_S", 0.01)
 
     async def connect():
         raise SandboxerUnavailable("no cgroups here", hint="mount them")
@@ -528,7 +538,7 @@ async def test_agent_exits_if_the_sandboxer_cannot_start(tmp_path, replica, monk
 
 
 async def test_unresponsive_sandboxer_is_retried(tmp_path, replica, monkeypatch):
-    monkeypatch.setattr("agents.agent.SANDBOXER_PAUSE_S", 0.01)
+    monkeypatch.setattr("agents.agent.SANDBOXER_RETRY_S", 0.01)
 
     class Hung(MemorySandboxer):
         asked = 0

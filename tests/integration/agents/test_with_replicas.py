@@ -13,7 +13,7 @@ import pytest
 
 from agents.sandboxer_client import SandboxClient
 from tests.support.agent_process import AgentProcess
-from tests.support.replicas import Answered, ReplicaCluster
+from tests.support.replicas import ProblemResponse, ReplicaCluster
 
 pytestmark = pytest.mark.root
 
@@ -210,7 +210,7 @@ async def test_a_session_moves_from_a_paused_replica_and_new_work_still_reaches_
             async def moved() -> bool:
                 try:
                     return await owner(via) not in ("", holder)
-                except (Answered, aiohttp.ClientError):
+                except (ProblemResponse, aiohttp.ClientError):
                     return False
 
             await cluster.until(moved, WAIT_S)

@@ -11,9 +11,10 @@ import pytest
 
 from agents.sandboxer_client import SandboxClient
 from scheduler.model.agent_protocol import Assignment, StopOrder
+from scheduler.model.task import Task
 from scheduler.model.types import Limits, Workload
 from tests.support.agent_process import AgentProcess
-from tests.support.fake_replica import ReplicaHalf
+from tests.support.fake_replica import FakeReplica
 
 pytestmark = pytest.mark.root
 
@@ -22,14 +23,14 @@ MIB = 1 << 20
 
 
 @pytest.fixture
-async def replica() -> AsyncIterator[ReplicaHalf]:
-    one = await ReplicaHalf().open()
+async def replica() -> AsyncIterator[FakeReplica]:
+    one = await FakeReplica().open()
     yield one
     await one.close()
 
 
 @pytest.fixture
-async def node(tmp_path: Path, replica: ReplicaHalf, other_cgroups: object) -> AsyncIterator[AgentProcess]:
+async def node(tmp_path: Path, replica: FakeReplica, other_cgroups: object) -> AsyncIterator[AgentProcess]:
     agent = AgentProcess(tmp_path / "a1", "a1", f"t{os.getpid()}", [replica.address])
     agent.start()
     yield agent
@@ -38,11 +39,19 @@ async def node(tmp_path: Path, replica: ReplicaHalf, other_cgroups: object) -> A
 
 def shell(script: str, *, epoch: int = 50, allocation: str = ALLOCATION, grace_s: int = 2, **limits: int) -> Assignment:
     bounds = Limits(limits.get("cpu", 0), limits.get("memory", 0), limits.get("pids", 0))
-    work = Workload("web", "default", "service", ("/bin/sh", "-c", script), {"A": "b"}, bounds, (), grace_s, "keep")
+    work = Workload(
+        "web",
+        "default",
+        "service",
+        Task(command=("/bin/sh", "-c", script), env={"A": "b"}, termination_grace_period_seconds=grace_s),
+        bounds,
+        (),
+        "keep",
+    )
     return Assignment(allocation, epoch, 1, work)
 
 
-async def order(replica: ReplicaHalf, *assignments: Assignment) -> None:
+async def order(replica: FakeReplica, *assignments: Assignment) -> None:
     """Wait for the session and send this set."""
     await replica.until(lambda: replica.connected)
     replica.assignments = list(assignments)
@@ -68,7 +77,15 @@ async def test_a_workload_runs_and_its_exit_code_is_reported(node, replica):
 
 
 async def test_a_program_that_does_not_exist_is_reported_as_failed_start(node, replica):
-    work = Workload("web", "default", "service", ("/no/such/program",), {}, Limits(0, 0, 0), (), 1, "keep")
+    work = Workload(
+        "web",
+        "default",
+        "service",
+        Task(command=("/no/such/program",), termination_grace_period_seconds=1),
+        Limits(0, 0, 0),
+        (),
+        "keep",
+    )
     await order(replica, Assignment(ALLOCATION, 50, 1, work))
     await replica.until(lambda: replica.state(ALLOCATION, 50) == "exited")
     assert replica.reports(ALLOCATION)[-1].exit.reason == "start-failed"
@@ -104,7 +121,7 @@ async def test_a_stop_order_stops_it(node, replica):
     assert how.reason == "stopped"
 
 
-async def wait_for_line(replica: ReplicaHalf, text: str) -> str:
+async def wait_for_line(replica: FakeReplica, text: str) -> str:
     """The cursor behind the line `text`."""
     cursor = ""
     for _ in range(100):

@@ -12,9 +12,10 @@ import pytest
 
 from chaos.checkers.runner import check_directory
 from scheduler.model.agent_protocol import Assignment
+from scheduler.model.task import Task
 from scheduler.model.types import Limits, Workload
 from tests.support.agent_process import AgentProcess
-from tests.support.fake_replica import ReplicaHalf
+from tests.support.fake_replica import FakeReplica
 
 pytestmark = pytest.mark.root
 
@@ -35,29 +36,37 @@ class BrokenAgent(AgentProcess):
 
 
 @pytest.fixture
-async def replica() -> AsyncIterator[ReplicaHalf]:
-    one = await ReplicaHalf().open()
+async def replica() -> AsyncIterator[FakeReplica]:
+    one = await FakeReplica().open()
     yield one
     await one.close()
 
 
 @pytest.fixture
-async def agent(tmp_path: Path, replica: ReplicaHalf) -> AsyncIterator[BrokenAgent]:
+async def agent(tmp_path: Path, replica: FakeReplica) -> AsyncIterator[BrokenAgent]:
     one = BrokenAgent(tmp_path / "a1", "a1", f"b{os.getpid()}", [replica.address])
     yield one
     await one.clean_up()
 
 
 def _web(epoch: int, name: str = ALLOCATION) -> Assignment:
-    work = Workload("web", "default", "service", ("/bin/sleep", "60"), {}, Limits(0, 0, 0), (), 1, "keep")
+    work = Workload(
+        "web",
+        "default",
+        "service",
+        Task(command=("/bin/sleep", "60"), termination_grace_period_seconds=1),
+        Limits(0, 0, 0),
+        (),
+        "keep",
+    )
     return Assignment(name, epoch, 1, work)
 
 
-async def _runs(replica: ReplicaHalf, name: str) -> None:
+async def _runs(replica: FakeReplica, name: str) -> None:
     await replica.until(lambda: any(report.state == "running" for report in replica.reports(name)))
 
 
-async def _ran_into_an_empty_set(agent: BrokenAgent, replica: ReplicaHalf) -> None:
+async def _ran_into_an_empty_set(agent: BrokenAgent, replica: FakeReplica) -> None:
     """The agent runs a workload, then gets a set that does not name it, and then works on."""
     agent.start()
     await replica.until(lambda: replica.connected)

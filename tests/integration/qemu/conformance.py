@@ -1,7 +1,7 @@
-"""What every cgroup arrangement must do, in the standard library alone.
+"""Conformance tests for every cgroup backend, using only the standard library.
 
-``conformance.py KIND DIRECTORY [--slow FACTOR]`` runs on this machine and inside the virtual machine alike, with
-`agents.sandboxer` on the path.  It prints one line a case and ends with ``CONFORMANCE {json}``.
+``conformance.py KIND DIRECTORY [--slow FACTOR]`` runs on the host or in the virtual machine, with `agents.sandboxer` on
+the path. It prints one line per case and ends with ``CONFORMANCE {json}``.
 """
 
 from __future__ import annotations
@@ -54,18 +54,16 @@ class Client:
                 return message
             self.events.append(message)
 
-    def start(self, allocation: str, *command: str, **more: Any) -> dict[str, Any]:
+    def start(self, allocation: str, *command: str, grace_ms: int = 2000, **more: Any) -> dict[str, Any]:
         spec = {
             "allocation": allocation,
             "epoch": 1,
             "attempt": 1,
             "job": allocation.split(".")[0],
-            "command": list(command),
-            "env": {},
+            "task": {"command": list(command), "terminationGracePeriodSeconds": grace_ms / 1000},
             "cpu_millicores": 0,
             "memory_bytes": 64 << 20,
             "pids": 32,
-            "grace_ms": 2000,
             "on_disconnect": "keep",
             **more,
         }
@@ -178,7 +176,7 @@ class Conformance(unittest.TestCase):
 
     def test_limit_files_equal_the_spec(self) -> None:
         limits = {"cpu_millicores": 250, "memory_bytes": 48 << 20, "pids": 7}
-        booked = {"cpu_booked_millicores": 2000, "memory_booked_bytes": 1 << 20}
+        booked = {"cpu_request_millicores": 2000, "memory_request_bytes": 1 << 20}
         record = self.client.start("c1/w.0", "sleep", "100", **limits, **booked)
         assert self.limit("c1/w.0", "memory", "memory.limit_in_bytes", "memory.max") == str(48 << 20)
         assert self.limit("c1/w.0", "pids", "pids.max", "pids.max") == "7"

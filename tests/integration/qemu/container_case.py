@@ -1,6 +1,6 @@
-"""In the virtual machine: a container on cgroup v2, made as an engine makes it, and the agent's preparation in it.
+"""Test the agent's cgroup v2 setup inside a container, created as a container engine would create it.
 
-Prints ``CONTAINER {json}``.  Standard library alone.
+Runs in the virtual machine, uses only the standard library and prints ``CONTAINER {json}``.
 """
 
 from __future__ import annotations

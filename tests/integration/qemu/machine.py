@@ -1,10 +1,9 @@
-"""A virtual machine with a pure cgroup v2, for the conformance suite.
+"""Build and boot a virtual machine with only cgroup v2, for the conformance tests.
 
-Needs the Debian packages `PACKAGES` and, once, the network: the kernel is fetched with
-``apt-get download`` through the machine's own configuration.  Kernel and base image are kept in
-``~/.cache/skerry-test`` (or `SKERRY_TEST_CACHE`), named by what they are made of.
+Requires the Debian packages in `PACKAGES`. The first run fetches a kernel with ``apt-get download``. The kernel and
+base image are cached in ``~/.cache/skerry-test`` (or `SKERRY_TEST_CACHE`), keyed by their inputs.
 
-``python tests/integration/qemu/machine.py`` builds the kit and runs the suite.
+``python tests/integration/qemu/machine.py`` builds the image and runs the tests.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ import pytest
 
 from scheduler.model.agent_protocol import Frame, Heartbeat, encode_frame
 from tests.support.fake_agent import FakeAgent, Refused
-from tests.support.replicas import Answered, ReplicaCluster
+from tests.support.replicas import ProblemResponse, ReplicaCluster
 
 
 @pytest.fixture
@@ -66,7 +66,7 @@ async def test_allocation_is_placed_runs_exits_and_restarts(
     await agent.wait(lambda a: a.desired)
     first = only(agent)
     assert first[0] == "default/web.0"
-    assert agent.desired[first].workload.command == ("/bin/sleep", "60")
+    assert agent.desired[first].workload.task.command == ("/bin/sleep", "60")
     assert [(one["state"], one["node"], one["epoch"]) for one in await allocations(cluster, "web")] == [
         ("placed", "a1", first[1])
     ]
@@ -219,7 +219,7 @@ async def test_a_job_that_no_node_could_hold_is_refused_with_the_nearest_miss(
     assert accepted["state"] == "pending", "accepted while no node is registered"
     await join(cluster, agents["a1"], "n1")
     await cluster.call("GET", "/v1/nodes", via="n2")  # a fresh read: from here on n2 knows of a1
-    with pytest.raises(Answered) as caught:
+    with pytest.raises(ProblemResponse) as caught:
         await cluster.submit("huge", via="n2", resources={"requests": {"memory": "64Gi"}})
     assert (caught.value.status, caught.value.code, caught.value.outcome) == (422, "never-fits", "not-done")
     assert caught.value.problem["details"]["nearest"]["node"] == "a1"
@@ -257,7 +257,7 @@ async def test_logs_are_served_by_any_replica_and_resume_from_the_cursor(
     more = await cluster.call("GET", f"/v1/logs/default/talk?cursor={answer['cursor']}", via="n3")
     assert [line["text"] for line in more["lines"]] == ["three"]
     await agent.close()
-    with pytest.raises(Answered) as caught:
+    with pytest.raises(ProblemResponse) as caught:
         await cluster.call("GET", "/v1/logs/default/talk.0", via="n1")
     assert (caught.value.code, caught.value.problem["retryable"]) == ("node-unreachable", True)
 
@@ -273,6 +273,6 @@ async def test_cordoned_node_gets_no_allocations_until_uncordoned(
     assert explained["nodes"][0]["filter"] == "node-ready"
     await cluster.call("POST", "/v1/nodes/a1/uncordon", via="n3")
     await agents["a1"].wait(lambda a: a.desired)
-    with pytest.raises(Answered) as caught:
+    with pytest.raises(ProblemResponse) as caught:
         await cluster.call("POST", "/v1/nodes/nobody/cordon", via="n1")
     assert (caught.value.status, caught.value.code) == (404, "no-such-node")

@@ -25,7 +25,7 @@ from raft.storage.identity import IDENTITY_NAME
 from raft.storage.log_store import LogStore
 from scheduler.model import commands
 from tests.support.fake_agent import FakeAgent, Refused
-from tests.support.replicas import PROGRAM, ROOT, Answered, ReplicaCluster, ReplicaProcess
+from tests.support.replicas import PROGRAM, ROOT, ProblemResponse, ReplicaCluster, ReplicaProcess
 
 WRONG_JOBS: list[dict[str, Any]] = [
     {"name": "x", "command": ["/bin/true"], "colour": "red"},
@@ -90,8 +90,8 @@ async def alone(tmp_path: Path) -> AsyncIterator[ReplicaCluster]:
         yield made
 
 
-async def problem(cluster: ReplicaCluster, method: str, path: str, body: Any = None, **options: Any) -> Answered:
-    with pytest.raises(Answered) as caught:
+async def problem(cluster: ReplicaCluster, method: str, path: str, body: Any = None, **options: Any) -> ProblemResponse:
+    with pytest.raises(ProblemResponse) as caught:
         await cluster.call(method, path, body, via="n1", **options)
     found = caught.value.problem
     assert {"type", "title", "status", "detail", "code", "hint", "retryable", "outcome", "leader"} <= set(found)
@@ -110,8 +110,8 @@ async def test_all_endpoints_except_health_and_openapi_need_the_token(shared: Re
     description = await shared.call("GET", "/openapi.json", via="n1", token="")
     assert "/v1/jobs/{namespace}/{name}" in description["paths"]
     schemas = description["components"]["schemas"]
-    assert schemas["SubmitCall"]["properties"]["job"]["$ref"] == "#/components/schemas/JobSpec"
-    assert schemas["JobSpec"]["required"] == ["name", "command"]
+    assert schemas["SubmitRequest"]["properties"]["job"]["$ref"] == "#/components/schemas/JobSpec"
+    assert schemas["JobSpec"]["required"] == ["command", "name"]
 
 
 @pytest.mark.asyncio(loop_scope="module")
@@ -307,13 +307,13 @@ async def test_a_full_log_refuses_writes_and_still_serves_reads(tmp_path: Path) 
         cluster.replicas["n1"].settings["SKERRY_RAFT_LOG_ENTRIES_MAX"] = "64"
         await cluster.start()
         await cluster.formed()
-        refused: Answered | None = None
+        refused: ProblemResponse | None = None
         accepted = 0
         while refused is None and accepted < 100:
             try:
                 await cluster.submit(f"j{accepted}", via="n1")
                 accepted += 1
-            except Answered as answered:
+            except ProblemResponse as answered:
                 refused = answered
         assert refused is not None, "64 entries hold no 100 jobs"
         assert (refused.status, refused.code, refused.outcome) == (507, "log-full", "not-done")

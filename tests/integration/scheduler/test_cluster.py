@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 
 from cluster.runtime.version import build_version
-from tests.support.replicas import Answered, ReplicaCluster
+from tests.support.replicas import ProblemResponse, ReplicaCluster
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -47,7 +47,7 @@ async def test_the_same_request_id_twice_is_one_job(shared: ReplicaCluster) -> N
     first = await shared.submit("twice", via="n1", request_id="r-1")
     again = await shared.submit("twice", via="n2", request_id="r-1")
     assert (again["index"], again["version"]) == (first["index"], first["version"])
-    with pytest.raises(Answered) as caught:
+    with pytest.raises(ProblemResponse) as caught:
         await shared.submit("twice", via="n3", request_id="r-1", command=["/bin/false"])
     assert (caught.value.status, caught.value.code) == (409, "request-id-reused")
 
@@ -55,7 +55,7 @@ async def test_the_same_request_id_twice_is_one_job(shared: ReplicaCluster) -> N
 @pytest.mark.asyncio(loop_scope="module")
 async def test_compare_and_set_rejects_a_stale_version(shared: ReplicaCluster) -> None:
     await shared.submit("cas", via="n1", request_id="r-1", expected_version=0)
-    with pytest.raises(Answered) as caught:
+    with pytest.raises(ProblemResponse) as caught:
         await shared.submit("cas", via="n2", request_id="r-2", expected_version=0, command=["/bin/false"])
     assert (caught.value.status, caught.value.code, caught.value.outcome) == (409, "version-conflict", "not-done")
     answer = await shared.submit("cas", via="n2", request_id="r-3", expected_version=1, command=["/bin/false"])
@@ -116,7 +116,7 @@ async def test_requests_in_flight_at_leader_death_succeed_or_report_unknown_outc
         try:
             await cluster.submit(name, via=follower if number % 2 else leader)
             outcomes[name] = "ok"
-        except Answered as answered:
+        except ProblemResponse as answered:
             outcomes[name] = str(answered.outcome)
         except aiohttp.ClientError:
             outcomes[name] = "unknown"
@@ -164,10 +164,10 @@ async def test_without_a_quorum_status_responds_quickly_and_writes_fail(
     assert time.monotonic() - started < 1.0
     assert status["available"] is False
     assert "no quorum" in status["why"]
-    with pytest.raises(Answered) as caught:
+    with pytest.raises(ProblemResponse) as caught:
         await cluster.submit("alone", via=leader)
     assert caught.value.code in ("not-leader", "no-quorum", "outcome-unknown")
-    with pytest.raises(Answered) as caught:
+    with pytest.raises(ProblemResponse) as caught:
         await cluster.jobs(leader)
     assert caught.value.code in ("not-leader", "no-quorum")
     assert "default/before" in await cluster.jobs(leader, stale=True)

@@ -8,24 +8,24 @@ from typing import Any
 
 import pytest
 
-from tests.support.replicas import Answered, ReplicaCluster
+from tests.support.replicas import ProblemResponse, ReplicaCluster
 
 EVERY = 32
 BY_CHANCE = """
 import os, secrets
 from pathlib import Path
 from msgspec.structs import replace
-from scheduler.state import submission
+from scheduler.state.apply import job_lifecycle
 
-original = submission.submit
+original = job_lifecycle.submit
 
-def submit(books, index, command):
+def submit(store, index, command):
     odd = Path(os.environ["SKERRY_REPLICA_DATA_DIR"]) / "odd"
     if odd.exists() and command.job.workload.job == "coin":
         command = replace(command, request_id=secrets.token_hex(8))
-    return original(books, index, command)
+    return original(store, index, command)
 
-submission.submit = submit
+job_lifecycle.submit = submit
 """
 
 
@@ -111,7 +111,7 @@ async def test_writes_halt_with_an_alert_when_no_majority_agrees(tmp_path: Path)
         await cluster.start()
         leader = await cluster.whole()
         await go_wrong(cluster, *cluster.followers(leader), via=leader)
-        with pytest.raises(Answered) as caught:
+        with pytest.raises(ProblemResponse) as caught:
             await write(cluster, 2 * EVERY, via=leader, tag="j")
         assert (caught.value.code, caught.value.outcome) == ("state-diverged", "not-done")
         assert caught.value.problem["hint"]
@@ -120,5 +120,5 @@ async def test_writes_halt_with_an_alert_when_no_majority_agrees(tmp_path: Path)
         assert "no majority agrees" in status["why"]
         assert {row["state"] for row in status["replicas"]} == {"split"}
         assert len(status["alerts"]) == 1
-        assert 'skerry_state_standing{standing="split"} 1.0' in await metrics(cluster, leader)
+        assert 'skerry_state_consistency{status="split"} 1.0' in await metrics(cluster, leader)
         assert len(await cluster.jobs(leader)) >= 1, "reading goes on"

@@ -14,7 +14,7 @@ import aiohttp
 import pytest
 
 from tests.support.fake_agent import FakeAgent
-from tests.support.replicas import Answered, ReplicaCluster
+from tests.support.replicas import ProblemResponse, ReplicaCluster
 
 
 @pytest.fixture
@@ -95,7 +95,7 @@ async def test_sigterm_closes_open_sessions_and_streams_gracefully(cluster: Repl
 
 async def test_every_operation_is_in_the_trace_with_its_outcome(cluster: ReplicaCluster, tmp_path: Path) -> None:
     done = await cluster.submit("one", via="n2", request_id="r-ok")
-    with pytest.raises(Answered):
+    with pytest.raises(ProblemResponse):
         await cluster.submit("one", via="n2", request_id="r-bad", expected_version=7, command=["/bin/false"])
     await cluster.call("GET", "/v1/jobs/default/one", via="n2")
     for replica in cluster.replicas.values():

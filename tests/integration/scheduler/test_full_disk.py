@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.replicas import Answered, ReplicaCluster
+from tests.support.replicas import ProblemResponse, ReplicaCluster
 
 pytestmark = pytest.mark.root
 
@@ -47,11 +47,11 @@ def fill(path: Path) -> None:
         write()
 
 
-async def refusal(cluster: ReplicaCluster, name: str) -> Answered | None:
+async def refusal(cluster: ReplicaCluster, name: str) -> ProblemResponse | None:
     """Submit a large job; what the API says against it."""
     try:
         await cluster.submit(name, via="n1", env={"TEXT": "x" * 16_000})
-    except Answered as error:
+    except ProblemResponse as error:
         return error
     return None
 

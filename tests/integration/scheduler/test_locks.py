@@ -16,7 +16,7 @@ from scheduler.errors import LockBusy, LockLost
 from scheduler.leases.lock_client import Lock
 from skerry.client.client import Client
 from skerry.errors import ApiError
-from tests.support.replicas import Answered, ReplicaCluster
+from tests.support.replicas import ProblemResponse, ReplicaCluster
 
 
 def client_of(cluster: ReplicaCluster) -> Client:
@@ -129,11 +129,11 @@ async def test_lock_command_returns_its_exit_code_and_a_retry_gets_the_first_res
         await cluster.formed()
         assert await post("locks/a/acquire", {"session": session, "serial": 1}) == taken
         assert (await cluster.call("GET", "/v1/locks/a", via="n1"))["state"] == "free"
-        with pytest.raises(Answered) as reused:
+        with pytest.raises(ProblemResponse) as reused:
             await post("locks/b/acquire", {"session": session, "serial": 1})
         assert reused.value.code == "serial-reused"
         await post(f"sessions/{session}/close")
-        with pytest.raises(Answered) as over:
+        with pytest.raises(ProblemResponse) as over:
             await post("locks/a/acquire", {"session": session, "serial": 1})
         assert (over.value.status, over.value.code, over.value.outcome) == (410, "session-expired", "unknown")
 

@@ -14,7 +14,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from tests.support.replicas import ROOT, Answered, ReplicaCluster, ReplicaProcess, free_ports
+from tests.support.replicas import ROOT, ProblemResponse, ReplicaCluster, ReplicaProcess, free_ports
 
 PACE_S = 0.1
 """Between two writes: the load is there all the while, and leaves the processor to those who join."""
@@ -64,7 +64,7 @@ class GrowingCluster(ReplicaCluster):
         async def gone() -> bool:
             try:
                 await self.call("POST", f"/v1/members/{name}/remove", via=via)
-            except Answered as refused:
+            except ProblemResponse as refused:
                 if refused.code != "no-such-member" and not refused.problem["retryable"]:
                     raise
                 return refused.code == "no-such-member"
@@ -87,7 +87,7 @@ class GrowingCluster(ReplicaCluster):
                 for via in tuple(self.names):
                     try:
                         await self.submit(f"w{number}", via=via)
-                    except (Answered, aiohttp.ClientError, OSError, TimeoutError):
+                    except (ProblemResponse, aiohttp.ClientError, OSError, TimeoutError):
                         continue  # the same request id is asked again elsewhere
                     acknowledged.append(f"default/w{number}")
                     break
@@ -122,7 +122,7 @@ async def test_one_replica_grows_to_five_and_shrinks_to_another_one_under_load(c
     assert set(acknowledged) <= set(await cluster.jobs("n3"))
     assert len(acknowledged) > 20
     assert list(await cluster.members("n3")) == ["n3"]
-    with pytest.raises(Answered) as refused:
+    with pytest.raises(ProblemResponse) as refused:
         await cluster.call("POST", "/v1/members/n3/remove", via="n3")
     assert refused.value.code == "last-voter"
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.fake_agent import FakeAgent
 from tests.support.relay import Relay
-from tests.support.replicas import Answered, ReplicaCluster, free_ports
+from tests.support.replicas import ProblemResponse, ReplicaCluster, free_ports
 
 
 class Partitioned(ReplicaCluster):
@@ -65,7 +65,7 @@ async def test_partitioned_leader_never_acknowledges_a_write_that_is_lost(cluste
         try:
             await cluster.submit(name, via=leader)
             outcomes[name] = "ok"
-        except Answered as answered:
+        except ProblemResponse as answered:
             outcomes[name] = str(answered.outcome)
 
     started = time.monotonic()
@@ -96,7 +96,7 @@ async def test_a_cut_off_leader_serves_no_stale_read_and_confirms_no_heartbeat(c
     cluster.isolate(leader)
     other = next(cluster.followers(leader))
     await cluster.submit("newer", via=other)
-    with pytest.raises(Answered) as caught:
+    with pytest.raises(ProblemResponse) as caught:
         await cluster.jobs(leader)
     assert caught.value.code in ("no-quorum", "not-leader")
     assert "default/newer" not in await cluster.jobs(leader, stale=True)
@@ -112,7 +112,7 @@ async def test_follower_cut_off_from_the_leader_reports_unknown_outcome(cluster:
     leader = await cluster.whole()
     follower = next(cluster.followers(leader))
     cluster.proxies[follower, leader].cut()
-    with pytest.raises(Answered) as caught:
+    with pytest.raises(ProblemResponse) as caught:
         await cluster.submit("deaf", via=follower)
     assert caught.value.code in ("outcome-unknown", "peer-unreachable", "not-leader", "no-quorum")
     assert caught.value.problem["retryable"]

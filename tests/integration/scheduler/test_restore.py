@@ -17,7 +17,7 @@ from raft.messages import COMMAND, Entry
 from raft.storage.disk import RealDisk
 from raft.storage.log_store import LogStore
 from tests.support.agent_process import AgentProcess
-from tests.support.replicas import ROOT, Answered, ReplicaCluster
+from tests.support.replicas import ROOT, ProblemResponse, ReplicaCluster
 
 pytestmark = pytest.mark.root
 
@@ -62,7 +62,7 @@ async def running(cluster: ReplicaCluster, job: str, *, via: str) -> dict[str, A
     async def probe() -> dict[str, Any] | None:
         try:
             found = (await cluster.call("GET", f"/v1/jobs/default/{job}", via=via))["allocations"]
-        except (Answered, OSError):
+        except (ProblemResponse, OSError):
             return None
         return found[0] if found and found[0]["state"] == "running" else None
 
@@ -138,7 +138,7 @@ async def test_a_survivor_becomes_a_cluster_of_one_that_the_others_cannot_rejoin
     async def serves() -> bool:
         try:
             return "default/before" in await cluster.jobs("n2")
-        except (Answered, OSError):
+        except (ProblemResponse, OSError):
             return False
 
     await cluster.until(serves, 60.0)
@@ -151,7 +151,7 @@ async def test_a_survivor_becomes_a_cluster_of_one_that_the_others_cannot_rejoin
     await cluster.until(refused, 60.0)
     members = await cluster.call("GET", "/v1/members", via="n2")
     assert [member["id"] for member in members["members"]] == ["n2"]
-    with pytest.raises(Answered):
+    with pytest.raises(ProblemResponse):
         await cluster.call("GET", "/v1/jobs", via="n1")
 
 

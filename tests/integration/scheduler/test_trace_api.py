@@ -11,7 +11,7 @@ import pytest
 
 from skerry.client.trace_fetch import fetch_trace
 from skerry.errors import ApiError, Unreachable
-from tests.support.replicas import Answered, ReplicaCluster
+from tests.support.replicas import ProblemResponse, ReplicaCluster
 
 
 @pytest.fixture
@@ -96,10 +96,10 @@ async def test_replica_is_ready_only_while_it_has_a_leader(cluster: ReplicaClust
         assert ready["applied_index"] > 0
     await asyncio.gather(*(cluster.replicas[name].kill() for name in ("n2", "n3")))
 
-    async def unready() -> Answered | None:
+    async def unready() -> ProblemResponse | None:
         try:
             await cluster.call("GET", "/readyz", via="n1")
-        except Answered as answer:
+        except ProblemResponse as answer:
             return answer
         return None
 

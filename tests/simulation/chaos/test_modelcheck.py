@@ -14,6 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from chaos.modelcheck.member import (
+    APPEND_REJECTED,
     COMMITTED,
     CONFIG,
     DEPOSED,
@@ -22,10 +23,9 @@ from chaos.modelcheck.member import (
     LOST,
     OVERWRITTEN,
     OVERWRITTEN_IN_FLIGHT,
-    REFUSED,
     STORES,
     T_NS,
-    UNHEARD,
+    WRITE_UNREPORTED,
     LongestRng,
     Member,
     clone,
@@ -35,7 +35,7 @@ from chaos.modelcheck.member import (
 )
 from chaos.modelcheck.search import REELECTED, Report, Search, explore
 from chaos.modelcheck.state_space import DEFAULT_SCOPE, FIGURE_8, SCOPES, Move, Outcome, Scope, StateSpace
-from raft.core.core import Core, CoreConfig, Recovered
+from raft.core.core import Core
 from raft.core.events import (
     Effect,
     Event,
@@ -49,6 +49,7 @@ from raft.core.events import (
     Tick,
     TransferLeadership,
 )
+from raft.core.state import CoreConfig, Recovered
 from raft.messages import Entry, HardState, Message
 from tests.support.raft import mutations
 
@@ -56,16 +57,19 @@ SOAK = int(os.environ.get("SKERRY_SEEDS", "0")) > 500
 
 #: Scope → how many states it has, and what is reached in them, at least.
 COMPLETE = {
-    "candidacy": (200_000, {ELECTED: 300, LOST: 4_000, UNHEARD: 6_000, DEPOSED: 30_000, COMMITTED: 10_000}),
+    "candidacy": (200_000, {ELECTED: 300, LOST: 4_000, WRITE_UNREPORTED: 6_000, DEPOSED: 30_000, COMMITTED: 10_000}),
     "rivals": (100_000, {ELECTED: 700, LOST: 3_000}),
     "replication": (30_000, {COMMITTED: 3_000, LOST: 1_000}),
-    "figure-8": (25_000, {OVERWRITTEN: 570, REELECTED: 74, REFUSED: 770}),
+    "figure-8": (25_000, {OVERWRITTEN: 570, REELECTED: 74, APPEND_REJECTED: 770}),
 }
 
 #: The same for the first levels of larger ones.
 BEGUN = {
-    "hand-over": (120_000, {REELECTED: 10, LOST: 2_000}),
-    "succession": (120_000, {OVERWRITTEN: 5, OVERWRITTEN_IN_FLIGHT: 5, REELECTED: 500, LOST: 2_000, REFUSED: 2_000}),
+    "transfer": (120_000, {REELECTED: 10, LOST: 2_000}),
+    "succession": (
+        120_000,
+        {OVERWRITTEN: 5, OVERWRITTEN_IN_FLIGHT: 5, REELECTED: 500, LOST: 2_000, APPEND_REJECTED: 2_000},
+    ),
 }
 
 
@@ -162,7 +166,7 @@ WALKS = Scope(
     duplicates_max=7,
     losses_max=7,
     link_max=4,
-    hands_over=True,
+    transfers=True,
 )
 
 
@@ -258,7 +262,7 @@ class Real:
                 return self._tick(name, replication._quorum_deadline_ns())
             case "propose":
                 return self._step(name, Proposed(self.now[name], (Proposal(1, b"x"),)))
-            case "hand over":
+            case "transfer":
                 return self._step(name, TransferLeadership(self.now[name], 1, other))
             case "persist":
                 return self._persist(name)

@@ -1,6 +1,6 @@
 """In simulated clusters, each mutation is caught by its checker, and the same seed is clean without it.
 
-This covers a sample. To run all mutations: ``skerry sim breaks --docs docs/breaks.md``.
+This covers a sample. To run all mutations: ``skerry sim breaks --docs docs/reference/mutations.md``.
 """
 
 from __future__ import annotations

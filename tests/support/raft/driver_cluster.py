@@ -1,4 +1,4 @@
-"""Drivers in one process: real loop, real threads, links that can be cut, disks that can hang."""
+"""Raft drivers in one process, with a real event loop and threads, links that can be cut and disks that can hang."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ import msgspec
 from chaos.sim.os.disk import FaultyDisk, FaultyFile
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.rng import SeededRng
-from raft.core.core import CoreConfig
 from raft.core.events import Role
+from raft.core.state import CoreConfig
 from raft.messages import COMMAND, Entry, Message
 from raft.node.driver import Driver
 from raft.storage.log_store import LogStore
 
 SEGMENT_BYTES = 1 << 18
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 
 
 class HangingFile:
@@ -32,7 +32,7 @@ class HangingFile:
         self._file = file
 
     def sync(self) -> None:
-        self._disk.gate.wait(PATIENCE_S)
+        self._disk.gate.wait(TIMEOUT_S)
         self._file.sync()
 
     def __getattr__(self, name: str) -> Any:
@@ -94,7 +94,7 @@ class FrozenMemory:
     def chunks(self) -> Iterator[bytes]:
         data = msgspec.msgpack.encode(self._entries)
         for start in range(0, len(data), 1000):
-            self._machine.gate.wait(PATIENCE_S)
+            self._machine.gate.wait(TIMEOUT_S)
             yield data[start : start + 1000]
 
     def digest(self) -> str:
@@ -211,7 +211,7 @@ class DriverCluster:
 
     async def until(self, condition: Callable[[], bool], what: str) -> None:
         """Wait until `condition` holds; a driver that ended meanwhile is an error."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not condition():
                 for replica in list(self.replicas.values()):
                     if replica.running.done():

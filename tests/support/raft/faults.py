@@ -1,6 +1,6 @@
-"""What a schedule does to a cluster of cores: clients' calls, and faults of processes, links and disks.
+"""Client requests and process, link and disk faults for a random Raft schedule.
 
-Parts of `raft_schedule.World`; everything is drawn from the world's one `Random`.
+These classes are parts of `schedule.World`, and draw all randomness from its RNG.
 """
 
 from __future__ import annotations

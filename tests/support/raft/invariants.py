@@ -1,7 +1,7 @@
-"""What must hold in every step of a cluster of consensus cores (Figure 3 of the paper, and durability).
+"""Check Raft's safety properties (Figure 3 of the paper) and durability after every step.
 
-Sees everything at once: every core, what every disk really holds, and what clients were told.  Each check
-names the invariant it protects; a broken one raises `Violation`.
+The checks see every core, the durable contents of every disk and all client responses. A failed check raises
+`Violation` with the name of the invariant.
 """
 
 from __future__ import annotations

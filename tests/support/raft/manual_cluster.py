@@ -1,4 +1,4 @@
-"""Consensus cores on a table, moved by hand: every message, write and tick is a line of the test."""
+"""A cluster of Raft cores in which the test triggers every message, write and tick."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any
 
-from raft.core.core import Core, CoreConfig, Recovered
+from raft.core.core import Core
 from raft.core.events import Effect, Event, Persist, Persisted, Proposal, Proposed, ReadRequested, Received, Send, Tick
+from raft.core.state import CoreConfig, Recovered
 from raft.messages import COMMAND, CONFIGURATION, Configuration, Entry, HardState, Message, encode_configuration
 
 MS = 1_000_000
@@ -42,7 +43,7 @@ class FixedRng:
         return self._random.randbytes(size_bytes)
 
 
-class Table:
+class ManualCluster:
     """Replicas `names`; `logs` gives each one's terms by index (default: entry 1 alone), None an empty store."""
 
     def __init__(

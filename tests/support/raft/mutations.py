@@ -64,7 +64,7 @@ def overwritten_suffix_still_counts(patch: pytest.MonkeyPatch) -> None:
     def completed(self: Unstable, number: int, last_term: int, last_index: int, log: Log) -> None:
         while self._inflight and self._inflight[0].number <= number:
             self._hard_state_writes -= self._inflight.popleft().with_hard_state
-        self._note()
+        self._refresh()
         self.index = max(self.index, min(last_index, log.last_index))
 
     patch.setattr(Unstable, "completed", completed)

@@ -1,6 +1,7 @@
-"""Three replicas, from turns to segment files, whose power goes at a chosen disk operation.
+"""Three replicas with real segment files that lose power at a chosen disk operation.
 
-Virtual time, seeded chance, no threads and no event loop: `raft.node.raw_node` is driven as the driver drives it.
+`raft.node.raw_node` is stepped as the driver would step it, in virtual time, with a seeded RNG and without threads or
+an event loop.
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ import msgspec
 
 from chaos.sim.os.disk import FaultyDisk, PowerLost
 from cluster.runtime.rng import SeededRng
-from raft.core.core import Core, CoreConfig
+from raft.core.core import Core
 from raft.core.events import Proposal, Role
+from raft.core.state import CoreConfig
 from raft.errors import SkerryError, StoreError
 from raft.messages import Entry, Message
 from raft.node.pending import Outcome, outcome_unknown_error

@@ -1,8 +1,8 @@
-"""One seeded schedule: consensus cores and real segment logs over a network and disks that misbehave.
+"""Run one seeded random schedule of Raft cores and real segment logs, with network and disk faults.
 
-Virtual time, one `Random` for everything, no threads: the same seed gives the same run.  A replica's
-disk work is what the driver and its writer thread do: one write in flight, later ones merged, what
-promises durability held until then, `Persisted` before what was held.
+It uses virtual time, one RNG and no threads, so a seed always gives the same run. Disk writes follow the driver's
+rules: one write is in flight, and later ones are merged. Messages that promise durability are held until the write
+completes, and are released after `Persisted`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from chaos.sim.os.disk import FaultyDisk
-from raft.core.core import Core, CoreConfig, Recovered
+from raft.core.core import Core
 from raft.core.events import (
     Apply,
     Committed,
@@ -39,6 +39,7 @@ from raft.core.events import (
     Tick,
     TransferRefused,
 )
+from raft.core.state import CoreConfig, Recovered
 from raft.errors import StoreCorrupt, StoreError
 from raft.messages import Append, AppendReply, Message, SnapshotChunk, SnapshotReply, VoteReply, VoteRequest
 from raft.node.workers import merge

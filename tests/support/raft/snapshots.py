@@ -1,6 +1,6 @@
-"""Snapshots in a schedule: a tiny state machine, and a replica's production `Snapshotter` in virtual time.
+"""Snapshots for a random schedule: a minimal state machine and the production `Snapshotter`, in virtual time.
 
-Part of `raft_schedule.World`: jobs run when their time has come, one a lane, or are cut off in their middle.
+Part of `schedule.World`. Background jobs run at their scheduled time, one per worker, and can be interrupted.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from zlib import crc32
 
 import msgspec
 
-from raft.core.core import CoreConfig
 from raft.core.events import ApplyDone, Event, Restore, Send, TakeChunk
+from raft.core.state import CoreConfig
 from raft.errors import StoreError
 from raft.messages import Entry, Message, Snapshot, SnapshotReply
 from raft.node.state_machine import Snapshotter
@@ -77,7 +77,7 @@ class Applied:
         self.index = index
 
 
-class Office:
+class SnapshotterEnv:
     """Transport, report and clock of one replica's snapshotter."""
 
     def __init__(self, world: Snapshots, node: Node) -> None:
@@ -122,7 +122,7 @@ class Snapshots:
 
     def _start_snapshots(self, node: Node, config: CoreConfig) -> None:
         node.machine, node.applied = Ledger(node.name), Applied()
-        office: Any = Office(self, node)
+        office: Any = SnapshotterEnv(self, node)
         node.snapshots = Snapshotter(
             core=node.core,
             config=config,
@@ -132,7 +132,7 @@ class Snapshots:
             machine=node.machine,
             applier=node.applied,  # type: ignore[arg-type]  the part of it that is used
             counters=Counters(),
-            report=office,
+            tracer=office,
             step=lambda event: self._step(node, event),
         )
         node.lanes = {name: deque() for name in JobQueue}

@@ -8,7 +8,7 @@ from zlib import crc32
 
 from chaos.modelcheck.search import describe_entry, describe_message
 from raft.core.confchange import AddMember, Change, RemoveMember, enter_joint
-from raft.core.core import Core, CoreConfig, Recovered
+from raft.core.core import Core
 from raft.core.events import (
     Apply,
     ApplyDone,
@@ -36,11 +36,12 @@ from raft.core.events import (
     TransferLeadership,
     WritesTimed,
 )
+from raft.core.state import CoreConfig, Recovered
 from raft.errors import ProtocolViolation
 from raft.messages import HardState, Message, Snapshot, SnapshotChunk
 from tests.support.raft.manual_cluster import FIXED_T, MS, FixedRng, T, log_of
 from tests.support.raft.transcript_format import describe_configuration, describe_effect, describe_log, describe_write
-from tests.support.raft.transcript_replica import StageReplica
+from tests.support.raft.transcript_replica import TranscriptReplica
 
 SNAPSHOT_BYTES = 12
 
@@ -56,17 +57,17 @@ _IMPORTANT = (
 )
 
 
-class Mistake(Exception):
+class TranscriptError(Exception):
     """A line of a transcript makes no sense."""
 
 
-class Stage:
+class TranscriptEnv:
     """What commands change."""
 
     def __init__(self) -> None:
         self.now = 0
         self.config: dict[str, Any] = {}
-        self.places: dict[str, StageReplica] = {}
+        self.places: dict[str, TranscriptReplica] = {}
         self.mail: list[tuple[str, str, str, Message]] = []
         self.lines: list[str] = []
         self._calls = 0
@@ -78,7 +79,7 @@ class Stage:
         verb, *words = line.split()
         command: Callable[..., None] | None = getattr(self, f"do_{verb.replace('-', '_')}", None)
         if command is None:
-            raise Mistake(f"there is no command {verb!r}")
+            raise TranscriptError(f"there is no command {verb!r}")
         command(*words)
         return self.lines
 
@@ -88,13 +89,13 @@ class Stage:
         """`members 3 [setting=number ...]`: so many formed replicas that hold entry 1, at rest."""
         names = [f"n{number}" for number in range(1, int(count) + 1)]
         self.config = {key: int(value) for key, _, value in (option.partition("=") for option in options)}
-        self.places = {name: StageReplica(name) for name in names}
+        self.places = {name: TranscriptReplica(name) for name in names}
         for name in names:
             self._converges(name, [1])
 
     def do_empty(self, count: str) -> None:
         """`empty 3`: so many replicas with empty disks."""
-        self.places = {name: StageReplica(name) for name in [f"n{number}" for number in range(1, int(count) + 1)]}
+        self.places = {name: TranscriptReplica(name) for name in [f"n{number}" for number in range(1, int(count) + 1)]}
         for name in self.places:
             self._start(name)
 
@@ -186,7 +187,7 @@ class Stage:
 
     def do_arrive(self, name: str) -> None:
         """`arrive n4`: a replica that no configuration knew begins with an empty disk."""
-        self.places[name] = StageReplica(name)
+        self.places[name] = TranscriptReplica(name)
         self.places[name].may_bootstrap = False
         self._start(name)
 
@@ -254,7 +255,7 @@ class Stage:
 
     def do_wipe(self, name: str, store: str) -> None:
         """`wipe n3 d`: the disk is lost; the replica begins with an empty one, store d."""
-        place = self.places[name] = StageReplica(name)
+        place = self.places[name] = TranscriptReplica(name)
         place.store, place.may_bootstrap = store.rjust(32, "0"), False
         self.mail = [each for each in self.mail if each[2] != name]
         self._start(name)
@@ -341,7 +342,7 @@ class Stage:
                 break
             self.do_deliver(*links)
         else:
-            raise Mistake("nothing comes to rest")
+            raise TranscriptError("nothing comes to rest")
         self.lines = [line.strip() for line in self.lines if any(word in line for word in _IMPORTANT)]
 
     def do_run(self, ms: str, *names: str) -> None:
@@ -377,7 +378,7 @@ class Stage:
             if self._core(name).role is Role.LEADER:
                 self.lines = lines
                 return
-        raise Mistake(f"{name} is not elected")
+        raise TranscriptError(f"{name} is not elected")
 
     def do_quietly(self, *command: str) -> None:
         """`quietly COMMAND`: what it leads to is not told."""
@@ -413,7 +414,7 @@ class Stage:
     def _core(self, name: str) -> Core:
         core = self.places[name].core if name in self.places else None
         if core is None:
-            raise Mistake(f"there is no running {name}")
+            raise TranscriptError(f"there is no running {name}")
         return core
 
     def _say(self, line: str) -> None:

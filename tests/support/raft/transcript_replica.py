@@ -9,7 +9,7 @@ from raft.messages import Entry, HardState, Snapshot, SnapshotId
 from tests.support.raft.manual_cluster import store_of
 
 
-class StageReplica:
+class TranscriptReplica:
     """One replica and its disk."""
 
     def __init__(self, name: str) -> None:

@@ -1,6 +1,6 @@
-"""Transcripts: commands, `----`, the exact output, a blank line; `#` begins a comment.
+"""Parse, check and rewrite transcript files.
 
-Owns: the form of the files, and rewriting them.  Must not know: what a command does (stage).
+A block consists of commands, `----`, the exact output and a blank line. `#` starts a comment.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.support.raft.transcript_env import Mistake, Stage
+from tests.support.raft.transcript_env import TranscriptEnv, TranscriptError
 
 _RULE = "----"
 
@@ -49,7 +49,7 @@ def parse(text: str) -> list[Block]:
 
 def play(text: str) -> str:
     """The transcript with the output that its commands have now."""
-    stage, told = Stage(), []
+    stage, told = TranscriptEnv(), []
     for block in parse(text):
         told += block.before
         if not block.commands:
@@ -58,7 +58,7 @@ def play(text: str) -> str:
         for command in block.commands:
             try:
                 told += stage.do(command)
-            except (Mistake, TypeError, KeyError, IndexError, AssertionError) as error:
+            except (TranscriptError, TypeError, KeyError, IndexError, AssertionError) as error:
                 raise AssertionError(f"line {block.line}: {command!r}: {type(error).__name__}: {error}") from error
         told.append("")
     return "\n".join(told).rstrip("\n") + "\n"

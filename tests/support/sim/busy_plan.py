@@ -1,4 +1,4 @@
-"""A seed's plan with twice its load: enough events for a difference between two runs to show."""
+"""A fuzz plan with twice the usual load, so that nondeterminism between two runs is likely to show."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Three real replicas and some simulated nodes in one world, for tests of what nodes do."""
+"""A simulated cluster of three production replicas and several nodes, for tests of node behaviour."""
 
 from __future__ import annotations
 
@@ -33,7 +33,6 @@ def config_of(name: str) -> Config:
             listen_links=f"{name}:7100",
             listen_api=f"{name}:7200",
             peers={each: f"{each}:7100" for each in REPLICAS},
-            api_peers={each: f"{each}:7200" for each in REPLICAS},
         ),
         lease=LeaseSection(duration_ms=LEASE_MS, drift_ppm=1_000, fence_margin_ms=DELTA_MS),
         security=SecuritySection(link_token="t", api_token="t"),
@@ -52,7 +51,10 @@ class SimCluster:
         replicas = tuple(f"{name}:7100" for name in REPLICAS)
         self.nodes = {
             name: SimNode(
-                world.host(name), settings_for(name, *replicas, heartbeat_s=0.3, usage_s=5.0), self.store, traits=traits
+                world.host(name),
+                settings_for(name, *replicas, heartbeat_s=0.3, usage_s=5.0),
+                self.store,
+                features=traits,
             )
             for name in (f"a{number + 1}" for number in range(nodes))
         }

@@ -1,6 +1,6 @@
-"""Three production replicas with default settings in a simulated network of a given round trip.
+"""Measure failover of three production replicas with default settings on a simulated network.
 
-Writers on every replica go on writing; the leader's process is killed, or its machine loses power.
+Clients write through every replica while the leader's process is killed or its machine loses power.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Failover(Struct, frozen=True):
     acknowledged_ms: float
 
 
-class Trio:
+class FailoverCluster:
     """Call `run_for` of its world, a context manager, to let time pass."""
 
     def __init__(self, round_trip_ms: float, seed: int, raft: RaftSection | None = None) -> None:
@@ -104,7 +104,7 @@ def failovers(round_trip_ms: float, seeds: range, *, power: bool = False) -> lis
     """One in a fresh cluster for each seed."""
     found = []
     for seed in seeds:
-        trio = Trio(round_trip_ms, seed)
+        trio = FailoverCluster(round_trip_ms, seed)
         with trio.world:
             trio.start()
             trio.world.run_for(2.0 + 0.01 * seed)  # so that heartbeats are of any age

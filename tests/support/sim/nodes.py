@@ -1,4 +1,4 @@
-"""A simulated node without a cluster: the sandboxer's client in the hands of a test."""
+"""A simulated node without a cluster. The test drives its sandboxer client directly."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from chaos.sim.os.kernel import KernelFeatures
 from chaos.sim.world import SimHost, World
 from cluster.telemetry.trace import Tracer
 from scheduler.model.agent_protocol import Assignment
+from scheduler.model.task import Task
 from scheduler.model.types import Limits, Workload
 
 WEB = "default/web.0"
@@ -30,9 +31,10 @@ def assignment(
 ) -> Assignment:
     words = command or ("/bin/sim-run", "forever", "0", "obeys", "alone", "lean", "quiet")
     limits = Limits(100, 1 << 20, 10)
-    work = Workload(
-        "web", "default", "service", words, {}, limits, (), grace_s, on_disconnect, active_deadline_s=active_deadline_s
+    task = Task(
+        command=words, termination_grace_period_seconds=grace_s, active_deadline_seconds=active_deadline_s or None
     )
+    work = Workload("web", "default", "service", task, limits, (), on_disconnect)
     return Assignment(allocation, epoch, 1, work)
 
 
@@ -55,14 +57,14 @@ def settings_for(name: str, *replicas: str, **changes: Any) -> AgentSettings:
     return AgentSettings(**(given | changes))
 
 
-class Bed:
+class SimNodeRig:
     """One node in one world; `drive` runs a test's coroutine as a process of the machine."""
 
     def __init__(self, world: World, *, traits: KernelFeatures | None = None, name: str = "a1") -> None:
         self.world = world
         self.host = world.host(name)
         self.store = EffectStore(trace_of(world.host("store"), "store"))
-        self.node = SimNode(self.host, settings_for(name), self.store, traits=traits)
+        self.node = SimNode(self.host, settings_for(name), self.store, features=traits)
         self.node.power_on()
         self._drivers = 0
 

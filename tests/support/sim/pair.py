@@ -1,6 +1,6 @@
-"""Two simulated machines that talk: what was sent, what arrived when, in both kinds of connections.
+"""Two connected simulated machines that record what was sent and when it arrived.
 
-`MessagePair` uses message ends, `StreamPair` asyncio's own streams over the simulated TCP; tests run on both.
+`MessagePair` uses message endpoints, and `StreamPair` uses asyncio streams over simulated TCP. Tests run on both.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Traffic that is as undetermined as asyncio, aiohttp and Python's sets make it, in a world whose seed determines it.
+"""Generate traffic through asyncio, aiohttp and sets, to check that the simulator makes it deterministic.
 
-Run as a program it prints one JSON object: digests of what happened, by name.
+Run as a program, it prints one JSON object of named digests.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Makes small traces that obey every rule, to be tampered with by tests."""
+"""Build small valid traces, which tests then corrupt."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ ALL = ["n1", "n2", "n3"]
 REST = ["n2", "n3"]
 
 
-class Life:
+class ProcessTrace:
     """One process's file."""
 
-    def __init__(self, maker: TraceMaker, node: str, inc: str) -> None:
+    def __init__(self, maker: TraceBuilder, node: str, inc: str) -> None:
         self.maker, self.node, self.inc = maker, node, inc
         self.lines: list[Line] = []
         self.line("meta", version=1)
@@ -41,13 +41,13 @@ class Life:
         return made
 
 
-class TraceMaker:
+class TraceBuilder:
     """Three replicas, one agent, a proxy and a client; `hash_of` chains like a real log."""
 
     def __init__(self) -> None:
         self.ms = START_MS
-        self.lives: dict[str, Life] = {}
-        self.all: list[Life] = []
+        self.lives: dict[str, ProcessTrace] = {}
+        self.all: list[ProcessTrace] = []
         self.hashes = ["0" * 16]
         self.terms = [0]
         self.term = 0
@@ -55,15 +55,15 @@ class TraceMaker:
         self.up: list[str] = []
         self.down_from: dict[str, int] = {}
 
-    def start(self, node: str, inc: str) -> Life:
-        life = Life(self, node, inc)
+    def start(self, node: str, inc: str) -> ProcessTrace:
+        life = ProcessTrace(self, node, inc)
         self.lives[node] = life
         self.all.append(life)
         if node in ALL:
             self._released(life)
         return life
 
-    def _released(self, life: Life) -> None:
+    def _released(self, life: ProcessTrace) -> None:
         """A replica begins with what its store holds."""
         held = [line for line in self.lines("vote") if line["n"] == life.node]
         voted = max(held, key=lambda line: line["term"], default={"term": 0, "candidate": None})
@@ -207,14 +207,14 @@ class TraceMaker:
         return [line for line in found if kind in (None, line["k"]) and node in (None, line["n"])]
 
     def remove(self, unwanted: Callable[[Line], bool]) -> None:
-        """Take events out and number the rest anew, as a careful forger would."""
+        """Remove events and renumber the rest, so that no gap shows."""
         for life in self.all:
             life.lines = [line for line in life.lines if not unwanted(line)]
             for number, line in enumerate(life.lines):
                 line["i"] = number
 
     def insert(self, node: str, kind: str, after: Line, /, **fields: Any) -> Line:
-        """Put an event in, right after another in time, and number anew."""
+        """Insert an event right after another, and renumber."""
         life = self.lives[node]
         made = life.line(kind, **fields)
         life.lines.remove(made)
@@ -236,9 +236,9 @@ class TraceMaker:
         return read_trace(self.write(directory))
 
 
-def good_run() -> TraceMaker:
+def good_run() -> TraceBuilder:
     """A run with an election, work, a cut leader, a new leader, a heal, a kill and a restart."""
-    made = TraceMaker()
+    made = TraceBuilder()
     for number, node in enumerate((*ALL, "a1", "proxy", "client")):
         made.start(node, f"{number:08x}")
     made.elect("n1", ALL, why="election timeout, won 3 of 3 votes")
@@ -293,7 +293,7 @@ def good_run() -> TraceMaker:
     return made
 
 
-def catch_up(made: TraceMaker, node: str, like: list[str]) -> None:
+def catch_up(made: TraceBuilder, node: str, like: list[str]) -> None:
     """`node` receives what it missed, as one batch."""
     known = max((line["index"] for line in made.lines("apply", node)), default=0)
     last = len(made.hashes) - 1

@@ -1,21 +1,21 @@
-"""A good run in which every checker finds something to check: what `good_run` lacks, added at its end."""
+"""Extend `good_run` to a valid trace that exercises every checker."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from tests.support.traces.builder import ALL, Line, TraceMaker, good_run
+from tests.support.traces.builder import ALL, Line, TraceBuilder, good_run
 
 LEASE_MS = 1000
 MS_NS = 1_000_000
 
 
-def full_run() -> TraceMaker:
+def full_run() -> TraceBuilder:
     """`good_run`, then leases, losses, shards, digests, reads, reports, kernel truth, tokens, garbage."""
     made = good_run()
     _kernel_truth(made)
     read(made, "q1")
-    hand_over(made)
+    transfer_leadership(made)
     catch_up_by_guesses(made, ["n1"])
     for epoch, owners, probes in ((1, ["n1", "n2"], [1, 2, 1, 2]), (2, ["n1", "n2", "n3"], [1, 3, 1, 2])):
         shard(made, epoch, owners, probes)
@@ -33,7 +33,7 @@ def full_run() -> TraceMaker:
     timed_out(made)
     evicted(made)
     killed(made)
-    run_by_the_clock(made)
+    periodic_run(made)
     status(made, "default/web.0", 1)
     status(made, "default/web.0", 2)
     lease(made, 1)
@@ -60,13 +60,13 @@ def full_run() -> TraceMaker:
     return made
 
 
-def hand_over(made: TraceMaker) -> None:
+def transfer_leadership(made: TraceBuilder) -> None:
     """Nobody follows the leader's word; that is allowed."""
     to = next(node for node in ALL if node != made.leader)
     made.emit(made.leader, "send", m=f"{made.leader}/h/1", to=to, type="timeout-now", term=made.term, bytes=9)
 
 
-def succeed(made: TraceMaker) -> None:
+def succeed(made: TraceBuilder) -> None:
     """Whom the leader chooses takes over at once."""
     told = {"type": "timeout-now", "term": made.term, "bytes": 9}
     to = next(node for node in ALL if node != made.leader)
@@ -75,30 +75,30 @@ def succeed(made: TraceMaker) -> None:
     made.elect(to, ALL)
 
 
-def read(made: TraceMaker, name: str) -> None:
+def read(made: TraceBuilder, name: str) -> None:
     common = {"id": name, "client": "api-n1", "op": "read", "key": "default/web"}
     made.emit("n1", "op", ph="invoke", value={}, **common)
     made.emit("n1", "op", ph="ok", value={"version": 1, "index": len(made.hashes) - 1, "term": made.term}, **common)
 
 
-def catch_up_by_guesses(made: TraceMaker, nodes: list[str], count: int = 2) -> None:
+def catch_up_by_guesses(made: TraceBuilder, nodes: list[str], count: int = 2) -> None:
     for node in nodes:
         for number in range(count):
             answer = {"type": "append-reply", "term": made.term, "index": 50 - number, "accepted": False}
             made.emit(made.leader, "recv", m=f"{node}/x/{number}", fr=node, bytes=9, **answer)
 
 
-def shard(made: TraceMaker, epoch: int, owners: list[str], probes: list[int]) -> None:
+def shard(made: TraceBuilder, epoch: int, owners: list[str], probes: list[int]) -> None:
     fields = {"epoch": epoch, "owners": owners, "probes": [f"n{number}" for number in probes], "by": made.leader}
     made.append_and_commit(ALL, [("shard", fields)])
 
 
-def digest(made: TraceMaker, value: str) -> None:
+def digest(made: TraceBuilder, value: str) -> None:
     for node in ALL:
         made.emit(node, "digest", index=len(made.hashes) - 1, digest=value)
 
 
-def planned(made: TraceMaker, do: str, allocation: str, **more: Any) -> None:
+def planned(made: TraceBuilder, do: str, allocation: str, **more: Any) -> None:
     index = len(made.hashes)
     epoch = index if do == "bind" else index - 1
     fields: Line = {
@@ -108,7 +108,7 @@ def planned(made: TraceMaker, do: str, allocation: str, **more: Any) -> None:
     made.append_and_commit(ALL, [("place", fields)])
 
 
-def gang(made: TraceMaker) -> None:
+def gang(made: TraceBuilder) -> None:
     """Two allocations that one plan places."""
     fields = {"do": "submit", "job": "default/gang", "version": 1, "request_id": "r9", "outcome": "created"}
     made.append_and_commit(ALL, [("job", {**fields, "together": 2})])
@@ -128,7 +128,7 @@ def gang(made: TraceMaker) -> None:
     made.append_and_commit(ALL, both)
 
 
-def displaced(made: TraceMaker) -> None:
+def displaced(made: TraceBuilder) -> None:
     """One of two allocations has to go, and its job needs one."""
     fields = {"do": "submit", "job": "default/two", "version": 1, "request_id": "r8", "outcome": "created"}
     made.append_and_commit(ALL, [("job", {**fields, "needed": 1})])
@@ -140,7 +140,7 @@ def displaced(made: TraceMaker) -> None:
     made.append_and_commit(ALL, [("preempt", {"job": "default/x", "allocation": "default/x.0", "victims": victims})])
 
 
-def rolled(made: TraceMaker) -> None:
+def rolled(made: TraceBuilder) -> None:
     """Of two allocations one is replaced, as a canary."""
     fields = {"do": "submit", "job": "default/pair", "version": 1, "request_id": "r12", "outcome": "created"}
     made.append_and_commit(ALL, [("job", fields)])
@@ -154,7 +154,7 @@ def rolled(made: TraceMaker) -> None:
     made.append_and_commit(ALL, [("job", {**fields, "rolls": terms}), ("roll", step)])
 
 
-def timed_out(made: TraceMaker) -> None:
+def timed_out(made: TraceBuilder) -> None:
     """A batch that may run for two seconds, and takes longer."""
     allocation = "default/slow.0"
     epoch = made.bind(ALL, allocation, "a1", 0)
@@ -170,7 +170,7 @@ def timed_out(made: TraceMaker) -> None:
     made.release(ALL, allocation, "a1", 0, epoch)
 
 
-def killed(made: TraceMaker) -> None:
+def killed(made: TraceBuilder) -> None:
     """A service that does not end by itself, and has two seconds for it."""
     fields = {"do": "submit", "job": "default/deaf", "version": 1, "request_id": "r15", "outcome": "created"}
     made.append_and_commit(ALL, [("job", {**fields, "grace_s": 2})])
@@ -188,7 +188,7 @@ def killed(made: TraceMaker) -> None:
     made.release(ALL, "default/deaf.0", "a1", 0, epoch)
 
 
-def run_by_the_clock(made: TraceMaker) -> None:
+def periodic_run(made: TraceBuilder) -> None:
     """A batch that runs twice, the second time once the first run is over."""
     fields = {"do": "submit", "job": "default/clock", "version": 1, "request_id": "r17", "outcome": "created"}
     made.append_and_commit(ALL, [("job", {**fields, "overlap": "Forbid"})])
@@ -199,7 +199,7 @@ def run_by_the_clock(made: TraceMaker) -> None:
         planned(made, "release", "default/clock.0", attempt=due_ms // 1_000)
 
 
-def surplus_stopped(made: TraceMaker) -> None:
+def surplus_stopped(made: TraceBuilder) -> None:
     """Node a9 is lost, its allocation is replaced, and the old copy stops when a9 reconnects."""
     made.start("a9", "a9-1")
     node = {"node": "a9", "incarnation": "a9-1", "state": "ready", "capacity": {}}
@@ -220,7 +220,7 @@ def surplus_stopped(made: TraceMaker) -> None:
     planned(made, "release", "default/twin.0", attempt=2, epoch=epoch + 2)
 
 
-def evicted(made: TraceMaker) -> None:
+def evicted(made: TraceBuilder) -> None:
     """A job that tolerates a taint for two seconds leaves after them."""
     fields = {"do": "submit", "job": "default/guest", "version": 1, "request_id": "r14", "outcome": "created"}
     made.append_and_commit(ALL, [("job", {**fields, "stays_s": 2})])
@@ -230,12 +230,12 @@ def evicted(made: TraceMaker) -> None:
     made.append_and_commit(ALL, [("node", {**marks, "time_ms": 3_000, "evicted": ["default/guest.0"]})])
 
 
-def status(made: TraceMaker, allocation: str, sequence: int) -> None:
+def status(made: TraceBuilder, allocation: str, sequence: int) -> None:
     reports = [[allocation, 14, sequence, "running"]]
     made.append_and_commit(ALL, [("status", {"node": "a1", "reports": reports})])
 
 
-def lease(made: TraceMaker, number: int, *, ahead_ms: int = 0, late_ms: int = 0) -> None:
+def lease(made: TraceBuilder, number: int, *, ahead_ms: int = 0, late_ms: int = 0) -> None:
     """One renewal: received 2 ms before it is confirmed, sent a millisecond before that.
 
     `ahead_ms`: how far the node's clock jumped until then; `late_ms`: how much longer than it may it counts.
@@ -252,7 +252,7 @@ def lease(made: TraceMaker, number: int, *, ahead_ms: int = 0, late_ms: int = 0)
     )  # fmt: skip
 
 
-def end_web(made: TraceMaker) -> None:
+def end_web(made: TraceBuilder) -> None:
     """The last attempt of `good_run` ends as it was told to."""
     stop = next(line for line in made.lines("run", "a1") if line["do"] == "stop")
     common = {"allocation": stop["allocation"], "attempt": stop["attempt"], "epoch": stop["epoch"], "pid": 78}
@@ -262,14 +262,14 @@ def end_web(made: TraceMaker) -> None:
     made.emit("a1", "run", do="exit", exit=told, **common)
 
 
-def begin(made: TraceMaker, allocation: str, epoch: int) -> None:
+def begin(made: TraceBuilder, allocation: str, epoch: int) -> None:
     """A workload that needs a lease, by the kernel and by its sandboxer."""
     common = {"allocation": allocation, "attempt": 1, "epoch": epoch, "pid": 90}
     made.emit("a1", "run", do="began", **common)
     made.emit("a1", "run", do="start", on_disconnect="stop", **common)
 
 
-def lose(made: TraceMaker, number: int, silent_ms: int) -> None:
+def lose(made: TraceBuilder, number: int, silent_ms: int) -> None:
     made.emit(
         made.leader, "lease", do="lost", node="a1", number=number, deadline_ns=0, silent_ms=silent_ms, term=made.term,
         lease_ms=LEASE_MS, delta_ms=100, drift_ppm=1000, grace_ms=1000,
@@ -278,7 +278,7 @@ def lose(made: TraceMaker, number: int, silent_ms: int) -> None:
     made.append_and_commit(ALL, [("node", fields)])
 
 
-def locked(made: TraceMaker) -> None:
+def locked(made: TraceBuilder) -> None:
     """Two programs have a lock, one after the other; the store behind it refuses what the first one says too late."""
     tokens = {}
     for number, client in enumerate(("k1", "k2"), 1):
@@ -301,7 +301,7 @@ def locked(made: TraceMaker) -> None:
     made.emit("n1", "lock", do="write", lock="db", client="k1", token=[1, tokens["k1"]], accepted=False)
 
 
-def abandoned(made: TraceMaker) -> None:
+def abandoned(made: TraceBuilder) -> None:
     """A session that nobody renews."""
     opened = {"do": "open", "session": "s9", "ttl_ms": LEASE_MS, "client": "k9"}
     made.append_and_commit(ALL, [("session", opened)])
@@ -309,11 +309,11 @@ def abandoned(made: TraceMaker) -> None:
     made.append_and_commit(ALL, [("session", {"do": "expired", "session": "s9"})])
 
 
-def collect(made: TraceMaker, job: str, rows: int) -> None:
+def collect(made: TraceBuilder, job: str, rows: int) -> None:
     made.append_and_commit(ALL, [("job", {"do": "collect", "job": job, "version": 1, "rows": rows})])
 
 
-def learned(made: TraceMaker) -> None:
+def learned(made: TraceBuilder) -> None:
     """A replica that has everything learns, and votes again."""
     stores = {node: f"{node:0>32}" for node in ALL}
     index, learner = len(made.hashes) - 1, ALL[-1]
@@ -323,7 +323,7 @@ def learned(made: TraceMaker) -> None:
         made.emit(made.leader, "note", text=f"configuration {index}", index=index, **told)
 
 
-def _kernel_truth(made: TraceMaker) -> None:
+def _kernel_truth(made: TraceBuilder) -> None:
     """What the simulated kernel saw, a moment before the sandboxer told it."""
     for line in made.lines("run", "a1"):
         common = {key: line[key] for key in ("allocation", "attempt", "epoch", "pid")}
@@ -339,5 +339,5 @@ def _kernel_truth(made: TraceMaker) -> None:
         truth["hlc"], truth["t"] = line["hlc"] - 1, line["t"]
 
 
-def _before(made: TraceMaker, line: Line) -> Line:
+def _before(made: TraceBuilder, line: Line) -> Line:
     return made.lines(node=line["n"])[line["i"] - 1]

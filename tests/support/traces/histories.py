@@ -1,19 +1,56 @@
-"""Random histories: those that one copy could have given, those spoiled, and a judge that tries every order."""
+"""Generate linearizable and corrupted histories, and check them by brute force."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from itertools import permutations
 from random import Random
 from typing import Any
 
-from chaos.history.models import Job, Lock, Model, Register
+from chaos.history.models import Job, Lock, Model
 from chaos.history.operations import NEVER, UNKNOWN, Operation
+
+
+class Register:
+    """A compare-and-set register.
+
+    Inputs: ``("read",)`` → value, ``("write", value)`` → None, ``("cas", expected, value)`` → whether it succeeded.
+    """
+
+    def __init__(self, value: Hashable = None) -> None:
+        self._value = value
+
+    def initial_state(self) -> Hashable:
+        """Return the initial value."""
+        return self._value
+
+    def step(self, state: Any, call: Any, output: Any) -> Sequence[Hashable]:
+        """Apply a read, write or compare-and-set."""
+        match call:
+            case ("read",):
+                return (state,) if output is UNKNOWN or output == state else ()
+            case ("write", value):
+                return (value,)
+            case ("cas", expected, value):
+                done = state == expected
+                if output is not UNKNOWN and output != done:
+                    return ()
+                return (value,) if done else (state,)
+        raise AssertionError(f"a register has no call {call!r}")
+
+    def rank(self, call: Any, output: Any) -> float:
+        """Try operations that depend on the current value before writes."""
+        return 1.0 if call[0] == "write" else 0.0
+
+    def is_read_only(self, call: Any, output: Any) -> bool:
+        """Return True for a read or a failed compare-and-set."""
+        return bool(call[0] == "read" or output is False)
+
 
 MODELS: dict[str, Model] = {"register": Register(0), "lock": Lock(), "job": Job()}
 
 
-def by_trying_all(operations: Sequence[Operation], model: Model) -> bool:
+def brute_force_check(operations: Sequence[Operation], model: Model) -> bool:
     """Every order of every choice of unanswered calls; for a handful of calls."""
     sure = [o for o in operations if o.definite]
     maybe = [o for o in operations if not o.definite]
@@ -35,7 +72,7 @@ def _serves(order: Sequence[Operation], model: Model) -> bool:
     return bool(states)
 
 
-def made_by_one_copy(
+def linearizable_history(
     rng: Random, kind: str, count: int, clients: int, *, keys: int = 1, unanswered: float = 0.0, values: int = 7
 ) -> list[Operation]:
     """Clients that ask one copy: each call takes effect at a moment between its call and its return."""

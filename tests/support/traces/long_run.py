@@ -1,14 +1,14 @@
-"""A long, good run for measuring checkers: the mix of events of a simulated seed."""
+"""A long valid trace with the event mix of a simulated run, for measuring checker speed."""
 
 from __future__ import annotations
 
 from chaos.trace.events import Incarnation, Record
-from tests.support.traces.builder import ALL, TraceMaker
+from tests.support.traces.builder import ALL, TraceBuilder
 
 
-def long_run(rounds: int) -> TraceMaker:
+def long_run(rounds: int) -> TraceBuilder:
     """Submissions, placements, runs and exits, with the messages that carry them: about 60 events a round."""
-    made = TraceMaker()
+    made = TraceBuilder()
     for number, node in enumerate((*ALL, "a1", "a2", "client")):
         made.start(node, f"{number:08x}")
     made.elect("n1", ALL)
@@ -27,14 +27,14 @@ def long_run(rounds: int) -> TraceMaker:
     return made
 
 
-def _messages(made: TraceMaker, turn: int, count: int) -> None:
+def _messages(made: TraceBuilder, turn: int, count: int) -> None:
     for number in range(count // 2):
         target = ("n2", "n3")[number % 2]
         sent = made.emit("n1", "send", m=f"n1/00000000/{turn * count + number}", to=target, type="append", bytes=90)
         made.emit(target, "recv", m=sent["m"], fr="n1", type="append", bytes=90)
 
 
-def records(made: TraceMaker) -> dict[Incarnation, list[Record]]:
+def records(made: TraceBuilder) -> dict[Incarnation, list[Record]]:
     """The run as a simulator's tracers keep it."""
     common = {"i", "t", "n", "inc", "lc", "hlc", "k"}
     return {

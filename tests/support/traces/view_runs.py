@@ -1,4 +1,4 @@
-"""Long made-up runs for the page: many lanes, messages, losses, commits and operations."""
+"""Long synthetic traces for the trace page, with many lanes, messages, losses, commits and operations."""
 
 from __future__ import annotations
 

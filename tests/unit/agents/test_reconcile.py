@@ -19,11 +19,20 @@ from agents.reconcile import (
 )
 from scheduler.model.agent_protocol import Assignment, Desired, StopOrder
 from scheduler.model.commands import AllocationStatus
+from scheduler.model.task import Task
 from scheduler.model.types import Exit, ExitReason, Limits, Workload
 
 
 def workload(grace_s: int = 5) -> Workload:
-    return Workload("web", "default", "service", ("sleep", "1"), {}, Limits(0, 0, 0), (), grace_s, "keep")
+    return Workload(
+        "web",
+        "default",
+        "service",
+        Task(command=("sleep", "1"), termination_grace_period_seconds=grace_s),
+        Limits(0, 0, 0),
+        (),
+        "keep",
+    )
 
 
 def assignment(allocation: str = "default/web.0", epoch: int = 10) -> Assignment:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agents.session import BACKOFF_INITIAL_S, PAUSE_MAX_S, REJECTED_ROUNDS_MAX, ReplicaRotation
+from agents.session import BACKOFF_INITIAL_S, BACKOFF_MAX_S, REJECTED_ROUNDS_MAX, ReplicaRotation
 from cluster.runtime.rng import SeededRng
 
 THREE = ("n1:1", "n2:1", "n3:1")
@@ -34,7 +34,7 @@ def test_backoff_grows_per_round_up_to_a_cap_and_resets_after_a_confirmed_heartb
     first = [one.failed(fatal=False) for _ in THREE]
     assert all(0.5 * BACKOFF_INITIAL_S <= pause <= BACKOFF_INITIAL_S for pause in first)
     later = [one.failed(fatal=False) for _ in range(60)]
-    assert 0.5 * PAUSE_MAX_S <= later[-1] <= PAUSE_MAX_S
+    assert 0.5 * BACKOFF_MAX_S <= later[-1] <= BACKOFF_MAX_S
     assert len(set(later[-10:])) > 1, "jittered"
     one.confirmed()
     assert one.failed(fatal=False) <= BACKOFF_INITIAL_S
@@ -45,7 +45,7 @@ def test_session_without_a_confirmed_heartbeat_does_not_reset_the_backoff():
     for _ in range(30):
         one.failed(fatal=False)
     one.accepted("n1")
-    assert one.failed(fatal=False) >= 0.5 * PAUSE_MAX_S
+    assert one.failed(fatal=False) >= 0.5 * BACKOFF_MAX_S
 
 
 def test_gives_up_only_after_whole_rounds_of_fatal_rejections():
@@ -70,7 +70,7 @@ def test_backoff_always_stays_within_bounds(script, seed):
     one = rotation(seed=seed)
     for step in script:
         if step in ("lost", "refused"):
-            assert 0.5 * BACKOFF_INITIAL_S <= one.failed(fatal=step == "refused") <= PAUSE_MAX_S
+            assert 0.5 * BACKOFF_INITIAL_S <= one.failed(fatal=step == "refused") <= BACKOFF_MAX_S
         elif step == "accepted":
             one.accepted("n1")
         else:

@@ -9,7 +9,6 @@ import pytest
 from agents.settings import AgentSettings, settings_from
 from cluster.config.loader import load
 from cluster.errors import ConfigError
-from scheduler.model.agent_protocol import AgentHello, Frame, decode_frame, encode_frame
 from scheduler.model.types import Taint, TaintEffect
 
 BASE = {
@@ -58,13 +57,3 @@ def test_invalid_setting_is_rejected_with_its_origin(key: str, value: str) -> No
     with pytest.raises(ConfigError, match=f"agent.{key}") as caught:
         settings(**{key: value})
     assert caught.value.hint
-
-
-def test_hello_from_an_older_agent_has_no_labels_or_taints() -> None:
-    from scheduler.model.types import Capacity
-
-    hello = AgentHello(1, "a1", "i1", "b1", "", Capacity(1, 1, 1), "full", "", "127.0.0.1")
-    data = encode_frame(Frame("m", 1, 2, hello))
-    again = decode_frame(data).body
-    assert isinstance(again, AgentHello)
-    assert (again.labels, again.taints, again.pool) == ({}, (), "default")

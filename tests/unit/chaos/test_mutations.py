@@ -11,6 +11,7 @@ from chaos.errors import BreakUnknown
 from chaos.mutations import MUTATIONS, apply_mutations, find_mutations, mutate_process, resolve_target
 from cluster.telemetry.trace import PROCESS_META
 from scheduler.model.agent_protocol import Assignment, Desired, StopOrder
+from scheduler.model.task import Task
 from scheduler.model.types import Limits, Workload
 from skerry.cli.daemons import mutations_by_role
 from skerry.cli.main import root
@@ -59,7 +60,15 @@ def test_no_fencing_moves_the_deadline_far_away_and_production_does_not():
 
 
 def test_stop_unlisted_mutation_stops_unlisted_allocations_and_production_does_not():
-    workload = Workload("x", "default", "service", ("/bin/true",), {}, Limits(0, 0, 0), (), 1, "keep")
+    workload = Workload(
+        "x",
+        "default",
+        "service",
+        Task(command=("/bin/true",), termination_grace_period_seconds=1),
+        Limits(0, 0, 0),
+        (),
+        "keep",
+    )
     wanted = Desired(0, 9, (Assignment("default/a.0", 1, 1, workload),), (StopOrder("default/b.0", 2, 5),))
     live = (("default/a.0", 1), ("default/c.0", 3))
     assert set(_production("stop-unlisted-allocations")(wanted, live)) == {("default/b.0", 2)}

@@ -8,7 +8,7 @@ import json
 import pytest
 import structlog
 
-from cluster.auth import Authorizer, Scope, bearer, new_token, tokens_equal
+from cluster.auth import Authorizer, Scope, bearer, tokens_equal
 from cluster.errors import ConfigError, Forbidden, PeerNotReached, Unauthorized
 from cluster.http.problems import problem_of
 from cluster.net.tcp import join_address, split_address
@@ -50,7 +50,7 @@ def test_the_clock_goes_forward():
 
 
 def test_tokens_are_compared_in_full_and_empty_never_matches():
-    token = new_token(SystemRng())
+    token = SystemRng().token(24).hex()
     assert tokens_equal(token, token)
     assert not tokens_equal(token[:-1], token)
     assert not tokens_equal("", "")

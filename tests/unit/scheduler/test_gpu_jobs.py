@@ -14,8 +14,8 @@ from cluster.config.loader import load
 from cluster.errors import ConfigError
 from scheduler.explain.placement import check_feasible, explain
 from scheduler.jobspec.resolve import JobFileError, resolve_object
-from scheduler.model.commands import Plan, RegisterNode, SetNodeTaints, SubmitJob, version_of
-from scheduler.model.types import GPU_LABEL, Capacity, Gpus, Taint, TaintEffect
+from scheduler.model.commands import SetNodeTaints
+from scheduler.model.types import GPU_LABEL, Gpus, Taint, TaintEffect
 from scheduler.planner.planner import make_plan
 from scheduler.state import FSM
 from tests.support.scheduler_world import STOPPED, World, job
@@ -88,7 +88,7 @@ def test_assignment_lists_the_devices_and_the_workload_sees_them() -> None:
     world.submit(job("two", gpu_thousandths=2000))
     world.submit(job("none"))
     world.schedule()
-    told = {order.allocation: spec_of(order)["env"] for order in world.state.desired_for("a1")[0]}
+    told = {order.allocation: spec_of(order)["agent_env"] for order in world.state.desired_for("a1")[0]}
     assert told["default/one.0"]["CUDA_VISIBLE_DEVICES"] == "0"
     assert told["default/two.0"]["NVIDIA_VISIBLE_DEVICES"] == "1,2"
     assert "CUDA_VISIBLE_DEVICES" not in told["default/none.0"]
@@ -207,14 +207,6 @@ def test_devices_are_never_overbooked_whatever_comes_and_goes(seed: int) -> None
             assert whole(again) == whole(world.state)
             world.state = again
             check(world.state)
-
-
-def test_only_commands_with_gpus_require_a_version_that_supports_them() -> None:
-    node = RegisterNode("a1", "i", "b", Capacity(1, 1, 1), "full", "", "", 0)
-    assert version_of(node) == 1
-    assert version_of(RegisterNode("a1", "i", "b", Capacity(1, 1, 1), "full", "", "", 0, gpus=A100)) == 4
-    assert version_of(SubmitJob(job(gpu_thousandths=1), "r", -1, 0)) == 4
-    assert version_of(Plan((), "n1", "", 0)) == 1
 
 
 def test_an_agent_offers_the_gpus_of_its_configuration() -> None:

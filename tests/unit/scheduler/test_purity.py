@@ -13,11 +13,9 @@ ROOT = Path(scheduler.__file__).parent
 DECIDING = sorted(
     str(path.relative_to(ROOT.parent))
     for path in (
-        *ROOT.glob("state/*.py"),
-        *ROOT.glob("engine/*.py"),
-        *(ROOT / f"{name}.py" for name in ("lifecycle", "evaluations", "explain", "jobfile", "jobtext", "units")),
-        *(ROOT / f"{name}.py" for name in ("model", "commands", "session", "leases")),
-        *(ROOT.parent / "cluster" / f"{name}.py" for name in ("ring", "shards")),
+        *(path for name in ("model", "state", "engine", "planner") for path in ROOT.glob(f"{name}/**/*.py")),
+        *(ROOT / f"{name}.py" for name in ("explain/placement", "jobspec/parse", "jobspec/resolve", "leases/table")),
+        ROOT.parent / "cluster" / "sharding.py",
     )
 )
 FORBIDDEN = {
@@ -25,8 +23,8 @@ FORBIDDEN = {
     "cluster", "agents", "chaos", "skerry",
 }  # fmt: skip
 
-PURE_ELSEWHERE = ("cluster.config.quantities", "cluster.sharding", "cluster.sharding")
-"""Deciding modules of the package below, held to the same rules."""
+PURE_ELSEWHERE = ("cluster.config.quantities", "cluster.sharding")
+"""Pure modules of `cluster`, which the scheduler's pure modules may import."""
 
 
 def tree_of(name: str) -> ast.Module:

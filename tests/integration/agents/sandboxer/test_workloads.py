@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -34,6 +35,25 @@ def output(record: WorkloadRecord, stream: str = "stdout") -> str:
 async def test_the_isolation_level_is_full_here(rig: Rig) -> None:
     assert rig.client.hello.isolation == "cgroup-hybrid + pid,mount,uts,ipc,user namespaces + seccomp + network bridge"
     assert rig.client.hello.isolation_why == ""
+
+
+async def test_command_starts_in_working_dir_or_else_in_its_scratch_directory(rig: Rig) -> None:
+    script = ("/bin/sh", "-c", 'echo "$(pwd -P) $HOME"')
+    chosen = await rig.client.start(assignment("default/chosen.0", *script, working_dir="/usr/share"))
+    default = await rig.client.start(assignment("default/default.0", *script))
+    await until(lambda: bool(output(chosen) and output(default)), "both have printed their directory")
+    assert output(chosen).split()[0] == "/usr/share"
+    directory, home = output(default).split()
+    assert directory == home
+
+
+async def test_missing_or_forbidden_working_dir_fails_the_start(rig: Rig) -> None:
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as private:
+        for epoch, (path, reason) in enumerate([("/no/such", "No such file"), (private, "Permission denied")], 1):
+            record = await rig.client.start(assignment("default/bad.0", "true", epoch=epoch, working_dir=path))
+            assert record.exit is not None
+            assert record.exit.reason == "start-failed"
+            assert f"workingDir {path!r}: {reason}" in record.exit.detail
 
 
 @pytest.mark.parametrize("kind", V1_KINDS)
@@ -383,18 +403,16 @@ async def test_malformed_message_closes_only_that_connection(rig: Rig) -> None:
 
 
 async def test_output_is_bounded_on_disk_and_offsets_stay_valid(rig: Rig) -> None:
-    from agents.sandboxer.output import read_window
-
     script = "i=0; while [ $i -lt 300 ]; do head -c 16384 /dev/zero | tr '\\0' x; i=$((i+1)); done; echo; echo last"
     record = await rig.client.start(assignment("default/loud.0", "/bin/sh", "-c", script))
     await rig.exited("default/loud.0")
     path = Path(record.output, "stdout")
     await until(lambda: path.stat().st_blocks * 512 <= 1 << 20, "the oldest output is punched out")
     assert os.stat(path).st_size == 300 * 16384 + 6
-    data, start, size = read_window(str(path), 0, 100)
-    assert start >= size - (1 << 20)
-    assert data == b"x" * 100
-    assert read_window(str(path), size - 5, 100)[0] == b"last\n"
+    data = (await asyncio.to_thread(path.read_bytes)).lstrip(b"\0")
+    assert len(data) <= 1 << 20
+    assert data.startswith(b"x" * 100)
+    assert data.endswith(b"last\n")
 
 
 async def test_shutdown_stops_all_workloads_and_leaves_nothing(rig: Rig, other_cgroups: Decoys) -> None:

@@ -17,7 +17,7 @@ from cluster.auth import Authorizer, Scope
 from cluster.errors import NotFound, PeerError, PortInUse
 from cluster.http.server import Api, Call, HttpLimits, Route
 from cluster.net.interfaces import DialFailed
-from cluster.net.tcp import AiohttpNetwork, listen, make_handler
+from cluster.net.tcp import AiohttpNetwork
 from raft.errors import NotLeader, OutcomeUnknown
 from tests.support.transport_cluster import until
 
@@ -109,7 +109,7 @@ async def served(**limits: Any):
         api.routes(),
         title="Things",
         version="1",
-        authority=Authorizer({READ: Scope.READ, SUBMIT: Scope.SUBMIT}),
+        authorizer=Authorizer({READ: Scope.READ, SUBMIT: Scope.SUBMIT}),
         leader=lambda: "n2",
         limits=HttpLimits(**limits) if limits else None,
         observe=lambda method, path, status, seconds: api.observe.append((method, path, status)),
@@ -373,10 +373,10 @@ async def test_openapi_lists_every_route_with_schemas_and_errors():
 
 
 async def test_port_in_use_error_names_port_setting_and_fix():
-    first = await listen(make_handler({}), "127.0.0.1:0", key="replica.listen_api")
+    first = await AiohttpNetwork().listen("127.0.0.1:0", key="replica.listen_api")
     try:
         with pytest.raises(PortInUse) as caught:
-            await listen(make_handler({}), first.address, key="replica.listen_api")
+            await AiohttpNetwork().listen(first.address, key="replica.listen_api")
         assert caught.value.code == "port-in-use"
         assert str(first.port) in caught.value.message
         assert "replica.listen_api" in caught.value.message
@@ -387,7 +387,7 @@ async def test_port_in_use_error_names_port_setting_and_fix():
 
 async def test_network_client_distinguishes_unsent_requests():
     async with served() as (_, http), AiohttpNetwork().client() as client:
-        address = str(http._base_url.authority)  # type: ignore[union-attr]
+        address = str(http._base_url.authorizer)  # type: ignore[union-attr]
         stored = await client.call(address, "POST", "/v1/things", headers=auth(), body=b'{"name": "a", "count": 3}')
         assert (stored.status, json.loads(stored.body)) == (200, {"name": "A", "count": 3})
         shown = await client.call(address, "GET", "/v1/things/x%2Fy?since=7", headers=auth(READ))

@@ -63,7 +63,7 @@ class Bed:
             Route(method="GET", path="/operate", handler=self.large, summary="Not for all.", scope=Scope.OPERATE),
         ]
         authority = Authorizer({TOKEN: Scope.READ})
-        return Api(routes, title="Things", version="1", authority=authority, observe=self.count)
+        return Api(routes, title="Things", version="1", authorizer=authority, observe=self.count)
 
     def count(self, method: str, path: str, status: int, seconds: float) -> None:
         self.counted.add(method)
@@ -84,7 +84,7 @@ async def bed(limits: StreamLimits = LIMITS) -> AsyncIterator[Bed]:
     made = Bed()
     api = made.api()
     made.streams = StreamServer(
-        node="n1", serve=stream_handler(api), authority=api.authority, leader=lambda: made.leader, limits=limits
+        node="n1", serve=stream_handler(api), authorizer=api.authorizer, leader=lambda: made.leader, limits=limits
     )
     made.listening = await AiohttpNetwork().listen("127.0.0.1:0", key="test", api=api, sockets=made.streams.sockets())
     async with aiohttp.ClientSession() as made.http:

@@ -13,7 +13,7 @@ from aiohttp import web
 from structlog.testing import capture_logs
 
 from cluster.net.interfaces import ListenLimits
-from cluster.net.tcp import listen, make_handler
+from cluster.net.tcp import AiohttpNetwork, listen
 from cluster.transport.framing import Hello, encode_hello
 from tests.support.transport_cluster import TOKEN, Member, append, both_up, pair, until
 
@@ -250,8 +250,8 @@ async def test_bytes_that_are_not_http_are_answered_400_and_closed():
 
 
 async def test_slow_request_headers_time_out():
-    listener = await listen(
-        make_handler({}), "127.0.0.1:0", key="k", limits=ListenLimits(header_timeout_s=0.3, connections_max=3)
+    listener = await AiohttpNetwork().listen(
+        "127.0.0.1:0", key="k", limits=ListenLimits(header_timeout_s=0.3, connections_max=3)
     )
     try:
         reader, writer = await asyncio.open_connection("127.0.0.1", listener.port)

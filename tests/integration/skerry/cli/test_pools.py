@@ -56,7 +56,7 @@ async def test_pool_is_overcommitted_filled_and_then_reduced(
             ]  # fmt: skip
 
             assert await skerry("pool", "rm", "batch") == "pool batch: removed\n"
-            assert "overbooked b1" in await skerry("pool", "show", "batch")
+            assert "overallocated b1" in await skerry("pool", "show", "batch")
             assert "(over)" in await skerry("node", "ls")
             assert "more cpu allocated than offered" in await skerry("node", "show", "b1")
             assert (len(node.desired), len(node.stops), len(other.desired)) == (3, 0, 0)

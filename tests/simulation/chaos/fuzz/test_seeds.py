@@ -49,7 +49,7 @@ def test_saved_regression_plan_passes(kept):
 SCRIPT = """
 import json, sys
 from chaos.fuzz.run import runner
-from chaos.fuzz import configs
+from chaos.sim import configs
 from tests.support.sim.busy_plan import busy_plan
 configs.HEARTBEAT_SAMPLE = 1  # every heartbeat: a long trace
 with runner() as run:

@@ -178,3 +178,18 @@ def test_details_are_shown_only_with_verbose(run, capsys, command, detail):
     for flags in ([], ["--verbose"]):
         assert main.run(["trace", command, trace, *flags]) == 0
         assert (detail in capsys.readouterr().out) == bool(flags)
+
+
+async def fail_to_start(api, replica, path, **options):
+    answer = await REAL_ASK(api, replica, path, **options)
+    if path.startswith("/v1/jobs/"):
+        for allocation in answer.document.get("allocations", ()):
+            allocation.update(state="failed", exit={"reason": "start-failed"})
+    return answer
+
+
+def test_all_placed_is_unknown_if_no_process_starts(run):
+    text = f'duration = "1s"\ncluster.agents = 1\nload = {{ {SERVICE} }}\nexpect.eventually.all-placed = "2s"'
+    result = run(text, fail_to_start)
+    assert result.verdict == "unknown"
+    assert result.reasons == ("all-placed had nothing to check: 1 job(s) never started a process",)

@@ -22,10 +22,9 @@ def elsewhere(hash_seed: str, names: list[str]) -> dict[str, dict[str, Any]]:
     environment = {
         **os.environ,
         "PYTHONHASHSEED": hash_seed,
-        "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "tests" / "support")]),
+        "PYTHONPATH": str(ROOT),
     }
-    program = ROOT / "tests" / "support" / "sim_traffic.py"
-    command = [sys.executable, "-P", str(program), *names]  # its folder has modules called as packages are
+    command = [sys.executable, "-m", "tests.support.sim.traffic", *names]
     done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=True, timeout=110)
     found: dict[str, dict[str, Any]] = json.loads(done.stdout)
     return found

@@ -14,7 +14,7 @@ import pytest
 from raft.errors import SkerryError
 from scheduler.replication.proposals import PROPOSE, ProposeRequest, encode_request
 from tests.support.sim.cluster import quiet
-from tests.support.sim.failovers import Trio, failovers
+from tests.support.sim.failovers import FailoverCluster, failovers
 
 ELECTED_MS = 300
 ROUND_TRIPS = 3
@@ -28,7 +28,7 @@ def silence() -> Iterator[None]:
 
 @pytest.mark.parametrize(("round_trip_ms", "minutes"), [(1, 1), (10, 1), (100, 2)])
 def test_healthy_cluster_elects_once_at_any_latency(round_trip_ms: int, minutes: int) -> None:
-    trio = Trio(round_trip_ms, seed=round_trip_ms)
+    trio = FailoverCluster(round_trip_ms, seed=round_trip_ms)
     with trio.world:
         trio.start()
         trio.world.run_for(60 * minutes)
@@ -44,7 +44,7 @@ def test_killed_leader_is_replaced_quickly_and_writes_resume(round_trip_ms: int)
 
 
 def test_new_cluster_forms_when_latency_exceeds_the_initial_timeout() -> None:
-    trio = Trio(400, seed=1)
+    trio = FailoverCluster(400, seed=1)
     with trio.world:
         trio.start()
         trio.world.run_for(20)
@@ -54,15 +54,18 @@ def test_new_cluster_forms_when_latency_exceeds_the_initial_timeout() -> None:
 
 
 def test_invalid_forwarded_proposals_are_rejected_without_a_failover() -> None:
-    trio, codes = Trio(1, seed=1), list[str]()
+    trio, codes = FailoverCluster(1, seed=1), list[str]()
 
     async def forward(_: object) -> None:
         leader = trio.led[-1][1]
         follower = next(replica for name, replica in trio.live.items() if name != leader)
-        for data in ("dc000263c0", "9207c0", ""):
+        for data in ("dc000263c0", "9201c0", ""):
             try:
                 await follower.proposals.call_leader(
-                    leader, PROPOSE, encode_request(ProposeRequest(bytes.fromhex(data), 1000)), 1
+                    leader,
+                    PROPOSE,
+                    encode_request(ProposeRequest(bytes.fromhex(data), 1000, follower.proposals.term)),
+                    1,
                 )
             except SkerryError as error:
                 codes.append(error.code)

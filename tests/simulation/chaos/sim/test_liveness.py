@@ -13,7 +13,7 @@ from cluster.config.settings import RaftSection
 from scheduler.model.commands import RegisterNode
 from scheduler.model.types import Capacity
 from tests.support.sim.cluster import quiet
-from tests.support.sim.failovers import Trio
+from tests.support.sim.failovers import FailoverCluster
 
 GAP_MS = 100
 
@@ -33,7 +33,7 @@ def _nodes(random: Random) -> Callable[[], RegisterNode]:
 
 
 def test_writes_barely_pause_during_graceful_leader_shutdown() -> None:
-    trio = Trio(1, seed=7)
+    trio = FailoverCluster(1, seed=7)
     with trio.world:
         trio.start()
         trio.world.run_for(2)
@@ -46,7 +46,7 @@ def test_writes_barely_pause_during_graceful_leader_shutdown() -> None:
 
 
 def test_killing_all_members_loses_no_acknowledged_write() -> None:
-    trio = Trio(1, seed=8)
+    trio = FailoverCluster(1, seed=8)
     with trio.world:
         trio.start()
         trio.writing = True
@@ -61,7 +61,9 @@ def test_killing_all_members_loses_no_acknowledged_write() -> None:
 
 
 def test_a_replica_catches_up_though_the_log_outruns_its_snapshot() -> None:
-    trio = Trio(1, seed=9, raft=RaftSection(snapshot_entries=16, snapshot_catchup_entries=0, snapshot_chunk_bytes=4096))
+    trio = FailoverCluster(
+        1, seed=9, raft=RaftSection(snapshot_entries=16, snapshot_catchup_entries=0, snapshot_chunk_bytes=4096)
+    )
     with trio.world:
         trio.start()
         trio.world.run_for(2)

@@ -12,7 +12,7 @@ from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerRefus
 from chaos.sim.os.kernel import KernelFeatures
 from chaos.sim.os.syscalls import CRASH_POINTS
 from chaos.sim.world import World
-from tests.support.sim.nodes import WEB, Bed, assignment, events_of, sim_run, until_exit
+from tests.support.sim.nodes import WEB, SimNodeRig, assignment, events_of, sim_run, until_exit
 
 
 def test_a_workload_runs_ends_and_is_reported_as_the_kernel_saw_it() -> None:
@@ -21,7 +21,7 @@ def test_a_workload_runs_ends_and_is_reported_as_the_kernel_saw_it() -> None:
         return started, await until_exit(client, WEB, 10)
 
     with World(1) as world:
-        bed = Bed(world)
+        bed = SimNodeRig(world)
         started, ended = bed.drive(work)
         assert not world.loop.failures
         assert started.state == "running"
@@ -43,7 +43,7 @@ def test_stop_terminates_every_kind_of_program_within_its_grace_period(words, co
         return await until_exit(client, WEB, 10)
 
     with World(2) as world:
-        bed = Bed(world)
+        bed = SimNodeRig(world)
         ended = bed.drive(work)
         assert (ended.exit.code, ended.exit.signal, ended.exit.reason) == (code, signal, "stopped")
 
@@ -54,7 +54,7 @@ def test_child_processes_are_gone_before_the_exit_is_reported() -> None:
         return await until_exit(client, WEB, 10)
 
     with World(3) as world:
-        bed = Bed(world)
+        bed = SimNodeRig(world)
         bed.drive(work)
         order = [fields["do"] for fields in bed.in_order("run") if fields["do"] in ("ended", "emptied", "exit")]
         assert order == ["ended", "emptied", "exit"]
@@ -67,7 +67,7 @@ def test_oom_kill_is_reported(oom_groups) -> None:
         return await until_exit(client, WEB, 10)
 
     with World(4) as world:
-        bed = Bed(world, traits=KernelFeatures(oom_groups=oom_groups))
+        bed = SimNodeRig(world, traits=KernelFeatures(oom_groups=oom_groups))
         ended = bed.drive(work)
         assert (ended.exit.reason, ended.exit.signal) == ("oom", 9)
 
@@ -77,11 +77,11 @@ def test_a_program_that_does_not_exist_fails_to_start() -> None:
         return await client.start(assignment("/bin/sim-missing"))
 
     with World(5) as world:
-        record = Bed(world).drive(work)
+        record = SimNodeRig(world).drive(work)
         assert (record.state, record.exit.reason) == ("exited", "start-failed")
 
 
-def start_then_crash(bed: Bed, *orders, **lease) -> None:
+def start_then_crash(bed: SimNodeRig, *orders, **lease) -> None:
     async def work(client: SandboxClient):
         if lease:
             await client.renew(bed.host.clock.now_ns() + lease["lease_ns"], lease["registration"])
@@ -97,7 +97,7 @@ def test_keep_workload_is_adopted_and_stop_workload_dies_with_its_sandboxer() ->
         return {record.allocation: record for record in await client.list()}
 
     with World(6) as world:
-        bed = Bed(world)
+        bed = SimNodeRig(world)
         keep, stop = assignment(), assignment(allocation="default/one.0", on_disconnect="stop")
         start_then_crash(bed, keep, stop, lease_ns=10**10, registration=1)
         world.run_for(0.5)
@@ -116,7 +116,7 @@ def test_adopted_workload_status_is_correct_or_unknown(pidfd_exit_info) -> None:
     known = 0
     for seed in range(8):
         with World(seed) as world:
-            bed = Bed(world, traits=KernelFeatures(pidfd_exit_info=pidfd_exit_info))
+            bed = SimNodeRig(world, traits=KernelFeatures(pidfd_exit_info=pidfd_exit_info))
             start_then_crash(bed, assignment(*sim_run("1000", 7)))
             ended = bed.drive(adopt)
             assert ended.exit.code in (7, None)
@@ -132,7 +132,7 @@ def test_unobserved_exit_is_reported_lost_even_if_the_pid_was_reused() -> None:
     strangers = 0
     for seed in range(20):
         with World(seed) as world:
-            bed = Bed(world)
+            bed = SimNodeRig(world)
             start_then_crash(bed, assignment(*sim_run("300", 0)))
             world.run_for(0.4)
             [truth] = bed.runs("ended")
@@ -158,7 +158,7 @@ def test_trusting_pids_alone_signals_unrelated_processes(monkeypatch) -> None:
     claimed = harmed = 0
     for seed in range(20):
         with World(seed) as world:
-            bed = Bed(world)
+            bed = SimNodeRig(world)
             start_then_crash(bed, assignment(*sim_run("300", 0)))
             world.run_for(0.4)
             record = bed.drive(stop)
@@ -182,7 +182,7 @@ def test_sandboxer_crash_mid_step_leaves_no_untracked_process(step) -> None:
         return record, bed.node.running(), await until_exit(client, WEB, 10)
 
     with World(7) as world:
-        bed = Bed(world)
+        bed = SimNodeRig(world)
         bed.drive(lambda client: client.list())
         assert bed.node.crash_sandboxer_at(step)
         first = bed.node.sandboxer
@@ -220,7 +220,7 @@ def test_journal_keeps_acknowledged_records_across_power_loss() -> None:
 
     for seed in range(10):
         with World(seed) as world:
-            bed = Bed(world)
+            bed = SimNodeRig(world)
             bed.drive(start)
             boot = bed.host.boot_id
             bed.node.power_off()
@@ -249,7 +249,7 @@ def test_workload_is_fenced_at_its_deadline_and_never_starts_late() -> None:
         return bed.host.clock.now_ns() - now_ns
 
     with World(8) as world:
-        bed = Bed(world)
+        bed = SimNodeRig(world)
         took_ns = bed.drive(work)
         assert 3_000_000_000 <= took_ns < 3_100_000_000, "SIGTERM at the deadline, SIGKILL at deadline + grace"
         [fenced] = bed.runs("fenced")
@@ -262,7 +262,7 @@ def test_active_deadline_is_enforced_across_sandboxer_restarts(away_s) -> None:
         return await until_exit(client, WEB, 10)
 
     with World(8) as world:
-        bed = Bed(world)
+        bed = SimNodeRig(world)
         start_then_crash(bed, assignment(*sim_run("forever", 0, "ignores"), active_deadline_s=3, grace_s=1))
         world.run_for(away_s)
         ended = bed.drive(look)
@@ -281,7 +281,7 @@ def test_start_that_outlasts_the_lease_is_blocked_at_exec() -> None:
         return await until_exit(client, WEB, 10)
 
     with World(8) as world:
-        bed = Bed(world)
+        bed = SimNodeRig(world)
         bed.node.kernel.fork_ns = lambda: 1_500_000_000
         ended = bed.drive(work)
         assert ended.exit.reason == "lease"
@@ -299,7 +299,7 @@ def test_the_deadline_outlives_the_sandboxer_but_not_the_boot() -> None:
         return await client.start(assignment(allocation="default/one.0", on_disconnect="stop"), registration=1)
 
     with World(9) as world:
-        bed = Bed(world)
+        bed = SimNodeRig(world)
         start_then_crash(bed, assignment(), lease_ns=5 * 10**9, registration=1)
         assert bed.drive(start).state == "running", "the next sandboxer knows the lease"
         bed.node.power_off()
@@ -317,7 +317,7 @@ def test_resumed_machine_fences_expired_workloads_before_handling_a_late_renewal
         return await until_exit(client, WEB, 10)
 
     with World(10) as world:
-        bed = Bed(world)
+        bed = SimNodeRig(world)
         bed.drive(begin)
         bed.node.pause()
         world.run_for(5.0)
@@ -339,7 +339,7 @@ def test_journal_failure_rejects_starts_but_not_stops_until_it_recovers() -> Non
         return await client.start(assignment(allocation="default/two.0"))
 
     with World(11) as world:
-        bed = Bed(world)
+        bed = SimNodeRig(world)
         assert bed.drive(work).state == "running"
 
 
@@ -351,7 +351,7 @@ def test_the_same_seed_gives_the_same_trace() -> None:
             await asyncio.sleep(3)
 
         with World(seed, policy="random") as world:
-            bed = Bed(world)
+            bed = SimNodeRig(world)
             bed.drive(work)
             bed.node.crash("sandboxer")
             bed.drive(lambda client: client.list())

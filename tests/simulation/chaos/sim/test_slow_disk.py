@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from chaos.sim.net.links import MS
 from tests.support.sim.cluster import quiet
-from tests.support.sim.failovers import Trio
+from tests.support.sim.failovers import FailoverCluster
 
 
 def test_slow_disk_is_reported_and_its_replica_stops_leading() -> None:
-    trio = Trio(1, seed=4)
+    trio = FailoverCluster(1, seed=4)
     with quiet(), trio.world:
         trio.start()
         trio.world.run_for(2)

@@ -6,7 +6,6 @@ import asyncio
 import errno
 from collections.abc import Callable
 from itertools import pairwise
-from random import Random
 from typing import Any
 
 import pytest
@@ -228,10 +227,9 @@ def test_full_failing_corrupt_and_wiped_disks() -> None:
         assert process.alive
         assert outcomes == [None, errno.ENOSPC]
         process.crash()
-        assert "file@" in host.disks.rot("data", Random(1))
+        host.disks.handle("data").rot("file", 0, 0x80)
         before = host.disks.handle("data").copy().open("file").read_at(0, 200)
         assert sum(byte not in b"xy" for byte in before) == 1
-        assert host.disks.rot("data", Random(1), suffix=".log") == ""
         host.disks.wipe("data")
         fresh: list[list[str]] = []
 

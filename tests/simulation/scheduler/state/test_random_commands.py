@@ -44,9 +44,10 @@ from scheduler.planner.planner import make_plan
 from scheduler.sessions.desired_state import DesiredStateTracker
 from scheduler.state import FSM
 from scheduler.state.apply import labels_taints
-from scheduler.state.evaluations import due_ms, pending
+from scheduler.state.evaluations import due_ms
 from scheduler.state.snapshot import FrozenState
 from tests.support.scheduler_world import BAD, LOST, OK, OOM, STOPPED, job
+from tests.support.state_queries import pending
 from tests.support.state_views import whole
 
 NODES = ("a1", "a2", "a3")
@@ -406,7 +407,7 @@ class RandomCommands(RuleBasedStateMachine):
             assert state.store.namespaces.usage.of("default") == self._taken()
 
     @invariant()
-    def what_is_booked_is_what_the_ledger_says(self) -> None:
+    def allocated_capacity_matches_the_attempts(self) -> None:
         for shown in self.state.nodes():
             held = [fields for fields in self.cache.values() if fields["node"] == shown["id"]]
             for key, amount in shown["allocated"].items():
@@ -448,7 +449,7 @@ class RandomCommands(RuleBasedStateMachine):
             registered = state.registration(node).registered_index
             index, told, agent = self.agents.get(node, (0, None, Reconciler()))
             if index != registered:
-                told = DesiredStateTracker(state, node, 0, takes_changes=number != 1)
+                told = DesiredStateTracker(state, node, 0)
             wanted = told.next() if told.has_changes() else None
             if wanted is not None:
                 agent.apply_desired(wanted)
@@ -546,7 +547,7 @@ def _step(walk: RandomCommands, rng: random.Random) -> None:
 INVARIANTS = (
     RandomCommands.the_twins_agree,
     RandomCommands.a_namespace_has_what_its_live_attempts_have,
-    RandomCommands.what_is_booked_is_what_the_ledger_says,
+    RandomCommands.allocated_capacity_matches_the_attempts,
     RandomCommands.the_queues_hold_exactly_what_the_rule_says,
     RandomCommands.each_node_is_told_to_run_or_to_stop_everything_it_holds,
     RandomCommands.what_an_agent_is_told_bit_by_bit_adds_up_to_its_set,

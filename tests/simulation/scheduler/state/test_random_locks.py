@@ -170,7 +170,7 @@ def test_lock_is_granted_once_when_several_sessions_end_together() -> None:
 
 def test_sessions_responses_locks_and_waiters_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions_locks, "SESSIONS_MAX", 3)
-    monkeypatch.setattr(sessions_locks, "ANSWERS_MAX", 6)
+    monkeypatch.setattr(sessions_locks, "RESPONSES_MAX", 6)
     monkeypatch.setattr(sessions_locks, "LOCKS_MAX", 2)
     monkeypatch.setattr(sessions_locks, "WAITING_MAX", 1)
     monkeypatch.setattr(sessions_locks, "SESSION_LOCKS_MAX", 2)

@@ -18,6 +18,7 @@ from scheduler.model.types import Capacity, Exit
 from scheduler.state.evaluations import due_ms
 from tests.simulation.scheduler.state.test_random_commands import ENDS, RandomCommands, jobs, nodes
 from tests.support.scheduler_world import job
+from tests.support.state_queries import unknown_attempts_on
 
 
 class RandomLosses(RandomCommands):
@@ -148,7 +149,7 @@ class RandomLosses(RandomCommands):
             assert entry is not None
             if entry.lost_index:
                 held = [key for key, fields in self.cache.items() if fields["node"] == node]
-                assert sorted(self.state.unknown_attempts_on(node)) == sorted(held)
+                assert sorted(unknown_attempts_on(self.state, node)) == sorted(held)
 
 
 def test_random_node_losses_keep_the_invariants() -> None:

@@ -22,7 +22,7 @@ from agents.sandboxer.cgroups.base import Limits
 from agents.sandboxer.cgroups.detect import NoCgroups
 from agents.sandboxer.core import meta_to_record
 from agents.sandboxer.linux import syscalls
-from agents.sandboxer.output import Outputs, read_window
+from agents.sandboxer.output import Outputs
 from agents.sandboxer.spec import AttemptMeta, BadSpec, parse
 
 SPEC: dict[str, Any] = {
@@ -30,15 +30,13 @@ SPEC: dict[str, Any] = {
     "epoch": 5,
     "attempt": 1,
     "job": "default/web",
-    "command": ["sleep", "9"],
-    "env": {"A": "b"},
+    "task": {"command": ["sleep", "9"], "env": {"A": "b"}, "activeDeadlineSeconds": 60},
+    "agent_env": {"SKERRY_FENCING_TOKEN": "0:5"},
     "cpu_millicores": 100,
     "memory_bytes": 1 << 20,
     "pids": 4,
-    "cpu_booked_millicores": 50,
-    "memory_booked_bytes": 1 << 19,
-    "grace_ms": 1000,
-    "active_deadline_ms": 60_000,
+    "cpu_request_millicores": 50,
+    "memory_request_bytes": 1 << 19,
     "on_disconnect": "keep",
     "network": "bridge",
     "ports": [[8080, 80]],
@@ -72,15 +70,19 @@ def test_every_field_of_the_protocol_is_a_field_of_a_specification() -> None:
         ("env", None),
         ("memory_bytes", -1),
         ("memory_bytes", 1.5),
-        ("grace_ms", -1),
-        ("active_deadline_ms", -1),
-        ("active_deadline_ms", None),
+        ("task", None),
+        ("task", {}),
+        ("agent_env", {"A": 1}),
+        ("terminationGracePeriodSeconds", -1),
+        ("terminationGracePeriodSeconds", float("nan")),
+        ("activeDeadlineSeconds", -1),
+        ("activeDeadlineSeconds", None),
         ("on_disconnect", "maybe"),
     ],
 )
 def test_a_wrong_field_is_named(field: str, value: object) -> None:
     with pytest.raises(BadSpec, match=field):
-        parse({**SPEC, field: value})
+        parse({**SPEC, field: value} if field in SPEC else {**SPEC, "task": {**SPEC["task"], field: value}})
 
 
 @pytest.mark.parametrize("value", [None, [], "spec", 5])
@@ -92,7 +94,7 @@ def test_a_specification_is_an_object(value: object) -> None:
 def test_digest_covers_every_field_and_ignores_their_order() -> None:
     digest = parse(SPEC).meta.digest
     assert parse(dict(reversed(SPEC.items()))).meta.digest == digest
-    for field, value in {"epoch": 6, "command": ["sleep", "8"], "env": {}, "pids": 5, "grace_ms": 999}.items():
+    for field, value in {"epoch": 6, "task": {"command": ["sleep", "8"]}, "agent_env": {}, "pids": 5}.items():
         assert parse({**SPEC, field: value}).meta.digest != digest
 
 
@@ -250,12 +252,9 @@ def test_oldest_output_is_punched_out_and_offsets_stay_valid(tmp_path: Path) -> 
     size = os.stat(path).st_size
     assert size == 4 + (128 << 10) + 4
     assert os.stat(path).st_blocks * 512 <= 64 << 10
-    data, offset, told = read_window(path, 0, 1 << 20)
-    assert told == size
-    assert (offset + len(data), data[-4:]) == (size, b"new\n")
-    assert len(data) >= 32 << 10
-    assert read_window(path, size, 10) == (b"", size, size)
-    assert read_window(path, size + 100, 4)[1] <= size
+    data = Path(path).read_bytes().lstrip(b"\0")
+    assert data.endswith(b"new\n")
+    assert 32 << 10 <= len(data) <= 64 << 10
     outputs.discard("x@1")
     assert not os.path.exists(path)
     os.close(first)

@@ -93,13 +93,14 @@ class Node(RuleBasedStateMachine):
             "epoch": epoch,
             "attempt": 1,
             "job": "default/a",
-            "command": [word],
-            "env": {},
+            "task": {
+                "command": [word],
+                "terminationGracePeriodSeconds": 0.05,
+                "activeDeadlineSeconds": ACTIVE_DEADLINE_MS_MAX[epoch % 3] / 1000,
+            },
             "cpu_millicores": 0,
             "memory_bytes": 0,
             "pids": 0,
-            "grace_ms": 50,
-            "active_deadline_ms": ACTIVE_DEADLINE_MS_MAX[epoch % 3],
             "on_disconnect": "keep",
         }
         self.step(events.StartRequested(self.caller(), parse(fields)))

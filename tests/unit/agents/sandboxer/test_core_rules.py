@@ -286,7 +286,7 @@ def test_shutdown_without_stopping_finishes_at_once() -> None:
 
 
 def survivor(**more: Any) -> events.RecoveredAttempt:
-    fields: dict[str, Any] = {"card": spec().meta, "pid": 7, "unix_ms": 1, "status": None, "oom_kills": 0, **more}
+    fields: dict[str, Any] = {"meta": spec().meta, "pid": 7, "unix_ms": 1, "status": None, "oom_kills": 0, **more}
     return events.RecoveredAttempt(**fields)
 
 
@@ -323,6 +323,6 @@ def test_recovered_attempt_keeps_its_journaled_exit_and_releases_its_cgroup() ->
 
 
 def test_unfinished_stop_is_resumed() -> None:
-    driver = Driver(events.RecoveredState({}, (survivor(stopped_for="stopped"),)))
+    driver = Driver(events.RecoveredState({}, (survivor(stop_reason="stopped"),)))
     assert of(driver.effects, events.Terminate)
     assert driver.core.next_deadline_ns() == 1000 * MS

@@ -15,10 +15,10 @@ DEADLINE_S = 10.0
 
 HELPER = """
 import resource, socket, sys
-from agents.sandboxer import network_forward
-control, network_forward.CONNECTIONS_MAX, files = map(int, sys.argv[1:])
+from agents.sandboxer.linux import port_forward
+control, port_forward.CONNECTIONS_MAX, files = map(int, sys.argv[1:])
 resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
-network_forward.run(socket.socket(fileno=control))
+port_forward.Forwarder(socket.socket(fileno=control)).run()
 """
 
 

@@ -13,7 +13,7 @@ from chaos.checkers import CHECKERS, Finding
 from chaos.checkers.runner import check_trace
 from chaos.explain.summary import explain_trace
 from chaos.trace.events import Event, Trace, trace_of
-from tests.support.traces.builder import ALL, Line, TraceMaker
+from tests.support.traces.builder import ALL, Line, TraceBuilder
 from tests.support.traces.full_run import (
     LEASE_MS,
     MS_NS,
@@ -29,19 +29,19 @@ from tests.support.traces.full_run import (
 from tests.support.traces.long_run import records
 from tests.unit.chaos.checkers.test_trace_files import FORGERIES as OLDER
 
-Forge = Callable[[TraceMaker], None]
+Forge = Callable[[TraceBuilder], None]
 
 
-def finding(made: TraceMaker, name: str) -> Finding:
+def finding(made: TraceBuilder, name: str) -> Finding:
     """Of one checker, over the trace as a simulator hands it over: whole."""
     return CHECKERS[name](trace_of(records(made)))
 
 
-def first(made: TraceMaker, kind: str, node: str, /, **wanted: object) -> Line:
+def first(made: TraceBuilder, kind: str, node: str, /, **wanted: object) -> Line:
     return next(line for line in made.lines(kind, node) if all(line.get(key) == want for key, want in wanted.items()))
 
 
-def last(made: TraceMaker, kind: str, node: str, /, **wanted: object) -> Line:
+def last(made: TraceBuilder, kind: str, node: str, /, **wanted: object) -> Line:
     found = [line for line in made.lines(kind, node) if all(line.get(key) == want for key, want in wanted.items())]
     return found[-1]
 
@@ -49,30 +49,30 @@ def last(made: TraceMaker, kind: str, node: str, /, **wanted: object) -> Line:
 # -- consensus ---------------------------------------------------------------------------------
 
 
-def vote_forgotten(made: TraceMaker) -> None:
+def vote_forgotten(made: TraceBuilder) -> None:
     first(made, "store", "n3", term=2)["candidate"] = "n1"
 
 
-def term_forgotten(made: TraceMaker) -> None:
+def term_forgotten(made: TraceBuilder) -> None:
     first(made, "store", "n3", term=2)["term"] = 1
 
 
-def learner_votes(made: TraceMaker) -> None:
+def learner_votes(made: TraceBuilder) -> None:
     for note in made.lines("note", "n3"):
         if "voters" in note:
             note["voters"] = {"n1": f"{'n1':0>32}", "n2": f"{'n2':0>32}"}
             note["learners"] = {"n3": f"{'n3':0>32}"}
 
 
-def empty_store_votes(made: TraceMaker) -> None:
+def empty_store_votes(made: TraceBuilder) -> None:
     made.remove(lambda line: line["n"] == "n3" and line["k"] == "note" and "voters" in line)
 
 
-def minority_elects(made: TraceMaker) -> None:
+def minority_elects(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "vote" and line["n"] == "n3" and line["term"] == 2)
 
 
-def vote_after_election(made: TraceMaker) -> None:
+def vote_after_election(made: TraceBuilder) -> None:
     """Counted before it was durable."""
     leads = first(made, "role", "n2", role="leader", term=2)
     for node in ("n1", "n3"):
@@ -81,12 +81,12 @@ def vote_after_election(made: TraceMaker) -> None:
     made.insert("n1", "vote", leads, **fields)
 
 
-def leader_overwrites(made: TraceMaker) -> None:
+def leader_overwrites(made: TraceBuilder) -> None:
     appends = [line for line in made.lines("append", "n2") if line["term"] == 2]
     appends[3]["first"] -= 1
 
 
-def incomplete_leader(made: TraceMaker) -> None:
+def incomplete_leader(made: TraceBuilder) -> None:
     """n2 was elected without the last entry that the term before had committed."""
     leads = first(made, "role", "n2", role="leader", term=2)
     before = [line for line in made.lines("append", "n2") if line["hlc"] < leads["hlc"]][-1]
@@ -96,11 +96,11 @@ def incomplete_leader(made: TraceMaker) -> None:
     following["ph"], following["marks"] = "e" * 16, [[before["index"], "e" * 16]]
 
 
-def no_pre_vote(made: TraceMaker) -> None:
+def no_pre_vote(made: TraceBuilder) -> None:
     made.remove(lambda line: line.get("type") == "vote-reply" and line["term"] == 2)
 
 
-def helps_to_depose(made: TraceMaker) -> None:
+def helps_to_depose(made: TraceBuilder) -> None:
     """n3 hears its leader and would vote for n1 a moment later."""
     follows = last(made, "role", "n1", leader="n2")
     heard = {"type": "append", "term": 2, "index": 9, "fr": "n2", "m": "n2/z/1", "bytes": 9}
@@ -112,48 +112,48 @@ def helps_to_depose(made: TraceMaker) -> None:
     made.insert("n1", "send", follows, **answer)
 
 
-def handed_to_who_lacks_entries(made: TraceMaker) -> None:
+def handed_to_who_lacks_entries(made: TraceBuilder) -> None:
     told = next(line for line in made.lines("send") if line["type"] == "timeout-now")
     before = [line for line in made.lines("append", told["to"]) if line["hlc"] < told["hlc"]]
     made.remove(lambda line: line is before[-1])
 
 
-def successor_refused(made: TraceMaker) -> None:
+def successor_refused(made: TraceBuilder) -> None:
     """It was chosen, stands, and a voter would rather keep the leader that chose."""
     stands = first(made, "role", made.leader, role="candidate", term=made.term)
     answer = {"type": "vote-reply", "term": made.term - 1, "pre": False, "granted": False}
     made.insert(made.leader, "recv", stands, m="n3/loyal/2", fr="n3", bytes=9, **answer)
 
 
-def applied_another_log(made: TraceMaker) -> None:
+def applied_another_log(made: TraceBuilder) -> None:
     made.lines("apply", "n1")[-1]["ph"] = "d" * 16
 
 
-def earlier_term_by_count(made: TraceMaker) -> None:
+def earlier_term_by_count(made: TraceBuilder) -> None:
     commit = [line for line in made.lines("commit", "n2") if line["term"] == 2][2]
     commit["last_term"] = 1
 
 
-def commits_during_a_lease(made: TraceMaker) -> None:
+def commits_during_a_lease(made: TraceBuilder) -> None:
     for note in made.lines("note"):
         if "voters" in note:
             note["lease_ms"] = 3_600_000
 
 
-def another_configuration(made: TraceMaker) -> None:
+def another_configuration(made: TraceBuilder) -> None:
     for note in made.lines("note", "n3"):
         if "voters" in note:
             note["voters"] = {"n3": f"{'n3':0>32}"}
 
 
-def configuration_that_was_replaced(made: TraceMaker) -> None:
+def configuration_that_was_replaced(made: TraceBuilder) -> None:
     """A leader goes on by a change of its own, at whose index the others have committed something else."""
     stores = {node: f"{node:0>32}" for node in ALL}
     made.emit(made.leader, "note", text="one", index=len(made.hashes), voters=stores, learners={}, lease_ms=2)
     made.append_and_commit(ALL)
 
 
-def snapshot_without_configuration(made: TraceMaker) -> None:
+def snapshot_without_configuration(made: TraceBuilder) -> None:
     """n3's second life begins with a snapshot that does not bring its members."""
     life = made.lives["n3"]
     made.remove(lambda line: line["inc"] == life.inc and line["k"] == "note" and "voters" in line)
@@ -162,35 +162,35 @@ def snapshot_without_configuration(made: TraceMaker) -> None:
     assert any(line["k"] == "commit" for line in life.lines)
 
 
-def other_digest(made: TraceMaker) -> None:
+def other_digest(made: TraceBuilder) -> None:
     made.lines("digest", "n2")[-1]["digest"] = "other"
 
 
-def one_guess_an_entry(made: TraceMaker) -> None:
+def one_guess_an_entry(made: TraceBuilder) -> None:
     catch_up_by_guesses(made, ["n3"], count=20)
 
 
-def leads_on_alone(made: TraceMaker) -> None:
+def leads_on_alone(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "role" and line["n"] == "n1" and line["why"].startswith("heard no majority"))
     for line in made.lines("role", "n1"):
         if line["why"] == "higher term":
             line["hlc"] += 1
 
 
-def old_read(made: TraceMaker) -> None:
+def old_read(made: TraceBuilder) -> None:
     last(made, "op", "n1", op="read", ph="ok")["value"]["index"] -= 1
 
 
-def version_never_given(made: TraceMaker) -> None:
+def version_never_given(made: TraceBuilder) -> None:
     last(made, "op", "n1", op="read", ph="ok")["value"]["version"] = 7
 
 
-def version_gone_back(made: TraceMaker) -> None:
+def version_gone_back(made: TraceBuilder) -> None:
     read(made, "q2")
     last(made, "op", "n1", op="read", ph="ok")["value"]["version"] = 0
 
 
-def answered_too_early(made: TraceMaker) -> None:
+def answered_too_early(made: TraceBuilder) -> None:
     answer = last(made, "op", "client", ph="ok", id="r9")
     answer["hlc"] -= 30 << 16
 
@@ -198,31 +198,31 @@ def answered_too_early(made: TraceMaker) -> None:
 # -- owners ------------------------------------------------------------------------------------
 
 
-def refused_but_done(made: TraceMaker) -> None:
+def refused_but_done(made: TraceBuilder) -> None:
     last(made, "op", "client", id="r7", ph="ok")["ph"] = "fail"
 
 
-def done_and_refused_again(made: TraceMaker) -> None:
+def done_and_refused_again(made: TraceBuilder) -> None:
     told = last(made, "op", "client", id="r7", ph="ok")
     again = {"id": "r7", "client": "client-1", "op": "submit", "key": "default/ring", "value": {}}
     asked = made.insert("client", "op", told, ph="invoke", **again)
     made.insert("client", "op", asked, ph="fail", code="version-conflict", **again)
 
 
-def two_owners(made: TraceMaker) -> None:
+def two_owners(made: TraceBuilder) -> None:
     made.lines("shard", "n3")[-1]["probes"] = ["n3"] * 4
 
 
-def two_owner_sets(made: TraceMaker) -> None:
+def two_owner_sets(made: TraceBuilder) -> None:
     made.lines("shard", "n3")[-1]["owners"] = ["n1", "n3"]
 
 
-def moved_between_old_owners(made: TraceMaker) -> None:
+def moved_between_old_owners(made: TraceBuilder) -> None:
     for node in ALL:
         made.lines("shard", node)[-1]["probes"] = ["n2", "n3", "n1", "n2"]
 
 
-def stale_owner(made: TraceMaker) -> None:
+def stale_owner(made: TraceBuilder) -> None:
     for line in made.lines("place"):
         if line.get("ring_now") == 2:
             line["owner"] = "n3"
@@ -231,7 +231,7 @@ def stale_owner(made: TraceMaker) -> None:
 # -- leases ------------------------------------------------------------------------------------
 
 
-def confirmed_when_deposed(made: TraceMaker) -> None:
+def confirmed_when_deposed(made: TraceBuilder) -> None:
     """n1 confirms in term 1, received long after the others had gone on to term 2."""
     after = [line for line in made.lines("append", "n3") if line["term"] == 2][3]
     made.insert(
@@ -240,7 +240,7 @@ def confirmed_when_deposed(made: TraceMaker) -> None:
     )  # fmt: skip
 
 
-def confirmed_when_cut_off(made: TraceMaker) -> None:
+def confirmed_when_cut_off(made: TraceBuilder) -> None:
     """n1 confirms 800 ms after the partition began, before anybody else was elected."""
     cut = first(made, "fault", "client", kind="partition")
     confirm = made.insert(
@@ -251,115 +251,115 @@ def confirmed_when_cut_off(made: TraceMaker) -> None:
     confirm["t"] += 0.8
 
 
-def counted_from_receipt(made: TraceMaker) -> None:
+def counted_from_receipt(made: TraceBuilder) -> None:
     last(made, "lease", "a1", do="renew")["deadline_ns"] += 3 * MS_NS
 
 
-def counted_by_another_clock(made: TraceMaker) -> None:
+def counted_by_another_clock(made: TraceBuilder) -> None:
     lease(made, 9, late_ms=100)
 
 
-def lost_early(made: TraceMaker) -> None:
+def lost_early(made: TraceBuilder) -> None:
     made.ms += 5 * LEASE_MS
     lease(made, 11)
     made.ms += LEASE_MS
     lose(made, number=11, silent_ms=LEASE_MS)
 
 
-def lost_after_election(made: TraceMaker) -> None:
+def lost_after_election(made: TraceBuilder) -> None:
     """Another leader does not give nodes the time to find it."""
     made.elect("n3", ALL)
     made.ms += 200
     lose(made, number=0, silent_ms=200)
 
 
-def counted_on_a_clock_that_jumped(made: TraceMaker) -> None:
+def counted_on_a_clock_that_jumped(made: TraceBuilder) -> None:
     lease(made, 9, ahead_ms=600)
 
 
-def begun_without_a_lease(made: TraceMaker) -> None:
+def begun_without_a_lease(made: TraceBuilder) -> None:
     begin(made, "default/late.0", made.bind(ALL, "default/late.0", "a1", 0))
 
 
-def renewed_though_lost(made: TraceMaker) -> None:
+def renewed_though_lost(made: TraceBuilder) -> None:
     lease(made, 12)
 
 
 # -- nodes -------------------------------------------------------------------------------------
 
 
-def too_much_runs(made: TraceMaker) -> None:
+def too_much_runs(made: TraceBuilder) -> None:
     for line in made.lines("node"):
         if line["do"] == "register":
             line["capacity"]["cpu_millicores"] = 300
 
 
-def quota_was_smaller(made: TraceMaker) -> None:
+def quota_was_smaller(made: TraceBuilder) -> None:
     for line in made.lines("namespace"):
         line["quota"] = {"allocations": 1}
 
 
-def placed_after_the_jobs_stop(made: TraceMaker) -> None:
+def placed_after_the_jobs_stop(made: TraceBuilder) -> None:
     submitted = last(made, "job", "n2", do="submit", job="default/web")
     made.insert("n2", "job", submitted, do="stop", index=submitted["index"], job="default/web")
 
 
-def placed_on_a_cordoned_node(made: TraceMaker) -> None:
+def placed_on_a_cordoned_node(made: TraceBuilder) -> None:
     bind = last(made, "place", "n2", do="bind")
     ready = last(made, "node", "n2", do="register", node=bind["node"])
     made.insert("n2", "node", ready, do="state", index=ready["index"], node=bind["node"], state="cordoned")
 
 
-def freed_at_the_stop(made: TraceMaker) -> None:
+def freed_at_the_stop(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "run" and line["do"] in ("emptied", "exit") and line["attempt"] == 1)
 
 
-def began_after_it_was_freed(made: TraceMaker) -> None:
+def began_after_it_was_freed(made: TraceBuilder) -> None:
     freed = last(made, "place", "n2", do="release", allocation="default/web.0")
     fields = {"do": "began", "allocation": "default/web.0", "attempt": 1, "epoch": freed["epoch"], "pid": 7}
     made.emit("a1", "run", **fields)
 
 
-def applied_twice(made: TraceMaker) -> None:
+def applied_twice(made: TraceBuilder) -> None:
     bind = last(made, "place", "n2", do="bind")
     fields = {key: value for key, value in bind.items() if key not in ("i", "t", "n", "inc", "lc", "hlc", "k")}
     made.insert("n2", "place", bind, **fields | {"do": "refuse"})
 
 
-def older_report(made: TraceMaker) -> None:
+def older_report(made: TraceBuilder) -> None:
     status(made, "default/web.0", 9)
     status(made, "default/web.0", 8)
 
 
-def invented_exit(made: TraceMaker) -> None:
+def invented_exit(made: TraceBuilder) -> None:
     first(made, "run", "a1", do="exit")["exit"]["code"] = 0
 
 
-def exit_told_while_it_runs(made: TraceMaker) -> None:
+def exit_told_while_it_runs(made: TraceBuilder) -> None:
     told = first(made, "run", "a1", do="exit")
     made.remove(lambda line: line["k"] == "run" and line["do"] == "emptied" and line["epoch"] == told["epoch"])
 
 
-def stranger_signalled(made: TraceMaker) -> None:
+def stranger_signalled(made: TraceBuilder) -> None:
     made.emit("a1", "run", do="harmed", pid=77, name="stranger", signal=9)
 
 
-def old_token_accepted(made: TraceMaker) -> None:
+def old_token_accepted(made: TraceBuilder) -> None:
     made.lines("effect", "a1")[-1]["accepted"] = True
 
 
-def runs_on(made: TraceMaker) -> None:
+def runs_on(made: TraceBuilder) -> None:
     stop = last(made, "run", "a1", do="stop")
     made.remove(
         lambda line: line["k"] == "run" and line["do"] in ("emptied", "exit") and line["epoch"] == stop["epoch"]
     )
 
 
-def surplus_runs_on(made: TraceMaker) -> None:
+def surplus_runs_on(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "run" and line["n"] == "a9" and line["do"] not in ("began", "start"))
 
 
-def rows_kept(made: TraceMaker) -> None:
+def rows_kept(made: TraceBuilder) -> None:
     for line in made.lines("job"):
         if line["do"] == "collect":
             line["rows"] = 50
@@ -368,7 +368,7 @@ def rows_kept(made: TraceMaker) -> None:
 # -- locks ---------------------------------------------------------------------------------------
 
 
-def held_by_two(made: TraceMaker) -> None:
+def held_by_two(made: TraceBuilder) -> None:
     """The first holder gives the lock back after the second one had it."""
     late = last(made, "op", "n1", id="k2.acquire", ph="ok")
     for phase, after in (("invoke", 1), ("ok", 2)):
@@ -376,13 +376,13 @@ def held_by_two(made: TraceMaker) -> None:
         line["t"], line["hlc"] = late["t"] + after / 1000, late["hlc"] + (after << 16)
 
 
-def session_cut_short(made: TraceMaker) -> None:
+def session_cut_short(made: TraceBuilder) -> None:
     for line in made.lines("session"):
         if line["do"] == "open":
             line["ttl_ms"] *= 2
 
 
-def session_ended_by_a_new_leader(made: TraceMaker) -> None:
+def session_ended_by_a_new_leader(made: TraceBuilder) -> None:
     """Half of the session's time after its election."""
     line = first(made, "session", made.leader, do="open")
     elected = made.insert(made.leader, "role", line, role="leader", term=made.term, leader=made.leader, why="")
@@ -390,36 +390,36 @@ def session_ended_by_a_new_leader(made: TraceMaker) -> None:
     elected["t"] += LEASE_MS / 2000
 
 
-def granted_twice(made: TraceMaker) -> None:
+def granted_twice(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "lock" and line["n"] == "n2" and line["do"] == "release")
 
 
-def taken_from_another(made: TraceMaker) -> None:
+def taken_from_another(made: TraceBuilder) -> None:
     first(made, "lock", "n2", do="release")["session"] = "s2"
 
 
-def late_write_accepted(made: TraceMaker) -> None:
+def late_write_accepted(made: TraceBuilder) -> None:
     last(made, "lock", "n1", do="write")["accepted"] = True
 
 
-def holder_refused(made: TraceMaker) -> None:
+def holder_refused(made: TraceBuilder) -> None:
     last(made, "lock", "n1", do="write", client="k2")["accepted"] = False
 
 
-def release_refused(made: TraceMaker) -> None:
+def release_refused(made: TraceBuilder) -> None:
     first(made, "op", "n1", id="k1.release", ph="ok")["value"] = {"done": False}
 
 
-def done_again(made: TraceMaker) -> None:
+def done_again(made: TraceBuilder) -> None:
     last(made, "lock", "n2", do="grant")["request"] = {"session": "s1", "serial": 1}
 
 
-def both_displaced(made: TraceMaker) -> None:
+def both_displaced(made: TraceBuilder) -> None:
     for line in made.lines("preempt"):
         line["victims"] = ["default/two.0", "default/two.1"]
 
 
-def all_replaced(made: TraceMaker) -> None:
+def all_replaced(made: TraceBuilder) -> None:
     for line in made.lines("roll"):
         line["replaced"] = [0, 1]
     for line in made.lines("job"):
@@ -427,7 +427,7 @@ def all_replaced(made: TraceMaker) -> None:
             line["rolls"] = line["rolls"] | {"canary": 0}
 
 
-def canaries_passed_by(made: TraceMaker) -> None:
+def canaries_passed_by(made: TraceBuilder) -> None:
     for line in made.lines("roll"):
         line["replaced"] = [0, 1]
     for line in made.lines("job"):
@@ -435,55 +435,55 @@ def canaries_passed_by(made: TraceMaker) -> None:
             line["rolls"] = line["rolls"] | {"unavailable_max": 2}
 
 
-def deadline_restarted(made: TraceMaker) -> None:
+def deadline_restarted(made: TraceBuilder) -> None:
     first(made, "run", "a1", do="timeout")["active_deadline_ms"] = 1_000
 
 
-def renewal_forgotten(made: TraceMaker) -> None:
+def renewal_forgotten(made: TraceBuilder) -> None:
     first(made, "lease", "a1", do="expire")["deadline_ns"] -= LEASE_MS * MS_NS
 
 
-def overtaken(made: TraceMaker) -> None:
+def overtaken(made: TraceBuilder) -> None:
     for line in made.lines("lock"):
         if line["do"] == "wait":
             line["session"] = {"s2": "s3", "s3": "s2"}[line["session"]]
 
 
-def evicted_early(made: TraceMaker) -> None:
+def evicted_early(made: TraceBuilder) -> None:
     for line in made.lines("node"):
         line["time_ms"] = line.get("time_ms", 1) - (1 if "evicted" in line else 0)
 
 
-def voted_without_its_log(made: TraceMaker) -> None:
+def voted_without_its_log(made: TraceBuilder) -> None:
     """It learns since a later index than it has."""
     for line in made.lines("note"):
         if line.get("learners"):
             line["index"] += 1
 
 
-def killed_early(made: TraceMaker) -> None:
+def killed_early(made: TraceBuilder) -> None:
     for line in made.lines("job"):
         if "grace_s" in line:
             line["grace_s"] = 3
 
 
-def all_given_up(made: TraceMaker) -> None:
+def all_given_up(made: TraceBuilder) -> None:
     for node in ("a2", "a3", "a4"):
         told = {"node": node, "silent_ms": 3 * LEASE_MS, "lease_ms": LEASE_MS, "grace_ms": 0, "delta_ms": 0}
         made.emit(made.leader, "lease", do="lost", **told)
 
 
-def runs_overlap(made: TraceMaker) -> None:
+def runs_overlap(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "place" and line["do"] == "release" and line["job"] == "default/clock")
 
 
-def ran_again(made: TraceMaker) -> None:
+def ran_again(made: TraceBuilder) -> None:
     for line in made.lines("roll"):
         if line["phase"] == "run":
             line["due_ms"] = 1_000
 
 
-def half_a_gang(made: TraceMaker) -> None:
+def half_a_gang(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "place" and line["allocation"] == "default/gang.1")
 
 

@@ -11,25 +11,25 @@ import pytest
 
 from chaos.checkers import CHECKERS
 from chaos.trace.events import Trace, trace_of
-from tests.support.traces.builder import ALL, Line, TraceMaker
+from tests.support.traces.builder import ALL, Line, TraceBuilder
 from tests.support.traces.full_run import full_run
 from tests.support.traces.long_run import long_run, records
 
 SEEDS = 20
-Mutation = Callable[[Random, TraceMaker], None]
+Mutation = Callable[[Random, TraceBuilder], None]
 
 
 @cache
-def _good(name: str) -> TraceMaker:
+def _good(name: str) -> TraceBuilder:
     return full_run() if name == "full" else long_run(6)
 
 
-def good(name: str) -> TraceMaker:
+def good(name: str) -> TraceBuilder:
     """A copy that may be spoiled."""
     return copy.deepcopy(_good(name))
 
 
-def some(rng: Random, made: TraceMaker, kind: str, **wanted: object) -> Line:
+def some(rng: Random, made: TraceBuilder, kind: str, **wanted: object) -> Line:
     found = [line for line in made.lines(kind) if all(line.get(key) == want for key, want in wanted.items())]
     return rng.choice(found)
 
@@ -43,15 +43,15 @@ def other_hash(rng: Random, line: Line) -> None:
 # -- each spoils one thing, anywhere -----------------------------------------------------------------
 
 
-def another_commit(rng: Random, made: TraceMaker) -> None:
+def another_commit(rng: Random, made: TraceBuilder) -> None:
     other_hash(rng, some(rng, made, "commit"))
 
 
-def another_apply(rng: Random, made: TraceMaker) -> None:
+def another_apply(rng: Random, made: TraceBuilder) -> None:
     other_hash(rng, some(rng, made, "apply"))
 
 
-def support_taken_away(rng: Random, made: TraceMaker) -> None:
+def support_taken_away(rng: Random, made: TraceBuilder) -> None:
     """A majority's appends of some index come after the commit."""
     index = some(rng, made, "commit")["index"]
     commit = min((line for line in made.lines("commit") if line["index"] == index), key=lambda line: line["hlc"])
@@ -61,14 +61,14 @@ def support_taken_away(rng: Random, made: TraceMaker) -> None:
                 line["hlc"] = commit["hlc"] + 1
 
 
-def commit_hole(rng: Random, made: TraceMaker) -> None:
+def commit_hole(rng: Random, made: TraceBuilder) -> None:
     node = rng.choice(ALL)
     lines = made.lines(rng.choice(("commit", "apply")), node)
     gone = rng.choice(lines[:-1])
     made.remove(lambda line: line is gone)
 
 
-def voted_for_another(rng: Random, made: TraceMaker) -> None:
+def voted_for_another(rng: Random, made: TraceBuilder) -> None:
     vote = some(rng, made, "vote")
     last = [line for line in made.lines(node=vote["n"]) if line["inc"] == vote["inc"]][-1]
     other = rng.choice([node for node in ALL if node != vote["candidate"]])
@@ -76,41 +76,41 @@ def voted_for_another(rng: Random, made: TraceMaker) -> None:
     made.insert(vote["n"], "vote", last, term=vote["term"], candidate=other, why="again")
 
 
-def leads_too(rng: Random, made: TraceMaker) -> None:
+def leads_too(rng: Random, made: TraceBuilder) -> None:
     leads = some(rng, made, "role", role="leader")
     other = rng.choice([node for node in ALL if node != leads["n"]])
     made.insert(other, "role", made.lines(node=other)[-1], role="leader", term=leads["term"], leader=other, why="?")
 
 
-def one_replica_differs(rng: Random, made: TraceMaker) -> None:
+def one_replica_differs(rng: Random, made: TraceBuilder) -> None:
     line = some(rng, made, "place")
     line[rng.choice(("node", "allocation", "why"))] = "different"
 
 
-def two_bookings(rng: Random, made: TraceMaker) -> None:
-    """One replica books more than there is."""
+def two_bookings(rng: Random, made: TraceBuilder) -> None:
+    """One replica allocates more than the capacity."""
     some(rng, made, "place", do="bind")["requests"]["cpu_millicores"] = 10**6
 
 
-def never_placed(rng: Random, made: TraceMaker) -> None:
+def never_placed(rng: Random, made: TraceBuilder) -> None:
     run = some(rng, made, "run", do="start")
     made.remove(lambda line: line["k"] == "place" and line["do"] == "bind" and line["epoch"] == run["epoch"])
 
 
-def answer_forgotten(rng: Random, made: TraceMaker) -> None:
+def answer_forgotten(rng: Random, made: TraceBuilder) -> None:
     answer = some(rng, made, "op", ph="ok", op="submit")
     node = rng.choice(ALL)
     made.remove(lambda line: line["k"] == "job" and line["n"] == node and line["index"] == answer["value"]["index"])
 
 
-def freed_before_its_end(rng: Random, made: TraceMaker) -> None:
+def freed_before_its_end(rng: Random, made: TraceBuilder) -> None:
     run = some(rng, made, "run", do="exit")
     gone = [line for line in made.lines("run") if line["do"] in ("exit", "ended", "emptied")]
     gone = [line for line in gone if line["epoch"] == run["epoch"] and line["allocation"] == run["allocation"]]
     made.remove(lambda line: any(line is each for each in gone))
 
 
-def runs_twice(rng: Random, made: TraceMaker) -> None:
+def runs_twice(rng: Random, made: TraceBuilder) -> None:
     """An attempt's end moves behind the next one's beginning."""
     ends = [line for line in made.lines("run") if line["attempt"] == 1 and line["do"] in ("emptied", "exit")]
     last = max(line["hlc"] for line in made.lines())
@@ -118,38 +118,38 @@ def runs_twice(rng: Random, made: TraceMaker) -> None:
         line["hlc"] = last + 1
 
 
-def answered_backwards(rng: Random, made: TraceMaker) -> None:
+def answered_backwards(rng: Random, made: TraceBuilder) -> None:
     """A read tells of an index that is too old."""
     read = some(rng, made, "op", op="read", ph="ok")
     read["value"]["index"] = rng.randint(1, read["value"]["index"] - 1)
 
 
-def another_version(rng: Random, made: TraceMaker) -> None:
+def another_version(rng: Random, made: TraceBuilder) -> None:
     answer = some(rng, made, "op", ph="ok", key="default/web")
     answer["value"]["version"] += rng.choice((-1, 2, 5))
 
 
-def status_again(rng: Random, made: TraceMaker) -> None:
+def status_again(rng: Random, made: TraceBuilder) -> None:
     line = some(rng, made, "status", index=max(line["index"] for line in made.lines("status")))
     for report in line["reports"]:
         report[2] = rng.randint(0, 1)
 
 
-def another_digest(rng: Random, made: TraceMaker) -> None:
+def another_digest(rng: Random, made: TraceBuilder) -> None:
     some(rng, made, "digest")["digest"] = "x"
 
 
-def lower_token(rng: Random, made: TraceMaker) -> None:
+def lower_token(rng: Random, made: TraceBuilder) -> None:
     some(rng, made, "effect", accepted=False)["accepted"] = True
 
 
-def lost_sooner(rng: Random, made: TraceMaker) -> None:
+def lost_sooner(rng: Random, made: TraceBuilder) -> None:
     """What a loss owes is more than what passed."""
     lost = some(rng, made, "lease", do="lost")
     lost[rng.choice(("lease_ms", "grace_ms", "delta_ms"))] += 4_000
 
 
-def counted_longer(rng: Random, made: TraceMaker) -> None:
+def counted_longer(rng: Random, made: TraceBuilder) -> None:
     lease = rng.choice([line for line in made.lines("lease", "a1") if line["do"] in ("grant", "renew")])
     lease[rng.choice(("deadline_ns", "left_ms"))] += rng.randint(50, 500) * 10**6
 
@@ -194,5 +194,5 @@ def test_unmodified_runs_pass() -> None:
             assert checker(_trace(good(name))).ok is not False, invariant
 
 
-def _trace(made: TraceMaker) -> Trace:
+def _trace(made: TraceBuilder) -> Trace:
     return trace_of(records(made))

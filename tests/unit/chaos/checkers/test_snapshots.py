@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from chaos.checkers.runner import check_trace
-from tests.support.traces.builder import ALL, TraceMaker
+from tests.support.traces.builder import ALL, TraceBuilder
 
 REST = ["n1", "n2"]
 
 
-def installed(made: TraceMaker, node: str, index: int) -> None:
+def installed(made: TraceBuilder, node: str, index: int) -> None:
     """A replica takes a snapshot up to `index` for its whole log."""
     ph, term = made.hashes[index], made.terms[index]
     made.emit(node, "disk", op="snapshot-install", index=index, ph=ph, bytes=100, us=10)
@@ -31,9 +31,9 @@ def installed(made: TraceMaker, node: str, index: int) -> None:
     )
 
 
-def run() -> TraceMaker:
+def run() -> TraceBuilder:
     """n3 is away while work is done, is brought back by a snapshot, restarts through one, and goes on."""
-    made = TraceMaker()
+    made = TraceBuilder()
     for number, node in enumerate((*ALL, "a1", "client")):
         made.start(node, f"{number:08x}")
     made.elect("n1", ALL)
@@ -56,7 +56,7 @@ def run() -> TraceMaker:
     return made
 
 
-def broken(made: TraceMaker, directory: Path) -> list[str]:
+def broken(made: TraceBuilder, directory: Path) -> list[str]:
     return sorted(finding.name for finding in check_trace(made.trace(directory)).violated)
 
 
@@ -64,12 +64,12 @@ def test_valid_run_with_snapshots_passes(tmp_path: Path) -> None:
     assert broken(run(), tmp_path) == []
 
 
-def other_log(made: TraceMaker) -> None:
+def other_log(made: TraceBuilder) -> None:
     """The snapshot stands for another log."""
     made.lines("disk", "n3")[0]["ph"] = "f" * 16
 
 
-def gap_behind_it(made: TraceMaker) -> None:
+def gap_behind_it(made: TraceBuilder) -> None:
     """An entry right behind the snapshot is never applied."""
     index = made.lines("disk", "n3")[0]["index"] + 1
     life = next(life for life in made.all if life.node == "n3")
@@ -78,18 +78,18 @@ def gap_behind_it(made: TraceMaker) -> None:
         line["i"] = number
 
 
-def going_back(made: TraceMaker) -> None:
+def going_back(made: TraceBuilder) -> None:
     """A snapshot is installed that is older than what was applied."""
     made.lines("disk", "n3")[0]["index"] = 1
     made.lines("disk", "n3")[0]["ph"] = made.hashes[1]
 
 
-def no_snapshot_after_all(made: TraceMaker) -> None:
+def no_snapshot_after_all(made: TraceBuilder) -> None:
     """The index was jumped over, and no snapshot says why."""
     made.remove(lambda line: line["k"] == "disk" and line["n"] == "n3")
 
 
-def lost_behind_it(made: TraceMaker) -> None:
+def lost_behind_it(made: TraceBuilder) -> None:
     """What was acknowledged behind the snapshot is missing on the replica that took it."""
     for line in made.lines("job", "n3"):
         if line["request_id"] == "r3":
@@ -106,14 +106,14 @@ def lost_behind_it(made: TraceMaker) -> None:
         (lost_behind_it, ["deterministic-apply", "no-acknowledged-placement-lost"]),
     ],
 )
-def test_forged_trace_is_detected(forge: Callable[[TraceMaker], None], names: list[str], tmp_path: Path) -> None:
+def test_forged_trace_is_detected(forge: Callable[[TraceBuilder], None], names: list[str], tmp_path: Path) -> None:
     made = run()
     forge(made)
     found = broken(made, tmp_path)
     assert set(names) <= set(found), found
 
 
-def refetched(made: TraceMaker, node: str, index: int) -> None:
+def refetched(made: TraceBuilder, node: str, index: int) -> None:
     """The node's state is replaced by a snapshot of `index`, and what came after is applied again."""
     last = len(made.hashes) - 1
     common = ("i", "t", "n", "inc", "lc", "hlc", "k")

@@ -14,18 +14,18 @@ from chaos.errors import ScenarioInvalid, TraceUnreadable
 from chaos.explain.summary import explain_directory
 from chaos.trace.events import Event, Trace
 from chaos.trace.reader import read_trace
-from tests.support.traces.builder import ALL, REST, TraceMaker, good_run
+from tests.support.traces.builder import ALL, REST, TraceBuilder, good_run
 
 
-def check(made: TraceMaker, directory: Path) -> CheckResult:
+def check(made: TraceBuilder, directory: Path) -> CheckResult:
     return check_trace(made.trace(directory))
 
 
-def broken(made: TraceMaker, directory: Path) -> dict[str, tuple[str, ...]]:
+def broken(made: TraceBuilder, directory: Path) -> dict[str, tuple[str, ...]]:
     return {finding.name: finding.refs for finding in check(made, directory).violated}
 
 
-def finding(made: TraceMaker, directory: Path, name: str) -> tuple[bool | None, str]:
+def finding(made: TraceBuilder, directory: Path, name: str) -> tuple[bool | None, str]:
     found = next(each for each in check(made, directory).invariants if each.name == name)
     return found.ok, found.detail
 
@@ -43,50 +43,50 @@ def test_valid_run_passes_every_checker_and_is_not_weak(tmp_path: Path) -> None:
 # -- forgeries: each one edits the trace and renumbers its events -------------------
 
 
-def second_leader(made: TraceMaker) -> None:
+def second_leader(made: TraceBuilder) -> None:
     first = next(line for line in made.lines("role", "n2") if line["role"] == "leader")
     made.insert("n3", "role", first, role="leader", term=first["term"], leader="n3", why="won")
 
 
-def double_vote(made: TraceMaker) -> None:
+def double_vote(made: TraceBuilder) -> None:
     vote = made.lines("vote", "n2")[-1]
     made.insert("n2", "vote", vote, term=vote["term"], candidate="n1", why="again")
 
 
-def voted_for_less(made: TraceMaker) -> None:
+def voted_for_less(made: TraceBuilder) -> None:
     vote = next(line for line in made.lines("vote") if line["candidate"] != line["n"])
     vote["log"] = [vote["log"][0], vote["log"][1] + 1]
 
 
-def vote_after_restart(made: TraceMaker) -> None:
+def vote_after_restart(made: TraceBuilder) -> None:
     vote = next(line for line in made.lines("vote", "n3") if line["term"] == 1)
     made.insert("n3", "vote", made.lines("append", "n3")[-1], term=vote["term"], candidate="n3", why="forgot")
 
 
-def term_falls(made: TraceMaker) -> None:
+def term_falls(made: TraceBuilder) -> None:
     last = made.lines("apply", "n1")[-1]
     made.insert("n1", "role", last, role="follower", term=1, leader=None, why="?")
 
 
-def other_log(made: TraceMaker) -> None:
+def other_log(made: TraceBuilder) -> None:
     line = made.lines("append", "n2")[3]
     line["ph"] = "f" * 16
     line["marks"] = [[line["index"], line["ph"]]]
 
 
-def other_commit(made: TraceMaker) -> None:
+def other_commit(made: TraceBuilder) -> None:
     line = made.lines("commit", "n2")[2]
     line["ph"] = "e" * 16
     line["marks"] = [[line["index"], line["ph"]]]
 
 
-def commit_without_quorum(made: TraceMaker) -> None:
+def commit_without_quorum(made: TraceBuilder) -> None:
     index = made.lines("commit", "n2")[4]["index"]
     made.remove(lambda line: line["k"] == "append" and line["index"] == index and line["n"] != "n2")
     made.remove(lambda line: line["k"] == "append" and line["first"] < index < line["index"] and line["n"] == "n1")
 
 
-def commit_removed(made: TraceMaker) -> None:
+def commit_removed(made: TraceBuilder) -> None:
     """The acknowledged r3 of index 6 loses its commit, everywhere."""
     for line in made.lines("commit"):
         if line["first"] < 6 <= line["index"]:
@@ -95,64 +95,64 @@ def commit_removed(made: TraceMaker) -> None:
     made.remove(lambda line: line["k"] == "commit" and line["first"] <= 6 == line["index"])
 
 
-def last_commit_removed(made: TraceMaker) -> None:
+def last_commit_removed(made: TraceBuilder) -> None:
     """The last acknowledged write leaves no trace but its answer."""
     last = len(made.hashes) - 1
     made.remove(lambda line: line["k"] in ("commit", "apply", "job") and line["index"] == last)
 
 
-def acknowledged_replaced(made: TraceMaker) -> None:
+def acknowledged_replaced(made: TraceBuilder) -> None:
     for line in made.lines("job"):
         if line["request_id"] == "r3":
             line["request_id"] = "r-other"
 
 
-def acknowledged_skipped(made: TraceMaker) -> None:
+def acknowledged_skipped(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "job" and line["request_id"] == "r3" and line["n"] == "n3")
 
 
-def request_twice(made: TraceMaker) -> None:
+def request_twice(made: TraceBuilder) -> None:
     for line in made.lines("job"):
         if line["request_id"] == "r4":
             line["job"], line["request_id"] = "default/batch", "r3"
 
 
-def node_over_capacity(made: TraceMaker) -> None:
+def node_over_capacity(made: TraceBuilder) -> None:
     for line in made.lines("node"):
         line["capacity"] = {"cpu_millicores": 600, "memory_bytes": 1 << 30, "pids": 100}
 
 
-def one_replica_over_capacity(made: TraceMaker) -> None:
+def one_replica_over_capacity(made: TraceBuilder) -> None:
     line = made.lines("place", "n2")[-1]
     line["requests"] = {"cpu_millicores": 1001, "memory_bytes": 1, "pids": 1}
 
 
-def port_twice(made: TraceMaker) -> None:
+def port_twice(made: TraceBuilder) -> None:
     for line in made.lines("place"):
         if line["allocation"] == "default/batch.0":
             line["ports"] = [8080]
 
 
-def bound_twice(made: TraceMaker) -> None:
+def bound_twice(made: TraceBuilder) -> None:
     for line in made.lines("place"):
         if line["attempt"] == 2:
             line["attempt"] = 1
 
 
-def bound_over_a_live_attempt(made: TraceMaker) -> None:
+def bound_over_a_live_attempt(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "place" and line["do"] == "release")
 
 
-def another_node_on_one_replica(made: TraceMaker) -> None:
+def another_node_on_one_replica(made: TraceBuilder) -> None:
     made.lines("place", "n3")[0]["node"] = "a9"
 
 
-def ran_unplaced(made: TraceMaker) -> None:
+def ran_unplaced(made: TraceBuilder) -> None:
     run = made.lines("run")[0]
     made.insert("a1", "run", run, do="start", allocation="default/ghost.0", attempt=1, epoch=3, pid=1, cgroup="/y")
 
 
-def ran_elsewhere(made: TraceMaker) -> None:
+def ran_elsewhere(made: TraceBuilder) -> None:
     for line in made.lines("place"):
         if line["allocation"] == "default/web.0":
             line["node"] = "a2"
@@ -160,12 +160,12 @@ def ran_elsewhere(made: TraceMaker) -> None:
         line["node"] = "a2"
 
 
-def bytes_crossed(made: TraceMaker) -> None:
+def bytes_crossed(made: TraceBuilder) -> None:
     heal = made.lines("heal", "proxy")[0]
     heal["counters"] = {**heal["counters"], "bytes_since_fault": 5, "bytes_forwarded": 1005}
 
 
-def message_crossed(made: TraceMaker) -> None:
+def message_crossed(made: TraceBuilder) -> None:
     fault, heal = made.lines("fault", "proxy")[0], made.lines("heal", "proxy")[0]
     send = made.insert("n1", "send", fault, m="n1/00000000/2", to="n2", type="Append", bytes=10)
     send["hlc"] = fault["hlc"] + (600 << 16)
@@ -177,47 +177,47 @@ def message_crossed(made: TraceMaker) -> None:
             line["i"] = number
 
 
-def events_removed(made: TraceMaker) -> None:
+def events_removed(made: TraceBuilder) -> None:
     life = made.lives["n2"]
     del life.lines[10:12]
 
 
-def overwritten(made: TraceMaker) -> None:
+def overwritten(made: TraceBuilder) -> None:
     line = made.lines("append", "n3")[1]
     last = made.lines("apply", "n1")[-1]
     fields = {"term": 9, "first": line["index"], "index": line["index"], "last_term": 9}
     made.insert("n1", "append", last, ph="d" * 16, marks=[[line["index"], "d" * 16]], **fields)
 
 
-def forgotten_after_restart(made: TraceMaker) -> None:
+def forgotten_after_restart(made: TraceBuilder) -> None:
     line = next(line for line in made.lines("append", "n3") if line.get("recovered"))
     line["index"], line["ph"] = 3, made.hashes[3]
     line["marks"] = [[3, made.hashes[3]]]
     line["last_term"] = made.terms[3]
 
 
-def own_report(made: TraceMaker) -> None:
+def own_report(made: TraceBuilder) -> None:
     made.emit("n1", "inv", name="apply", ok=False, why="it broke")
 
 
-def job_quarantined(made: TraceMaker) -> None:
+def job_quarantined(made: TraceBuilder) -> None:
     made.emit("n1", "quarantine", job="default/web", why="internal error")
 
 
-def two_at_once(made: TraceMaker) -> None:
+def two_at_once(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "run" and line["do"] == "exit")
 
 
-def stopped_by_nobody(made: TraceMaker) -> None:
+def stopped_by_nobody(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "job" and line["do"] == "stop")
 
 
-def old_token(made: TraceMaker) -> None:
+def old_token(made: TraceBuilder) -> None:
     stop = next(line for line in made.lines("run", "a1") if line["do"] == "stop")
     made.insert("a1", "run", stop, do="start", allocation="default/web.0", attempt=1, epoch=stop["epoch"] - 1, pid=79)
 
 
-FORGERIES: list[tuple[Callable[[TraceMaker], None], str]] = [
+FORGERIES: list[tuple[Callable[[TraceBuilder], None], str]] = [
     (second_leader, "election-safety"),
     (double_vote, "vote-once"),
     (vote_after_restart, "vote-once"),
@@ -255,7 +255,7 @@ FORGERIES: list[tuple[Callable[[TraceMaker], None], str]] = [
 
 @pytest.mark.parametrize(("forge", "invariant"), FORGERIES, ids=[f"{f.__name__}-{n}" for f, n in FORGERIES])
 def test_a_forged_trace_fails_and_the_finding_names_its_events(
-    forge: Callable[[TraceMaker], None], invariant: str, tmp_path: Path
+    forge: Callable[[TraceBuilder], None], invariant: str, tmp_path: Path
 ) -> None:
     made = good_run()
     forge(made)
@@ -301,7 +301,7 @@ def test_incomplete_last_line_marks_the_trace_as_truncated(cut: int, tmp_path: P
     assert trace.incarnations["n3", "00000002"].truncated is (cut > 1)
 
 
-def upgraded(made: TraceMaker, node: str) -> None:
+def upgraded(made: TraceBuilder, node: str) -> None:
     """This replica runs a program that tells more of a job, and works out digests in its own way."""
     for life in made.all:
         life.lines[0]["revision"] = "2" if life.node == node else "1"
@@ -400,7 +400,7 @@ def test_a_cut_without_a_heal_is_undecided(tmp_path: Path) -> None:
 
 
 def test_sampled_marks_of_large_batches_are_enough(tmp_path: Path) -> None:
-    made = TraceMaker()
+    made = TraceBuilder()
     for number, node in enumerate(ALL):
         made.start(node, f"{number:08x}")
     made.elect("n1", ALL)
@@ -426,7 +426,7 @@ def test_sampled_marks_of_large_batches_are_enough(tmp_path: Path) -> None:
 
 
 def test_a_run_without_faults_or_operations_is_weak(tmp_path: Path) -> None:
-    made = TraceMaker()
+    made = TraceBuilder()
     for number, node in enumerate(ALL):
         made.start(node, f"{number:08x}")
     made.elect("n1", ALL)
@@ -447,7 +447,7 @@ def test_run_without_a_voters_files_is_weak_and_the_summary_says_so(tmp_path: Pa
 
 
 def test_trace_with_only_a_meta_event_does_not_pass(tmp_path: Path) -> None:
-    made = TraceMaker()
+    made = TraceBuilder()
     made.start("n1", "00000000")
     result = check_trace(made.trace(tmp_path), ["election-safety", "capacity", "commit-by-quorum"])
     assert not result.ok

@@ -6,10 +6,10 @@ import re
 from pathlib import Path
 
 from chaos.explain.summary import explain_directory, explain_trace
-from tests.support.traces.builder import ALL, TraceMaker, good_run
+from tests.support.traces.builder import ALL, TraceBuilder, good_run
 
 
-def story(made: TraceMaker, directory: Path) -> str:
+def story(made: TraceBuilder, directory: Path) -> str:
     return "\n".join(sentence.text for sentence in explain_trace(made.trace(directory)))
 
 
@@ -41,7 +41,7 @@ def test_scenario_is_mentioned_once(tmp_path: Path) -> None:
 
 
 def test_killed_leader_is_not_called_leader_at_the_next_kill(tmp_path: Path) -> None:
-    made = TraceMaker()
+    made = TraceBuilder()
     for number, node in enumerate((*ALL, "client")):
         made.start(node, f"{number:08x}")
     made.elect("n1", ALL)
@@ -77,7 +77,7 @@ def test_summary_is_chronological(tmp_path: Path) -> None:
 
 
 def test_different_runs_have_different_summaries(tmp_path: Path) -> None:
-    other = TraceMaker()
+    other = TraceBuilder()
     for number, node in enumerate((*ALL, "client")):
         other.start(node, f"{number:08x}")
     other.elect("n3", ALL, why="first to time out")
@@ -194,9 +194,9 @@ def test_simulator_faults_are_reported_without_proxy_events(tmp_path: Path) -> N
         assert words in text, words
 
 
-def _cut_off_leader() -> TraceMaker:
+def _cut_off_leader() -> TraceBuilder:
     """n1 leads, is cut off with an entry that nobody else has, stands for election in vain, and comes back."""
-    made = TraceMaker()
+    made = TraceBuilder()
     for number, node in enumerate((*ALL, "a1", "client")):
         made.start(node, f"{number:08x}")
     made.elect("n1", ALL)
@@ -236,7 +236,7 @@ def test_overwritten_entries_and_the_previous_leaders_fault_are_reported(tmp_pat
 
 
 def test_one_way_cut_is_described_as_one_way(tmp_path: Path) -> None:
-    made = TraceMaker()
+    made = TraceBuilder()
     for number, node in enumerate((*ALL, "proxy")):
         made.start(node, f"{number:08x}")
     made.elect("n1", ALL)

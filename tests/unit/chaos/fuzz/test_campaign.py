@@ -41,7 +41,7 @@ def fails_with(*names):
 
 def test_totals_and_medians_of_a_clean_campaign():
     made, _ = campaign(lambda plan, digest: outcome(plan))
-    report = made.carry_out(range(120))
+    report = made.run_seeds(range(120))
     assert (report.ok, report.seeds, report.events, report.virtual_s) == (True, 120, 12_000, 2400)
     assert report.medians["virtual_s"] == 20
     assert report.sometimes == {"leader-changed": 120, "never": 0}
@@ -52,7 +52,7 @@ def test_totals_and_medians_of_a_clean_campaign():
 
 def test_small_campaign_reports_no_coverage_gaps():
     made, _ = campaign(lambda plan, digest: outcome(plan))
-    assert made.carry_out(range(5)).weak == ()
+    assert made.run_seeds(range(5)).weak == ()
 
 
 def test_failure_names_its_checker_and_repro_command():
@@ -60,7 +60,7 @@ def test_failure_names_its_checker_and_repro_command():
         lambda plan, digest: outcome(plan, failures=(Failure("vote-once", "two votes"),) if plan.seed == 3 else ()),
         RunOptions(breaks=("double-vote",), transport="direct"),
     )
-    report = made.carry_out(range(5))
+    report = made.run_seeds(range(5))
     (failed,) = report.failures
     assert (failed.seed, failed.checker) == (3, "vote-once")
     assert failed.repro == "skerry sim --seed 3 --break double-vote --transport direct"
@@ -70,12 +70,12 @@ def test_failure_names_its_checker_and_repro_command():
 
 def test_the_first_failure_can_end_a_campaign():
     made, _ = campaign(lambda plan, digest: outcome(plan, failures=(Failure("x", ""),)), fail_fast=True)
-    assert made.carry_out(range(50)).seeds == 1
+    assert made.run_seeds(range(50)).seeds == 1
 
 
 def test_inconclusive_result_is_neither_a_failure_nor_clean():
     made, _ = campaign(lambda plan, digest: outcome(plan, unknown=("linearizable",)))
-    report = made.carry_out(range(3))
+    report = made.run_seeds(range(3))
     assert (report.ok, report.undecided, report.unknown) == (True, True, {"linearizable": 3})
 
 
@@ -86,7 +86,7 @@ def seed_with(*kinds):
 def test_a_failing_seed_is_shrunk_to_the_faults_that_matter():
     seed = seed_with("kill", "isolate")
     made, _ = campaign(fails_with("kill", "isolate"), shrink_trials=100)
-    (failed,) = made.carry_out([seed]).failures
+    (failed,) = made.run_seeds([seed]).failures
     words = failed.shrunk.split()
     numbers = parse_faults(words[words.index("--faults") + 1])
     kept = RunOptions(faults=numbers).apply(draw_plan(seed)).faults
@@ -102,14 +102,14 @@ def test_the_same_fault_drawn_twice_is_counted_twice_when_shrunk():
 
 def test_nondeterministic_seeds_are_reported():
     made, _ = campaign(lambda plan, digest: outcome(plan, digest=f"d{plan.seed}" if digest else ""))
-    report = made.carry_out(range(10), twice=[2, 4], again=lambda seeds: {2: "d2", 4: "other"})
+    report = made.run_seeds(range(10), twice=[2, 4], again=lambda seeds: {2: "d2", 4: "other"})
     assert report.compared is not None
     assert (report.compared.seeds, report.compared.differing, report.ok) == (2, (4,), False)
 
 
 def test_a_seed_missing_from_the_second_run_differs():
     made, _ = campaign(lambda plan, digest: outcome(plan, digest="d" if digest else ""))
-    report = made.carry_out(range(3), twice=[1], again=lambda seeds: {})
+    report = made.run_seeds(range(3), twice=[1], again=lambda seeds: {})
     assert report.compared is not None
     assert report.compared.differing == (1,)
 
@@ -122,7 +122,7 @@ def test_interrupt_returns_partial_results():
 
     before = signal.getsignal(signal.SIGINT)
     made, _ = campaign(run)
-    report = made.carry_out(range(100), twice=range(100), again=lambda seeds: {})
+    report = made.run_seeds(range(100), twice=range(100), again=lambda seeds: {})
     assert (report.interrupted, report.seeds) == (True, 5), "the seed under way ends as it would"
     assert (report.ok, report.compared) == (True, None)
     assert any("interrupted" in line for line in format_report(report))
@@ -137,7 +137,7 @@ def test_a_second_interruption_ends_at_once():
 
     made, _ = campaign(run)
     with pytest.raises(KeyboardInterrupt):
-        made.carry_out(range(100))
+        made.run_seeds(range(100))
 
 
 def test_faults_are_named_by_their_numbers():
@@ -154,5 +154,5 @@ def test_faults_are_named_by_their_numbers():
 
 def test_report_is_json_serialisable():
     made, _ = campaign(lambda plan, digest: outcome(plan))
-    report = made.carry_out(range(3))
+    report = made.run_seeds(range(3))
     assert msgspec.json.decode(msgspec.json.encode(as_json(report)))["seeds"] == 3

@@ -13,7 +13,7 @@ from chaos.sim.profile import SPECIAL_TAINT, NodeProfile
 from scheduler.model import commands
 from scheduler.model.types import OUT_OF_SERVICE, CronSchedule, Gpus, Taint, TaintEffect, Toleration
 from tests.support.scheduler_world import World, job
-from tests.support.traces.builder import TraceMaker
+from tests.support.traces.builder import TraceBuilder
 
 
 class View(msgspec.Struct):
@@ -330,7 +330,7 @@ def test_a_placement_against_a_rule_is_found_in_the_trace(tmp_path):
     apart = {"topologyKey": "skerry/node", "labelSelector": {"matchLabels": {"skerry/job": "lone"}}}
     files = {"default/lone": {"affinity": {"podAntiAffinity": {REQUIRED: [apart]}}}}
     company = AffinityModel(files, {"a1": {"skerry/node": "a1"}})
-    made = TraceMaker()
+    made = TraceBuilder()
     made.start("n1", "00000001")
     for index, do, ordinal in ((3, "bind", 0), (4, "release", 0), (5, "bind", 1), (6, "bind", 2)):
         epoch = 3 if do == "release" else index
@@ -344,7 +344,7 @@ def test_removed_node_is_not_a_topology_domain_until_it_registers_again(tmp_path
     rule = {"topologyKey": "zone", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}
     files = {"default/even": {"topologySpreadConstraints": [rule | {"labelSelector": {"matchLabels": {}}}]}}
     company = AffinityModel(files, {name: {"zone": name, "skerry/pool": "default"} for name in ("a1", "a2")})
-    made = TraceMaker()
+    made = TraceBuilder()
     made.start("n1", "00000001")
     made.emit("n1", "node", do="removed", node="a2", index=1)
     made.emit("n1", "node", do="register", node="a2", index=4)
@@ -355,7 +355,7 @@ def test_removed_node_is_not_a_topology_domain_until_it_registers_again(tmp_path
 
 
 def test_missed_or_duplicated_watch_event_is_reported(tmp_path):
-    made = TraceMaker()
+    made = TraceBuilder()
     made.start("n1", "00000001")
     for index in (2, 3, 5):
         made.emit("n1", "job", do="submit", job=f"default/j{index}", index=index)

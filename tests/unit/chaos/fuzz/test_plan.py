@@ -148,7 +148,7 @@ def test_changing_the_faults_does_not_change_the_load(plans):
 
 
 def test_the_documentation_lists_every_fault_as_it_is():
-    text = (Path(__file__).parents[4] / "docs" / "simulator.md").read_text(encoding="utf-8")
+    text = (Path(__file__).parents[4] / "docs" / "guides" / "simulator.md").read_text(encoding="utf-8")
     listed = [line for line in text.splitlines() if line.startswith("| `") and line.count("|") == 4]
     rows = [f"| `{kind.name}` | {kind.group} | {kind.description} |" for kind in KINDS.values()]
     assert sorted(line for line in listed if line in rows) == sorted(rows)

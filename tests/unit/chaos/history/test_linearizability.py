@@ -7,9 +7,9 @@ from random import Random
 import pytest
 
 from chaos.history.linearizability import check, check_key
-from chaos.history.models import Job, Lock, Register
+from chaos.history.models import Job, Lock
 from chaos.history.operations import NEVER, UNKNOWN, Operation
-from tests.support.traces.histories import MODELS, by_trying_all, made_by_one_copy, spoiled
+from tests.support.traces.histories import MODELS, Register, brute_force_check, linearizable_history, spoiled
 
 SMALL = 1_500
 
@@ -20,10 +20,10 @@ def test_the_search_agrees_with_trying_every_order(kind: str) -> None:
     verdicts = {True: 0, False: 0}
     for seed in range(SMALL):
         rng = Random(f"{kind}:{seed}")
-        history = made_by_one_copy(rng, kind, rng.randint(1, 6), rng.randint(1, 4), unanswered=0.2)
+        history = linearizable_history(rng, kind, rng.randint(1, 6), rng.randint(1, 4), unanswered=0.2)
         if seed % 3:
             history = spoiled(rng, kind, history)
-        wanted = by_trying_all(history, MODELS[kind])
+        wanted = brute_force_check(history, MODELS[kind])
         assert check_key(history, MODELS[kind]).ok is wanted, (seed, history)
         assert wanted or seed % 3, "one copy's own answers have an order"
         verdicts[wanted] += 1
@@ -32,7 +32,7 @@ def test_the_search_agrees_with_trying_every_order(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", MODELS)
 def test_large_valid_history_is_linearizable(kind: str) -> None:
-    history = made_by_one_copy(Random(7), kind, 3_000, 10, keys=3, unanswered=0.01)
+    history = linearizable_history(Random(7), kind, 3_000, 10, keys=3, unanswered=0.01)
     outcomes = check(history, MODELS[kind])
     assert sorted(outcome.key for outcome in outcomes) == [0, 1, 2]
     assert all(outcome.ok for outcome in outcomes)
@@ -83,7 +83,7 @@ def test_decreasing_index_between_reads_is_not_linearizable() -> None:
 
 
 def test_exhausted_budget_gives_unknown() -> None:
-    history = made_by_one_copy(Random(3), "register", 200, 8)
+    history = linearizable_history(Random(3), "register", 200, 8)
     outcome = check_key(history, Register(0), steps_max=50)
     assert (outcome.ok, outcome.steps) == (None, 50)
     assert [each.ok for each in check([*history, Operation(9, 1, 2, ("read",), 0)], Register(0), 50)] == [None, None]

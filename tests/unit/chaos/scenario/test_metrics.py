@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from chaos.scenario.metrics import double_run_ms, metrics, sometimes
-from tests.support.traces.builder import ALL, TraceMaker, good_run
+from tests.support.traces.builder import ALL, TraceBuilder, good_run
 
 
-def run_of(name: str = "c1") -> TraceMaker:
+def run_of(name: str = "c1") -> TraceBuilder:
     """The good run under a scenario's names."""
     made = good_run()
     for line in made.lines("op"):
@@ -59,7 +59,7 @@ def test_another_runs_writes_do_not_count(tmp_path: Path) -> None:
 
 
 def test_two_attempts_that_run_at_once_are_counted_in_milliseconds(tmp_path: Path) -> None:
-    made = TraceMaker()
+    made = TraceBuilder()
     made.start("a1", "00000001")
     made.start("a2", "00000002")
     run = {"allocation": "default/r-0.0", "pid": 1, "cgroup": "/"}
@@ -84,7 +84,7 @@ def test_coverage_points_of_a_run(tmp_path: Path) -> None:
         "process-restarted": True,
         "replaced": False,
     }
-    quiet = TraceMaker()
+    quiet = TraceBuilder()
     for number, node in enumerate(ALL):
         quiet.start(node, f"{number:08x}")
     quiet.elect("n1", ALL)

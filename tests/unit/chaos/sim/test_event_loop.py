@@ -12,9 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from chaos.sim.loop.event_loop import PCT_FAIR, Livelock, PctOrder, Policy, chooser
+from chaos.sim.loop.event_loop import PCT_FAIR, Livelock, PctOrder, chooser
 from chaos.sim.loop.incarnation import ROOT
 from chaos.sim.loop.tasks import SimHandle, SimTask
+from chaos.sim.profile import Policy
 from chaos.sim.world import World
 
 POLICIES: tuple[Policy, ...] = ("fifo", "random", "pct")

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from chaos.trace.coverage import COVERAGE_POINTS, never_reached, sometimes
+from chaos.trace.coverage import COVERAGE_POINTS, sometimes
 from chaos.trace.events import Event, Trace, trace_of
 from tests.support.traces.full_run import full_run
 from tests.support.traces.long_run import records
@@ -133,10 +133,12 @@ def test_similar_events_are_not_counted(name: str, told: list[Told]) -> None:
     assert sometimes(trace(told))[name] == 0
 
 
-def test_an_empty_run_reached_nothing_and_a_campaign_of_it_is_weak() -> None:
+def test_empty_run_reaches_nothing() -> None:
     assert set(sometimes(trace([])).values()) == {0}
-    assert never_reached([sometimes(trace([]))]) == list(COVERAGE_POINTS)
-    one, other = sometimes(trace(REACHED["node-lost"])), sometimes(trace_of(records(full_run())))
-    left = never_reached([one, other])
-    assert not {"node-lost", "leader-changed", "stale-token-rejected"} & set(left)
-    assert "node-loss-rate-limited" in left
+
+
+def test_full_run_reaches_some_points_but_not_all() -> None:
+    reached = sometimes(trace_of(records(full_run())))
+    assert reached["leader-changed"]
+    assert reached["stale-token-rejected"]
+    assert not reached["node-loss-rate-limited"]

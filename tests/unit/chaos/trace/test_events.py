@@ -7,9 +7,9 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
-from chaos.checkers.base import LiveChecker, Rule, run_rules
+from chaos.checkers.base import Rule, run_rules
 from chaos.checkers.harness import trace_complete
-from chaos.checkers.runner import check_records, check_trace
+from chaos.checkers.runner import check_trace
 from chaos.trace.events import Event, Trace, trace_of
 from tests.support.traces.builder import good_run
 from tests.support.traces.long_run import records
@@ -28,7 +28,7 @@ def test_in_memory_records_are_lossless(tmp_path: Path) -> None:
     just_before = trace_of(lives, lossless=False).incarnations[killed].last_hlc + 1
     assert trace_of(lives, lossless=False).incarnations[killed].may_have_lost(just_before)
     assert not trace_of(lives).incarnations[killed].may_have_lost(just_before)
-    assert check_records(lives).ok
+    assert check_trace(trace_of(lives)).ok
 
 
 class _Falling(Rule):
@@ -48,15 +48,12 @@ class _Falling(Rule):
         self._last = event
 
 
-def test_live_checker_reports_at_the_violating_event_and_agrees_with_a_full_pass() -> None:
+def test_rule_receives_only_its_kinds_and_cites_the_violating_events() -> None:
     events = [Event(i << 16, "n1", "a", i, i / 1000, kind, {"x": x}) for i, (kind, x) in enumerate(
         [("number", 1), ("other", 0), ("number", 3), ("number", 2), ("number", 5)], 1)]  # fmt: skip
-    watch = LiveChecker([_Falling])
-    told = [watch.feed(event) for event in events]
-    assert [bool(findings) for findings in told] == [False, False, False, True, True]
-    (walked,) = run_rules(Trace(events), [_Falling])
-    assert walked == told[-1][0]
-    assert walked.refs == ("n1/a/3", "n1/a/4")
+    (finding,) = run_rules(Trace(events), [_Falling])
+    assert (finding.ok, finding.checked) == (False, 4)
+    assert finding.refs == ("n1/a/3", "n1/a/4")
 
 
 @given(numbers=st.lists(st.integers(1, 6), min_size=1, max_size=6).map(sorted))

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.config.loader import all_keys, load
+from cluster.config.loader import load
+from cluster.config.settings import all_keys
 from cluster.errors import ConfigError
 
 

@@ -94,7 +94,7 @@ class Served:
             Route(method="GET", path="/lost", handler=self._lost, returns=int, **row),
             Route(method="DELETE", path="/nothing", handler=self._nothing, **row),
         ]
-        api = Api(routes, title="x", version="1", authority=Authorizer({"x": Scope.READ}))
+        api = Api(routes, title="x", version="1", authorizer=Authorizer({"x": Scope.READ}))
         self.listener = Listener(make_handler({}, api), limits or ListenLimits())
 
     def connect(self) -> Wire:

@@ -4,8 +4,9 @@ import msgspec
 import pytest
 
 from raft.core.confchange import AddMember
-from raft.core.core import Core, CoreConfig, Recovered
+from raft.core.core import Core
 from raft.core.events import ChangeMembers, Persist, Received, Send, Tick
+from raft.core.state import CoreConfig, Recovered
 from raft.messages import (
     CONFIGURATION,
     Append,
@@ -19,19 +20,19 @@ from raft.messages import (
     VoteRequest,
     encode_configuration,
 )
-from tests.support.raft.manual_cluster import FixedRng, Table, first_entry, log_of, store_of
+from tests.support.raft.manual_cluster import FixedRng, ManualCluster, first_entry, log_of, store_of
 
 EMPTY = {"n1": None, "n2": None, "n3": None}
 
 
-def _ask_all(table: Table) -> None:
+def _ask_all(table: ManualCluster) -> None:
     for name in table.names:
         if table[name].configuration is None:
             table.tick(name, max(table.now, table[name].next_deadline_ns()))
 
 
 def test_three_empty_replicas_bootstrap_and_elect_the_first() -> None:
-    table = Table(logs=dict(EMPTY))
+    table = ManualCluster(logs=dict(EMPTY))
     _ask_all(table)
     table.settle()
     assert table["n1"].role == "leader", "the founder does not wait for a timeout"
@@ -46,7 +47,7 @@ def test_three_empty_replicas_bootstrap_and_elect_the_first() -> None:
 
 
 def test_no_bootstrap_while_an_initial_voter_is_silent() -> None:
-    table = Table(logs=dict(EMPTY))
+    table = ManualCluster(logs=dict(EMPTY))
     for _ in range(20):
         _ask_all(table)
         table.settle(("n1", "n2"))
@@ -54,7 +55,7 @@ def test_no_bootstrap_while_an_initial_voter_is_silent() -> None:
 
 
 def test_only_the_first_initial_voter_bootstraps() -> None:
-    table = Table(logs=dict(EMPTY))
+    table = ManualCluster(logs=dict(EMPTY))
     for _ in range(5):
         table.tick("n2")
         table.tick("n3")
@@ -66,7 +67,7 @@ def test_only_the_first_initial_voter_bootstraps() -> None:
 
 def test_an_empty_replica_never_votes_and_takes_no_entries() -> None:
     """A wiped disk has forgotten its votes (§5.2) and its acknowledgements (§5.3)."""
-    table = Table(logs={"n1": None})
+    table = ManualCluster(logs={"n1": None})
     for message in (
         VoteRequest(9, 9, 8, False, False),
         VoteRequest(9, 9, 8, True, False),
@@ -77,7 +78,7 @@ def test_an_empty_replica_never_votes_and_takes_no_entries() -> None:
 
 
 def test_bootstrapped_replica_sends_entry_1_to_a_listed_empty_store() -> None:
-    table = Table(logs={"n3": None})
+    table = ManualCluster(logs={"n3": None})
     table.tick("n3")
     table.settle()
     assert table["n3"].configuration == table["n1"].configuration
@@ -87,14 +88,14 @@ def test_bootstrapped_replica_sends_entry_1_to_a_listed_empty_store() -> None:
 
 
 def test_request_from_unknown_store_does_not_get_entry_1() -> None:
-    table = Table(logs={"n3": None})
+    table = ManualCluster(logs={"n3": None})
     for _ in range(3):
         table.receive("n3", "n1", BootstrapRequest("f" * 32), "f" * 32)
         assert [mail[2] for mail in table.take()] == [BootstrapResponse(store_of("n1"), False, "f" * 32)]
 
 
 def test_invited_replica_learns_that_a_cluster_exists() -> None:
-    table = Table(("n1",))
+    table = ManualCluster(("n1",))
     table.elect("n1")
     question = BootstrapRequest("f" * 32)
     table.receive("n2", "n1", question, "f" * 32)
@@ -105,13 +106,13 @@ def test_invited_replica_learns_that_a_cluster_exists() -> None:
 
 
 def test_request_with_mismatched_store_id_is_ignored() -> None:
-    table = Table(logs={"n3": None})
+    table = ManualCluster(logs={"n3": None})
     assert table.receive("n3", "n1", BootstrapRequest(store_of("n3")), "f" * 32) == []
 
 
 def test_response_to_a_previous_store_does_not_trigger_bootstrap() -> None:
     """The others were empty when they said so; the cluster was founded meanwhile, and the founder's disk was lost."""
-    table = Table(logs=dict(EMPTY))
+    table = ManualCluster(logs=dict(EMPTY))
     _ask_all(table)
     table.deliver(lambda sender, to, message: sender == "n1")
     late = table.take()
@@ -125,7 +126,7 @@ def test_response_to_a_previous_store_does_not_trigger_bootstrap() -> None:
 
 
 def test_wiped_first_voter_does_not_bootstrap_again() -> None:
-    table = Table(logs={"n1": None})
+    table = ManualCluster(logs={"n1": None})
     table.cores["n1"] = Core(
         CoreConfig(id="n1", store_id="e" * 32, peers=table.names), Recovered(HardState(0, None), ()), FixedRng(1), 0
     )
@@ -148,13 +149,13 @@ def test_wiped_first_voter_does_not_bootstrap_again() -> None:
     ids=["garbage", "another index", "a command", "another store", "without its sender", "another shape"],
 )
 def test_invalid_bootstrap_entry_is_ignored(entry: Entry) -> None:
-    table = Table(logs=dict(EMPTY))
+    table = ManualCluster(logs=dict(EMPTY))
     assert table.receive("n2", "n1", BootstrapEntry(entry)) == []
     assert table["n1"].configuration is None
 
 
 def test_entry_1_is_acknowledged_when_it_is_durable() -> None:
-    table = Table(logs=dict(EMPTY))
+    table = ManualCluster(logs=dict(EMPTY))
     effects = table.receive("n1", "n2", BootstrapEntry(first_entry(table.names)))
     assert isinstance(effects[0], Persist)
     assert effects[0].hard_state == HardState(1, None)
@@ -163,7 +164,7 @@ def test_entry_1_is_acknowledged_when_it_is_durable() -> None:
 
 
 def test_first_campaign_waits_until_a_majority_has_entry_1() -> None:
-    table = Table(logs=dict(EMPTY))
+    table = ManualCluster(logs=dict(EMPTY))
     _ask_all(table)
     table.deliver()
     table.deliver()
@@ -187,8 +188,8 @@ def test_store_missing_from_its_configuration_does_not_campaign() -> None:
 @pytest.mark.parametrize("retired", ["n1", "n2"])
 def test_replacement_for_corrupt_store_does_not_bootstrap(retired: str) -> None:
     """Three empty stores, one of which had a log: that would found a second cluster over the first."""
-    table = Table(logs=dict(EMPTY))
-    table.config = {"founds": False}
+    table = ManualCluster(logs=dict(EMPTY))
+    table.config = {"may_bootstrap": False}
     table.start(retired)
     table.config = {}
     for _ in range(5):
@@ -198,12 +199,12 @@ def test_replacement_for_corrupt_store_does_not_bootstrap(retired: str) -> None:
 
 
 def test_bootstrap_messages_from_unknown_senders_are_ignored() -> None:
-    table = Table(logs=dict(EMPTY))
+    table = ManualCluster(logs=dict(EMPTY))
     assert table.step("n1", Received(0, "n7", BootstrapRequest("f" * 32), "f" * 32)) == []
 
 
 def test_single_replica_bootstraps_alone() -> None:
-    table = Table(names=("n1",), logs={"n1": None})
+    table = ManualCluster(names=("n1",), logs={"n1": None})
     table.tick("n1")
     table.settle()
     assert (table["n1"].role, table["n1"].commit_index) == ("leader", 2)

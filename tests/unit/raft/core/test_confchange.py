@@ -182,19 +182,12 @@ def test_member_role_follows_the_configuration(store: str, expected: MemberRole)
 def test_autoleave_flag_is_preserved() -> None:
     held = enter_joint(THREE, {"n1": A}, {}, autoleave=False)
     assert decode_configuration(encode_configuration(held)) == held
-    older = msgspec.msgpack.decode(encode_configuration(held))[:-1]
-    assert decode_configuration(msgspec.msgpack.encode(older)).autoleave
-
-
-def test_a_configuration_without_a_version_is_read_as_the_first_one() -> None:
-    old = msgspec.msgpack.encode(["0" * 32, 1, {"n1": A, "n2": B, "n3": C}])
-    assert decode_configuration(old) == THREE
 
 
 def test_a_configuration_survives_its_encoding_and_a_newer_one_is_refused() -> None:
     joint = replace_store(THREE, "n3", D)
     assert decode_configuration(encode_configuration(joint)) == joint
-    newer = msgspec.msgpack.encode([3, *msgspec.msgpack.decode(encode_configuration(joint))[1:]])
+    newer = msgspec.msgpack.encode([4, *msgspec.msgpack.decode(encode_configuration(joint))[1:]])
     with pytest.raises(msgspec.ValidationError):
         decode_configuration(newer)
 

@@ -34,27 +34,27 @@ from raft.messages import (
     SnapshotChunk,
     TimeoutNow,
 )
-from tests.support.raft.manual_cluster import T, Table
+from tests.support.raft.manual_cluster import ManualCluster, T
 
 A, B, C = "f0:aa", "f0:bb", "f0:cc"
 
 
-def led(*names: str, **config: int) -> Table:
-    table = Table(names or ("n1", "n2", "n3"), **config)
+def led(*names: str, **config: int) -> ManualCluster:
+    table = ManualCluster(names or ("n1", "n2", "n3"), **config)
     table.elect("n1")
     return table
 
 
-def digested(table: Table, index: int = 16, **digests: str) -> None:
+def digested(table: ManualCluster, index: int = 16, **digests: str) -> None:
     for name, digest in digests.items():
         table.step(name, Digested(table.now, index, digest))
 
 
-def told(table: Table, kind: type) -> dict[str, list[Any]]:
+def told(table: ManualCluster, kind: type) -> dict[str, list[Any]]:
     return {name: found for name in table.names if (found := table.seen(name, kind))}
 
 
-def applied(table: Table, count: int) -> int:
+def applied(table: ManualCluster, count: int) -> int:
     """So many commands are committed and applied everywhere; returns the last index."""
     table.propose("n1", *[b"%d" % number for number in range(count)])
     table.settle()
@@ -66,7 +66,7 @@ def applied(table: Table, count: int) -> int:
     return last
 
 
-def snapshot_of(table: Table, name: str, index: int) -> Snapshot:
+def snapshot_of(table: ManualCluster, name: str, index: int) -> Snapshot:
     return Snapshot(table[name].describe_snapshot(index), 100, 7)
 
 
@@ -267,7 +267,7 @@ def test_diverged_leader_retries_transfer_after_election_timeout() -> None:
 # -- getting another state -------------------------------------------------------------------------
 
 
-def diverged_follower(table: Table) -> None:
+def diverged_follower(table: ManualCluster) -> None:
     """n3 has a wrong state, and has stopped using it."""
     digested(table, n1=A, n2=A, n3=B)
     table.settle(("n1", "n2", "n3"))

@@ -4,7 +4,7 @@ import pytest
 
 from raft.core.events import PeerGone, Persist, RoleChanged, Send, Tick, VoteCast
 from raft.messages import NOOP, TERM_STEP_MAX, Append, AppendReply, HardState, VoteReply, VoteRequest
-from tests.support.raft.manual_cluster import T, Table
+from tests.support.raft.manual_cluster import ManualCluster, T
 
 
 @pytest.mark.parametrize(
@@ -25,7 +25,7 @@ def test_a_vote_goes_only_to_a_log_at_least_as_up_to_date(
     voter: list[int], candidate: list[int], granted: bool, pre: bool
 ) -> None:
     """§5.4.1."""
-    table = Table(logs={"n1": voter})
+    table = ManualCluster(logs={"n1": voter})
     table.receive("n2", "n1", VoteRequest(7, len(candidate), candidate[-1], pre, False))
     table.sync("n1")
     assert [mail[2].granted for mail in table.mail] == [granted]
@@ -33,7 +33,7 @@ def test_a_vote_goes_only_to_a_log_at_least_as_up_to_date(
 
 def test_one_vote_per_term_and_repeat_request_is_granted() -> None:
     """§5.2: repeated requests get the same answer."""
-    table = Table()
+    table = ManualCluster()
     for sender in ("n2", "n3", "n2"):
         table.receive(sender, "n1", VoteRequest(2, 1, 1, False, False))
     table.sync("n1")
@@ -43,7 +43,7 @@ def test_one_vote_per_term_and_repeat_request_is_granted() -> None:
 
 @pytest.mark.parametrize("votes_again", [True, False])
 def test_vote_overtaken_by_a_newer_term_is_traced_when_its_response_is_sent(votes_again: bool) -> None:
-    table = Table(logs={"n1": [1, 1]})
+    table = ManualCluster(logs={"n1": [1, 1]})
     table.receive("n2", "n1", VoteRequest(2, 2, 1, False, False))
     table.receive("n3", "n1", VoteRequest(3, 2 if votes_again else 1, 1, False, False))
     assert not table.seen("n1", VoteCast)
@@ -55,7 +55,7 @@ def test_vote_overtaken_by_a_newer_term_is_traced_when_its_response_is_sent(vote
 
 
 def test_implausible_terms_neither_exhaust_the_range_nor_cut_off_the_receiver() -> None:
-    table, last = Table(), (1 << 62) - 1
+    table, last = ManualCluster(), (1 << 62) - 1
     for message in (VoteRequest(last, 1, 1, False, False), *[VoteReply(last, granted=False, pre=False)] * 3):
         table.receive("n2", "n1", message)
     assert table.cores["n1"].term == 1 + 3 * TERM_STEP_MAX
@@ -67,7 +67,7 @@ def test_implausible_terms_neither_exhaust_the_range_nor_cut_off_the_receiver() 
 
 
 def test_a_vote_survives_a_restart() -> None:
-    table = Table()
+    table = ManualCluster()
     table.receive("n2", "n1", VoteRequest(2, 1, 1, False, False))
     table.sync("n1")
     table.start("n1")
@@ -77,13 +77,13 @@ def test_a_vote_survives_a_restart() -> None:
 
 
 def test_a_request_of_an_earlier_term_is_refused_with_the_newer_term() -> None:
-    table = Table(hard={"n1": HardState(5, None)})
+    table = ManualCluster(hard={"n1": HardState(5, None)})
     table.receive("n2", "n1", VoteRequest(4, 9, 4, False, False))
     assert [mail[2] for mail in table.mail] == [VoteReply(5, False, False)]
 
 
 def test_the_timeout_is_drawn_from_t_to_2t() -> None:
-    deadlines = [Table(names=("n1", "n2", f"n{seed}"))[f"n{seed}"].next_deadline_ns() for seed in range(30, 90)]
+    deadlines = [ManualCluster(names=("n1", "n2", f"n{seed}"))[f"n{seed}"].next_deadline_ns() for seed in range(30, 90)]
     assert all(T <= deadline <= 2 * T for deadline in deadlines)
     assert len(set(deadlines)) > 50
     assert max(deadlines) - min(deadlines) > T * 3 // 4
@@ -91,7 +91,7 @@ def test_the_timeout_is_drawn_from_t_to_2t() -> None:
 
 def test_a_pre_vote_changes_no_term_anywhere() -> None:
     """Dissertation §9.6."""
-    table = Table()
+    table = ManualCluster()
     table.now = 2 * T
     effects = table.tick("n1")
     assert not [effect for effect in effects if isinstance(effect, Persist)]
@@ -102,7 +102,7 @@ def test_a_pre_vote_changes_no_term_anywhere() -> None:
 
 def test_returning_replica_does_not_depose_the_leader() -> None:
     """A replica cut off for long tries and tries, and has raised no term when it is back."""
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     for _ in range(60):
         table.tick(min(table.names, key=lambda name: table[name].next_deadline_ns()))
@@ -115,7 +115,7 @@ def test_returning_replica_does_not_depose_the_leader() -> None:
 
 def test_votes_are_refused_while_a_leader_is_heard() -> None:
     """Stickiness (§6): not even a higher term is adopted."""
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     for pre in (True, False):
         table.receive("n3", "n2", VoteRequest(9, 99, 8, pre, False))
@@ -126,7 +126,7 @@ def test_votes_are_refused_while_a_leader_is_heard() -> None:
 
 
 def test_stickiness_ends_one_timeout_after_last_leader_contact() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     heard = table.now
     table.now = heard + T - 1
@@ -137,7 +137,7 @@ def test_stickiness_ends_one_timeout_after_last_leader_contact() -> None:
 
 
 def test_a_leadership_transfer_is_not_stopped_by_stickiness() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.receive("n3", "n2", VoteRequest(3, 99, 2, False, True))
     table.sync("n2")
@@ -146,7 +146,7 @@ def test_a_leadership_transfer_is_not_stopped_by_stickiness() -> None:
 
 def test_a_leader_without_a_quorum_steps_down_within_a_timeout() -> None:
     """Check-quorum (dissertation §6.2): it must not keep clients or followers waiting."""
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     since = table.now
     while table["n1"].role == "leader":
@@ -158,7 +158,7 @@ def test_a_leader_without_a_quorum_steps_down_within_a_timeout() -> None:
 
 
 def test_one_follower_of_two_is_quorum_enough() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     for _ in range(40):
         table.tick("n1")
@@ -168,7 +168,7 @@ def test_one_follower_of_two_is_quorum_enough() -> None:
 
 def test_a_connected_majority_elects_although_one_of_them_still_hears_the_old_leader() -> None:
     """Bridge partition: n1 (leader) reaches only n2; n2, n3, n4 and n5 reach each other."""
-    table = Table(names=("n1", "n2", "n3", "n4", "n5"))
+    table = ManualCluster(names=("n1", "n2", "n3", "n4", "n5"))
     table.elect("n1")
 
     def connected(sender: str, to: str) -> bool:
@@ -188,7 +188,7 @@ def test_a_connected_majority_elects_although_one_of_them_still_hears_the_old_le
 
 
 def test_a_split_vote_is_settled_in_a_later_term() -> None:
-    table = Table(names=("n1", "n2", "n3", "n4"))
+    table = ManualCluster(names=("n1", "n2", "n3", "n4"))
     table.now = 2 * T
     for name in ("n1", "n2"):
         table.tick(name)
@@ -209,7 +209,7 @@ def test_a_split_vote_is_settled_in_a_later_term() -> None:
 
 
 def test_late_or_repeated_votes_do_not_elect() -> None:
-    table = Table(names=("n1", "n2", "n3", "n4", "n5"))
+    table = ManualCluster(names=("n1", "n2", "n3", "n4", "n5"))
     table.now = 2 * T
     table.tick("n1")
     table.deliver()
@@ -229,7 +229,7 @@ def test_late_or_repeated_votes_do_not_elect() -> None:
 
 
 def test_a_late_refusal_of_an_earlier_term_ends_no_later_candidacy() -> None:
-    table = Table()
+    table = ManualCluster()
     table.now = 2 * T
     table.tick("n1")
     table.deliver()
@@ -244,7 +244,7 @@ def test_a_late_refusal_of_an_earlier_term_ends_no_later_candidacy() -> None:
 
 
 def test_higher_term_in_any_reply_makes_candidate_or_leader_step_down() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.receive("n2", "n1", AppendReply(8, False, 1, 0, 2, 0))
     assert (table["n1"].role, table["n1"].term, table["n1"].voted_for) == ("follower", 8, None)
@@ -252,7 +252,7 @@ def test_higher_term_in_any_reply_makes_candidate_or_leader_step_down() -> None:
 
 def test_newer_term_in_rejected_pre_vote_is_adopted() -> None:
     """Or a replica with a short log and a high term would never let the others elect."""
-    table = Table(hard={"n3": HardState(6, None)}, logs={"n1": [1, 1], "n2": [1, 1]})
+    table = ManualCluster(hard={"n3": HardState(6, None)}, logs={"n1": [1, 1], "n2": [1, 1]})
     table.now = 2 * T
     table.tick("n1")
     table.deliver(lambda sender, to, message: to == "n3")
@@ -265,7 +265,7 @@ def test_newer_term_in_rejected_pre_vote_is_adopted() -> None:
 
 
 def test_early_votes_elect_only_once_the_term_is_durable() -> None:
-    table = Table()
+    table = ManualCluster()
     table.now += 2 * T
     table.tick("n1")
     table.deliver()
@@ -280,7 +280,7 @@ def test_early_votes_elect_only_once_the_term_is_durable() -> None:
 
 
 def test_a_candidate_follows_whoever_won_its_term() -> None:
-    table = Table()
+    table = ManualCluster()
     table.now = 2 * T
     table.tick("n1")
     table.deliver()
@@ -291,7 +291,7 @@ def test_a_candidate_follows_whoever_won_its_term() -> None:
 
 def test_a_new_leader_opens_its_term_with_a_no_op() -> None:
     """§8, and §5.4.2: nothing earlier commits without it."""
-    table = Table(logs={name: [1, 1, 1] for name in ("n1", "n2", "n3")})
+    table = ManualCluster(logs={name: [1, 1, 1] for name in ("n1", "n2", "n3")})
     table.elect("n1")
     entry = table["n1"].log.entry(4)
     assert (entry.term, entry.kind, entry.data) == (2, NOOP, b"")
@@ -299,7 +299,7 @@ def test_a_new_leader_opens_its_term_with_a_no_op() -> None:
 
 
 def test_a_single_voter_elects_itself_at_once() -> None:
-    table = Table(names=("n1",))
+    table = ManualCluster(names=("n1",))
     assert table["n1"].next_deadline_ns() == 0
     table.tick("n1")
     table.settle()
@@ -307,7 +307,7 @@ def test_a_single_voter_elects_itself_at_once() -> None:
 
 
 def test_leader_sends_four_heartbeats_per_timeout() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.tick("n1", table.now)
     first = table["n1"].next_deadline_ns()
@@ -320,11 +320,11 @@ def test_leader_sends_four_heartbeats_per_timeout() -> None:
 
 def test_unknown_candidate_gets_a_vote_but_its_own_vote_is_ignored() -> None:
     """Dissertation §4.1: who missed a change must not stand in the way of those who made it."""
-    table = Table()
+    table = ManualCluster()
     table.now = 2 * T
     table.receive("n9", "n1", VoteRequest(2, 99, 1, False, False))
     assert (table["n1"].term, table["n1"].voted_for) == (2, "n9")
-    other = Table()
+    other = ManualCluster()
     other.now = 2 * T
     other.tick("n2")
     other.receive("n9", "n2", VoteReply(2, True, pre=True))
@@ -332,12 +332,12 @@ def test_unknown_candidate_gets_a_vote_but_its_own_vote_is_ignored() -> None:
 
 
 def test_an_early_tick_does_nothing() -> None:
-    table = Table()
+    table = ManualCluster()
     assert table.step("n1", Tick(T - 1)) == []
 
 
 def test_one_of_two_simultaneous_pre_candidates_withdraws() -> None:
-    table = Table()
+    table = ManualCluster()
     table.now = 2 * T
     for name in ("n1", "n2"):
         table.tick(name)
@@ -349,7 +349,7 @@ def test_one_of_two_simultaneous_pre_candidates_withdraws() -> None:
 
 
 def test_unanswered_pre_candidate_does_not_block_another() -> None:
-    table = Table()
+    table = ManualCluster()
     table.now = 2 * T
     table.tick("n2")
     table.take()
@@ -362,7 +362,7 @@ def test_unanswered_pre_candidate_does_not_block_another() -> None:
 
 
 def test_pre_vote_request_with_shorter_log_triggers_campaign() -> None:
-    table = Table(logs={"n1": [1], "n2": [1, 1], "n3": [1]})
+    table = ManualCluster(logs={"n1": [1], "n2": [1, 1], "n3": [1]})
     table.now = T
     table.receive("n1", "n2", VoteRequest(2, 1, 1, True, False))
     assert table["n2"].next_deadline_ns() == table.now
@@ -370,7 +370,7 @@ def test_pre_vote_request_with_shorter_log_triggers_campaign() -> None:
 
 
 def test_a_leader_whose_process_ended_is_not_waited_for() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n3")
     table.now += T // 8
     beats = table.now
@@ -383,7 +383,7 @@ def test_a_leader_whose_process_ended_is_not_waited_for() -> None:
 
 
 def test_false_leader_gone_report_does_not_depose_the_leader() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n3")
     table.now += T // 8
     table.step("n1", PeerGone(table.now, "n3"))
@@ -397,7 +397,7 @@ def test_false_leader_gone_report_does_not_depose_the_leader() -> None:
 
 
 def test_exit_of_another_follower_starts_no_election() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n3")
     table.step("n1", PeerGone(table.now, "n2"))
     assert (table["n1"].role, table["n1"].leader) == ("follower", "n3")

@@ -32,15 +32,15 @@ from raft.messages import (
     ReadIndexResponse,
     encode_configuration,
 )
-from tests.support.raft.manual_cluster import MS, T, Table, store_of
+from tests.support.raft.manual_cluster import MS, ManualCluster, T, store_of
 
 LEASE = 4 * T
 """Far above the election timeout, so that nothing but the rules of leases keeps reads and commits apart."""
 
 
-def led(**config: Any) -> Table:
+def led(**config: Any) -> ManualCluster:
     """n1 leads, everything is committed, and no lease lasts."""
-    table = Table(lease_ns=LEASE, **config)
+    table = ManualCluster(lease_ns=LEASE, **config)
     table.elect("n1")
     pass_time(table, 3 * LEASE)
     assert table["n1"].configuration is not None
@@ -49,7 +49,7 @@ def led(**config: Any) -> Table:
     return table
 
 
-def pass_time(table: Table, for_ns: int, leader: str = "n1") -> None:
+def pass_time(table: ManualCluster, for_ns: int, leader: str = "n1") -> None:
     """The leader beats, and everybody answers."""
     end = table.now + for_ns
     while table.now < end:
@@ -57,7 +57,7 @@ def pass_time(table: Table, for_ns: int, leader: str = "n1") -> None:
         table.settle()
 
 
-def read(table: Table, name: str, number: int = 1) -> list[Effect]:
+def read(table: ManualCluster, name: str, number: int = 1) -> list[Effect]:
     return table.step(name, ReadRequested(table.now, (number,), anywhere=True))
 
 
@@ -120,7 +120,7 @@ def test_a_new_leader_commits_nothing_while_the_old_ones_lease_may_last() -> Non
 
 
 def test_first_leader_does_not_wait() -> None:
-    table = Table(lease_ns=LEASE, logs={"n1": None, "n2": None, "n3": None})
+    table = ManualCluster(lease_ns=LEASE, logs={"n1": None, "n2": None, "n3": None})
     for name in table.names:
         table.tick(name, table.now)
     table.settle()
@@ -153,7 +153,7 @@ def test_transfer_releases_the_lease_so_the_successor_does_not_wait() -> None:
 
 
 def test_leader_writes_its_lease_setting_into_the_configuration() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     assert table["n1"].configuration == table["n1"].committed_configuration
     for name in table.names:
@@ -183,7 +183,7 @@ def test_while_a_change_of_the_lease_is_not_committed_both_count() -> None:
 
 
 def test_follower_serves_read_with_index_from_leader() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     assert [type(effect) for effect in read(table, "n2", 5)] == [type(table.effects["n2"][-1])]
     table.settle()
@@ -191,7 +191,7 @@ def test_follower_serves_read_with_index_from_leader() -> None:
 
 
 def test_lost_read_request_is_retried_and_response_covers_earlier_ones() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     read(table, "n2", 1)
     ((_, _, lost),) = table.take()
@@ -208,7 +208,7 @@ def test_lost_read_request_is_retried_and_response_covers_earlier_ones() -> None
 
 
 def test_follower_reads_fail_or_move_when_the_leader_changes() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     read(table, "n2", 1)
     table.take()
@@ -227,7 +227,7 @@ def test_follower_reads_fail_or_move_when_the_leader_changes() -> None:
 # -- clocks that drift -----------------------------------------------------------------------------
 
 
-class Drifting(Table):
+class Drifting(ManualCluster):
     """Every replica has a clock of its own; pauses, cuts, restarts and hand-overs while there are writes and reads."""
 
     def __init__(self, seed: int) -> None:

@@ -9,10 +9,10 @@ import pytest
 from raft.core.confchange import AddMember, Change, PromoteMember, RemoveMember
 from raft.core.events import ChangeMembers, ChangeRefused, MembersChanged, Role
 from raft.messages import VoteRequest
-from tests.support.raft.manual_cluster import T, Table, store_of
+from tests.support.raft.manual_cluster import ManualCluster, T, store_of
 
 
-def pass_time(table: Table, *, beats: int = 1, until: Callable[[], bool] = lambda: False) -> None:
+def pass_time(table: ManualCluster, *, beats: int = 1, until: Callable[[], bool] = lambda: False) -> None:
     """Beats of the leader; a replica that waits to be taken in asks at each."""
     for _ in range(beats):
         if until():
@@ -24,7 +24,7 @@ def pass_time(table: Table, *, beats: int = 1, until: Callable[[], bool] = lambd
         table.settle()
 
 
-def ask(table: Table, leader: str, change: Change) -> list[MembersChanged | ChangeRefused]:
+def ask(table: ManualCluster, leader: str, change: Change) -> list[MembersChanged | ChangeRefused]:
     """Ask the leader for a change; returns the answers."""
     before = len(table.effects[leader])
 
@@ -37,7 +37,7 @@ def ask(table: Table, leader: str, change: Change) -> list[MembersChanged | Chan
     return answers()
 
 
-def arrive(table: Table, name: str) -> None:
+def arrive(table: ManualCluster, name: str) -> None:
     """A replica that no configuration names begins with an empty disk; it knows the others' names."""
     table.names = tuple(sorted({*table.names, name}))
     table.effects[name] = []
@@ -45,7 +45,7 @@ def arrive(table: Table, name: str) -> None:
 
 
 def test_one_replica_grows_to_three_and_shrinks_to_one() -> None:
-    table = Table(("n1",), founds=False)
+    table = ManualCluster(("n1",), may_bootstrap=False)
     table.elect("n1")
     for name in ("n2", "n3"):
         assert [type(each) for each in ask(table, "n1", AddMember(name, f"{name}:1"))] == [MembersChanged]
@@ -75,7 +75,7 @@ def test_one_replica_grows_to_three_and_shrinks_to_one() -> None:
     ],
 )
 def test_unsafe_change_is_rejected(change: Change, silent: str, code: str) -> None:
-    table = Table(founds=False)
+    table = ManualCluster(may_bootstrap=False)
     table.elect("n1")
     table.names = tuple(name for name in table.names if name != silent)
     pass_time(table, beats=6)
@@ -88,7 +88,7 @@ def test_unsafe_change_is_rejected(change: Change, silent: str, code: str) -> No
 
 
 def test_dead_voter_can_be_removed_but_last_voter_cannot() -> None:
-    table = Table(founds=False)
+    table = ManualCluster(may_bootstrap=False)
     table.elect("n1")
     table.names = ("n1", "n2")
     pass_time(table, beats=6)
@@ -100,7 +100,7 @@ def test_dead_voter_can_be_removed_but_last_voter_cannot() -> None:
 
 
 def test_an_observer_learns_and_votes_only_when_it_is_promoted() -> None:
-    table = Table(founds=False)
+    table = ManualCluster(may_bootstrap=False)
     table.elect("n1")
     ask(table, "n1", AddMember("n4", "n4:1", observer=True))
     arrive(table, "n4")
@@ -112,7 +112,7 @@ def test_an_observer_learns_and_votes_only_when_it_is_promoted() -> None:
 
 
 def test_adding_many_members_yields_at_most_five_voters() -> None:
-    table = Table(founds=False)
+    table = ManualCluster(may_bootstrap=False)
     table.elect("n1")
     for name in ("n4", "n5", "n6"):
         ask(table, "n1", AddMember(name, f"{name}:1"))
@@ -124,7 +124,7 @@ def test_adding_many_members_yields_at_most_five_voters() -> None:
 
 def test_a_removed_leader_leads_until_the_others_have_committed_it() -> None:
     """Dissertation §4.2.2."""
-    table = Table(founds=False)
+    table = ManualCluster(may_bootstrap=False)
     table.elect("n1")
     assert [type(each) for each in ask(table, "n1", RemoveMember("n1"))] == [MembersChanged]
     assert table["n1"].role is Role.FOLLOWER
@@ -135,7 +135,7 @@ def test_a_removed_leader_leads_until_the_others_have_committed_it() -> None:
 
 def test_reinvited_initial_replica_joins_without_join_setting() -> None:
     """With an empty disk it asks whether the others are empty, too, and must hear that they are a cluster."""
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     ask(table, "n1", RemoveMember("n3"))
     ask(table, "n1", AddMember("n3", "n3:1"))
@@ -146,7 +146,7 @@ def test_reinvited_initial_replica_joins_without_join_setting() -> None:
 
 def test_removal_commit_is_resent_to_removed_replica() -> None:
     """Its answers no longer count for anything, but say what it lacks."""
-    table = Table(founds=False)
+    table = ManualCluster(may_bootstrap=False)
     table.elect("n1")
     table.step("n1", ChangeMembers(table.now, 7, RemoveMember("n3")))
     for _ in range(10):
@@ -163,7 +163,7 @@ def test_removal_commit_is_resent_to_removed_replica() -> None:
 
 def test_removed_store_is_ignored() -> None:
     """Dissertation §4.2.3: it does not know that it was removed, and goes on asking for votes."""
-    table = Table(founds=False)
+    table = ManualCluster(may_bootstrap=False)
     table.elect("n1")
     table.names = ("n1", "n2")
     pass_time(table, beats=6)

@@ -25,7 +25,7 @@ from raft.messages import (
     VoteRequest,
     encode_configuration,
 )
-from tests.support.raft.manual_cluster import MS, T, Table, first_entry, store_of
+from tests.support.raft.manual_cluster import MS, ManualCluster, T, first_entry, store_of
 
 A, B, C, D = (store_of(name) for name in ("n1", "n2", "n3", "n4"))
 FOUNDED = Configuration("c" * 32, 1, {"n1": A, "n2": B, "n3": C})
@@ -39,9 +39,9 @@ def entry(configuration: Configuration, index: int, term: int = 1) -> Entry:
     return Entry(term, index, CONFIGURATION, encode_configuration(configuration))
 
 
-def formed(*later: Configuration, names: tuple[str, ...] = ("n1", "n2", "n3")) -> Table:
+def formed(*later: Configuration, names: tuple[str, ...] = ("n1", "n2", "n3")) -> ManualCluster:
     """A cluster whose logs all hold entry 1 and then these configurations; n3 has store D when they name it."""
-    table = Table(names)
+    table = ManualCluster(names)
     log = (first_entry(names), *[entry(each, index) for index, each in enumerate(later, 2)])
     for name in names:
         if name == "n3" and later:
@@ -51,7 +51,7 @@ def formed(*later: Configuration, names: tuple[str, ...] = ("n1", "n2", "n3")) -
     return table
 
 
-def pass_time(table: Table, *names: str, beats: int = 1, until: Callable[[], bool] = lambda: False) -> None:
+def pass_time(table: ManualCluster, *names: str, beats: int = 1, until: Callable[[], bool] = lambda: False) -> None:
     """Beats of the leader among `names`; an asking replica asks at each."""
     for _ in range(beats):
         if until():
@@ -63,7 +63,7 @@ def pass_time(table: Table, *names: str, beats: int = 1, until: Callable[[], boo
         table.settle(names or table.names)
 
 
-def history(table: Table, name: str) -> list[Configuration | None]:
+def history(table: ManualCluster, name: str) -> list[Configuration | None]:
     return [effect.configuration for effect in table.seen(name, Reconfigured)]
 
 
@@ -71,7 +71,7 @@ def history(table: Table, name: str) -> list[Configuration | None]:
 
 
 def test_a_wiped_replica_comes_back_as_learner_and_then_as_voter() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.propose("n1", b"x", b"y")
     table.settle()
@@ -85,7 +85,7 @@ def test_a_wiped_replica_comes_back_as_learner_and_then_as_voter() -> None:
 
 
 def test_two_remaining_voters_can_commit_the_joint_configuration() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.wipe("n3", D)
     for _ in range(12):
@@ -104,7 +104,7 @@ def test_two_remaining_voters_can_commit_the_joint_configuration() -> None:
 
 def test_replacement_needs_repeated_requests_and_a_silent_old_store() -> None:
     """A late message of a disk that is gone, or a second process under a live one's id, changes nothing."""
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.now += 2 * T
     table.receive("n3", "n1", JoinRequest(D), D)
@@ -120,7 +120,7 @@ def test_replacement_needs_repeated_requests_and_a_silent_old_store() -> None:
 
 
 def test_join_request_with_wrong_store_or_unknown_id_is_ignored() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     for _ in range(12):
         table.now += T // 4
@@ -141,7 +141,7 @@ def test_retired_store_never_rejoins() -> None:
 
 
 def test_one_change_at_a_time_and_none_before_the_own_term_has_committed() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1", ("n1", "n3"))  # n2 has missed it
     table.take()
     table.propose("n1", b"x")
@@ -175,7 +175,7 @@ def test_a_learner_that_is_wiped_again_is_replaced_without_a_joint_step() -> Non
 @pytest.mark.parametrize("pre", [False, True])
 def test_an_empty_replica_gives_no_vote(pre: bool) -> None:
     request = VoteRequest(9, 99, 8, pre, False)
-    table = Table()
+    table = ManualCluster()
     table.wipe("n3", D)
     assert table.receive("n1", "n3", request) == []
     table.receive("n1", "n3", Admission(D))
@@ -193,7 +193,7 @@ def test_learner_does_not_campaign() -> None:
 
 def test_an_empty_replica_takes_entries_only_after_an_admission_of_its_store() -> None:
     append = Append(1, 0, 0, 1, 1, (first_entry(("n1", "n2", "n3")),))
-    table = Table()
+    table = ManualCluster()
     table.wipe("n3", D)
     assert table.receive("n1", "n3", append) == []
     table.receive("n1", "n3", Admission(C))
@@ -213,7 +213,7 @@ def test_the_stores_of_a_configuration_are_admitted_without_entry_1() -> None:
 # -- what counts -----------------------------------------------------------------------------------
 
 
-def _led(table: Table) -> Core:
+def _led(table: ManualCluster) -> Core:
     """n1 leads, everything so far is committed by all; what follows is answered by hand."""
     table.elect("n1")
     pass_time(table)
@@ -221,7 +221,7 @@ def _led(table: Table) -> Core:
     return table["n1"]
 
 
-def _ack(table: Table, name: str, index: int, store: str | None = None) -> None:
+def _ack(table: ManualCluster, name: str, index: int, store: str | None = None) -> None:
     table.receive(name, "n1", AppendReply(table["n1"].term, True, index, 0, 0, 0), store)
 
 
@@ -239,7 +239,7 @@ def test_a_learners_copy_counts_for_nothing() -> None:
 
 
 def test_replies_from_a_replaced_store_are_ignored() -> None:
-    table = Table()
+    table = ManualCluster()
     core = _led(table)
     table.propose("n1", b"x")
     table.sync("n1")
@@ -371,7 +371,7 @@ def test_wiping_the_new_voter_does_not_block_the_joint_configuration() -> None:
 
 
 def test_a_configuration_counts_when_it_is_appended_and_no_longer_when_it_is_truncated() -> None:
-    table = Table()
+    table = ManualCluster()
     table.receive("n2", "n1", Append(1, 1, 1, 1, 1, (entry(LEAVING, 2),)))
     assert table["n1"].configuration == LEAVING
     assert table["n1"].committed_configuration == FOUNDED
@@ -394,7 +394,7 @@ def test_demoted_voter_stops_campaigning() -> None:
 
 
 def test_a_leader_that_is_not_in_the_new_configuration_steps_down_once_it_is_committed() -> None:
-    table = Table()
+    table = ManualCluster()
     core = _led(table)
     out = enter_joint(FOUNDED, {"n2": B, "n3": C}, {})
     core._replication.reconfigure(out)
@@ -411,7 +411,7 @@ def test_a_leader_that_is_not_in_the_new_configuration_steps_down_once_it_is_com
 
 
 def test_removed_replica_is_notified_and_then_dropped() -> None:
-    table = Table()
+    table = ManualCluster()
     core = _led(table)
     core._replication.reconfigure(enter_joint(FOUNDED, {"n1": A, "n2": B}, {}))
     pass_time(table, beats=2)
@@ -422,7 +422,7 @@ def test_removed_replica_is_notified_and_then_dropped() -> None:
 
 
 def test_silent_removed_replica_is_dropped_after_an_election_timeout() -> None:
-    table = Table()
+    table = ManualCluster()
     core = _led(table)
     table.now += T // 2
     core._replication.reconfigure(enter_joint(FOUNDED, {"n1": A, "n2": B}, {}))
@@ -431,7 +431,7 @@ def test_silent_removed_replica_is_dropped_after_an_election_timeout() -> None:
 
 
 def test_joint_configuration_without_autoleave_persists() -> None:
-    table = Table()
+    table = ManualCluster()
     core = _led(table)
     held = enter_joint(FOUNDED, {"n1": A, "n2": B}, {"n3": C}, autoleave=False)
     core._replication.reconfigure(held)
@@ -444,7 +444,7 @@ def test_joint_configuration_without_autoleave_persists() -> None:
 
 
 def test_a_leader_outside_the_new_voters_does_not_count_itself() -> None:
-    table = Table()
+    table = ManualCluster()
     core = _led(table)
     core._replication.reconfigure(enter_joint(FOUNDED, {"n2": B, "n3": C}, {}))
     table.sync("n1")
@@ -456,7 +456,7 @@ def test_a_leader_outside_the_new_voters_does_not_count_itself() -> None:
 
 
 def test_an_append_with_a_configuration_that_does_not_decode_is_refused_before_the_log_changes() -> None:
-    table = Table()
+    table = ManualCluster()
     with pytest.raises(ProtocolViolation, match="configuration"):
         table.receive("n2", "n1", Append(1, 1, 1, 1, 1, (Entry(1, 2, CONFIGURATION, b"?"),)))
     assert table["n1"].last_index == 1
@@ -464,7 +464,7 @@ def test_an_append_with_a_configuration_that_does_not_decode_is_refused_before_t
 
 def test_requests_of_a_store_that_we_do_not_know_yet_are_answered() -> None:
     """A replica that missed the change must still follow, and vote for, the new store (dissertation §4.1)."""
-    table = Table()
+    table = ManualCluster()
     table.receive("n3", "n1", Append(2, 1, 1, 1, 1, ()), D)
     assert table["n1"].leader == "n3"
     table.take()

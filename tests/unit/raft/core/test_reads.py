@@ -2,16 +2,16 @@ from __future__ import annotations
 
 from raft.core.events import ReadReady, ReadRefused, ReadRequested, Send
 from raft.messages import Append, AppendReply
-from tests.support.raft.manual_cluster import T, Table
+from tests.support.raft.manual_cluster import ManualCluster, T
 
 
-def _answers(table: Table, name: str = "n1") -> list[tuple[int, int]]:
+def _answers(table: ManualCluster, name: str = "n1") -> list[tuple[int, int]]:
     return [(effect.id, effect.index) for effect in table.seen(name, ReadReady)]
 
 
 def test_a_read_is_released_by_a_quorum_round_begun_after_it() -> None:
     """Dissertation §6.4."""
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.take()
     effects = table.read("n1", 7, 8)
@@ -25,7 +25,7 @@ def test_a_read_is_released_by_a_quorum_round_begun_after_it() -> None:
 
 
 def test_the_index_is_the_commit_index_when_the_read_was_asked() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.propose("n1", b"x")
     table.settle()
@@ -37,7 +37,7 @@ def test_the_index_is_the_commit_index_when_the_read_was_asked() -> None:
 
 
 def test_a_new_leader_answers_no_read_before_an_entry_of_its_term_commits() -> None:
-    table = Table()
+    table = ManualCluster()
     table.now = 2 * T
     table.tick("n1")
     for _ in range(4):
@@ -51,13 +51,13 @@ def test_a_new_leader_answers_no_read_before_an_entry_of_its_term_commits() -> N
 
 
 def test_a_follower_refuses_and_names_the_leader() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     assert table.read("n2", 5) == [ReadRefused(5, "not-leader", "n1")]
 
 
 def test_a_leader_cut_off_answers_no_quorum_when_it_steps_down() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.read("n1", 1)
     while table["n1"].role == "leader":
@@ -68,7 +68,7 @@ def test_a_leader_cut_off_answers_no_quorum_when_it_steps_down() -> None:
 
 
 def test_deposed_leader_rejects_pending_reads_and_names_the_new_leader() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.read("n1", 1)
     table.take()
@@ -77,7 +77,7 @@ def test_deposed_leader_rejects_pending_reads_and_names_the_new_leader() -> None
 
 
 def test_a_refused_append_of_the_same_term_also_confirms_the_leader() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.read("n1", 1)
     table.receive("n2", "n1", AppendReply(2, False, 2, 0, 1, 1))
@@ -85,7 +85,7 @@ def test_a_refused_append_of_the_same_term_also_confirms_the_leader() -> None:
 
 
 def test_later_reads_share_a_round_when_enough_are_under_way() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.take()
     for number in range(1, 11):
@@ -97,7 +97,7 @@ def test_later_reads_share_a_round_when_enough_are_under_way() -> None:
 
 
 def test_a_read_that_can_wait_is_confirmed_by_the_next_heartbeat_and_sends_nothing() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     assert table.step("n1", ReadRequested(table.now, (1,), wait_ns=T)) == []
     table.settle()
@@ -109,7 +109,7 @@ def test_a_read_that_can_wait_is_confirmed_by_the_next_heartbeat_and_sends_nothi
 
 
 def test_heartbeat_is_sent_early_for_a_read_with_a_short_wait() -> None:
-    table = Table(election_timeout_ns=16 * T)
+    table = ManualCluster(election_timeout_ns=16 * T)
     table.elect("n1")
     table.beat("n1")
     table.settle()
@@ -123,7 +123,7 @@ def test_heartbeat_is_sent_early_for_a_read_with_a_short_wait() -> None:
 
 
 def test_a_read_that_waits_sees_what_was_committed_before_it_was_asked() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.step("n1", ReadRequested(table.now, (1,), wait_ns=T))
     table.propose("n1", b"x")
@@ -135,7 +135,7 @@ def test_a_read_that_waits_sees_what_was_committed_before_it_was_asked() -> None
 
 
 def test_deferrable_read_shares_the_round_of_an_urgent_read() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.step("n1", ReadRequested(table.now, (1,), wait_ns=T))
     table.read("n1", 2)
@@ -144,7 +144,7 @@ def test_deferrable_read_shares_the_round_of_an_urgent_read() -> None:
 
 
 def test_pending_read_fails_when_leadership_is_lost() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.step("n1", ReadRequested(table.now, (1,), wait_ns=T))
     table.elect("n2", among=("n2", "n3"))
@@ -154,7 +154,7 @@ def test_pending_read_fails_when_leadership_is_lost() -> None:
 
 
 def test_bogus_round_number_confirms_no_future_round() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.receive("n2", "n1", AppendReply(2, True, 2, 0, 0, 1 << 40))
     table.read("n1", 1)
@@ -162,7 +162,7 @@ def test_bogus_round_number_confirms_no_future_round() -> None:
 
 
 def test_a_single_voter_reads_at_once() -> None:
-    table = Table(names=("n1",))
+    table = ManualCluster(names=("n1",))
     table.tick("n1")
     table.settle()
     table.read("n1", 1)

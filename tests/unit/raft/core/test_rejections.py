@@ -5,7 +5,7 @@ import pytest
 from raft.core.events import ProposalAppended, ProposalRefused
 from raft.errors import ProtocolViolation
 from raft.messages import COMMAND, Append, Entry
-from tests.support.raft.manual_cluster import T, Table
+from tests.support.raft.manual_cluster import ManualCluster, T
 
 # -- refusals ----------------------------------------------------------------------------------
 
@@ -15,7 +15,7 @@ def _codes(effects: list[object]) -> list[tuple[int, str, str | None]]:
 
 
 def test_follower_names_the_leader_unless_partitioned() -> None:
-    table = Table()
+    table = ManualCluster()
     assert _codes(table.propose("n2", b"x")) == [(1, "not-leader", None)]
     table.elect("n1")
     assert _codes(table.propose("n2", b"x")) == [(2, "not-leader", "n1")]
@@ -26,7 +26,7 @@ def test_follower_names_the_leader_unless_partitioned() -> None:
 
 
 def test_too_many_uncommitted_bytes_are_overloaded_until_they_commit() -> None:
-    table = Table(uncommitted_bytes_max=300)
+    table = ManualCluster(uncommitted_bytes_max=300)
     table.elect("n1")
     effects = table.propose("n1", *[b"x" * 76] * 5)
     assert [e.id for e in effects if isinstance(e, ProposalAppended)] == [1, 2, 3]
@@ -37,14 +37,14 @@ def test_too_many_uncommitted_bytes_are_overloaded_until_they_commit() -> None:
 
 
 def test_one_proposal_larger_than_the_bound_passes_when_nothing_else_waits() -> None:
-    table = Table(uncommitted_bytes_max=300)
+    table = ManualCluster(uncommitted_bytes_max=300)
     table.elect("n1")
     assert _codes(table.propose("n1", b"x" * 1000)) == []
     assert _codes(table.propose("n1", b"")) == [(2, "overloaded", "n1")]
 
 
 def test_uncommitted_bytes_of_earlier_terms_count() -> None:
-    table = Table(logs={name: [1, 1, 1] for name in ("n1", "n2", "n3")}, uncommitted_bytes_max=60)
+    table = ManualCluster(logs={name: [1, 1, 1] for name in ("n1", "n2", "n3")}, uncommitted_bytes_max=60)
     table.now = 2 * T
     table.tick("n1")
     for _ in range(4):
@@ -56,7 +56,7 @@ def test_uncommitted_bytes_of_earlier_terms_count() -> None:
 
 
 def test_a_full_log_refuses_commands_and_still_takes_the_no_op_of_a_new_leader() -> None:
-    table = Table(log_entries_max=16)
+    table = ManualCluster(log_entries_max=16)
     table.elect("n1")
     effects = table.propose("n1", *[b""] * 20)
     assert [code for _, code, _ in _codes(effects)] == ["log-full"] * 8
@@ -68,7 +68,7 @@ def test_a_full_log_refuses_commands_and_still_takes_the_no_op_of_a_new_leader()
 
 
 def test_a_full_log_is_counted_in_bytes_too() -> None:
-    table = Table(log_bytes_max=1600)
+    table = ManualCluster(log_bytes_max=1600)
     table.elect("n1")
     effects = table.propose("n1", *[b"x" * 176] * 7)
     used = table["n1"].log.size_bytes
@@ -97,7 +97,7 @@ def _command(term: int, index: int) -> Entry:
     ids=["gap", "hole", "term above its own", "falling terms", "below prev", "prev above its own", "no term"],
 )
 def test_invalid_append_is_a_protocol_violation_and_changes_nothing(message: Append) -> None:
-    table = Table()
+    table = ManualCluster()
     with pytest.raises(ProtocolViolation):
         table.receive("n2", "n1", message)
     assert (table["n1"].term, table["n1"].last_index) == (1, 1)
@@ -106,14 +106,14 @@ def test_invalid_append_is_a_protocol_violation_and_changes_nothing(message: App
 
 def test_entry_1_is_a_configuration_or_a_protocol_violation() -> None:
     """Without one a replica belongs to no cluster, and can describe no snapshot."""
-    table = Table()
+    table = ManualCluster()
     with pytest.raises(ProtocolViolation):
         table.receive("n2", "n1", Append(2, 0, 0, 0, 1, (Entry(2, 1, COMMAND, b"x"),)))
     assert table["n1"].configuration is not None
 
 
 def test_a_second_leader_in_a_term_is_a_protocol_violation() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     for name in ("n1", "n2"):
         with pytest.raises(ProtocolViolation):
@@ -122,7 +122,7 @@ def test_a_second_leader_in_a_term_is_a_protocol_violation() -> None:
 
 
 def test_contradicting_a_committed_entry_is_a_protocol_violation() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.beat("n1")
     table.settle()

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from raft.core.events import Appended, Apply, Committed, ProposalAppended, Send
 from raft.core.progress import Progress, ProgressState
 from raft.messages import COMMAND, Append, AppendReply, Entry, HardState
-from tests.support.raft.manual_cluster import T, Table, store_of
+from tests.support.raft.manual_cluster import ManualCluster, T, store_of
 
 # Figure 7 of the paper: the leader of term 8, and six logs it may meet.
 FIGURE_7 = {
@@ -27,7 +27,7 @@ def _appends(effects: list[object], to: str) -> list[Append]:
 
 def test_figure_7_every_log_becomes_the_leaders() -> None:
     names = tuple(FIGURE_7)
-    table = Table(names, logs=FIGURE_7, hard={name: HardState(7, None) for name in names})
+    table = ManualCluster(names, logs=FIGURE_7, hard={name: HardState(7, None) for name in names})
     table.elect("n1")
     assert table["n1"].term == 8
     for _ in range(3):
@@ -44,7 +44,7 @@ def test_figure_7_repair_takes_one_rejection_per_term(follower: str, refusals: i
     """§5.3, the optimisation."""
     names = ("n1", follower, "n8")
     logs = {"n1": FIGURE_7["n1"], follower: FIGURE_7[follower], "n8": FIGURE_7["n1"]}
-    table = Table(names, logs=logs, hard={name: HardState(7, None) for name in names})
+    table = ManualCluster(names, logs=logs, hard={name: HardState(7, None) for name in names})
     table.elect("n1", ("n1", "n8"))
     table.beat("n1")
     refused = 0
@@ -59,7 +59,7 @@ def test_figure_7_repair_takes_one_rejection_per_term(follower: str, refusals: i
 
 def test_an_acknowledgement_of_an_earlier_term_proves_nothing() -> None:
     """What it was for may have been overwritten since, though this replica led then, too."""
-    table = Table()
+    table = ManualCluster()
     table.elect("n1", ("n1", "n2"))
     core = table["n1"]
     table.propose("n1", b"x")
@@ -74,7 +74,7 @@ def test_figure_8_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> 
     """§5.4.2: (c) n1 leads term 4 with 2@2 on a majority, which n5's 2@3 may still overwrite."""
     names = ("n1", "n2", "n3", "n4", "n5")
     logs = {"n1": [1, 2], "n2": [1, 2], "n3": [1], "n4": [1], "n5": [1, 3]}
-    table = Table(names, logs=logs, hard={name: HardState(3, None) for name in names}, max_message_bytes=1)
+    table = ManualCluster(names, logs=logs, hard={name: HardState(3, None) for name in names}, max_message_bytes=1)
     table.now = 2 * T
     table.tick("n1")
     for _ in range(4):
@@ -102,7 +102,7 @@ def test_figure_8_with_an_entry_of_its_own_term_all_of_it_commits() -> None:
     """(e): once 3@4 is on a majority, n5 cannot be elected any more."""
     names = ("n1", "n2", "n3", "n4", "n5")
     logs = {"n1": [1, 2], "n2": [1, 2], "n3": [1], "n4": [1], "n5": [1, 3]}
-    table = Table(names, logs=logs, hard={name: HardState(3, None) for name in names})
+    table = ManualCluster(names, logs=logs, hard={name: HardState(3, None) for name in names})
     table.elect("n1", ("n1", "n2", "n3"))
     assert table["n1"].commit_index == 3
     table.now += 2 * T
@@ -112,7 +112,7 @@ def test_figure_8_with_an_entry_of_its_own_term_all_of_it_commits() -> None:
 
 
 def test_batch_takes_one_message_per_follower_and_one_commit() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     effects = table.propose("n1", *[b"x"] * 100)
     assert [(e.id, e.term, e.index) for e in effects if isinstance(e, ProposalAppended)] == [
@@ -125,14 +125,14 @@ def test_batch_takes_one_message_per_follower_and_one_commit() -> None:
 
 
 def test_up_to_date_followers_share_one_message_object() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     effects = table.propose("n1", b"x")
     assert _appends(effects, "n2")[0] is _appends(effects, "n3")[0]
 
 
 def test_the_window_counts_messages_and_every_acknowledgement_pushes() -> None:
-    table = Table(max_inflight_messages=2)
+    table = ManualCluster(max_inflight_messages=2)
     table.elect("n1")
     sent = [len(_appends(table.propose("n1", b"x"), "n2")) for _ in range(5)]
     assert sent == [1, 1, 0, 0, 0]
@@ -145,7 +145,7 @@ def test_the_window_counts_messages_and_every_acknowledgement_pushes() -> None:
 
 
 def test_the_window_counts_bytes() -> None:
-    table = Table(max_inflight_bytes=250, max_message_bytes=100)
+    table = ManualCluster(max_inflight_bytes=250, max_message_bytes=100)
     table.elect("n1")
     effects = table.propose("n1", *[b"x" * 76] * 9)  # 100 bytes each
     assert [[entry.index for entry in message.entries] for message in _appends(effects, "n2")] == [[3], [4], [5]]
@@ -155,7 +155,7 @@ def test_the_window_counts_bytes() -> None:
 
 def test_one_acknowledgement_frees_all_that_it_covers_and_a_lost_one_stalls_nothing() -> None:
     """Counting messages instead of indexes stalls for ever once acknowledgements are merged."""
-    table = Table(max_inflight_messages=4)
+    table = ManualCluster(max_inflight_messages=4)
     table.elect("n1")
     for _ in range(4):
         table.propose("n1", b"x")
@@ -169,7 +169,7 @@ def test_one_acknowledgement_frees_all_that_it_covers_and_a_lost_one_stalls_noth
 
 
 def test_a_lost_pipeline_is_noticed_by_the_next_heartbeat() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     for _ in range(3):
         table.propose("n1", b"x")
@@ -181,7 +181,7 @@ def test_a_lost_pipeline_is_noticed_by_the_next_heartbeat() -> None:
 
 
 def test_a_lost_probe_is_repeated_without_its_entries() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1", ("n1", "n2"))
     table.propose("n1", b"x" * 1000)
     table.take()
@@ -193,7 +193,7 @@ def test_a_lost_probe_is_repeated_without_its_entries() -> None:
 
 def test_stalled_follower_is_probed_with_one_entry_per_heartbeat() -> None:
     """Its disk is full, and it answers as if only heartbeats had come: the window must not go round and round."""
-    table = Table(max_message_bytes=100)
+    table = ManualCluster(max_message_bytes=100)
     table.elect("n1")
     table.propose("n1", *[b"x" * 90] * 30)
     sent = 0
@@ -225,7 +225,7 @@ def test_stalled_follower_is_probed_with_one_entry_per_heartbeat() -> None:
 
 
 def test_reordered_appends_end_in_the_same_log() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     for number in range(6):
         table.propose("n1", b"%d" % number)
@@ -238,7 +238,7 @@ def test_reordered_appends_end_in_the_same_log() -> None:
 
 
 def test_an_old_short_or_repeated_append_removes_nothing() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.propose("n1", b"a", b"b", b"c")
     append = next(mail[2] for mail in table.mail if mail[1] == "n2")
@@ -251,7 +251,7 @@ def test_an_old_short_or_repeated_append_removes_nothing() -> None:
 
 
 def test_only_the_conflicting_suffix_is_replaced() -> None:
-    table = Table(logs={"n2": [1, 2, 2, 2]})
+    table = ManualCluster(logs={"n2": [1, 2, 2, 2]})
     entries = tuple(Entry(term, index, COMMAND, b"%d.%d" % (term, index)) for index, term in ((2, 2), (3, 3)))
     table.receive("n1", "n2", Append(3, 1, 1, 0, 0, entries))
     assert table.terms("n2") == [1, 2, 3]
@@ -265,27 +265,27 @@ def test_only_the_conflicting_suffix_is_replaced() -> None:
     ids=["behind the end", "a short run", "a long run", "inside a run"],
 )
 def test_a_refusal_says_where_the_logs_may_agree(prev: tuple[int, int], hint: tuple[int, int]) -> None:
-    table = Table(logs={"n2": [1, 1, 1, 4]})
+    table = ManualCluster(logs={"n2": [1, 1, 1, 4]})
     table.receive("n1", "n2", Append(9, *prev, 0, 3, ()))
     table.sync("n2")
     assert [mail[2] for mail in table.mail] == [AppendReply(9, False, prev[0], *hint, 3)]
 
 
 def test_a_deposed_leader_is_told_the_newer_term() -> None:
-    table = Table(hard={"n2": HardState(5, None)})
+    table = ManualCluster(hard={"n2": HardState(5, None)})
     table.receive("n1", "n2", Append(4, 1, 1, 0, 3, ()))
     assert [mail[2] for mail in table.mail] == [AppendReply(5, False, 1, 0, 2, 3)]
 
 
 def test_a_follower_commits_only_what_the_message_proved_to_match() -> None:
     """§5.3: min(leader's commit index, last new entry): what lies behind it here may still conflict."""
-    table = Table(logs={"n2": [1, 1, 1, 1]})
+    table = ManualCluster(logs={"n2": [1, 1, 1, 1]})
     table.receive("n1", "n2", Append(1, 2, 1, 4, 0, ()))
     assert table["n2"].commit_index == 2
 
 
 def test_a_commit_reaches_followers_without_waiting_for_the_next_write() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.propose("n1", b"x")
     table.settle()
@@ -298,7 +298,7 @@ def test_a_commit_reaches_followers_without_waiting_for_the_next_write() -> None
 
 
 def test_commit_announcement_is_answered_only_by_a_follower_with_a_gap() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.propose("n1", b"x")
     table.propose("n1", b"y")
@@ -314,7 +314,7 @@ def test_commit_announcement_is_answered_only_by_a_follower_with_a_gap() -> None
 
 
 def test_long_backlog_is_applied_in_batches() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1", ("n1", "n2"))
     table.propose("n1", *[b""] * 3000)
     table.settle()
@@ -324,7 +324,7 @@ def test_long_backlog_is_applied_in_batches() -> None:
 
 
 def test_durable_entries_are_reported_once_after_the_write() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.propose("n1", b"x", b"y")
     assert [(e.first, e.last) for e in table.seen("n1", Appended)] == [(2, 2)]

@@ -6,10 +6,10 @@ import pytest
 
 from raft.core.events import SlowDisks, WritesTimed
 from raft.core.transfer import PERIODS
-from tests.support.raft.manual_cluster import MS, T, Table
+from tests.support.raft.manual_cluster import MS, ManualCluster, T
 
 
-def timed(table: Table, **writes_ms: int) -> None:
+def timed(table: ManualCluster, **writes_ms: int) -> None:
     """A period ends everywhere; followers say so with their next answers."""
     for name, took_ms in writes_ms.items():
         if name != "n1":
@@ -21,13 +21,13 @@ def timed(table: Table, **writes_ms: int) -> None:
 
 
 @pytest.fixture
-def table() -> Table:
-    made = Table(election_timeout_ns_max=8 * T)
+def table() -> ManualCluster:
+    made = ManualCluster(election_timeout_ns_max=8 * T)
     made.elect("n1")
     return made
 
 
-def test_leader_with_slow_disk_transfers_to_a_fast_voter(table: Table) -> None:
+def test_leader_with_slow_disk_transfers_to_a_fast_voter(table: ManualCluster) -> None:
     for _ in range(PERIODS - 1):
         timed(table, n1=90, n2=2, n3=60)
     assert table["n1"].slow_disks == (("n1", 90 * MS), ("n3", 60 * MS))
@@ -37,27 +37,27 @@ def test_leader_with_slow_disk_transfers_to_a_fast_voter(table: Table) -> None:
     assert table["n1"].slow_disks == ()
 
 
-def test_one_slow_period_starts_no_transfer(table: Table) -> None:
+def test_one_slow_period_starts_no_transfer(table: ManualCluster) -> None:
     for took_ms in (90, 90, 2, 90, 90, 2):
         timed(table, n1=took_ms, n2=2, n3=2)
     assert table["n1"].role == "leader"
     assert [effect.disks for effect in table.seen("n1", SlowDisks)] == [(("n1", 90 * MS),), ()] * 2
 
 
-def test_equally_slow_disks_are_not_reported(table: Table) -> None:
+def test_equally_slow_disks_are_not_reported(table: ManualCluster) -> None:
     for _ in range(2 * PERIODS):
         timed(table, n1=90, n2=70, n3=60)
     assert table["n1"].role == "leader"
     assert table["n1"].slow_disks == ()
 
 
-def test_disk_below_the_absolute_threshold_is_not_slow(table: Table) -> None:
+def test_disk_below_the_absolute_threshold_is_not_slow(table: ManualCluster) -> None:
     for _ in range(2 * PERIODS):
         timed(table, n1=10, n2=1, n3=1)
     assert table["n1"].role == "leader"
 
 
-def test_idle_disks_are_not_reported(table: Table) -> None:
+def test_idle_disks_are_not_reported(table: ManualCluster) -> None:
     for _ in range(2 * PERIODS):
         timed(table, n1=90, n2=0, n3=0)
     assert table["n1"].slow_disks == ()

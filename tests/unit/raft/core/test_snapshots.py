@@ -25,19 +25,19 @@ from raft.core.events import (
 from raft.core.progress import ProgressState
 from raft.errors import ProtocolViolation
 from raft.messages import Append, AppendReply, Snapshot, SnapshotChunk, SnapshotHeader, SnapshotReply
-from tests.support.raft.manual_cluster import T, Table
+from tests.support.raft.manual_cluster import ManualCluster, T
 
 SIZE = 1000
 
 
-def snapshot_of(table: Table, name: str, index: int) -> Snapshot:
+def snapshot_of(table: ManualCluster, name: str, index: int) -> Snapshot:
     """A durable snapshot of the state at `index`, as that replica would write it."""
     return Snapshot(table[name].describe_snapshot(index), SIZE, 7)
 
 
-def compacted(*, tail: int = 0, log: int = 6) -> Table:
+def compacted(*, tail: int = 0, log: int = 6) -> ManualCluster:
     """n1 leads and has compacted all it committed; n3 was away from the start."""
-    table = Table(logs={"n3": None}, snapshot_catchup_entries=tail)
+    table = ManualCluster(logs={"n3": None}, snapshot_catchup_entries=tail)
     table.elect("n1", among=("n1", "n2"))
     table.propose("n1", *[b"x"] * log)
     table.settle(among=("n1", "n2"))
@@ -50,13 +50,13 @@ def compacted(*, tail: int = 0, log: int = 6) -> Table:
     return table
 
 
-def apply_all(table: Table, name: str) -> None:
+def apply_all(table: ManualCluster, name: str) -> None:
     table.step(name, ApplyDone(table.now, table[name].commit_index))
 
 
-def behind(*, own: list[int], **config: int) -> tuple[Table, Snapshot]:
+def behind(*, own: list[int], **config: int) -> tuple[ManualCluster, Snapshot]:
     """n1 leads term 1's successor with its log compacted; n2's log has the terms `own`."""
-    table = Table(logs={"n1": [1] * 8, "n2": own, "n3": [1] * 8}, snapshot_catchup_entries=0, **config)
+    table = ManualCluster(logs={"n1": [1] * 8, "n2": own, "n3": [1] * 8}, snapshot_catchup_entries=0, **config)
     table.elect("n1", among=("n1", "n3"))
     apply_all(table, "n1")
     snapshot = snapshot_of(table, "n1", 8)
@@ -79,7 +79,7 @@ def test_snapshot_compacts_the_log_except_for_its_tail() -> None:
 
 
 def test_snapshot_holds_the_configuration_at_its_index() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.beat("n1")
     table.settle()
@@ -91,7 +91,7 @@ def test_snapshot_holds_the_configuration_at_its_index() -> None:
 
 
 def test_active_follower_delays_compaction() -> None:
-    table = Table(snapshot_catchup_entries=0)
+    table = ManualCluster(snapshot_catchup_entries=0)
     table.elect("n1")
     table.propose("n1", *[b"x"] * 6)
     table.settle(among=("n1", "n2"))
@@ -178,7 +178,7 @@ def test_a_lost_file_is_replaced_by_the_newest_snapshot() -> None:
     assert table["n1"].progress["n2"].snapshot == newer.id
 
 
-def received(table: Table, snapshot: Snapshot) -> list[object]:
+def received(table: ManualCluster, snapshot: Snapshot) -> list[object]:
     table.receive("n1", "n2", SnapshotChunk(2, snapshot.id, 0, b""))
     table.sync("n2")
     return [*table.step("n2", SnapshotReceived(table.now, snapshot))]

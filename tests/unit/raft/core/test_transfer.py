@@ -11,16 +11,16 @@ from raft.core.events import (
     TransferRefused,
 )
 from raft.messages import Append, AppendReply, Configuration, JoinRequest, RefetchRequest, TimeoutNow, VoteRequest
-from tests.support.raft.manual_cluster import T, Table
+from tests.support.raft.manual_cluster import ManualCluster, T
 
 
-def led(*names: str, **config: int) -> Table:
-    table = Table(names or ("n1", "n2", "n3"), **config)
+def led(*names: str, **config: int) -> ManualCluster:
+    table = ManualCluster(names or ("n1", "n2", "n3"), **config)
     table.elect("n1")
     return table
 
 
-def hand_over(table: Table, name: str, to: str | None = None) -> None:
+def hand_over(table: ManualCluster, name: str, to: str | None = None) -> None:
     table.step(name, TransferLeadership(table.now, 7, to))
 
 

@@ -15,7 +15,7 @@ from raft.messages import (
     VoteRequest,
     encode_configuration,
 )
-from tests.support.raft.manual_cluster import T, Table, store_of
+from tests.support.raft.manual_cluster import ManualCluster, T, store_of
 
 
 def _log(*terms: int) -> Log:
@@ -88,7 +88,7 @@ def test_overwriting_lowers_the_durable_index() -> None:
 
 def test_a_follower_acknowledges_an_entry_that_came_back_only_after_its_own_write() -> None:
     """The ABA race through the whole core: n1's 5@2 is overwritten by n2's 5@3, then sent again in term 4."""
-    table = Table(logs={"n3": [1]})
+    table = ManualCluster(logs={"n3": [1]})
     one = Entry(2, 2, COMMAND, b"old")
     table.receive("n1", "n3", Append(2, 1, 1, 0, 1, (one,)))
     table.receive("n2", "n3", Append(3, 1, 1, 0, 1, (Entry(3, 2, COMMAND, b"new"),)))
@@ -105,7 +105,7 @@ def test_a_follower_acknowledges_an_entry_that_came_back_only_after_its_own_writ
 
 
 def test_votes_and_vote_requests_wait_for_the_disk() -> None:
-    table = Table()
+    table = ManualCluster()
     table.now = 2 * T
     table.tick("n1")
     table.deliver(lambda *mail: isinstance(mail[2], VoteRequest))
@@ -121,7 +121,7 @@ def test_votes_and_vote_requests_wait_for_the_disk() -> None:
 
 
 def test_rejection_waits_until_the_term_is_durable() -> None:
-    table = Table(logs={"n1": [1, 1]})
+    table = ManualCluster(logs={"n1": [1, 1]})
     effects = table.receive("n2", "n1", VoteRequest(9, 1, 1, False, False))
     replies = [effect for effect in effects if isinstance(effect, Send)]
     assert [(reply.message, reply.after_persist) for reply in replies] == [(VoteReply(9, False, False), True)]
@@ -133,7 +133,7 @@ def test_rejection_waits_until_the_term_is_durable() -> None:
 
 
 def test_a_candidate_does_not_count_its_own_vote_before_it_is_durable() -> None:
-    table = Table(names=("n1",))
+    table = ManualCluster(names=("n1",))
     table.tick("n1")
     assert table["n1"].role == "candidate"
     table.sync_one("n1")
@@ -141,7 +141,7 @@ def test_a_candidate_does_not_count_its_own_vote_before_it_is_durable() -> None:
 
 
 def test_the_leader_sends_before_its_own_write_is_durable_and_does_not_count_it() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     effects = table.propose("n1", b"a")
     assert isinstance(effects[0], Persist)
@@ -155,7 +155,7 @@ def test_the_leader_sends_before_its_own_write_is_durable_and_does_not_count_it(
 
 
 def test_followers_may_commit_before_the_leaders_own_disk() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.propose("n1", b"a")
     for _ in range(3):
@@ -165,7 +165,7 @@ def test_followers_may_commit_before_the_leaders_own_disk() -> None:
 
 
 def test_an_acknowledgement_is_sent_at_once_when_everything_it_promises_is_durable() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.propose("n1", b"a")
     append = next(mail[2] for mail in table.mail if mail[1] == "n2")
@@ -176,7 +176,7 @@ def test_an_acknowledgement_is_sent_at_once_when_everything_it_promises_is_durab
 
 
 def test_a_heartbeat_is_answered_while_the_disk_is_busy() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.propose("n1", b"a")
     table.deliver()
@@ -186,7 +186,7 @@ def test_a_heartbeat_is_answered_while_the_disk_is_busy() -> None:
 
 
 def test_leader_with_hung_write_steps_down_and_does_not_campaign() -> None:
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.step("n1", Proposed(table.now, (Proposal(1, b"a"),)))
     start = table.now
@@ -206,7 +206,7 @@ def test_leader_with_hung_write_steps_down_and_does_not_campaign() -> None:
 def test_a_sole_voter_stays_though_its_write_hangs_also_with_learners() -> None:
     """Nobody could take its place."""
     alone = Configuration("c" * 32, 1, {"n1": store_of("n1")}, {"n2": store_of("n2")}, observers=("n2",))
-    table = Table(("n1", "n2"))
+    table = ManualCluster(("n1", "n2"))
     for name in table.names:
         table.disk[name] = (Entry(1, 1, CONFIGURATION, encode_configuration(alone)),)
         table.start(name)
@@ -219,7 +219,7 @@ def test_a_sole_voter_stays_though_its_write_hangs_also_with_learners() -> None:
 
 
 def test_leader_with_hung_write_steps_down_on_time_and_stops_heartbeats() -> None:
-    table = Table(heartbeat_ns=T - 1)
+    table = ManualCluster(heartbeat_ns=T - 1)
     table.elect("n1")
     table.propose("n1", b"a")
     hung = table.now
@@ -245,7 +245,7 @@ def test_leader_with_hung_write_steps_down_on_time_and_stops_heartbeats() -> Non
 
 def test_late_reply_confirms_no_read_after_disk_timeout() -> None:
     """The answers of the round come before the timer: whichever is first, the read is not confirmed."""
-    table = Table()
+    table = ManualCluster()
     table.elect("n1")
     table.propose("n1", b"a")
     table.deliver()

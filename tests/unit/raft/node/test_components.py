@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from chaos.sim.os.disk import FaultyDisk
 from cluster.runtime.rng import SeededRng
-from raft.core.core import CoreConfig
 from raft.core.events import Apply, Persist, Role, Send
+from raft.core.state import CoreConfig, Recovered
 from raft.errors import OutcomeUnknown, Overloaded, ProposalDropped, SkerryError
 from raft.messages import (
     COMMAND,
@@ -30,9 +30,9 @@ from raft.node.driver import DeadlineTimer
 from raft.node.pending import Outcome, PendingCalls, outcome_unknown_error, rejection_error
 from raft.node.raw_node import INBOX_MAX, RawNode
 from raft.node.state_machine import BATCH_NS, Applier
-from raft.node.telemetry import BOUNDS_NS, Histogram
+from raft.node.telemetry import BOUNDS_NS, Histogram, quantile_ns
 from raft.node.workers import WriteQueue, merge
-from raft.storage.log_store import LogStore, RecoveredLog
+from raft.storage.log_store import LogStore
 
 
 def entries(first: int, count: int, term: int = 1) -> tuple[Entry, ...]:
@@ -183,9 +183,9 @@ def test_a_histogram_counts_every_duration() -> None:
     for duration in (1, BOUNDS_NS[0], BOUNDS_NS[0] + 1, BOUNDS_NS[-1] + 1):
         histogram.observe(duration)
     assert (histogram.counts[0], histogram.counts[1], histogram.counts[-1]) == (2, 1, 1)
-    assert histogram.quantile_ns(0.5) == BOUNDS_NS[0]
-    assert histogram.quantile_ns(1.0) == BOUNDS_NS[-1] + 1
-    assert Histogram().quantile_ns(0.99) == 0
+    assert quantile_ns(histogram.counts, 0.5) == BOUNDS_NS[0]
+    assert quantile_ns(histogram.counts, 1.0) == 2 * BOUNDS_NS[-1]
+    assert quantile_ns(Histogram().counts, 0.99) == 0
 
 
 class Timers:
@@ -287,7 +287,7 @@ def formed_turns(clock: Clock, wire: Wire) -> RawNode:
     voters = {"n1": store.store_id, "n2": "b" * 32, "n3": "c" * 32}
     first_entry = Entry(1, 1, CONFIGURATION, encode_configuration(Configuration("a" * 32, 1, voters)))
     store.append(HardState(1, None), [first_entry])
-    store.recovered = RecoveredLog(HardState(1, None), (first_entry,))
+    store.recovered = Recovered(HardState(1, None), (first_entry,))
     return RawNode(
         config=CoreConfig(id="n1", store_id=store.store_id, peers=("n1", "n2", "n3")),
         store=store,

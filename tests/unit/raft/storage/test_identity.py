@@ -13,7 +13,7 @@ import pytest
 
 from chaos.sim.os.disk import FaultyDisk
 from cluster.runtime.rng import SeededRng
-from raft.errors import StoreCloned, StoreCorrupt, StoreError, StoreForeign, StoreLocked, StoreTooNew
+from raft.errors import StoreCloned, StoreCorrupt, StoreError, StoreForeign, StoreLocked, StoreTooNew, StoreTooOld
 from raft.messages import COMMAND, Entry, HardState
 from raft.protocols import Disk
 from raft.storage.disk import RealDisk
@@ -69,8 +69,16 @@ def test_a_copied_directory_is_refused() -> None:
 
 def test_a_directory_of_a_newer_version_is_refused() -> None:
     disk = closed_store(FaultyDisk(Random(1)))
-    rewrite_identity(disk, format=2)
-    with pytest.raises(StoreTooNew, match="format 2") as caught:
+    rewrite_identity(disk, format=3)
+    with pytest.raises(StoreTooNew, match="format 3") as caught:
+        opened(disk)
+    assert caught.value.hint
+
+
+def test_directory_in_an_older_format_is_rejected() -> None:
+    disk = closed_store(FaultyDisk(Random(1)))
+    rewrite_identity(disk, format=1)
+    with pytest.raises(StoreTooOld, match="format 1") as caught:
         opened(disk)
     assert caught.value.hint
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from scheduler.api.jobs import JobHandlers, JobWriteResponse, RollbackRequest, SubmitRequest
-from scheduler.errors import NeverFits
+from scheduler.errors import JobFileError, NeverFits
 from scheduler.model.commands import Command, Run, StartRuns
 from scheduler.model.types import CronSchedule, UpdatePolicy
 from scheduler.replication.proposals import Applied
@@ -32,8 +32,8 @@ def jobs(world: World, barrier: Callable[[], object] = lambda: None, outcome: st
         barrier()
 
     services: Any = SimpleNamespace(
-        node="n2", state=world.state, wall_ms=lambda: 0, door=SimpleNamespace(propose=propose, barrier=confirm),
-        trace=SimpleNamespace(emit=lambda *_, **__: None, incarnation=1), fresh=fresh,
+        node="n2", state=world.state, wall_ms=lambda: 0, proposer=SimpleNamespace(propose=propose, barrier=confirm),
+        trace=SimpleNamespace(emit=lambda *_, **__: None, incarnation=1), read_barrier=fresh,
     )  # fmt: skip
     return JobHandlers(services)
 
@@ -87,7 +87,7 @@ def test_rollback_stops_the_canaries_of_the_abandoned_revision() -> None:
 
     services: Any = SimpleNamespace(
         node="n1", state=world.state, wall_ms=lambda: world.now_ms,
-        door=SimpleNamespace(propose=propose, barrier=confirm), trace=SimpleNamespace(emit=lambda *_, **__: None),
+        proposer=SimpleNamespace(propose=propose, barrier=confirm), trace=SimpleNamespace(emit=lambda *_, **__: None),
     )  # fmt: skip
     call: Any = SimpleNamespace(path={"namespace": "default", "name": "web"}, body=RollbackRequest("back"))
     told = asyncio.run(JobHandlers(services).rollback(call))
@@ -107,3 +107,11 @@ def test_a_job_that_is_being_stopped_has_no_next_run() -> None:
     world.stop()
     shown = asyncio.run(jobs(world).show(call))
     assert (shown["state"], shown["next_run_ms"]) == ("stopping", None)
+
+
+@pytest.mark.parametrize("endpoint", ["submit", "plan"])
+def test_schedule_that_fired_only_under_past_zone_rules_is_rejected(endpoint: str) -> None:
+    spec = {"name": "a", "kind": "batch", "command": ["x"], "schedule": "* 2 * 3 0#2", "timeZone": "America/New_York"}
+    services: Any = SimpleNamespace(wall_ms=lambda: 1_800_000_000_000)
+    with pytest.raises(JobFileError, match="never fires"):
+        asyncio.run(getattr(JobHandlers(services), endpoint)(SimpleNamespace(body=SubmitRequest(spec, "r"))))

@@ -27,7 +27,7 @@ async def _nothing(*_: object, **__: object) -> list[Any]:
 
 
 def _services(world: World) -> Any:
-    return SimpleNamespace(node="n1", state=world.state, fresh=_nothing, rows=_nothing)
+    return SimpleNamespace(node="n1", state=world.state, read_barrier=_nothing, replica_statuses=_nothing)
 
 
 def _asked(work: Callable[[], Awaitable[dict[str, Any]]], between: Callable[[int], object]) -> dict[str, Any]:
@@ -105,6 +105,6 @@ def test_small_and_large_jobs_count_allocations_the_same_way(monkeypatch: pytest
         world.ends(f"default/{allocation}", end)
     world.apply(StopJob("default", "service-3", "stop", 1))
     one_by_one = list(world.state.jobs())
-    monkeypatch.setattr(views, "FEW", 0)
+    monkeypatch.setattr(views, "_FEW", 0)
     assert list(world.state.jobs()) == one_by_one
     assert len({each["state"] for each in one_by_one}) > 3

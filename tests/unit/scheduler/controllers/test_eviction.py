@@ -188,7 +188,7 @@ def test_explain_shows_the_time_until_eviction() -> None:
     taint(world, GONE)
     found = explain(world.state, "default/web", world.now_ms + 10_000)
     assert found is not None
-    assert "they leave: 1 on a1, the first in 20 s" in found["reason"]
+    assert "evicted when tolerationSeconds runs out: 1 on a1, the first in 20 s" in found["reason"]
 
 
 def test_controller_evicts_only_the_expired_allocation() -> None:
@@ -242,20 +242,6 @@ def test_idle_controller_wakes_when_a_node_is_tainted() -> None:
 
     asyncio.run(wait())
     assert told == [Evict(("a1",), world.now_ms)]
-
-
-@pytest.mark.parametrize("seconds", [UNSET, 30])
-def test_only_time_limited_tolerations_need_a_newer_version(seconds: Any) -> None:
-    """Without it neither commands nor the state differ from those of programs that do not know it."""
-    spec = job(tolerations=(stays(seconds),))
-    ends = seconds is not UNSET
-    assert commands.version_of(commands.SubmitJob(spec, "r", -1, 0)) == (7 if ends else 1)
-    assert (b"tolerationSeconds" in commands.encode(commands.SubmitJob(spec, "r", -1, 0))) == ends
-    world = running(stays(seconds))
-    taint(world, GONE)
-    entry = world.state.registration("a1")
-    assert entry is not None
-    assert (entry.tainted_ms is not UNSET) == ends
 
 
 class Pod:

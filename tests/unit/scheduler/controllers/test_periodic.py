@@ -18,6 +18,7 @@ from scheduler.controllers.periodic import JOBS_PER_BATCH, PeriodicController, n
 from scheduler.errors import JobFileError
 from scheduler.explain.dry_run import dry_run
 from scheduler.explain.placement import explain
+from scheduler.jobspec import cron
 from scheduler.jobspec.cron import last_ms, next_ms
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import Run, StartRuns, SubmitJob, decode
@@ -219,7 +220,7 @@ def test_schedule_change_is_a_revision_that_stops_nothing_and_can_be_rolled_back
     assert before == job(kind="batch", cron=MINUTELY)
     world.submit(job(kind="batch", cron=MINUTELY, command=("/bin/other",)))
     ((runs,), _) = world.state.desired_for(world.formatted("default/web.0")["node"])
-    assert runs.workload.command == job().workload.command, "it ends as what it began as"
+    assert runs.workload.task.command == job().workload.task.command, "it ends as what it began as"
     world.stop()
     world.submit(job(kind="batch", cron=CronSchedule("0 9 * * *"), command=("/bin/other",)))
     assert [told["version"] for told in world.state.history("default/web") or ()] == [4, 3, 2, 1]
@@ -469,3 +470,32 @@ def test_retry_stamped_by_a_future_clock_does_not_block_later_runs() -> None:
 
 def test_proposal_without_effect_is_not_repeated() -> None:
     assert lead(scheduled("* * * * *"), 0, ignored=True) == ([[]], 10)
+
+
+@pytest.mark.parametrize("schedule", ["* 2 * 3 0#2", "*/60 2 8-14 3 */7", "* * 2 * 3 0#2"])
+def test_search_gives_up_on_a_schedule_that_daylight_saving_time_always_skips(schedule: str) -> None:
+    skipped, now_ms = CronSchedule(schedule, "America/New_York"), at("2026-06-01")
+    with patch.object(cron, "CronSim", wraps=cron.CronSim) as searches:
+        assert next_ms(skipped, now_ms) is None
+        assert searches.call_count < 250
+        assert at("2006-03-12") < (last_ms(skipped, now_ms) or 0) < at("2006-03-13")
+        assert searches.call_count < 3000
+
+
+async def test_slow_schedules_end_a_batch_early() -> None:
+    world = World("a1")
+    for number in range(8):
+        world.submit(job(f"j{number}", kind="batch", cron=MINUTELY))
+
+    def slow(*_: object) -> int:
+        world.now_ms += 1000
+        return 1
+
+    consensus: Any = None
+    keeper = PeriodicController(consensus=consensus, state=world.state, wall_ms=lambda: world.now_ms, log=get_logger())
+    with patch.object(periodic, "next_ms", side_effect=slow) as asked, patch.object(periodic, "last_ms", slow):
+        refresh = asyncio.create_task(keeper._refresh())
+        await asyncio.sleep(0)
+        assert asked.call_count == 1
+        await refresh
+        assert len(keeper._due(world.now_ms)) == 1

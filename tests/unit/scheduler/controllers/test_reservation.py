@@ -10,7 +10,7 @@ from scheduler.explain.placement import explain
 from scheduler.model import commands
 from scheduler.model.types import Gpus
 from scheduler.planner.planner import Planner
-from scheduler.state.apply.reservation import KINDS_MAX, RESERVATION_TTL_MS, TURN_MS, WAITED_MS, reservation_due
+from scheduler.state.apply.reservation import CLASSES_MAX, RESERVATION_TTL_MS, TURN_MS, WAITED_MS, reservation_due
 from tests.support.scheduler_world import STOPPED, World, job
 
 
@@ -198,7 +198,7 @@ def test_many_hopeless_jobs_do_not_hide_one_that_can_be_helped():
     world.submit(job("fixed", cpu_millicores=100))
     small(world, replicas=3)
     world.schedule()
-    for number in range(3 * KINDS_MAX):
+    for number in range(3 * CLASSES_MAX):
         world.submit(job(f"vain{number}", kind="batch", cpu_millicores=901 + number, priority=1))
     world.submit(job("large", kind="batch", cpu_millicores=900))
     world.now_ms += WAITED_MS

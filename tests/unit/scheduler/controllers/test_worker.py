@@ -10,8 +10,9 @@ import pytest
 import structlog
 
 from raft.errors import NotLeader, OutcomeUnknown
-from scheduler.controllers.worker import DECISIONS, PLACEMENTS_MAX, Backoffs, Key, Worker
+from scheduler.controllers.worker import DECISIONS, PLACEMENTS_MAX, Backoffs, Worker
 from scheduler.model.commands import Placement, Plan
+from scheduler.planner.inflight import AttemptKey
 from scheduler.replication.proposals import Applied
 from scheduler.state.results import PlanResult, RejectedPlacement
 
@@ -29,17 +30,17 @@ class Engine:
 
     def __init__(self, *waiting: str) -> None:
         self.waiting = {(name, 1) for name in waiting}
-        self.placed: set[Key] = set()
+        self.placed: set[AttemptKey] = set()
         self.limit_max = 256
 
-    def plan(self, *, limit: int, in_flight: Mapping[Key, Placement], skip: frozenset[Key]) -> Draft:
+    def plan(self, *, limit: int, in_flight: Mapping[AttemptKey, Placement], skip: frozenset[AttemptKey]) -> Draft:
         keys = sorted(self.waiting - set(in_flight) - skip)[: min(limit, self.limit_max)]
         return Draft([Placement(name, attempt, 1, "a1", 1) for name, attempt in keys], more=len(keys) == limit)
 
     def next_due_s(self) -> float | None:
         return None
 
-    def is_placed(self, key: Key) -> bool:
+    def is_placed(self, key: AttemptKey) -> bool:
         return key in self.placed
 
 

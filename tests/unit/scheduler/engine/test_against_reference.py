@@ -18,8 +18,9 @@ from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.engine.rules.resources import port_key
 from scheduler.engine.rules.selectors import Int64s
 from scheduler.engine.score_table import ScoreTable
-from scheduler.engine.selection import Decision, decide, place
+from scheduler.engine.selection import Decision, place
 from scheduler.model.types import Taint, TaintEffect, Toleration
+from tests.support.score_table import decide
 
 ALWAYS = ("cpu", "memory", "pids", "ephemeral-storage")
 UDP = port_key(80, "UDP")
@@ -355,7 +356,7 @@ def test_evicted_row_is_recomputed_with_all_assumptions() -> None:
     wanted = [Ask(f"default/{name}", f"default/{name}.{n}", (100, 64, 1, 0), ()) for n in range(6) for name in "abc"]
     table = ScoreTable(world_of(nodes))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("scheduler.engine.score_table.KINDS_MAX", 1)
+        patch.setattr("scheduler.engine.score_table.CLASSES_MAX", 1)
         for ask in wanted:
             decision = decide(table, ask.job, PlacementRequest(ask.allocation, (*ask.need, 0, 0), ask.ports))
             expected = slow_place(nodes, ask)

@@ -517,7 +517,7 @@ def test_any_object_is_a_job_or_a_job_file_error(value: dict[str, Any]) -> None:
 @given(st.text(max_size=60), st.sampled_from(["yaml", "json", "toml"]))
 def test_any_text_is_a_job_or_a_job_file_error(text: str, format: str) -> None:
     with contextlib.suppress(JobFileError):
-        assert load_job(text, format=format).workload.command
+        assert load_job(text, format=format).workload.task.command
 
 
 def test_yaml_error_gives_only_the_problem_and_position() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from scheduler.jobspec.resolve import load_job, parse_job, resolve_object
-from scheduler.model.resources import requests_by_name
+from scheduler.model.resources import amounts_by_name, requests_of
 from scheduler.model.types import Limits, ResolvedJob, Toleration
 
 MIB = 1 << 20
@@ -71,8 +71,12 @@ def test_all_three_formats_give_the_same_job(name: str, text: str) -> None:
     assert job.workload.limits == Limits(500, 128 * MIB, 100)
     assert job.workload.ports == (("http", 8080),)
     assert (job.restart_policy, job.backoff_limit) == ("OnFailure", 2)
-    assert (job.workload.grace_s, job.workload.on_disconnect, job.workload.env) == (9, "stop", {"LEVEL": "3"})
-    assert job.workload.active_deadline_s == 60
+    assert (job.workload.task.termination_grace_period_seconds, job.workload.on_disconnect, job.workload.task.env) == (
+        9,
+        "stop",
+        {"LEVEL": "3"},
+    )
+    assert job.workload.task.active_deadline_seconds == 60
 
 
 def test_explicit_format_overrides_the_extension() -> None:
@@ -93,7 +97,11 @@ def test_job_without_resources_requests_the_documented_defaults() -> None:
     assert (job.cpu_millicores, job.memory_bytes, job.pids) == (100, 64 * MIB, 64)
     assert job.workload.limits == Limits(0, 0, 512)
     assert (job.replicas, job.workload.kind, job.workload.namespace) == (1, "service", "default")
-    assert (job.workload.grace_s, job.workload.on_disconnect, job.workload.active_deadline_s) == (5, "replace", 0)
+    assert (
+        job.workload.task.termination_grace_period_seconds,
+        job.workload.on_disconnect,
+        job.workload.task.active_deadline_seconds,
+    ) == (5, "replace", None)
 
 
 def test_requests_default_to_the_limits() -> None:
@@ -128,12 +136,12 @@ def test_restarts_default_by_kind(fields: dict[str, object], policy: str, limit:
 
 
 def test_the_environment_is_ordered_so_that_equal_jobs_are_equal_bytes() -> None:
-    assert list(resolved(env={"B": "1", "A": "2"}).workload.env) == ["A", "B"]
+    assert list(resolved(env={"B": "1", "A": "2"}).workload.task.env) == ["A", "B"]
 
 
 def test_a_yaml_date_stays_text() -> None:
     job = load_job("name: web\ncommand: [echo, 2026-01-02]", format="yaml")
-    assert job.workload.command == ("echo", "2026-01-02")
+    assert job.workload.task.command == ("echo", "2026-01-02")
 
 
 def test_selector_tolerations_and_priority_are_resolved() -> None:
@@ -153,5 +161,12 @@ def test_selector_tolerations_and_priority_are_resolved() -> None:
 
 def test_requests_are_listed_by_resource() -> None:
     asked = {"requests": {"cpu": "250m", "memory": "1Gi", "pids": 7, "gpu": "0.5"}, "limits": {"cpu": 4}}
-    assert requests_by_name(resolved(resources=asked)) == {"cpu": 250, "memory": 1 << 30, "pids": 7, "gpu": 500}
-    assert requests_by_name(resolved()) == {"cpu": 100, "memory": 64 * MIB, "pids": 64}
+    spec = resolved(resources=asked)
+    assert amounts_by_name(requests_of(spec), spec.gpu_thousandths) == {
+        "cpu": 250,
+        "memory": 1 << 30,
+        "pids": 7,
+        "gpu": 500,
+    }
+    spec = resolved()
+    assert amounts_by_name(requests_of(spec), spec.gpu_thousandths) == {"cpu": 100, "memory": 64 * MIB, "pids": 64}

@@ -29,7 +29,8 @@ BATCH: dict[str, Any] = {**PLAIN, "kind": "batch", "schedule": "@daily"}
         (SERVED, {"ports": [{**PORT, "containerPort": 80}]}, ("ports.containerPort", (), (80,))),
         (BATCH, {"schedule": "@hourly"}, ("schedule", "0 0 * * *", "0 * * * *")),
         (BATCH, {"timeZone": "Europe/Zurich"}, ("timeZone", "UTC", "Europe/Zurich")),
-        (BATCH, {"activeDeadlineSeconds": 60}, ("activeDeadlineSeconds", 0, 60)),
+        (BATCH, {"activeDeadlineSeconds": 60}, ("activeDeadlineSeconds", None, 60)),
+        (PLAIN, {"workingDir": "/srv"}, ("workingDir", None, "/srv")),
     ],
     ids=lambda value: value[0] if isinstance(value, tuple) else "",
 )

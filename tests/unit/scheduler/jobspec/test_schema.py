@@ -45,7 +45,7 @@ EXAMPLES = int(os.environ.get("SKERRY_JOB_EXAMPLES", "400"))
 JOBS_PER_CLUSTER = 5
 SCHEMAS = job_schemas()
 FPGA = "example.com/fpga"
-STRINGS = ("", "a", "zone", "skerry/node", FPGA, "0", "1", "9" * 18, "0%", "100%", "1m", "1Ei", "1e999", "ü\n")
+STRINGS = ("", "a", "zone", "skerry/node", FPGA, "/", "0", "1", "9" * 18, "0%", "100%", "1m", "1Ei", "1e999", "ü\n")
 MEANINGFUL = {
     "namespace": ("default", "team"),
     "pool": ("default", "all"),

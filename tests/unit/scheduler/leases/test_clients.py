@@ -38,7 +38,7 @@ class Leader:
         clock = asyncio.get_running_loop().time
         self.ended: list[tuple[float, tuple[str, ...]]] = []
         self.keeper = ClientLeaseManager(
-            node="n1", consensus=self, term=lambda: self.term, state=self.world.state, rules=RULES, log=self,
+            node="n1", consensus=self, term=lambda: self.term, state=self.world.state, timing=RULES, log=self,
             now_ns=lambda: round(clock() * 1e9), wall_ms=lambda: 0,
         )  # fmt: skip
 

@@ -70,7 +70,7 @@ class Bench:
         self.trace = Trace()
         self.leader = "n1"
         self.keeper = NodeLeaseManager(
-            node="n1", consensus=self, term=lambda: self.term, state=self.world.state, rules=RULES, trace=self.trace,
+            node="n1", consensus=self, term=lambda: self.term, state=self.world.state, timing=RULES, trace=self.trace,
             log=Quiet(), now_ns=lambda: self.now_ns, wall_ms=lambda: self.world.now_ms,
         )  # fmt: skip
 

@@ -8,7 +8,6 @@ import pytest
 
 from scheduler.model.lifecycle import (
     BACKOFF_MAX_MS,
-    ENDED,
     LIVE,
     TRANSITIONS,
     AttemptEvent,
@@ -22,6 +21,7 @@ from scheduler.model.lifecycle import (
 from scheduler.model.types import AllocationState, Exit, RestartPolicy
 
 S = AllocationState
+ENDED = (S.COMPLETE, S.FAILED, S.STOPPED, S.LOST)
 
 
 def test_every_state_is_live_or_ended() -> None:

@@ -127,9 +127,9 @@ def test_larger_quota_unblocks_jobs() -> None:
 def test_jobs_are_requeued_when_ownership_changes() -> None:
     queue = Queue(job("x"), job("y"), job("z"))
     ours = ["default/x"]
-    assert queue.rest(takes=ours.__contains__, regime=1) == ["x"]
+    assert queue.rest(is_local=ours.__contains__, ownership=1) == ["x"]
     ours += ["default/y", "default/z"]
-    assert sorted(queue.rest(takes=ours.__contains__, regime=2)) == ["y", "z"]
+    assert sorted(queue.rest(is_local=ours.__contains__, ownership=2)) == ["y", "z"]
 
 
 @pytest.mark.usefixtures("short")

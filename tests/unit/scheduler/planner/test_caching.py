@@ -63,8 +63,8 @@ specs = st.builds(
 )
 steps = st.one_of(
     st.tuples(st.just("submit"), specs),
-    st.tuples(st.just("draft"), st.integers(1, 12)),
-    st.tuples(st.just("draft"), st.integers(1, 12)),
+    st.tuples(st.just("plan"), st.integers(1, 12)),
+    st.tuples(st.just("plan"), st.integers(1, 12)),
     st.tuples(st.just("apply"), st.booleans()),
     st.tuples(st.just("run"), st.integers(0, 30)),
     st.tuples(st.just("end"), st.integers(0, 30)),
@@ -100,8 +100,8 @@ on_gpus = st.builds(
 )
 gpu_steps = st.one_of(
     st.tuples(st.just("submit"), on_gpus),
-    st.tuples(st.just("draft"), st.integers(1, 6)),
-    st.tuples(st.just("draft"), st.integers(1, 6)),
+    st.tuples(st.just("plan"), st.integers(1, 6)),
+    st.tuples(st.just("plan"), st.integers(1, 6)),
     st.tuples(st.just("apply"), st.booleans()),
     st.tuples(st.just("end"), st.integers(0, 30)),
 )
@@ -199,27 +199,27 @@ class Twins:
             world.now_ms += time_ms
 
 
-WITH_PORT = [("submit", job("web")), ("draft", 1), ("submit", job("web", replicas=9, ports=(80,)))]
+WITH_PORT = [("submit", job("web")), ("plan", 1), ("submit", job("web", replicas=9, ports=(80,)))]
 """What is in flight has no port, but the job has one by now."""
 
 
 OFFERED_MORE = [
-    ("submit", job("web", replicas=9, cpu_millicores=1500)), ("draft", 12), ("apply", True),
-    ("overcommit", ("default", 200)), ("draft", 12),
+    ("submit", job("web", replicas=9, cpu_millicores=1500)), ("plan", 12), ("apply", True),
+    ("overcommit", ("default", 200)), ("plan", 12),
 ]  # fmt: skip
 """Where nothing but the pool's factor has changed since nothing fitted any more."""
 
 
 ENDS_ANYWAY = [
-    ("submit", job("etl")), ("submit", job("db", replicas=5, ports=(80,), priority=5)), ("draft", 12), ("apply", True),
-    ("submit", job("web", ports=(80,), priority=1)), ("draft", 12), ("stop", "db"), ("draft", 12),
+    ("submit", job("etl")), ("submit", job("db", replicas=5, ports=(80,), priority=5)), ("plan", 12), ("apply", True),
+    ("submit", job("web", ports=(80,), priority=1)), ("plan", 12), ("stop", "db"), ("plan", 12),
 ]  # fmt: skip
 """Where whoever has all the ports, and may not be displaced, was told to stop since."""
 
 
 CAME_BACK = [
-    ("submit", job("web", replicas=6, gpu_thousandths=2000)), ("draft", 12), ("apply", True), ("end", 1),
-    ("reserve", 20_000), ("absent", ["a1"]), ("draft", 12), ("absent", []), ("draft", 12),
+    ("submit", job("web", replicas=6, gpu_thousandths=2000)), ("plan", 12), ("apply", True), ("end", 1),
+    ("reserve", 20_000), ("absent", ["a1"]), ("plan", 12), ("absent", []), ("plan", 12),
 ]  # fmt: skip
 """Where room is kept on a node that was absent when it was last looked at."""
 
@@ -242,9 +242,9 @@ def test_caches_change_no_decision(history: list[tuple[str, Any]]) -> None:
 
 OTHER_DEVICES = [
     *(("submit", job(name, gpu_thousandths=gpu)) for name, gpu in (("etl", 0), ("web", 500), ("api", 200))),
-    ("draft", 1),
+    ("plan", 1),
     ("submit", job("etl", replicas=2)),
-    *[("draft", 1)] * 3,
+    *[("plan", 1)] * 3,
     ("submit", job("etl", replicas=2, gpu_thousandths=300)),
 ]
 """What is in flight is booked in another order once one of it no longer holds, and so on other devices."""

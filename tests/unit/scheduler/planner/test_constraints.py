@@ -17,10 +17,8 @@ from scheduler.jobspec.resolve import load_job
 from scheduler.model import commands
 from scheduler.model.types import PlacementRules, ResolvedJob
 from scheduler.planner.planner import Planner, make_plan
-from scheduler.state import FSM, snapshot
-from scheduler.state.apply.job_lifecycle import _JOB_TRAILING_DEFAULTS, _WORKLOAD_TRAILING_DEFAULTS, _digest
-from scheduler.state.pages import Page
-from scheduler.state.snapshot import FORMAT, restore_store
+from scheduler.state import FSM
+from scheduler.state.snapshot import restore_store
 from scheduler.state.views import request_for
 from tests.support.scheduler_world import World, job
 
@@ -293,12 +291,10 @@ def test_in_flight_placements_count_for_the_rules() -> None:
     assert len({FOUR[made.node] for made in (*first, *rest)}) == 3
 
 
-def test_a_job_with_rules_needs_the_new_version_and_shows_them() -> None:
+def test_a_job_with_rules_shows_them() -> None:
     at_once = {"strategy": {"type": "Recreate"}}
     plain, ruled = spec(**at_once), spec(labels={"app": "web"}, topologySpreadConstraints=[evenly()], **at_once)
     assert plain.rules == PlacementRules()
-    asked = [commands.SubmitJob(each, "r", -1, 0) for each in (plain, ruled, spec())]
-    assert [commands.version_of(each) for each in asked] == [1, 2, 3]
     world = zones(**FOUR)
     world.submit(ruled)
     shown = world.state.job("default/web")
@@ -323,32 +319,6 @@ def test_rules_outlive_a_snapshot() -> None:
     assert record.spec == spec(replicas=4, labels={"app": "web"}, affinity=neighbours("podAntiAffinity", "web"))
 
 
-def as_before_there_were_rules(state: FSM) -> list[bytes]:
-    """The stream that the program of format 1 wrote of this state."""
-    sections = []
-    for name, section in state.store.sections().items():
-        pages = list(section.freeze())
-        if name == "jobs/rows":
-            rows = msgspec.msgpack.decode(msgspec.msgpack.encode(list(state.store.jobs.rows.items())))
-            old = msgspec.msgpack.encode([[number, [row[0][:-1], *row[1:]]] for number, row in rows])
-            pages = [Page(lambda old=old: old)]
-        sections.append((name, pages))
-    head = snapshot.Head(1, state.index, 1, tuple((name, len(pages)) for name, pages in sections))
-    tail = snapshot.Tail(snapshot._digest(state.index, 1, tuple(sections)))
-    packed = [[page.packed()] for _, pages in sections for page in pages]
-    frames = [msgspec.msgpack.encode(frame) for frame in (head, *packed, tail)]
-    return [len(frame).to_bytes(4, "little") + frame for frame in frames]
-
-
-def test_snapshot_without_rule_fields_loads_and_compares_equal() -> None:
-    world = zones(**FOUR)
-    world.submit(job(replicas=2))
-    world.schedule()
-    store = restore_store(world.state.index, 1, as_before_there_were_rules(world.state))
-    assert store.jobs.by_id["default/web"].spec == job(replicas=2)
-    assert snapshot.FrozenState(world.state.index, 1, store).digest() == world.state.freeze().digest()
-
-
 def test_job_that_drops_its_rules_is_no_longer_indexed() -> None:
     world = zones(**FOUR)
     ruled = spec(topologySpreadConstraints=[evenly()])
@@ -356,22 +326,6 @@ def test_job_that_drops_its_rules_is_no_longer_indexed() -> None:
     assert world.state.store.jobs.with_workload_rules
     world.submit(replace(ruled, rules=PlacementRules()))
     assert not world.state.store.jobs.with_workload_rules
-
-
-def test_retried_submission_without_rule_fields_is_recognised() -> None:
-    """Its digest was made from the fields of then."""
-    world = zones(a1="a")
-    first = world.submit(job(), request="once")
-    workload, *fields = msgspec.structs.astuple(job())
-    fields = [
-        msgspec.structs.astuple(workload)[: -len(_WORKLOAD_TRAILING_DEFAULTS)],
-        *fields[: -len(_JOB_TRAILING_DEFAULTS)],
-    ]
-    record = world.state.store.jobs.get("default/web")
-    assert record is not None
-    assert record.requests["once"].digest == _digest("submit", [fields, -1])
-    assert world.submit(job(), request="once").index == first.index
-    assert FORMAT == 5
 
 
 def test_one_plan_is_checked_against_what_it_has_placed_itself() -> None:

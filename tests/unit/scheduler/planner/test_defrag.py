@@ -14,7 +14,6 @@ from cluster.telemetry.metrics import Metrics
 from raft.errors import OutcomeUnknown
 from scheduler.controllers.reservation import ReservationController
 from scheduler.controllers.worker import PlanStats, SchedulingService
-from scheduler.errors import NotUpgraded
 from scheduler.explain.placement import explain
 from scheduler.model import commands
 from scheduler.model.types import (
@@ -29,7 +28,6 @@ from scheduler.model.types import (
 from scheduler.planner import defrag
 from scheduler.planner.planner import Planner, make_plan
 from scheduler.replication.proposals import Applied
-from scheduler.replication.versions import VersionGate
 from scheduler.server.metrics import add_metrics
 from scheduler.state import FSM
 from scheduler.state.apply.reservation import TURN_MS, WAITED_MS
@@ -81,7 +79,7 @@ class Cluster(World):
         self.place()
         self.ends(move.moved.allocation, STOPPED)
         self.place()
-        for each in (move.helped, move.moved):
+        for each in (move.beneficiary, move.moved):
             assert (self.state_of(each.allocation), self.formatted(each.allocation)["node"]) == ("running", each.node)
 
     def why(self, name: str, part: str = "reason") -> Any:
@@ -256,7 +254,7 @@ def test_no_allocation_moves_twice_in_an_hour() -> None:
 
 
 def test_later_searches_rotate_to_other_requests_and_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(defrag, "KINDS_MAX", 1)
+    monkeypatch.setattr(defrag, "CLASSES_MAX", 1)
     monkeypatch.setattr(defrag, "NODES_MAX", 1)
     cluster = Cluster("a", "b")
     cluster.put("fixed", 300, "a", kind="batch")
@@ -268,13 +266,6 @@ def test_later_searches_rotate_to_other_requests_and_nodes(monkeypatch: pytest.M
         cluster.now_ms += TURN_MS
         found.append(cluster.found())
     assert found.count(None) == 3
-
-
-def test_unused_migrations_stay_compatible_with_older_replicas() -> None:
-    cluster = split()
-    with pytest.raises(NotUpgraded):
-        VersionGate("n1", lambda: {"n2": 8}).admit(commands.encode(cluster.found()))
-    assert b"moves/rows" not in b"".join(cluster.state.freeze().chunks())
 
 
 @given(

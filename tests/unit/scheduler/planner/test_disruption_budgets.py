@@ -84,7 +84,7 @@ def test_two_plans_of_two_replicas_do_not_break_a_budget_together() -> None:
     world = guarded("a1", "a2", replicas=4, needed=3)
     for name, node in (("one", "a1"), ("two", "a2")):
         world.submit(job(name, cpu_millicores=500, priority=9, node_selector=(("skerry/node", node),)))
-    plans = [make_plan(world.state, world.now_ms, takes=lambda name, own=own: name == own).placements for own in
+    plans = [make_plan(world.state, world.now_ms, is_local=lambda name, own=own: name == own).placements for own in
              ("default/one", "default/two")]  # fmt: skip
     assert [len(made[0].victims or ()) for made in plans] == [1, 1]
     assert world.plan(*plans[0]).refused == ()

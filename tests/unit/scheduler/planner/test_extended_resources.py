@@ -11,9 +11,8 @@ from scheduler.engine.capacity import NAMES_MAX
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import check_feasible, explain
 from scheduler.jobspec.resolve import job_from_object, resolve_object
-from scheduler.model import commands
-from scheduler.model.resources import RESOURCES, requests_by_name
-from scheduler.model.types import Capacity, ResolvedJob
+from scheduler.model.resources import RESOURCES, amounts_by_name, requests_of
+from scheduler.model.types import ResolvedJob
 from scheduler.planner.planner import Planner, make_plan
 from scheduler.state import FSM
 from tests.support.scheduler_world import GIB, STOPPED, World, job
@@ -36,7 +35,7 @@ def explained(world: World, name: str = "default/web") -> dict[str, Any]:
 def test_job_file_requests_them_next_to_cpu_and_memory() -> None:
     spec = asks({"cpu": 1, "ephemeral-storage": "2Gi", FPGA: 2, DONGLE: "1"})
     assert (spec.storage_bytes, spec.extended) == (2 * GIB, {DONGLE: 1, FPGA: 2})
-    amounts = requests_by_name(spec)
+    amounts = amounts_by_name(requests_of(spec), spec.gpu_thousandths)
     assert [amounts.pop(name) for name in (*RESOURCES, DONGLE, FPGA)] == [1000, 64 << 20, 64, 2 * GIB, 1, 2]
     assert amounts == {}
 
@@ -206,38 +205,6 @@ def test_lower_priority_is_preempted_for_an_extended_resource() -> None:
     world.submit(job("high", extended={FPGA: 1}, priority=5))
     (placement,) = make_plan(world.state, world.now_ms).placements
     assert [name for name, _ in placement.victims or ()] == ["default/low.0"]
-
-
-def test_older_data_decodes_as_no_request() -> None:
-    node = commands.RegisterNode("a1", "i1", "b1", Capacity(1000, GIB, 100), "full", "", "10.0.0.1", 1)
-    submit = commands.SubmitJob(job(), "r1", -1, 1)
-    world, old = FSM(), FSM()
-    for index, command in enumerate((node, submit), 1):
-        version, fields = msgspec.msgpack.decode(commands.encode(command))
-        assert version == 1, "what needs none of it is understood by older programs"
-        if command is node:
-            fields[4] = fields[4][:3]
-        else:
-            fields[1] = fields[1][:-2]
-            fields[1][0] = fields[1][0][:-1]
-        assert not world.apply(index, 1, commands.encode(command)).code
-        assert not old.apply(index, 1, msgspec.msgpack.encode([version, fields])).code
-    assert old.digest() == world.digest()
-
-
-@pytest.mark.parametrize(
-    "command",
-    [
-        commands.RegisterNode("a1", "i", "b", Capacity(1, 1, 1, 1), "full", "", "", 0),
-        commands.RegisterNode("a1", "i", "b", Capacity(1, 1, 1, 0, {FPGA: 1}), "full", "", "", 0),
-        commands.SubmitJob(job(storage_bytes=1), "r", -1, 0),
-        commands.SubmitJob(job(extended={FPGA: 1}), "r", -1, 0),
-        commands.SubmitJob(job(udp=(53,)), "r", -1, 0),
-        commands.Once("s", 1, commands.SubmitJob(job(udp=(53,)), "r", -1, 0)),
-    ],
-)
-def test_new_resources_raise_the_command_version(command: commands.Command) -> None:
-    assert commands.version_of(command) == 6
 
 
 def test_request_for_an_unknown_resource_is_its_own_class() -> None:

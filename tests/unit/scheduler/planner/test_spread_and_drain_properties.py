@@ -33,7 +33,7 @@ def test_concurrent_planners_respect_max_skew_and_place_all_that_it_allows(
     names = [world.submit(job(name, replicas=replicas, rules=rules)).job for name in ("one", "two")]
     counts = dict.fromkeys(room, 0)
     for _ in range(2 * replicas):
-        for plan in [make_plan(world.state, world.now_ms, limit=limit, takes=name.__eq__) for name in names]:
+        for plan in [make_plan(world.state, world.now_ms, limit=limit, is_local=name.__eq__) for name in names]:
             for allocation, _, _ in world.plan(*plan.placements).placed:
                 counts[world.formatted(allocation)["node"][0]] += 1
                 assert max(counts.values()) - min(counts.values()) <= skew

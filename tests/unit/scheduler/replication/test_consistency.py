@@ -99,7 +99,9 @@ async def test_only_requests_that_use_the_state_are_rejected() -> None:
     def refuse() -> None:
         raise StateDiverged("no", hint="ask another")
 
-    services: Any = SimpleNamespace(usable=refuse, state=FSM(), roster=None, members=None, clients=None, node="n1")
+    services: Any = SimpleNamespace(
+        check_usable=refuse, state=FSM(), health=None, members=None, clients=None, node="n1"
+    )
     nothing: Any = SimpleNamespace(stream=None, ls=None, render=lambda: b"")
     served = []
     for route in routes(services, nothing, nothing, nothing):

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import errno
+import shutil
 from pathlib import Path
 
 import pytest
 
 from cluster.runtime.rng import SeededRng
-from raft.errors import SkerryError, StoreCorrupt, StoreLocked, StoreTooNew
+from raft.errors import SkerryError, StoreCloned, StoreCorrupt, StoreLocked, StoreTooNew
 from raft.messages import (
     COMMAND,
     CONFIGURATION,
@@ -170,3 +171,15 @@ def test_recovery_until_an_index_discards_later_entries_and_does_not_reuse_their
     for outside in (3, 5):
         with pytest.raises(RestoreError, match="covers indexes 4 to 4"):
             open_survivor(tmp_path, OWNER, SeededRng(1), until_index=outside)
+
+
+def test_copy_can_be_recovered_and_starts_only_afterwards(tmp_path: Path) -> None:
+    lived(tmp_path / "n1")
+    copy = shutil.copytree(tmp_path / "n1", tmp_path / "copy")
+    open_survivor(copy, OWNER, SeededRng(1))[0].close()  # a preview
+    with pytest.raises(StoreCloned):
+        reopened(copy)
+    store, ancestry = open_survivor(copy, OWNER, SeededRng(1), until_index=2)
+    recover(store, ancestry, OWNER, WALL_US)
+    store.close()
+    assert reopened(copy)[0].generation > ancestry.configuration.generation

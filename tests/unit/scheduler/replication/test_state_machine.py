@@ -114,7 +114,7 @@ def test_invalid_snapshot_is_rejected_without_changes() -> None:
     made, _ = machine()
     made.apply(entries(REGISTER))
     before = made.state.digest()
-    with pytest.raises(ValueError, match=r"no state|cut short|too long"):
+    with pytest.raises(ValueError, match=r"damaged|cut short|invalid snapshot"):
         made.restore(9, 1, [b"rubbish" * 100])
     assert (made.state.digest(), made.event_broker.last_index) == (before, 1)
 

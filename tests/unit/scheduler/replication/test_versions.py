@@ -5,12 +5,20 @@ from __future__ import annotations
 import pytest
 
 from scheduler.errors import BadCommand, NotUpgraded
-from scheduler.model.commands import VERSION, SetNodeState, decode_envelope, encode
-from scheduler.replication.versions import DEFAULT_VERSION, VersionGate
+from scheduler.model import commands
+from scheduler.model.commands import SetNodeState, decode_envelope, encode
+from scheduler.replication.versions import VersionGate
 from scheduler.state import FSM
 
+VERSION = 7
+"""A future version, which these tests pretend to run."""
 CORDON = encode(SetNodeState("a1", "cordoned", 2))
 NEWER = b"\x92" + bytes([VERSION]) + CORDON[2:]
+
+
+@pytest.fixture(autouse=True)
+def future_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(commands, "VERSION", VERSION)
 
 
 def agreement(rules: int = 1, **others: int) -> VersionGate:
@@ -18,14 +26,21 @@ def agreement(rules: int = 1, **others: int) -> VersionGate:
 
 
 def test_command_supported_by_all_replicas_is_appended_unchanged() -> None:
-    assert agreement(n2=VERSION, n3=0).admit(CORDON) == CORDON
+    assert agreement(n2=VERSION, n3=1).admit(CORDON) == CORDON
     assert agreement(n2=VERSION, n3=VERSION + 1).admit(NEWER) == NEWER
 
 
-@pytest.mark.parametrize("old", [0, DEFAULT_VERSION, VERSION - 1])
+@pytest.mark.parametrize("old", [1, VERSION - 1])
 def test_unsupported_command_is_rejected_naming_the_replica(old: int) -> None:
     with pytest.raises(NotUpgraded, match=r"^n3 cannot apply"):
         agreement(n2=VERSION + 1, n3=old).admit(NEWER)
+
+
+def test_command_with_a_new_feature_needs_its_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(commands, "version_of", lambda command: VERSION)
+    assert agreement(n2=VERSION).admit(CORDON) == NEWER
+    with pytest.raises(NotUpgraded, match=r"^n2 cannot apply"):
+        agreement(n2=VERSION - 1).admit(CORDON)
 
 
 def test_older_leader_rejects_a_command_from_a_newer_follower() -> None:
@@ -37,7 +52,7 @@ def test_new_rules_hold_for_all_replicas_from_the_same_entry_on() -> None:
     new = VERSION
     assert agreement(new, n2=new, n3=new - 1).admit(CORDON)[1] == new - 1
     assert agreement(new, n2=new, n3=new).admit(CORDON) == NEWER
-    assert agreement(new, n2=new).admit(CORDON) == NEWER, "who is away does not count"
+    assert agreement(new, n2=new).admit(CORDON) == NEWER, "a disconnected replica does not count"
 
 
 def test_apply_knows_by_which_rules_an_entry_was_written() -> None:
@@ -52,7 +67,7 @@ def test_apply_knows_by_which_rules_an_entry_was_written() -> None:
 @pytest.mark.parametrize("data", [b"", b"\x92", b"x" * 100, b"\xc1\xff", b"\x92\x07\xc0", CORDON[:-1], CORDON + b"\0"])
 def test_malformed_proposal_is_rejected(data: bytes) -> None:
     with pytest.raises(BadCommand):
-        agreement(7, n2=0).admit(data)
+        agreement(n2=1).admit(data)
 
 
 @pytest.mark.parametrize("header", ["dc000263", "dd0000000263", "92cc63", "92d10063", "9363"])

@@ -34,7 +34,7 @@ def test_a_conflict_ends_on_a_spare_or_is_refused_with_its_code() -> None:
     world.submit(job(replicas=3, ports=(80,)))
     world.propose(*(world.at(f"default/web.{ordinal}", "a1", spares=(("a2", 1),)) for ordinal in range(3)))
     assert world.read("placements_total") == {"placed": 1, "spare": 1, "nominated": 0, "refused": 1, "error": 0}
-    assert world.read("placement_refusals_total") == {"port-taken": 1}
+    assert world.read("placement_rejections_total") == {"port-taken": 1}
     assert world.read("jobs_waiting") == {"": 1}
 
 
@@ -84,7 +84,7 @@ def test_utilisation_covers_ready_nodes_that_have_the_resource() -> None:
     world.submit(job(replicas=2, cpu_millicores=2000, gpu_thousandths=700))
     world.propose(world.at("default/web.0", "g1"), world.at("default/web.1", "g2"))
     world.cordon("g2")
-    figures = [world.read(f"resource_{name}") for name in ("offered", "booked", "free_max", "imbalance")]
+    figures = [world.read(f"resource_{name}") for name in ("offered", "allocated", "free_max", "imbalance")]
     assert [each["cpu"] for each in figures] == [8, 2, 4, 0.25]
     assert [each["gpu"] for each in figures] == [2, 0.7, 1.3, 0]
     assert world.read("gpus_fragmented") == {"": 0.3}

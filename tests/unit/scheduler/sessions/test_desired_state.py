@@ -7,12 +7,13 @@ import pytest
 from agents.reconcile import Reconciler, StartWorkload
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Assignment, Desired, StopOrder
+from scheduler.model.task import Task
 from scheduler.model.types import Limits, Workload
 from scheduler.sessions import desired_state
 from scheduler.sessions.desired_state import DesiredStateTracker, split_frames
 from tests.support.scheduler_world import OK, World, job
 
-WORKLOAD = Workload("web", "default", "service", ("sleep", "1"), {}, Limits(0, 0, 0), (), 5, "keep")
+WORKLOAD = Workload("web", "default", "service", Task(command=("sleep", "1")), Limits(0, 0, 0), (), "keep")
 SET = tuple(Assignment(f"default/web.{number}", number + 1, 1, WORKLOAD) for number in range(10))
 STOP = StopOrder("default/old.0", 3, 9)
 
@@ -42,7 +43,7 @@ def test_only_changes_are_sent():
     world = World("a1")
     world.submit(job(replicas=3))
     world.schedule()
-    told = DesiredStateTracker(world.state, "a1", 0, takes_changes=True)
+    told = DesiredStateTracker(world.state, "a1", 0)
     assert told.has_changes()
     first = told.next()
     assert (len(first.assignments), first.since) == (3, 0)
@@ -77,7 +78,7 @@ def test_reused_row_is_a_new_attempt():
     world = World("a1")
     world.submit(job(replicas=1))
     world.schedule()
-    told = DesiredStateTracker(world.state, "a1", 0, takes_changes=True)
+    told = DesiredStateTracker(world.state, "a1", 0)
     before = told.next().assignments[0]
     world.submit(job(replicas=0))
     world.ends("default/web.0", OK)

@@ -8,7 +8,13 @@ from itertools import pairwise
 from agents.session import ReplicaRotation
 from cluster.runtime.rng import SeededRng
 from scheduler.model.agent_protocol import REDIRECT_PREFIX
-from scheduler.sessions.redirect import REDIRECTS_MAX, SETTLED_S, SETTLED_S_MAX, Redirector, RedirectPolicy
+from scheduler.sessions.redirect import (
+    REDIRECT_AFTER_S,
+    REDIRECT_AFTER_S_MAX,
+    REDIRECTS_MAX,
+    Redirector,
+    RedirectPolicy,
+)
 from tests.support.virtual_loop import run_virtually
 
 
@@ -19,8 +25,8 @@ def owner_is_n2(node: str) -> str | None:
 def test_session_is_redirected_after_the_delay() -> None:
     policy, held = RedirectPolicy(), {"a1": object()}
     assert policy.due(held, owner_is_n2, ["n2"], 100.0) == []
-    assert policy.due(held, owner_is_n2, ["n2"], 99.9 + SETTLED_S) == []
-    assert policy.due(held, owner_is_n2, ["n2"], 100.0 + SETTLED_S) == [("a1", "n2")]
+    assert policy.due(held, owner_is_n2, ["n2"], 99.9 + REDIRECT_AFTER_S) == []
+    assert policy.due(held, owner_is_n2, ["n2"], 100.0 + REDIRECT_AFTER_S) == [("a1", "n2")]
 
 
 def test_no_redirect_to_a_missing_or_unreachable_owner() -> None:
@@ -41,10 +47,10 @@ def test_returning_agent_is_redirected_with_capped_exponential_backoff() -> None
         waits.append(now_s - began_s)
         policy.due({}, owner_is_n2, ["n2"], now_s)
     assert waits == [10, 20, 40, 80, 160, 320, 640, 640, 640]
-    assert waits[-1] == SETTLED_S_MAX
+    assert waits[-1] == REDIRECT_AFTER_S_MAX
     held = {"a1": object()}
     policy.due(held, lambda node: "n3", ["n3"], now_s)
-    assert policy.due(held, lambda node: "n3", ["n3"], now_s + SETTLED_S) == [("a1", "n3")], (
+    assert policy.due(held, lambda node: "n3", ["n3"], now_s + REDIRECT_AFTER_S) == [("a1", "n3")], (
         "a new owner resets the backoff"
     )
 
@@ -77,7 +83,7 @@ def test_the_goodbye_names_the_owner() -> None:
             now_s=asyncio.get_running_loop().time,
         )
         task = asyncio.create_task(redirector.run())
-        await asyncio.sleep(SETTLED_S + 2.0)
+        await asyncio.sleep(REDIRECT_AFTER_S + 2.0)
         assert (mine.said, other.said) == ("", REDIRECT_PREFIX + "n2")
         task.cancel()
 
@@ -97,7 +103,7 @@ def test_redirects_are_spaced_out() -> None:
         now_s = asyncio.get_running_loop().time
         redirector = Redirector(sessions=lambda: held, owner_of=owner_is_n2, targets=lambda: ["n2"], now_s=now_s)
         task = asyncio.create_task(redirector.run())
-        await asyncio.sleep(SETTLED_S + 3.0)
+        await asyncio.sleep(REDIRECT_AFTER_S + 3.0)
         task.cancel()
 
     run_virtually(main())

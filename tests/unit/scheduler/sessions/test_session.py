@@ -48,8 +48,9 @@ def test_desired_state_is_sent_once_the_quorum_returns() -> None:
 
     async def serve() -> None:
         session = AgentSession(
-            wire=wire, hello=HELLO, generation=1, state=world.state, proposer=Door(2), log=None, wall_ms=lambda: 0,
-            wait_applied=None, renewals=None, added=tuple, reports=None,
+            connection=wire, hello=HELLO, generation=1, state=world.state, proposer=Door(2), log=None,
+            wall_ms=lambda: 0,
+            wait_applied=None, renewals=None, joined_addresses=tuple, report_throttle=None,
         )  # type: ignore[arg-type]  # fmt: skip
         push = asyncio.create_task(session._push())
         await asyncio.sleep(30)
@@ -79,8 +80,9 @@ def test_report_is_acknowledged_only_after_it_is_committed() -> None:
 
     async def serve() -> None:
         session = AgentSession(
-            wire=wire, hello=HELLO, generation=1, state=World("a1").state, proposer=log, log=Mock(), wall_ms=lambda: 0,
-            wait_applied=AsyncMock(), renewals=None, added=tuple, reports=Throttle(0.05),
+            connection=wire, hello=HELLO, generation=1, state=World("a1").state, proposer=log, log=Mock(),
+            wall_ms=lambda: 0,
+            wait_applied=AsyncMock(), renewals=None, joined_addresses=tuple, report_throttle=Throttle(0.05),
         )  # type: ignore[arg-type]  # fmt: skip
         committing = asyncio.create_task(session._commit())
         status = Status(1, 0, (AllocationStatus("default/web.0", 3, 1, "running", 7, "", None),), ())
@@ -112,9 +114,9 @@ def test_reports_of_many_sessions_are_committed_together() -> None:
 
     async def report(at_s: float) -> None:
         session = AgentSession(
-            wire=Wire(), hello=HELLO, generation=1, state=World("a1").state, proposer=log, log=Mock(),
+            connection=Wire(), hello=HELLO, generation=1, state=World("a1").state, proposer=log, log=Mock(),
             wall_ms=lambda: 0,
-            wait_applied=AsyncMock(), renewals=None, added=tuple, reports=reports,
+            wait_applied=AsyncMock(), renewals=None, joined_addresses=tuple, report_throttle=reports,
         )  # type: ignore[arg-type]  # fmt: skip
         committing = asyncio.create_task(session._commit())
         await asyncio.sleep(at_s)

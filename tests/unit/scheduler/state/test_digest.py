@@ -17,9 +17,9 @@ from scheduler.model import commands
 from scheduler.model.types import NodeState
 from scheduler.planner.planner import make_plan
 from scheduler.state import FSM
-from scheduler.state.evaluations import pending
 from scheduler.state.pages import Objects
 from tests.support.scheduler_world import BAD, OOM, World, job
+from tests.support.state_queries import pending
 
 
 def busy() -> World:
@@ -189,12 +189,12 @@ def test_digest_and_next_plan_do_not_depend_on_the_process(hash_seed: str) -> No
     log = ",".join(data.hex() for data in world.log)
     script = (
         "import sys\n"
-        "from scheduler.planner.planner import draft\n"
-        "from scheduler.state import State\n"
-        "state = State()\n"
+        "from scheduler.planner.planner import make_plan\n"
+        "from scheduler.state import FSM\n"
+        "state = FSM()\n"
         "for index, line in enumerate(sys.stdin.read().split(','), start=1):\n"
         "    state.apply(index, 1, bytes.fromhex(line))\n"
-        "print(state.digest(), draft(state, 10**12))\n"
+        "print(state.digest(), make_plan(state, 10**12))\n"
     )
     ran = subprocess.run(
         [sys.executable, "-c", script],

@@ -27,9 +27,9 @@ from scheduler.model.types import (
     parse_taint,
 )
 from scheduler.planner.planner import make_plan
-from scheduler.state import NodeResult
-from scheduler.state.evaluations import pending
+from scheduler.state.results import NodeResult
 from tests.support.scheduler_world import World, job
+from tests.support.state_queries import pending
 
 NO, PREFER, EVICT = TaintEffect.NO_SCHEDULE, TaintEffect.PREFER_NO_SCHEDULE, TaintEffect.NO_EXECUTE
 DB = Taint("dedicated", "db", NO)

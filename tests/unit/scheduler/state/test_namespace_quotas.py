@@ -73,7 +73,7 @@ def test_the_change_that_is_explained_is_the_smallest_that_helps(gang):
     world.submit(team("first"))
     world.submit(team("next", replicas=3, kind="batch", gang=gang))
     limited(world, cpu=399 if gang else 199, memory=GIB, pids=10)
-    assert len(world.schedule(takes=lambda name: name == "team/first").placed) == 1
+    assert len(world.schedule(is_local=lambda name: name == "team/first").placed) == 1
     assert world.schedule().placed == ()
     found = explain(world.state, "team/next", world.now_ms)
     assert found is not None

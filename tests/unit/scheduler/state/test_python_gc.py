@@ -36,7 +36,7 @@ def test_jobs_allocations_and_events_add_few_gc_tracked_objects() -> None:
         pass
     changelog = EventBroker()
     machine = RaftStateMachine(type(world.state)(), observer=Deaf(), event_broker=changelog, log=structlog.get_logger())
-    told = DesiredStateTracker(machine.state, "a1", 1, takes_changes=True)
+    told = DesiredStateTracker(machine.state, "a1", 1)
     before = walked()
     machine.apply([Entry(1, index, COMMAND, data) for index, data in enumerate(world.log, start=1)])
     wanted = told.next()

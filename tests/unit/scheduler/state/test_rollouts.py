@@ -21,8 +21,8 @@ from scheduler.model.types import (
     ResolvedJob,
     UpdatePolicy,
 )
-from scheduler.state import JobResult
 from scheduler.state.apply.deployment import REVISIONS_KEPT, rollout_due
+from scheduler.state.results import JobResult
 from tests.support.scheduler_world import BAD, OK, STOPPED, World, job
 from tests.support.state_views import whole
 from tests.unit.chaos.checkers.test_against_fsm import Told
@@ -57,7 +57,7 @@ class Cluster(World):
             for stop in stops:
                 self.report(stop.allocation, "exited", STOPPED, node=node, epoch=stop.epoch)
             for one in assigned:
-                if one.workload.env.get("V", "") == broken != "":
+                if one.workload.task.env.get("V", "") == broken != "":
                     self.report(one.allocation, "exited", BAD, node=node, epoch=one.epoch)
                 elif self.state_of(one.allocation) == "placed":
                     self.report(one.allocation, "running", node=node, epoch=one.epoch)
@@ -73,7 +73,7 @@ class Cluster(World):
         told = {}
         for node in self.state.store.nodes.names:
             for one in self.state.desired_for(node)[0]:
-                told[one.allocation] = one.workload.env.get("V", "")
+                told[one.allocation] = one.workload.task.env.get("V", "")
         return dict(sorted(told.items()))
 
     def running(self) -> int:
@@ -286,11 +286,11 @@ def test_a_leader_whose_clock_is_behind_moves_no_more_at_a_time() -> None:
     assert cluster.running() == 3
 
 
-def test_drained_service_is_displaced_until_its_replacement_runs() -> None:
+def test_drained_service_is_displaced_until_its_replacement_is_ready() -> None:
     cluster = Cluster("a1")
 
     def displaced() -> Any:
-        return (cluster.state.node("a1") or {})["displaced"]
+        return (cluster.state.node("a1", cluster.now_ms) or {})["displaced"]
 
     cluster.cordon("a1", "draining")
     assert displaced() == []
@@ -305,6 +305,33 @@ def test_drained_service_is_displaced_until_its_replacement_runs() -> None:
     assert cluster.schedule().placed
     assert displaced() == [{"job": WEB, "allocations": 1}]
     cluster.nodes_act()
+    assert displaced() == [{"job": WEB, "allocations": 1}]
+    cluster.now_ms += ROLLING.ready_ms
+    assert displaced() == []
+
+
+@pytest.mark.parametrize(("ready_ms", "backoff_limit"), [(5_000, -1), (0, -1), (5_000, 8)])
+def test_drained_service_stays_displaced_while_its_replacement_crashes(ready_ms: int, backoff_limit: int) -> None:
+    cluster, allocation = Cluster("a1"), f"{WEB}.0"
+
+    def displaced() -> Any:
+        return (cluster.state.node("a1", cluster.now_ms) or {})["displaced"]
+
+    cluster.submit(replace(web("1", 1, ready_ms=ready_ms), backoff_limit=backoff_limit))
+    cluster.settle(seconds=8)
+    cluster.cordon("a1", "draining")
+    cluster.settle(seconds=2)
+    cluster.register("a2")
+    for crashes in range(9):  # more than the attempts that an allocation retains
+        assert cluster.schedule().placed
+        cluster.runs(allocation)
+        cluster.now_ms += 300
+        assert displaced() or not (crashes or ready_ms)
+        cluster.ends(allocation, BAD)
+        cluster.now_ms += 600_000
+        assert displaced() == [{"job": WEB, "allocations": 1}]
+        cluster.restart()
+    cluster.stop()
     assert displaced() == []
 
 
@@ -336,7 +363,7 @@ def test_rollback_keeps_the_current_replica_count() -> None:
     cluster.submit(web("2", replicas=6))
     spec = cluster.state.revision(WEB, 1)
     assert spec is not None
-    assert (spec.replicas, spec.workload.env) == (6, {"V": "1"})
+    assert (spec.replicas, spec.workload.task.env) == (6, {"V": "1"})
     assert cluster.state.revision(WEB, 7) is None
 
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import lzma
 import threading
 from collections.abc import Iterator
-from pathlib import Path
 
+import msgpack
 import pytest
 
 from scheduler.errors import SnapshotTooNew
@@ -14,11 +13,9 @@ from scheduler.model import commands
 from scheduler.model.types import Gpus, Taint, TaintEffect
 from scheduler.state import FSM
 from scheduler.state.pages import OBJECTS_SHIFT, Objects, unpacked
-from scheduler.state.snapshot import FrozenState
-from tests.support import state_views
+from scheduler.state.snapshot import FORMAT, FrozenState
 from tests.support.scheduler_world import GIB, OOM, World, job
 from tests.support.state_views import whole
-from tests.unit.scheduler.state.test_digest import busy as small_history
 
 
 def busy() -> World:
@@ -185,23 +182,27 @@ def test_the_state_of_another_index_or_term_is_refused() -> None:
 def test_snapshot_from_a_newer_version_is_rejected() -> None:
     world = busy()
     data = b"".join(world.state.freeze().chunks())
-    newer = data.replace(b"\x94\x05", b"\x94\x06", 1)
+    newer = data.replace(bytes([0x94, FORMAT]), bytes([0x94, FORMAT + 1]), 1)
     assert newer != data
-    with pytest.raises(SnapshotTooNew, match="format 6"):
+    with pytest.raises(SnapshotTooNew, match=f"format {FORMAT + 1}"):
         FSM().restore(world.state.index, world.state.term, [newer])
     unknown = data.replace(b"nodes/stops", b"nodes/stopz", 1)
     with pytest.raises(SnapshotTooNew, match="nodes/stopz"):
         FSM().restore(world.state.index, world.state.term, [unknown])
 
 
-def test_snapshot_from_an_older_version_equals_a_replay_of_its_commands() -> None:
-    """Written in format 4, from the same history."""
-    written = lzma.decompress((Path(state_views.__file__).parent / "state-4.xz").read_bytes())
-    today = small_history().state
-    again = read_back(today, written)
-    again.store.failures = today.store.failures  # format 4 has no failure records
-    assert again.digest() == today.digest()
-    assert whole(again) == whole(today)
+def test_snapshot_in_an_older_format_is_rejected() -> None:
+    with pytest.raises(ValueError, match="older than format"):
+        FSM().restore(1, 1, [msgpack.packb([FORMAT - 1, 1, 1, []])])
+
+
+@pytest.mark.parametrize("start", ["c6ffffffff", "ddffffffff", "dfffffffff", "91" * 2000, "c1"])
+def test_oversized_or_malformed_object_is_rejected_early(start: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("scheduler.state.snapshot._OBJECT_BYTES_MAX", 1 << 16)
+    chunks = iter([bytes.fromhex(start), *[bytes(1024)] * 100])
+    with pytest.raises(ValueError, match=r"larger than|exceeds|invalid snapshot"):
+        FSM().restore(1, 1, chunks)
+    assert list(chunks), "the rest of the stream is not read"
 
 
 def test_missing_section_reads_as_zeros() -> None:

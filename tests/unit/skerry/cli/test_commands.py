@@ -152,7 +152,7 @@ def test_a_shadowed_package_is_refused_at_start(tmp_path, monkeypatch):
 def test_explain_lists_rejected_and_feasible_nodes(monkeypatch, capsys):
     answer = {
         "reason": "1 of 2 allocations run", "state": "running", "allocation": "default/web.0", "profile": "spread",
-        "nearest": None,
+        "nearest": None, "replaced": [],
         "nodes": [
             {"node": "a1", "filter": None, "need": None, "have": None},
             {"node": "a2", "filter": "memory", "need": 64 << 20, "have": 1 << 20},
@@ -563,3 +563,21 @@ with patch("{ends_in}", lambda _: int(resource.getrlimit(resource.RLIMIT_NOFILE)
     main()
 """
     assert subprocess.run([sys.executable, "-c", code]).returncode == 0
+
+
+@pytest.mark.parametrize("ended", ["failed", "complete"])
+def test_wait_does_not_take_a_restarted_attempt_for_ready(ended, monkeypatch):
+    class Restarted(Waiting):
+        async def submit(self, body: Any, **options: Any) -> dict[str, Any]:
+            return {"job": "default/web", "index": 7, "version": 1}
+
+        async def job(self, name: str) -> dict[str, Any]:
+            allocations = [{"state": "running", "previous": [{"state": ended}]}]
+            rollout = {"phase": "done", "ready": 1}
+            return {"state": "running", "version": 1, "replicas": 1, "allocations": allocations, "rollout": rollout}
+
+    body = {"kind": "service", "minReadySeconds": 0}
+    with pytest.raises(NotPlaced):
+        asyncio.run(submit_and_wait(Restarted(), body, "r", True, 0.05))  # type: ignore[arg-type]
+    monkeypatch.setattr("skerry.cli.job.DEFAULT_MIN_READY_S", 0.01)
+    asyncio.run(submit_and_wait(Restarted(), body, "r", True, 60))  # type: ignore[arg-type]

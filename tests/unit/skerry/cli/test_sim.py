@@ -157,7 +157,7 @@ def test_a_plan_is_shown_without_running_it(seeds, capsys):
     code, found = answer(capsys, "--seed", "7", "--plan")
     assert (code, found["plan"]["profile"]["seed"], seeds.ran) == (0, 7, [])
     assert run(["sim", "--seed", "7", "--plan"]) == 0
-    assert "phase one" in capsys.readouterr().out
+    assert "fault phase" in capsys.readouterr().out
 
 
 def test_a_second_run_does_not_outlive_the_first():

@@ -10,7 +10,6 @@ import pytest
 from aiohttp import web
 
 from raft.errors import OutcomeUnknown
-from scheduler.errors import NotUpgraded
 from skerry.client.client import Client
 from skerry.errors import ApiError, Unreachable, exit_code
 
@@ -155,18 +154,6 @@ async def test_a_request_id_that_was_used_for_another_request_is_refused_at_once
     async with replica(reads_otherwise) as address, Client([address], token="t", timeout_s=5.0) as client:
         with pytest.raises(ApiError, match="another request"):
             await client.submit(JOB, request_id="first")
-
-
-async def is_older(request: web.Request) -> web.StreamResponse:
-    if request.path == "/v1/sessions":
-        return web.json_response({"session": "s1", "ttl_ms": 60_000})
-    return web.json_response({"code": "not-found", "detail": f"path not found: {request.path}"}, status=404)
-
-
-async def test_unknown_endpoint_asks_for_an_upgrade() -> None:
-    async with replica(is_older) as address, Client([address], token="t") as client:
-        with pytest.raises(NotUpgraded, match=f"at {address.removeprefix('http://')} runs an older version"):
-            await client.remove_node("a1")
 
 
 async def gives(request: web.Request) -> web.StreamResponse:

@@ -14,7 +14,7 @@ from skerry.errors import DevError
 
 
 def test_every_directed_pair_has_a_link_of_its_own():
-    plan = layout.make_plan(3, 2, 1000, 1 << 30)
+    plan = layout.make_layout(3, 2, 1000, 1 << 30)
     assert sorted(link.name for link in plan.links) == sorted(
         [f"n{i}~n{j}" for i in (1, 2, 3) for j in (1, 2, 3) if i != j]
         + [f"a{i}~n{j}" for i in (1, 2) for j in (1, 2, 3)]
@@ -25,38 +25,38 @@ def test_every_directed_pair_has_a_link_of_its_own():
 
 def test_layout_is_saved_and_a_different_size_is_rejected(tmp_path):
     home = tmp_path / "cluster"
-    first = layout.load_or_make_plan(home, 3, 1, 1000, 1 << 30)
-    assert layout.load_or_make_plan(home, 3, 1, 1000, 1 << 30) == first
-    assert layout.load_or_make_plan(home, None, None, 1000, 1 << 30) == first, "without counts: as it was made"
+    first = layout.load_or_make_layout(home, 3, 1, 1000, 1 << 30)
+    assert layout.load_or_make_layout(home, 3, 1, 1000, 1 << 30) == first
+    assert layout.load_or_make_layout(home, None, None, 1000, 1 << 30) == first, "without counts: as it was made"
     with pytest.raises(DevError, match="3 replicas and 1 agents"):
-        layout.load_or_make_plan(home, 1, 1, 1000, 1 << 30)
+        layout.load_or_make_layout(home, 1, 1, 1000, 1 << 30)
 
 
 def test_node_capacity_can_change_between_runs(tmp_path):
     home = tmp_path / "cluster"
-    layout.load_or_make_plan(home, 1, 1, None, None)
-    larger = layout.load_or_make_plan(home, 1, 1, 2000, None)
+    layout.load_or_make_layout(home, 1, 1, None, None)
+    larger = layout.load_or_make_layout(home, 1, 1, 2000, None)
     assert (larger.agent_cpu_millicores, larger.agent_memory_bytes) == (2000, 1 << 30)
-    assert layout.load_or_make_plan(home, 1, 1, None, None).agent_cpu_millicores == 1000, "nothing was started yet"
+    assert layout.load_or_make_layout(home, 1, 1, None, None).agent_cpu_millicores == 1000, "nothing was started yet"
     layout.write_files(home, larger, {})
-    assert layout.load_or_make_plan(home, 1, 1, None, None) == larger
+    assert layout.load_or_make_layout(home, 1, 1, None, None) == larger
 
 
 def test_directory_with_unrelated_files_is_rejected_and_untouched(tmp_path):
     (tmp_path / "thesis.txt").write_text("mine")
     with pytest.raises(DevError, match="not empty"):
-        layout.load_or_make_plan(tmp_path, 1, 1, 1000, 1 << 30)
+        layout.load_or_make_layout(tmp_path, 1, 1, 1000, 1 << 30)
     assert [f.name for f in tmp_path.iterdir()] == ["thesis.txt"]
 
 
 def test_corrupt_layout_is_reported(tmp_path):
     (tmp_path / "plan.json").write_text('{"cluster": 3}')
     with pytest.raises(DevError, match=r"plan\.json is corrupt"):
-        layout.load_or_make_plan(tmp_path, 1, 1, 1000, 1 << 30)
+        layout.load_or_make_layout(tmp_path, 1, 1, 1000, 1 << 30)
 
 
 def test_generated_configs_load_and_route_through_the_proxy(tmp_path):
-    plan = layout.load_or_make_plan(tmp_path / "c", 3, 1, 1500, 1 << 30)
+    plan = layout.load_or_make_layout(tmp_path / "c", 3, 1, 1500, 1 << 30)
     layout.write_files(tmp_path / "c", plan, {"raft.election_timeout_ms": "321"})
     replica = loader.load(tmp_path / "c" / "n2.toml", {}, {}).config
     assert replica.raft.election_timeout_ms == 321
@@ -71,14 +71,14 @@ def test_generated_configs_load_and_route_through_the_proxy(tmp_path):
 
 
 def test_per_process_setting_overrides_the_shared_one(tmp_path):
-    plan = layout.load_or_make_plan(tmp_path / "c", 1, 3, 1000, 1 << 30)
+    plan = layout.load_or_make_layout(tmp_path / "c", 1, 3, 1000, 1 << 30)
     layout.write_files(tmp_path / "c", plan, {"a2:agent.pool": "gpu", "agent.pool": "batch", "a22:agent.pool": "x"})
     pools = [loader.load(tmp_path / "c" / f"{name}.toml", {}, {}).config.agent.pool for name in plan.agents]
     assert pools == ["batch", "gpu", "batch"]
 
 
 def test_credentials_are_private_and_kept(tmp_path):
-    plan = layout.load_or_make_plan(tmp_path / "c", 1, 0, 1000, 1 << 30)
+    plan = layout.load_or_make_layout(tmp_path / "c", 1, 0, 1000, 1 << 30)
     layout.write_files(tmp_path / "c", plan, {})
     token = tmp_path / "c" / "token"
     before = token.read_text()
@@ -88,7 +88,7 @@ def test_credentials_are_private_and_kept(tmp_path):
 
 
 def test_a_taken_port_is_found():
-    plan = layout.make_plan(1, 0, 1000, 1 << 30)
+    plan = layout.make_layout(1, 0, 1000, 1 << 30)
     assert layout.taken_ports(plan) == []
     with socket.socket() as other:
         other.bind((layout.HOST, plan.chaos_port))

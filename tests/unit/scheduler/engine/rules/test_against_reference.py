@@ -19,7 +19,7 @@ from scheduler.engine.rules.domain_counts import WorkloadGroup, WorkloadIndex
 from scheduler.engine.rules.pod_affinity import IncomingWorkload
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import UNIT
-from scheduler.engine.selection import decide, place, preference_scores
+from scheduler.engine.selection import place, preference_scores
 from scheduler.model.types import (
     LabelSelector,
     NodeTerm,
@@ -33,6 +33,7 @@ from scheduler.model.types import (
     WeightedNodeTerm,
     WeightedPodAffinityTerm,
 )
+from tests.support.score_table import decide
 
 KEYS = ("zone", "rack")
 

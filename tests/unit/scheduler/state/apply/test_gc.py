@@ -40,7 +40,7 @@ def test_a_finished_job_is_kept_for_an_hour_and_then_forgotten_with_its_rows() -
     done = world.apply(command)
     assert (done.jobs, done.changes[0][1]["rows"]) == (("default/done",), 0)
     assert names(world) == []
-    assert rows.rows == rows.free_rows() == 3
+    assert (rows.rows, rows.rows_used()) == (3, 0)
     assert len(world.state.store.jobs.revisions) == 0
     assert world.state.job("default/done") is None
     assert gc_due(world.state.store, 10**12) is None

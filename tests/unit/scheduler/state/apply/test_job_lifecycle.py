@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, get_args
+from typing import get_args
 
 import msgspec
 import pytest
@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from scheduler.errors import CommandTooNew
 from scheduler.model import commands
-from scheduler.model.types import Capacity, Toleration
+from scheduler.model.types import Capacity
 from scheduler.state.apply import job_lifecycle
-from scheduler.state.evaluations import pending
 from scheduler.state.tables.jobs import REQUESTS_KEPT
 from tests.support.scheduler_world import BAD, OK, World, job
+from tests.support.state_queries import pending
 
 
 def waiting(world: World) -> list[str]:
@@ -164,7 +164,9 @@ def test_new_revision_stops_old_attempts_and_replaces_each_after_its_exit() -> N
     world.schedule()
     assert world.formatted("default/web.1")["attempt"] == 2
     assignments, stops = world.state.desired_for("a1")
-    assert [(item.allocation, item.workload.command) for item in assignments] == [("default/web.1", ("/bin/other",))]
+    assert [(item.allocation, item.workload.task.command) for item in assignments] == [
+        ("default/web.1", ("/bin/other",))
+    ]
     assert [stop.allocation for stop in stops] == ["default/web.0"]
 
 
@@ -291,20 +293,10 @@ def test_a_command_of_a_newer_version_stops_the_replica() -> None:
     assert world.state.index == 1
 
 
-def test_command_is_encoded_with_the_lowest_possible_version() -> None:
-    def version(**changes: Any) -> int:
-        data = commands.encode(commands.SubmitJob(job(**changes), "once", -1, 0))
-        return int(msgspec.msgpack.decode(data)[0])
-
-    assert version() == version(tolerations=(Toleration("sla", "Equal", "7"),)) == 1
-    assert version(tolerations=(Toleration("sla", "Gt", "7"),)) == 2
-    assert version(active_deadline_s=60) == 6
-
-
 def test_an_environment_in_another_order_is_the_same_body() -> None:
     world = World("a1")
     one = job(env={"A": "1", "B": "2"})
-    other = replace(one, workload=replace(one.workload, env={"B": "2", "A": "1"}))
+    other = replace(one, workload=replace(one.workload, task=replace(one.workload.task, env={"B": "2", "A": "1"})))
     world.submit(one, request="once")
     assert world.submit(other, request="once").repeated
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from scheduler.model import commands
-from scheduler.state.evaluations import next_due_ms
 from tests.support.scheduler_world import GIB, LOST, World, job
+from tests.support.state_queries import next_due_ms
 
 
 def filled() -> World:

@@ -21,6 +21,7 @@ from scheduler.model.types import (
 from scheduler.planner.planner import Planner, make_plan
 from scheduler.state import FSM
 from tests.support.scheduler_world import BAD, OK, World, job
+from tests.support.state_queries import unknown_attempts_on
 
 WEB = "default/web.0"
 LEASE = Exit(code=None, signal=15, reason="lease", status_known=True)
@@ -137,11 +138,11 @@ def test_a_returned_nodes_running_attempt_is_adopted() -> None:
     node, epoch = node_of(made), made.formatted(WEB)["epoch"]
     made.lose(node)
     made.register(node)
-    assert made.state.unknown_attempts_on(node) == ((WEB, epoch),)
+    assert unknown_attempts_on(made.state, node) == ((WEB, epoch),)
     assert [item.allocation for item in made.state.desired_for(node)[0]] == [WEB]
     made.report(WEB, "running", sequence=1)  # the same sequence as before the loss
     assert made.state_of(WEB) == "running"
-    assert made.state.unknown_attempts_on(node) == ()
+    assert unknown_attempts_on(made.state, node) == ()
     assert made.formatted(WEB)["epoch"] == epoch
 
 

@@ -6,9 +6,9 @@ import pytest
 
 from scheduler.model import commands
 from scheduler.model.types import Exit
-from scheduler.state.evaluations import next_due_ms, pending
 from scheduler.state.tables.allocations import HISTORY_KEPT
 from tests.support.scheduler_world import BAD, LOST, OK, OOM, STOPPED, World, job
+from tests.support.state_queries import next_due_ms, pending
 
 
 def placed(**changes: object) -> World:
@@ -211,7 +211,7 @@ def test_the_last_attempts_are_kept_newest_first() -> None:
     assert [old["attempt"] for old in shown["previous"]] == [7, 6, 5, 4]
     assert {old["exit"]["reason"] for old in shown["previous"]} == {"oom"}
     table = world.state.store.attempts.table
-    assert table.rows - table.free_rows() == HISTORY_KEPT + 1
+    assert table.rows_used() == HISTORY_KEPT + 1
 
 
 def test_only_changed_nodes_are_listed_for_sync() -> None:

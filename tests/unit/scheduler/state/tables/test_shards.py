@@ -9,7 +9,8 @@ import pytest
 from cluster.sharding import HISTORY_MAX, ring_of
 from scheduler.model import commands
 from scheduler.planner.planner import make_plan
-from scheduler.state import FSM, OwnersResult
+from scheduler.state import FSM
+from scheduler.state.results import OwnersResult
 from scheduler.state.tables.shards import PROBES
 from tests.support.scheduler_world import World, job
 
@@ -154,7 +155,7 @@ def test_planner_plans_only_its_own_jobs(world: Sharded) -> None:
         placement.allocation.rpartition(".")[0]
         for owner in ALL
         for placement in make_plan(
-            world.state, world.now_ms, owner=owner, takes=lambda name, owner=owner: shards.owner(name) == owner
+            world.state, world.now_ms, owner=owner, is_local=lambda name, owner=owner: shards.owner(name) == owner
         ).placements
     ]
     assert sorted(taken) == [f"default/j{number}" for number in range(9)]

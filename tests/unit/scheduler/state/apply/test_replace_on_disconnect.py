@@ -20,7 +20,7 @@ def lost_on_a1(**spec: Any) -> tuple[Told, int]:
     """Run `web` on a1 and lose that node. Returns the cluster and the epoch of the old copy."""
     world = Told("a1", "a2")
     world.submit(job(**{"on_disconnect": "replace", **spec}))
-    if "timetable" in spec:
+    if "cron" in spec:
         next_run(world)
     world.plan(world.at(WEB, "a1"))
     world.runs(WEB)
@@ -138,9 +138,7 @@ def test_surplus_copy_does_not_count_for_the_disruption_budget_checker() -> None
 @pytest.mark.parametrize("policy", ["replace", "stop"])
 @pytest.mark.parametrize("restart", [RestartPolicy.ON_FAILURE, RestartPolicy.NEVER])
 def test_run_on_a_dead_node_does_not_block_later_runs(policy: str, restart: RestartPolicy) -> None:
-    world, _ = lost_on_a1(
-        kind="batch", timetable=CronSchedule("* * * * *"), on_disconnect=policy, restart_policy=restart
-    )
+    world, _ = lost_on_a1(kind="batch", cron=CronSchedule("* * * * *"), on_disconnect=policy, restart_policy=restart)
     if world.schedule().placed:
         assert next_run(world) == "run-left-out", "the replacement is still running"
         world.ends(WEB)
@@ -153,5 +151,5 @@ def test_run_on_a_dead_node_does_not_block_later_runs(policy: str, restart: Rest
 
 
 def test_run_with_keep_on_a_lost_node_blocks_later_runs() -> None:
-    world, _ = lost_on_a1(kind="batch", timetable=CronSchedule("* * * * *"), on_disconnect="keep")
+    world, _ = lost_on_a1(kind="batch", cron=CronSchedule("* * * * *"), on_disconnect="keep")
     assert next_run(world) == "run-left-out"

@@ -1,0 +1,74 @@
+"""Task fields reach the sandboxer under the job file's names."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import msgspec
+import pytest
+
+from agents.sandboxer import spec as sandboxer
+from agents.sandboxer_client import spec_of
+from scheduler.errors import JobFileError
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model import commands
+from scheduler.model.agent_protocol import Desired, Frame, decode_frame, encode_frame
+from scheduler.model.task import Task
+from tests.support.scheduler_world import World
+
+PLAIN: dict[str, Any] = {"name": "web", "command": ["/bin/true"]}
+EVERY_FIELD: dict[str, Any] = {
+    "command": ["/bin/pwd"],
+    "env": {"A": "b"},
+    "terminationGracePeriodSeconds": 9,
+    "activeDeadlineSeconds": 60,
+    "workingDir": "/srv",
+}
+
+
+def start_request(job: dict[str, Any]) -> dict[str, Any]:
+    """Pass a job through the log, a snapshot and the agent protocol."""
+    world = World("a1")
+    world.submit(resolve_object(job))
+    world.schedule()
+    world.state.restore(world.state.index, world.state.term, world.state.freeze().chunks())
+    frame = Frame("", 0, 0, Desired(0, 1, tuple(world.state.desired_for("a1")[0]), ()))
+    return spec_of(decode_frame(encode_frame(frame)).body.assignments[0])
+
+
+def test_every_task_field_has_a_version_a_validator_and_an_example() -> None:
+    names = set(Task.__struct_encode_fields__)
+    assert names == set(commands.TASK_FIELD_VERSIONS) == set(sandboxer.TASK_FIELDS) == set(EVERY_FIELD)
+    assert max(commands.TASK_FIELD_VERSIONS.values()) <= commands.VERSION
+
+
+def test_task_reaches_the_sandboxer_as_written() -> None:
+    assert start_request(PLAIN | EVERY_FIELD)["task"] == EVERY_FIELD
+
+
+@pytest.mark.parametrize("job", [PLAIN, PLAIN | EVERY_FIELD])
+def test_sandboxer_and_scheduler_agree_on_values_and_defaults(job: dict[str, Any]) -> None:
+    parsed = sandboxer.parse(start_request(job)).task
+    assert dataclasses.asdict(parsed) == msgspec.structs.asdict(resolve_object(job).workload.task)
+
+
+@pytest.mark.parametrize("fields", [{"workingDir": "srv"}, {"fromANewerVersion": 1}])
+def test_sandboxer_rejects_invalid_and_unknown_task_fields(fields: dict[str, Any]) -> None:
+    request = start_request(PLAIN)
+    with pytest.raises(sandboxer.BadSpec, match=next(iter(fields))):
+        sandboxer.parse(request | {"task": request["task"] | fields})
+
+
+def test_only_jobs_that_use_a_field_need_its_version() -> None:
+    def version(job: dict[str, Any]) -> int:
+        return commands.version_of(commands.SubmitJob(resolve_object(job), "r", -1, 0))
+
+    assert version(PLAIN) < version(PLAIN | {"workingDir": "/srv"}) == 2
+
+
+@pytest.mark.parametrize("path", ["", "srv", "~/srv", "/" + "x" * 1024, 7])
+def test_working_dir_must_be_a_bounded_absolute_path(path: object) -> None:
+    with pytest.raises(JobFileError, match="workingDir") as caught:
+        resolve_object(PLAIN | {"workingDir": path})
+    assert "absolute path" in caught.value.hint
