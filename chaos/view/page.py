@@ -18,6 +18,7 @@ import msgspec
 
 from chaos.errors import TraceUnreadable
 from chaos.explain.summary import explain_trace
+from chaos.scenario.runner import RunResult
 from chaos.trace.events import Trace
 from chaos.trace.reader import read_trace
 from chaos.view.page_data import page_data
@@ -53,6 +54,37 @@ def view_directory(directory: Path, out: Path) -> int:
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(page, encoding="utf-8")
     return len(page.encode())
+
+
+def write_report(trace: Trace, result: RunResult | None, path: Path, *, lesson: str = "") -> None:
+    """Write the report of a run as one self-contained HTML file.
+
+    Args:
+        trace: The run's trace.
+        result: The verdict and metrics, if the trace comes from a scenario.
+        path: The file to write.
+        lesson: What the scenario demonstrates.
+
+    Raises:
+        OSError: `path` cannot be written.
+    """
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(render(trace, title=result.scenario if result else "trace"), encoding="utf-8")
+
+
+def document(title: str, body: str) -> str:
+    """Return a page without scripts in the report's style, for example for a sweep.
+
+    `body` is HTML that the caller has escaped. It may hold plots, tables, headings and ``<section class="card">``.
+    """
+    style = (files("chaos.view") / "assets" / "theme.css").read_text(encoding="utf-8")
+    return (
+        '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
+        f'<meta http-equiv="Content-Security-Policy" content="{html.escape(_policy(style, ""))}">'
+        '<meta name="viewport" content="width=device-width, initial-scale=1"><link rel="icon" href="data:,">'
+        f"<title>{html.escape(title)} · Skerry</title><style>{style}</style></head>"
+        f'<body><main class="sheet"><h1>{html.escape(title)}</h1>{body}</main></body></html>\n'
+    )
 
 
 def render(trace: Trace, *, title: str) -> str:

@@ -1,0 +1,274 @@
+"""Draw line and scatter plots as inline SVG, for run reports and sweeps.
+
+A plot needs no script. Its colours come from `assets/theme.css`, so it follows the reader's light or dark theme.
+
+Example:
+    >>> line = Series("p50", [(1, 3.2), (100, 204.0)], style="line-dots")
+    >>> plot = Plot("Write latency", Axis("delay (ms)", log=True), Axis("ms"), [line])
+    >>> page = document("Delay sweep", figure(plot))  # `document` is in chaos.view.page
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from html import escape
+from typing import Literal
+
+from msgspec import Struct
+
+WIDTH = 1200
+LEFT, RIGHT, TOP, BOTTOM = 96, 16, 8, 24
+"""The margins around the plotting area. Plots with the same x axis line up when they are stacked."""
+LABEL_ROW = 19
+LABEL_ROWS_MAX = 4
+CHARACTER_WIDTH = 6.9
+COLOURS = 6
+
+Point = tuple[float, float | None]
+
+
+class Axis(Struct, frozen=True):
+    """One axis of a plot.
+
+    Attributes:
+        label: The quantity and its unit.
+        low: The lower limit. By default it is 0, or fits the data on a logarithmic axis.
+        high: The upper limit. By default it fits the data.
+        ticks: Values and their labels, instead of round numbers.
+        unit: Appended to each tick's number.
+    """
+
+    label: str = ""
+    log: bool = False
+    low: float | None = None
+    high: float | None = None
+    ticks: Sequence[tuple[float, str]] = ()
+    unit: str = ""
+
+
+class Series(Struct, frozen=True):
+    """Named (x, y) points. A y of None breaks the line.
+
+    Attributes:
+        colour: "c0" to "c5", "good", "warn", "bad" or "soft". By default each series takes the next of "c0" to "c5".
+    """
+
+    name: str
+    points: Sequence[Point]
+    style: Literal["line", "dashed", "line-dots", "steps", "area", "dots", "crosses"] = "line"
+    colour: str = ""
+
+
+class Span(Struct, frozen=True):
+    """A shaded range of x, such as a fault or an outage. `colour` is as in `Series`."""
+
+    start: float
+    end: float
+    label: str = ""
+    colour: str = "warn"
+
+
+class Plot(Struct, frozen=True):
+    """A plot.
+
+    Attributes:
+        spans: Shaded behind the data. Their labels are drawn above it.
+        note: A sentence that says how to read the plot, or what it shows.
+        height: Of the plotting area, in the units of `WIDTH`.
+    """
+
+    title: str
+    x: Axis
+    y: Axis
+    series: Sequence[Series]
+    spans: Sequence[Span] = ()
+    note: str = ""
+    height: int = 220
+
+
+class Scale:
+    """Map the values of an axis to the coordinates from `start` to `end`."""
+
+    def __init__(self, axis: Axis, values: Sequence[float], start: float, end: float) -> None:
+        self._axis, self._start, self._end = axis, start, end
+        values = [*values, *(value for value, _ in axis.ticks)]
+        if axis.log:
+            positive = [value for value in values if value > 0] or [1.0]
+            low, high = 10.0 ** math.floor(math.log10(min(positive))), _round_up(max(positive))
+        else:
+            low, high = min([0.0, *values]), max([0.0, *values])
+            step = _round_up((high - low) / 5)
+            high = math.ceil(high / step) * step
+        self.low = low if axis.low is None else axis.low
+        self.high = high if axis.high is None else axis.high
+        if self.high <= self.low:
+            self.high = self.low * 10 if axis.log else self.low + 1
+
+    def __call__(self, value: float) -> float:
+        """Return the coordinate of a value. Values outside the limits are moved to the nearest limit."""
+        value = min(max(value, self.low), self.high)
+        if self._axis.log:
+            share = math.log(value / self.low) / math.log(self.high / self.low)
+        else:
+            share = (value - self.low) / (self.high - self.low)
+        return round(self._start + share * (self._end - self._start), 1)
+
+    def ticks(self, most: int) -> list[tuple[float, str]]:
+        """Return about `most` round values within the limits, with their labels."""
+        if self._axis.ticks:
+            return list(self._axis.ticks)
+        if self._axis.log:
+            powers = range(math.floor(math.log10(self.low)), math.floor(math.log10(self.high)) + 1)
+            factors = (1, 2, 5) if 3 * len(powers) - 2 <= most else (1,)
+            values = [factor * 10.0**power for power in powers for factor in factors]
+        else:
+            step = _round_up((self.high - self.low) / most)
+            values = [step * n for n in range(math.ceil(self.low / step), math.floor(self.high / step + 1e-9) + 1)]
+        inside = [value for value in values if self.low <= value <= self.high * (1 + 1e-9)]
+        return [(value, f"{value:,.10g} {self._axis.unit}".strip()) for value in inside]
+
+
+def _round_up(value: float) -> float:
+    """Return the smallest of 1, 2, 5, 10, 20 and so on that is at least `value`."""
+    if value <= 0:
+        return 1.0
+    power = 10.0 ** math.floor(math.log10(value))
+    return next(factor * power for factor in (1, 2, 5, 10) if factor * power >= value * (1 - 1e-9))
+
+
+def figure(plot: Plot) -> str:
+    """Render a plot as an HTML `figure` with a caption and a legend. All text is escaped."""
+    points = [(x, y) for series in plot.series for x, y in series.points if y is not None and math.isfinite(x + y)]
+    x = Scale(plot.x, [each for each, _ in points], LEFT, WIDTH - RIGHT)
+    labels, top = _span_labels(plot.spans, x)
+    bottom = top + plot.height
+    y = Scale(plot.y, [each for _, each in points], bottom, top)
+    parts = [_shade(span, x, top, bottom) for span in plot.spans]
+    for value, label in y.ticks(max(2, plot.height // 28)):
+        parts.append(f'<path class="grid" d="M{LEFT} {y(value)}H{WIDTH - RIGHT}"/>')
+        parts.append(_text(label, LEFT - 8, y(value) + 4, "end"))
+    parts.append(_x_axis(plot.x, x, bottom))
+    if plot.y.label:
+        parts.append(f'<g transform="rotate(-90)">{_text(plot.y.label, -(top + bottom) / 2, 14, "middle")}</g>')
+    colours = [series.colour or f"c{number % COLOURS}" for number, series in enumerate(plot.series)]
+    parts += [_series(series, colour, x, y) for series, colour in zip(plot.series, colours, strict=True)]
+    if not points:
+        parts.append(_text("No data", (LEFT + WIDTH - RIGHT) / 2, (top + bottom) / 2, "middle"))
+    legend = [(s.name, s.style, colour) for s, colour in zip(plot.series, colours, strict=True) if s.name and s.points]
+    return _figure(plot.title, plot.note, legend, labels + "".join(parts), plot.x, x, bottom)
+
+
+def strips(
+    title: str,
+    axis: Axis,
+    rows: Sequence[tuple[str, Sequence[Span]]],
+    legend: Sequence[tuple[str, str]],
+    note: str = "",
+) -> str:
+    """Render named rows of spans, such as each client's availability. `legend` holds (meaning, colour) pairs."""
+    x = Scale(axis, [span.end for _, spans in rows for span in spans], LEFT, WIDTH - RIGHT)
+    parts = []
+    for number, (name, spans) in enumerate(rows):
+        top = TOP + number * (LABEL_ROW + 3)
+        shown = _fitted(name, LEFT - 8)
+        parts.append(f"<g><title>{escape(name)}</title>{_text(shown, LEFT - 8, top + 13, 'end')}</g>")
+        parts += [_bar(span, x, top, x(span.end) - x(span.start)) for span in spans]
+    bottom = TOP + len(rows) * (LABEL_ROW + 3)
+    keys = [(name, "bar", colour) for name, colour in legend]
+    return _figure(title, note, keys, "".join(parts) + _x_axis(axis, x, bottom), axis, x, bottom)
+
+
+def _figure(
+    title: str, note: str, legend: Sequence[tuple[str, str, str]], body: str, axis: Axis, x: Scale, bottom: float
+) -> str:
+    keys = "".join(
+        f'<li><i class="key {style} {escape(colour)}"></i>{escape(name)}</li>' for name, style, colour in legend
+    )
+    height = bottom + BOTTOM + (18 if axis.label else 0)
+    return (
+        f'<figure class="plot"><figcaption><h3>{escape(title)}</h3><ul>{keys}</ul>'
+        f"{f'<p>{escape(note)}</p>' if note else ''}</figcaption>"
+        f'<div><svg viewBox="0 0 {WIDTH} {height}" role="img" aria-label="{escape(f"{title}. {note}")}" '
+        f'data-x="{LEFT} {WIDTH - RIGHT} {x.low} {x.high}">{body}</svg></div></figure>'
+    )
+
+
+def _x_axis(axis: Axis, x: Scale, bottom: float) -> str:
+    parts = [f'<path class="axis" d="M{LEFT} {bottom}H{WIDTH - RIGHT}"/>']
+    for value, label in x.ticks(16):
+        parts.append(f'<path class="axis" d="M{x(value)} {bottom}v4"/>{_text(label, x(value), bottom + 17, "middle")}')
+    if axis.label:
+        parts.append(_text(axis.label, (LEFT + WIDTH - RIGHT) / 2, bottom + 36, "middle"))
+    return "".join(parts)
+
+
+def _text(text: str, x: float, y: float, anchor: str = "start") -> str:
+    return f'<text x="{x}" y="{y}" text-anchor="{anchor}">{escape(text)}</text>'
+
+
+def _fitted(text: str, room: float) -> str:
+    most = int(room / CHARACTER_WIDTH)
+    return text if len(text) <= most else text[: most - 1] + "…" if most > 3 else ""
+
+
+def _shade(span: Span, x: Scale, top: float, bottom: float) -> str:
+    left, width = x(span.start), max(1.0, round(x(span.end) - x(span.start), 1))
+    return f'<rect class="shade {escape(span.colour)}" x="{left}" y="{top}" width="{width}" height="{bottom - top}"/>'
+
+
+def _bar(span: Span, x: Scale, top: float, room: float) -> str:
+    """Draw a span as a bar, with as much of its label as fits in `room`."""
+    left, width = x(span.start), max(1.0, round(x(span.end) - x(span.start), 1))
+    return (
+        f'<g class="bar {escape(span.colour)}"><title>{escape(span.label)}</title>'
+        f'<rect x="{left}" y="{top}" width="{width}" height="{LABEL_ROW - 2}" rx="2"/>'
+        f"{_text(_fitted(span.label, room - 6), left + 5, top + 12.5)}</g>"
+    )
+
+
+def _span_labels(spans: Sequence[Span], x: Scale) -> tuple[str, int]:
+    """Draw the labelled spans in rows, so that no label hides another. Also return the y below the last row."""
+    rows: list[list[Span]] = []
+    for span in sorted((span for span in spans if span.label), key=lambda span: span.start):
+        row = next((row for row in rows if _label_end(row[-1], x) <= x(span.start)), None)
+        if row is None and len(rows) < LABEL_ROWS_MAX:
+            rows.append(row := [])
+        (min(rows, key=lambda row: row[-1].end) if row is None else row).append(span)
+    parts = []
+    for number, row in enumerate(rows):
+        limits = [*(x(span.start) for span in row[1:]), WIDTH]
+        for span, limit in zip(row, limits, strict=True):
+            parts.append(_bar(span, x, 2 + number * LABEL_ROW, limit - x(span.start)))
+    return "".join(parts), TOP + len(rows) * LABEL_ROW
+
+
+def _label_end(span: Span, x: Scale) -> float:
+    return max(x(span.end), x(span.start) + len(span.label) * CHARACTER_WIDTH + 10)
+
+
+def _series(series: Series, colour: str, x: Scale, y: Scale) -> str:
+    runs: list[list[tuple[float, float]]] = [[]]
+    for at, value in series.points:
+        if value is None or not math.isfinite(at + value):
+            runs.append([])
+        else:
+            runs[-1].append((x(at), y(value)))
+    paths = []
+    if series.style not in ("dots", "crosses"):
+        lines = [_line(run, series.style, y(y.low)) for run in runs if run]
+        paths.append(("line" if series.style in ("steps", "line-dots") else series.style, "".join(lines)))
+    # Marks on the same pixel are drawn once, which bounds the size of a plot whatever the number of points.
+    marks = dict.fromkeys((round(left), round(top)) for run in runs for left, top in run)
+    if series.style == "crosses":
+        paths.append(("crosses", "".join(f"M{left - 3} {top - 3}l6 6m0-6l-6 6" for left, top in marks)))
+    elif series.style in ("dots", "line-dots"):
+        paths.append((series.style, "".join(f"M{left} {top}h0" for left, top in marks)))
+    return "".join(f'<path class="{kind} {escape(colour)}" d="{path}"/>' for kind, path in paths)
+
+
+def _line(run: Sequence[tuple[float, float]], style: str, floor: float) -> str:
+    stepped = style in ("steps", "area")
+    rest = "".join(f"H{left}V{top}" if stepped else f"L{left} {top}" for left, top in run[1:])
+    left, top = run[0]
+    return f"M{left} {floor}V{top}{rest}V{floor}" if style == "area" else f"M{left} {top}h0{rest}"
