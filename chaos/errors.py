@@ -54,3 +54,9 @@ class ProxyConfigInvalid(ChaosError):
     """The proxy's link configuration file is invalid."""
 
     code = "proxy-config-invalid"
+
+
+class RunDirectoryError(ChaosError):
+    """The directory for a run's results cannot be used."""
+
+    code = "run-directory"

@@ -15,7 +15,8 @@ from chaos.backends.protocols import ApiResponse, Backend, NoResponse, NotSent, 
 from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.errors import TraceUnreadable
 from chaos.scenario.cluster_status import StatusReader
-from chaos.scenario.runner import Progress, Run, RunResult, evaluate_run, no_progress
+from chaos.scenario.results import RunResult
+from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario
 from chaos.trace.events import FLUSH_MS
 from chaos.trace.reader import read_trace

@@ -90,11 +90,15 @@ class LoadGenerator:
     async def _submit(self, request: str, job: str, replica: str) -> None:
         self._to_stop.add(job)
         key = f"default/{job}"
-        common = {"id": request, "client": f"client-{replica}", "op": "submit", "key": key}
+        client = {"client": f"client-{replica}", "side": replica, "replica": replica}
+        common: dict[str, Any] = {"id": request, "op": "submit", "key": key, **client}
+        common |= {"retry": True} if request in self.unknown else {}
+        sent_s = asyncio.get_running_loop().time()
         self._trace.emit("op", ph="invoke", value={}, **common)
         body = {"job": self._job(job), "request_id": request}
         phase, value, code = await self._call(replica, "/v1/jobs", body, self._timeout_s)
-        self._trace.emit("op", ph=phase, value=value, code=code, **common)
+        latency_ms = round(1000 * (asyncio.get_running_loop().time() - sent_s), 3)
+        self._trace.emit("op", ph=phase, value=value, code=code, latency_ms=latency_ms, **common)
         if phase == "ok":
             self.acknowledged.append((asyncio.get_running_loop().time(), value["index"]))
             self.accepted.add(key)

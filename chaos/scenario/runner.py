@@ -11,16 +11,14 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from random import Random
 
-from msgspec import Struct
-
 from chaos.backends.protocols import Backend
-from chaos.checkers import Finding
 from chaos.checkers.runner import check_trace
 from chaos.errors import SelectorUnresolved
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.metrics import metrics, sometimes
 from chaos.scenario.nemesis import Nemesis
+from chaos.scenario.results import RunResult
 from chaos.scenario.schema import ClusterSize, Scenario, ScheduledFault, fault_schedule, parse_seconds
 from chaos.scenario.selectors import Roles, check_named
 from chaos.trace.events import Trace
@@ -37,24 +35,6 @@ CLEANUP_TIMEOUT_S = 30.0
 Progress = Callable[[str], None]
 Condition = Callable[[str], Awaitable[bool]]
 """Queries one replica to see whether an `eventually` expectation holds."""
-
-
-class RunResult(Struct, frozen=True):
-    """The result of `skerry chaos run`.
-
-    Attributes:
-        verdict: "pass", "fail" or "unknown" (the cluster was never healthy, or evidence is missing).
-        reasons: Why the verdict is not "pass".
-        sometimes: Which coverage points were reached.
-    """
-
-    scenario: str
-    verdict: str
-    reasons: tuple[str, ...]
-    invariants: tuple[Finding, ...]
-    sometimes: dict[str, bool]
-    metrics: dict[str, int | None]
-    trace: str
 
 
 def no_progress(_: str) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import tomllib
+from collections.abc import Mapping
 from importlib import resources
 from pathlib import Path
 from typing import Annotated, Literal, get_args
@@ -16,6 +17,8 @@ from msgspec import Meta, Struct, field
 
 from chaos.checkers import CHECKERS
 from chaos.errors import ScenarioInvalid
+from chaos.scenario.params import apply_params
+from chaos.scenario.results import Value
 from chaos.scenario.selectors import check_selector
 
 FILE_BYTES_MAX = 256 << 10
@@ -126,6 +129,8 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
     lesson: Annotated[str, Meta(max_length=500)] = ""
     seed: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0
     duration: str = "15s"
+    params: dict[str, Value] = field(default_factory=dict)
+    """The parameters' values in this run."""
     cluster: ClusterSize = field(default_factory=ClusterSize)
     load: Load = field(default_factory=Load)
     at: Annotated[tuple[Step, ...], Meta(max_length=STEPS_MAX)] = ()
@@ -152,12 +157,13 @@ def parse_seconds(text: str, where: str) -> float:
     return value
 
 
-def parse_scenario(text: str, source: str) -> Scenario:
+def parse_scenario(text: str, source: str, params: Mapping[str, str] | None = None) -> Scenario:
     """Parse and validate a scenario.
 
     Args:
         text: The TOML document.
         source: The file name, for error messages.
+        params: Values that replace the defaults of the ``[params]`` table.
 
     Raises:
         ScenarioInvalid: The scenario is invalid.
@@ -165,7 +171,7 @@ def parse_scenario(text: str, source: str) -> Scenario:
     if len(text.encode()) > FILE_BYTES_MAX:
         raise ScenarioInvalid(f"{source} is larger than {FILE_BYTES_MAX} bytes")
     try:
-        scenario = msgspec.convert(tomllib.loads(text), Scenario)
+        scenario = msgspec.convert(apply_params(tomllib.loads(text), params or {}, source), Scenario)
     except tomllib.TOMLDecodeError as error:
         raise ScenarioInvalid(f"{source} is not TOML: {error}", hint="for examples, see skerry chaos ls") from None
     except msgspec.ValidationError as error:

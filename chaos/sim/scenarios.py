@@ -14,7 +14,8 @@ from typing import Any, Final
 from chaos.backends.links import LinkMatrix, Pair, proxy_name
 from chaos.backends.protocols import Backend, Emitter
 from chaos.errors import SelectorUnresolved
-from chaos.scenario.runner import Progress, Run, RunResult, evaluate_run, no_progress
+from chaos.scenario.results import RunResult
+from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario
 from chaos.sim.cluster import SimApi, SimCluster
 from chaos.sim.configs import API_TOKEN, TRACE, api_address

@@ -18,7 +18,7 @@ import msgspec
 
 from chaos.errors import TraceUnreadable
 from chaos.explain.summary import explain_trace
-from chaos.scenario.runner import RunResult
+from chaos.scenario.results import RunResult
 from chaos.trace.events import Trace
 from chaos.trace.reader import read_trace
 from chaos.view.page_data import page_data

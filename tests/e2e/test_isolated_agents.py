@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from chaos.backends.live import run_scenario
-from chaos.scenario.runner import RunResult
+from chaos.scenario.results import RunResult
 from chaos.scenario.schema import parse_scenario
 from skerry.dev.control import DevCluster
 from tests.support.dev_cluster import Cluster

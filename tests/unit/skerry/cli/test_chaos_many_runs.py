@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.scenario.runner import RunResult
+from chaos.scenario.results import RunResult
 from skerry.cli.chaos import _print_summary, _summary
 
 

@@ -1,0 +1,75 @@
+"""Scenario parameters: the ``[params]`` table, and ``${name}`` references to it in any string of the file."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from chaos.errors import ScenarioInvalid
+from chaos.scenario.results import Value
+
+PARAMS_MAX = 32
+NESTING_MAX = 16
+
+_NAME = re.compile(r"[a-z][a-z0-9_]{0,31}")
+_REFERENCE = re.compile(rf"\$(\$?)\{{({_NAME.pattern})\}}")
+
+
+def apply_params(document: dict[str, Any], overrides: Mapping[str, str], source: str) -> dict[str, Any]:
+    """Return a scenario's TOML document with its parameters substituted.
+
+    A string that is exactly one reference takes the parameter's type. ``$${name}`` stands for the text ``${name}``.
+
+    Args:
+        document: The parsed file.
+        overrides: Values that replace the defaults, as text. Each is converted to the type of its default.
+        source: The file name, for error messages.
+
+    Raises:
+        ScenarioInvalid: A parameter is not declared, or a value has the wrong type.
+    """
+    defaults = document.get("params", {})
+    if not isinstance(defaults, dict) or len(defaults) > PARAMS_MAX:
+        raise ScenarioInvalid(f"{source}: params must be a table of at most {PARAMS_MAX} values")
+    for name, value in defaults.items():
+        if not _NAME.fullmatch(name) or not isinstance(value, Value):
+            raise ScenarioInvalid(
+                f"{source}: params.{name} is not a valid parameter",
+                hint="a name has lowercase letters, digits and _; a value is a string, number or boolean",
+            )
+    params = dict(defaults)
+    for name, text in overrides.items():
+        params[name] = _convert(name, text, _lookup(name, defaults, source))
+    rest = {key: _substitute(value, params, source, 0) for key, value in document.items() if key != "params"}
+    return rest | {"params": params}
+
+
+def _lookup(name: str, params: Mapping[str, Value], source: str) -> Value:
+    if name not in params:
+        known = f"its parameters are {', '.join(params)}" if params else "it has none"
+        raise ScenarioInvalid(f"{source} has no parameter {name!r}", hint=f"{known}; declare one under [params]")
+    return params[name]
+
+
+def _convert(name: str, text: str, default: Value) -> Value:
+    try:
+        return {"true": True, "false": False}[text] if isinstance(default, bool) else type(default)(text)
+    except (KeyError, ValueError):
+        raise ScenarioInvalid(
+            f"{text!r} is not a valid value for the parameter {name}", hint=f"write it like its default, {default}"
+        ) from None
+
+
+def _substitute(value: Any, params: Mapping[str, Value], source: str, depth: int) -> Any:
+    if depth > NESTING_MAX:
+        raise ScenarioInvalid(f"{source} is nested more than {NESTING_MAX} levels deep")
+    if isinstance(value, dict):
+        return {key: _substitute(each, params, source, depth + 1) for key, each in value.items()}
+    if isinstance(value, list):
+        return [_substitute(each, params, source, depth + 1) for each in value]
+    if not isinstance(value, str):
+        return value
+    if (whole := _REFERENCE.fullmatch(value)) and not whole[1]:
+        return _lookup(whole[2], params, source)
+    return _REFERENCE.sub(lambda found: found[0][1:] if found[1] else str(_lookup(found[2], params, source)), value)

@@ -1,0 +1,128 @@
+"""The result of a scenario run, and the run directory that stores it.
+
+```
+runs/20260102T030405-minority-leader-seed2/
+    scenario.toml   the scenario's text, before parameters are substituted
+    trace/*.jsonl   the trace
+    report.html     the report
+    result.json     the `RunResult`; written last, so it exists only for finished runs
+```
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct, field
+
+from chaos.checkers import Finding
+from chaos.errors import RunDirectoryError
+
+RUNS: Final = "runs"
+SCENARIO_FILE: Final = "scenario.toml"
+TRACE_DIRECTORY: Final = "trace"
+REPORT_FILE: Final = "report.html"
+RESULT_FILE: Final = "result.json"
+RESULT_BYTES_MAX: Final = 8 << 20
+
+Value = str | int | float | bool
+"""The value of a scenario parameter or a cluster setting."""
+
+
+class RunResult(Struct, frozen=True):
+    """The result of `skerry chaos run`.
+
+    Attributes:
+        verdict: "pass", "fail" or "unknown" (the cluster was never healthy, or evidence is missing).
+        reasons: Why the verdict is not "pass".
+        sometimes: Which coverage points were reached.
+        metrics: By name; None if there was nothing to measure. A side's metrics are named ``METRIC.SIDE``.
+        trace: The trace directory.
+        run: The run's ID. It prefixes the IDs of the run's client operations (``RUN.``), faults and jobs (``RUN-``).
+        started_s: When the load started, in Unix seconds on the trace's clock. The trace of a long-lived cluster also
+            holds earlier events.
+        ended_s: When the load stopped.
+        sides: The replicas that each side's clients used.
+        budget: The scenario's limits on metrics.
+        report: The path of ``report.html``.
+    """
+
+    scenario: str
+    verdict: str
+    reasons: tuple[str, ...]
+    invariants: tuple[Finding, ...]
+    sometimes: dict[str, bool]
+    metrics: dict[str, int | None]
+    trace: str
+    run: str = ""
+    lesson: str = ""
+    backend: str = ""
+    seed: int = 0
+    started_s: float | None = None
+    ended_s: float | None = None
+    sides: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    budget: dict[str, int] = field(default_factory=dict)
+    params: dict[str, Value] = field(default_factory=dict)
+    settings: dict[str, Value] = field(default_factory=dict)
+    breaks: tuple[str, ...] = ()
+    report: str = ""
+
+
+def worst_verdict(results: Iterable[RunResult]) -> str:
+    """Return "fail" if any run failed, "pass" if all passed, and otherwise "unknown"."""
+    verdicts = {result.verdict for result in results}
+    return "fail" if "fail" in verdicts else "pass" if verdicts == {"pass"} else "unknown"
+
+
+def new_run_directory(runs: Path, label: str) -> Path:
+    """Create and return ``RUNS/TIME-LABEL``, with a numeric suffix if that exists. Raise RunDirectoryError."""
+    name = f"{time.strftime('%Y%m%dT%H%M%S')}-{label}"
+    for number in itertools.count(1):
+        directory = runs / (name if number == 1 else f"{name}-{number}")
+        if not directory.exists():
+            return prepare_run_directory(directory)
+    raise AssertionError("the count has no end")
+
+
+def prepare_run_directory(directory: Path) -> Path:
+    """Create a run directory and return its absolute path.
+
+    Raises:
+        RunDirectoryError: The directory is not writable, or already holds a run.
+    """
+    hint = "pass another --out"
+    if any(next(directory.glob(pattern), None) for pattern in ("*.jsonl", "*/*.jsonl", f"*/{RESULT_FILE}")):
+        raise RunDirectoryError(f"{directory} already contains a trace", hint=f"{hint}, or remove it first")
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        (directory / SCENARIO_FILE).touch()
+    except OSError as error:
+        raise RunDirectoryError(f"cannot write to {directory}: {error.strerror or error}", hint=hint) from None
+    return directory.absolute()
+
+
+def write_result(directory: Path, result: RunResult) -> None:
+    """Write ``result.json`` atomically."""
+    partial = directory / f"{RESULT_FILE}.new"
+    partial.write_bytes(msgspec.json.format(msgspec.json.encode(result)) + b"\n")
+    partial.replace(directory / RESULT_FILE)
+
+
+def read_result(directory: Path) -> RunResult | None:
+    """Return the result in a run directory, or None if it has no readable one."""
+    try:
+        with (directory / RESULT_FILE).open("rb") as file:
+            return msgspec.json.decode(file.read(RESULT_BYTES_MAX), type=RunResult)
+    except (OSError, msgspec.MsgspecError):
+        return None
+
+
+def list_runs(runs: Path, limit: int = 200) -> list[tuple[Path, RunResult]]:
+    """Return the latest finished runs directly under `runs` as (directory, result), newest first."""
+    directories = sorted((file.parent for file in runs.glob(f"*/{RESULT_FILE}")), reverse=True)[:limit]
+    return [(directory, result) for directory in directories if (result := read_result(directory)) is not None]
