@@ -10,12 +10,36 @@ direction cuts both.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from chaos.backends.proxy.toxics import STREAMS
 from chaos.backends.toxiproxy_client import ToxicCall, ToxiproxyClient
 from chaos.errors import ProxyRefused, SelectorUnresolved
 
 Pair = tuple[str, str]
+
+
+class LinkFault(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The impairment of a directed link.
+
+    Attributes:
+        cut: Drop all traffic.
+        latency_ms: Extra one-way delay.
+        jitter_ms: The delay varies uniformly by up to this much in both directions, and is never negative.
+        loss: Fraction of packets to drop.
+        bytes_per_s: Bandwidth limit, or 0 for none.
+        reset: Reset connections.
+    """
+
+    cut: bool = False
+    latency_ms: int = 0
+    jitter_ms: int = 0
+    loss: float = 0.0
+    bytes_per_s: int = 0
+    reset: bool = False
 
 
 def proxy_name(pair: Pair) -> str:
@@ -63,6 +87,25 @@ class ProxyLinks:
         found = [parse_pair(name) for name in await self._client.proxies()]
         return LinkMatrix(pair for pair in found if pair is not None)
 
+    async def active(self) -> dict[Pair, LinkFault]:
+        """Return the combined impairment of each impaired link, whoever injected it."""
+        proxies = await self._client.describe()
+        found: dict[Pair, LinkFault] = {}
+        for name, proxy in proxies.items():
+            if (pair := parse_pair(name)) is None:
+                continue
+            carried = {"upstream": pair}
+            if proxy_name(pair[::-1]) not in proxies:
+                carried["downstream"] = pair[::-1]
+            for stream, link in carried.items():
+                fault = LinkFault(cut=not proxy.get("enabled", True))
+                for toxic in proxy.get("toxics") or ():
+                    if toxic["stream"] == stream:
+                        fault = _with_toxic(fault, toxic)
+                if fault != LinkFault():
+                    found[link] = fault
+        return found
+
     async def cut(self, fault: str, pairs: Sequence[Pair]) -> None:
         """Block all traffic on these links until `heal`."""
         await self._inject(fault, pairs, "timeout", {"timeout": 0})
@@ -109,3 +152,19 @@ class ProxyLinks:
         await self._client.reset()
         self._active.clear()
         return active + disabled
+
+
+def _with_toxic(fault: LinkFault, toxic: dict[str, Any]) -> LinkFault:
+    """Add the effect of a toxic to `fault`. Toxics that `LinkFault` cannot express are ignored."""
+    attributes = toxic["attributes"]
+    match toxic["type"]:
+        case "latency":
+            latency_ms, jitter_ms = fault.latency_ms + attributes["latency"], fault.jitter_ms + attributes["jitter"]
+            return replace(fault, latency_ms=latency_ms, jitter_ms=jitter_ms)
+        case "bandwidth" if rate := attributes["rate"] * 1000:
+            return replace(fault, bytes_per_s=min(rate, fault.bytes_per_s or rate))
+        case "timeout" | "hold" | "bandwidth":
+            return replace(fault, cut=True)
+        case "reset_peer":
+            return replace(fault, reset=True)
+    return fault

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
 from typing import Any, Protocol
@@ -11,7 +12,7 @@ from typing import Any, Protocol
 import aiohttp
 
 from chaos.backends.links import ProxyLinks
-from chaos.backends.protocols import ApiResponse, Backend, NoResponse, NotSent, Processes
+from chaos.backends.protocols import ApiResponse, LiveBackend, LiveProcesses, NoResponse, NotSent
 from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.errors import TraceUnreadable
 from chaos.scenario.cluster_status import StatusReader
@@ -25,7 +26,7 @@ from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import file_tracer, new_incarnation
 
 
-class Cluster(Processes, Protocol):
+class Cluster(LiveProcesses, Protocol):
     """Addresses and process control of a live cluster."""
 
     apis: dict[str, str]
@@ -74,6 +75,25 @@ class HttpApi:
             raise NoResponse(type(error).__name__) from None
 
 
+@contextlib.asynccontextmanager
+async def open_backend(cluster: Cluster, **meta: Any) -> AsyncIterator[LiveBackend]:
+    """Open the `proxy` backend for a live cluster.
+
+    Args:
+        cluster: A `DevCluster`, or the result of `connect_remote`.
+        **meta: Extra fields for the first event of the backend's trace file, which is written to `cluster.trace`.
+    """
+    incarnation = new_incarnation(SystemRng())
+    meta = {"backend": "proxy", **meta}
+    tracer = file_tracer("client", cluster.trace, SystemClock(), incarnation=incarnation, meta=meta)
+    try:
+        async with _session(cluster) as session:
+            links = ProxyLinks(ToxiproxyClient(cluster.chaos_api, token=cluster.chaos_token))
+            yield LiveBackend("proxy", HttpApi(cluster.apis, session), links, cluster, tracer)
+    finally:
+        tracer.close()
+
+
 async def run_scenario(
     scenario: Scenario, cluster: Cluster, *, seed: int | None = None, say: Progress = no_progress
 ) -> RunResult:
@@ -86,22 +106,14 @@ async def run_scenario(
         say: Called with each line of progress output.
     """
     chosen = scenario.seed if seed is None else seed
-    incarnation = new_incarnation(SystemRng())
-    meta = {"backend": "proxy", "scenario": scenario.name, "seed": chosen}
-    tracer = file_tracer("client", cluster.trace, SystemClock(), incarnation=incarnation, meta=meta)
-    try:
-        async with _session(cluster) as session:
-            links = ProxyLinks(ToxiproxyClient(cluster.chaos_api, token=cluster.chaos_token))
-            backend = Backend("proxy", HttpApi(cluster.apis, session), links, cluster, tracer)
-            run = Run(scenario, backend, f"c{incarnation}", Random(f"scenario:{chosen}"), say)  # noqa: S311
-            await run.execute()
-        tracer.close()
-        await asyncio.sleep(FLUSH_MS / 1000)  # let the running cluster flush its last events
-        await cluster.collect_trace()
-        trace = await asyncio.to_thread(read_trace, cluster.trace)
-        return await asyncio.to_thread(evaluate_run, scenario, trace, run, str(cluster.trace))
-    finally:
-        tracer.close()
+    id = f"c{new_incarnation(SystemRng())}"
+    async with open_backend(cluster, scenario=scenario.name, seed=chosen) as backend:
+        run = Run(scenario, backend, id, Random(f"scenario:{chosen}"), say)  # noqa: S311
+        await run.execute()
+    await asyncio.sleep(FLUSH_MS / 1000)  # let the running cluster flush its last events
+    await cluster.collect_trace()
+    trace = await asyncio.to_thread(read_trace, cluster.trace)
+    return await asyncio.to_thread(evaluate_run, scenario, trace, run, str(cluster.trace))
 
 
 def _session(cluster: Cluster) -> aiohttp.ClientSession:

@@ -6,11 +6,13 @@ There are two implementations: one for real processes and one for the simulator.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Any, Literal, Protocol
 
 from msgspec import Struct
 
-from chaos.backends.links import LinkMatrix, Pair
+from chaos.backends.links import LinkFault, LinkMatrix, Pair
+
+ProcessState = Literal["running", "paused", "stopped"]
 
 
 class NotSent(ConnectionError):
@@ -78,6 +80,14 @@ class Links(Protocol):
         ...
 
 
+class LiveLinks(Links, Protocol):
+    """The links of a live cluster, on which other clients may inject faults too."""
+
+    async def active(self) -> dict[Pair, LinkFault]:
+        """Return the combined impairment of each impaired link, whoever injected it."""
+        ...
+
+
 class Processes(Protocol):
     """Control of the cluster's processes, which are named by ID (``n1``, ``a2``)."""
 
@@ -102,6 +112,14 @@ class Processes(Protocol):
         ...
 
 
+class LiveProcesses(Processes, Protocol):
+    """The processes of a live cluster."""
+
+    async def states(self) -> dict[str, ProcessState]:
+        """Return the state of each replica and agent that can be controlled."""
+        ...
+
+
 class Backend(Struct, frozen=True):
     """The handles that a scenario needs on one cluster."""
 
@@ -110,3 +128,10 @@ class Backend(Struct, frozen=True):
     links: Links
     processes: Processes
     tracer: Emitter
+
+
+class LiveBackend(Backend, frozen=True):
+    """The backend of a live cluster, which can also report the faults that are in effect."""
+
+    links: LiveLinks
+    processes: LiveProcesses

@@ -122,14 +122,15 @@ class ToxiproxyClient:
         found = await self._call(self._server.proxies)
         return {name: bool(proxy.enabled) for name, proxy in found.items()}
 
+    async def describe(self) -> dict[str, dict[str, Any]]:
+        """Return the JSON object of each proxy, including its toxics, by name."""
+        found: dict[str, dict[str, Any]] = await self._call(lambda: _api.APIConsumer.get("/proxies").json())
+        return found
+
     async def toxics(self) -> list[tuple[str, str]]:
         """Return (proxy, toxic) names for all active toxics."""
-
-        def collect() -> list[tuple[str, str]]:
-            listed = _api.APIConsumer.get("/proxies").json()
-            return [(name, toxic["name"]) for name, proxy in listed.items() for toxic in proxy.get("toxics") or []]
-
-        return await self._call(collect)
+        listed = await self.describe()
+        return [(name, toxic["name"]) for name, proxy in listed.items() for toxic in proxy.get("toxics") or []]
 
     async def add_toxics(self, calls: Iterable[ToxicCall]) -> None:
         """Create toxics in order, stopping at the first failure."""

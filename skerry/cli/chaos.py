@@ -243,7 +243,7 @@ def run_with_cleanup(run: Coroutine[Any, Any, Any]) -> Any:
 
 
 async def _remote_cluster(address: str, token: str | None, chaos_api: str | None, trace_dir: Path) -> Any:
-    from skerry.dev.control import RemoteCluster, find_apis
+    from skerry.dev.control import connect_remote
 
     secret = token if token is not None else token_from_environment()
     if secret is None:
@@ -253,9 +253,8 @@ async def _remote_cluster(address: str, token: str | None, chaos_api: str | None
             "no chaos proxy was given; injecting faults needs one",
             hint="pass --chaos-api, or set SKERRY_CHAOS_API",
         )
-    apis = await find_apis([part.strip() for part in address.split(",") if part.strip()], secret)
-    proxy_token = os.environ.get("TOXIPROXY_AUTH_TOKEN") or secret  # ignored by a proxy that needs no token
-    return RemoteCluster(apis, token=secret, chaos_api=chaos_api, chaos_token=proxy_token, trace=trace_dir)
+    addresses = [part.strip() for part in address.split(",") if part.strip()]
+    return await connect_remote(addresses, token=secret, chaos_api=chaos_api, trace=trace_dir)
 
 
 def _run_on_temporary_cluster(plan: Any, seeds: list[int], out: Path | None) -> list[Any]:

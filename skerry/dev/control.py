@@ -13,10 +13,13 @@ import json
 import os
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from skerry.client.client import Client, base_url
 from skerry.errors import DevError, NoProcessControl, Unreachable, UsageError
+
+if TYPE_CHECKING:
+    from chaos.backends.protocols import ProcessState
 
 SOCKET = "control.sock"
 LINE_BYTES_MAX = 64 << 10
@@ -104,6 +107,11 @@ class DevControl:
     async def pids(self) -> dict[str, int]:
         """Return the PIDs of the running processes, by name."""
         found: dict[str, int] = (await self.request("pids"))["pids"]
+        return found
+
+    async def states(self) -> dict[str, ProcessState]:
+        """Return the state of each replica and agent, by name."""
+        found: dict[str, ProcessState] = (await self.request("states"))["states"]
         return found
 
     async def stop(self) -> list[str]:
@@ -208,6 +216,20 @@ class RemoteCluster:
     async def pids(self) -> dict[str, int]:
         """Raise NoProcessControl."""
         raise _no_control("the cluster", "list the processes of")
+
+    async def states(self) -> dict[str, ProcessState]:
+        """Return no states."""
+        return {}
+
+
+async def connect_remote(addresses: Sequence[str], *, token: str, chaos_api: str, trace: Path) -> RemoteCluster:
+    """Find the replicas of a remote cluster, such as the Compose cluster. Raises the errors of `find_apis`.
+
+    The chaos proxy's token is TOXIPROXY_AUTH_TOKEN if that is set, and otherwise the API token.
+    """
+    apis = await find_apis(addresses, token)
+    chaos_token = os.environ.get("TOXIPROXY_AUTH_TOKEN") or token  # ignored by a proxy that needs no token
+    return RemoteCluster(apis, token=token, chaos_api=chaos_api, chaos_token=chaos_token, trace=trace)
 
 
 async def find_apis(addresses: Sequence[str], token: str) -> dict[str, str]:

@@ -51,6 +51,11 @@ class Child:
         return self._process is not None and self._process.returncode is None
 
     @property
+    def state(self) -> str:
+        """One of "running", "paused" and "stopped"."""
+        return "stopped" if not self.running else "paused" if self.paused else "running"
+
+    @property
     def returncode(self) -> int | None:
         """Exit code of the last run, negative for a signal."""
         return self._process.returncode if self._process else None
@@ -316,6 +321,9 @@ class Supervisor:
     async def _handle(self, op: str, name: str) -> dict[str, Any]:
         if op == "pids":
             return {"pids": self._pids()}
+        if op == "states":
+            members = (*self._layout.apis(), *self._layout.agents)
+            return {"states": {name: self._children[name].state for name in members}}
         if op == "stop":
             others = await self._unsupervised()
             self._stopping.set()
