@@ -17,6 +17,12 @@ class ScenarioInvalid(ChaosError):
     code = "scenario-invalid"
 
 
+class FaultUnsupported(ChaosError):
+    """The backend cannot inject this kind of fault."""
+
+    code = "fault-unsupported"
+
+
 class BreakUnknown(ChaosError):
     """No mutation has that name, or it does not apply to this kind of process."""
 

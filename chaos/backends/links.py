@@ -3,8 +3,7 @@
 Each ordered pair of replicas (a, b) has its own WebSocket, which a dials and on which only a sends. Responses travel on
 (b, a). So the link a→b is exactly the proxy ``a~b``, and cutting it blocks both streams of that proxy.
 
-Agents dial replicas, and nothing dials agents. The only link between ``a1`` and ``n1`` is ``a1~n1``, so cutting either
-direction cuts both.
+Agents dial replicas, and nothing dials agents. So a1→n1 is the upstream of ``a1~n1``, and n1→a1 is its downstream.
 """
 
 from __future__ import annotations
@@ -12,34 +11,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.backends.proxy.toxics import STREAMS
 from chaos.backends.toxiproxy_client import ToxicCall, ToxiproxyClient
-from chaos.errors import ProxyRefused, SelectorUnresolved
-
-Pair = tuple[str, str]
-
-
-class LinkFault(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The impairment of a directed link.
-
-    Attributes:
-        cut: Drop all traffic.
-        latency_ms: Extra one-way delay.
-        jitter_ms: The delay varies uniformly by up to this much in both directions, and is never negative.
-        loss: Fraction of packets to drop.
-        bytes_per_s: Bandwidth limit, or 0 for none.
-        reset: Reset connections.
-    """
-
-    cut: bool = False
-    latency_ms: int = 0
-    jitter_ms: int = 0
-    loss: float = 0.0
-    bytes_per_s: int = 0
-    reset: bool = False
+from chaos.errors import FaultUnsupported, ProxyRefused, SelectorUnresolved
+from chaos.faults.links import LinkFault as LinkFault
+from chaos.faults.links import Pair as Pair
 
 
 def proxy_name(pair: Pair) -> str:
@@ -54,25 +32,31 @@ def parse_pair(name: str) -> Pair | None:
 
 
 class LinkMatrix:
-    """The set of directed links in a cluster."""
+    """The directed links of a cluster.
 
-    def __init__(self, pairs: Iterable[Pair]) -> None:
-        self.pairs = tuple(sorted(pairs))
+    Attributes:
+        dialled: The (dialler, listener) pairs.
+        pairs: Every direction in which traffic flows. A connection carries both.
+    """
 
-    def directed(self, sources: Sequence[str], targets: Sequence[str]) -> list[Pair]:
-        """Return the links that carry traffic from `sources` to `targets`."""
-        return [
-            (source, target)
-            for source, target in self.pairs
-            if (source in sources and target in targets)
-            # a link that only one side dials carries both directions
-            or (source in targets and target in sources and (target, source) not in self.pairs)
-        ]
+    def __init__(self, dialled: Iterable[Pair]) -> None:
+        self.dialled = frozenset(dialled)
+        self.pairs = tuple(sorted(self.dialled | {(b, a) for a, b in self.dialled}))
 
-    def between(self, groups: Sequence[Sequence[str]]) -> list[Pair]:
-        """All links between different groups, in both directions."""
-        group_of = {node: number for number, group in enumerate(groups) for node in group}
-        return [(a, b) for a, b in self.pairs if a in group_of and b in group_of and group_of[a] != group_of[b]]
+    def existing(self, pairs: Iterable[Pair]) -> list[Pair]:
+        """Return those of `pairs` that are links, sorted. For example, agents have no links to each other."""
+        return sorted(set(pairs).intersection(self.pairs))
+
+
+def _toxic(effect: LinkFault) -> tuple[str, dict[str, int]]:
+    """Return the type and attributes of the toxic that has this effect."""
+    if effect.loss:
+        raise FaultUnsupported("a TCP proxy cannot drop packets")
+    if effect.cut or effect.reset:
+        return "timeout" if effect.cut else "reset_peer", {"timeout": 0}
+    if effect.bytes_per_s:
+        return "bandwidth", {"rate": effect.bytes_per_s // 1000}
+    return "latency", {"latency": effect.latency_ms, "jitter": effect.jitter_ms}
 
 
 class ProxyLinks:
@@ -106,33 +90,22 @@ class ProxyLinks:
                     found[link] = fault
         return found
 
-    async def cut(self, fault: str, pairs: Sequence[Pair]) -> None:
-        """Block all traffic on these links until `heal`."""
-        await self._inject(fault, pairs, "timeout", {"timeout": 0})
-
-    async def delay(self, fault: str, pairs: Sequence[Pair], *, latency_ms: int, jitter_ms: int) -> None:
-        """Delay messages on these links until `heal`."""
-        attributes = {"latency": latency_ms, "jitter": jitter_ms}
-        await self._inject(fault, pairs, "latency", attributes, streams=("upstream",))
-
-    async def _inject(
-        self,
-        fault: str,
-        pairs: Sequence[Pair],
-        kind: str,
-        attributes: dict[str, int],
-        *,
-        streams: Sequence[str] = STREAMS,
-    ) -> None:
+    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkFault) -> None:
+        """Apply `effect` to the traffic on these links until `heal`."""
         if not pairs:
             raise SelectorUnresolved(f"fault {fault} affects no link", hint="name two different groups of nodes")
         if fault in self._active:
             raise ProxyRefused(f"fault {fault} is already active")
-        calls = [
-            ToxicCall(proxy_name(pair), f"{fault}_{stream}", kind, stream, attributes)
-            for pair in pairs
-            for stream in streams
-        ]
+        kind, attributes = _toxic(effect)
+        dialled = (await self.matrix()).dialled
+        streams: dict[tuple[Pair, str], None] = {}
+        for a, b in pairs:
+            if (a, b) not in dialled and (b, a) in dialled:
+                streams[(b, a), "downstream"] = None
+            else:
+                both = effect.cut and (b, a) in dialled
+                streams |= {((a, b), stream): None for stream in (STREAMS if both else ("upstream",))}
+        calls = [ToxicCall(proxy_name(pair), f"{fault}_{stream}", kind, stream, attributes) for pair, stream in streams]
         self._active[fault] = [(call.proxy, call.name) for call in calls]
         try:
             await self._client.add_toxics(calls)

@@ -67,12 +67,8 @@ class Links(Protocol):
         """Return the links that exist."""
         ...
 
-    async def cut(self, fault: str, pairs: Sequence[Pair]) -> None:
-        """Block all traffic on these links until `heal`."""
-        ...
-
-    async def delay(self, fault: str, pairs: Sequence[Pair], *, latency_ms: int, jitter_ms: int) -> None:
-        """Delay messages on these links until `heal`."""
+    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkFault) -> None:
+        """Apply `effect` until `heal`. A pair (a, b) is the traffic from a to b, whichever of them dialled."""
         ...
 
     async def heal(self, fault: str) -> None:

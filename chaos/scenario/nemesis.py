@@ -7,10 +7,13 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any
 
-from chaos.backends.links import Pair
+import msgspec
+
 from chaos.backends.protocols import Backend
+from chaos.faults.links import LinkFault, Pair, affected_links
+from chaos.faults.registry import FAULTS
 from chaos.scenario.cluster_status import StatusReader
-from chaos.scenario.schema import ScheduledFault, Step, parse_seconds
+from chaos.scenario.schema import ScheduledFault, Step
 from chaos.scenario.selectors import Roles, resolve, resolve_groups
 from raft.errors import SkerryError
 
@@ -50,13 +53,7 @@ class Nemesis:
             nodes, pairs, args = await self._links_of(step)
             self._trace_fault("fault", fault, step, nodes, args | {"links": [f"{a}~{b}" for a, b in pairs]})
             self._active[scheduled.id] = (step, nodes)
-            if step.fault == "delay":
-                latency, jitter = (
-                    round(parse_seconds(text or "0ms", "") * 1000) for text in (step.latency, step.jitter)
-                )
-                await self._links.delay(fault, pairs, latency_ms=latency, jitter_ms=jitter)
-            else:
-                await self._links.cut(fault, pairs)
+            await self._links.impair(fault, pairs, link_fault(step))
             description = f"{step.fault} {', '.join(nodes)}: {len(pairs)} links"
         self._effective_since_s[scheduled.id] = _now_s()
         return description
@@ -101,20 +98,21 @@ class Nemesis:
     async def _links_of(self, step: Step) -> tuple[tuple[str, ...], Sequence[Pair], dict[str, Any]]:
         """Resolve a network fault to (target nodes, links, trace arguments)."""
         roles, matrix = await self._status.roles(), await self._links.matrix()
-        if step.fault == "partition":
+        groups: Sequence[tuple[str, ...]]
+        args: dict[str, Any]
+        if step.groups:
             bridge = resolve(step.bridge, roles, self._rng) if step.bridge else ()
             unbridged = Roles(roles.leader, tuple(r for r in roles.replicas if r not in bridge), roles.agents)
             groups = resolve_groups(step.groups, unbridged, self._rng)
-            trace_args = {"groups": groups, "selectors": step.groups, "bridge": list(bridge)}
-            return groups[0], matrix.between(groups), trace_args
-        if step.fault == "isolate":
-            nodes = resolve(step.target or "", roles, self._rng)
-            others = [node for node in (*roles.replicas, *roles.agents) if node not in nodes]
-            return nodes, matrix.between([nodes, others]), {"target": step.target}
-        sources = resolve(step.from_ or "", roles, self._rng)
-        targets = resolve(step.to or "", roles, self._rng, taken=sources)
-        args = {"from": list(sources), "to": list(targets), "selectors": [step.from_, step.to]}
-        return sources, matrix.directed(sources, targets), args
+            args = {"groups": groups, "selectors": step.groups, "bridge": list(bridge)}
+        elif step.from_:
+            sources = resolve(step.from_, roles, self._rng)
+            groups = [sources, resolve(step.to or "", roles, self._rng, taken=sources)]
+            args = {"from": list(sources), "to": list(groups[1]), "selectors": [step.from_, step.to]}
+        else:
+            groups, args = [resolve(step.target or "agent:*", roles, self._rng)], {"target": step.target}
+        pairs = matrix.existing(affected_links(step.fault or "", groups, roles.replicas, roles.agents))
+        return groups[0], pairs, args | msgspec.to_builtins(link_fault(step))
 
     def _trace_fault(self, kind: str, fault: str, step: Step, nodes: Sequence[str], args: dict[str, Any]) -> None:
         """Trace a process fault once per node and a link fault once. The proxies trace the individual links."""
@@ -123,6 +121,21 @@ class Nemesis:
         for target in targets:
             fields: dict[str, Any] = {"id": f"{fault}:{target}", "kind": step.fault, "target": target}
             self._trace.emit(kind, args=args, by={"rule": rule}, **fields)
+
+
+def link_fault(step: Step) -> LinkFault:
+    """Return what a network fault does to each of its links."""
+    amounts = step.amounts()
+    if step.fault in ("reset", "refuse"):
+        return LinkFault(reset=True)
+    if not FAULTS[step.fault or ""].directional:
+        return LinkFault(cut=True)
+    return LinkFault(
+        latency_ms=amounts.get("latency", 0),
+        jitter_ms=amounts.get("jitter", 0),
+        loss=amounts.get("loss", 0) / 1e6,
+        bytes_per_s=amounts.get("rate", 0),
+    )
 
 
 def _now_s() -> float:

@@ -10,23 +10,23 @@ import tomllib
 from collections.abc import Mapping
 from importlib import resources
 from pathlib import Path
-from typing import Annotated, Literal, get_args
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta, Struct, field
 
 from chaos.checkers import CHECKERS
 from chaos.errors import ScenarioInvalid
+from chaos.faults.parameters import PARAMETERS
+from chaos.faults.parameters import parse_seconds as parse_seconds
+from chaos.faults.registry import find_fault
 from chaos.scenario.params import apply_params
 from chaos.scenario.results import Value
 from chaos.scenario.selectors import check_selector
 
 FILE_BYTES_MAX = 256 << 10
 STEPS_MAX = 256
-DURATION_S_MAX = 3600.0
 
-_DURATION = re.compile(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m)")
-_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0}
 _RATE = re.compile(r"([0-9]+(?:\.[0-9]+)?)/s")
 
 EVENTUALLY = ("leader", "all-placed", "state-hash-equal")
@@ -42,18 +42,6 @@ SOMETIMES = (
 BUDGET = ("unavailable_ms", "elect_ms", "acked_lost", "double_run_ms", "elections", "replaced_ms", "overlap_ms")
 
 Id = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}$")]
-FaultKind = Literal["partition", "cut", "isolate", "delay", "kill", "pause"]
-
-_REQUIRED_FIELDS: dict[str, tuple[str, ...]] = {
-    "partition": ("groups",),
-    "cut": ("from_", "to"),
-    "isolate": ("target",),
-    "delay": ("from_", "to", "latency"),
-    "kill": ("target",),
-    "pause": ("target",),
-}
-
-_OPTIONAL_FIELDS = {"delay": ("jitter",), "partition": ("bridge",)}
 
 _SUFFIX = ".toml"
 
@@ -91,21 +79,43 @@ class Load(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Step(Struct, frozen=True, forbid_unknown_fields=True, rename={"from_": "from", "for_": "for"}):
-    """One step of the schedule: inject or heal a fault at time `t`."""
+    """One step of the schedule: inject or heal a fault at time `t`. `PARAMETERS` describes the fault's fields."""
 
     t: str
     id: Id | None = None
-    fault: FaultKind | None = None
+    fault: str | None = None
     heal: str | None = None
     for_: str | None = None
     groups: tuple[str, ...] = ()
     bridge: str | None = None
-    """For a partition: nodes outside all groups that stay connected to every group."""
     from_: str | None = None
     to: str | None = None
     target: str | None = None
     latency: str | None = None
     jitter: str | None = None
+    loss: str | None = None
+    rate: str | None = None
+    period: str | None = None
+    offset: str | None = None
+    drift: str | None = None
+    after: str | None = None
+    cpu: int | str | None = None
+    point: int | str | None = None
+    role: str | None = None
+
+    @property
+    def parameters(self) -> dict[str, str | int | tuple[str, ...]]:
+        """The fault's parameters that are set, as written."""
+        values = {name: getattr(self, "from_" if name == "from" else name) for name in PARAMETERS}
+        return {name: value for name, value in values.items() if value not in (None, ())}
+
+    def amounts(self, where: str = "step") -> dict[str, int]:
+        """Return the parameters that are not selectors, each in the unit that `PARAMETERS` gives."""
+        return {
+            name: parse(value, f"{where}.{name}")
+            for name, value in self.parameters.items()
+            if (parse := PARAMETERS[name].parse) is not None and not isinstance(value, tuple)
+        }
 
     @property
     def selectors(self) -> list[str]:
@@ -146,17 +156,6 @@ class ScheduledFault(Struct, frozen=True):
     end_s: float
 
 
-def parse_seconds(text: str, where: str) -> float:
-    """Parse a duration such as ``500ms``, ``5s`` or ``2m``. Raise ScenarioInvalid if it is malformed."""
-    found = _DURATION.fullmatch(text)
-    if found is None:
-        raise ScenarioInvalid(f"{where}: {text!r} is not a duration", hint='write it like "500ms", "5s" or "2m"')
-    value = float(found.group(1)) * _SECONDS[found.group(2)]
-    if value > DURATION_S_MAX:
-        raise ScenarioInvalid(f"{where}: {text} is longer than {DURATION_S_MAX:g} s")
-    return value
-
-
 def parse_scenario(text: str, source: str, params: Mapping[str, str] | None = None) -> Scenario:
     """Parse and validate a scenario.
 
@@ -177,7 +176,7 @@ def parse_scenario(text: str, source: str, params: Mapping[str, str] | None = No
     except msgspec.ValidationError as error:
         raise ScenarioInvalid(
             f"{source}: {error}",
-            hint=f"docs/guides/chaos.md shows the fields; faults are {', '.join(get_args(FaultKind))}",
+            hint="docs/guides/chaos.md shows the fields, and `skerry chaos faults` those of each fault",
         ) from None
     _check_load(scenario, source)
     _check_expect(scenario.expect, source)
@@ -223,7 +222,7 @@ def fault_schedule(scenario: Scenario, source: str = "scenario") -> list[Schedul
             id = step.id or f"f{number}"
             if id in starts:
                 raise ScenarioInvalid(f"{where}: id {id!r} is used twice")
-            _check_fault(step, where)
+            check_fault(step, where)
             starts[id] = (at, step)
             if step.for_ is not None:
                 ends[id] = at + parse_seconds(step.for_, f"{where}.for")
@@ -245,20 +244,23 @@ def fault_schedule(scenario: Scenario, source: str = "scenario") -> list[Schedul
     return sorted(found, key=lambda fault: fault.start_s)
 
 
-def _check_fault(step: Step, where: str) -> None:
-    needed = _REQUIRED_FIELDS[step.fault or ""]
-    allowed = (*needed, *_OPTIONAL_FIELDS.get(step.fault or "", ()))
-    for name in ("groups", "bridge", "from_", "to", "target", "latency", "jitter"):
-        value, shown = getattr(step, name), name.rstrip("_")
-        if name in needed and not value:
-            raise ScenarioInvalid(f"{where}: fault {step.fault} needs {shown}")
-        if name not in allowed and value:
-            raise ScenarioInvalid(f"{where}: fault {step.fault} does not take {shown}")
-    if step.fault == "partition" and len(step.groups) < 2:
+def check_fault(step: Step, where: str) -> None:
+    """Raise ScenarioInvalid unless the step names a fault and gives it valid parameters."""
+    spec, given = find_fault(step.fault or "", where), step.parameters
+    hint = f"`skerry chaos faults {spec.name}` shows its parameters"
+    for name in spec.required:
+        if name not in given:
+            raise ScenarioInvalid(f"{where}: fault {spec.name} needs {name}", hint=hint)
+    for name in given:
+        if name not in spec.parameters:
+            raise ScenarioInvalid(f"{where}: fault {spec.name} does not take {name}", hint=hint)
+    if spec.directional and given.keys() & {"from", "to", "target"} not in ({"from", "to"}, {"target"}):
+        raise ScenarioInvalid(f"{where}: fault {spec.name} needs either from and to, or target", hint=hint)
+    if len(step.groups) == 1:
         raise ScenarioInvalid(f"{where}: a partition needs at least two groups")
-    for name, value in (("latency", step.latency), ("jitter", step.jitter)):
-        if value is not None:
-            parse_seconds(value, f"{where}.{name}")
+    amounts = step.amounts(where)
+    if spec.group == "network" and amounts and not any(amounts.values()):
+        raise ScenarioInvalid(f"{where}: fault {spec.name} has no effect with {' and '.join(amounts)} at zero")
     for selector in step.selectors:
         check_selector(selector, where)
 

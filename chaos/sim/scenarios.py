@@ -14,6 +14,7 @@ from typing import Any, Final
 from chaos.backends.links import LinkMatrix, Pair, proxy_name
 from chaos.backends.protocols import Backend, Emitter
 from chaos.errors import SelectorUnresolved
+from chaos.faults.links import LinkFault
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario
@@ -142,14 +143,16 @@ class SimLinks:
         """Return the cluster's links."""
         return self._matrix
 
-    async def cut(self, fault: str, pairs: Sequence[Pair]) -> None:
-        """Block all traffic on these links until `heal`."""
-        self._impair(fault, pairs, CUT, ("timeout", {"timeout": 0, "toxicity": 1.0}))
-
-    async def delay(self, fault: str, pairs: Sequence[Pair], *, latency_ms: int, jitter_ms: int) -> None:
-        """Delay messages on these links until `heal`."""
-        toxic = "latency", {"latency": latency_ms, "jitter": jitter_ms, "toxicity": 1.0}
-        self._impair(fault, pairs, Impairment(delay_ns=latency_ms * MS, jitter_ns=jitter_ms * MS), toxic)
+    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkFault) -> None:
+        """Apply `effect` to the traffic on these links until `heal`."""
+        if effect.cut:
+            self._impair(fault, pairs, CUT, ("timeout", {"timeout": 0, "toxicity": 1.0}))
+            return
+        toxic = "latency", {"latency": effect.latency_ms, "jitter": effect.jitter_ms, "toxicity": 1.0}
+        impairment = Impairment(
+            False, effect.reset, effect.loss, effect.latency_ms * MS, effect.jitter_ms * MS, effect.bytes_per_s
+        )
+        self._impair(fault, pairs, impairment, toxic)
 
     async def heal(self, fault: str) -> None:
         """Remove the impairments of `fault`."""

@@ -19,6 +19,7 @@ from chaos.backends.proxy.server import ProxyConfig, application, load_proxies, 
 from chaos.backends.toxiproxy_client import ToxicCall, ToxiproxyClient
 from chaos.checkers import CHECKERS
 from chaos.errors import ProxyConfigInvalid, ProxyRefused, ProxyUnreachable, SelectorUnresolved
+from chaos.faults.links import LinkFault
 from chaos.trace.reader import read_trace
 
 PAIRS = [("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1"), ("a1", "n1")]
@@ -59,8 +60,8 @@ def in_force(registry: Registry) -> set[str]:
 async def test_a_cut_silences_both_streams_of_each_link_and_heals(api: str, registry: Registry) -> None:
     links = ProxyLinks(ToxiproxyClient(api))
     matrix = await links.matrix()
-    assert matrix.pairs == tuple(sorted(PAIRS))
-    await links.cut("p", matrix.between([["n1"], ["n2"]]))
+    assert matrix.dialled == set(PAIRS)
+    await links.impair("p", [("n1", "n2"), ("n2", "n1")], LinkFault(cut=True))
     assert in_force(registry) == {
         "n1~n2:p_upstream",
         "n1~n2:p_downstream",
@@ -76,17 +77,17 @@ async def test_a_cut_silences_both_streams_of_each_link_and_heals(api: str, regi
 async def test_faults_that_touch_nothing_or_exist_already_are_refused(api: str, registry: Registry) -> None:
     links = ProxyLinks(ToxiproxyClient(api))
     with pytest.raises(SelectorUnresolved):
-        await links.cut("p", [])
-    await links.delay("d", [("n1", "n2")], latency_ms=5, jitter_ms=1)
+        await links.impair("p", [], LinkFault(cut=True))
+    await links.impair("d", [("n1", "n2")], LinkFault(latency_ms=5, jitter_ms=1))
     assert in_force(registry) == {"n1~n2:d_upstream"}
     with pytest.raises(ProxyRefused, match="already"):
-        await links.delay("d", [("n1", "n2")], latency_ms=5, jitter_ms=1)
+        await links.impair("d", [("n1", "n2")], LinkFault(latency_ms=5, jitter_ms=1))
 
 
 async def test_a_cut_that_fails_half_way_leaves_nothing_behind(api: str, registry: Registry) -> None:
     links = ProxyLinks(ToxiproxyClient(api))
     with pytest.raises(ProxyRefused):
-        await links.cut("p", [("n1", "n2"), ("n1", "nowhere")])
+        await links.impair("p", [("n1", "n2"), ("n1", "nowhere")], LinkFault(cut=True))
     assert in_force(registry) == set()
 
 

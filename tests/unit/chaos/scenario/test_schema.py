@@ -83,7 +83,7 @@ def test_heal_step_ends_a_fault_before_its_duration(healed: str) -> None:
         ('rate = "2.5/s"', 'rate = "0/s"', "load.rate"),
         ("replicas = 5", "replicas = 9", "replicas"),
         ('t = "1s"', 't = "soon"', r"at\[0\].t"),
-        ('fault = "partition"', 'fault = "explode"', r"explode.* at `\$\.at\[0\].fault`"),
+        ('fault = "partition"', 'fault = "explode"', r"no fault 'explode'"),
         ('groups = ["minority", "rest"]', 'groups = ["minority"]', "two groups"),
         ('groups = ["minority", "rest"]', 'groups = ["everyone", "rest"]', "'everyone' is not a valid selector"),
         ('groups = ["minority", "rest"]', 'target = "leader"', "needs groups"),
@@ -165,18 +165,10 @@ def test_the_matrix_knows_directed_links_and_links_that_only_one_side_dials() ->
     matrix = LinkMatrix(
         [("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1"), ("n2", "n3"), ("n3", "n2"), ("a1", "n1")]
     )
-    assert matrix.directed(["n1"], ["n2"]) == [("n1", "n2")]
-    assert matrix.directed(["n1"], ["a1"]) == [("a1", "n1")]
-    assert matrix.between([["n1"], ["n2", "n3", "a1"]]) == [
-        ("a1", "n1"),
-        ("n1", "n2"),
-        ("n1", "n3"),
-        ("n2", "n1"),
-        ("n3", "n1"),
-    ]
+    assert matrix.existing([("n1", "a1"), ("n1", "n2"), ("n2", "a1")]) == [("n1", "a1"), ("n1", "n2")]
 
 
-def test_unknown_fault_error_lists_the_valid_faults() -> None:
+def test_unknown_fault_error_suggests_a_fault() -> None:
     with pytest.raises(ScenarioInvalid) as refused:
         parse_scenario('name = "x"\nat = [{t = "1s", fault = "partitoin"}]', "x.toml")
-    assert str(refused.value.hint).endswith("faults are partition, cut, isolate, delay, kill, pause")
+    assert str(refused.value.hint).startswith("did you mean partition?")

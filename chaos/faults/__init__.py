@@ -1,0 +1,1 @@
+"""The fault registry, and the links that each network fault affects."""

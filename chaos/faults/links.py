@@ -1,0 +1,77 @@
+"""What a network fault does to a link, and which links each shape of fault affects."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import combinations, product
+
+from msgspec import Struct
+
+Pair = tuple[str, str]
+"""A directed link: the traffic from the first node to the second, whichever of them opened the connection."""
+
+
+class LinkFault(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The effect of one fault on one directed link.
+
+    Attributes:
+        cut: Drop all traffic.
+        latency_ms: Added delay.
+        jitter_ms: The delay varies uniformly by ± this much, and is clipped at zero.
+        loss: The fraction of packets to drop, from 0 to 1.
+        bytes_per_s: A bandwidth limit, or 0 for none.
+        reset: Reset the connections between the two nodes, both existing and new ones.
+    """
+
+    cut: bool = False
+    latency_ms: int = 0
+    jitter_ms: int = 0
+    loss: float = 0.0
+    bytes_per_s: int = 0
+    reset: bool = False
+
+
+def affected_links(
+    kind: str, groups: Sequence[Sequence[str]], replicas: Sequence[str], agents: Sequence[str]
+) -> tuple[Pair, ...]:
+    """Return the directed links that a network fault affects.
+
+    Args:
+        kind: The name of a network fault.
+        groups: The sides of a partition, or the senders and the receivers, or the target alone.
+        replicas: All replicas.
+        agents: All agents.
+    """
+    nodes = groups[0]
+    rest = [name for name in (*replicas, *agents) if name not in nodes]
+    match kind:
+        case "partition" | "flap" | "bridge":
+            return tuple(pair for left, right in combinations(groups, 2) for pair in both_ways(left, right))
+        case _ if len(groups) > 1:
+            return tuple(pair for left, right in combinations(groups, 2) for pair in towards(left, right))
+        case "ring":
+            return _ring(nodes)
+        case "isolate" | "isolate-agents" | "refuse":
+            return both_ways(nodes, rest)
+        case "drop-inbound":
+            return towards(rest, nodes)
+        case "drop-outbound":
+            return towards(nodes, rest)
+    return (*both_ways(nodes, rest), *towards(nodes, nodes))
+
+
+def towards(sources: Sequence[str], targets: Sequence[str]) -> tuple[Pair, ...]:
+    """Return every link from one of `sources` to one of `targets`."""
+    return tuple((source, target) for source, target in product(sources, targets) if source != target)
+
+
+def both_ways(left: Sequence[str], right: Sequence[str]) -> tuple[Pair, ...]:
+    """Return every link between two groups, in both directions."""
+    return (*towards(left, right), *towards(right, left))
+
+
+def _ring(order: Sequence[str]) -> tuple[Pair, ...]:
+    """Return all links except those between neighbours in the ring."""
+    size = len(order)
+    distances = {(a, b): abs(i - j) for i, a in enumerate(order) for j, b in enumerate(order) if a != b}
+    return tuple(pair for pair, distance in distances.items() if distance not in (1, size - 1))

@@ -1,0 +1,132 @@
+"""The parameters that faults take, and how their values are written."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Final
+
+from msgspec import Struct
+
+from chaos.errors import ScenarioInvalid
+
+DURATION_S_MAX: Final = 3600.0
+PERIOD_MS_MIN: Final = 50
+DRIFT_PERCENT_MAX: Final = 50
+CRASH_POINTS: Final = 5
+"""The number of the sandboxer's crash points (`chaos.sim.os.syscalls.CRASH_POINTS`)."""
+
+_NUMBER = r"([0-9]{1,12}(?:\.[0-9]{1,9})?)"
+_DURATION = re.compile(rf"{_NUMBER}(ms|s|m)")
+_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0}
+_PERCENT = re.compile(rf"([+-]?){_NUMBER}%")
+_BANDWIDTH = re.compile(rf"{_NUMBER} ?(KB|kB|MB|KiB|MiB)/s")
+_BYTES = {"KB": 1_000, "kB": 1_000, "MB": 1_000_000, "KiB": 1 << 10, "MiB": 1 << 20}
+
+Value = str | int
+"""A parameter's value, as it is written in a scenario file or on the command line."""
+
+
+class Parameter(Struct, frozen=True):
+    """A field of a scenario step, which is also an option of `skerry chaos inject`.
+
+    Attributes:
+        parse: Converts (value, location for errors) to an integer in `unit`. None for a node selector.
+        unit: The suffix of the parsed value's name in the trace, as in ``latency_ms``.
+    """
+
+    name: str
+    description: str
+    parse: Callable[[Value, str], int] | None = None
+    unit: str = ""
+
+
+def parse_seconds(text: str, where: str) -> float:
+    """Parse a duration such as ``500ms``, ``5s`` or ``2m``. Raise ScenarioInvalid if it is malformed."""
+    found = _DURATION.fullmatch(text)
+    if found is None:
+        raise ScenarioInvalid(f"{where}: {text!r} is not a duration", hint='write it like "500ms", "5s" or "2m"')
+    value = float(found.group(1)) * _SECONDS[found.group(2)]
+    if value > DURATION_S_MAX:
+        raise ScenarioInvalid(f"{where}: {text} is longer than {DURATION_S_MAX:g} s")
+    return value
+
+
+def _milliseconds(value: Value, where: str) -> int:
+    return round(parse_seconds(str(value), where) * 1000)
+
+
+def _period(value: Value, where: str) -> int:
+    if (period_ms := _milliseconds(value, where)) < PERIOD_MS_MIN:
+        raise ScenarioInvalid(f"{where}: {value} is shorter than {PERIOD_MS_MIN} ms")
+    return period_ms
+
+
+def _offset(value: Value, where: str) -> int:
+    text = str(value)
+    return -_milliseconds(text[1:], where) if text.startswith("-") else _milliseconds(text.removeprefix("+"), where)
+
+
+def _parts_per_million(value: Value, where: str, low_percent: int, high_percent: int) -> int:
+    found = _PERCENT.fullmatch(str(value))
+    if found is None:
+        raise ScenarioInvalid(f"{where}: {value!r} is not a percentage", hint='write it like "10%"')
+    percent = float(found.group(1) + found.group(2))
+    if not low_percent <= percent <= high_percent:
+        raise ScenarioInvalid(f"{where}: {value} is not between {low_percent}% and {high_percent}%")
+    return round(percent * 10_000)
+
+
+def _bandwidth(value: Value, where: str) -> int:
+    found = _BANDWIDTH.fullmatch(str(value))
+    if found is None or (bytes_per_s := round(float(found.group(1)) * _BYTES[found.group(2)])) < 1_000:
+        raise ScenarioInvalid(f"{where}: {value!r} is not a rate of at least 1KB/s", hint='write it like "64KB/s"')
+    return bytes_per_s
+
+
+def _integer(low: int, high: int) -> Callable[[Value, str], int]:
+    def parse(value: Value, where: str) -> int:
+        if re.fullmatch(r"[0-9]{1,9}", str(value)) is None or not low <= int(value) <= high:
+            raise ScenarioInvalid(f"{where}: {value!r} is not a whole number from {low} to {high}")
+        return int(value)
+
+    return parse
+
+
+def _role(value: Value, where: str) -> int:
+    if value not in ("voter", "learner"):
+        raise ScenarioInvalid(f"{where}: {value!r} is neither voter nor learner")
+    return int(value == "learner")
+
+
+PARAMETERS: Final = {
+    parameter.name: parameter
+    for parameter in (
+        Parameter("target", "The nodes to act on. A link fault affects their links in both directions."),
+        Parameter("groups", "The sides of a partition, one selector each."),
+        Parameter("bridge", "Nodes outside the groups that stay connected to every group."),
+        Parameter("from", "The senders of the affected traffic."),
+        Parameter("to", "The receivers of the affected traffic."),
+        Parameter("latency", "Added delay in one direction, such as 100ms.", _milliseconds, "ms"),
+        Parameter("jitter", "The delay varies uniformly by ± this much, but is never negative.", _milliseconds, "ms"),
+        Parameter(
+            "loss",
+            "The share of packets to drop, such as 10%.",
+            lambda value, where: _parts_per_million(value, where, 0, 100),
+            "ppm",
+        ),
+        Parameter("rate", "The bandwidth of each link, such as 64KB/s or 1MiB/s.", _bandwidth, "bytes_per_s"),
+        Parameter("period", "The time between two changes, such as 500ms.", _period, "ms"),
+        Parameter("offset", "How far the wall clock jumps, such as 30s or -30s.", _offset, "ms"),
+        Parameter(
+            "drift",
+            "How much faster the clocks run, such as 20% or -20%.",
+            lambda value, where: _parts_per_million(value, where, -DRIFT_PERCENT_MAX, DRIFT_PERCENT_MAX),
+            "ppm",
+        ),
+        Parameter("after", "How long the successor leads before it loses power.", _milliseconds, "ms"),
+        Parameter("cpu", "The node's new CPU capacity in millicores.", _integer(1, 1_000_000), "millicores"),
+        Parameter("point", f"The crash point, from 0 to {CRASH_POINTS - 1}.", _integer(0, CRASH_POINTS - 1)),
+        Parameter("role", "The new member's role: voter (the default) or learner.", _role),
+    )
+}
