@@ -159,8 +159,13 @@ class FakeAgent:
         match body:
             case Desired():
                 self.index = body.index
-                self.desired = {(one.allocation, one.epoch): one for one in body.assignments}
-                self.stops = {(one.allocation, one.epoch): one for one in body.stops}
+                assignments = {(one.allocation, one.epoch): one for one in body.assignments}
+                stops = {(one.allocation, one.epoch): one for one in body.stops}
+                if body.since:  # a delta: keep the attempts that it does not mention
+                    changed = {*assignments, *stops, *body.gone}
+                    assignments |= {key: one for key, one in self.desired.items() if key not in changed}
+                    stops |= {key: one for key, one in self.stops.items() if key not in changed}
+                self.desired, self.stops = assignments, stops
             case HeartbeatConfirmed():
                 self.confirmed = body.number
             case StatusCommitted():

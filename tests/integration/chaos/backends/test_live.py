@@ -88,6 +88,6 @@ async def test_a_partitioned_leader_loses_nothing_and_a_cancelled_run_heals(clus
     await cluster.kill("n1")
     await cluster.pause("n2")
     await client.set_enabled("n1~n2", False)
-    assert sorted(await heal_everything(cluster)) == ["n1 started", "n1~n2", "n2 goes on"]
+    assert sorted(await heal_everything(cluster)) == ["n1 started", "n1~n2", "n2 resumed"]
     assert "n1" in await cluster.pids()
     assert await heal_everything(cluster) == []
