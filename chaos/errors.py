@@ -66,3 +66,9 @@ class RunDirectoryError(ChaosError):
     """The directory for a run's results cannot be used."""
 
     code = "run-directory"
+
+
+class NetnsUnavailable(ChaosError):
+    """The `netns` backend lacks root, a program or a kernel feature."""
+
+    code = "netns-unavailable"

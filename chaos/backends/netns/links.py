@@ -1,0 +1,182 @@
+"""Cut links and drop packets with nftables.
+
+All rules are in one table on the hub's bridge, which every packet between two nodes crosses. So a partition is one
+atomic transaction, and the sender's kernel does not learn of a drop, as it would from a rule in its own namespace.
+
+A one-way cut of a→b must leave b→a working, as on the other backends. It therefore lets through what b's traffic needs
+from a: empty TCP segments, and a's end of the connection on which replica b sends. Loss and two-way cuts spare nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Mapping, Sequence
+from itertools import count
+from typing import Final
+
+from msgspec import Struct
+
+from chaos.backends.links import LinkMatrix, proxy_name
+from chaos.backends.netns.namespaces import Namespace
+from chaos.backends.protocols import Emitter
+from chaos.errors import FaultUnsupported, SelectorUnresolved
+from chaos.faults.links import LinkFault, Pair
+
+TABLE: Final = "bridge skerry_faults"
+PPM: Final = 1_000_000
+CHAINS: Final = {"arrived": -10, "faults": 0, "forwarded": 10}
+"""The priority of each chain. Counting in chains of its own checks the fault rules, instead of trusting them."""
+COUNTERS: Final = ("arrived", "forwarded", "data")
+ACCEPT_EMPTY_SEGMENTS: Final = tuple(
+    f"tcp flags & (fin | rst) == 0 tcp doff {words} ip length {20 + 4 * words} accept" for words in range(5, 16)
+)
+"""nftables cannot compute a payload's length, so there is one rule for each length of the TCP header."""
+
+
+class Topology(Struct, frozen=True):
+    """How to find a cluster that runs in namespaces.
+
+    Attributes:
+        hub: The path of the hub's namespace.
+        addresses: The address of each replica and agent.
+        link_ports: The port on which each replica accepts links.
+    """
+
+    hub: str
+    addresses: dict[str, str]
+    link_ports: dict[str, int]
+
+
+class _Impairment(Struct, frozen=True):
+    """One fault on one link. `number` makes the names of its counters unique."""
+
+    pair: Pair
+    effect: LinkFault
+    number: int
+
+
+class NftLinks:
+    """Impair the links of a cluster that runs in namespaces.
+
+    Emits a `fault` and a `heal` event for each link, as the proxy does. The `heal` event has the kernel's counters.
+
+    Args:
+        hub: The hub's namespace.
+        topology: The cluster's addresses.
+        trace: Receives the events.
+    """
+
+    def __init__(self, hub: Namespace, topology: Topology, trace: Emitter) -> None:
+        self._hub = hub
+        self._topology = topology
+        self._trace = trace
+        self._active: dict[str, list[_Impairment]] = {}
+        self._numbers = count()
+        self._lock = asyncio.Lock()
+
+    async def matrix(self) -> LinkMatrix:
+        """Return the links that exist: every node dials every replica."""
+        nodes, replicas = self._topology.addresses, self._topology.link_ports
+        return LinkMatrix((node, replica) for node in nodes for replica in replicas if node != replica)
+
+    async def active(self) -> dict[Pair, LinkFault]:
+        """Return the combined impairment of each impaired link."""
+        found: dict[Pair, LinkFault] = {}
+        for each in _flatten(self._active):
+            before = found.get(each.pair, LinkFault())
+            loss = before.loss + each.effect.loss - before.loss * each.effect.loss
+            found[each.pair] = LinkFault(cut=before.cut or each.effect.cut, loss=loss)
+        return found
+
+    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkFault) -> None:
+        """Apply `effect` to all of these links at once, until `heal`.
+
+        Raises:
+            FaultUnsupported: The effect is neither a cut nor loss.
+            SelectorUnresolved: `pairs` is empty.
+            NetnsUnavailable: nft failed.
+        """
+        if effect != LinkFault(cut=effect.cut, loss=effect.loss):
+            raise FaultUnsupported("the netns backend can only cut links and drop packets", hint="use --backend proxy")
+        if not pairs:
+            raise SelectorUnresolved(f"fault {fault} affects no link", hint="name two different groups of nodes")
+        async with self._lock:
+            assert fault not in self._active, "fault IDs are unique"
+            # Recorded first, so that `heal` removes the rules even if this call is cancelled.
+            self._active[fault] = [_Impairment(pair, effect, next(self._numbers)) for pair in pairs]
+            await self._hub.run("nft", "-f", "-", lines=self._ruleset(_flatten(self._active)))
+            for each in self._active[fault]:
+                self._emit("fault", fault, each, {"bytes_forwarded": 0})
+
+    async def heal(self, fault: str) -> None:
+        """Remove the rules of `fault`. Connections stay open, and TCP retransmits what was dropped."""
+        async with self._lock:
+            if fault not in self._active:
+                return
+            counters = await self._counters()
+            healed, others = self._active[fault], {id: each for id, each in self._active.items() if id != fault}
+            counted = [each for each in healed if f"data{each.number}" in counters]
+            deletions = [f"delete counter {TABLE} {name}{each.number}" for each in counted for name in COUNTERS]
+            await self._hub.run("nft", "-f", "-", lines=[*self._ruleset(_flatten(others)), *deletions])
+            self._active = others
+            for each in counted:
+                arrived, forwarded, data = (counters[f"{name}{each.number}"] for name in COUNTERS)
+                fields = {"bytes_forwarded": data["bytes"], "bytes_since_fault": data["bytes"]}
+                fields |= {"packets_arrived": arrived["packets"], "packets_forwarded": forwarded["packets"]}
+                self._emit("heal", fault, each, fields)
+
+    async def _counters(self) -> dict[str, dict[str, int]]:
+        listed = json.loads(await self._hub.run("nft", "--json", "list counters"))["nftables"]
+        return {each["counter"]["name"]: each["counter"] for each in listed if "counter" in each}
+
+    def _ruleset(self, impairments: Sequence[_Impairment]) -> list[str]:
+        """Return the commands that replace all rules. Existing counters keep their values."""
+        rules = {
+            "arrived": [f"{self._packets(each.pair)} counter name arrived{each.number}" for each in impairments],
+            "faults": self._fault_rules(impairments),
+            "forwarded": [
+                *(f"{self._packets(each.pair)} counter name forwarded{each.number}" for each in impairments),
+                *ACCEPT_EMPTY_SEGMENTS,
+                *(f"{self._messages(each.pair)} counter name data{each.number}" for each in impairments),
+            ],
+        }
+        lines = [f"add table {TABLE}"]
+        lines += [f"add counter {TABLE} {name}{each.number}" for each in impairments for name in COUNTERS]
+        for chain, priority in CHAINS.items():
+            lines.append(f"add chain {TABLE} {chain} {{ type filter hook forward priority {priority}; }}")
+            lines.append(f"flush chain {TABLE} {chain}")
+            lines += [f"add rule {TABLE} {chain} {rule}" for rule in rules[chain]]
+        return lines
+
+    def _fault_rules(self, impairments: Sequence[_Impairment]) -> list[str]:
+        cuts = dict.fromkeys(each.pair for each in impairments if each.effect.cut)
+        losses = [(each.pair, ppm) for each in impairments if (ppm := round(each.effect.loss * PPM))]
+        return [
+            *(f"{self._packets((a, b))} drop" for a, b in cuts if (b, a) in cuts),
+            *(f"{self._packets(pair)} numgen random mod {PPM} <= {ppm - 1} drop" for pair, ppm in losses),
+            *ACCEPT_EMPTY_SEGMENTS,
+            *(f"{self._messages((a, b))} drop" for a, b in cuts if (b, a) not in cuts),
+        ]
+
+    def _packets(self, pair: Pair) -> str:
+        """Match every packet from a to b."""
+        source, target = (self._topology.addresses[node] for node in pair)
+        return f"ip saddr {source} ip daddr {target}"
+
+    def _messages(self, pair: Pair) -> str:
+        """Match the packets from a to b, except on the connection that replica b opened to send to replica a."""
+        ports = self._topology.link_ports
+        between_replicas = all(node in ports for node in pair)
+        return self._packets(pair) + (f" tcp sport != {ports[pair[0]]}" if between_replicas else "")
+
+    def _emit(self, event: str, fault: str, impairment: _Impairment, counters: dict[str, int]) -> None:
+        """Trace a cut as the proxy's equivalent toxic, so that the same checkers verify it."""
+        link, effect = proxy_name(impairment.pair), impairment.effect
+        kind, args = ("timeout", {"timeout": 0, "toxicity": 1.0}) if effect.cut else ("loss", {"loss": effect.loss})
+        by = {"proxy": link, "stream": "upstream", "rule": "nftables"}
+        self._trace.emit(event, id=f"{fault}@{link}", kind=kind, target=link, args=args, by=by, counters=counters)
+
+
+def _flatten(faults: Mapping[str, Sequence[_Impairment]]) -> list[_Impairment]:
+    return [each for impairments in faults.values() for each in impairments]
