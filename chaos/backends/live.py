@@ -10,8 +10,11 @@ from random import Random
 from typing import Any, Protocol
 
 import aiohttp
+import msgspec
 
 from chaos.backends.links import ProxyLinks
+from chaos.backends.netns.links import NftLinks, Topology
+from chaos.backends.netns.namespaces import Namespace
 from chaos.backends.protocols import ApiResponse, LiveBackend, LiveProcesses, NoResponse, NotSent
 from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.errors import TraceUnreadable
@@ -38,6 +41,8 @@ class Cluster(LiveProcesses, Protocol):
     """Token for the proxy's API, or None if it needs none."""
     trace: Path
     """Local directory for the run's trace."""
+    netns: dict[str, Any] | None
+    """The cluster's `Topology` if it runs in network namespaces, where it has no proxy."""
 
     async def resume(self, name: str) -> bool:
         """Send SIGCONT and return whether the process was paused."""
@@ -77,19 +82,26 @@ class HttpApi:
 
 @contextlib.asynccontextmanager
 async def open_backend(cluster: Cluster, **meta: Any) -> AsyncIterator[LiveBackend]:
-    """Open the `proxy` backend for a live cluster.
+    """Open the `proxy` backend for a live cluster, or the `netns` backend if it runs in namespaces.
 
     Args:
         cluster: A `DevCluster`, or the result of `connect_remote`.
         **meta: Extra fields for the first event of the backend's trace file, which is written to `cluster.trace`.
     """
     incarnation = new_incarnation(SystemRng())
-    meta = {"backend": "proxy", **meta}
+    meta = {"backend": "netns" if cluster.netns else "proxy", **meta}
     tracer = file_tracer("client", cluster.trace, SystemClock(), incarnation=incarnation, meta=meta)
     try:
         async with _session(cluster) as session:
-            links = ProxyLinks(ToxiproxyClient(cluster.chaos_api, token=cluster.chaos_token))
-            yield LiveBackend("proxy", HttpApi(cluster.apis, session), links, cluster, tracer)
+            api = HttpApi(cluster.apis, session)
+            if cluster.netns:
+                topology = msgspec.convert(cluster.netns, Topology)
+                # Only inside the hub do the replicas' addresses lead to the replicas.
+                with contextlib.closing(Namespace(topology.hub)) as hub, hub.entered():
+                    yield LiveBackend("netns", api, NftLinks(hub, topology, tracer), cluster, tracer)
+            else:
+                links = ProxyLinks(ToxiproxyClient(cluster.chaos_api, token=cluster.chaos_token))
+                yield LiveBackend("proxy", api, links, cluster, tracer)
     finally:
         tracer.close()
 

@@ -8,7 +8,7 @@ import signal
 import statistics
 import tempfile
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -79,10 +79,11 @@ def list_scenarios(output: str) -> int:
 @click.argument("scenario")
 @click.option(
     "--backend",
-    type=click.Choice(["proxy", "sim"]),
+    type=click.Choice(["proxy", "sim", "netns"]),
     default="proxy",
     show_default=True,
-    help="Run against real processes behind the chaos proxy, or in the simulator.",
+    help="proxy: real processes behind the chaos proxy. sim: the simulator. "
+    "netns: a temporary cluster in network namespaces, with real packet loss; needs root.",
 )
 @click.option("--seed", type=click.IntRange(0, (1 << 63) - 1), help="Random seed.  [default: the scenario's]")
 @click.option(
@@ -129,6 +130,8 @@ def run_scenario(
     seeds = [(plan.seed if seed is None else seed) + number for number in range(runs)]
     if backend == "sim":
         results = _run_simulated(plan, seeds, out)
+    elif backend == "netns":
+        results = _run_on_temporary_cluster(plan, seeds, out, _netns_arguments(plan))
     elif address is not None:
         results = [_run_remote(plan, address, token, chaos_api, each, out) for each in seeds]
     else:
@@ -257,13 +260,23 @@ async def _remote_cluster(address: str, token: str | None, chaos_api: str | None
     return await connect_remote(addresses, token=secret, chaos_api=chaos_api, trace=trace_dir)
 
 
-def _run_on_temporary_cluster(plan: Any, seeds: list[int], out: Path | None) -> list[Any]:
+def _netns_arguments(plan: Any) -> list[str]:
+    """Check that the netns backend can run the scenario, and return its arguments for `skerry dev`."""
+    from chaos.backends.netns.namespaces import check_requirements
+    from chaos.faults.registry import check_supported
+
+    check_supported((step.fault for step in plan.at), "netns")
+    check_requirements()
+    return ["--netns", "--die-with", str(os.getpid())]
+
+
+def _run_on_temporary_cluster(plan: Any, seeds: list[int], out: Path | None, extra: Sequence[str] = ()) -> list[Any]:
     """Start a temporary cluster, run the scenario once per seed, and stop the cluster."""
     home = (out or Path(tempfile.mkdtemp(prefix="skerry-chaos-")) / "cluster").absolute()
     progress(f"no cluster runs here; starting one in {home}")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the cluster on SIGTERM too
     arguments = ["--replicas", str(plan.cluster.replicas), "--agents", str(plan.cluster.agents)]
-    info = start_detached(home, arguments, progress)
+    info = start_detached(home, [*arguments, *extra], progress)
     try:
         return _run_on_dev_cluster(plan, info, seeds)
     finally:

@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from skerry.cli.common import DEV_DIRECTORY, output_option, print_json, progress
-from skerry.cli.daemons import break_option, mutations_by_role
+from skerry.cli.daemons import break_option, die_with, die_with_option, mutations_by_role
 from skerry.dev.detached import start_detached, stop_detached
 from skerry.dev.layout import AGENTS_MAX, REPLICAS_MAX, ClusterLayout, load_or_make_layout
 from skerry.errors import UsageError
@@ -48,6 +49,8 @@ from skerry.errors import UsageError
 )
 @break_option
 @click.option("--detach", is_flag=True, help="Run in the background once ready; stop it with `skerry dev stop`.")
+@click.option("--netns", is_flag=True, hidden=True, help="Use network namespaces, for `chaos run --backend netns`.")
+@die_with_option
 @output_option
 @click.pass_context
 def dev(
@@ -60,6 +63,8 @@ def dev(
     settings: tuple[str, ...],
     breaks: tuple[str, ...],
     detach: bool,
+    netns: bool,
+    parent_pid: int | None,
     output: str,
 ) -> int | None:
     """Run a local cluster of real processes: replicas, agents and a chaos proxy. Docker is not needed.
@@ -73,10 +78,17 @@ def dev(
         raise UsageError(f"{replicas} replicas tolerate no more failures than {replicas - 1}", hint="use an odd number")
     if breaks:
         mutations_by_role(breaks)
+    die_with(parent_pid)
     extra = _settings(settings)
     home = directory.absolute()
     layout = _load_layout(home, replicas, agents, agent_cpu, agent_memory)
     _check_names(extra, layout)
+    if netns:
+        from chaos.backends.netns.namespaces import node_addresses
+
+        layout = replace(layout, addresses=node_addresses([*layout.apis(), *layout.agents]))
+    elif layout.addresses:
+        raise UsageError(f"{home} holds the cluster of a run with --backend netns", hint="use another --dir")
     if detach:
         arguments = [word for setting in settings for word in ("--set", setting)]
         arguments += [word for name in breaks for word in ("--break", name)]

@@ -166,6 +166,7 @@ class DevCluster(DevControl):
         self.trace = Path(info["trace"])
         self.token = Path(info["token_file"]).read_text(encoding="utf-8").strip()
         self.chaos_token: str | None = self.token
+        self.netns: dict[str, Any] | None = info.get("netns")
 
     async def collect_trace(self) -> None:
         """Do nothing: the processes write directly into `trace`."""
@@ -190,6 +191,7 @@ class RemoteCluster:
         self.chaos_api = chaos_api
         self.chaos_token = chaos_token
         self.trace = trace
+        self.netns: dict[str, Any] | None = None
 
     async def collect_trace(self) -> None:
         """Download the trace through the API."""

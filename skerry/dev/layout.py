@@ -61,7 +61,11 @@ class Link(Struct, frozen=True):
 
 
 class ClusterLayout(Struct, frozen=True):
-    """The names, ports and node sizes of a development cluster."""
+    """The names, ports and node sizes of a development cluster.
+
+    Attributes:
+        addresses: The address of each replica and agent, if they run in network namespaces. There is then no proxy.
+    """
 
     cluster: str
     replicas: tuple[Replica, ...]
@@ -70,9 +74,16 @@ class ClusterLayout(Struct, frozen=True):
     chaos_port: int
     agent_cpu_millicores: int
     agent_memory_bytes: int
+    addresses: dict[str, str] = {}
+
+    def host_of(self, name: str) -> str:
+        """Return the address on which a replica listens."""
+        return self.addresses.get(name, HOST)
 
     def links_of(self, source: str) -> dict[str, str]:
-        """Return the proxy addresses that `source` dials, by target replica."""
+        """Return the addresses that `source` dials, by target replica: the proxy's, if there is one."""
+        if self.addresses:
+            return {r.id: f"{self.host_of(r.id)}:{r.links_port}" for r in self.replicas if r.id != source}
         return {link.target: f"{HOST}:{link.port}" for link in self.links if link.source == source}
 
     def routes_of(self, source: str) -> dict[str, str]:
@@ -80,16 +91,16 @@ class ClusterLayout(Struct, frozen=True):
 
         A replica that rejoins advertises its real address, and must still be reached through the proxy.
         """
-        own = {replica.id: f"{HOST}:{replica.links_port}" for replica in self.replicas}
+        own = {replica.id: f"{self.host_of(replica.id)}:{replica.links_port}" for replica in self.replicas}
         return {own[target]: address for target, address in self.links_of(source).items()}
 
     def apis(self) -> dict[str, str]:
         """Return the API base URLs by replica ID."""
-        return {r.id: f"http://{HOST}:{r.api_port}" for r in self.replicas}
+        return {r.id: f"http://{self.host_of(r.id)}:{r.api_port}" for r in self.replicas}
 
     def process_names(self) -> list[str]:
         """Return the names of all supervised processes, in start order."""
-        return ["proxy", *(r.id for r in self.replicas), *self.agents]
+        return [*(() if self.addresses else ("proxy",)), *(r.id for r in self.replicas), *self.agents]
 
 
 def make_layout(replicas: int, agents: int, cpu_millicores: int, memory_bytes: int) -> ClusterLayout:
@@ -237,12 +248,13 @@ def _common_settings(directory: Path, layout: ClusterLayout) -> dict[str, Any]:
 
 
 def _replica_settings(directory: Path, layout: ClusterLayout, member: Replica) -> dict[str, Any]:
+    host = layout.host_of(member.id)
     return _common_settings(directory, layout) | {
         "replica.id": member.id,
         "replica.data_dir": str(directory / member.id),
-        "replica.listen_links": f"{HOST}:{member.links_port}",
-        "replica.listen_api": f"{HOST}:{member.api_port}",
-        "replica.peers": layout.links_of(member.id) | {member.id: f"{HOST}:{member.links_port}"},
+        "replica.listen_links": f"{host}:{member.links_port}",
+        "replica.listen_api": f"{host}:{member.api_port}",
+        "replica.peers": layout.links_of(member.id) | {member.id: f"{host}:{member.links_port}"},
         "links.routes": layout.routes_of(member.id),
     }
 

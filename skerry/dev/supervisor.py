@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from chaos.backends.netns.namespaces import PrivateNetwork
 from raft.errors import Removed
 from scheduler.replication.health import UNREACHABLE
 from skerry.client.client import Client
@@ -28,12 +29,15 @@ GRACE_S = 5.0
 
 
 class Child:
-    """One supervised process; its output is appended to `log`."""
+    """One supervised process; its output is appended to `log`. `launcher` is a prefix for its command."""
 
-    def __init__(self, name: str, arguments: Sequence[str], log: Path, environment: dict[str, str]) -> None:
+    def __init__(
+        self, name: str, arguments: Sequence[str], log: Path, environment: dict[str, str], launcher: Sequence[str] = ()
+    ) -> None:
         self.name = name
         self.paused = False
         self._arguments = tuple(arguments)
+        self._launcher = tuple(launcher)
         self._log = log
         self._environment = environment
         self._log_start = 0
@@ -67,6 +71,7 @@ class Child:
         with self._log.open("ab") as log:
             self._log_start = log.tell()
             self._process = await asyncio.create_subprocess_exec(
+                *self._launcher,
                 sys.executable,
                 "-m",
                 "skerry",
@@ -148,6 +153,7 @@ class Supervisor:
         self._settings = settings
         self._on_progress = on_progress
         self._breaks = breaks or {}
+        self._network = PrivateNetwork(layout.addresses) if layout.addresses else None
         self._children = {name: self._child(name) for name in layout.process_names()}
         self._control = ControlServer(directory, self._handle)
         self._stopping = asyncio.Event()
@@ -166,7 +172,8 @@ class Supervisor:
             arguments = [role, "--config", str(self._directory / f"{name}.toml"), *common]
             arguments += [word for each in self._breaks.get(role, ()) for word in ("--break", each)]
         environment = {k: v for k, v in os.environ.items() if not k.startswith("SKERRY_")}
-        return Child(name, arguments, self._directory / "logs" / f"{name}.log", environment)
+        launcher = self._network.nodes[name].launcher if self._network else ()
+        return Child(name, arguments, self._directory / "logs" / f"{name}.log", environment, launcher)
 
     async def run(self, ready: Callable[[dict[str, Any]], None]) -> None:
         """Start the cluster, call `ready`, and run until told to stop. Always cleans up.
@@ -180,6 +187,9 @@ class Supervisor:
         lock = self._take_lock()
         try:
             (self._directory / "dev.json").unlink(missing_ok=True)
+            if self._network:
+                await self._network.connect()
+                self._network.hub.enter()
             if taken := taken_ports(self._layout):
                 raise DevError(
                     f"port {taken[0]} of this cluster is in use by another program",
@@ -215,8 +225,9 @@ class Supervisor:
         for role, names in self._breaks.items():
             self._on_progress(f"WARNING: every {role} is DELIBERATELY BROKEN: {', '.join(names)}")
         await self._control.start()
-        await self._children["proxy"].start()
-        await self._wait_for_chaos_api()
+        if "proxy" in self._children:
+            await self._children["proxy"].start()
+            await self._wait_for_chaos_api()
         for replica in self._layout.replicas:
             await self._children[replica.id].start()
         self._on_progress(f"{len(self._layout.replicas)} replicas started; waiting for a leader")
@@ -311,7 +322,13 @@ class Supervisor:
             "control": str(self._directory / SOCKET),
             "pids": self._pids(),
             "supervisor": os.getpid(),
-        }
+        } | self._topology()
+
+    def _topology(self) -> dict[str, Any]:
+        if self._network is None:
+            return {}
+        ports = {replica.id: replica.links_port for replica in self._layout.replicas}
+        return {"netns": {"hub": self._network.hub.path, "addresses": self._layout.addresses, "link_ports": ports}}
 
     def _pids(self) -> dict[str, int]:
         return {name: child.pid for name, child in self._children.items() if child.pid is not None}
@@ -365,11 +382,14 @@ class Supervisor:
         """Stop the agents first, so that they can still report their stopped workloads, then everything else."""
         self._on_progress("stopping: workloads and agents, then replicas")
         children = self._children
+        if self._network:
+            await self._network.remove_faults()
         await asyncio.gather(*(children[name].terminate(AGENT_GRACE_S) for name in self._layout.agents))
         for name in self._layout.agents:
             await stop_sandboxer(self._directory / name)
         await asyncio.gather(*(children[replica.id].terminate(GRACE_S) for replica in self._layout.replicas))
-        await children["proxy"].terminate(GRACE_S)
+        if "proxy" in children:
+            await children["proxy"].terminate(GRACE_S)
         for child in children.values():
             child.close()
         await self._control.close()

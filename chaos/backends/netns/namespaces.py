@@ -161,6 +161,11 @@ class PrivateNetwork:
             ]
             await namespace.run("ip", "-batch", "-", lines=lines)
 
+    async def remove_faults(self) -> None:
+        """Remove the hub's firewall rules, if possible, so that the nodes can shut down in order."""
+        with contextlib.suppress(NetnsUnavailable):
+            await self.hub.run("nft", "flush ruleset")
+
     def close(self) -> None:
         """Drop the references to all namespaces."""
         for namespace in (self.hub, *self.nodes.values()):
