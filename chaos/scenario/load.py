@@ -1,15 +1,21 @@
-"""Generate client load: submit jobs to every replica, even partitioned ones, and trace each operation.
+"""Generate client load: write and read jobs and take locks through every replica, and trace each operation.
 
-Operations have Jepsen's phases: ``invoke`` (sent), ``ok`` (acknowledged), ``fail`` (definitely not applied) and
-``info`` (outcome unknown). An ``info`` request is retried with the same request ID on any replica.
+Each client talks to one replica, even a partitioned one. Operations have Jepsen's phases: ``invoke`` (sent), ``ok``
+(acknowledged), ``fail`` (definitely not applied) and ``info`` (outcome unknown). An ``info`` write is retried with the
+same request ID on any replica of its side, or on any replica at all if the load declares no sides.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
+import msgspec
+
 from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
+from chaos.scenario.clients import Client, LockClient
 from chaos.scenario.metrics import LOAD_STARTED, LOAD_STOPPED
 from chaos.scenario.schema import Load, parse_seconds
 
@@ -18,16 +24,26 @@ RESOLVE_TIMEOUT_S = 10.0
 RETRY_INTERVAL_S = 0.5
 STOP_TIMEOUT_S = 3.0
 INFLIGHT_MAX = 64
-"""Maximum concurrent requests per client. A client at the limit skips its next request."""
+"""Maximum concurrent writes, and reads, per client. A client at the limit skips its next request."""
+JOBS_DEFAULT = 32
+NAME_LENGTH_MAX = 63
+
+Outcome = tuple[str, dict[str, Any], str]
+"""(phase, value, error code) of one attempt."""
+Request = Callable[[Client, int, int], Coroutine[Any, Any, None]]
+"""Sends one request, given the client, its own count of requests and the count across all clients."""
 
 
 class LoadGenerator:
-    """Run one client per replica. Together they submit at the scenario's rate.
+    """Run one client per replica. Together they send requests at the load's rates.
 
     Attributes:
         acknowledged: (loop time, log index) of every acknowledged write, in order.
-        unknown: Job names of the requests with an unknown outcome, by request ID.
+        unknown: The job and first client of each write with an unknown outcome, by request ID.
         accepted: IDs of the jobs with an acknowledged submission.
+
+    Raises:
+        ScenarioInvalid: A job file is unreadable or invalid.
     """
 
     def __init__(self, load: Load, api: Api, trace: Emitter, run: str, duration_s: float) -> None:
@@ -37,27 +53,55 @@ class LoadGenerator:
         self._trace = trace
         self._run = run
         self._timeout_s = parse_seconds(load.timeout, "load.timeout")
+        self._jobs = _jobs(load, run)
+        self._keys = list(self._jobs)
+        self._clients: list[Client] = []
+        self._started_s = 0.0
+        self._last_written = self._keys[0]
         self.acknowledged: list[tuple[float, int]] = []
-        self.unknown: dict[str, str] = {}
+        self.unknown: dict[str, tuple[str, Client]] = {}
         self.accepted: set[str] = set()
         self._to_stop: set[str] = set()
 
-    async def run(self, stop: asyncio.Event) -> None:
-        """Submit jobs until `stop` is set, then wait for the requests in flight."""
-        self._trace.emit("note", text=LOAD_STARTED, run=self._run)
+    @property
+    def has_allocations(self) -> bool:
+        """Whether any job of the load asks for an allocation."""
+        return any(job["replicas"] for job in self._jobs.values())
+
+    @property
+    def grace_s(self) -> float:
+        """The longest time that an allocation may take to stop."""
+        return float(max(job["terminationGracePeriodSeconds"] for job in self._jobs.values()))
+
+    async def run(self, stop: asyncio.Event, sides: Mapping[str, Sequence[str]] | None = None) -> None:
+        """Send requests until `stop` is set, then wait for those in flight.
+
+        Args:
+            stop: Ends the load.
+            sides: The replicas of each side. By default every replica is a side, named after it.
+        """
+        sides = sides or {replica: (replica,) for replica in self._api.replicas}
+        self._clients = [Client(side, replica, self._trace) for side, replicas in sides.items() for replica in replicas]
+        self._started_s = asyncio.get_running_loop().time()
+        self._trace.emit("note", text=LOAD_STARTED, run=self._run, sides={s: list(each) for s, each in sides.items()})
         async with asyncio.TaskGroup() as tasks:
-            for number, replica in enumerate(self._api.replicas):
-                tasks.create_task(self._client(number, replica, stop))
+            for number, client in enumerate(self._clients):
+                tasks.create_task(self._send_at_rate(number, self._load.per_second, self._write, stop))
+                if self._load.reads_per_second:
+                    tasks.create_task(self._send_at_rate(number, self._load.reads_per_second, self._read, stop))
+                for lock in range(self._load.locks):
+                    contender = LockClient(client, self._api, self._run, lock, self._timeout_s)
+                    tasks.create_task(contender.run(stop))
             tasks.create_task(self._retry_unknown(stop))
             await stop.wait()
             self._trace.emit("note", text=LOAD_STOPPED, run=self._run)
 
-    async def _client(self, number: int, replica: str, stop: asyncio.Event) -> None:
+    async def _send_at_rate(self, number: int, per_second: float, request: Request, stop: asyncio.Event) -> None:
+        """Send one client's share of the requests on schedule, without waiting for responses (an open loop)."""
         loop = asyncio.get_running_loop()
-        clients = len(self._api.replicas)
-        period = clients / self._load.per_second
-        start = loop.time()
-        due = start + period * number / clients
+        clients = len(self._clients)
+        period = clients / per_second
+        due = loop.time() + period * number / clients
         turn = 0
         async with asyncio.TaskGroup() as requests:
             in_flight: set[asyncio.Task[None]] = set()
@@ -65,62 +109,56 @@ class LoadGenerator:
                 due = max(due + period, loop.time())
                 turn += 1
                 if len(in_flight) < INFLIGHT_MAX:
-                    job = self._job_name(turn * clients + number, loop.time() - start)
-                    task = requests.create_task(self._submit(f"{self._run}.{replica}.{turn}", job, replica))
+                    task = requests.create_task(request(self._clients[number], turn, turn * clients + number))
                     in_flight.add(task)
                     task.add_done_callback(in_flight.discard)
 
-    def _job_name(self, sequence: int, elapsed_s: float) -> str:
-        jobs = self._load.jobs
+    async def _write(self, client: Client, turn: int, sequence: int) -> None:
+        jobs = len(self._keys)
         if self._load.order == "sequential":
+            elapsed_s = asyncio.get_running_loop().time() - self._started_s
             sequence = int(jobs * elapsed_s / self._duration_s) if elapsed_s < self._duration_s else jobs - 1
-        return f"{self._run}-{sequence % jobs}"
+        await self._submit(f"{self._run}.{client.replica}.{turn}", self._keys[sequence % jobs], client)
+
+    async def _read(self, client: Client, turn: int, _: int) -> None:
+        """Read the job that was written last, which a stale replica is most likely to get wrong."""
+        key = self._last_written
+        complete = client.invoke(f"{self._run}.{client.replica}.read{turn}", "read", key)
+        phase, value, code = await self._call(client.replica, f"/v1/jobs/{key}", None, self._timeout_s)
+        if phase == "ok" or code == "no-such-job":
+            complete("ok", {"version": value.get("version", 0)}, code)  # the replica traces the index that it read at
+        else:
+            complete("fail", {}, code)  # a read without a response has no effect
+
+    def _retry_clients(self, first: Client) -> list[Client]:
+        return [client for client in self._clients if client.side == first.side or not self._load.sides]
 
     async def _retry_unknown(self, stop: asyncio.Event) -> None:
         """Retry unknown outcomes promptly, because a job remembers only its latest request IDs."""
         turn = 0
         while not await _is_set_within(stop, RETRY_INTERVAL_S):
-            for request, job in list(self.unknown.items())[:INFLIGHT_MAX]:
+            for request, (key, first) in list(self.unknown.items())[:INFLIGHT_MAX]:
                 if stop.is_set():
                     return
-                replicas = self._api.replicas
+                clients = self._retry_clients(first)
                 turn += 1
-                await self._submit(request, job, replicas[turn % len(replicas)])
+                await self._submit(request, key, clients[turn % len(clients)])
 
-    async def _submit(self, request: str, job: str, replica: str) -> None:
-        self._to_stop.add(job)
-        key = f"default/{job}"
-        client = {"client": f"client-{replica}", "side": replica, "replica": replica}
-        common: dict[str, Any] = {"id": request, "op": "submit", "key": key, **client}
-        common |= {"retry": True} if request in self.unknown else {}
-        sent_s = asyncio.get_running_loop().time()
-        self._trace.emit("op", ph="invoke", value={}, **common)
-        body = {"job": self._job(job), "request_id": request}
-        phase, value, code = await self._call(replica, "/v1/jobs", body, self._timeout_s)
-        latency_ms = round(1000 * (asyncio.get_running_loop().time() - sent_s), 3)
-        self._trace.emit("op", ph=phase, value=value, code=code, latency_ms=latency_ms, **common)
+    async def _submit(self, request: str, key: str, client: Client) -> None:
+        self._to_stop.add(key)
+        complete = client.invoke(request, "submit", key, retry=request in self.unknown)
+        body = {"job": self._jobs[key], "request_id": request}
+        phase, value, code = await self._call(client.replica, "/v1/jobs", body, self._timeout_s)
+        complete(phase, value, code)
         if phase == "ok":
             self.acknowledged.append((asyncio.get_running_loop().time(), value["index"]))
             self.accepted.add(key)
+            self._last_written = key
             self.unknown.pop(request, None)
         elif phase == "info":
-            self.unknown[request] = job
+            self.unknown.setdefault(request, (key, client))
 
-    def _job(self, name: str) -> dict[str, Any]:
-        load = self._load
-        return {
-            "name": name,
-            "kind": load.kind,
-            "replicas": load.replicas,
-            "command": list(load.command),
-            "on_disconnect": load.on_disconnect,
-            "terminationGracePeriodSeconds": load.grace,
-        }
-
-    async def _call(
-        self, replica: str, path: str, body: dict[str, Any], timeout_s: float
-    ) -> tuple[str, dict[str, Any], str]:
-        """Send one request and return (phase, value, error code)."""
+    async def _call(self, replica: str, path: str, body: dict[str, Any] | None, timeout_s: float) -> Outcome:
         try:
             response = await self._api.request(replica, path, body=body, timeout_s=timeout_s)
         except NotSent:
@@ -140,9 +178,9 @@ class LoadGenerator:
         try:
             async with asyncio.timeout(RESOLVE_TIMEOUT_S):
                 while self.unknown:
-                    for request, job in list(self.unknown.items()):
-                        for replica in self._api.replicas:
-                            await self._submit(request, job, replica)
+                    for request, (key, first) in list(self.unknown.items()):
+                        for client in self._retry_clients(first):
+                            await self._submit(request, key, client)
                             if request not in self.unknown:
                                 break
                     if self.unknown:
@@ -154,13 +192,31 @@ class LoadGenerator:
     async def stop_jobs(self) -> bool:
         """Try to stop every job that may have been created. Returns True when none is left; otherwise call again."""
         for replica in self._api.replicas:
-            for job in sorted(self._to_stop):
-                path, body = f"/v1/jobs/default/{job}/stop", {"request_id": f"{job}.stop"}
-                phase, _, code = await self._call(replica, path, body, STOP_TIMEOUT_S)
+            for key in sorted(self._to_stop):
+                body = {"request_id": f"{self._jobs[key]['name']}.stop"}
+                phase, _, code = await self._call(replica, f"/v1/jobs/{key}/stop", body, STOP_TIMEOUT_S)
                 if phase != "ok" and code != "no-such-job":
                     break
-                self._to_stop.remove(job)
+                self._to_stop.remove(key)
         return not self._to_stop
+
+
+def _jobs(load: Load, run: str) -> dict[str, dict[str, Any]]:
+    """Return the load's jobs by ID. Their names start with the run's ID, so they never replace a user's job."""
+    templates: list[dict[str, Any]] = [msgspec.to_builtins(spec) for spec in load.read_files()]
+    generated = {
+        "kind": load.kind,
+        "replicas": load.replicas,
+        "command": list(load.command),
+        "on_disconnect": load.on_disconnect,
+        "terminationGracePeriodSeconds": load.grace,
+    }
+    jobs = {}
+    count = load.jobs or len(templates) or JOBS_DEFAULT
+    for number, template in zip(range(count), itertools.cycle(templates or [generated])):
+        name = f"{run}-{number}-{template.get('name', '')}"[:NAME_LENGTH_MAX].rstrip("-")
+        jobs[f"{template.get('namespace', 'default')}/{name}"] = template | {"name": name}
+    return jobs
 
 
 async def _is_set_within(event: asyncio.Event, wait_s: float) -> bool:

@@ -1,11 +1,15 @@
-"""Compute a scenario run's metrics (downtime, lost writes, replacement time) and coverage from its trace."""
+"""Compute a scenario run's metrics (downtime, latency, lost writes, recovery) and coverage from its trace."""
 
 from __future__ import annotations
 
+import math
+from bisect import bisect_right
+from collections.abc import Sequence
 from itertools import pairwise
 
 from chaos.checkers.client_requests import lost_writes
 from chaos.checkers.harness import full_cuts
+from chaos.scenario.recovery import Recovery, measure_recovery
 from chaos.trace.attempts import Attempt, attempts, gap_ms, overlap_candidates, overlap_ms, successions
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
@@ -21,18 +25,30 @@ def _faults(trace: Trace, run: str) -> list[Event]:
     return [e for e in trace.kind("fault") if e.f.get("kind") in SCENARIO_FAULTS and e.text("id").startswith(f"{run}-")]
 
 
-def _requests(trace: Trace, run: str, phase: str) -> dict[str, Event]:
-    """Return the first client-side event of this phase for each submission, by request ID."""
+def _requests(trace: Trace, run: str, phase: str, op: str = "submit") -> dict[str, Event]:
+    """Return the first client-side event of this phase for each request, by request ID."""
     found: dict[str, Event] = {}
     for event in trace.kind("op"):
         by_client = event.text("id").startswith(f"{run}.") and not event.text("client").startswith("api-")
-        if by_client and event.f.get("op") == "submit" and event.f.get("ph") == phase:
+        if by_client and event.f.get("op") == op and event.f.get("ph") == phase:
             found.setdefault(event.text("id"), event)
     return found
 
 
+def load_note(trace: Trace, run: str, text: str) -> Event | None:
+    """Return the run's `LOAD_STARTED` or `LOAD_STOPPED` note."""
+    return next((e for e in trace.kind("note") if e.text("run") == run and e.text("text") == text), None)
+
+
 def _note_ms(trace: Trace, run: str, text: str) -> int | None:
-    return next((e.ms for e in trace.kind("note") if e.text("run") == run and e.text("text") == text), None)
+    note = load_note(trace, run, text)
+    return None if note is None else note.ms
+
+
+def sides(trace: Trace, run: str) -> dict[str, tuple[str, ...]]:
+    """Return the replicas that the clients of each side used."""
+    note = load_note(trace, run, LOAD_STARTED)
+    return {} if note is None else {side: tuple(replicas) for side, replicas in note.mapping("sides").items()}
 
 
 def _start_ms(trace: Trace, run: str) -> int | None:
@@ -42,7 +58,7 @@ def _start_ms(trace: Trace, run: str) -> int | None:
 
 
 def _belongs_to_run(allocation: str, run: str) -> bool:
-    return allocation.startswith(f"default/{run}-")
+    return allocation.partition("/")[2].startswith(f"{run}-")
 
 
 def metrics(trace: Trace, run: str) -> dict[str, int | None]:
@@ -52,7 +68,11 @@ def metrics(trace: Trace, run: str) -> dict[str, int | None]:
     elected = [e for e in _elections(trace) if start is not None and e.ms >= start]
     lost = [e for e in lost_writes(trace) if e.text("id").startswith(f"{run}.")]
     return {
-        "unavailable_ms": _unavailable_ms(trace, run, acks),
+        **_write_metrics(trace, run, None),
+        "leader_write_p50_ms": percentile_ms(_leader_write_latencies_s(trace, run), 50),
+        **_percentiles("read", [ack.t - sent.t for sent, ack in _completed(trace, run, "read")]),
+        **_percentiles("submit_to_running", _start_latencies_s(trace, run)),
+        "recovery_ms": None if (recovered := recovery(trace, run)) is None else recovered.elapsed_ms,
         "elect_ms": elected[0].ms - start if elected and start is not None else None,
         "acked": len(acks),
         "acked_lost": len(lost) if acks and trace.voters else None,
@@ -60,7 +80,88 @@ def metrics(trace: Trace, run: str) -> dict[str, int | None]:
         "double_run_ms": double_run_ms(trace, run),
         **_replacement_metrics(trace, run, start),
         "elections": len(elected) if start is not None and trace.voters else None,
+        **{
+            f"{name}.{side}": value
+            for side in sides(trace, run)
+            for name, value in _write_metrics(trace, run, side).items()
+        },
     }
+
+
+def percentile_ms(samples_s: Sequence[float], percent: int) -> int | None:
+    """Return the nearest-rank percentile of durations in seconds, rounded up to milliseconds. None without samples."""
+    if not samples_s:
+        return None
+    return math.ceil(round(1000 * sorted(samples_s)[math.ceil(len(samples_s) * percent / 100) - 1], 2))
+
+
+def _percentiles(name: str, samples_s: Sequence[float]) -> dict[str, int | None]:
+    return {f"{name}_p{percent}_ms": percentile_ms(samples_s, percent) for percent in (50, 99)}
+
+
+def _completed(trace: Trace, run: str, op: str = "submit") -> list[tuple[Event, Event]]:
+    """Return the first invocation and the first acknowledgement of each acknowledged request."""
+    sent = _requests(trace, run, "invoke", op)
+    return [(sent[id], ack) for id, ack in _requests(trace, run, "ok", op).items() if id in sent]
+
+
+def _write_metrics(trace: Trace, run: str, side: str | None) -> dict[str, int | None]:
+    """Measure the writes of one side, or of all clients."""
+
+    def on_side(event: Event) -> bool:
+        return side is None or event.text("side") == side
+
+    sent = sum(map(on_side, _requests(trace, run, "invoke").values()))
+    completed = _completed(trace, run)
+    writes = [(first, ack) for first, ack in completed if on_side(first)]
+    at_first_attempt = sum(not ack.f.get("retry") for _, ack in writes)
+    return {
+        "unavailable_ms": _unavailable_ms(trace, run, [ack for _, ack in completed if on_side(ack)]),
+        "availability_pct": 100 * at_first_attempt // sent if sent else None,
+        **_percentiles("write", [ack.t - first.t for first, ack in writes]),
+    }
+
+
+def _leader_write_latencies_s(trace: Trace, run: str) -> list[float]:
+    """Return the latencies of the writes that a replica both received and acknowledged as the leader."""
+    roles: dict[str, list[Event]] = {}
+    for event in trace.kind("role"):
+        roles.setdefault(event.n, []).append(event)
+    found = []
+    for first, ack in _completed(trace, run):
+        changes = roles.get(first.text("replica"), [])
+        before, after = (bisect_right(changes, end.t, key=lambda change: change.t) for end in (first, ack))
+        if 0 < before == after and changes[before - 1].f.get("role") == "leader" and not ack.f.get("retry"):
+            found.append(ack.t - first.t)
+    return found
+
+
+def _start_latencies_s(trace: Trace, run: str) -> list[float]:
+    """Return, for each allocation that started, the time since the request that created its job was first sent."""
+    sent = _requests(trace, run, "invoke")
+    created = {
+        event.text("job"): sent[event.text("request_id")]
+        for event in trace.kind("job")
+        if event.f.get("outcome") == "created" and event.text("request_id") in sent
+    }
+    return [
+        found[0].started.t - created[job].t
+        for allocation, found in attempts(trace).items()
+        if (job := allocation.rpartition(".")[0]) in created
+    ]
+
+
+def recovery(trace: Trace, run: str) -> Recovery | None:
+    """Measure the recovery after the run's last heal. None if the run healed nothing."""
+    own = {event.text("id") for event in _faults(trace, run)}
+    healed_ms = max((event.ms for event in trace.kind("heal") if event.text("id") in own), default=None)
+    end_ms = _note_ms(trace, run, LOAD_STOPPED)
+    if healed_ms is None or end_ms is None:
+        return None
+    acks = _requests(trace, run, "ok").values()
+    replicas = [replica for each in sides(trace, run).values() for replica in each]
+    by_replica = {replica: [ack for ack in acks if ack.text("replica") == replica] for replica in replicas}
+    return measure_recovery(trace, healed_ms, end_ms, by_replica, lambda name: _belongs_to_run(name, run))
 
 
 def _replacement_metrics(trace: Trace, run: str, start: int | None) -> dict[str, int | None]:
@@ -141,11 +242,9 @@ def sometimes(trace: Trace, run: str) -> dict[str, bool]:
     """Return which coverage points the run reached. A run that misses the expected ones proves little."""
     faults = _faults(trace, run)
     start, start_hlc = (faults[0].ms, faults[0].hlc) if faults else (None, None)
-    sent = _requests(trace, run, "invoke")
-    writes = [(sent[id], ack) for id, ack in _requests(trace, run, "ok").items() if id in sent]
     return {
         "leader-changed": start is not None and _leader_changed(trace, start),
-        "write-during-fault": _during_fault(trace, run, writes) > 0,
+        "write-during-fault": _during_fault(trace, run, _completed(trace, run)) > 0,
         "placed-during-fault": _placed_during_fault(trace, run) > 0,
         "unknown-outcome": bool(_requests(trace, run, "info")),
         "replaced": bool(replacements(trace, run)),

@@ -12,6 +12,7 @@ runs/20260102T030405-minority-leader-seed2/
 from __future__ import annotations
 
 import itertools
+import tempfile
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -100,7 +101,7 @@ def prepare_run_directory(directory: Path) -> Path:
         raise RunDirectoryError(f"{directory} already contains a trace", hint=f"{hint}, or remove it first")
     try:
         directory.mkdir(parents=True, exist_ok=True)
-        (directory / SCENARIO_FILE).touch()
+        tempfile.TemporaryFile(dir=directory).close()
     except OSError as error:
         raise RunDirectoryError(f"cannot write to {directory}: {error.strerror or error}", hint=hint) from None
     return directory.absolute()

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+import copy
+from collections.abc import Awaitable, Callable, Mapping
 from random import Random
 
 from chaos.backends.protocols import Backend
@@ -16,11 +17,12 @@ from chaos.checkers.runner import check_trace
 from chaos.errors import SelectorUnresolved
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.load import LoadGenerator
-from chaos.scenario.metrics import metrics, sometimes
+from chaos.scenario.metrics import LOAD_STARTED, LOAD_STOPPED, load_note, metrics, recovery, sides, sometimes
 from chaos.scenario.nemesis import Nemesis
+from chaos.scenario.recovery import Recovery
 from chaos.scenario.results import RunResult
-from chaos.scenario.schema import ClusterSize, Scenario, ScheduledFault, fault_schedule, parse_seconds
-from chaos.scenario.selectors import Roles, check_named
+from chaos.scenario.schema import MINIMUMS, ClusterSize, Scenario, ScheduledFault, fault_schedule, parse_seconds
+from chaos.scenario.selectors import Roles, check_named, resolve_groups
 from chaos.trace.events import Trace
 from raft.errors import SkerryError
 
@@ -64,6 +66,8 @@ class Run:
         self._duration_s = parse_seconds(scenario.duration, "duration")
         self._load = LoadGenerator(scenario.load, backend.api, backend.tracer, id, self._duration_s)
         self.id = id
+        self._side_rng = copy.copy(rng)  # so that declaring sides does not change which nodes the faults choose
+        self._sides: dict[str, tuple[str, ...]] = {}
         self._held: list[str] = []
         self.failures: list[str] = []
         self.unknowns: list[str] = []
@@ -88,6 +92,11 @@ class Run:
         except SelectorUnresolved as error:
             self.unknowns.append(f"a fault could not be injected: {error}")
             return
+        try:
+            self._sides = _resolve_sides(self._scenario.load.sides, roles, self._side_rng)
+        except SelectorUnresolved as error:
+            self.unknowns.append(f"load.sides could not be resolved: {error}")
+            return
         self._say(f"{self._scenario.name}: steady; {status['leader']} leads term {status['term']}")
         try:
             await self._run_load()
@@ -102,7 +111,7 @@ class Run:
         stop = asyncio.Event()
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._load.run(stop))
+                tasks.create_task(self._load.run(stop, self._sides))
                 if await self._faults():
                     for name, condition in self._conditions(under_load=True).items():
                         tasks.create_task(self._expect_eventually(name, condition))
@@ -161,7 +170,7 @@ class Run:
     async def _expect_eventually(self, name: str, condition: Condition) -> None:
         loop = asyncio.get_running_loop()
         healed, limit = loop.time(), self._scenario.expect.eventually[name]
-        if name == "all-placed" and not self._scenario.load.replicas:
+        if name == "all-placed" and not self._load.has_allocations:
             self.unknowns.append("all-placed had nothing to check: load.replicas is 0")
         elif await self._status.until_any(condition, parse_seconds(limit, name)):
             self._held.append(name)
@@ -192,7 +201,7 @@ class Run:
         async def stopped() -> bool:
             return await self._load.stop_jobs() and await self._status.exited(self._load.accepted)
 
-        if not await until(stopped, CLEANUP_TIMEOUT_S + self._scenario.load.grace):
+        if not await until(stopped, CLEANUP_TIMEOUT_S + self._load.grace_s):
             self.unknowns.append(f"some jobs named {self.id}-* did not stop; see `skerry job ls`")
             self._say(self.unknowns[-1])  # an interrupted run prints no verdict
 
@@ -206,8 +215,41 @@ def _too_small(required: ClusterSize, roles: Roles) -> str | None:
         return None
     return (
         f"the scenario needs {required.replicas} replicas and {required.agents} agents (see its [cluster] table), "
-        f"but this cluster has {len(roles.replicas)} and {len(roles.agents)}"
+        f"but this cluster has {len(roles.replicas)} and {len(roles.agents)}; "
+        "pass --temporary to run it on a new cluster of that size, or --backend sim"
     )
+
+
+def _resolve_sides(selectors: Mapping[str, str], roles: Roles, rng: Random) -> dict[str, tuple[str, ...]]:
+    """Return each side's replicas. Agents are ignored, so a side can repeat the selector of a partition's group."""
+    found = {}
+    for side, nodes in zip(selectors, resolve_groups(list(selectors.values()), roles, rng), strict=True):
+        found[side] = tuple(node for node in nodes if node in roles.replicas)
+        if not found[side]:
+            raise SelectorUnresolved(f"the side {side} has no replica")
+    return found
+
+
+def _check_budgets(
+    budget: Mapping[str, int], measured: Mapping[str, int | None], recovered: Recovery | None
+) -> tuple[list[str], list[str]]:
+    """Return the budgets that were missed, and those that could not be checked."""
+    failed, inconclusive = [], []
+    for name, limit in budget.items():
+        value = measured.get(name)
+        if name == "recovery_ms" and recovered is not None and recovered.missing:
+            text = f"recovery_ms: {recovered.observed_ms} ms after the last heal, {' and '.join(recovered.missing)}"
+            if recovered.observed_ms > limit:
+                failed.append(f"{text}; its budget is {limit}")
+            else:
+                inconclusive.append(f"{text}; the scenario ended before the budget of {limit} did")
+        elif value is None:
+            inconclusive.append(f"{name} has a budget, but the run produced nothing to measure")
+        elif name.partition(".")[0] in MINIMUMS:
+            failed += [f"{name} is {value}, under its minimum of {limit}"] if value < limit else []
+        elif value > limit:
+            failed.append(f"{name} is {value}, over its budget of {limit}")
+    return failed, inconclusive
 
 
 def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunResult:
@@ -221,13 +263,12 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     for finding in checked.invariants:
         if finding.name in expect.always and finding.ok is None:
             inconclusive.append(f"{finding.name} could not be decided: {finding.detail}")
-    for name, limit in expect.budget.items():
-        if (value := measured.get(name)) is None:
-            inconclusive.append(f"{name} has a budget, but the run produced nothing to measure")
-        elif value > limit:
-            failed.append(f"{name} is {value}, over its budget of {limit}")
+    missed, unchecked = _check_budgets(expect.budget, measured, recovery(trace, run.id))
+    failed += missed
+    inconclusive += unchecked
     inconclusive += [f"the run never reached: {name}" for name in expect.sometimes if not reached.get(name)]
     verdict = "fail" if failed else "unknown" if inconclusive else "pass"
+    started, ended = (load_note(trace, run.id, text) for text in (LOAD_STARTED, LOAD_STOPPED))
     return RunResult(
         scenario=scenario.name,
         verdict=verdict,
@@ -236,4 +277,13 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         sometimes=reached,
         metrics=measured,
         trace=where,
+        run=run.id,
+        lesson=scenario.lesson,
+        started_s=None if started is None else started.t,
+        ended_s=None if ended is None else ended.t,
+        sides=sides(trace, run.id),
+        budget=expect.budget,
+        params=scenario.params,
+        settings=scenario.settings,
+        breaks=scenario.breaks,
     )

@@ -14,6 +14,7 @@ from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta, Struct, field
+from msgspec.structs import replace
 
 from chaos.checkers import CHECKERS
 from chaos.errors import ScenarioInvalid
@@ -23,10 +24,17 @@ from chaos.faults.registry import find_fault
 from chaos.scenario.params import apply_params
 from chaos.scenario.results import Value
 from chaos.scenario.selectors import check_selector
+from chaos.scenario.settings import check_settings, flatten
+from raft.errors import SkerryError
+from scheduler.jobspec.resolve import parse_job, resolve
+from scheduler.jobspec.schema import JobSpec
+from scheduler.model.types import JOB_FILE_BYTES_MAX
 
 FILE_BYTES_MAX = 256 << 10
 STEPS_MAX = 256
+RATE_MAX = 10_000
 
+_BUILTIN_NAME = re.compile(r"[a-z0-9-]{1,63}")
 _RATE = re.compile(r"([0-9]+(?:\.[0-9]+)?)/s")
 
 EVENTUALLY = ("leader", "all-placed", "state-hash-equal")
@@ -39,7 +47,30 @@ SOMETIMES = (
     "process-restarted",
     "replaced",
 )
-BUDGET = ("unavailable_ms", "elect_ms", "acked_lost", "double_run_ms", "elections", "replaced_ms", "overlap_ms")
+BUDGET = (
+    "unavailable_ms",
+    "elect_ms",
+    "acked_lost",
+    "double_run_ms",
+    "elections",
+    "replaced_ms",
+    "overlap_ms",
+    "write_p50_ms",
+    "write_p99_ms",
+    "leader_write_p50_ms",
+    "read_p50_ms",
+    "read_p99_ms",
+    "submit_to_running_p50_ms",
+    "submit_to_running_p99_ms",
+    "recovery_ms",
+)
+"""The metrics whose budget is an upper limit."""
+MINIMUMS = ("availability_pct",)
+"""The metrics whose budget is a lower limit."""
+UNBUDGETED = ("acked", "placed_during_fault", "replaced", "gap_ms")
+"""The metrics that take no budget."""
+PER_SIDE = ("unavailable_ms", "availability_pct", "write_p50_ms", "write_p99_ms")
+"""The metrics that also exist for each side, as ``METRIC.SIDE``."""
 
 Id = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}$")]
 
@@ -52,13 +83,27 @@ class ClusterSize(Struct, frozen=True, forbid_unknown_fields=True):
     replicas: Annotated[int, Meta(ge=1, le=5)] = 3
     agents: Annotated[int, Meta(ge=0, le=1000)] = 0
 
+    @property
+    def names(self) -> list[str]:
+        """The names of the processes in a cluster that is started for the scenario."""
+        return [*(f"n{n + 1}" for n in range(self.replicas)), *(f"a{n + 1}" for n in range(self.agents))]
+
 
 class Load(Struct, frozen=True, forbid_unknown_fields=True):
-    """The client load: job submissions, sent to every replica in turn."""
+    """The client load. Each replica has one client, and the clients share the rates equally."""
 
     rate: str = "20/s"
-    jobs: Annotated[int, Meta(ge=1, le=1000)] = 32
-    """Number of distinct jobs. Each is resubmitted repeatedly with new request IDs."""
+    """Job submissions per second."""
+    reads: str = "0/s"
+    """Linearizable reads per second."""
+    locks: Annotated[int, Meta(ge=0, le=16)] = 0
+    """Number of locks that all clients compete for."""
+    sides: Annotated[dict[Id, str], Meta(max_length=9)] = field(default_factory=dict)
+    """Replica selectors by side name, resolved when the load starts. A replica in no side gets no client."""
+    files: Annotated[tuple[str, ...], Meta(max_length=64)] = ()
+    """Job files, relative to the scenario. They replace `replicas`, `command`, `kind`, `on_disconnect` and `grace`."""
+    jobs: Annotated[int, Meta(ge=1, le=1000)] | None = None
+    """Number of distinct jobs: by default one per file, or 32. Each is resubmitted repeatedly with new request IDs."""
     order: Literal["round-robin", "sequential"] = "round-robin"
     """`sequential` gives each job an equal slice of the duration, so new allocations are needed throughout the run."""
     replicas: Annotated[int, Meta(ge=0, le=100)] = 0
@@ -73,9 +118,34 @@ class Load(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def per_second(self) -> float:
         """Total submissions per second across all clients."""
-        found = _RATE.fullmatch(self.rate)
-        assert found is not None, "checked when parsed"
-        return float(found.group(1))
+        return _parse_rate(self.rate, "load.rate")
+
+    @property
+    def reads_per_second(self) -> float:
+        """Total reads per second across all clients."""
+        return _parse_rate(self.reads, "load.reads")
+
+    def read_files(self) -> list[JobSpec]:
+        """Read and validate the job files. Raise ScenarioInvalid if one is unreadable or invalid."""
+        specs = []
+        for file in map(Path, self.files):
+            try:
+                with file.open("rb") as stream:
+                    specs.append(parse_job(stream.read(JOB_FILE_BYTES_MAX + 1), name=file.name))
+                resolve(specs[-1])
+            except OSError as error:
+                hint = "paths in load.files are relative to the scenario file"
+                raise ScenarioInvalid(f"cannot read the job file {file}: {error.strerror}", hint=hint) from None
+            except SkerryError as error:
+                raise ScenarioInvalid(f"{file}: {error.message}", hint=error.hint or "") from None
+        return specs
+
+
+def _parse_rate(text: str, where: str) -> float:
+    found = _RATE.fullmatch(text)
+    if found is None or float(found.group(1)) > RATE_MAX:
+        raise ScenarioInvalid(f'{where} must be like "20/s" and at most {RATE_MAX}/s, not {text!r}')
+    return float(found.group(1))
 
 
 class Step(Struct, frozen=True, forbid_unknown_fields=True, rename={"from_": "from", "for_": "for"}):
@@ -141,10 +211,19 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
     duration: str = "15s"
     params: dict[str, Value] = field(default_factory=dict)
     """The parameters' values in this run."""
+    settings: dict[str, Value] = field(default_factory=dict)
+    """Cluster settings by ``[PROCESS:]SECTION.KEY``."""
+    breaks: tuple[str, ...] = ()
+    """Names of deliberate bugs to enable."""
     cluster: ClusterSize = field(default_factory=ClusterSize)
     load: Load = field(default_factory=Load)
     at: Annotated[tuple[Step, ...], Meta(max_length=STEPS_MAX)] = ()
     expect: Expect = field(default_factory=Expect)
+
+    @property
+    def side_names(self) -> list[str]:
+        """The declared sides or, without any, the replicas."""
+        return list(self.load.sides) or self.cluster.names[: self.cluster.replicas]
 
 
 class ScheduledFault(Struct, frozen=True):
@@ -161,7 +240,7 @@ def parse_scenario(text: str, source: str, params: Mapping[str, str] | None = No
 
     Args:
         text: The TOML document.
-        source: The file name, for error messages.
+        source: The file's path, for error messages and to find its job files.
         params: Values that replace the defaults of the ``[params]`` table.
 
     Raises:
@@ -170,7 +249,11 @@ def parse_scenario(text: str, source: str, params: Mapping[str, str] | None = No
     if len(text.encode()) > FILE_BYTES_MAX:
         raise ScenarioInvalid(f"{source} is larger than {FILE_BYTES_MAX} bytes")
     try:
-        scenario = msgspec.convert(apply_params(tomllib.loads(text), params or {}, source), Scenario)
+        document = apply_params(tomllib.loads(text), params or {}, source)
+        document["settings"] = flatten(document.get("settings", {}))
+        if isinstance(expect := document.get("expect"), dict):
+            expect["budget"] = flatten(expect.get("budget", {}))
+        scenario = msgspec.convert(document, Scenario)
     except tomllib.TOMLDecodeError as error:
         raise ScenarioInvalid(f"{source} is not TOML: {error}", hint="for examples, see skerry chaos ls") from None
     except msgspec.ValidationError as error:
@@ -178,16 +261,36 @@ def parse_scenario(text: str, source: str, params: Mapping[str, str] | None = No
             f"{source}: {error}",
             hint="docs/guides/chaos.md shows the fields, and `skerry chaos faults` those of each fault",
         ) from None
-    _check_load(scenario, source)
+    files = tuple(str(Path(source).absolute().parent / file) for file in scenario.load.files)
+    scenario = replace(scenario, load=replace(scenario.load, files=files))
+    _check_load(scenario.load, source)
     _check_expect(scenario.expect, source)
+    _check_side_budgets(scenario, source)
+    check_settings(scenario.settings, scenario.cluster.names, source)
     fault_schedule(scenario, source)
     return scenario
 
 
-def _check_load(scenario: Scenario, source: str) -> None:
-    if _RATE.fullmatch(scenario.load.rate) is None or not 0 < scenario.load.per_second <= 10_000:
-        raise ScenarioInvalid(f'{source}: load.rate must be like "20/s", not {scenario.load.rate!r}')
-    parse_seconds(scenario.load.timeout, f"{source}: load.timeout")
+def _check_load(load: Load, source: str) -> None:
+    if not _parse_rate(load.rate, f"{source}: load.rate"):
+        raise ScenarioInvalid(f'{source}: load.rate must be like "20/s", not {load.rate!r}')
+    _parse_rate(load.reads, f"{source}: load.reads")
+    parse_seconds(load.timeout, f"{source}: load.timeout")
+    for side, selector in load.sides.items():
+        check_selector(selector, f"{source}: load.sides.{side}")
+    if len(load.read_files()) > (load.jobs or len(load.files)):
+        raise ScenarioInvalid(f"{source}: load.jobs is less than the number of load.files", hint="omit load.jobs")
+
+
+def _check_side_budgets(scenario: Scenario, source: str) -> None:
+    sides = scenario.side_names
+    for name in scenario.expect.budget:
+        metric, dot, side = name.partition(".")
+        if dot and (metric not in PER_SIDE or side not in sides):
+            raise ScenarioInvalid(
+                f"{source}: expect.budget has no option {name!r}",
+                hint=f"the sides are {', '.join(sides)}, and each has {', '.join(PER_SIDE)}",
+            )
 
 
 def _check_expect(expect: Expect, source: str) -> None:
@@ -195,7 +298,7 @@ def _check_expect(expect: Expect, source: str) -> None:
         ("always", expect.always, tuple(CHECKERS)),
         ("eventually", tuple(expect.eventually), EVENTUALLY),
         ("sometimes", expect.sometimes, SOMETIMES),
-        ("budget", tuple(expect.budget), BUDGET),
+        ("budget", tuple(name.partition(".")[0] for name in expect.budget), (*BUDGET, *MINIMUMS)),
     ):
         for name in names:
             if name not in known:
@@ -276,19 +379,29 @@ def builtin_scenarios() -> list[Scenario]:
     ]
 
 
-def load_scenario(name_or_path: str) -> Scenario:
-    """Load a built-in scenario by name, or a scenario file by path.
+def scenario_text(name_or_path: str) -> str:
+    """Return the text of a built-in scenario by name, or of a scenario file by path.
+
+    Raises:
+        ScenarioInvalid: The scenario does not exist.
+    """
+    if name_or_path.endswith(_SUFFIX) or "/" in name_or_path:
+        try:
+            with Path(name_or_path).open(encoding="utf-8") as file:
+                return file.read(FILE_BYTES_MAX + 1)
+        except (OSError, UnicodeDecodeError) as error:
+            raise ScenarioInvalid(f"cannot read {name_or_path}: {error}", hint="pass the path of a TOML file") from None
+    builtin = resources.files("chaos").joinpath("scenarios", name_or_path + _SUFFIX)
+    if not _BUILTIN_NAME.fullmatch(name_or_path) or not builtin.is_file():
+        known = ", ".join(scenario.name for scenario in builtin_scenarios())
+        raise ScenarioInvalid(f"there is no scenario {name_or_path!r}", hint=f"built-in scenarios: {known}")
+    return builtin.read_text(encoding="utf-8")
+
+
+def load_scenario(name_or_path: str, params: Mapping[str, str] | None = None) -> Scenario:
+    """Load a built-in scenario by name, or a scenario file by path. `params` is as in `parse_scenario`.
 
     Raises:
         ScenarioInvalid: The scenario does not exist or is invalid.
     """
-    if name_or_path.endswith(_SUFFIX) or "/" in name_or_path:
-        try:
-            text = Path(name_or_path).read_text(encoding="utf-8")
-        except (OSError, UnicodeDecodeError) as error:
-            raise ScenarioInvalid(f"cannot read {name_or_path}: {error}", hint="pass the path of a TOML file") from None
-        return parse_scenario(text, name_or_path)
-    known = {scenario.name: scenario for scenario in builtin_scenarios()}
-    if name_or_path not in known:
-        raise ScenarioInvalid(f"there is no scenario {name_or_path!r}", hint=f"built-in scenarios: {', '.join(known)}")
-    return known[name_or_path]
+    return parse_scenario(scenario_text(name_or_path), name_or_path, params)

@@ -16,7 +16,9 @@ import msgspec
 import structlog
 
 from chaos.backends.protocols import ApiResponse, NoResponse, NotSent
-from chaos.sim.configs import DATA, agent_settings, replica_config
+from chaos.scenario.results import Value
+from chaos.scenario.settings import settings_of
+from chaos.sim.configs import DATA, agent_settings, override_agent, override_config, replica_config
 from chaos.sim.effects import EffectStore
 from chaos.sim.loop.tasks import SimHandle
 from chaos.sim.net.links import MS, US, Impairment
@@ -57,13 +59,17 @@ class SimCluster:
         world: The simulation to add the machines to.
         profile: The cluster's size and settings.
         trace: Receives the events of the external store that workloads write to.
+        settings: Overrides the profile, by ``[PROCESS:]SECTION.KEY``.
 
     Attributes:
         unexpected_exits: Replicas that exited without an injected cause.
         removable: Replicas added at run time, which may exit when an operator removes them.
     """
 
-    def __init__(self, world: World, profile: Profile, trace: Tracer) -> None:
+    def __init__(
+        self, world: World, profile: Profile, trace: Tracer, settings: Mapping[str, Value] | None = None
+    ) -> None:
+        self._settings = settings or {}
         self.world = world
         self.profile = profile
         self.replicas = profile.replica_names
@@ -88,7 +94,8 @@ class SimCluster:
 
     def _add_node(self, machine: MachineProfile) -> SimNode:
         features = KernelFeatures(pidfd_exit_info=self._rng.random() < 0.5, oom_groups=self._rng.random() < 0.5)
-        return SimNode(self._add(machine), agent_settings(self.profile, machine.name), self.store, features=features)
+        settings = override_agent(agent_settings(self.profile, machine.name), settings_of(machine.name, self._settings))
+        return SimNode(self._add(machine), settings, self.store, features=features)
 
     def _add(self, machine: MachineProfile) -> SimHost:
         return self.world.host(
@@ -225,7 +232,8 @@ class SimCluster:
     def _replica_main(self, name: str) -> Callable[[ProcessHost], Any]:
         async def main(machine: ProcessHost) -> None:
             log = structlog.get_logger("replica").bind(node=name)
-            replica = Replica(replica_config(self.profile, name), log, host=machine)
+            config = override_config(replica_config(self.profile, name), settings_of(name, self._settings))
+            replica = Replica(config, log, host=machine)
             self._live[name] = replica
             await replica.run()
 

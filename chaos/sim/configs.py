@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from agents.settings import AgentSettings
+from msgspec.structs import asdict, replace
+
+from agents.settings import AgentSettings, settings_from
 from chaos.sim.profile import FPGA, Profile
+from cluster.config.loader import load
 from cluster.config.settings import (
     ClusterSection,
     Config,
@@ -99,3 +103,22 @@ def agent_settings(profile: Profile, name: str) -> AgentSettings:
         trace_directory=Path(TRACE),
         heartbeat_sample=HEARTBEAT_SAMPLE,
     )
+
+
+def override_config(config: Config, settings: Mapping[str, str]) -> Config:
+    """Apply settings, given as on the command line, to a replica's configuration."""
+    for key, text in settings.items():
+        section, _, name = key.partition(".")
+        value = getattr(getattr(load(None, {}, {key: text}).config, section), name)
+        config = replace(config, **{section: replace(getattr(config, section), **{name: value})})
+    return config
+
+
+def override_agent(agent: AgentSettings, settings: Mapping[str, str]) -> AgentSettings:
+    """Apply settings, given as on the command line, to an agent's settings."""
+    if not settings:
+        return agent
+    required = {"agent.id": agent.node, "agent.data_dir": DATA, "agent.replicas": agent.replicas}
+    required |= {"security.link_token": LINK_TOKEN}
+    default, changed = (asdict(settings_from(load(None, {}, required | dict(each)))) for each in ({}, settings))
+    return replace(agent, **{name: value for name, value in changed.items() if value != default[name]})

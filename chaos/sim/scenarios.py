@@ -15,6 +15,7 @@ from chaos.backends.links import LinkMatrix, Pair, proxy_name
 from chaos.backends.protocols import Backend, Emitter
 from chaos.errors import SelectorUnresolved
 from chaos.faults.links import LinkFault
+from chaos.mutations import apply_mutations
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario
@@ -64,15 +65,20 @@ def run_scenario(
     """
     chosen = scenario.seed if seed is None else seed
     profile = scenario_profile(scenario, chosen, transport)
-    recording = Recording({"seed": chosen, "backend": "sim", "scenario": scenario.name})
+    breaks = {"breaks": list(scenario.breaks)} if scenario.breaks else {}
+    recording = Recording({"seed": chosen, "backend": "sim", "scenario": scenario.name} | breaks)
     latency_ns = (profile.latency_us.low * US, profile.latency_us.high * US)
     runs: list[Run] = []
-    with quiet_log(), World(chosen, transport=transport, latency_ns=latency_ns, recording=recording) as world:
+    with (
+        apply_mutations(scenario.breaks),
+        quiet_log(),
+        World(chosen, transport=transport, latency_ns=latency_ns, recording=recording) as world,
+    ):
         client_host = world.host(CLIENT)
 
         async def main(machine: ProcessHost) -> None:
             tracer = machine.tracer(CLIENT, TRACE, roll_bytes=1 << 30, heartbeat_sample=0, meta={"role": "client"})
-            cluster = SimCluster(world, profile, tracer)
+            cluster = SimCluster(world, profile, tracer, scenario.settings)
             async with machine.network.client() as client:
                 api = SimApi(client, {name: api_address(name) for name in cluster.replicas}, API_TOKEN)
                 backend = Backend("sim", api, SimLinks(cluster, tracer), SimProcesses(cluster), tracer)

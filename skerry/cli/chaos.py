@@ -1,16 +1,13 @@
-"""``skerry chaos ls|run|heal|proxy``."""
+"""``skerry chaos ls|run|sweep|heal|proxy``."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-import signal
-import statistics
-import tempfile
-import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any, TextIO
+from typing import TYPE_CHECKING, Any, TextIO
 
 import click
 import msgspec
@@ -19,7 +16,6 @@ from skerry.cli.common import (
     DEV_DIRECTORY,
     directory_option,
     output_option,
-    prepare_trace_dir,
     print_findings,
     print_json,
     print_table,
@@ -27,12 +23,19 @@ from skerry.cli.common import (
     token_from_environment,
     verbose_option,
 )
-from skerry.cli.daemons import die_with, die_with_option, raise_open_file_limit
-from skerry.dev.detached import read_cluster_info, start_detached, stop_detached
+from skerry.cli.daemons import break_option, die_with, die_with_option, raise_open_file_limit
+from skerry.dev.detached import read_cluster_info
 from skerry.errors import FAILED, OK, UNKNOWN, NoProcessControl, UsageError
+
+if TYPE_CHECKING:
+    from chaos.scenario.results import RunResult
+    from chaos.scenario.schema import Scenario
+    from skerry.experiments.runs import Experiment, Overrides, Runner
 
 PROCESS_FAULTS = ("kill", "pause")
 TOKEN_LENGTH_MAX = 4096
+SEED_MAX = (1 << 63) - 1
+EXIT_BY_VERDICT = {"pass": OK, "fail": FAILED, "unknown": UNKNOWN}
 
 
 def remote_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -75,17 +78,130 @@ def list_scenarios(output: str) -> int:
     return OK
 
 
+def experiment_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options that `run` and `sweep` share. The command passes them on as `ExperimentOptions`."""
+    for option in (
+        output_option,
+        directory_option,
+        remote_options,
+        click.option("--temporary", is_flag=True, help="Start a temporary cluster even if another one is running."),
+        click.option(
+            "--out",
+            type=click.Path(path_type=Path, file_okay=False),
+            help="Directory for the results.  [default: a new one under runs/, in the `skerry dev` directory if any]",
+        ),
+        break_option,
+        click.option(
+            "--set",
+            "settings",
+            multiple=True,
+            metavar="[NAME:]SECTION.KEY=VALUE",
+            help="Set a configuration key for every process, or for one; repeatable.",
+        ),
+        click.option(
+            "--job",
+            "job_files",
+            multiple=True,
+            type=click.Path(path_type=Path, exists=True, dir_okay=False),
+            help="Submit this job file instead of the scenario's jobs; repeatable.",
+        ),
+        click.option(
+            "--param", "params", multiple=True, metavar="NAME=VALUE", help="Set a scenario parameter; repeatable."
+        ),
+        click.option("--seed", type=click.IntRange(0, SEED_MAX), help="First random seed.  [default: the scenario's]"),
+    ):
+        command = option(command)
+    return command
+
+
+def backend_option(default: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Return the ``--backend`` option."""
+    return click.option(
+        "--backend",
+        type=click.Choice(["proxy", "sim", "netns"]),
+        default=default,
+        show_default=True,
+        help="proxy: real processes behind the chaos proxy. sim: the simulator. "
+        "netns: a temporary cluster in network namespaces, with real packet loss; needs root.",
+    )
+
+
+class ExperimentOptions(msgspec.Struct, frozen=True):
+    """The values of `backend_option` and `experiment_options`."""
+
+    backend: str
+    seed: int | None
+    params: tuple[str, ...]
+    job_files: tuple[Path, ...]
+    settings: tuple[str, ...]
+    breaks: tuple[str, ...]
+    out: Path | None
+    temporary: bool
+    address: str | None
+    token: str | None
+    chaos_api: str | None
+    directory: Path | None
+    output: str
+
+    @property
+    def home(self) -> Path:
+        """The directory in which a `skerry dev` cluster is looked for."""
+        return (self.directory or Path(DEV_DIRECTORY)).absolute()
+
+    def overrides(self) -> Overrides:
+        """Return what the options change in the scenario."""
+        from skerry.experiments.runs import Overrides
+
+        params, settings = _assignments("--param", self.params), _assignments("--set", self.settings)
+        return Overrides(params, settings, self.breaks, self.job_files)
+
+    def seeds(self, experiment: Experiment, count: int) -> range:
+        """Return `count` consecutive seeds."""
+        first = experiment.scenario.seed if self.seed is None else self.seed
+        return range(first, first + count)
+
+    def results_directory(self, label: str) -> Path:
+        """Create and return `--out`, or a new directory under ``runs/``."""
+        from chaos.scenario.results import RUNS, new_run_directory, prepare_run_directory
+
+        if self.out is not None:
+            return prepare_run_directory(self.out)
+        return new_run_directory(self.home / RUNS if read_cluster_info(self.home) else Path(RUNS), label)
+
+    def runner(self, experiment: Experiment, say: Callable[[str], None]) -> Runner:
+        """Choose the cluster for an experiment. Raise UsageError if the one that the user named cannot run it."""
+        from skerry.experiments.runs import Runner, dev_cluster
+
+        named = self.address is not None or self.directory is not None
+        if self.backend != "proxy" or self.temporary or (experiment.needs_own_cluster and not named):
+            return Runner(self.backend, None, say)
+        if experiment.needs_own_cluster:
+            raise UsageError(
+                f"settings and deliberate bugs cannot be applied to the running cluster at {self.address or self.home}",
+                hint="pass --temporary to start a cluster with them, or --backend sim",
+            )
+        if self.address is not None:
+            _require_no_process_faults(experiment.scenario)
+            secret, chaos_api = _remote_credentials(self.token, self.chaos_api)
+            return Runner(self.backend, partial(_remote_cluster, self.address, secret, chaos_api), say)
+        info = read_cluster_info(self.home)
+        if info is None and named:
+            raise UsageError(
+                f"no cluster runs in {self.home}", hint="start one with `skerry dev --detach`, or omit --dir"
+            )
+        return Runner(self.backend, None if info is None else dev_cluster(info), say)
+
+
+def _assignments(option: str, texts: Sequence[str]) -> dict[str, str]:
+    for text in texts:
+        if "=" not in text:
+            raise UsageError(f"{option} {text} has no value", hint=f"write {option} {text}=VALUE")
+    return {name: value for name, _, value in (text.partition("=") for text in texts)}
+
+
 @chaos.command("run")
 @click.argument("scenario")
-@click.option(
-    "--backend",
-    type=click.Choice(["proxy", "sim", "netns"]),
-    default="proxy",
-    show_default=True,
-    help="proxy: real processes behind the chaos proxy. sim: the simulator. "
-    "netns: a temporary cluster in network namespaces, with real packet loss; needs root.",
-)
-@click.option("--seed", type=click.IntRange(0, (1 << 63) - 1), help="Random seed.  [default: the scenario's]")
+@backend_option("proxy")
 @click.option(
     "--runs",
     type=click.IntRange(1, 1000),
@@ -93,80 +209,99 @@ def list_scenarios(output: str) -> int:
     show_default=True,
     help="Number of runs, with consecutive seeds.",
 )
-@click.option(
-    "--out",
-    type=click.Path(path_type=Path, file_okay=False),
-    help="Directory for the trace of a simulated or remote run, "
-    "or for a temporary cluster (the trace is then in its `trace` subdirectory).",
-)
-@remote_options
-@directory_option
-@output_option
+@experiment_options
 @verbose_option
-def run_scenario(
-    scenario: str,
-    backend: str,
-    seed: int | None,
-    runs: int,
-    out: Path | None,
-    address: str | None,
-    token: str | None,
-    chaos_api: str | None,
-    directory: Path | None,
-    output: str,
-    verbose: bool,
-) -> int:
+def run_scenario(scenario: str, runs: int, verbose: bool, **shared: Any) -> int:
     """Run SCENARIO: a name from `chaos ls`, or a TOML file.
 
     By default it runs against the `skerry dev` cluster, or a temporary one if none is running. Use --address and
-    --chaos-api for a remote cluster, or --backend sim for the deterministic simulator.
+    --chaos-api for a remote cluster, or --backend sim for the deterministic simulator. Settings (--set) and deliberate
+    bugs (--break) need a temporary or simulated cluster.
+
+    Each run writes report.html, result.json, the scenario and the trace to its own directory.
 
     Exit codes: 0 all expectations held; 1 one failed; 6 one could not be checked. With --runs, the worst verdict
     counts, and each metric is reported as minimum, median and maximum.
     """
-    from chaos.scenario.schema import load_scenario
+    from chaos.scenario.results import prepare_run_directory, worst_verdict
+    from skerry.experiments.runs import prepare
 
-    plan = load_scenario(scenario)
-    seeds = [(plan.seed if seed is None else seed) + number for number in range(runs)]
-    if backend == "sim":
-        results = _run_simulated(plan, seeds, out)
-    elif backend == "netns":
-        results = _run_on_temporary_cluster(plan, seeds, out, _netns_arguments(plan))
-    elif address is not None:
-        results = [_run_remote(plan, address, token, chaos_api, each, out) for each in seeds]
-    else:
-        home = (directory or Path(DEV_DIRECTORY)).absolute()
-        info = read_cluster_info(home)
-        if info is None and directory is not None:
-            raise UsageError(f"no cluster runs in {home}", hint="start one with `skerry dev --detach`, or omit --dir")
-        results = _run_on_dev_cluster(plan, info, seeds) if info else _run_on_temporary_cluster(plan, seeds, out)
-    if output == "json":
+    options = ExperimentOptions(**shared)
+    experiment = prepare(scenario, options.overrides(), options.backend)
+    runner = options.runner(experiment, progress)
+    parent = prepare_run_directory(options.out) if options.out is not None and runs > 1 else None
+    results = []
+    for seed in options.seeds(experiment, runs):
+        if parent is None:
+            directory = options.results_directory(f"{experiment.scenario.name}-seed{seed}")
+        else:
+            directory = prepare_run_directory(parent / f"seed-{seed}")
+        results.append(runner.run(experiment, seed, directory))
+        if options.output != "json":
+            _print_result(results[-1], verbose)
+    if options.output == "json":
         print_json(msgspec.to_builtins(results[0]) if runs == 1 else _summary(results))
+    elif runs > 1:
+        _print_summary(_summary(results))
+    return EXIT_BY_VERDICT[worst_verdict(results)]
+
+
+@chaos.command("sweep")
+@click.argument("scenario")
+@click.option(
+    "--vary",
+    required=True,
+    metavar="NAME=VALUE,VALUE,...",
+    help="The scenario parameter or cluster setting to vary, and its values.",
+)
+@click.option("--seeds", type=click.IntRange(1, 100), default=3, show_default=True, help="Number of runs per value.")
+@click.option(
+    "--metric",
+    "metrics",
+    multiple=True,
+    metavar="NAME",
+    help="A metric to show and plot; repeatable.  [default: write latency and availability]",
+)
+@backend_option("sim")
+@experiment_options
+def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...], **shared: Any) -> int:
+    """Run SCENARIO for each value of a parameter, and plot the metrics.
+
+    \b
+    skerry chaos sweep steady-delay --vary delay=1ms,10ms,100ms,500ms
+    skerry chaos sweep leader-killed --vary raft.election_timeout_ms=150,600 --metric elect_ms
+
+    It prints the medians, and writes sweep.html, sweep.csv, sweep.json and a directory for each run. The exit code is
+    that of the worst run, as in `chaos run`.
+    """
+    from skerry.experiments.sweep import DEFAULT_METRICS, check_metrics, prepare_sweep, run_sweep, table, write_sweep
+
+    options = ExperimentOptions(**shared)
+    experiments = prepare_sweep(scenario, vary, options.overrides(), options.backend)
+    first = next(iter(experiments.values()))
+    check_metrics(metrics, first.scenario)
+    runner = options.runner(first, (lambda _: None) if options.backend == "sim" else progress)
+    directory = options.results_directory(f"{first.scenario.name}-sweep")
+    sweep = run_sweep(runner, vary.partition("=")[0], experiments, options.seeds(first, seeds), directory, progress)
+    write_sweep(sweep, metrics or DEFAULT_METRICS, directory)
+    if options.output == "json":
+        print_json(msgspec.to_builtins(sweep))
     else:
-        for result in results:
-            _print_result(result, verbose)
-        if runs > 1:
-            _print_summary(_summary(results))
-    return {"pass": OK, "fail": FAILED, "unknown": UNKNOWN}[_worst_verdict(results)]
+        print_table(*table(sweep, metrics or DEFAULT_METRICS))
+        print(f"plot: {sweep.plot}\ndata: {sweep.csv}")
+    return EXIT_BY_VERDICT[sweep.verdict]
 
 
-def _worst_verdict(results: list[Any]) -> str:
-    verdicts = {result.verdict for result in results}
-    return "fail" if "fail" in verdicts else "pass" if verdicts == {"pass"} else "unknown"
-
-
-def _summary(results: list[Any]) -> dict[str, Any]:
+def _summary(results: list[RunResult]) -> dict[str, Any]:
     """Summarize several runs: the worst verdict, each run's result, and the range of each metric."""
-    spread: dict[str, dict[str, float]] = {}
-    for name in results[0].metrics:
-        values = [result.metrics[name] for result in results if result.metrics.get(name) is not None]
-        if values:
-            spread[name] = {"min": min(values), "median": statistics.median(values), "max": max(values)}
+    from chaos.scenario.results import worst_verdict
+    from skerry.experiments.runs import spread
+
     return {
         "scenario": results[0].scenario,
-        "verdict": _worst_verdict(results),
+        "verdict": worst_verdict(results),
         "runs": [msgspec.to_builtins(result) for result in results],
-        "metrics": spread,
+        "metrics": spread(results),
         "trace": results[0].trace,
     }
 
@@ -178,76 +313,16 @@ def _print_summary(summary: dict[str, Any]) -> None:
     print_table(("metric", "min", "median", "max"), rows)
 
 
-def _run_on_dev_cluster(plan: Any, info: dict[str, Any], seeds: list[int]) -> list[Any]:
-    from chaos.backends.live import run_scenario as run
-    from skerry.dev.control import DevCluster
-
-    return [run_with_cleanup(run(plan, DevCluster(info), seed=seed, say=progress)) for seed in seeds]
-
-
-def _run_simulated(plan: Any, seeds: list[int], out: Path | None) -> list[Any]:
-    """Run the scenario in the simulator. With several seeds, each gets its own trace directory."""
-    from chaos.sim.scenarios import run_scenario as run
-
-    home = (out or Path(tempfile.mkdtemp(prefix="skerry-sim-"))).absolute()
-    trace_dirs = [home] if len(seeds) == 1 else [home / f"seed-{seed}" for seed in seeds]
-    for trace_dir in trace_dirs:
-        prepare_trace_dir(trace_dir)
-    return [
-        run(plan, seed=seed, out=trace_dir, say=progress) for seed, trace_dir in zip(seeds, trace_dirs, strict=True)
-    ]
-
-
-def _run_remote(
-    plan: Any, address: str, token: str | None, chaos_api: str | None, seed: int | None, out: Path | None
-) -> Any:
-    """Run the scenario against a remote cluster and download the trace into `out`."""
-    from chaos.backends.live import run_scenario as run
-
+def _require_no_process_faults(plan: Scenario) -> None:
     if process_faults := sorted({step.fault for step in plan.at if step.fault in PROCESS_FAULTS}):
         raise NoProcessControl(
             f"{plan.name} needs {', '.join(process_faults)}, but the processes "
             "of a remote cluster cannot be controlled",
             hint="run it on a `skerry dev` cluster: omit --address (SKERRY_ADDRESS)",
         )
-    trace_dir = (out or Path(f"trace-{plan.name}-{time.strftime('%Y%m%dT%H%M%S')}")).absolute()
-
-    async def run_remote() -> Any:
-        return await run(plan, await _remote_cluster(address, token, chaos_api, trace_dir), seed=seed, say=progress)
-
-    return run_with_cleanup(run_remote())
 
 
-def run_with_cleanup(run: Coroutine[Any, Any, Any]) -> Any:
-    """Run a scenario. The first SIGINT or SIGTERM cancels it; later ones are ignored so that it can heal its faults."""
-
-    async def guarded() -> Any:
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
-        assert task is not None, "asyncio.run creates a task"
-
-        def interrupt() -> None:
-            for number in numbers:
-                loop.add_signal_handler(number, progress, "healing the cluster before exiting")
-            task.cancel()
-
-        numbers = (signal.SIGINT, signal.SIGTERM)
-        for number in numbers:
-            loop.add_signal_handler(number, interrupt)
-        try:
-            return await run
-        finally:
-            for number in numbers:
-                loop.remove_signal_handler(number)
-
-    try:
-        return asyncio.run(guarded())
-    except asyncio.CancelledError:
-        raise KeyboardInterrupt from None
-
-
-async def _remote_cluster(address: str, token: str | None, chaos_api: str | None, trace_dir: Path) -> Any:
-    from skerry.dev.control import connect_remote
-
+def _remote_credentials(token: str | None, chaos_api: str | None) -> tuple[str, str]:
     secret = token if token is not None else token_from_environment()
     if secret is None:
         raise UsageError("no API token was given", hint="pass --token, or set SKERRY_TOKEN or SKERRY_TOKEN_FILE")
@@ -256,42 +331,32 @@ async def _remote_cluster(address: str, token: str | None, chaos_api: str | None
             "no chaos proxy was given; injecting faults needs one",
             hint="pass --chaos-api, or set SKERRY_CHAOS_API",
         )
+    return secret, chaos_api
+
+
+async def _remote_cluster(address: str, token: str | None, chaos_api: str | None, trace_dir: Path) -> Any:
+    from skerry.dev.control import connect_remote
+
+    secret, chaos_api = _remote_credentials(token, chaos_api)
     addresses = [part.strip() for part in address.split(",") if part.strip()]
     return await connect_remote(addresses, token=secret, chaos_api=chaos_api, trace=trace_dir)
 
 
-def _netns_arguments(plan: Any) -> list[str]:
-    """Check that the netns backend can run the scenario, and return its arguments for `skerry dev`."""
-    from chaos.backends.netns.namespaces import check_requirements
-    from chaos.faults.registry import check_supported
-
-    check_supported((step.fault for step in plan.at), "netns")
-    check_requirements()
-    return ["--netns", "--die-with", str(os.getpid())]
-
-
-def _run_on_temporary_cluster(plan: Any, seeds: list[int], out: Path | None, extra: Sequence[str] = ()) -> list[Any]:
-    """Start a temporary cluster, run the scenario once per seed, and stop the cluster."""
-    home = (out or Path(tempfile.mkdtemp(prefix="skerry-chaos-")) / "cluster").absolute()
-    progress(f"no cluster runs here; starting one in {home}")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the cluster on SIGTERM too
-    arguments = ["--replicas", str(plan.cluster.replicas), "--agents", str(plan.cluster.agents)]
-    info = start_detached(home, [*arguments, *extra], progress)
-    try:
-        return _run_on_dev_cluster(plan, info, seeds)
-    finally:
-        stop_detached(home)
-
-
-def _print_result(result: Any, verbose: bool) -> None:
+def _print_result(result: RunResult, verbose: bool) -> None:
     print(f"{result.scenario}: {result.verdict}")
     for reason in result.reasons:
         print(f"  {reason}")
     print_findings(result.invariants, "  ", verbose=verbose)
     for name, value in result.metrics.items():
-        if value is not None:
+        if value is not None and "." not in name:
             print(f"  {name} = {value}")
+    for side, replicas in result.sides.items():
+        own = {name.partition(".")[0]: value for name, value in result.metrics.items() if name.endswith(f".{side}")}
+        label = side if replicas == (side,) else f"{side} ({', '.join(replicas)})"
+        print(f"  side {label}: {', '.join(f'{name} {value}' for name, value in own.items() if value is not None)}")
     print(f"  trace: {result.trace}")
+    if result.report:
+        print(f"  report: {result.report}")
 
 
 @chaos.command()

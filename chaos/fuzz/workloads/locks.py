@@ -11,16 +11,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
+from chaos.backends.protocols import Api, Emitter
 from chaos.fuzz.plan import LockUse
+from chaos.scenario.clients import PAUSE_S, RetryingCaller
 from chaos.sim.effects import Token
-from raft.errors import OutcomeUnknown, SkerryError
-from scheduler.errors import CommandRejected
+from raft.errors import SkerryError
 from scheduler.leases.lock_client import ACQUIRE_SERIAL, RELEASE_SERIAL, Lock, lock_path
 
-CALL_S: Final = 4.0
-ATTEMPT_S: Final = 3.0
-PAUSE_S: Final = 0.2
 LATE_S: Final = 1.6
 """Delay of duplicate requests and stale writes."""
 REDUNDANT_RELEASE: Final = 3
@@ -54,7 +51,7 @@ class LockWorkload:
     async def _run_client(self, use: LockUse) -> None:
         """Run one client: acquire, write, release and then attempt a stale write."""
         lock = Lock(
-            _RetryingClient(self._api, use.replica).call, use.lock, ttl_s=use.ttl_ms / 1000, wait_s=use.wait_ms / 1000,
+            self._caller(use).call, use.lock, ttl_s=use.ttl_ms / 1000, wait_s=use.wait_ms / 1000,
             client=use.name, now_ns=self._now_ns,
         )  # fmt: skip
         self._emit_op(use, "acquire", "invoke")
@@ -88,7 +85,7 @@ class LockWorkload:
         """Release the lock. For ``repeat``, also send a redundant release and a late duplicate of the acquire."""
         self._emit_op(use, "release", "invoke", token=token[1])
         path, session = lock_path(use.lock), {"session": lock.session}
-        caller = _RetryingClient(self._api, use.replica)
+        caller = self._caller(use)
         try:
             await caller.call("POST", f"{path}/release", {**session, "serial": RELEASE_SERIAL})
         except SkerryError as error:
@@ -106,6 +103,9 @@ class LockWorkload:
                     await caller.call("POST", f"{path}/{action}", {**session, "serial": serial})
                 except SkerryError:
                     continue  # checkers detect any wrong effect from the trace
+
+    def _caller(self, use: LockUse) -> RetryingCaller:
+        return RetryingCaller(self._api, self._api.replicas, self._api.replicas.index(use.replica))
 
     def _record_lost(self, use: LockUse, token: int) -> None:
         """Record an unconfirmed release. The session may stay open a little longer."""
@@ -130,38 +130,6 @@ class LockWorkload:
         if accepted:
             self._store[use.lock] = token
         self._trace.emit("lock", do="write", lock=use.lock, client=use.name, token=token, accepted=accepted)
-
-
-class _RetryingClient:
-    """Retry a request on each replica in turn, like the production client."""
-
-    def __init__(self, api: Api, first: str) -> None:
-        self._api = api
-        self._turn = api.replicas.index(first)
-
-    async def call(
-        self, method: str, path: str, body: dict[str, Any], /, *, extra_s: float = 0.0, timeout_s: float | None = None
-    ) -> dict[str, Any]:
-        """Send a request and return the response body."""
-        clock = asyncio.get_running_loop().time
-        deadline = clock() + (timeout_s or CALL_S) + extra_s
-        while (left_s := deadline - clock()) > 0:
-            replica = self._api.replicas[self._turn % len(self._api.replicas)]
-            try:
-                response = await self._api.request(replica, path, body=body, timeout_s=min(left_s, ATTEMPT_S + extra_s))
-            except (NotSent, NoResponse):
-                self._turn += 1
-                if self._turn % len(self._api.replicas) == 0:
-                    await asyncio.sleep(PAUSE_S)  # avoid spinning when every replica refuses connections
-                continue
-            document: dict[str, Any] = response.document
-            if response.status < 400:
-                return document
-            if not document["retryable"]:
-                raise CommandRejected(document["code"], document["detail"], document["hint"])
-            self._turn += 1
-            await asyncio.sleep(PAUSE_S)
-        raise OutcomeUnknown(f"no replica completed {path} in time")
 
 
 def _parse_token(token: str) -> Token:

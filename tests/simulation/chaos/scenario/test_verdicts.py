@@ -84,7 +84,7 @@ def test_every_budget_can_be_exceeded(run, name):
     text = f"""
         duration = "24s"
         cluster.agents = 2
-        load = {{ rate = "3/s", on_disconnect = "stop", {SERVICE} }}
+        load = {{ rate = "3/s", reads = "1/s", on_disconnect = "stop", {SERVICE} }}
         at = [
             {{ t = "1s", for = "1s", fault = "isolate", target = "leader" }},
             {{ t = "3s", for = "20s", fault = "isolate", target = "agent:1" }},

@@ -25,7 +25,7 @@ def test_the_metrics_of_a_run(tmp_path: Path) -> None:
     made = run_of()
     fault = next(line for line in made.lines("fault") if line["n"] == "client")
     elected = next(line for line in made.lines("role", "n2") if line["role"] == "leader")
-    assert metrics(made.trace(tmp_path), "c1") == {
+    expected = {
         "unavailable_ms": None,
         "elect_ms": (elected["hlc"] >> 16) - (fault["hlc"] >> 16),
         "acked": 4,
@@ -38,6 +38,7 @@ def test_the_metrics_of_a_run(tmp_path: Path) -> None:
         "gap_ms": None,
         "elections": 1,
     }
+    assert expected.items() <= metrics(made.trace(tmp_path), "c1").items()
 
 
 def test_a_lost_write_is_counted(tmp_path: Path) -> None:

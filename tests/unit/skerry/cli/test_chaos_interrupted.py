@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from skerry.cli.chaos import run_with_cleanup
+from skerry.experiments.runs import run_with_cleanup
 
 
 @pytest.mark.parametrize("first", [signal.SIGINT, signal.SIGTERM])
@@ -25,7 +25,7 @@ def test_repeated_signals_do_not_prevent_healing(first: signal.Signals) -> None:
             healed.append("all")
 
     with pytest.raises(KeyboardInterrupt):
-        run_with_cleanup(run())
+        run_with_cleanup(run(), print)
     assert healed == ["all"]
 
 
@@ -33,4 +33,4 @@ def test_uninterrupted_run_returns_its_result() -> None:
     async def run() -> str:
         return "pass"
 
-    assert run_with_cleanup(run()) == "pass"
+    assert run_with_cleanup(run(), print) == "pass"

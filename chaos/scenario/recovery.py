@@ -1,0 +1,99 @@
+"""Measure the time from a run's last heal to the full recovery of the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+from msgspec import Struct
+
+from chaos.trace.attempts import attempts
+from chaos.trace.events import Event, Trace
+from chaos.trace.raft_state import STATE_REPLACED
+
+
+class Recovery(Struct, frozen=True):
+    """How the cluster recovered after the last heal.
+
+    Attributes:
+        elapsed_ms: The time to full recovery, or None if something is `missing`.
+        missing: What had not recovered by the end of the trace, as sentences.
+        observed_ms: How long the load continued after the heal.
+    """
+
+    elapsed_ms: int | None
+    missing: tuple[str, ...]
+    observed_ms: int
+
+
+def measure_recovery(
+    trace: Trace,
+    healed_ms: int,
+    load_end_ms: int,
+    acks: Mapping[str, Sequence[Event]],
+    is_own: Callable[[str], bool],
+) -> Recovery:
+    """Find when all of the following had happened.
+
+    - Every client got a write acknowledged.
+    - Every replica applied what was committed before the heal.
+    - Every lost node registered again.
+    - The allocations that were placed or fenced before the heal, and that started after it, were running.
+
+    Args:
+        trace: The run's trace.
+        healed_ms: The time of the last heal.
+        load_end_ms: When the clients stopped sending.
+        acks: The acknowledged writes of each client, by replica.
+        is_own: Whether an allocation belongs to the run.
+    """
+    steps = {
+        f"{replica} had acknowledged no write": _first_ms(e for e in events if e.ms >= healed_ms)
+        for replica, events in acks.items()
+    }
+    steps |= _caught_up(trace, healed_ms) | _registered(trace, healed_ms)
+    missing = tuple(text for text, at_ms in steps.items() if at_ms is None)
+    times = [healed_ms, *(at_ms for at_ms in steps.values() if at_ms), *_delayed_starts(trace, healed_ms, is_own)]
+    return Recovery(None if missing else max(times) - healed_ms, missing, max(0, load_end_ms - healed_ms))
+
+
+def _first_ms(events: Iterable[Event]) -> int | None:
+    return min((event.ms for event in events), default=None)
+
+
+def _caught_up(trace: Trace, healed_ms: int) -> dict[str, int | None]:
+    """Return when each replica first held all that was committed before the heal. A restart loses applied state."""
+    committed = max((e.number("index") for e in trace.kind("commit") if e.ms <= healed_ms), default=0)
+    installs = [event for event in trace.kind("disk") if event.f.get("op") in STATE_REPLACED]
+    applied = [e for e in (*trace.kind("apply"), *installs) if e.ms >= healed_ms and e.number("index") >= committed]
+    members = {event.n for event in trace.kind("role")} & set(trace.voters)
+    return {f"{name} had not caught up": _first_ms(e for e in applied if e.n == name) for name in sorted(members)}
+
+
+def _registered(trace: Trace, healed_ms: int) -> dict[str, int | None]:
+    """Return when each node that was declared lost registered again, or the time of the heal if that is later."""
+    changes: dict[tuple[int, str], Event] = {}
+    for event in trace.kind("node"):
+        if event.f.get("do") in ("lost", "register", "removed"):
+            changes.setdefault((event.number("index"), event.text("node")), event)
+    found: dict[str, int | None] = {}
+    for _, event in sorted(changes.items()):
+        text = f"node {event.text('node')} was still lost"
+        if event.f.get("do") == "lost":
+            found[text] = None
+        elif text in found and found[text] is None:
+            found[text] = max(event.ms, healed_ms)
+    return found
+
+
+def _delayed_starts(trace: Trace, healed_ms: int, is_own: Callable[[str], bool]) -> list[int]:
+    """Return the start times of the allocations that were waiting to start, or to be replaced, at the heal."""
+    waiting_since = {
+        event.text("allocation"): event.ms
+        for event in trace.kind("place", "run")
+        if event.f.get("do") in ("bind", "fenced") and event.ms < healed_ms and is_own(event.text("allocation"))
+    }
+    found = attempts(trace)
+    return [
+        min((each.start_ms for each in found.get(allocation, ()) if each.start_ms >= since_ms), default=healed_ms)
+        for allocation, since_ms in waiting_since.items()
+    ]

@@ -1,0 +1,60 @@
+"""Cluster settings for a scenario: its ``[settings]`` table and ``--set``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from chaos.errors import ScenarioInvalid
+from chaos.scenario.results import Value
+from cluster.config.loader import load
+from cluster.errors import ConfigError
+
+RESERVED = (
+    "replica.",
+    "security.",
+    "cluster.name",
+    "trace.dir",
+    "links.routes",
+    "agent.id",
+    "agent.data_dir",
+    "agent.replicas",
+)
+"""Prefixes of the settings that connect the cluster and the harness."""
+
+
+def flatten(table: Any) -> Any:
+    """Turn the tables that TOML makes of dotted keys back into those keys: ``{a = {b = 1}}`` to ``{"a.b" = 1}``."""
+    if not isinstance(table, dict):
+        return table
+    flat: dict[str, Any] = {}
+    for key, value in table.items():
+        flat |= {f"{key}.{name}": each for name, each in value.items()} if isinstance(value, dict) else {key: value}
+    return flat
+
+
+def as_text(value: Value) -> str:
+    """Write a value as on the command line."""
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def check_settings(settings: Mapping[str, Value], processes: Sequence[str], source: str) -> None:
+    """Raise ScenarioInvalid unless every key is ``[PROCESS:]SECTION.KEY`` and has a valid value."""
+    for key, value in settings.items():
+        process, colon, name = key.rpartition(":")
+        if colon and process not in processes:
+            raise ScenarioInvalid(f"{source}: {key}: there is no {process}", hint=f"name one of {', '.join(processes)}")
+        if name.startswith(RESERVED):
+            raise ScenarioInvalid(f"{source}: {name} cannot be changed", hint="the scenario runner sets it")
+        try:
+            load(None, {}, {name: as_text(value)})
+        except ConfigError as error:
+            message, hint = (text.replace(f" in flag {name}", "") for text in (error.message, error.hint or ""))
+            raise ScenarioInvalid(f"{source}: {message}", hint=hint.removesuffix("; it is set")) from None
+
+
+def settings_of(process: str, settings: Mapping[str, Value]) -> dict[str, str]:
+    """Return the settings of one process as text. Its own override those for all processes."""
+    shared = {key: value for key, value in settings.items() if ":" not in key}
+    own = {key.partition(":")[2]: value for key, value in settings.items() if key.startswith(f"{process}:")}
+    return {key: as_text(value) for key, value in (shared | own).items()}

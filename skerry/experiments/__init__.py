@@ -1,0 +1,1 @@
+"""Run scenarios on any backend, store their results, and sweep over a parameter."""
