@@ -62,6 +62,7 @@ TRANSIENT_REJECTIONS = frozenset(
 """Rejection codes that clear up with another replica or a new leader."""
 BACKOFF_INITIAL_S = 0.1
 BACKOFF_MAX_S = 3.0
+HELLO_SLACK_S = 10.0
 DIAL_HARD_TIMEOUT_S = 10.0
 """Hard limit on one connection attempt, in case a broken connection ignores the other timeouts."""
 REJECTED_ROUNDS_MAX = 2
@@ -125,6 +126,8 @@ class Session:
         self._tracer = tracer
         self._sent_ns: dict[int, int] = {}
         self._confirmed_ns = 0
+        self._latency_ns = 0
+        """The fastest handshake or confirmation of this session. Both wait for a quorum round."""
         self.lease_ms = 0
         """Lease duration announced by the replica, or 0 if it announced none."""
         self._heartbeats_sent = 0
@@ -147,8 +150,10 @@ class Session:
         """
         hello = self._handler.hello()
         self._taints = hello.taints
+        sent_ns = self._handler.now_ns()
         await self._send(hello)
         response = await self._receive()
+        self._latency_ns = self._handler.now_ns() - sent_ns
         if isinstance(response, SessionRefused):
             raise SessionRejected(response.message, hint=response.hint, refusal=response.code)
         if not isinstance(response, SessionAccepted):
@@ -209,7 +214,7 @@ class Session:
     async def _heartbeat_loop(self, heartbeat_s: float, confirm_timeout_s: float) -> None:
         while True:
             silent_s = (self._handler.now_ns() - self._confirmed_ns) / 1e9
-            if silent_s > confirm_timeout_s:
+            if silent_s > confirm_timeout_s + self._latency_ns / 1e9:
                 raise SessionLost(f"{self._replica} confirmed no heartbeat for {silent_s:.1f} s")
             self._check_taints()
             heartbeat = self._handler.next_heartbeat()
@@ -243,6 +248,7 @@ class Session:
         if sent_ns is None:
             return
         self._confirmed_ns = max(self._confirmed_ns, sent_ns)
+        self._latency_ns = min(self._latency_ns, self._handler.now_ns() - sent_ns)
         self._sent_ns = {number: at for number, at in self._sent_ns.items() if number > message.number}
         self._handler.on_heartbeat_confirmed(message, sent_ns)
 
@@ -300,8 +306,12 @@ class Session:
         return sample > 0 and self._heartbeats_sent % sample == 1 % sample
 
 
-async def dial(client: Client, address: str, token: str, handler: SessionHandler, tracer: Trace) -> Session:
+async def dial(
+    client: Client, address: str, token: str, handler: SessionHandler, tracer: Trace, slack_s: float = 0.0
+) -> Session:
     """Open a session with the replica at `address` (``host:port``) and complete the handshake.
+
+    `slack_s` extends the handshake's timeout.
 
     Raises:
         SessionRejected: The replica rejected the session.
@@ -311,11 +321,11 @@ async def dial(client: Client, address: str, token: str, handler: SessionHandler
     channel = await _upgrade(client, address, token)
     session = Session(channel, address, handler, tracer)
     try:
-        async with asyncio.timeout(HELLO_TIMEOUT_S):
+        async with asyncio.timeout(HELLO_TIMEOUT_S + slack_s):
             await session.handshake()
     except TimeoutError:
         await _close_channel(channel)
-        raise SessionLost(f"{address} did not answer the hello within {HELLO_TIMEOUT_S} s") from None
+        raise SessionLost(f"{address} did not answer the hello within {HELLO_TIMEOUT_S + slack_s} s") from None
     except BaseException:
         await _close_channel(channel)
         raise
@@ -377,6 +387,11 @@ class ReplicaRotation:
     def address(self) -> str:
         """The replica to dial now."""
         return self._replicas[self._index]
+
+    @property
+    def slack_s(self) -> float:
+        """Extra time for the handshake once a whole round has failed, in case the quorum is only slow."""
+        return HELLO_SLACK_S if self._failures >= len(self._replicas) else 0.0
 
     def add_replicas(self, added: tuple[str, ...]) -> None:
         """Append the addresses of replicas that joined the cluster after the agent was configured."""
@@ -468,10 +483,11 @@ class Dialer:
 
     async def _run_session(self, client: Client, heartbeat_s: float, confirm_timeout_s: float) -> float:
         """Dial and run one session. Return the backoff in seconds before the next one."""
-        address = self._rotation.address
+        address, slack_s = self._rotation.address, self._rotation.slack_s
         session: Session | None = None
         try:
-            session = await _with_hard_timeout(dial(client, address, self._token, self._handler, self._tracer), address)
+            dialing = dial(client, address, self._token, self._handler, self._tracer, slack_s)
+            session = await _with_hard_timeout(dialing, address, DIAL_HARD_TIMEOUT_S + slack_s)
             self._rotation.accepted(session.replica)
             self._session = session
             await session.run(heartbeat_s=heartbeat_s, confirm_timeout_s=confirm_timeout_s)
@@ -508,16 +524,16 @@ class Dialer:
         return backoff_s
 
 
-async def _with_hard_timeout(dialing: Coroutine[Any, Any, Session], address: str) -> Session:
+async def _with_hard_timeout(dialing: Coroutine[Any, Any, Session], address: str, timeout_s: float) -> Session:
     """Await a dial with a hard timeout. Raises SessionLost even if the dial ignores cancellation."""
     task = asyncio.ensure_future(dialing)
     try:
-        done, _ = await asyncio.wait({task}, timeout=DIAL_HARD_TIMEOUT_S)
+        done, _ = await asyncio.wait({task}, timeout=timeout_s)
     except asyncio.CancelledError:
         task.cancel()
         await asyncio.wait({task}, timeout=1.0)
         raise
     if not done:
         task.cancel()
-        raise SessionLost(f"{address} did not answer within {DIAL_HARD_TIMEOUT_S:g} s")
+        raise SessionLost(f"{address} did not answer within {timeout_s:g} s")
     return task.result()

@@ -155,7 +155,7 @@ class RaftSection(_Section, frozen=True):
 
     election_timeout_ms: Annotated[int, Meta(ge=50, le=60_000, description="minimum election timeout")] = 150
     election_timeout_max_ms: Annotated[
-        int, Meta(ge=0, le=600_000, description="limit on the adaptive election timeout; 0 = 8 times the minimum")
+        int, Meta(ge=0, le=600_000, description="limit on the adaptive election timeout; 0 = 64 times the minimum")
     ] = 0
     read_lease_ms: Annotated[
         int,

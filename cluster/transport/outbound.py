@@ -63,7 +63,9 @@ SUSPECT_PINGS = 2.5
 UNRESPONSIVE_NS = 3_000_000_000
 STUCK_NS = 2_000_000_000
 ATTEMPTS_MAX = 16
-ATTEMPT_DEADLINE_S = 5.0
+ATTEMPT_DEADLINE_S = 10.0
+PINGS_TIMED_MAX = 64
+"""Number of recent pings whose send times are kept to measure the round trip."""
 DELAY_FIRST_MS, DELAY_MAX_MS, DELAY_REFUSED_MS = 25, 150, 500
 CALL_BATCH_BYTES = 256 << 10
 DRIFT_NS = 1_000_000
@@ -277,7 +279,8 @@ class PeerLink:
         self._rejection_code = ""
         self._sessions = 0
         self._pings = 0
-        self._ping_sent_ns = self._ping_due_ns = 0
+        self._pings_sent_ns: deque[int] = deque(maxlen=PINGS_TIMED_MAX)
+        self._ping_due_ns = 0
         self._unresponsive_reported = False
         self._changed = Wakeup()
         self._writer_wakeup: asyncio.Future[None] | None = None
@@ -317,8 +320,10 @@ class PeerLink:
                 known_ns = session.ahead_ns
                 session.ahead_ns = ahead_ns if known_ns is None else max(ahead_ns, known_ns - DRIFT_NS)
             self._unresponsive_reported = False
-            if pong.number == self._pings:
-                self.rtt_ns = session.last_pong_ns - self._ping_sent_ns
+            if 0 <= (later_pings := self._pings - pong.number) < len(self._pings_sent_ns):
+                self.rtt_ns = session.last_pong_ns - self._pings_sent_ns[-1 - later_pings]
+            while self._attempts:  # the connection was only slow, and replacing it would lose the messages in flight
+                self._attempts.pop().cancel()
 
     def peer_clock_ns(self, after_s: float) -> int:
         """Estimate the peer's clock `after_s` seconds from now; 0 if unknown.
@@ -389,7 +394,8 @@ class PeerLink:
 
     def _ping(self, session: LinkSession, now_ns: int) -> None:
         self._pings += 1
-        self._ping_sent_ns, self._ping_due_ns = now_ns, now_ns + self._context.ping_ns
+        self._pings_sent_ns.append(now_ns)
+        self._ping_due_ns = now_ns + self._context.ping_ns
         self.outbox.control.append(Ping(session.number, self._pings))
 
     def _delay_s(self) -> float:
@@ -405,7 +411,7 @@ class PeerLink:
         assert self._group is not None, "dialing before run()"
         self._attempts = [attempt for attempt in self._attempts if not attempt.done()]
         while len(self._attempts) >= ATTEMPTS_MAX:
-            self._attempts.pop(0).cancel()
+            self._attempts.pop(1).cancel()  # the oldest runs until its deadline, in case the network is slow
         self._attempts.append(self._group.create_task(self._attempt()))
         if self._failures < 8:
             self._failures += 1  # an attempt that hangs counts as failed until it succeeds
@@ -433,7 +439,7 @@ class PeerLink:
         session = LinkSession(channel, self._sessions, welcome, self._context.clock.now_ns())
         self.session = session
         self._failures, self._rejection_code, self.down_reason, self.absent = 0, "", "", False
-        self._ping_sent_ns = self._ping_due_ns = 0
+        self._ping_due_ns = 0
         if old is not None:
             self._retire(old)
             if old.welcome.incarnation != welcome.incarnation:

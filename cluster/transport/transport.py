@@ -210,6 +210,10 @@ class PeerTransport:
                 found.append(peer)
         return found
 
+    def round_trip_s(self, peer: str) -> float:
+        """Return the latest round-trip time to a linked peer."""
+        return self._links[peer].rtt_ns / 1e9
+
     def peers_status(self) -> list[PeerStatus]:
         """Return the status of every peer, sorted by ID."""
         return [self._peer_status(peer) for peer in self._addresses]

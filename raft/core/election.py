@@ -51,8 +51,12 @@ class Elections:
             return
         if state.disk_is_hung():
             return  # it could not persist a new term or vote, and would only disrupt the election
+        # On a slow network the requests of several rounds are in flight at once. They must agree on who has priority.
+        tiebreak = state.rng.below(TIEBREAK_RANGE)
+        if state.leader is None and state.config.is_adaptive:
+            tiebreak = self._ballot.tiebreak or tiebreak
         state.become(Role.PRE_CANDIDATE, None, reason)
-        self._ballot = Ballot(state.rng.below(TIEBREAK_RANGE))
+        self._ballot = Ballot(tiebreak)
         self._ballot.votes[state.config.store_id] = True
         self._request_votes(state.term + 1, pre=True)
         self._tally()
@@ -150,6 +154,8 @@ class Elections:
         may_differ = reply.pre and not reply.granted  # other term mismatches come from an old round or a sticky voter
         if state.role is not expected_role or (reply.term != request_term and not may_differ):
             return False
+        if reply.pre and reply.sent_ns and state.now_ns - reply.sent_ns > state.timeout_ns:
+            return False  # the election would time out too, so wait until T has adapted to this round trip
         votes = self._ballot.votes
         votes[store] = votes.get(store, False) or reply.granted  # a late rejection cannot undo a grant
         return self._tally()

@@ -193,7 +193,8 @@ class Replication:
         if state.config.heartbeat_ns:
             return state.config.heartbeat_ns
         reported = [progress.timeout_ns for progress in state.progress.values() if progress.timeout_ns]
-        return max(state.config.election_timeout_ns // 4, min([state.timeout_ns, *reported]) // 4)
+        shortest_ns = min([state.timeout_ns, state.config.max_local_timeout_ns, *reported])
+        return max(state.config.election_timeout_ns, shortest_ns) // 4
 
     def begin_round(self) -> int:
         """Send a heartbeat as a new quorum round, and return its sequence number (dissertation §6.4)."""

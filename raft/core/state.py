@@ -25,7 +25,7 @@ from raft.core.events import (
 from raft.core.log import EMPTY_BASE, Log, Unstable
 from raft.core.progress import Progress
 from raft.core.quorum import Halves
-from raft.core.timeouts import SAMPLES, AdaptiveTimeout
+from raft.core.timeouts import LOCAL_FACTOR, SAMPLES, AdaptiveTimeout
 from raft.messages import (
     SNAPSHOT_CHUNK_BYTES_MAX,
     Base,
@@ -51,7 +51,7 @@ class CoreConfig(Struct, frozen=True, kw_only=True):
         peers: The initial voters including this replica, sorted. The first one bootstraps the cluster.
         may_bootstrap: Whether this store may take part in bootstrap. A replacement for a corrupt store may only join.
         election_timeout_ns: The minimum election timeout T. A follower waits a random time in [T, 2T] (§5.2).
-        election_timeout_ns_max: How far T may grow. 0 means eight times the minimum; the minimum itself makes T fixed.
+        election_timeout_ns_max: How far T may grow. 0 means 64 times the minimum; the minimum itself makes T fixed.
         heartbeat_ns: The heartbeat interval; 0 means T/4.
         max_inflight_messages, max_inflight_bytes: Limits on unacknowledged Appends per follower.
         max_message_bytes: Limit on the entries in one Append. A single entry may exceed it.
@@ -102,7 +102,12 @@ class CoreConfig(Struct, frozen=True, kw_only=True):
     @property
     def max_timeout_ns(self) -> int:
         """The effective upper bound of the election timeout."""
-        return max(self.election_timeout_ns, self.election_timeout_ns_max or 8 * self.election_timeout_ns)
+        return max(self.election_timeout_ns, self.election_timeout_ns_max or 64 * self.election_timeout_ns)
+
+    @property
+    def max_local_timeout_ns(self) -> int:
+        """The upper bound of T where no round trip is awaited: for disk writes and the heartbeat interval."""
+        return min(self.max_timeout_ns, LOCAL_FACTOR * self.election_timeout_ns)
 
     @property
     def is_adaptive(self) -> bool:
@@ -168,7 +173,7 @@ class State:
         self.diverged = self.disk_full = False
         self.refetch_after: int | None = None
         self._election_timeout = AdaptiveTimeout(config.election_timeout_ns, config.max_timeout_ns)
-        self._disk_timeout = AdaptiveTimeout(config.election_timeout_ns, config.max_timeout_ns)
+        self._disk_timeout = AdaptiveTimeout(config.election_timeout_ns, config.max_local_timeout_ns)
         self.timeout_ns = self._election_timeout.timeout_ns
         self.write_ns = 0
         self._reply_windows: dict[str, tuple[int, int, int]] = {}
@@ -304,10 +309,13 @@ class State:
     def disk_deadline_ns(self) -> int:
         """Return when the oldest write in flight counts as hung, or `NEVER_NS` if there is none.
 
-        The limit is the election timeout or twice the recent write latency, whichever is longer.
+        The limit is the election timeout or twice the recent write latency, whichever is longer, up to
+        `max_local_timeout_ns`.
         """
         oldest = self.unstable.oldest_write_ns
-        return NEVER_NS if oldest is None else oldest + max(self.timeout_ns, self._disk_timeout.timeout_ns)
+        if oldest is None:
+            return NEVER_NS
+        return oldest + min(max(self.timeout_ns, self._disk_timeout.timeout_ns), self.config.max_local_timeout_ns)
 
     def disk_is_hung(self) -> bool:
         """Return whether a local write has hung."""

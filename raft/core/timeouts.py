@@ -8,6 +8,8 @@ from __future__ import annotations
 
 SAMPLES = 100
 """Number of consecutive low measurements needed before a timeout shrinks."""
+LOCAL_FACTOR = 8
+"""Beyond this multiple of its minimum, the election timeout no longer affects heartbeats or the disk timeout."""
 
 _MARGIN = 2
 _STEPS = 8
@@ -50,7 +52,9 @@ class AdaptiveTimeout:
         self._last_sample_ns = now_ns
         self._samples += 1
         # Shrink by at most half: the leader sends heartbeats at a quarter of the last reported timeout.
-        return self._samples >= SAMPLES and self._set(max(self._highest_ns, self.timeout_ns // 2, self._min_ns))
+        # Above `LOCAL_FACTOR` the interval is constant, so the timeout can drop to there in one step.
+        floor_ns = min(self.timeout_ns // 2, LOCAL_FACTOR * self._min_ns)
+        return self._samples >= SAMPLES and self._set(max(self._highest_ns, floor_ns, self._min_ns))
 
     def _set(self, timeout_ns: int) -> bool:
         before, self.timeout_ns = self.timeout_ns, timeout_ns

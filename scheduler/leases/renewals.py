@@ -164,11 +164,20 @@ class RenewalForwarder:
         peers: The transport to the other replicas.
         manager: Handles the batches when this replica is the leader.
         method: The name of the RPC.
+        slack_s: Returns the time to add to a batch's timeout for network latency.
     """
 
     def __init__(
-        self, *, node: str, leader: Callable[[], str | None], peers: Peers, manager: RenewalHandler, method: str = RENEW
+        self,
+        *,
+        node: str,
+        leader: Callable[[], str | None],
+        peers: Peers,
+        manager: RenewalHandler,
+        method: str = RENEW,
+        slack_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
+        self._slack_s = slack_s
         self._node = node
         self._method = method
         self._leader = leader
@@ -194,7 +203,7 @@ class RenewalForwarder:
         await self._batcher.run()
 
     async def _round(self, batch: Sequence[Renewal]) -> Sequence[tuple[int, Grant]]:
-        reply = await self._confirm(RenewRequest(tuple(batch), int(ROUND_S * 1000)))
+        reply = await self._confirm(RenewRequest(tuple(batch), int((ROUND_S + self._slack_s()) * 1000)))
         if len(reply.grants) != len(batch):
             raise BadRpc("the leader returned the wrong number of grants")
         return [(reply.index, grant) for grant in reply.grants]
@@ -205,7 +214,8 @@ class RenewalForwarder:
             raise NotLeader("no leader is known", hint="dial another replica", leader=None)
         if leader == self._node:
             return await self._manager.renew(request)
-        body = await self._peers.request(leader, self._method, msgspec.msgpack.encode(request), timeout_s=ROUND_S)
+        timeout_s = request.timeout_ms / 1000
+        body = await self._peers.request(leader, self._method, msgspec.msgpack.encode(request), timeout_s=timeout_s)
         try:
             return _response_decoder.decode(body)
         except DECODE_ERRORS as error:

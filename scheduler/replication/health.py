@@ -84,6 +84,9 @@ class QuorumHealth(Struct, frozen=True):
 _status_decoder = msgspec.msgpack.Decoder(ReplicaStatus)
 _request_decoder = msgspec.msgpack.Decoder(StatusRequest)
 
+STATUS_SLACK_S_MAX = 2.0
+"""Keeps a status request within a client's timeout. Slower replicas are reported as unreachable."""
+
 
 class ClusterHealth:
     """Collect the status of all replicas.
@@ -96,6 +99,7 @@ class ClusterHealth:
         peers: The transport to the other replicas.
         linked: Returns the IDs of the connected peers. Others are not queried.
         on_sessions: Called with the nodes that another replica reports as connected.
+        slack_s: Returns the time to add to every timeout for network latency.
     """
 
     def __init__(
@@ -108,7 +112,9 @@ class ClusterHealth:
         peers: Peers,
         linked: Callable[[], Sequence[str]],
         on_sessions: Callable[[str, Sequence[str]], None],
+        slack_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
+        self._slack_s = slack_s
         self._node = node
         self._members = members
         self._own = own
@@ -132,13 +138,15 @@ class ClusterHealth:
         """Return the connected nodes of this replica and of each responding peer that is not in `known`."""
         held = self._own().sessions
         body = msgspec.msgpack.encode(StatusRequest(digest=False, sessions=tuple(held)))
+        timeout_s += self._slack_s()
         queried = [member for member in self._linked() if member not in known]
         rows = await asyncio.gather(*(self._query(member, body, timeout_s) for member in queried))
         return {self._node: held, **{row.id: row.sessions for row in rows if row.role != UNREACHABLE}}
 
     async def gather(self, *, timeout_s: float, digest: bool) -> list[ReplicaStatus]:
-        """Return the status of every member, sorted by ID, within `timeout_s`."""
+        """Return the status of every member, sorted by ID, within `timeout_s` plus the slack."""
         body = msgspec.msgpack.encode(StatusRequest(digest))
+        timeout_s += min(self._slack_s(), STATUS_SLACK_S_MAX)
         linked = self._linked()
 
         async def row(member: str) -> ReplicaStatus:

@@ -347,6 +347,7 @@ class Proposals:
         term: Returns the current Raft term.
         peers: The transport to the other replicas.
         encode_result, decode_result: The codec for apply results.
+        slack_s: Returns the time to add to every timeout for network latency.
     """
 
     def __init__(
@@ -359,7 +360,9 @@ class Proposals:
         encode_result: Callable[[Any], bytes],
         decode_result: Callable[[bytes], Any],
         waiting_max: int = WAITING_MAX,
+        slack_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
+        self._slack_s = slack_s
         self._node = node
         self._consensus = consensus
         self._term = term
@@ -434,7 +437,7 @@ class Proposals:
         Raises:
             NoQuorum, NotLeader: The read could not be confirmed in time.
         """
-        return await self._barriers.wait(timeout_s=timeout_s)
+        return await self._barriers.wait(timeout_s=timeout_s + self._slack_s())
 
     async def serve(self, method: str, body: bytes) -> bytes:
         """Handle a forwarded ``propose`` RPC. It is never forwarded again."""
@@ -475,6 +478,7 @@ class Proposals:
     ) -> T:
         """Retry ``attempt(leader, seconds_left)`` until it has a final result or times out. Raises like `propose`."""
         clock = asyncio.get_running_loop().time
+        timeout_s += self._slack_s()
         deadline = clock() + timeout_s
         last: SkerryError | None = None
         unknown = False

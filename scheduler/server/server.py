@@ -67,6 +67,10 @@ STOP_S = 1.8
 TRANSFER_S = 1.0
 LINK_HEALTHY_NS = 1_500_000_000
 """A peer link counts as healthy only if it was verified within this time."""
+SLACK_ROUND_TRIPS = 3
+"""A forwarded request takes one round trip to the leader and one to a quorum, and may queue for a third."""
+REDIRECT_ROUND_TRIP_S_MAX = 0.5
+"""Agents are not redirected over slower links, because reconnecting would use up much of their lease."""
 LINKS_REQUESTS_MIN = 1024
 """Lower bound of the limit on concurrent forwarded requests."""
 
@@ -202,6 +206,7 @@ class Replica:
             peers=self.links,
             encode_result=encode_result,
             decode_result=decode_result,
+            slack_s=self._slack_s,
         )
         self.health = ClusterHealth(
             node=settings.id,
@@ -211,6 +216,7 @@ class Replica:
             peers=self.links,
             linked=self.links.linked_peers,
             on_sessions=lambda replica, nodes: self.scheduling.record_sessions(replica, nodes),
+            slack_s=self._slack_s,
         )
         self._add_leases()
         self._add_controllers()
@@ -257,7 +263,7 @@ class Replica:
         self.node_leases = NodeLeaseManager(trace=self.tracer, **shared)
         self.client_leases = ClientLeaseManager(**shared)
         self.renewals = RenewalForwarder(
-            node=self.node, leader=self._leader, peers=self.links, manager=self.node_leases
+            node=self.node, leader=self._leader, peers=self.links, manager=self.node_leases, slack_s=self._slack_s
         )
         self.client_renewals = RenewalForwarder(
             node=self.node,
@@ -265,6 +271,7 @@ class Replica:
             peers=self.links,
             manager=self.client_leases,
             method=renewals.RENEW_CLIENTS,
+            slack_s=self._slack_s,
         )
 
     def _add_controllers(self) -> None:
@@ -349,7 +356,7 @@ class Replica:
         self.redirector = Redirector(
             sessions=self.sessions.by_node,
             owner_of=lambda node: self.state.store.shards.owner(node),
-            targets=self._linked_peers,
+            targets=self._redirect_targets,
             now_s=self._now_s,
         )
         self.log_reader = LogReader(others=self._peer_ids, sessions=self.sessions, peers=self.links)
@@ -592,6 +599,13 @@ class Replica:
     def _linked_peers(self) -> list[str]:
         """Return the peers whose links are healthy in both directions."""
         return self.links.responsive_peers(LINK_HEALTHY_NS)
+
+    def _slack_s(self) -> float:
+        """Return the time to add to a request's timeout for network latency. It rounds to 0 on a fast network."""
+        return round(SLACK_ROUND_TRIPS * max(map(self.links.round_trip_s, self._linked_peers()), default=0.0), 1)
+
+    def _redirect_targets(self) -> list[str]:
+        return [peer for peer in self._linked_peers() if self.links.round_trip_s(peer) <= REDIRECT_ROUND_TRIP_S_MAX]
 
     def _replicating_peers(self) -> list[str]:
         """Return the linked peers to which this leader replicates normally, without probing."""

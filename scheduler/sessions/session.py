@@ -48,6 +48,8 @@ IDLE_S = 15.0
 BARRIER_S = 2.0
 PROPOSE_S = 5.0
 RETRY_S = 0.2
+RENEWALS_MAX = 16
+"""Maximum number of concurrent lease renewals per session."""
 STATUSES_MAX = 16
 REPORTS_MAX = 256
 """Maximum number of status reports per command."""
@@ -207,7 +209,8 @@ class AgentSession:
         self._dirty = Wakeup()
         self._dirty.set()
         self._desired = DesiredStateTracker(state, hello.node, generation)
-        self._heartbeat = 0
+        self._heartbeat = self._confirmed = 0
+        self._addresses_sent: tuple[str, ...] = ()
         self._heartbeat_received = Wakeup()
         self._statuses: asyncio.Queue[Status] = asyncio.Queue(STATUSES_MAX)
         self._log_requests: dict[int, asyncio.Future[LogsReply]] = {}
@@ -328,29 +331,28 @@ class AgentSession:
         return known is not None and known.incarnation == self.hello.incarnation and not known.lost_index
 
     async def _confirm(self) -> None:
-        """Forward the latest heartbeat to the leader as a lease renewal, and confirm it to the agent."""
-        sent: tuple[str, ...] = ()
-        while True:
-            await self._heartbeat_received.wait()
-            number = self._heartbeat
-            try:
-                async with asyncio.timeout(BARRIER_S):
-                    index, grant = await self._renewals.renew(Renewal(self.node, self.hello.incarnation, number))
-            except (SkerryError, TimeoutError):
-                continue
+        """Renew the lease for each heartbeat. Renewals overlap, because one may take longer than the interval."""
+        slots = asyncio.Semaphore(RENEWALS_MAX)
+        async with asyncio.TaskGroup() as group:
+            while True:
+                await slots.acquire()
+                await self._heartbeat_received.wait()
+                group.create_task(self._renew(self._heartbeat)).add_done_callback(lambda _: slots.release())
+
+    async def _renew(self, number: int) -> None:
+        """Forward a heartbeat to the leader as a lease renewal, and confirm it to the agent."""
+        try:
+            index, grant = await self._renewals.renew(Renewal(self.node, self.hello.incarnation, number))
             if grant.code in REREGISTER_CODES:
                 await self._connection.reject(grant.code, "the node has to register again", "open a new session")
-                return
-            if grant.code != GRANTED:
-                continue
-            joined_addresses = self._joined_addresses()
-            changed, sent = joined_addresses if joined_addresses != sent else (), joined_addresses
-            try:
+            elif grant.code == GRANTED and number >= self._confirmed:
+                self._confirmed, joined = number, self._joined_addresses()
+                changed, self._addresses_sent = joined if joined != self._addresses_sent else (), joined
                 await self._connection.send(
                     HeartbeatConfirmed(number, index, grant.lease_ms, grant.registration, changed)
                 )
-            except SessionLost:
-                return
+        except (SkerryError, SessionLost):
+            pass  # the agent sends another heartbeat or reconnects
 
     # --- reports --------------------------------------------------------------------------------
 
