@@ -17,6 +17,7 @@ x-environment: &environment
   SKERRY_SECURITY_LINK_TOKEN_FILE: /run/skerry/link-token
   SKERRY_SECURITY_API_TOKEN_FILE: /run/skerry/token
   SKERRY_TRACE_DIR: /var/lib/skerry/trace
+  SUPERVISOR_LISTEN: 0.0.0.0:7300          # for kill and pause faults; needs the API token
   SKERRY_RAFT_ELECTION_TIMEOUT_MS: "300"   # containers share the machine with health checks
 
 x-check: &check                  # see docker/health.py for what each one means
@@ -164,6 +165,7 @@ services:
       SKERRY_ADDRESS: n1:7200,n2:7200,n3:7200
       SKERRY_TOKEN_FILE: /run/skerry/token
       SKERRY_CHAOS_API: http://proxy:8474
+      SKERRY_SUPERVISORS: n1=n1:7300,n2=n2:7300,n3=n3:7300,a1=a1:7300,a2=a2:7300,a3=a3:7300,a4=a4:7300
     depends_on:                   # so that `up -d` returns when the cluster is ready
       n1: {condition: service_healthy}
       n2: {condition: service_healthy}

@@ -79,7 +79,7 @@ class DevError(SkerryError):
 
 
 class NoProcessControl(SkerryError):
-    """A fault needs to control the cluster's processes, but the cluster is remote."""
+    """A fault needs to control a process of a remote cluster, but the process has no supervisor."""
 
     code = "no-process-control"
 

@@ -1,23 +1,26 @@
-"""Cut and delay the directed links of a live cluster through Toxiproxy.
+"""Impair the directed links of a live cluster through Toxiproxy.
 
-Each ordered pair of replicas (a, b) has its own WebSocket, which a dials and on which only a sends. Responses travel on
-(b, a). So the link a→b is exactly the proxy ``a~b``, and cutting it blocks both streams of that proxy.
-
-Agents dial replicas, and nothing dials agents. So a1→n1 is the upstream of ``a1~n1``, and n1→a1 is its downstream.
+The proxy ``a~b`` carries the connections that a opens to b. Traffic from a to b is therefore the upstream of ``a~b``
+and the downstream of ``b~a``. Replicas dial each other, and send messages only on connections that they dialled.
+Agents dial replicas and nothing dials agents, so n1→a1 is only the downstream of ``a1~n1``.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
-from chaos.backends.proxy.toxics import STREAMS
+from chaos.backends.leases import LeaseHolder
+from chaos.backends.proxy.toxics import STREAMS, Stream
 from chaos.backends.toxiproxy_client import ToxicCall, ToxiproxyClient
 from chaos.errors import FaultUnsupported, ProxyRefused, SelectorUnresolved
 from chaos.faults.links import LinkFault as LinkFault
 from chaos.faults.links import Pair as Pair
+
+NO_LEASES = "warning: the Toxiproxy server at %s has no leases; if this process is killed, run `skerry chaos heal`"
 
 
 def proxy_name(pair: Pair) -> str:
@@ -48,23 +51,48 @@ class LinkMatrix:
         return sorted(set(pairs).intersection(self.pairs))
 
 
-def _toxic(effect: LinkFault) -> tuple[str, dict[str, int]]:
-    """Return the type and attributes of the toxic that has this effect."""
+def _toxics(effect: LinkFault) -> dict[str, dict[str, int]]:
+    """Return the toxics that have this effect, as attributes by type."""
     if effect.loss:
-        raise FaultUnsupported("a TCP proxy cannot drop packets")
+        raise FaultUnsupported("a TCP proxy cannot drop packets", hint="use the sim or netns backend")
     if effect.cut or effect.reset:
-        return "timeout" if effect.cut else "reset_peer", {"timeout": 0}
-    if effect.bytes_per_s:
-        return "bandwidth", {"rate": effect.bytes_per_s // 1000}
-    return "latency", {"latency": effect.latency_ms, "jitter": effect.jitter_ms}
+        return {"timeout" if effect.cut else "reset_peer": {"timeout": 0}}
+    toxics = {}
+    if effect.bytes_per_s:  # Toxiproxy counts in whole KB/s, and 0 would block the link
+        toxics["bandwidth"] = {"rate": max(1, round(effect.bytes_per_s / 1000))}
+    if effect.latency_ms or effect.jitter_ms or not toxics:
+        toxics["latency"] = {"latency": effect.latency_ms, "jitter": effect.jitter_ms}
+    return toxics
+
+
+def _streams(pair: Pair, effect: LinkFault, dialled: frozenset[Pair]) -> list[tuple[Pair, Stream]]:
+    """Return the (proxy, stream) pairs on which `effect` must act to impair one directed link."""
+    reverse = pair[1], pair[0]
+    if effect.reset:
+        streams = [(proxy, stream) for proxy in (pair, reverse) for stream in STREAMS]
+    elif effect.cut and pair in dialled and reverse in dialled:
+        # Blocking the handshake responses in the reverse proxy would turn a one-way cut into a full one.
+        streams = [(pair, stream) for stream in STREAMS]
+    else:
+        streams = [(pair, "upstream"), (reverse, "downstream")]
+    if not (found := [(proxy, stream) for proxy, stream in streams if proxy in dialled]):
+        raise ProxyRefused(f"no proxy carries the link {proxy_name(pair)}", hint="name each proxy DIALLER~LISTENER")
+    return found
 
 
 class ProxyLinks:
-    """Cut, delay and heal links by adding and removing Toxiproxy toxics."""
+    """Impair and heal links by adding and removing toxics.
 
-    def __init__(self, client: ToxiproxyClient) -> None:
+    Skerry's proxy applies a fault atomically, traces it, and removes it when its lease expires. A stock Toxiproxy
+    server takes one request per toxic and has no leases, and this class traces the toxics for it.
+    """
+
+    def __init__(self, client: ToxiproxyClient, holder: LeaseHolder) -> None:
         self._client = client
-        self._active: dict[str, list[tuple[str, str]]] = {}
+        self._holder = holder
+        self._extended: bool | None = None
+        self._active: dict[str, list[ToxicCall]] = {}
+        self._traced: set[str] = set()
 
     async def matrix(self) -> LinkMatrix:
         """The links that have a proxy."""
@@ -96,35 +124,66 @@ class ProxyLinks:
             raise SelectorUnresolved(f"fault {fault} affects no link", hint="name two different groups of nodes")
         if fault in self._active:
             raise ProxyRefused(f"fault {fault} is already active")
-        kind, attributes = _toxic(effect)
+        toxics = _toxics(effect)
         dialled = (await self.matrix()).dialled
-        streams: dict[tuple[Pair, str], None] = {}
-        for a, b in pairs:
-            if (a, b) not in dialled and (b, a) in dialled:
-                streams[(b, a), "downstream"] = None
-            else:
-                both = effect.cut and (b, a) in dialled
-                streams |= {((a, b), stream): None for stream in (STREAMS if both else ("upstream",))}
-        calls = [ToxicCall(proxy_name(pair), f"{fault}_{stream}", kind, stream, attributes) for pair, stream in streams]
-        self._active[fault] = [(call.proxy, call.name) for call in calls]
+        if self._extended is None:
+            self._extended = await self._client.has_extensions()
+            if not self._extended:
+                logging.getLogger(__name__).warning(NO_LEASES, self._client.api)
+        streams = dict.fromkeys(each for pair in pairs for each in _streams(pair, effect, dialled))
+        calls = self._active[fault] = [
+            ToxicCall(proxy_name(proxy), f"{fault}_{kind}_{stream}", kind, stream, attributes)
+            for proxy, stream in streams
+            for kind, attributes in toxics.items()
+        ]
         try:
-            await self._client.add_toxics(calls)
+            if self._extended:
+                lease = self._holder.lease(lambda event: event.id.startswith(f"{fault}:"))
+                await self._client.add_fault(fault, calls, lease)
+            else:
+                await self._client.add_toxics(calls)
+                self._traced.add(fault)
+                self._trace_toxics("fault", calls)
         except BaseException:
             await self.heal(fault)
             raise
 
     async def heal(self, fault: str) -> None:
-        """Remove the toxics of `fault`. Connections close and peers reconnect."""
-        await self._client.remove_toxics(self._active.get(fault, []))
+        """Remove the toxics of `fault`. Connections that were cut close, and peers reconnect."""
+        if (calls := self._active.get(fault)) is None:
+            return
+        if self._extended:
+            await self._client.remove_fault(fault, self._holder.id)
+        else:
+            if fault in self._traced:  # first, so that the traced interval lies inside the real one
+                self._traced.remove(fault)
+                self._trace_toxics("heal", calls)
+            await self._client.remove_toxics((call.proxy, call.name) for call in calls)
         self._active.pop(fault, None)
 
-    async def heal_all(self) -> list[str]:
-        """Remove all toxics and enable all proxies. Return the toxics and disabled proxies that were found."""
-        active = [f"{proxy}:{toxic}" for proxy, toxic in await self._client.toxics()]
-        disabled = [name for name, enabled in (await self._client.proxies()).items() if not enabled]
-        await self._client.reset()
-        self._active.clear()
-        return active + disabled
+    async def renew(self) -> None:
+        """Extend the leases of the active faults."""
+        if self._active and self._extended:
+            await self._client.renew(self._holder.id)
+
+    def _trace_toxics(self, kind: str, calls: Sequence[ToxicCall]) -> None:
+        for call in calls:
+            self._holder.emit(
+                kind,
+                id=f"{call.proxy}#{call.name}",
+                kind=call.type,
+                target=call.proxy,
+                args=call.attributes | {"toxicity": call.toxicity},
+                by={"proxy": call.proxy, "toxic": call.name, "stream": call.stream, "external": True},
+            )
+
+
+async def reset_proxy(client: ToxiproxyClient) -> list[str]:
+    """Remove all toxics and enable all proxies. Return the toxics and disabled proxies that were found."""
+    active = [f"{proxy}:{toxic}" for proxy, toxic in await client.toxics()]
+    disabled = [name for name, enabled in (await client.proxies()).items() if not enabled]
+    await client.reset()
+    return active + disabled
 
 
 def _with_toxic(fault: LinkFault, toxic: dict[str, Any]) -> LinkFault:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 from pathlib import Path
 from random import Random
 from typing import Any, Protocol
@@ -12,13 +12,12 @@ from typing import Any, Protocol
 import aiohttp
 import msgspec
 
-from chaos.backends.links import ProxyLinks
+from chaos.backends.leases import LEASE_MS, Lease, LeaseHolder
+from chaos.backends.links import ProxyLinks, reset_proxy
 from chaos.backends.netns.links import NftLinks, Topology
 from chaos.backends.netns.namespaces import Namespace
-from chaos.backends.protocols import ApiResponse, LiveBackend, LiveProcesses, NoResponse, NotSent
+from chaos.backends.protocols import ApiResponse, LiveBackend, LiveProcesses, NoResponse, NotSent, ProcessState
 from chaos.backends.toxiproxy_client import ToxiproxyClient
-from chaos.errors import TraceUnreadable
-from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario
@@ -44,8 +43,8 @@ class Cluster(LiveProcesses, Protocol):
     netns: dict[str, Any] | None
     """The cluster's `Topology` if it runs in network namespaces, where it has no proxy."""
 
-    async def resume(self, name: str) -> bool:
-        """Send SIGCONT and return whether the process was paused."""
+    async def request(self, op: str, name: str = "", lease: Lease | None = None) -> dict[str, Any]:
+        """Send a request to the supervisor of a process, or to every supervisor if there is no `name`."""
         ...
 
     async def collect_trace(self) -> None:
@@ -80,30 +79,77 @@ class HttpApi:
             raise NoResponse(type(error).__name__) from None
 
 
+class LeasedProcesses:
+    """Process control in which every kill and pause is a lease."""
+
+    def __init__(self, cluster: Cluster, holder: LeaseHolder) -> None:
+        self._cluster = cluster
+        self._holder = holder
+        self._held: set[tuple[str, str]] = set()
+
+    async def kill(self, name: str) -> None:
+        """Send SIGKILL and wait for the process to exit."""
+        await self._inject("kill", name)
+
+    async def start(self, name: str) -> None:
+        """Start a process that is not running."""
+        await self._cluster.request("start", name, self._holder.lease())
+        self._held.discard(("kill", name))
+
+    async def pause(self, name: str) -> None:
+        """Send SIGSTOP."""
+        await self._inject("pause", name)
+
+    async def resume(self, name: str) -> None:
+        """Send SIGCONT."""
+        await self._cluster.request("resume", name, self._holder.lease())
+        self._held.discard(("pause", name))
+
+    async def pids(self) -> dict[str, int]:
+        """Return the PID of each running process, by name."""
+        return await self._cluster.pids()
+
+    async def states(self) -> dict[str, ProcessState]:
+        """Return the state of each replica and agent that can be controlled."""
+        return await self._cluster.states()
+
+    async def renew(self) -> None:
+        """Extend the leases of the active faults."""
+        if self._held:
+            await self._cluster.request("renew", lease=self._holder.lease())
+
+    async def _inject(self, op: str, name: str) -> None:
+        self._held.add((op, name))
+        await self._cluster.request(op, name, self._holder.lease(lambda e: (e.kind, e.target) == (op, name)))
+
+
 @contextlib.asynccontextmanager
-async def open_backend(cluster: Cluster, **meta: Any) -> AsyncIterator[LiveBackend]:
+async def open_backend(cluster: Cluster, *, lease_ms: int = LEASE_MS, **meta: Any) -> AsyncIterator[LiveBackend]:
     """Open the `proxy` backend for a live cluster, or the `netns` backend if it runs in namespaces.
 
     Args:
         cluster: A `DevCluster`, or the result of `connect_remote`.
+        lease_ms: Faults that are still active end this long after the backend is closed or its process dies.
         **meta: Extra fields for the first event of the backend's trace file, which is written to `cluster.trace`.
     """
     incarnation = new_incarnation(SystemRng())
     meta = {"backend": "netns" if cluster.netns else "proxy", **meta}
     tracer = file_tracer("client", cluster.trace, SystemClock(), incarnation=incarnation, meta=meta)
-    try:
-        async with _session(cluster) as session:
-            api = HttpApi(cluster.apis, session)
-            if cluster.netns:
-                topology = msgspec.convert(cluster.netns, Topology)
-                # Only inside the hub do the replicas' addresses lead to the replicas.
-                with contextlib.closing(Namespace(topology.hub)) as hub, hub.entered():
-                    yield LiveBackend("netns", api, NftLinks(hub, topology, tracer), cluster, tracer)
-            else:
-                links = ProxyLinks(ToxiproxyClient(cluster.chaos_api, token=cluster.chaos_token))
-                yield LiveBackend("proxy", api, links, cluster, tracer)
-    finally:
-        tracer.close()
+    holder = LeaseHolder(incarnation, tracer, lease_ms)
+    async with contextlib.AsyncExitStack() as stack:
+        stack.callback(tracer.close)
+        api = HttpApi(cluster.apis, await stack.enter_async_context(_session(cluster)))
+        processes = LeasedProcesses(cluster, holder)
+        await stack.enter_async_context(holder.renewing(processes.renew))
+        if cluster.netns:
+            topology = msgspec.convert(cluster.netns, Topology)
+            hub = stack.enter_context(contextlib.closing(Namespace(topology.hub)))
+            stack.enter_context(hub.entered())  # only inside the hub do the replicas' addresses lead to the replicas
+            yield LiveBackend("netns", api, NftLinks(hub, topology, tracer), processes, holder)
+        else:
+            links = ProxyLinks(ToxiproxyClient(cluster.chaos_api, token=cluster.chaos_token), holder)
+            await stack.enter_async_context(holder.renewing(links.renew))
+            yield LiveBackend("proxy", api, links, processes, holder)
 
 
 async def run_scenario(
@@ -133,37 +179,31 @@ def _session(cluster: Cluster) -> aiohttp.ClientSession:
     return aiohttp.ClientSession(headers=headers, connector=aiohttp.TCPConnector(limit=0))
 
 
-async def heal_links(chaos_api: str, chaos_token: str | None) -> list[str]:
-    """Remove every toxic and enable every proxy. Return the faults that were active."""
-    return await ProxyLinks(ToxiproxyClient(chaos_api, token=chaos_token)).heal_all()
-
-
 async def heal_everything(cluster: Cluster) -> list[str]:
-    """Remove every toxic, resume paused processes and start stopped ones. Return the actions taken."""
-    healed = await heal_links(cluster.chaos_api, cluster.chaos_token)
-    running = await cluster.pids()
-    async with _session(cluster) as session:
-        agents = (await StatusReader(HttpApi(cluster.apis, session)).roles()).agents
-    for name in running:
-        if name != "proxy" and await cluster.resume(name):
-            healed.append(f"{name} resumed")
-    for name in (*cluster.apis, *agents):
-        if name not in running:
-            await cluster.start(name)
-            healed.append(f"{name} started")
-    await asyncio.to_thread(trace_heals, cluster.trace)
+    """Remove every toxic, resume paused processes and start stopped ones. Return the actions taken.
+
+    Raises:
+        SkerryError: The first failure. Everything else has been healed.
+    """
+
+    async def heal_process(name: str, state: ProcessState) -> list[str]:
+        op, done = ("start", "started") if state == "stopped" else ("resume", "resumed")
+        await cluster.request(op, name)
+        return [f"{name} {done}"]
+
+    async def heal_processes() -> list[str]:
+        states = await cluster.states()
+        return await _gather_all([heal_process(name, state) for name, state in states.items() if state != "running"])
+
+    client = ToxiproxyClient(cluster.chaos_api, token=cluster.chaos_token)
+    return await _gather_all([reset_proxy(client), heal_processes()])
+
+
+async def _gather_all(steps: list[Awaitable[list[str]]]) -> list[str]:
+    """Run every step to its end, then raise the first error or return the joined results."""
+    healed: list[str] = []
+    for result in await asyncio.gather(*steps, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
+        healed += result
     return healed
-
-
-def trace_heals(directory: Path) -> None:
-    """Trace a `heal` event for each fault that an interrupted scenario left open."""
-    with contextlib.suppress(TraceUnreadable):  # no scenario has run yet
-        trace = read_trace(directory, "client-*.jsonl")
-        ended = {event.text("id") for event in trace.kind("heal")}
-        unhealed = [event for event in trace.kind("fault") if event.text("id") not in ended]
-        if unhealed:
-            tracer = file_tracer("client", directory, SystemClock(), incarnation=new_incarnation(SystemRng()))
-            for fault in unhealed:
-                fields = {name: fault.f[name] for name in ("id", "kind", "target")}
-                tracer.emit("heal", args={}, by={"rule": "by-hand"}, **fields)
-            tracer.close()

@@ -14,8 +14,10 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 from urllib.parse import quote, urlsplit
 
+import msgspec
 from msgspec import Struct
 
+from chaos.backends.leases import Lease
 from chaos.errors import ProxyRefused, ProxyUnreachable
 
 with warnings.catch_warnings():
@@ -174,6 +176,24 @@ class ToxiproxyClient:
         """Return byte counters per proxy and stream. Only Skerry's server supports this."""
         found: dict[str, Any] = await self._call(lambda: _api.APIConsumer.get("/counters").json())
         return found
+
+    async def has_extensions(self) -> bool:
+        """Return whether this is Skerry's server, which has leased faults, byte counters and a trace."""
+        version: str = await self._call(lambda: _api.APIConsumer.get("/version").text)
+        return "+skerry" in version
+
+    async def add_fault(self, id: str, calls: Iterable[ToxicCall], lease: Lease) -> None:
+        """Create toxics atomically and under a lease. Only Skerry's server supports this."""
+        body = msgspec.to_builtins({"id": id, "lease": lease, "toxics": list(calls)})
+        await self._call(lambda: _api.APIConsumer.post("/faults", json=body))
+
+    async def remove_fault(self, id: str, holder: str) -> None:
+        """Remove the toxics of `add_fault` atomically."""
+        await self._call(lambda: _api.APIConsumer.delete(f"/faults/{quote(id, safe='')}?holder={holder}"))
+
+    async def renew(self, holder: str) -> None:
+        """Extend the leases of `holder`."""
+        await self._call(lambda: _api.APIConsumer.post(f"/leases/{holder}"))
 
     def _proxy(self, name: str) -> Any:
         """Return a proxy handle without fetching the proxy list."""

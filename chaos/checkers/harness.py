@@ -94,16 +94,21 @@ def link_cut_silent(trace: Trace) -> Finding:
         if heal is None:
             verdict.unknown(f"the heal of {fault.text('target')} is not in the trace")
             continue
-        verdict.checked += 1
-        before = fault.mapping("counters").get("bytes_forwarded")
-        after, since = (heal.mapping("counters").get(name) for name in ("bytes_forwarded", "bytes_since_fault"))
-        if not all(isinstance(each, int) for each in (before, after, since)):
-            verdict.violated(f"the counters of the cut of {fault.text('target')} are missing", fault, heal)
-        elif since != 0 or after != before:
-            verdict.violated(f"{since} bytes crossed {fault.text('target')} while it was cut", fault, heal)
+        if not fault.mapping("by").get("external"):  # a stock Toxiproxy server has no counters
+            _check_counters(verdict, fault, heal)
         if fault.mapping("by").get("stream") == "upstream":
             _check_messages(verdict, fault, heal, sent, received)
-    return verdict.finding("no link was cut")
+    return verdict.finding("the proxy has no byte counters, and no message was traced on a cut link")
+
+
+def _check_counters(verdict: Verdict, fault: Event, heal: Event) -> None:
+    verdict.checked += 1
+    before = fault.mapping("counters").get("bytes_forwarded")
+    after, since = (heal.mapping("counters").get(name) for name in ("bytes_forwarded", "bytes_since_fault"))
+    if not all(isinstance(each, int) for each in (before, after, since)):
+        verdict.violated(f"the counters of the cut of {fault.text('target')} are missing", fault, heal)
+    elif since != 0 or after != before:
+        verdict.violated(f"{since} bytes crossed {fault.text('target')} while it was cut", fault, heal)
 
 
 def _check_messages(
@@ -117,11 +122,9 @@ def _check_messages(
     source, _, target = fault.text("target").partition("~")
     for send in sent.get((source, target), []):
         arrived = received.get(send.text("m"))
-        if arrived is None or not fault.ms + FLUSH_MS < send.ms:
-            continue
-        if send.ms < heal.ms - FLUSH_MS:
+        if fault.ms + FLUSH_MS < send.ms < heal.ms - FLUSH_MS:
             verdict.checked += 1
-            if arrived.ms < heal.ms - FLUSH_MS:
+            if arrived is not None and arrived.ms < heal.ms - FLUSH_MS:
                 verdict.violated(
                     f"a message from {source} reached {target} through their cut link", fault, send, arrived
                 )

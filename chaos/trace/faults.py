@@ -75,7 +75,7 @@ class FaultInterval(Struct, frozen=True):
 
 def fault_intervals(trace: Trace) -> tuple[FaultInterval, ...]:
     """Return every fault of the run, in order."""
-    heals = {event.text("id"): event for event in trace.kind("heal")}
+    heals = {event.text("id"): event for event in reversed(trace.kind("heal"))}  # the first heal counts
     return tuple(_fault_interval(fault, heals.get(fault.text("id"))) for fault in trace.kind("fault"))
 
 

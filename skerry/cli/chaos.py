@@ -181,7 +181,7 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
                 hint="pass --temporary to start a cluster with them, or --backend sim",
             )
         if self.address is not None:
-            _require_no_process_faults(experiment.scenario)
+            _require_process_control(experiment.scenario)
             secret, chaos_api = _remote_credentials(self.token, self.chaos_api)
             return Runner(self.backend, partial(_remote_cluster, self.address, secret, chaos_api), say)
         info = read_cluster_info(self.home)
@@ -313,12 +313,12 @@ def _print_summary(summary: dict[str, Any]) -> None:
     print_table(("metric", "min", "median", "max"), rows)
 
 
-def _require_no_process_faults(plan: Scenario) -> None:
-    if process_faults := sorted({step.fault for step in plan.at if step.fault in PROCESS_FAULTS}):
+def _require_process_control(plan: Scenario) -> None:
+    process_faults = sorted({step.fault for step in plan.at if step.fault in PROCESS_FAULTS})
+    if process_faults and not os.environ.get("SKERRY_SUPERVISORS"):
         raise NoProcessControl(
-            f"{plan.name} needs {', '.join(process_faults)}, but the processes "
-            "of a remote cluster cannot be controlled",
-            hint="run it on a `skerry dev` cluster: omit --address (SKERRY_ADDRESS)",
+            f"{plan.name} needs {', '.join(process_faults)}, but the cluster's supervisors are not known",
+            hint="set SKERRY_SUPERVISORS, or use a `skerry dev` cluster: omit --address (SKERRY_ADDRESS)",
         )
 
 
@@ -368,14 +368,17 @@ def heal(address: str | None, token: str | None, chaos_api: str | None, director
 
     Deletes the proxy's network faults (toxics), resumes paused processes and restarts killed ones.
 
-    For a remote cluster (--chaos-api), only toxics are removed.
+    For a remote cluster (--chaos-api), SKERRY_SUPERVISORS lists the processes as NAME=HOST:PORT,... The Compose
+    cluster sets it.
     """
-    from chaos.backends.live import heal_everything, heal_links
-    from skerry.dev.control import DevCluster
+    from chaos.backends.live import heal_everything
+    from skerry.dev.control import DevCluster, RemoteCluster
 
     if chaos_api is not None:
-        secret = os.environ.get("TOXIPROXY_AUTH_TOKEN") or token or token_from_environment()
-        healed = asyncio.run(heal_links(chaos_api, secret))
+        secret = token or token_from_environment()
+        chaos_token = os.environ.get("TOXIPROXY_AUTH_TOKEN") or secret
+        remote = RemoteCluster({}, token=secret or "", chaos_api=chaos_api, chaos_token=chaos_token, trace=Path())
+        healed = asyncio.run(heal_everything(remote))
     else:
         home = (directory or Path(DEV_DIRECTORY)).absolute()
         info = read_cluster_info(home)

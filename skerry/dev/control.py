@@ -1,31 +1,36 @@
-"""Control a development cluster through its supervisor's Unix socket.
+"""Control the processes of a live cluster through its supervisors.
 
-`DevCluster` and `RemoteCluster` are the targets that chaos scenarios run against.
-
-The protocol is one JSON object per line in each direction. The operations are kill, start, pause, resume, pids and
-stop.
+`DevCluster` and `RemoteCluster` are the targets that chaos scenarios run against. A development cluster has one
+supervisor, on a Unix socket. The Compose cluster has one in each container, on TCP.
 """
 
 from __future__ import annotations
 
+import abc
 import asyncio
-import json
+import functools
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
+from chaos.backends.leases import Lease
 from skerry.client.client import Client, base_url
+from skerry.dev.processes import LINE_BYTES_MAX, Handler, Request, serve_requests
 from skerry.errors import DevError, NoProcessControl, Unreachable, UsageError
 
 if TYPE_CHECKING:
     from chaos.backends.protocols import ProcessState
 
 SOCKET = "control.sock"
-LINE_BYTES_MAX = 64 << 10
 RESPONSE_TIMEOUT_S = 30.0
+QUERY_TIMEOUT_S = 4.0
+"""For requests to all supervisors. It is well below a lease, so that a dead container cannot hold up renewals."""
+SUPERVISORS_VARIABLE = "SKERRY_SUPERVISORS"
 
-Handler = Callable[[str, str], Awaitable[dict[str, Any]]]
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 def short_path(directory: Path, descriptor: int) -> str:
@@ -35,7 +40,7 @@ def short_path(directory: Path, descriptor: int) -> str:
 
 
 class ControlServer:
-    """Serves the control socket, passing each request to ``handler(op, name)``."""
+    """Serves the control socket, passing each request to `handler`."""
 
     def __init__(self, directory: Path, handler: Handler) -> None:
         self._directory = directory
@@ -49,7 +54,8 @@ class ControlServer:
         before = os.umask(0o177)
         try:
             path = short_path(self._directory, descriptor)
-            self._server = await asyncio.start_unix_server(self._serve, path, limit=LINE_BYTES_MAX)
+            serve = functools.partial(serve_requests, self._handler, None)
+            self._server = await asyncio.start_unix_server(serve, path, limit=LINE_BYTES_MAX)
         finally:
             os.umask(before)
             os.close(descriptor)
@@ -60,33 +66,17 @@ class ControlServer:
             self._server.close()
             (self._directory / SOCKET).unlink(missing_ok=True)
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            while line := await reader.readline():
-                writer.write(json.dumps(await self._respond(line)).encode() + b"\n")
-                await writer.drain()
-        except (ConnectionError, ValueError):
-            pass  # the client disconnected, or sent an oversized line
-        finally:
-            writer.close()
 
-    async def _respond(self, line: bytes) -> dict[str, Any]:
-        try:
-            request = json.loads(line)
-            op, name = str(request["op"]), str(request.get("name", ""))
-        except (ValueError, KeyError, TypeError, AttributeError):
-            return {"ok": False, "error": 'send one JSON object a line: {"op": "kill", "name": "n1"}'}
-        try:
-            return {"ok": True, **await self._handler(op, name)}
-        except DevError as error:
-            return {"ok": False, "error": error.message, "hint": error.hint}
+class ProcessControl(abc.ABC):
+    """A client of one or more supervisors. A kill or pause without a lease lasts until it is undone."""
 
+    @abc.abstractmethod
+    async def request(self, op: str, name: str = "", lease: Lease | None = None) -> dict[str, Any]:
+        """Send one request and return the response.
 
-class DevControl:
-    """The client of the control socket, used by scenarios and `skerry dev stop`."""
-
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
+        Raises:
+            DevError: The supervisor is unreachable or rejected the request.
+        """
 
     async def kill(self, name: str) -> None:
         """Send SIGKILL to a process and wait for it to exit."""
@@ -110,46 +100,54 @@ class DevControl:
         return found
 
     async def states(self) -> dict[str, ProcessState]:
-        """Return the state of each replica and agent, by name."""
+        """Return the state of each replica and agent that can be controlled, by name."""
         found: dict[str, ProcessState] = (await self.request("states"))["states"]
         return found
+
+
+async def _exchange(connecting: Awaitable[Streams], request: Request, timeout_s: float) -> dict[str, Any]:
+    """Send one request. Raises DevError if it is rejected, and OSError or ValueError if there is no valid response."""
+    async with asyncio.timeout(timeout_s):
+        reader, writer = await connecting
+        try:
+            writer.write(msgspec.json.encode(request) + b"\n")
+            response = msgspec.json.decode(await reader.readline(), type=dict[str, Any])
+        except msgspec.DecodeError:
+            raise ValueError("no valid response") from None
+        finally:
+            writer.close()
+    if not response.pop("ok", False):
+        raise DevError(response.get("error", "refused"), hint=response.get("hint", ""))
+    return response
+
+
+class DevControl(ProcessControl):
+    """The client of a development cluster's control socket."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
 
     async def stop(self) -> list[str]:
         """Start shutting the cluster down, and return the manually started processes, which keep running."""
         others: list[str] = (await self.request("stop"))["others"]
         return others
 
-    async def request(self, op: str, name: str = "") -> dict[str, Any]:
-        """Send one request and return the response.
-
-        Raises:
-            DevError: The supervisor is unreachable or rejected the request.
-        """
+    async def request(self, op: str, name: str = "", lease: Lease | None = None) -> dict[str, Any]:
+        """Send one request and return the response. Raises DevError."""
         try:
-            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                response = await self._exchange({"op": op, "name": name})
-        except (OSError, TimeoutError, ValueError) as error:
+            return await _exchange(self._connect(), Request(op, name, lease), RESPONSE_TIMEOUT_S)
+        except (OSError, ValueError) as error:
             raise DevError(
-                f"the cluster of {self._directory} does not respond: {error or 'timed out'}",
+                f"the cluster of {self._directory} does not respond: {str(error) or 'timed out'}",
                 hint="is `skerry dev` running there?",
             ) from None
-        if not response.pop("ok", False):
-            raise DevError(response.get("error", "refused"), hint=response.get("hint", ""))
-        return response
 
-    async def _exchange(self, request: dict[str, Any]) -> dict[str, Any]:
+    async def _connect(self) -> Streams:
         descriptor = os.open(self._directory, os.O_PATH | os.O_DIRECTORY)
         try:
-            path = short_path(self._directory, descriptor)
-            reader, writer = await asyncio.open_unix_connection(path, limit=LINE_BYTES_MAX)
+            return await asyncio.open_unix_connection(short_path(self._directory, descriptor), limit=LINE_BYTES_MAX)
         finally:
             os.close(descriptor)
-        try:
-            writer.write(json.dumps(request).encode() + b"\n")
-            response: dict[str, Any] = json.loads(await reader.readline())
-            return response
-        finally:
-            writer.close()
 
 
 class DevCluster(DevControl):
@@ -172,12 +170,24 @@ class DevCluster(DevControl):
         """Do nothing: the processes write directly into `trace`."""
 
 
-class RemoteCluster:
-    """A remote cluster as a scenario target. It supports network faults, but not process control.
+def supervisor_addresses() -> dict[str, tuple[str, int]]:
+    """Parse SKERRY_SUPERVISORS, such as ``n1=n1:7300,a1=a1:7300``. Raises UsageError."""
+    found = {}
+    for entry in filter(None, (part.strip() for part in os.environ.get(SUPERVISORS_VARIABLE, "").split(","))):
+        name, _, address = entry.partition("=")
+        host, _, port = address.rpartition(":")
+        if not (name and host and port.isdecimal() and int(port) <= 65535):
+            raise UsageError(f"{SUPERVISORS_VARIABLE} has a bad entry: {entry!r}", hint="write NAME=HOST:PORT,…")
+        found[name] = host.strip("[]"), int(port)
+    return found
+
+
+class RemoteCluster(ProcessControl):
+    """A remote cluster as a scenario target. Only the processes listed in SKERRY_SUPERVISORS can be controlled.
 
     Args:
         apis: Base URLs by replica ID; see `find_apis`.
-        token: The API token.
+        token: The API token, which the supervisors require too.
         chaos_api: The base URL of the chaos proxy.
         chaos_token: The chaos proxy's token, or None.
         trace: The local directory to download the trace into.
@@ -192,6 +202,7 @@ class RemoteCluster:
         self.chaos_token = chaos_token
         self.trace = trace
         self.netns: dict[str, Any] | None = None
+        self._supervisors = supervisor_addresses()
 
     async def collect_trace(self) -> None:
         """Download the trace through the API."""
@@ -199,29 +210,38 @@ class RemoteCluster:
 
         await fetch_trace(list(self.apis.values()), token=self.token, out=self.trace)
 
-    async def kill(self, name: str) -> None:
-        """Raise NoProcessControl."""
-        raise _no_control(name, "kill")
+    async def request(self, op: str, name: str = "", lease: Lease | None = None) -> dict[str, Any]:
+        """Send a request to the supervisor of `name`, or to all supervisors if there is no name.
 
-    async def start(self, name: str) -> None:
-        """Raise NoProcessControl."""
-        raise _no_control(name, "start")
+        Raises:
+            NoProcessControl: The process has no supervisor.
+            DevError: The supervisor is unreachable or rejected the request.
+        """
+        request = Request(op, name, lease, self.token)
+        if not name:
+            responses = await asyncio.gather(*(self._query(each, request) for each in self._supervisors))
+            return {op: {key: value for response in responses for key, value in response.get(op, {}).items()}}
+        if name not in self._supervisors:
+            raise NoProcessControl(
+                f"cannot {op} {name}: it has no supervisor",
+                hint=f"list its supervisor in {SUPERVISORS_VARIABLE}, or use a `skerry dev` cluster",
+            )
+        try:
+            return await _exchange(self._connect(name), request, RESPONSE_TIMEOUT_S)
+        except (OSError, ValueError) as error:
+            raise DevError(
+                f"cannot {op} {name}: its supervisor does not respond: {str(error) or 'timed out'}",
+                hint=f"if its container is down, run `docker-compose up -d {name}`",
+            ) from None
 
-    async def pause(self, name: str) -> None:
-        """Raise NoProcessControl."""
-        raise _no_control(name, "pause")
+    async def _query(self, name: str, request: Request) -> dict[str, Any]:
+        try:
+            return await _exchange(self._connect(name), request, QUERY_TIMEOUT_S)
+        except (OSError, ValueError):
+            return {"states": {name: "stopped"}}  # a process ends with its container
 
-    async def resume(self, name: str) -> bool:
-        """Raise NoProcessControl."""
-        raise _no_control(name, "resume")
-
-    async def pids(self) -> dict[str, int]:
-        """Raise NoProcessControl."""
-        raise _no_control("the cluster", "list the processes of")
-
-    async def states(self) -> dict[str, ProcessState]:
-        """Return no states."""
-        return {}
+    async def _connect(self, name: str) -> Streams:
+        return await asyncio.open_connection(*self._supervisors[name], limit=LINE_BYTES_MAX)
 
 
 async def connect_remote(addresses: Sequence[str], *, token: str, chaos_api: str, trace: Path) -> RemoteCluster:
@@ -265,10 +285,3 @@ async def find_apis(addresses: Sequence[str], token: str) -> dict[str, str]:
             hint="pass the addresses of all replicas, comma-separated: --address or SKERRY_ADDRESS",
         )
     return dict(sorted(found.items()))
-
-
-def _no_control(name: str, verb: str) -> NoProcessControl:
-    return NoProcessControl(
-        f"cannot {verb} {name}: the processes of a remote cluster cannot be controlled",
-        hint="run the scenario on a `skerry dev` cluster (--dir), or kill the process by hand",
-    )

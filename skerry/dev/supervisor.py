@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import fcntl
 import json
 import os
 import signal
-import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -20,110 +18,13 @@ from skerry.client.client import Client
 from skerry.dev.control import SOCKET, ControlServer
 from skerry.dev.detached import LOCK, stop_sandboxer
 from skerry.dev.layout import HOST, ClusterLayout, taken_ports, write_files, write_private
+from skerry.dev.processes import Child, ProcessTable, Request
 from skerry.errors import ApiError, DevError, Unreachable
 
 READY_S = 60.0
 POLL_S = 0.1
 AGENT_GRACE_S = 15.0
 GRACE_S = 5.0
-
-
-class Child:
-    """One supervised process; its output is appended to `log`. `launcher` is a prefix for its command."""
-
-    def __init__(
-        self, name: str, arguments: Sequence[str], log: Path, environment: dict[str, str], launcher: Sequence[str] = ()
-    ) -> None:
-        self.name = name
-        self.paused = False
-        self._arguments = tuple(arguments)
-        self._launcher = tuple(launcher)
-        self._log = log
-        self._environment = environment
-        self._log_start = 0
-        self._process: asyncio.subprocess.Process | None = None
-        self._pidfd = -1
-
-    @property
-    def pid(self) -> int | None:
-        """The PID while the process is running, otherwise None."""
-        return self._process.pid if self.running and self._process else None
-
-    @property
-    def running(self) -> bool:
-        """Whether the process has been started and has not ended."""
-        return self._process is not None and self._process.returncode is None
-
-    @property
-    def state(self) -> str:
-        """One of "running", "paused" and "stopped"."""
-        return "stopped" if not self.running else "paused" if self.paused else "running"
-
-    @property
-    def returncode(self) -> int | None:
-        """Exit code of the last run, negative for a signal."""
-        return self._process.returncode if self._process else None
-
-    async def start(self) -> None:
-        """Start the process in its own session, so that Ctrl-C reaches only the supervisor."""
-        if self.running:
-            raise DevError(f"{self.name} is already running", hint="kill it first")
-        with self._log.open("ab") as log:
-            self._log_start = log.tell()
-            self._process = await asyncio.create_subprocess_exec(
-                *self._launcher,
-                sys.executable,
-                "-m",
-                "skerry",
-                *self._arguments,
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=self._environment,
-                start_new_session=True,
-            )
-        self.close()
-        with contextlib.suppress(ProcessLookupError):
-            self._pidfd = os.pidfd_open(self._process.pid)
-        self.paused = False
-
-    def send_signal(self, number: signal.Signals) -> None:
-        """Send a signal through the pidfd, if the process is running."""
-        if self.running and self._pidfd >= 0:
-            with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._pidfd, number)
-
-    async def wait(self) -> int:
-        """Wait for the process to exit, and return its exit code."""
-        assert self._process is not None, "wait() follows start()"
-        return await self._process.wait()
-
-    async def terminate(self, grace_s: float) -> None:
-        """Send SIGTERM, then SIGKILL after `grace_s`."""
-        if not self.running:
-            return
-        self.send_signal(signal.SIGCONT)
-        self.send_signal(signal.SIGTERM)
-        try:
-            async with asyncio.timeout(grace_s):
-                await self.wait()
-        except TimeoutError:
-            self.send_signal(signal.SIGKILL)
-            await self.wait()
-
-    def close(self) -> None:
-        """Release the pidfd."""
-        if self._pidfd >= 0:
-            os.close(self._pidfd)
-            self._pidfd = -1
-
-    def log_tail(self, lines: int = 12) -> str:
-        """Return the last lines logged since the most recent start."""
-        try:
-            text = self._log.read_bytes()[self._log_start :].decode(errors="replace")
-        except OSError:
-            return ""
-        return "\n".join(text.splitlines()[-lines:])
 
 
 OnProgress = Callable[[str], None]
@@ -155,6 +56,7 @@ class Supervisor:
         self._breaks = breaks or {}
         self._network = PrivateNetwork(layout.addresses) if layout.addresses else None
         self._children = {name: self._child(name) for name in layout.process_names()}
+        self._processes = ProcessTable(self._children, directory / "trace", self._on_change)
         self._control = ControlServer(directory, self._handle)
         self._stopping = asyncio.Event()
 
@@ -320,7 +222,7 @@ class Supervisor:
             "token_file": str(self._directory / "token"),
             "trace": str(self._directory / "trace"),
             "control": str(self._directory / SOCKET),
-            "pids": self._pids(),
+            "pids": self._processes.pids(),
             "supervisor": os.getpid(),
         } | self._topology()
 
@@ -330,49 +232,24 @@ class Supervisor:
         ports = {replica.id: replica.links_port for replica in self._layout.replicas}
         return {"netns": {"hub": self._network.hub.path, "addresses": self._layout.addresses, "link_ports": ports}}
 
-    def _pids(self) -> dict[str, int]:
-        return {name: child.pid for name, child in self._children.items() if child.pid is not None}
-
     # --- control ------------------------------------------------------------------------------
 
-    async def _handle(self, op: str, name: str) -> dict[str, Any]:
-        if op == "pids":
-            return {"pids": self._pids()}
-        if op == "states":
+    async def _handle(self, request: Request) -> dict[str, Any]:
+        if request.op == "states":
             members = (*self._layout.apis(), *self._layout.agents)
             return {"states": {name: self._children[name].state for name in members}}
-        if op == "stop":
+        if request.op == "stop":
             others = await self._unsupervised()
             self._stopping.set()
             return {"others": others}
-        if name not in self._children:
-            raise DevError(f"there is no process {name!r}", hint=f"one of: {', '.join(self._children)}")
-        child = self._children[name]
-        was_paused = child.running and child.paused
-        match op:
-            case "kill":
-                child.send_signal(signal.SIGKILL)
-                if child.running:
-                    await child.wait()
-            case "start":
-                await child.start()
-                self._save_pids()
-            case "pause":
-                child.send_signal(signal.SIGSTOP)
-                child.paused = True
-            case "resume":
-                child.send_signal(signal.SIGCONT)
-                child.paused = False
-            case _:
-                raise DevError(f"unknown operation {op!r}", hint="kill, start, pause, resume, pids or stop")
-        self._on_progress(f"{op} {name}: {'pid ' + str(child.pid) if child.running else 'not running'}")
-        return {"pid": child.pid, "was_paused": was_paused}
+        return await self._processes.handle(request)
 
     async def _unsupervised(self) -> list[str]:
         """Return the replicas and agents that were started manually."""
-        return [name for name in running_ids(await self._status()) if name not in self._pids()]
+        return [name for name in running_ids(await self._status()) if name not in self._processes.pids()]
 
-    def _save_pids(self) -> None:
+    def _on_change(self, description: str) -> None:
+        self._on_progress(description)
         if (self._directory / "dev.json").exists():
             write_private(self._directory / "dev.json", json.dumps(self._cluster_info(), indent=1))
 
@@ -381,6 +258,7 @@ class Supervisor:
     async def _stop_all(self) -> None:
         """Stop the agents first, so that they can still report their stopped workloads, then everything else."""
         self._on_progress("stopping: workloads and agents, then replicas")
+        await self._processes.close()
         children = self._children
         if self._network:
             await self._network.remove_faults()

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from chaos.backends.leases import Lease, LeaseTable
 from chaos.backends.proxy.connection import Connection, Counters, Pipe
 from chaos.backends.proxy.toxics import (
     STAGES,
@@ -19,6 +20,7 @@ from chaos.backends.proxy.toxics import (
     Stream,
     Toxic,
     check_attributes,
+    check_name,
     check_toxicity,
     parse_address,
     parse_proxy,
@@ -33,6 +35,15 @@ ACCEPTS_AT_ONCE = 64
 BACKLOG = 512
 
 PROXIES_MAX = 4096
+FAULTS_MAX = 1024
+
+
+class _FaultRequest(Struct, forbid_unknown_fields=True):
+    """The body of ``POST /faults``. Each toxic has an extra ``proxy`` field."""
+
+    id: str
+    lease: Lease
+    toxics: list[dict[str, Any]]
 
 
 class _ActiveFault(Struct):
@@ -49,6 +60,8 @@ class Proxy:
 
     def __init__(self, spec: ProxySpec, emitter: Observer, rng: Random, run_id: str) -> None:
         self.spec = spec
+        self.requested_listen = spec.listen
+        """The address as the client wrote it. `open` replaces `spec.listen` with the numeric address and port."""
         self.toxics: dict[str, Toxic] = {}
         self.counters: dict[Stream, Counters] = {stream: Counters() for stream in STREAMS}
         self.connections_total = 0
@@ -99,6 +112,11 @@ class Proxy:
         """Close every open connection."""
         for connection in list(self._connections.values()):
             connection.close()
+
+    def reset_connections(self) -> None:
+        """Send RST on every open connection."""
+        for connection in list(self._connections.values()):
+            connection.reset()
 
     async def wait_closed(self) -> None:
         """Wait for cancelled dials to finish."""
@@ -305,6 +323,8 @@ class Registry:
         self._seed = seed
         self._run_id = run_id
         self._proxies: dict[str, Proxy] = {}
+        self._faults: dict[str, list[tuple[Proxy, Toxic]]] = {}
+        self.leases = LeaseTable(emitter)
 
     def proxies(self) -> dict[str, Proxy]:
         """Return all proxies in creation order."""
@@ -339,7 +359,10 @@ class Registry:
         return proxy
 
     async def populate(self, body: Any) -> list[Proxy]:
-        """Create or replace the listed proxies. If one fails, delete those that this call created."""
+        """Create or replace the listed proxies. If one fails, delete those that this call created.
+
+        A proxy whose addresses are unchanged keeps its toxics and connections.
+        """
         if not isinstance(body, list):
             raise BadRequest("populate takes a list of proxies")
         specs = [parse_proxy(each) for each in body]
@@ -350,7 +373,7 @@ class Registry:
         try:
             for spec in specs:
                 existing = self._proxies.get(spec.name)
-                if existing is not None and _same_addresses(existing.spec, spec):
+                if existing is not None and _same_addresses(existing, spec):
                     await existing.set_enabled(spec.enabled)
                     result.append(existing)
                     continue
@@ -379,7 +402,7 @@ class Registry:
                 "enabled": spec.enabled if body.get("enabled") is None else body["enabled"],
             }
         )
-        if not _same_addresses(spec, wanted):
+        if not _same_addresses(proxy, wanted):
             proxy.close()
             before = (spec.listen, spec.upstream)
             spec.listen, spec.upstream = wanted.listen, wanted.upstream
@@ -390,6 +413,7 @@ class Registry:
                     spec.listen, spec.upstream = before
                     await proxy.open()
                     raise
+            proxy.requested_listen = wanted.listen
         await proxy.set_enabled(wanted.enabled)
         return proxy
 
@@ -403,6 +427,8 @@ class Registry:
 
     async def reset(self) -> None:
         """Enable every proxy and remove every toxic."""
+        for id in list(self._faults):
+            self.remove_fault(id, None)
         for proxy in list(self._proxies.values()):
             for toxic in list(proxy.toxics):
                 proxy.remove_toxic(toxic)
@@ -410,6 +436,7 @@ class Registry:
 
     async def close(self) -> None:
         """Close every proxy."""
+        await self.leases.close()
         for name in list(self._proxies):
             await self.delete(name)
 
@@ -445,9 +472,49 @@ class Registry:
         self.get_toxic(proxy_name, name)
         self.get(proxy_name).remove_toxic(name)
 
+    # -- faults: leased groups of toxics --------------------------------------------------
 
-def _same_addresses(one: ProxySpec, other: ProxySpec) -> bool:
-    addresses = [
-        (parse_address(each.listen, "listen"), parse_address(each.upstream, "upstream")) for each in (one, other)
-    ]
-    return addresses[0] == addresses[1]
+    def add_fault(self, body: Any) -> None:
+        """Add toxics to several proxies at once, or to none. Raises NotFound, BadRequest or AlreadyExists."""
+        try:
+            request = msgspec.convert(body, _FaultRequest)
+        except msgspec.ValidationError as error:
+            raise BadRequest(f"bad fault: {error}") from None
+        id = check_name(request.id, "id")
+        if id in self._faults:
+            raise AlreadyExists("fault already exists")
+        if len(self._faults) >= FAULTS_MAX:
+            raise BadRequest(f"at most {FAULTS_MAX} faults")
+        toxics = [
+            (self.get(check_name(each.pop("proxy", None), "proxy")), parse_toxic(each)) for each in request.toxics
+        ]
+        names = {proxy: set(proxy.toxics) for proxy, _ in toxics}
+        for proxy, toxic in toxics:
+            if toxic.name in names[proxy]:
+                raise AlreadyExists("toxic already exists")
+            if len(names[proxy]) >= TOXICS_MAX:
+                raise BadRequest(f"a proxy has at most {TOXICS_MAX} toxics")
+            names[proxy].add(toxic.name)
+        for proxy, toxic in toxics:  # nothing is awaited, so no byte moves between the first toxic and the last
+            proxy.add_toxic(toxic)
+            if toxic.type == "reset_peer":  # the toxic alone would spare idle connections
+                proxy.reset_connections()
+        self._faults[id] = toxics
+
+        async def undo() -> None:
+            self.remove_fault(id, None)
+
+        self.leases.grant(id, request.lease, undo)
+
+    def remove_fault(self, id: str, holder: str | None) -> None:
+        """Remove the remaining toxics of a fault on behalf of `holder`. Do nothing if there is no such fault."""
+        for proxy, toxic in self._faults.pop(id, ()):
+            if self._proxies.get(proxy.spec.name) is proxy and proxy.toxics.get(toxic.name) is toxic:
+                proxy.remove_toxic(toxic.name)
+        self.leases.release(id, holder)
+
+
+def _same_addresses(proxy: Proxy, wanted: ProxySpec) -> bool:
+    listens = [parse_address(each, "listen") for each in (proxy.spec.listen, proxy.requested_listen)]
+    same_upstream = parse_address(wanted.upstream, "upstream") == parse_address(proxy.spec.upstream, "upstream")
+    return same_upstream and parse_address(wanted.listen, "listen") in listens

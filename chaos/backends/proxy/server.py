@@ -1,7 +1,8 @@
 """The chaos proxy process and its HTTP API.
 
 The API is compatible with Toxiproxy 2.x clients: updates by POST (before 2.6) or PATCH, ``/version`` as JSON (since
-2.7), and bearer tokens (2.13). ``GET /counters`` and ``GET /proxies/{proxy}/counters`` are Skerry extensions.
+2.7), and bearer tokens (2.13). ``/counters``, ``/proxies/{proxy}/counters``, ``/faults`` and ``/leases`` are Skerry
+extensions.
 """
 
 from __future__ import annotations
@@ -145,6 +146,21 @@ class Api:
         self._registry.remove_toxic(request.match_info["proxy"], request.match_info["toxic"])
         return web.Response(status=204)
 
+    async def create_fault(self, request: web.Request) -> web.Response:
+        """POST /faults."""
+        self._registry.add_fault(await _body(request))
+        return web.Response(status=204)
+
+    async def delete_fault(self, request: web.Request) -> web.Response:
+        """DELETE /faults/{fault}?holder=ID."""
+        self._registry.remove_fault(request.match_info["fault"], request.query.get("holder"))
+        return web.Response(status=204)
+
+    async def renew(self, request: web.Request) -> web.Response:
+        """POST /leases/{holder}."""
+        self._registry.leases.renew(request.match_info["holder"])
+        return web.Response(status=204)
+
     async def reset(self, request: web.Request) -> web.Response:
         """POST /reset."""
         await self._registry.reset()
@@ -210,6 +226,9 @@ def application(registry: Registry, *, token: str | None = None) -> web.Applicat
             web.post(toxic, api.update_toxic),
             web.patch(toxic, api.update_toxic),
             web.delete(toxic, api.delete_toxic),
+            web.post("/faults", api.create_fault),
+            web.delete("/faults/{fault}", api.delete_fault),
+            web.post("/leases/{holder}", api.renew),
             web.post("/reset", api.reset),
             web.get("/version", api.version),
             web.get("/counters", api.counters),

@@ -13,7 +13,8 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from chaos.backends.links import ProxyLinks
+from chaos.backends.leases import LeaseHolder
+from chaos.backends.links import ProxyLinks, reset_proxy
 from chaos.backends.proxy.proxies import Registry
 from chaos.backends.proxy.server import ProxyConfig, application, load_proxies, run_proxy
 from chaos.backends.toxiproxy_client import ToxicCall, ToxiproxyClient
@@ -58,43 +59,43 @@ def in_force(registry: Registry) -> set[str]:
 
 
 async def test_a_cut_silences_both_streams_of_each_link_and_heals(api: str, registry: Registry) -> None:
-    links = ProxyLinks(ToxiproxyClient(api))
+    links = ProxyLinks(ToxiproxyClient(api), LeaseHolder("h", Nothing()))
     matrix = await links.matrix()
     assert matrix.dialled == set(PAIRS)
     await links.impair("p", [("n1", "n2"), ("n2", "n1")], LinkFault(cut=True))
     assert in_force(registry) == {
-        "n1~n2:p_upstream",
-        "n1~n2:p_downstream",
-        "n2~n1:p_upstream",
-        "n2~n1:p_downstream",
+        "n1~n2:p_timeout_upstream",
+        "n1~n2:p_timeout_downstream",
+        "n2~n1:p_timeout_upstream",
+        "n2~n1:p_timeout_downstream",
     }
-    assert registry.get_toxic("n1~n2", "p_upstream").attributes == {"timeout": 0}
+    assert registry.get_toxic("n1~n2", "p_timeout_upstream").attributes == {"timeout": 0}
     await links.heal("p")
     await links.heal("p")
     assert in_force(registry) == set()
 
 
 async def test_faults_that_touch_nothing_or_exist_already_are_refused(api: str, registry: Registry) -> None:
-    links = ProxyLinks(ToxiproxyClient(api))
+    links = ProxyLinks(ToxiproxyClient(api), LeaseHolder("h", Nothing()))
     with pytest.raises(SelectorUnresolved):
         await links.impair("p", [], LinkFault(cut=True))
     await links.impair("d", [("n1", "n2")], LinkFault(latency_ms=5, jitter_ms=1))
-    assert in_force(registry) == {"n1~n2:d_upstream"}
+    assert in_force(registry) == {"n1~n2:d_latency_upstream", "n2~n1:d_latency_downstream"}
     with pytest.raises(ProxyRefused, match="already"):
         await links.impair("d", [("n1", "n2")], LinkFault(latency_ms=5, jitter_ms=1))
 
 
 async def test_a_cut_that_fails_half_way_leaves_nothing_behind(api: str, registry: Registry) -> None:
-    links = ProxyLinks(ToxiproxyClient(api))
+    links = ProxyLinks(ToxiproxyClient(api), LeaseHolder("h", Nothing()))
     with pytest.raises(ProxyRefused):
         await links.impair("p", [("n1", "n2"), ("n1", "nowhere")], LinkFault(cut=True))
     assert in_force(registry) == set()
 
 
-async def test_heal_all_removes_toxics_from_any_client(api: str, registry: Registry) -> None:
+async def test_reset_removes_toxics_from_any_client(api: str, registry: Registry) -> None:
     registry.add_toxic("a1~n1", {"type": "latency", "name": "by-hand"})
     await registry.get("n1~n3").set_enabled(False)
-    assert sorted(await ProxyLinks(ToxiproxyClient(api)).heal_all()) == ["a1~n1:by-hand", "n1~n3"]
+    assert sorted(await reset_proxy(ToxiproxyClient(api))) == ["a1~n1:by-hand", "n1~n3"]
     assert in_force(registry) == set()
     assert registry.get("n1~n3").spec.enabled
 

@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from chaos.backends.live import trace_heals
 from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.schema import ScheduledFault, Step
 from chaos.scenario.selectors import Roles
-from chaos.trace.faults import fault_intervals
-from chaos.trace.reader import read_trace
-from tests.support.traces.builder import good_run
 
 
 class Processes:
@@ -63,14 +58,3 @@ def test_process_stays_down_until_its_last_fault_is_healed(fault: Any, ends: str
 
     asyncio.run(overlap())
     assert processes.asked == [f"{ends} n1", f"{ends} n2"]
-
-
-def test_manual_heal_closes_open_faults_in_the_trace(tmp_path: Path) -> None:
-    made = good_run()
-    made.emit("client", "fault", id="r-f1:a1", kind="pause", target="a1", args={}, by={"rule": "SIGSTOP"})
-    made.trace(tmp_path)
-    for _ in range(2):
-        trace_heals(tmp_path)
-    trace = read_trace(tmp_path)
-    assert [fault.nodes for fault in fault_intervals(trace) if fault.heal is None] == []
-    assert len([event for event in trace.kind("heal") if event.text("id") == "r-f1:a1"]) == 1

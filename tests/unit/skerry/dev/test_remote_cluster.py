@@ -56,8 +56,7 @@ async def test_every_process_fault_is_rejected_with_a_hint(tmp_path: Path) -> No
             await fault("n1")
         assert refused.value.hint
         assert exit_code(refused.value) == 2
-    with pytest.raises(NoProcessControl):
-        await cluster.pids()
+    assert await cluster.states() == {}
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,160 @@
+"""Leased faults in the chaos proxy, and the fallback for a stock Toxiproxy server."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from chaos.backends.leases import Lease, LeaseHolder, LeaseTable
+from chaos.backends.links import ProxyLinks, reset_proxy
+from chaos.backends.proxy.proxies import AlreadyExists, NotFound, Registry
+from chaos.backends.proxy.server import application
+from chaos.backends.proxy.toxics import BadRequest
+from chaos.backends.toxiproxy_client import ToxiproxyClient
+from chaos.errors import FaultUnsupported
+from chaos.faults.links import LinkFault
+from tests.support.toxiproxy import Events, serving, stock_toxiproxy
+
+CUT = LinkFault(cut=True)
+BOTH_WAYS = [("n1", "n2"), ("n2", "n1")]
+
+
+class Rig:
+    def __init__(self, registry: Registry, events: Events, url: str) -> None:
+        self.registry, self.events, self.url = registry, events, url
+
+    def injector(self, ttl_ms: int = 60_000) -> tuple[ProxyLinks, LeaseHolder]:
+        holder = LeaseHolder("h", self.events, ttl_ms)
+        return ProxyLinks(ToxiproxyClient(self.url), holder), holder
+
+    def streams(self) -> set[str]:
+        proxies = self.registry.proxies().items()
+        return {f"{name} {toxic.stream}" for name, proxy in proxies for toxic in proxy.toxics.values()}
+
+
+@pytest.fixture
+async def rig() -> AsyncIterator[Rig]:
+    events = Events()
+    registry = Registry(events)
+    for name in ("n1~n2", "n2~n1", "a1~n1"):
+        await registry.create({"name": name, "upstream": "127.0.0.1:1"})
+    async with serving(application(registry)) as url:
+        yield Rig(registry, events, url)
+    await registry.close()
+
+
+@pytest.mark.parametrize(
+    ("pair", "effect", "streams"),
+    [
+        (("n1", "a1"), LinkFault(latency_ms=400, jitter_ms=5), {"a1~n1 downstream"}),
+        (("a1", "n1"), LinkFault(latency_ms=400, bytes_per_s=2000), {"a1~n1 upstream"}),
+        (("n1", "a1"), CUT, {"a1~n1 downstream"}),
+        (("n1", "n2"), CUT, {"n1~n2 upstream", "n1~n2 downstream"}),
+        (("n1", "n2"), LinkFault(bytes_per_s=16_000), {"n1~n2 upstream", "n2~n1 downstream"}),
+    ],
+)
+async def test_fault_acts_on_the_streams_of_its_direction_and_is_reported_as_active(
+    rig: Rig, pair: tuple[str, str], effect: LinkFault, streams: set[str]
+) -> None:
+    links, _ = rig.injector()
+    await links.impair("f", [pair], effect)
+    assert rig.streams() == streams
+    assert await rig.injector()[0].active() == {pair: effect}
+    await links.heal("f")
+    assert await links.active() == {}
+
+
+async def test_loss_is_rejected(rig: Rig) -> None:
+    with pytest.raises(FaultUnsupported):
+        await rig.injector()[0].impair("f", BOTH_WAYS, LinkFault(loss=0.1))
+    assert rig.streams() == set()
+
+
+async def test_reset_also_hits_an_idle_connection(rig: Rig) -> None:
+    accepted: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
+    async with await asyncio.start_server(lambda _, writer: accepted.put_nowait(writer), "127.0.0.1", 0) as server:
+        proxy = await rig.registry.update("a1~n1", {"upstream": f"127.0.0.1:{server.sockets[0].getsockname()[1]}"})
+        reader, writer = await asyncio.open_connection("127.0.0.1", int(proxy.spec.listen.rpartition(":")[2]))
+        with contextlib.closing(writer), contextlib.closing(await accepted.get()):
+            await rig.injector()[0].impair("f", [("n1", "a1")], LinkFault(reset=True))
+            with pytest.raises(ConnectionResetError):
+                await asyncio.wait_for(reader.read(), 30)
+
+
+@pytest.mark.parametrize(
+    ("last", "error"),
+    [
+        ({"proxy": "nowhere", "type": "timeout"}, NotFound),
+        ({"proxy": "n2~n1", "type": "typo"}, BadRequest),
+        ({"proxy": "n1~n2", "type": "timeout"}, AlreadyExists),
+    ],
+)
+async def test_fault_with_one_bad_toxic_never_takes_effect(
+    rig: Rig, last: dict[str, Any], error: type[Exception]
+) -> None:
+    body = {"id": "f", "lease": {"holder": "h"}, "toxics": [{"proxy": "n1~n2", "type": "timeout"}, last]}
+    with pytest.raises(error):
+        rig.registry.add_fault(body)
+    assert (rig.streams(), rig.events.all) == (set(), [])
+
+
+async def test_expired_fault_is_removed_and_its_heal_is_traced(rig: Rig) -> None:
+    links, holder = rig.injector(ttl_ms=50)
+    holder.emit("fault", id="f:n1", kind="isolate", target="n1")
+    holder.emit("fault", id="f2:n1", kind="isolate", target="n1")
+    await links.impair("f", BOTH_WAYS, CUT)
+    assert await rig.events.wait_for_heals() == [("f:n1", "lease-expired")]
+    assert rig.streams() == set()
+
+
+async def test_proxy_traces_the_heal_only_if_the_injector_did_not_heal(rig: Rig) -> None:
+    links, holder = rig.injector()
+    for fault in ("own", "other"):
+        holder.emit("fault", id=f"{fault}:n1", kind="isolate", target="n1")
+        await links.impair(fault, BOTH_WAYS, CUT)
+    await links.heal("own")
+    await reset_proxy(ToxiproxyClient(rig.url))
+    await links.heal("other")
+    assert rig.events.heals() == [("other:n1", "by-hand")]
+
+
+async def test_renewal_extends_only_the_leases_of_its_holder() -> None:
+    table, undone = LeaseTable(Events()), asyncio.Queue[str]()
+    table.grant("renewed", Lease("alive", 100), lambda: undone.put("renewed"))
+    table.grant("abandoned", Lease("dead", 300), lambda: undone.put("abandoned"))
+    while undone.empty():
+        table.renew("alive")
+        await asyncio.sleep(0)  # renews in every iteration of the loop, so the test does not depend on load
+        table.renew("alive")
+    assert [await undone.get(), await undone.get()] == ["abandoned", "renewed"]
+
+
+async def test_stock_server_gets_single_toxics_which_the_injector_traces(rig: Rig) -> None:
+    traced = Events()
+    async with stock_toxiproxy(rig.url) as url:
+        links = ProxyLinks(ToxiproxyClient(url), LeaseHolder("h", traced))
+        await links.impair("f", [("n1", "a1")], CUT)
+        await links.renew()
+        assert await links.active() == {("n1", "a1"): CUT}
+        await links.heal("f")
+    assert rig.streams() == set()
+    assert [(kind, f["target"], f["by"]["external"]) for kind, f in traced.all] == [
+        ("fault", "a1~n1", True),
+        ("heal", "a1~n1", True),
+    ]
+
+
+@pytest.mark.parametrize("listen", ["localhost:0", "127.0.0.1:0", None])
+async def test_populate_keeps_the_toxics_of_an_unchanged_proxy(rig: Rig, listen: str | None) -> None:
+    body = {"name": "p", "listen": listen, "upstream": "127.0.0.1:1"}
+    [proxy] = await rig.registry.populate([body])
+    rig.registry.add_toxic("p", {"type": "latency"})
+    for same in (body, body | {"listen": proxy.spec.listen}):
+        await rig.registry.populate([same])
+        assert rig.streams() == {"p downstream"}
+    await rig.registry.populate([body | {"upstream": "127.0.0.1:2"}])
+    assert rig.streams() == set()
