@@ -154,6 +154,11 @@ class Tail(Struct, frozen=True, array_like=True):
     digest: str
 
 
+# Restoring runs in a thread, where msgspec must not meet a struct type for the first time.
+_HEAD = msgspec.msgpack.Decoder(Head)
+_TAIL = msgspec.msgpack.Decoder(Tail)
+
+
 class FrozenState:
     """An immutable snapshot of the state at one log index. Implements Raft's frozen state protocol.
 
@@ -223,7 +228,7 @@ def restore_store(index: int, term: int, chunks: Iterable[bytes]) -> StateStore:
             raise ValueError(f"this is the state at {head.index} of term {head.term}, not {index} of {term}")
         store = StateStore()
         _load(store, head, objects)
-        tail = msgspec.convert(_next(objects), Tail)
+        tail = _TAIL.decode(msgpack.packb(_next(objects)))
         for _ in objects:
             raise ValueError("something follows the end of the state")
         rebuild(store, index)
@@ -254,7 +259,7 @@ def _head(first: Any) -> Head:
         )
     if version < FORMAT:
         raise ValueError(f"the snapshot is damaged or older than format {FORMAT}")
-    return msgspec.convert(first, Head)
+    return _HEAD.decode(msgpack.packb(first))
 
 
 def _load(store: StateStore, head: Head, objects: Iterator[Any]) -> None:
@@ -267,7 +272,9 @@ def _load(store: StateStore, head: Head, objects: Iterator[Any]) -> None:
                 hint="use the version that wrote it, or a newer one",
             )
         for _ in range(pages):
-            packed = msgspec.convert(_next(objects), bytes, builtin_types=(bytes,))
+            packed = _next(objects)
+            if not isinstance(packed, bytes):
+                raise ValueError(f"a page of {name!r} is not a byte string")
             section.load(unpacked(packed))
 
 

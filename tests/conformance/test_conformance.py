@@ -34,7 +34,7 @@ BREAKS: dict[str, Any] = {
     "engine.rules.selectors.match_term": lambda term, names, labels: all_of(len(names)),
     "engine.rules.selectors.required_node_affinity": lambda terms, names, labels: all_of(len(names)),
     "engine.rules.selectors.preferred_node_affinity": lambda terms, names, labels: np.zeros(len(names), dtype=np.int64),
-    "engine.rules.selectors.nodes_accepted": lambda requirement, labels, count: all_of(count),
+    "engine.rules.selectors.match_requirement": lambda requirement, labels, count: all_of(count),
     "engine.rules.taints.selector_mask": lambda selector, labels, count: all_of(count),
     "engine.rules.taints.tolerated_mask": lambda tolerations, taints, count: all_of(count),
     "engine.rules.taints.count_soft_taints": lambda tolerations, taints, count: np.zeros(count, dtype=np.int64),

@@ -222,7 +222,7 @@ class Snapshots:
             self.sometimes["receiver found a part after its restart"] += 1
         if job.result == (0, None) and node.store.snapshots._incoming is None:
             raise Violation("snapshot-intact", f"{node.name} put a snapshot together that does not fit")
-        node.snapshots.done(job)
+        job.callback(job)
         lane.popleft()
         if lane:
             self._begin_job(node, lane[0])

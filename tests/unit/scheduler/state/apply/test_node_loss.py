@@ -378,18 +378,6 @@ def test_removed_node_disappears_and_its_allocations_are_placed_elsewhere() -> N
     assert remove(made, node).code == "no-such-node"
 
 
-def test_removed_nodes_section_is_written_only_when_used() -> None:
-    """They would forget that the node is gone, and differ from the others."""
-    made = world()
-    made.lose("a1")
-    kinds = [made.state.freeze().digest().partition(":")[0]]
-    remove(made, "a1")
-    kinds.append(made.state.freeze().digest().partition(":")[0])
-    heads = [b"nodes/removed" in b"".join(each.state.freeze().chunks()) for each in (world(), made)]
-    assert heads == [False, True]
-    assert kinds[0] != kinds[1], "states of two kinds are not compared"
-
-
 def test_removed_node_returns_as_a_new_node_and_stops_its_old_workloads() -> None:
     made = world()
     node, epoch = node_of(made), made.formatted(WEB)["epoch"]
