@@ -11,6 +11,7 @@ from typing import Any, Literal, Protocol
 from msgspec import Struct
 
 from chaos.backends.links import LinkFault, LinkMatrix, Pair
+from chaos.faults.registry import Fault
 
 ProcessState = Literal["running", "paused", "stopped"]
 
@@ -116,6 +117,18 @@ class LiveProcesses(Processes, Protocol):
         ...
 
 
+class Simulator(Protocol):
+    """The faults that only a simulation can inject: those of machines, clocks, disks, leaders and members."""
+
+    def inject(self, id: str, fault: Fault) -> None:
+        """Inject a fault and trace it."""
+        ...
+
+    def heal(self, id: str) -> None:
+        """Heal a fault and trace that."""
+        ...
+
+
 class Backend(Struct, frozen=True):
     """The handles that a scenario needs on one cluster."""
 
@@ -124,6 +137,7 @@ class Backend(Struct, frozen=True):
     links: Links
     processes: Processes
     tracer: Emitter
+    simulator: Simulator | None = None
 
 
 class LiveBackend(Backend, frozen=True):

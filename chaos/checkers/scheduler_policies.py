@@ -19,7 +19,7 @@ from chaos.trace.faults import fault_intervals
 CLOCK_SKEW_S = 1.1
 CLOCK_DRIFT = 0.01
 """Wall clocks may differ by `CLOCK_SKEW_S` at the start of a run, and by this much more per second."""
-CLOCK_FAULTS = ("clock-step", "clock-drift")
+CLOCK_FAULTS = ("clock-offset", "clock-drift")
 PROMOTED = "promoted"
 ROLLOUT_FIELDS = ("replicas", "unavailable_max", "ready_ms", "canary")
 

@@ -53,6 +53,25 @@ class FaultSpec(Struct, frozen=True):
         return (*(("from", "to", "target") if self.directional else ()), *self.required, *self.optional)
 
 
+class Fault(Struct, frozen=True, omit_defaults=True):
+    """One fault as the simulator injects it, and as the fuzzer's plans store it.
+
+    Attributes:
+        kind: A key of `FAULTS`.
+        nodes: The target, the senders or the first group: machine names, or ``leader``.
+        others: The receivers or the second group.
+        amount: The value of the kind's only numeric parameter, in that parameter's unit. The exceptions are ``delay``,
+            in microseconds, and ``loss``, in permille.
+    """
+
+    kind: str
+    at_ms: int
+    for_ms: int
+    nodes: tuple[str, ...] = ()
+    others: tuple[str, ...] = ()
+    amount: int = 0
+
+
 def _network(
     name: str,
     description: str,
@@ -198,7 +217,7 @@ _SPECS: Final = (
     FaultSpec(
         "interrupt-transfer",
         "leaders",
-        "Isolate the leader just as the target of its leadership transfer campaigns.",
+        "Transfer leadership, and isolate the old leader just as its successor campaigns.",
         {},
     ),
     FaultSpec("add-member", "members", "Add an extra replica, and remove it at the end.", {}, ("role",)),

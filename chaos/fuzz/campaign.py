@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from types import FrameType
 
 from chaos.errors import ScenarioInvalid
-from chaos.fuzz.faults import Fault
+from chaos.faults.registry import Fault
 from chaos.fuzz.plan import Plan, draw_plan
 from chaos.fuzz.report import DeterminismCheck, Report, ReportBuilder, SeedResult
 from chaos.fuzz.shrink import shrink

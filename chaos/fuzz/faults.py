@@ -1,4 +1,4 @@
-"""The fuzzer's fault kinds, and drawing a fault schedule from a seed.
+"""Draw a schedule of faults from a seed. `chaos.faults.registry` defines the faults.
 
 A schedule is a plain list of faults, each active from `at_ms` for `for_ms`, so it can be saved, shrunk and replayed.
 Each seed uses only a few kinds (swarm testing). The role ``leader`` is resolved when the fault is injected.
@@ -10,13 +10,12 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-from msgspec import Struct
 from msgspec.structs import replace
 
+from chaos.faults.parameters import CRASH_POINTS
+from chaos.faults.registry import FAULTS, Fault
 from chaos.sim.profile import Profile, stream
 
-SANDBOXER_STEPS: Final = 5
-"""The number of the sandboxer's crash points (`chaos.sim.os.syscalls.CRASH_POINTS`)."""
 EXTRA_REPLICA: Final = "g1"
 QUIET_MS: Final = 2_000
 """No fault starts before this time, so that the cluster can elect a leader."""
@@ -37,29 +36,6 @@ ADD_MEMBER_DELAY_MS: Final = 100
 """Delay from isolating the leader to adding a replica, so that the leader may accept a change it cannot commit."""
 SEPARATE_GROUPS: Final = ("members", "leaders")
 """Fault groups that are drawn separately from the others."""
-
-
-class Fault(Struct, frozen=True, omit_defaults=True):
-    """One scheduled fault.
-
-    `nodes` and `others` hold machine names or ``leader``. Their meaning, and the unit of `amount`, depend on the kind.
-    """
-
-    kind: str
-    at_ms: int
-    for_ms: int
-    nodes: tuple[str, ...] = ()
-    others: tuple[str, ...] = ()
-    amount: int = 0
-
-
-class FaultKind(Struct, frozen=True):
-    """A fault kind: its name, group, description for the documentation and generator."""
-
-    name: str
-    group: str
-    description: str
-    draw: Callable[[Random, Profile], Fault]
 
 
 def _window(rng: Random, profile: Profile, min_ms: int, max_ms: int) -> tuple[int, int]:
@@ -210,7 +186,7 @@ def _power_all(rng: Random, profile: Profile) -> Fault:
 def _kill_sandboxer_midstep(rng: Random, profile: Profile) -> Fault:
     """Draw a sandboxer crash at a random crash point. It takes effect when that point is next reached."""
     at, length = _window(rng, profile, 50, 2_000)
-    return Fault("kill-sandboxer-midstep", at, length, (_agent(rng, profile),), amount=rng.randrange(SANDBOXER_STEPS))
+    return Fault("kill-sandboxer-midstep", at, length, (_agent(rng, profile),), amount=rng.randrange(CRASH_POINTS))
 
 
 def _journal(rng: Random, profile: Profile) -> Fault:
@@ -233,7 +209,7 @@ def _disk(kind: str, amounts: Callable[[Random], int]) -> Callable[[Random, Prof
 def _clock_step(rng: Random, profile: Profile) -> Fault:
     at, length = _window(rng, profile, 500, 8_000)
     return Fault(
-        "clock-step", at, length, (_any_named(rng, profile),), amount=rng.choice((-1, 1)) * rng.randint(10, 60_000)
+        "clock-offset", at, length, (_any_named(rng, profile),), amount=rng.choice((-1, 1)) * rng.randint(10, 60_000)
     )
 
 
@@ -266,165 +242,67 @@ def _add_member(rng: Random, profile: Profile) -> Fault:
 
 
 # Seeds draw kinds by their position in this table, so reordering or extending it changes every seed's schedule.
-_ALL: Final = (
-    FaultKind(
-        "interrupt-transfer",
-        "leaders",
-        "the leader is isolated just as the target of its leadership transfer campaigns",
-        draw_interrupt_transfer,
-    ),
-    FaultKind("bridge", "network", "two halves of the replicas are connected only through one replica", _bridge),
-    FaultKind("clock-drift", "clock", "a machine's clocks drift more than leases allow for (ppm)", _clock_drift),
-    FaultKind("clock-step", "clock", "a machine's wall clock jumps, and later jumps back (ms)", _clock_step),
-    FaultKind("cut", "network", "packets from one machine to some others are dropped", _cut),
-    FaultKind("drop-inbound", "network", "all packets to one machine are dropped", _long_fault("drop-inbound", _any)),
-    FaultKind(
-        "delay",
-        "network",
-        "latency and jitter on some machines' links (µs)",
-        _link("delay", lambda d, p: d.randint(5_000, 150_000)),
-    ),
-    FaultKind(
-        "failing-disk",
-        "disk",
-        "a replica's write or sync fails; it exits and is restarted",
-        _disk("failing-disk", lambda d: 0),
-    ),
-    FaultKind("failing-journal", "disk", "a write of a sandboxer's journal fails", _journal),
-    FaultKind("flap", "network", "a partition is repeatedly applied and healed (period, ms)", _flap),
-    FaultKind("full-disk", "disk", "a replica's disk is full", _disk("full-disk", lambda d: 0)),
-    FaultKind(
-        "add-member",
-        "members",
-        "an extra replica joins as a learner (1) or voter (0) and is later removed",
-        _add_member,
-    ),
-    FaultKind(
-        "isolate-agents", "network", "all agents are cut off from all replicas, then reconnect at once", _isolate_agents
-    ),
-    FaultKind("hung-disk", "disk", "a replica's syncs block", _disk("hung-disk", lambda d: 0)),
-    FaultKind(
-        "isolate", "network", "one machine is cut off from all others in both directions", _long_fault("isolate", _any)
-    ),
-    FaultKind("kill", "process", "a replica is killed and later restarted", _outage("kill", _replica)),
-    FaultKind(
-        "kill-agent", "process", "an agent is killed; its sandboxer keeps running", _outage("kill-agent", _agent)
-    ),
-    FaultKind(
-        "kill-node",
-        "process",
-        "a node's agent and sandboxer are killed; the agent is later restarted",
-        _outage("kill-node", _agent),
-    ),
-    FaultKind(
-        "kill-sandboxer",
-        "process",
-        "a sandboxer is killed; its agent starts another",
-        _outage("kill-sandboxer", _agent),
-    ),
-    FaultKind(
-        "loss",
-        "network",
-        "segments are lost on some machines' links (permille)",
-        _link("loss", lambda d, p: d.randint(50, 400)),
-    ),
-    FaultKind(
-        "drop-outbound", "network", "all packets from one machine are dropped", _long_fault("drop-outbound", _any)
-    ),
-    FaultKind(
-        "one-way-partition",
-        "network",
-        "packets from one group to the other are dropped",
-        _partition("one-way-partition"),
-    ),
-    FaultKind("partition", "network", "the cluster is split into two groups", _partition("partition")),
-    FaultKind("pause", "process", "a machine is paused while its clock keeps running", _outage("pause", _any)),
-    FaultKind("power", "machine", "a replica's machine loses power and all unsynced bytes", _outage("power", _replica)),
-    FaultKind(
-        "power-agent", "machine", "a node's machine loses power, killing its workloads", _outage("power-agent", _agent)
-    ),
-    FaultKind("power-all", "machine", "all replicas lose power at once", _power_all),
-    FaultKind(
-        "refuse", "network", "a machine refuses new connections and resets existing ones", _long_fault("refuse", _any)
-    ),
-    FaultKind(
-        "reset",
-        "network",
-        "some machines' connections are reset repeatedly (period, ms)",
-        _link("reset", lambda d, p: d.randint(300, 2_000)),
-    ),
-    FaultKind(
-        "restart",
-        "process",
-        "a replica shuts down gracefully, transferring leadership, and is later restarted",
-        _outage("restart", _replica),
-    ),
-    FaultKind("ring", "network", "each replica reaches only its two neighbours", _ring),
-    FaultKind(
-        "bit-rot",
-        "disk",
-        "a synced byte of a stopped replica's log is corrupted (only a minority per run)",
-        _outage("bit-rot", _named_replica),
-    ),
-    FaultKind(
-        "slow-disk",
-        "disk",
-        "every sync of a replica takes longer (ms)",
-        _disk("slow-disk", lambda d: d.randint(20, 400)),
-    ),
-    FaultKind("stall", "process", "a node is paused for longer than its lease, then its workloads resume", _stall),
-    FaultKind(
-        "kill-successor",
-        "leaders",
-        "the leader is isolated until a successor has led briefly (ms); then the successor loses power",
-        draw_kill_successor,
-    ),
-    FaultKind(
-        "kill-sandboxer-midstep",
-        "process",
-        "a sandboxer is killed at a crash point in a launch or exit (index)",
-        _kill_sandboxer_midstep,
-    ),
-    FaultKind(
-        "throttle",
-        "network",
-        "limited bandwidth on some machines' links (bytes/s)",
-        _link("throttle", lambda d, p: d.randint(8_000, 100_000)),
-    ),
-    FaultKind("upgrade", "process", "an agent is restarted with a different CPU capacity (millicores)", _upgrade),
-    FaultKind(
-        "wipe",
-        "disk",
-        "a replica restarts with an empty disk (only a minority per run)",
-        _outage("wipe", _named_replica),
-    ),
-    FaultKind(
-        "wipe-agent",
-        "disk",
-        "a node's agent and sandboxer restart with an empty data directory",
-        _outage("wipe-agent", _agent),
-    ),
+GENERATORS: Final[tuple[tuple[str, Callable[[Random, Profile], Fault]], ...]] = (
+    ("interrupt-transfer", draw_interrupt_transfer),
+    ("bridge", _bridge),
+    ("clock-drift", _clock_drift),
+    ("clock-offset", _clock_step),
+    ("cut", _cut),
+    ("drop-inbound", _long_fault("drop-inbound", _any)),
+    ("delay", _link("delay", lambda d, p: d.randint(5_000, 150_000))),
+    ("failing-disk", _disk("failing-disk", lambda d: 0)),
+    ("failing-journal", _journal),
+    ("flap", _flap),
+    ("full-disk", _disk("full-disk", lambda d: 0)),
+    ("add-member", _add_member),
+    ("isolate-agents", _isolate_agents),
+    ("hung-disk", _disk("hung-disk", lambda d: 0)),
+    ("isolate", _long_fault("isolate", _any)),
+    ("kill", _outage("kill", _replica)),
+    ("kill-agent", _outage("kill-agent", _agent)),
+    ("kill-node", _outage("kill-node", _agent)),
+    ("kill-sandboxer", _outage("kill-sandboxer", _agent)),
+    ("loss", _link("loss", lambda d, p: d.randint(50, 400))),
+    ("drop-outbound", _long_fault("drop-outbound", _any)),
+    ("one-way-partition", _partition("one-way-partition")),
+    ("partition", _partition("partition")),
+    ("stall", _outage("stall", _any)),
+    ("power", _outage("power", _replica)),
+    ("power-agent", _outage("power-agent", _agent)),
+    ("power-all", _power_all),
+    ("refuse", _long_fault("refuse", _any)),
+    ("reset", _link("reset", lambda d, p: d.randint(300, 2_000))),
+    ("restart", _outage("restart", _replica)),
+    ("ring", _ring),
+    ("bit-rot", _outage("bit-rot", _named_replica)),
+    ("slow-disk", _disk("slow-disk", lambda d: d.randint(20, 400))),
+    ("stall", _stall),
+    ("kill-successor", draw_kill_successor),
+    ("kill-sandboxer-midstep", _kill_sandboxer_midstep),
+    ("bandwidth", _link("bandwidth", lambda d, p: d.randint(8_000, 100_000))),
+    ("upgrade", _upgrade),
+    ("wipe", _outage("wipe", _named_replica)),
+    ("wipe-agent", _outage("wipe-agent", _agent)),
 )
-
-KINDS: Final = {kind.name: kind for kind in _ALL}
 
 
 def draw_faults(profile: Profile) -> tuple[Fault, ...]:
     """Draw the fault schedule for the profile's seed from a random subset of the kinds, sorted by start time."""
     rng = stream(profile.seed, "faults")
-    kinds = rng.sample([name for name in KINDS if KINDS[name].group not in SEPARATE_GROUPS], rng.randint(2, 6))
+    candidates = [draw for name, draw in GENERATORS if FAULTS[name].group not in SEPARATE_GROUPS]
+    chosen = rng.sample(candidates, rng.randint(2, 6))
     count = rng.randint(FAULTS_MIN, FAULTS_MAX)
-    drawn = [KINDS[name] for name in kinds[:count]]
-    drawn += [KINDS[rng.choice(kinds)] for _ in range(count - len(drawn))]
-    faults = [kind.draw(rng, profile) for kind in drawn]
+    drawn = chosen[:count]
+    drawn += [rng.choice(chosen) for _ in range(count - len(drawn))]
+    faults = [draw(rng, profile) for draw in drawn]
     leader_faults = _leader_faults(profile)
     members_rng = stream(profile.seed, "members")
     if members_rng.randrange(ADD_MEMBER_ONE_IN) == 0:
-        add_member = KINDS["add-member"].draw(members_rng, profile)
+        add_member = _add_member(members_rng, profile)
         at_ms = leader_faults[0].at_ms + ADD_MEMBER_DELAY_MS if leader_faults else add_member.at_ms
         faults.append(replace(add_member, at_ms=at_ms, for_ms=min(add_member.for_ms, profile.safety_ms - at_ms)))
     faults += leader_faults
-    position = list(KINDS).index
+    position = [name for name, _ in GENERATORS].index
     return make_survivable(tuple(sorted(faults, key=lambda fault: (fault.at_ms, position(fault.kind)))), profile)
 
 
@@ -458,7 +336,7 @@ def make_survivable(faults: tuple[Fault, ...], profile: Profile) -> tuple[Fault,
             else:
                 victims.append(fault.nodes[0])
         if fault.kind == "clock-drift" and profile.raft.read_lease_ms and fault.nodes[0] in profile.replica_names:
-            fault = Fault("clock-step", fault.at_ms, fault.for_ms, fault.nodes, amount=fault.amount // 100)
+            fault = Fault("clock-offset", fault.at_ms, fault.for_ms, fault.nodes, amount=fault.amount // 100)
         kept.append(fault)
     return tuple(kept)
 

@@ -13,16 +13,17 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 from chaos.backends.protocols import Emitter
-from chaos.fuzz.nemesis import Nemesis, both_ways, link_names
+from chaos.faults.links import both_ways
 from chaos.fuzz.oracles import convergence
 from chaos.fuzz.oracles.affinity import affinity_model
 from chaos.fuzz.oracles.restarts import check_restarts
 from chaos.fuzz.plan import Plan
 from chaos.fuzz.report import Failure
-from chaos.fuzz.workloads.admin import MembershipWorkload, NodeLossWorkload
+from chaos.fuzz.workloads.admin import NodeLossWorkload
 from chaos.fuzz.workloads.clients import Clients
 from chaos.fuzz.workloads.generator import Call
 from chaos.sim.cluster import SimCluster
+from chaos.sim.injector import Injector, Membership, link_names
 from chaos.sim.net.links import CUT
 
 QUIET_WINDOW_S: Final = 1.5
@@ -63,8 +64,8 @@ class Phases:
         cluster: SimCluster,
         clients: Clients,
         workloads: Sequence[Workload],
-        nemesis: Nemesis,
-        membership: MembershipWorkload,
+        injector: Injector,
+        membership: Membership,
         node_loss: NodeLossWorkload,
         trace: Emitter,
     ) -> None:
@@ -73,7 +74,7 @@ class Phases:
         self._cluster = cluster
         self._clients = clients
         self._workloads = workloads
-        self._nemesis = nemesis
+        self._injector = injector
         self._membership = membership
         self._node_loss = node_loss
         self._trace = trace
@@ -91,7 +92,7 @@ class Phases:
     async def _safety(self) -> None:
         self._mark("safety")
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._nemesis.run(self._plan.faults))
+            group.create_task(self._injector.run(self._plan.faults))
             for workload in (*self._workloads, self._node_loss):
                 group.create_task(workload.run())
 
@@ -99,7 +100,7 @@ class Phases:
         """Heal the core, keep the other machines broken and require the core to recover."""
         plan = self._plan
         left = [name for name, mode in plan.rest if mode == "left"]
-        self._nemesis.heal_all(keep=left)
+        self._injector.heal_all(keep=left)
         for name, mode in plan.rest:
             self._freeze(name, mode)
         self._mark("recovery", core=list(plan.core), rest=[list(each) for each in plan.rest])
@@ -112,7 +113,7 @@ class Phases:
     async def _end(self) -> None:
         """Heal everything and run the final checks."""
         profile = self._plan.profile
-        self._nemesis.heal_all()
+        self._injector.heal_all()
         for name, mode in self._plan.rest:
             self._thaw(name, mode)
         self._mark("end")
@@ -243,7 +244,7 @@ class Phases:
         if at_end:
             nodes = dict(zip(self._plan.profile.agent_names, self._plan.profile.nodes, strict=True))
             living = {name: cpu for name, cpu in cluster.millicores().items() if name in self._plan.surviving_agents}
-            no_clock_steps = all(fault.kind != "clock-step" for fault in self._plan.faults)
+            no_clock_steps = all(fault.kind != "clock-offset" for fault in self._plan.faults)
             checks += [
                 lambda: convergence.check_processes(state, cluster.processes()),
                 lambda: convergence.check_drains(state),

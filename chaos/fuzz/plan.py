@@ -8,7 +8,8 @@ from typing import Any, Final, Literal
 import msgspec
 from msgspec import Struct
 
-from chaos.fuzz.faults import KINDS, Fault, draw_faults, replicas_losing_data
+from chaos.faults.registry import FAULTS, Fault
+from chaos.fuzz.faults import draw_faults, replicas_losing_data
 from chaos.fuzz.workloads.generator import START_MS, Call, draw_load
 from chaos.sim.profile import Policy, Profile, Transport, draw_profile, stream
 
@@ -156,7 +157,7 @@ def draw_failover_probes(profile: Profile, faults: tuple[Fault, ...]) -> tuple[F
 def _rank(fault: Fault, profile: Profile) -> int:
     """Rank a fault by how likely it is to disconnect a leader. 0 is the most likely."""
     hit = (*fault.nodes, *fault.others)
-    if KINDS[fault.kind].group == "clock" or not any(name in hit for name in ("leader", *profile.replica_names)):
+    if FAULTS[fault.kind].group == "clock" or not any(name in hit for name in ("leader", *profile.replica_names)):
         return _RANK_NEVER
     return 0 if "leader" in hit or fault.others else 1
 

@@ -1,4 +1,4 @@
-"""Run one plan: build the simulated cluster, start the workloads and the nemesis, and check the trace."""
+"""Run one plan: build the simulated cluster, start the workloads and the injector, and check the trace."""
 
 from __future__ import annotations
 
@@ -13,12 +13,11 @@ from chaos.checkers.client_requests import SEARCH_GAVE_UP
 from chaos.checkers.runner import check_trace
 from chaos.fuzz.campaign import RunPlan
 from chaos.fuzz.knobs import FAST_DEFRAG, override_knobs
-from chaos.fuzz.nemesis import Nemesis
 from chaos.fuzz.oracles.affinity import affinity_model, check_affinity
 from chaos.fuzz.phases import Phases
 from chaos.fuzz.plan import Plan
 from chaos.fuzz.report import Failure, SeedResult
-from chaos.fuzz.workloads.admin import BackupWorkload, MembershipWorkload, NodeLossWorkload, check_backup
+from chaos.fuzz.workloads.admin import BackupWorkload, NodeLossWorkload, check_backup
 from chaos.fuzz.workloads.clients import Clients, FailoverWorkload
 from chaos.fuzz.workloads.generator import DEFRAG_BLOCKED_JOB, job_names
 from chaos.fuzz.workloads.locks import LockWorkload
@@ -26,6 +25,7 @@ from chaos.fuzz.workloads.watch import EventRange, EventWatcher, OpenStream, che
 from chaos.mutations import apply_mutations
 from chaos.sim.cluster import SimApi, SimCluster, UnexpectedExit
 from chaos.sim.configs import API_TOKEN, TRACE, api_address
+from chaos.sim.injector import Injector, Membership
 from chaos.sim.logs import quiet_log
 from chaos.sim.loop.event_loop import Deadlock, Livelock
 from chaos.sim.net.direct import DirectClient
@@ -133,14 +133,14 @@ def _simulate(world: World, plan: Plan) -> Observations:
         # pooled connections could all be stale after a power loss
         async with machine.network.client(reuse=False) as client:
             api = SimApi(client, {name: api_address(name) for name in cluster.replicas}, API_TOKEN)
-            clients, membership = Clients(plan.load, api, trace), MembershipWorkload(api, cluster)
+            clients, membership = Clients(plan.load, api, trace), Membership(api, cluster)
             locks = LockWorkload(plan.locks, api, trace, machine.clock.now_ns)
             failover = FailoverWorkload(plan.failover_probes, clients, cluster.replicas, cluster.leader)
-            nemesis = Nemesis(cluster, trace, membership)
+            injector = Injector(cluster, trace, membership)
             node_loss = NodeLossWorkload(plan.node_loss, api, cluster, trace)
             backups = BackupWorkload(plan.backup, clients, cluster.replicas, _stream_opener(world))
             workloads = (clients, locks, failover, backups)
-            phases = Phases(plan, cluster, clients, workloads, nemesis, membership, node_loss, trace)
+            phases = Phases(plan, cluster, clients, workloads, injector, membership, node_loss, trace)
             watcher = EventWatcher(plan.watch, cluster.replicas, _stream_opener(world))
             watching = asyncio.create_task(watcher.run())
             cluster.start()

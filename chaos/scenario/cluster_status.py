@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections import Counter
 from collections.abc import Awaitable, Callable, Set
 from functools import partial
 from typing import Any
+
+from msgspec.structs import replace
 
 from chaos.backends.protocols import Api
 from chaos.scenario.selectors import Roles
 
 REQUEST_TIMEOUT_S = 3.0
 POLL_S = 0.1
+LEADER_TIMEOUT_S = 0.5
+LEADER_GRACE_S = 0.1
+"""How long to wait for the other replicas once one has said who leads, or that it does not know."""
 
 _RESPONSIVE_ROLES = ("leader", "follower", "candidate", "pre-candidate")
 
@@ -21,6 +28,7 @@ class StatusReader:
 
     def __init__(self, api: Api) -> None:
         self._api = api
+        self._known: Roles | None = None
 
     async def get(self, path: str, *, replica: str | None = None) -> dict[str, Any] | None:
         """Return the document from the first replica that serves it, or None."""
@@ -48,7 +56,43 @@ class StatusReader:
         status = await self.status() or {}
         agents = [node["id"] for node in status.get("nodes", ()) if isinstance(node, dict) and "id" in node]
         leader = status.get("leader") if status.get("available") else None
-        return Roles(leader, self._api.replicas, tuple(sorted(agents)))
+        roles = Roles(leader, self._api.replicas, tuple(sorted(agents)))
+        if status:
+            self._known = roles
+        return roles
+
+    async def known_roles(self, *, refresh_leader: bool) -> Roles:
+        """Return the roles without the wait for unreachable peers that `roles` has during a fault.
+
+        The agents are those that `roles` last saw. The leader is the one that most replicas follow or, if they follow
+        none, the last one seen.
+        """
+        known = self._known or await self.roles()
+        if refresh_leader and (leader := await self._followed()) is not None:
+            known = self._known = replace(known, leader=leader)
+        return known
+
+    async def _followed(self) -> str | None:
+        """Return the replica that most replicas name as their leader. Each answers from its own state."""
+        votes: Counter[str] = Counter()
+        asked = [self._api.request(name, "/readyz", timeout_s=REQUEST_TIMEOUT_S) for name in self._api.replicas]
+        tasks = [asyncio.ensure_future(each) for each in asked]
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LEADER_TIMEOUT_S) as deadline:
+                    for answer in asyncio.as_completed(tasks):
+                        with contextlib.suppress(ConnectionError):
+                            response = await answer
+                            if not votes:
+                                deadline.reschedule(asyncio.get_running_loop().time() + LEADER_GRACE_S)
+                            votes[response.document["leader"] if response.status == 200 else ""] += 1
+                        if any(name and 2 * count > len(tasks) for name, count in votes.items()):
+                            break
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        return next((name for name, _ in votes.most_common() if name in self._api.replicas), None)
 
     async def status_with_leader(self) -> dict[str, Any] | None:
         """Return the status if the cluster has a leader and a quorum, otherwise None."""

@@ -14,7 +14,6 @@ from chaos.trace.attempts import Attempt, attempts, gap_ms, overlap_candidates, 
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
 
-SCENARIO_FAULTS = ("partition", "cut", "isolate", "delay", "kill", "pause")
 LOAD_STARTED, LOAD_STOPPED = "load started", "load stopped"
 """Texts of the trace notes that delimit the load period."""
 ROUNDING_S = 0.002
@@ -22,7 +21,7 @@ ROUNDING_S = 0.002
 
 
 def _faults(trace: Trace, run: str) -> list[Event]:
-    return [e for e in trace.kind("fault") if e.f.get("kind") in SCENARIO_FAULTS and e.text("id").startswith(f"{run}-")]
+    return [e for e in trace.kind("fault") if e.text("id").startswith(f"{run}-") and "proxy" not in e.mapping("by")]
 
 
 def _requests(trace: Trace, run: str, phase: str, op: str = "submit") -> dict[str, Event]:

@@ -3,19 +3,47 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+import contextlib
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import count, groupby
 from random import Random
-from typing import Any
+from typing import Any, Final, TypeVar
 
-import msgspec
+from msgspec.structs import replace
 
+from chaos.backends.links import LinkMatrix
 from chaos.backends.protocols import Backend
-from chaos.faults.links import LinkFault, Pair, affected_links
-from chaos.faults.registry import FAULTS
+from chaos.errors import ChaosError, ScenarioInvalid, SelectorUnresolved
+from chaos.faults.registry import FAULTS, Fault, check_supported
 from chaos.scenario.cluster_status import StatusReader
-from chaos.scenario.schema import ScheduledFault, Step
-from chaos.scenario.selectors import Roles, resolve, resolve_groups
+from chaos.scenario.resolution import ResolvedFault, check_resolvable, resolve_together, uses_leader
+from chaos.scenario.schema import ScheduledFault, check_fault
 from raft.errors import SkerryError
+
+SIGNALS: Final = {"kill": "SIGKILL", "pause": "SIGSTOP"}
+"""The faults that act through a backend's `Processes`."""
+RESET_PULSE_S: Final = 0.04
+"""How long a periodic `reset` holds each time. It is below the shortest period."""
+
+T = TypeVar("T")
+
+
+@dataclass
+class _Active:
+    """A fault from the start of its injection to the end of its heal."""
+
+    fault: ResolvedFault
+    name: str
+    """The fault's ID in the trace and in the backend."""
+    effective_since_s: float | None = None
+    busy: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held while the fault is injected or healed."""
+    ending: asyncio.Event = field(default_factory=asyncio.Event)
+    repeater: asyncio.Task[None] | None = None
+    phase: str | None = None
+    """The name under which the fault is in effect now. A `flap` has a new one for each cut, and none in between."""
 
 
 class Nemesis:
@@ -26,116 +54,226 @@ class Nemesis:
     """
 
     def __init__(self, backend: Backend, status: StatusReader, rng: Random, run: str) -> None:
-        self._processes = backend.processes
-        self._links = backend.links
+        self._backend = backend
         self._status = status
-        self._trace = backend.tracer
         self._rng = rng
         self._run = run
-        self._active: dict[str, tuple[Step, tuple[str, ...]]] = {}
-        self._effective_since_s: dict[str, float] = {}
+        self._active: dict[str, _Active] = {}
+        self._process_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
-    async def inject(self, scheduled: ScheduledFault) -> str:
-        """Inject a fault and return a description of what it affected.
+    async def check(self, schedule: Sequence[ScheduledFault]) -> None:
+        """Check a schedule against the cluster without injecting anything.
 
         Raises:
-            SkerryError: No node has the selected role, the link does not exist, or the backend failed.
+            FaultUnsupported: The backend cannot inject one of the faults.
+            SelectorUnresolved: A fault would match no node or link, whichever replica leads at its time.
         """
-        step, fault = scheduled.step, f"{self._run}-{scheduled.id}"
-        if step.fault in ("kill", "pause"):
-            nodes = resolve(step.target or "", await self._status.roles(), self._rng)
-            self._trace_fault("fault", fault, step, nodes, {"target": step.target})
-            self._active[scheduled.id] = (step, nodes)
-            for node in nodes:
-                await (self._processes.kill(node) if step.fault == "kill" else self._processes.pause(node))
-            description = f"{step.fault} {', '.join(nodes)}"
-        else:
-            nodes, pairs, args = await self._links_of(step)
-            self._trace_fault("fault", fault, step, nodes, args | {"links": [f"{a}~{b}" for a, b in pairs]})
-            self._active[scheduled.id] = (step, nodes)
-            await self._links.impair(fault, pairs, link_fault(step))
-            description = f"{step.fault} {', '.join(nodes)}: {len(pairs)} links"
-        self._effective_since_s[scheduled.id] = _now_s()
-        return description
+        check_supported((fault.step.fault for fault in schedule), self._backend.name)
+        roles, matrix = await self._status.known_roles(refresh_leader=False), await self._matrix(schedule)
+        for faults in _by_start(schedule).values():
+            with _blaming(faults, "injected"):
+                check_resolvable(faults, roles, matrix)
 
-    async def heal(self, id: str) -> None:
-        """Heal one fault. Do nothing if it is not active."""
-        found = self._active.get(id)
-        if found is None:
-            return
-        step, nodes = found
-        fault = f"{self._run}-{id}"
-        healing_s = _now_s()
-        others = [other for name, other in self._active.items() if name != id]
-        still_faulty = [node for other, other_nodes in others if other.fault == step.fault for node in other_nodes]
-        freed = [node for node in nodes if node not in still_faulty]
-        if step.fault == "kill":
-            running = await self._processes.pids()
-            for node in freed:
-                if node not in running:
-                    await self._processes.start(node)
-        elif step.fault == "pause":
-            for node in freed:
-                await self._processes.resume(node)
-        else:
-            await self._links.heal(fault)
-        self._active.pop(id, None)
-        whole_ms = int(1000 * (healing_s - self._effective_since_s.pop(id, healing_s)))
-        self._trace_fault(
-            "heal", fault, step, nodes, {"whole_ms": whole_ms, "healing_ms": int(1000 * (_now_s() - healing_s)) + 1}
-        )
+    async def run(self, schedule: Sequence[ScheduledFault], say: Callable[[str], None]) -> None:
+        """Inject and heal each fault at its time, counted from now. A slow step does not delay the later ones.
+
+        Raises:
+            SkerryError: A step failed. The faults that are active stay so until `heal_all`.
+        """
+        origin_s = _now_s()
+
+        async def start(at_s: float, faults: list[ScheduledFault]) -> None:
+            await asyncio.sleep(origin_s + at_s - _now_s())
+            await asyncio.sleep(0)  # let the heals that are due at the same time begin first
+            with _blaming(faults, "injected"):
+                descriptions = await self.inject_together(faults)
+            for description in descriptions:
+                say(f"{at_s:g} s: {description}")
+            await _all(end(fault) for fault in faults)
+
+        async def end(fault: ScheduledFault) -> None:
+            await asyncio.sleep(origin_s + fault.end_s - _now_s())
+            with _blaming([fault], "healed"):
+                say(f"{fault.end_s:g} s: healed: {await self.heal(fault.id)}")
+
+        await _all(start(at_s, faults) for at_s, faults in _by_start(schedule).items())
+
+    async def inject(self, scheduled: ScheduledFault) -> str:
+        """Inject a fault and return a description of it, such as ``partition n1 | n2, n3``.
+
+        Raises:
+            SkerryError: The fault is invalid or unsupported, a selector matches nothing, or the backend failed.
+        """
+        return (await self.inject_together([scheduled]))[0]
+
+    async def inject_together(self, faults: Sequence[ScheduledFault]) -> list[str]:
+        """Resolve all faults against the same roles, and then inject them concurrently. Return their descriptions."""
+        for each in faults:
+            check_fault(each.step, each.id)
+        check_supported((each.step.fault for each in faults), self._backend.name)
+        roles = await self._status.known_roles(refresh_leader=any(uses_leader(each.step) for each in faults))
+        matrix = await self._matrix(faults)
+        if repeated := [each.id for each in faults if each.id in self._active]:
+            raise ScenarioInvalid(f"fault {repeated[0]} is already active")
+        faulty = tuple(node for each in self._active.values() for node in each.fault.nodes)
+        resolved = resolve_together(faults, replace(roles, faulty=faulty), matrix, self._rng)
+        started = {each.id: _Active(each, f"{self._run}-{each.id}") for each in resolved}
+        self._active |= started
+        await _all(self._inject(each) for each in started.values())
+        return [each.description for each in resolved]
+
+    async def heal(self, id: str) -> str | None:
+        """Heal one fault and return its description. Return None if it is not active."""
+        if (active := self._active.get(id)) is None:
+            return None
+        async with active.busy:
+            if self._active.get(id) is not active:
+                return None
+            active.ending.set()
+            try:
+                if active.repeater is not None:
+                    await active.repeater
+            except asyncio.CancelledError:
+                active.repeater = None
+                raise
+            except (SkerryError, OSError, TimeoutError):
+                active.repeater = None
+                await self._undo(active)
+                raise
+            await self._undo(active)
+            del self._active[id]
+        return active.fault.description
 
     async def heal_all(self) -> list[str]:
         """Heal every active fault, continuing after errors. Return the errors."""
-        failures = []
-        for id in list(self._active):
+
+        async def attempt(id: str, description: str) -> list[str]:
             try:
                 await self.heal(id)
             except (SkerryError, OSError, TimeoutError) as error:
-                failures.append(f"{id}: {error}")
-        return failures
+                return [f"{description}: {error}"]
+            return []
 
-    async def _links_of(self, step: Step) -> tuple[tuple[str, ...], Sequence[Pair], dict[str, Any]]:
-        """Resolve a network fault to (target nodes, links, trace arguments)."""
-        roles, matrix = await self._status.roles(), await self._links.matrix()
-        groups: Sequence[tuple[str, ...]]
-        args: dict[str, Any]
-        if step.groups:
-            bridge = resolve(step.bridge, roles, self._rng) if step.bridge else ()
-            unbridged = Roles(roles.leader, tuple(r for r in roles.replicas if r not in bridge), roles.agents)
-            groups = resolve_groups(step.groups, unbridged, self._rng)
-            args = {"groups": groups, "selectors": step.groups, "bridge": list(bridge)}
-        elif step.from_:
-            sources = resolve(step.from_, roles, self._rng)
-            groups = [sources, resolve(step.to or "", roles, self._rng, taken=sources)]
-            args = {"from": list(sources), "to": list(groups[1]), "selectors": [step.from_, step.to]}
+        failures = await _all([attempt(id, each.fault.description) for id, each in self._active.items()])
+        return [failure for each in failures for failure in each]
+
+    async def _matrix(self, faults: Sequence[ScheduledFault]) -> LinkMatrix:
+        on_links = any(FAULTS[each.step.fault or ""].group == "network" for each in faults)
+        return await self._backend.links.matrix() if on_links else LinkMatrix(())
+
+    async def _inject(self, active: _Active) -> None:
+        async with active.busy:
+            if active.ending.is_set():
+                return
+            await self._apply(active, active.name)
+            if active.fault.period_s:
+                active.repeater = asyncio.create_task(self._repeat(active))
+
+    async def _apply(self, active: _Active, phase: str) -> None:
+        fault, backend = active.fault, self._backend
+        active.phase, active.effective_since_s = phase, None
+        if fault.kind in SIGNALS:
+            self._trace("fault", active, fault.args)
+            await _all(self._signal(fault.kind, node) for node in fault.nodes)
+        elif fault.effect is not None:
+            self._trace("fault", active, fault.args)
+            await backend.links.impair(phase, fault.links, fault.effect)
         else:
-            groups, args = [resolve(step.target or "agent:*", roles, self._rng)], {"target": step.target}
-        pairs = matrix.existing(affected_links(step.fault or "", groups, roles.replicas, roles.agents))
-        return groups[0], pairs, args | msgspec.to_builtins(link_fault(step))
+            assert backend.simulator is not None, "only the simulator supports other faults"
+            backend.simulator.inject(phase, Fault(fault.kind, 0, 0, fault.nodes, amount=fault.amount))
+        active.effective_since_s = _now_s()
 
-    def _trace_fault(self, kind: str, fault: str, step: Step, nodes: Sequence[str], args: dict[str, Any]) -> None:
+    async def _undo(self, active: _Active) -> None:
+        fault, backend, healing_s = active.fault, self._backend, _now_s()
+        if active.phase is None:
+            return
+        if fault.kind in SIGNALS:
+            await _all(self._revive(fault.kind, node) for node in fault.nodes)
+        elif fault.effect is not None:
+            await backend.links.heal(active.phase)
+        elif backend.simulator is not None:
+            backend.simulator.heal(active.phase)
+            return
+        whole_ms = 0 if active.effective_since_s is None else int(1000 * (healing_s - active.effective_since_s))
+        self._trace("heal", active, {"whole_ms": whole_ms, "healing_ms": int(1000 * (_now_s() - healing_s)) + 1})
+        active.phase = None
+
+    async def _repeat(self, active: _Active) -> None:
+        """Switch a periodic fault off and on until it ends. Each cut of a `flap` is traced as a partition."""
+        fault, links, origin_s = active.fault, self._backend.links, _now_s()
+        assert fault.effect is not None, "only link faults have a period"
+        flaps = fault.kind == "flap"
+        on_s, cycle_s = (fault.period_s, 2 * fault.period_s) if flaps else (RESET_PULSE_S, fault.period_s)
+        for number in count(1):
+            if await _is_set_by(active.ending, origin_s + (number - 1) * cycle_s + on_s):
+                return
+            await (self._undo(active) if flaps else links.heal(active.name))
+            if await _is_set_by(active.ending, origin_s + number * cycle_s):
+                return
+            if flaps:
+                await self._apply(active, f"{active.name}-{number + 1}")
+            else:
+                await links.impair(active.name, fault.links, fault.effect)
+
+    async def _signal(self, kind: str, node: str) -> None:
+        processes = self._backend.processes
+        async with self._process_locks[node]:
+            await (processes.kill(node) if kind == "kill" else processes.pause(node))
+
+    async def _revive(self, kind: str, node: str) -> None:
+        """Start or resume a process, unless another fault of the same kind still holds it."""
+        processes = self._backend.processes
+        async with self._process_locks[node]:
+            holding = [each.fault for each in self._active.values() if not each.ending.is_set()]
+            if any(other.kind == kind and node in other.nodes for other in holding):
+                return
+            if kind == "pause":
+                await processes.resume(node)
+            elif node not in await processes.pids():
+                await processes.start(node)
+
+    def _trace(self, event: str, active: _Active, args: dict[str, Any]) -> None:
         """Trace a process fault once per node and a link fault once. The proxies trace the individual links."""
-        rule = {"kill": "SIGKILL", "pause": "SIGSTOP"}.get(step.fault or "", "scenario")
-        targets = list(nodes) if step.fault in ("kill", "pause") else [",".join(nodes)]
-        for target in targets:
-            fields: dict[str, Any] = {"id": f"{fault}:{target}", "kind": step.fault, "target": target}
-            self._trace.emit(kind, args=args, by={"rule": rule}, **fields)
+        fault = active.fault
+        kind = "partition" if fault.kind == "flap" else FAULTS[fault.kind].traced_as or fault.kind
+        by = {"rule": SIGNALS.get(kind, "scenario")}
+        for target in fault.nodes if kind in SIGNALS else [",".join(fault.nodes)]:
+            self._backend.tracer.emit(event, id=f"{active.phase}:{target}", kind=kind, target=target, args=args, by=by)
 
 
-def link_fault(step: Step) -> LinkFault:
-    """Return what a network fault does to each of its links."""
-    amounts = step.amounts()
-    if step.fault in ("reset", "refuse"):
-        return LinkFault(reset=True)
-    if not FAULTS[step.fault or ""].directional:
-        return LinkFault(cut=True)
-    return LinkFault(
-        latency_ms=amounts.get("latency", 0),
-        jitter_ms=amounts.get("jitter", 0),
-        loss=amounts.get("loss", 0) / 1e6,
-        bytes_per_s=amounts.get("rate", 0),
-    )
+def _by_start(schedule: Sequence[ScheduledFault]) -> dict[float, list[ScheduledFault]]:
+    ordered = sorted(schedule, key=lambda fault: fault.start_s)
+    return {at_s: list(faults) for at_s, faults in groupby(ordered, key=lambda fault: fault.start_s)}
+
+
+@contextlib.contextmanager
+def _blaming(faults: Sequence[ScheduledFault], action: str) -> Iterator[None]:
+    """Add to an error which steps it concerns."""
+    try:
+        yield
+    except SkerryError as error:
+        kinds = " and ".join(dict.fromkeys(str(each.step.fault) for each in faults))
+        message = f"{kinds} at {faults[0].start_s:g} s could not be {action}: {error.message}"
+        raise (SelectorUnresolved if isinstance(error, SelectorUnresolved) else ChaosError)(
+            message, hint=error.hint
+        ) from error
+
+
+async def _all(work: Iterable[Awaitable[T]]) -> list[T]:
+    """Run concurrently. On the first error, cancel the rest and raise that error, not a group of them."""
+    tasks = [asyncio.ensure_future(each) for each in work]
+    try:
+        return await asyncio.gather(*tasks)
+    finally:
+        if running := [task for task in tasks if task.cancel()]:
+            await asyncio.gather(*running, return_exceptions=True)
+
+
+async def _is_set_by(event: asyncio.Event, deadline_s: float) -> bool:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout_at(deadline_s):
+            await event.wait()
+    return event.is_set()
 
 
 def _now_s() -> float:

@@ -15,14 +15,15 @@ from random import Random
 from chaos.backends.protocols import Backend
 from chaos.checkers.runner import check_trace
 from chaos.errors import SelectorUnresolved
+from chaos.faults.registry import check_supported
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.metrics import LOAD_STARTED, LOAD_STOPPED, load_note, metrics, recovery, sides, sometimes
 from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.recovery import Recovery
 from chaos.scenario.results import RunResult
-from chaos.scenario.schema import MINIMUMS, ClusterSize, Scenario, ScheduledFault, fault_schedule, parse_seconds
-from chaos.scenario.selectors import Roles, check_named, resolve_groups
+from chaos.scenario.schema import MINIMUMS, ClusterSize, Scenario, fault_schedule, parse_seconds
+from chaos.scenario.selectors import Roles, resolve_groups
 from chaos.trace.events import Trace
 from raft.errors import SkerryError
 
@@ -59,6 +60,7 @@ class Run:
     """
 
     def __init__(self, scenario: Scenario, backend: Backend, id: str, rng: Random, say: Progress = no_progress) -> None:
+        check_supported((step.fault for step in scenario.at), backend.name)
         self._scenario = scenario
         self._say = say
         self._status = StatusReader(backend.api)
@@ -87,10 +89,9 @@ class Run:
             self.unknowns.append(size_error)
             return
         try:
-            for selector in [selector for step in self._scenario.at for selector in step.selectors]:
-                check_named(selector, roles)
+            await self._nemesis.check(fault_schedule(self._scenario))
         except SelectorUnresolved as error:
-            self.unknowns.append(f"a fault could not be injected: {error}")
+            self.unknowns.append(str(error))
             return
         try:
             self._sides = _resolve_sides(self._scenario.load.sides, roles, self._side_rng)
@@ -122,23 +123,10 @@ class Run:
 
     async def _faults(self) -> bool:
         """Inject and heal on schedule. Returns True after the last heal, or False as soon as a step fails."""
-        loop = asyncio.get_running_loop()
-        start = loop.time()
-        actions: list[tuple[float, int, ScheduledFault]] = []
-        current = ""
-        for fault in fault_schedule(self._scenario):
-            actions += [(fault.start_s, 1, fault), (fault.end_s, 0, fault)]
         try:
-            for at, is_start, fault in sorted(actions, key=lambda action: action[:2]):
-                current = f"{fault.step.fault} ({fault.id}, at {at:g} s)"
-                await asyncio.sleep(max(0.0, start + at - loop.time()))
-                if is_start:
-                    self._say(f"{at:g} s: {await self._nemesis.inject(fault)}")
-                else:
-                    await self._nemesis.heal(fault.id)
-                    self._say(f"{at:g} s: {fault.id} healed; {len(self._load.acknowledged)} writes acknowledged")
+            await self._nemesis.run(fault_schedule(self._scenario), self._say)
         except SkerryError as error:
-            self.unknowns.append(f"{current} could not be injected: {error}")
+            self.unknowns.append(str(error))
             return False
         return True
 

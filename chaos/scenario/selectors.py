@@ -7,12 +7,14 @@ A selector is one or more of these parts, joined by ``+``:
 - ``rest`` (the replicas that no other selector of the fault matches)
 - ``replica:n1``, ``agent:a1``, ``agent:2`` (the second agent) or ``agent:*``
 - a number of additional followers, as in ``leader+1``
+
+Followers that are chosen at the same time are distinct, and those without an active fault are chosen first.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from random import Random
 
 from msgspec import Struct
@@ -25,11 +27,12 @@ _FOLLOWER_COUNT = re.compile(r"[1-9]")
 
 
 class Roles(Struct, frozen=True):
-    """The cluster's members and leader at the time a fault is injected."""
+    """The cluster's members and leader at the time a fault is injected. `faulty` nodes have an active fault."""
 
     leader: str | None
     replicas: tuple[str, ...]
     agents: tuple[str, ...]
+    faulty: tuple[str, ...] = ()
 
     @property
     def followers(self) -> tuple[str, ...]:
@@ -48,14 +51,21 @@ def check_selector(selector: str, where: str) -> None:
         )
 
 
-def check_named(selector: str, roles: Roles) -> None:
-    """Raise SelectorUnresolved if the selector names a node that does not exist."""
-    for part in selector.split("+"):
-        if (named := _NAMED.fullmatch(part)) is not None:
-            _named(named.group(1), named.group(2), roles)
+def needs_leader(selector: str) -> bool:
+    """Return whether the nodes that a selector matches depend on which replica leads."""
+    return any(part not in ("replicas", "rest") and ":" not in part for part in selector.split("+"))
 
 
-def resolve(selector: str, roles: Roles, rng: Random, *, taken: Sequence[str] = ()) -> tuple[str, ...]:
+def singled_out(selectors: Iterable[str], roles: Roles) -> list[str]:
+    """Return the replicas that these selectors name or put in the minority. No ``follower`` should pick them."""
+    parts = [part for selector in selectors for part in selector.split("+")]
+    fixed = [part for part in parts if part == "minority" or (part.startswith("replica:") and part != "replica:*")]
+    return [node for part in fixed for node in _part(part, roles, ())]
+
+
+def resolve(
+    selector: str, roles: Roles, rng: Random, *, taken: Sequence[str] = (), picked: list[str] | None = None
+) -> tuple[str, ...]:
     """Return the nodes that a selector currently matches.
 
     Args:
@@ -63,28 +73,43 @@ def resolve(selector: str, roles: Roles, rng: Random, *, taken: Sequence[str] = 
         roles: The current roles.
         rng: Chooses among equivalent nodes.
         taken: Nodes matched by the fault's other selectors, which ``rest`` excludes.
+        picked: Followers that must not be chosen. Those that this call chooses are appended.
 
     Raises:
         SelectorUnresolved: No node matches.
     """
     found: list[str] = []
+    picked = [] if picked is None else picked
     for part in selector.split("+"):
-        found += [node for node in _part(part, roles, rng, found, taken) if node not in found]
+        if part == "follower" or part.isdigit():
+            nodes = _pick_followers(1 if part == "follower" else int(part), roles, rng, [*found, *picked])
+            picked += nodes
+        else:
+            nodes = list(_part(part, roles, taken))
+        found += [node for node in nodes if node not in found]
     if not found:
         raise SelectorUnresolved(f"{selector!r} matches no node", hint="check the cluster's leader and nodes")
     return tuple(found)
 
 
-def _part(part: str, roles: Roles, rng: Random, found: Sequence[str], taken: Sequence[str]) -> Sequence[str]:
-    if _FOLLOWER_COUNT.fullmatch(part):
-        others = [node for node in roles.followers if node not in found]
-        if len(others) < int(part):
-            raise SelectorUnresolved(f"there are fewer than {part} other followers")
-        return rng.sample(others, int(part))
+def _pick_followers(count: int, roles: Roles, rng: Random, excluded: Sequence[str]) -> list[str]:
+    if roles.leader is None:
+        raise SelectorUnresolved("there is no leader now")
+    others = [node for node in roles.followers if node not in excluded]
+    if len(others) < count:
+        raise SelectorUnresolved(
+            f"there are fewer than {count} other followers" if count > 1 else "there is no other follower",
+            hint="selectors that apply at the same time pick distinct followers; use replica:ID to name one twice",
+        )
+    healthy = [node for node in others if node not in roles.faulty]
+    return rng.sample(healthy if len(healthy) >= count else others, count)
+
+
+def _part(part: str, roles: Roles, taken: Sequence[str]) -> Sequence[str]:
     named = _NAMED.fullmatch(part)
     if named is not None:
         return _named(named.group(1), named.group(2), roles)
-    if part in ("leader", "follower", "followers", "minority", "majority") and roles.leader is None:
+    if needs_leader(part) and roles.leader is None:
         raise SelectorUnresolved("there is no leader now")
     leader = roles.leader or ""
     minority = [leader, *roles.followers[: max(0, (len(roles.replicas) - 1) // 2 - 1)]]
@@ -96,8 +121,6 @@ def _part(part: str, roles: Roles, rng: Random, found: Sequence[str], taken: Seq
         "majority": [node for node in roles.replicas if node not in minority],
         "rest": [node for node in roles.replicas if node not in taken],
     }
-    if part == "follower":
-        return [rng.choice(roles.followers)] if roles.followers else []
     return nodes_by_keyword[part]
 
 
@@ -114,13 +137,19 @@ def _named(kind: str, name: str, roles: Roles) -> Sequence[str]:
     return (name,)
 
 
-def resolve_groups(groups: Sequence[str], roles: Roles, rng: Random) -> list[tuple[str, ...]]:
-    """Resolve the groups of a partition, ``rest`` last. Raise SelectorUnresolved if they overlap."""
+def resolve_groups(
+    groups: Sequence[str], roles: Roles, rng: Random, *, bridge: Sequence[str] = (), picked: list[str] | None = None
+) -> list[tuple[str, ...]]:
+    """Resolve the groups of a partition, without the `bridge` nodes. Raise SelectorUnresolved if they overlap."""
     resolved: dict[int, tuple[str, ...]] = {}
+    picked = singled_out(groups, roles) if picked is None else picked
     order = sorted(range(len(groups)), key=lambda number: "rest" in groups[number].split("+"))
     for number in order:
         taken = [node for nodes in resolved.values() for node in nodes]
-        resolved[number] = resolve(groups[number], roles, rng, taken=taken)
+        matched = resolve(groups[number], roles, rng, taken=taken, picked=picked)
+        resolved[number] = tuple(node for node in matched if node not in bridge)
+        if not resolved[number]:
+            raise SelectorUnresolved(f"{groups[number]!r} matches no node outside the bridge")
     seen: dict[str, int] = {}
     for number, nodes in resolved.items():
         for node in nodes:

@@ -1,28 +1,20 @@
-"""The simulator backend for scenario files (``skerry chaos run --backend sim``).
-
-It uses the same runner and verdict as the live backend. The link a→b means the connections that a opens to b, matching
-the proxy ``a~b`` of a live cluster.
-"""
+"""Run scenario files in the simulator (``skerry chaos run --backend sim``), with the live runner and verdict."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 from random import Random
-from typing import Any, Final
+from typing import Final
 
-from chaos.backends.links import LinkMatrix, Pair, proxy_name
-from chaos.backends.protocols import Backend, Emitter
-from chaos.errors import SelectorUnresolved
-from chaos.faults.links import LinkFault
 from chaos.mutations import apply_mutations
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario
+from chaos.sim.backend import sim_backend
 from chaos.sim.cluster import SimApi, SimCluster
 from chaos.sim.configs import API_TOKEN, TRACE, api_address
 from chaos.sim.logs import quiet_log
-from chaos.sim.net.links import CUT, MS, US, Impairment
+from chaos.sim.net.links import US
 from chaos.sim.profile import (
     MIB,
     ClockProfile,
@@ -40,8 +32,6 @@ from chaos.trace.events import trace_of
 from cluster.config.settings import AgentSection, LeaseSection, RaftSection
 
 CLIENT: Final = "client"
-Toxic = tuple[str, dict[str, float]]
-"""The type and attributes of the equivalent Toxiproxy toxic."""
 SETTLE_S: Final = 1.0
 """Extra time after the run for in-flight messages to arrive."""
 
@@ -81,7 +71,7 @@ def run_scenario(
             cluster = SimCluster(world, profile, tracer, scenario.settings)
             async with machine.network.client() as client:
                 api = SimApi(client, {name: api_address(name) for name in cluster.replicas}, API_TOKEN)
-                backend = Backend("sim", api, SimLinks(cluster, tracer), SimProcesses(cluster), tracer)
+                backend = sim_backend(cluster, api, tracer)
                 rng = Random(f"scenario:{chosen}")  # noqa: S311  deterministic on purpose
                 run = Run(scenario, backend, f"c{tracer.incarnation}", rng, say)
                 runs.append(run)
@@ -127,93 +117,3 @@ def scenario_profile(scenario: Scenario, seed: int, transport: Transport) -> Pro
         loss_permille=0,
         safety_ms=0,
     )
-
-
-class SimLinks:
-    """Cut and delay simulated links for the scenario runner.
-
-    Emits the same `fault` and `heal` events and traffic counters as the proxy does.
-    """
-
-    def __init__(self, cluster: SimCluster, trace: Emitter) -> None:
-        self._network = cluster.world.network
-        self._trace = trace
-        replicas, agents = cluster.replicas, cluster.agents
-        self._matrix = LinkMatrix(
-            [(a, b) for a in replicas for b in replicas if a != b] + [(a, b) for a in agents for b in replicas]
-        )
-        self._active: dict[str, tuple[Toxic, dict[Pair, int]]] = {}
-        """For each active fault, its toxic and each link's segment count when it began."""
-
-    async def matrix(self) -> LinkMatrix:
-        """Return the cluster's links."""
-        return self._matrix
-
-    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkFault) -> None:
-        """Apply `effect` to the traffic on these links until `heal`."""
-        if effect.cut:
-            self._impair(fault, pairs, CUT, ("timeout", {"timeout": 0, "toxicity": 1.0}))
-            return
-        toxic = "latency", {"latency": effect.latency_ms, "jitter": effect.jitter_ms, "toxicity": 1.0}
-        impairment = Impairment(
-            False, effect.reset, effect.loss, effect.latency_ms * MS, effect.jitter_ms * MS, effect.bytes_per_s
-        )
-        self._impair(fault, pairs, impairment, toxic)
-
-    async def heal(self, fault: str) -> None:
-        """Remove the impairments of `fault`."""
-        if fault in self._active:
-            toxic, links = self._active.pop(fault)
-            for pair, before in links.items():
-                now = self._network.route(*pair).arrived
-                self._emit("heal", fault, pair, toxic, {"bytes_forwarded": now, "bytes_since_fault": now - before})
-        self._network.heal(fault)
-
-    def _impair(self, fault: str, pairs: Sequence[Pair], impairment: Impairment, toxic: Toxic) -> None:
-        if not pairs:
-            raise SelectorUnresolved(f"fault {fault} affects no link", hint="name two different groups of nodes")
-        self._network.impair(fault, pairs, impairment, routes=True)
-        links = {pair: self._network.route(*pair).arrived for pair in pairs}
-        self._active[fault] = toxic, links
-        for pair, before in links.items():
-            self._emit("fault", fault, pair, toxic, {"bytes_forwarded": before})
-
-    def _emit(self, kind: str, fault: str, pair: Pair, toxic: Toxic, counters: dict[str, int]) -> None:
-        name = proxy_name(pair)
-        self._trace.emit(
-            kind, id=f"{fault}@{name}", kind=toxic[0], target=name, args=toxic[1],
-            by={"proxy": name, "stream": "upstream"}, counters=counters,
-        )  # fmt: skip
-
-
-class SimProcesses:
-    """Kill, start, pause and resume simulated replicas and agents for the scenario runner."""
-
-    def __init__(self, cluster: SimCluster) -> None:
-        self._cluster = cluster
-
-    async def kill(self, name: str) -> None:
-        """Send SIGKILL."""
-        self._cluster.crash(name)
-
-    async def start(self, name: str) -> None:
-        """Start a process that is not running."""
-        self._cluster.boot(name)
-
-    async def pause(self, name: str) -> None:
-        """Send SIGSTOP."""
-        process = self._cluster.process(name)
-        if process is not None:
-            process.stop()
-
-    async def resume(self, name: str) -> None:
-        """Send SIGCONT."""
-        process = self._cluster.process(name)
-        if process is not None:
-            process.resume()
-
-    async def pids(self) -> dict[str, int]:
-        """Return the running processes by name, each with the placeholder PID 1."""
-        names = (*self._cluster.replicas, *self._cluster.agents)
-        found: dict[str, Any] = {name: self._cluster.process(name) for name in names}
-        return {name: 1 for name, process in found.items() if process is not None and process.alive}

@@ -284,7 +284,7 @@ def _state(each: FaultInterval) -> LinkState:
             return LinkState(latency_ms=latency_ms or amount / 1000, jitter_ms=jitter_ms or amount / 2000)
         case "loss":
             return LinkState(loss=_number(args, "loss") or amount / 1000)
-        case "throttle" | "bandwidth":
+        case "bandwidth":
             return LinkState(bytes_per_s=int(_number(args, "bytes_per_s") or amount))
         case "reset":
             return LinkState(reset=True)

@@ -32,7 +32,7 @@ _PHASES = {"ok": "acked", "fail": "refused", "info": "unknown"}
 
 TOGETHER_US = 1_500_000
 LINKS_MAX = 4096
-DEGRADING_FAULTS = ("delay", "loss", "throttle", "reset")
+DEGRADING_FAULTS = ("delay", "loss", "bandwidth", "reset")
 """Faults that degrade a link without cutting it."""
 
 DELIVERED, DROPPED, UNSEEN = 0, 1, 2

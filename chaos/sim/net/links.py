@@ -22,7 +22,7 @@ class Impairment(Struct, frozen=True, omit_defaults=True):
         cut: Drop every segment.
         refuse: Refuse new connections.
         loss: Fraction of segments to drop.
-        delay_ns: Extra latency.
+        delay_ns: Extra latency. It may be negative with jitter; the sum of the two is clipped at zero.
         jitter_ns: Maximum extra random latency.
         bytes_per_s: Bandwidth limit, or 0 for none.
     """
@@ -41,7 +41,7 @@ CUT: Final = Impairment(cut=True)
 class Link:
     """The combined impairments of one direction between two hosts, or of the connections that one opens to the other.
 
-    `plain` is true when the link is neither cut nor throttled, which enables the fast path.
+    `plain` is true when the link is not cut, not throttled and needs no clipping, which enables the fast path.
     """
 
     __slots__ = (
@@ -89,6 +89,10 @@ class Link:
         if self.impairments.pop(name, None) is not None:
             self._changed()
 
+    def latency_ns(self, draw: float) -> int:
+        """Return a segment's latency for a random `draw` from 0 to 1."""
+        return max(self.baseline_ns, self.base_ns + int(draw * self.span_ns))
+
     def queue_ns(self, now_ns: int, size_bytes: int) -> int:
         """Reserve bandwidth for a segment and return its queueing plus transmission time."""
         start_ns = max(now_ns, self.free_ns)
@@ -109,6 +113,6 @@ class Link:
             if each.bytes_per_s:
                 self.bytes_per_s = min(self.bytes_per_s or each.bytes_per_s, each.bytes_per_s)
         self.loss = 1.0 - arrives
-        self.plain = not (self.cut or self.bytes_per_s)
+        self.plain = not (self.cut or self.bytes_per_s or self.base_ns < self.baseline_ns)
         for pipe in tuple(self.pipes):
             pipe.link_changed(cut_now=self.cut and not was_cut)

@@ -1,7 +1,7 @@
 """Simulated TCP: addresses, listeners, handshakes, in-order delivery, retransmission and resets.
 
 Faults can target two things. `link(a, b)` is every packet from `a` to `b`, like one direction of a cable. `route(a, b)`
-is both directions of the connections that `a` opens to `b`, like a proxy in front of `b`. Scenario files use routes.
+is both directions of the connections that `a` opens to `b`, like a proxy in front of `b`.
 
 A lost segment blocks the ones behind it until it is retransmitted, after 200 ms with exponential backoff. So a long cut
 is followed by a long wait, unless the sender reconnects. Acknowledgements are not modelled.
@@ -150,7 +150,7 @@ class Pipe:
             return self._lose_one(reason, kind, data)
         at = loop.now
         for each in (link, self.route):
-            at += each.base_ns + int(self._random() * each.span_ns)
+            at += each.latency_ns(self._random())
             if each.bytes_per_s:
                 at += each.queue_ns(loop.now, _size(data))
         self.last_ns = at = max(at, self.last_ns + 1)
@@ -207,6 +207,7 @@ class Pipe:
         if halted and not far.host.powered:
             self._lose([(kind, data), *self._cancel_in_flight()], "down")
             return
+        self.link.arrived += 1
         self.route.arrived += 1
         if kind >= FIN:
             self.clear, self.stopped = False, True
@@ -468,7 +469,7 @@ class SimNetwork:
         return False
 
     def _draw_ns(self, link: Link) -> int:
-        return link.base_ns + int(self.random() * link.span_ns)
+        return link.latency_ns(self.random())
 
     def _connect(
         self,

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from agents.disk_pressure import TAINT_HOLD_S
-from chaos.fuzz.faults import SANDBOXER_STEPS
+from chaos.faults import parameters
 from chaos.mutations import MUTATIONS
 from chaos.sim.net.links import CUT
 from chaos.sim.os.syscalls import CRASH_POINTS
@@ -231,7 +231,7 @@ def test_the_same_seed_gives_the_same_trace_of_the_whole_cluster() -> None:
 
 
 def test_fuzzer_covers_every_sandboxer_crash_point() -> None:
-    assert len(CRASH_POINTS) == SANDBOXER_STEPS
+    assert len(CRASH_POINTS) == parameters.CRASH_POINTS
 
 
 def test_periodic_job_runs_on_schedule_across_a_leader_change() -> None:

@@ -47,7 +47,7 @@ def test_a_scenario_over_its_budget_fails_and_says_by_how_much(tmp_path):
 def test_fault_without_a_target_is_reported(tmp_path):
     text = BROKEN_PROMISE.replace('"isolate"\ntarget = "leader"', '"cut"\nfrom = "leader"\nto = "leader"')
     result = run_scenario(parse_scenario(text, "x.toml"), out=tmp_path)
-    assert any(reason.startswith("cut (i, at 1 s) could not be injected") for reason in result.reasons)
+    assert any(reason.startswith("cut at 1 s could not be injected") for reason in result.reasons)
 
 
 def test_verdict_is_reproducible_and_holds_on_both_transports(tmp_path):

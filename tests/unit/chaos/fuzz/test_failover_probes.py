@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from chaos.fuzz.faults import Fault
+from chaos.faults.registry import Fault
 from chaos.fuzz.plan import PROBE_AFTER_MS, PROBE_BEFORE_MS, PROBES_MAX, FailoverProbe, draw_failover_probes, draw_plan
 from chaos.fuzz.workloads.clients import PROBE_JOB, FailoverWorkload
 from chaos.sim.profile import draw_profile
@@ -45,7 +45,7 @@ def test_first_replica_is_used_when_there_is_no_leader():
 def test_probes_accompany_replica_faults_and_prefer_leader_faults():
     faults = (
         Fault("kill-agent", 1_000, 9, ("a1",)),
-        Fault("clock-step", 2_000, 9, ("n1",)),
+        Fault("clock-offset", 2_000, 9, ("n1",)),
         Fault("kill", 3_000, 9, ("n1",)),
         Fault("isolate", 5_000, 9, ("leader",)),
         Fault("partition", 7_000, 9, ("n1", "a1"), ("n2", "n3")),

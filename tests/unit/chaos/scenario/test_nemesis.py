@@ -40,14 +40,14 @@ class Processes:
 def test_process_stays_down_until_its_last_fault_is_healed(fault: Any, ends: str) -> None:
     processes = Processes()
 
-    async def roles() -> Roles:
+    async def roles(**_: bool) -> Roles:
         return Roles("n1", ("n1", "n2"), ("a1",))
 
     async def overlap() -> None:
         backend: Any = SimpleNamespace(
-            processes=processes, links=None, tracer=SimpleNamespace(emit=lambda *_, **__: "")
+            name="proxy", processes=processes, links=None, tracer=SimpleNamespace(emit=lambda *_, **__: "")
         )
-        view: Any = SimpleNamespace(roles=roles)
+        view: Any = SimpleNamespace(known_roles=roles)
         injector = Nemesis(backend, view, Random(1), "r")
         for id, target in (("one", "replica:n1"), ("two", "replicas")):
             await injector.inject(ScheduledFault(id, Step("0s", fault=fault, target=target), 0, 1))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from chaos.fuzz.faults import Fault
-from chaos.fuzz.nemesis import TRANSFER_WAIT_S, Nemesis
+from chaos.faults.registry import Fault
+from chaos.sim.injector import TRANSFER_WAIT_S, Injector
 from tests.support.virtual_loop import run_virtually
 
 
@@ -40,7 +40,7 @@ class Trace:
 def cuts_of(stands_s):
     """Run a 2 s interrupt-transfer fault at 1 s, with a campaign at `stands_s`. Return the (time, cut links) log."""
     stage = Stage(stands_s)
-    run_virtually(Nemesis(stage, Trace(), None).run([Fault("interrupt-transfer", 1_000, 2_000, ("leader",))]))
+    run_virtually(Injector(stage, Trace(), None).run([Fault("interrupt-transfer", 1_000, 2_000, ("leader",))]))
     return [(round(at_s, 2), links) for at_s, links in stage.cuts]
 
 

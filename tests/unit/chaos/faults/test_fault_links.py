@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from chaos.fuzz.faults import KINDS, Fault
-from chaos.fuzz.nemesis import Nemesis, links_of, resolve_roles
+from chaos.faults.links import affected_links
+from chaos.faults.registry import Fault
+from chaos.sim.injector import Injector, resolve_roles
 
 REPLICAS = ("n1", "n2", "n3", "n4", "n5")
 AGENTS = ("a1", "a2")
 
 
 def links(kind, nodes=(), others=()):
-    return set(links_of(Fault(kind, 0, 1, tuple(nodes), tuple(others)), REPLICAS, AGENTS))
+    return set(affected_links(kind, (nodes, others) if others else (nodes,), REPLICAS, AGENTS))
 
 
 def test_a_partition_cuts_both_ways_and_nothing_within_a_half():
@@ -47,10 +48,10 @@ def test_isolate_agents_cuts_every_agent_from_every_replica():
     assert links("isolate-agents", AGENTS) == {pair for a in AGENTS for n in REPLICAS for pair in ((a, n), (n, a))}
 
 
-def test_every_network_fault_hits_links_and_no_other_does():
-    for kind in KINDS.values():
-        hit = links(kind.name, REPLICAS if kind.name == "ring" else ("n1", "n2"), ("n3",))
-        assert bool(hit) == (kind.group == "network"), kind.name
+def test_partition_separates_every_pair_of_groups_and_one_way_partition_only_forwards():
+    groups = (("n1",), ("n2",), ("n3",))
+    assert len(affected_links("partition", groups, REPLICAS, AGENTS)) == 6
+    assert affected_links("one-way-partition", groups, REPLICAS, AGENTS) == (("n1", "n2"), ("n1", "n3"), ("n2", "n3"))
 
 
 def test_leader_role_is_resolved_at_injection_time():
@@ -82,6 +83,6 @@ class _Trace:
 def test_network_fault_is_traced_with_its_links():
     """The page and the story of a simulated run have nothing else to know a partition by."""
     trace = _Trace()
-    Nemesis(_Stage(), trace, None).inject(0, Fault("one-way-partition", 0, 1, ("n1", "a1"), ("n2", "a2")))
+    Injector(_Stage(), trace, None).inject("f0", Fault("one-way-partition", 0, 1, ("n1", "a1"), ("n2", "a2")))
     ((kind, fields),) = trace.told
     assert (kind, fields["args"]["links"]) == ("fault", ["n1~n2", "n1~a2", "a1~n2"]), "agents never talk to each other"

@@ -1,0 +1,155 @@
+"""Resolve the steps of a scenario to the nodes and links that they affect now. Nothing here does I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from chaos.backends.links import LinkMatrix, proxy_name
+from chaos.errors import SelectorUnresolved
+from chaos.faults.links import LinkFault, Pair, affected_links
+from chaos.faults.registry import FAULTS
+from chaos.scenario.schema import ScheduledFault, Step
+from chaos.scenario.selectors import Roles, needs_leader, resolve, resolve_groups, singled_out
+
+NAMES_MAX: Final = 6
+"""The most node names that a description lists in one place."""
+IMPLIED_TARGETS: Final = {
+    "isolate-agents": "agent:*",
+    "power-all": "replicas",
+    "kill-successor": "leader",
+    "interrupt-transfer": "leader",
+}
+"""The selectors of the faults that take none."""
+
+
+class ResolvedFault(Struct, frozen=True):
+    """A fault with its selectors replaced by nodes.
+
+    Attributes:
+        description: The fault in words, such as ``delay n1 -> n2, n3 (latency 100ms)``.
+        nodes: The target, the senders or the first group.
+        args: The arguments of its trace event.
+        effect: What it does to each of `links`. None unless it is a network fault.
+        period_s: The period of a network fault that repeats, or 0.
+        amount: The numeric parameter of any other fault.
+    """
+
+    id: str
+    kind: str
+    description: str
+    nodes: tuple[str, ...]
+    args: dict[str, Any]
+    links: tuple[Pair, ...] = ()
+    effect: LinkFault | None = None
+    period_s: float = 0
+    amount: int = 0
+
+
+def uses_leader(step: Step) -> bool:
+    """Return whether resolving the step needs to know the leader."""
+    return any(map(needs_leader, (*step.selectors, IMPLIED_TARGETS.get(step.fault or "", "replicas"))))
+
+
+def resolve_together(
+    faults: Sequence[ScheduledFault], roles: Roles, matrix: LinkMatrix, rng: Random
+) -> list[ResolvedFault]:
+    """Resolve faults that start at the same time. Their ``follower`` selectors pick distinct replicas.
+
+    Raises:
+        SelectorUnresolved: A fault matches no node or link, or a node of the wrong kind.
+    """
+    picked: list[str] = []
+    resolved = []
+    for fault in faults:
+        excluded = [*picked, *singled_out(fault.step.selectors, roles)]
+        before = len(excluded)
+        resolved.append(_resolve(fault, roles, matrix, rng, excluded))
+        picked += excluded[before:]
+    return resolved
+
+
+def check_resolvable(faults: Sequence[ScheduledFault], roles: Roles, matrix: LinkMatrix) -> None:
+    """Raise SelectorUnresolved if `resolve_together` would fail whichever replica leads."""
+    errors = []
+    for leader in sorted(roles.replicas, key=lambda replica: replica != roles.leader):
+        try:
+            resolve_together(faults, replace(roles, leader=leader), matrix, Random(0))  # noqa: S311  a dry run
+        except SelectorUnresolved as error:
+            errors.append(error)
+        else:
+            return
+    raise errors[0]
+
+
+def link_fault(step: Step) -> LinkFault:
+    """Return what a network fault does to each of its links."""
+    amounts = step.amounts()
+    if step.fault in ("reset", "refuse"):
+        return LinkFault(reset=True)
+    if not FAULTS[step.fault or ""].directional:
+        return LinkFault(cut=True)
+    return LinkFault(
+        latency_ms=amounts.get("latency", 0),
+        jitter_ms=amounts.get("jitter", 0),
+        loss=amounts.get("loss", 0) / 1e6,
+        bytes_per_s=amounts.get("rate", 0),
+    )
+
+
+def _resolve(fault: ScheduledFault, roles: Roles, matrix: LinkMatrix, rng: Random, picked: list[str]) -> ResolvedFault:
+    step, spec, amounts = fault.step, FAULTS[fault.step.fault or ""], fault.step.amounts()
+    groups, args, subject = _groups(step, roles, rng, picked)
+    nodes = groups[0]
+    values = ", ".join(f"{name} {step.parameters[name]}" for name in amounts)
+    description = " ".join(filter(None, (spec.name, subject, values and f"({values})")))
+    if spec.acts_on != "node":
+        allowed = roles.replicas if spec.acts_on == "replica" else roles.agents
+        if wrong := [node for node in nodes if node not in allowed]:
+            raise SelectorUnresolved(f"{spec.name} acts on {spec.acts_on}s, but {step.target!r} matches {wrong[0]}")
+    if spec.group != "network":
+        return ResolvedFault(fault.id, spec.name, description, nodes, args, amount=next(iter(amounts.values()), 0))
+    replicas = sorted({*roles.replicas, *(listener for _, listener in matrix.dialled)})
+    links = tuple(matrix.existing(affected_links(spec.name, groups, replicas, roles.agents)))
+    if not links:
+        hint = "a ring needs at least four replicas" if spec.name == "ring" else "agents have links only to replicas"
+        raise SelectorUnresolved(f"{description} affects no link", hint=hint)
+    effect, period_ms = link_fault(step), amounts.get("period", 0)
+    args |= {"links": [proxy_name(pair) for pair in links], **msgspec.to_builtins(effect)}
+    args |= {"period_ms": period_ms} if period_ms else {}
+    args |= {"fault": spec.name} if spec.traced_as else {}
+    return ResolvedFault(fault.id, spec.name, description, nodes, args, links, effect, period_ms / 1000)
+
+
+def _groups(
+    step: Step, roles: Roles, rng: Random, picked: list[str]
+) -> tuple[list[tuple[str, ...]], dict[str, Any], str]:
+    """Resolve a step's selectors. Return the groups of nodes, their trace arguments and their description."""
+    if step.groups:
+        bridge = resolve(step.bridge, roles, rng, picked=picked) if step.bridge else ()
+        groups = resolve_groups(step.groups, roles, rng, bridge=bridge, picked=picked)
+        subject = (" -> " if step.fault == "one-way-partition" else " | ").join(map(_names, groups))
+        subject += f", bridged by {_names(bridge)}" if bridge else ""
+        return groups, {"groups": groups, "selectors": step.groups, "bridge": list(bridge)}, subject
+    if step.from_ and step.to:
+        if "rest" in step.from_.split("+"):
+            receivers = resolve(step.to, roles, rng, picked=picked)
+            senders = resolve(step.from_, roles, rng, taken=receivers, picked=picked)
+        else:
+            senders = resolve(step.from_, roles, rng, picked=picked)
+            receivers = resolve(step.to, roles, rng, taken=senders, picked=picked)
+        args = {"from": list(senders), "to": list(receivers), "selectors": [step.from_, step.to]}
+        return [senders, receivers], args, f"{_names(senders)} -> {_names(receivers)}"
+    target = step.target or IMPLIED_TARGETS.get(step.fault or "")
+    nodes = resolve(target, roles, rng, picked=picked) if target else ()
+    return [nodes], {"target": target}, _names(nodes)
+
+
+def _names(nodes: Sequence[str]) -> str:
+    more = f" and {len(nodes) - NAMES_MAX} more" if len(nodes) > NAMES_MAX else ""
+    return ", ".join(nodes[:NAMES_MAX]) + more
