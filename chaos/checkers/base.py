@@ -31,6 +31,7 @@ class Finding(Struct, frozen=True):
         checked: Number of comparisons made.
         refs: The events (``node/incarnation/number``) that prove a violation.
         detail: A description for the user.
+        at: The latest event of the violation that `detail` describes.
     """
 
     name: str
@@ -38,6 +39,7 @@ class Finding(Struct, frozen=True):
     checked: int
     refs: tuple[str, ...] = ()
     detail: str = ""
+    at: str = ""
 
 
 Checker = Callable[[Trace], Finding]
@@ -52,6 +54,7 @@ class Verdict:
         self.violations = 0
         self._refs: list[str] = []
         self._detail = ""
+        self._at = ""
         self.undecided = 0
         self._unknown_detail = ""
 
@@ -60,6 +63,7 @@ class Verdict:
         self.violations += 1
         if not self._detail:
             self._detail = detail
+            self._at = max(events, key=lambda event: event.hlc).ref if events else ""
         for event in events:
             if event.ref not in self._refs and len(self._refs) < REFS_MAX:
                 self._refs.append(event.ref)
@@ -78,7 +82,7 @@ class Verdict:
         """Return the result. `empty_reason` becomes the detail if nothing was checked."""
         if self.violations:
             more = f" (and {self.violations - 1} more)" if self.violations > 1 else ""
-            return Finding(self.name, False, self.checked, tuple(self._refs), self._detail + more)
+            return Finding(self.name, False, self.checked, tuple(self._refs), self._detail + more, self._at)
         if self.checked == 0:
             return Finding(self.name, None, 0, (), self._unknown_detail or empty_reason)
         detail = f"undecided: {self.undecided} ({self._unknown_detail})" if self.undecided else ""

@@ -1,7 +1,8 @@
 """Assemble the HTML page from the template, style sheet, scripts and trace data.
 
 Traces are untrusted. The data is gzipped and base64-encoded so that it cannot inject markup, and the scripts insert it
-only as text. The Content Security Policy allows just this style and script, by hash, and no network requests.
+only as text. The report escapes its text.
+The Content Security Policy allows just this style and script, by hash, and no network requests.
 """
 
 from __future__ import annotations
@@ -16,12 +17,15 @@ from typing import Any
 
 import msgspec
 
+from chaos.checkers.runner import check_trace
 from chaos.errors import TraceUnreadable
 from chaos.explain.summary import explain_trace
-from chaos.scenario.results import RunResult
+from chaos.scenario.results import RESULT_FILE, TRACE_DIRECTORY, RunResult, read_result
 from chaos.trace.events import Trace
 from chaos.trace.reader import read_trace
 from chaos.view.page_data import page_data
+from chaos.view.report import Report
+from chaos.view.timeline import timeline_of
 
 SCRIPTS = (
     "data.js",
@@ -34,6 +38,7 @@ SCRIPTS = (
     "overview.js",
     "pick.js",
     "panel.js",
+    "moment.js",
     "input.js",
     "main.js",
 )
@@ -42,34 +47,44 @@ EVENTS_MAX = 1_000_000
 
 
 def view_directory(directory: Path, out: Path) -> int:
-    """Write the page for a trace directory and return its size in bytes.
+    """Write the page for a trace directory or a run directory, and return its size in bytes.
 
     Raises:
         TraceUnreadable: The trace is unreadable or has too many events.
         OSError: `out` cannot be written.
     """
+    directory = directory.absolute()
+    if (directory / RESULT_FILE).is_file() and (directory / TRACE_DIRECTORY).is_dir():
+        directory /= TRACE_DIRECTORY
     trace = read_trace(directory)
-    absolute = directory.absolute()
-    page = render(trace, title=absolute.parent.name if absolute.name == "trace" else absolute.name)
-    out.parent.mkdir(parents=True, exist_ok=True)
-    out.write_text(page, encoding="utf-8")
-    return len(page.encode())
+    if len(trace.events) > EVENTS_MAX:
+        raise TraceUnreadable(
+            f"{len(trace.events)} events exceed the limit for one page ({EVENTS_MAX})",
+            hint="copy only the trace files of interest into another directory and view that",
+        )
+    home = directory.parent if directory.name == TRACE_DIRECTORY else directory
+    write_report(trace, read_result(home), out, title=home.name)
+    return out.stat().st_size
 
 
-def write_report(trace: Trace, result: RunResult | None, path: Path, *, lesson: str = "") -> None:
+def write_report(trace: Trace, result: RunResult | None, path: Path, *, title: str = "trace", lesson: str = "") -> None:
     """Write the report of a run as one self-contained HTML file.
 
     Args:
-        trace: The run's trace.
+        trace: The run's trace. With more than `EVENTS_MAX` events, the timeline shows only the first ones.
         result: The verdict and metrics, if the trace comes from a scenario.
         path: The file to write.
-        lesson: What the scenario demonstrates.
+        lesson: Replaces the lesson of the result.
+        title: The heading if there is no result.
 
     Raises:
         OSError: `path` cannot be written.
     """
+    if lesson and result is not None:
+        result = msgspec.structs.replace(result, lesson=lesson)
+    page = render(trace, result, title=title if result is None else result.scenario)
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(render(trace, title=result.scenario if result else "trace"), encoding="utf-8")
+    path.write_text(page, encoding="utf-8", errors="replace")
 
 
 def document(title: str, body: str) -> str:
@@ -87,26 +102,27 @@ def document(title: str, body: str) -> str:
     )
 
 
-def render(trace: Trace, *, title: str) -> str:
-    """Render a trace as HTML. The output is deterministic."""
+def render(trace: Trace, result: RunResult | None = None, *, title: str) -> str:
+    """Render the report and the timeline as HTML. The output is deterministic."""
+    findings = trace.derive(check_trace).invariants if result is None else result.invariants
+    report = Report(trace.derive(timeline_of), result, findings).html(title)
     if len(trace.events) > EVENTS_MAX:
-        raise TraceUnreadable(
-            f"{len(trace.events)} events exceed the limit for one page ({EVENTS_MAX})",
-            hint="copy only the trace files of interest into another directory and view that",
-        )
-    return assemble(page_data(trace, explain_trace(trace), title=title), title=title)
+        report += f'<p class="card">The timeline shows only the first {EVENTS_MAX:,} events.</p>'
+        trace = Trace(trace.events[:EVENTS_MAX])
+    return assemble(page_data(trace, explain_trace(trace), findings, title=title), report, title=title)
 
 
-def assemble(data: dict[str, Any], *, title: str) -> str:
-    """Combine the template, style sheet, scripts and data into one document."""
+def assemble(data: dict[str, Any], report: str, *, title: str) -> str:
+    """Combine the template, style sheets, scripts, report and data into one document."""
     assets = files("chaos.view") / "assets"
-    style = (assets / "page.css").read_text(encoding="utf-8")
+    style = "".join((assets / name).read_text(encoding="utf-8") for name in ("theme.css", "page.css"))
     parts = [(assets / name).read_text(encoding="utf-8") for name in SCRIPTS]
     script = "'use strict';\n(() => {\n" + "\n".join(parts) + "\n})();\n"
-    packed = base64.b64encode(gzip.compress(msgspec.json.encode(data), compresslevel=9, mtime=0)).decode()
+    packed = base64.b64encode(gzip.compress(msgspec.json.encode(data), compresslevel=6, mtime=0)).decode()
     values = {
         "POLICY": html.escape(_policy(style, script)),
         "TITLE": html.escape(title),
+        "REPORT": report,
         "STYLE": style,
         "DATA": packed,
         "SCRIPT": script,

@@ -9,8 +9,12 @@ from typing import Any
 import msgspec
 from msgspec import Struct, json
 
+from chaos.checkers import Finding
 from chaos.explain.sentence import Sentence
 from chaos.trace.events import Event, Trace
+from chaos.view.logs import Terms, log_states
+from chaos.view.network import bands, matrix
+from chaos.view.report import violations
 from chaos.view.timeline import (
     DELIVERED,
     DROPPED,
@@ -20,13 +24,11 @@ from chaos.view.timeline import (
     Message,
     Timeline,
     absences,
-    bands,
-    lanes_of,
     message_class,
     messages_of,
     operations,
     roles,
-    time_axis,
+    timeline_of,
     toxic_bars,
     toxic_bursts,
     workloads,
@@ -79,41 +81,45 @@ def _exact(value: Any) -> Any:
     return value
 
 
-def events_table(trace: Trace, lanes: dict[str, int], axis: list[int]) -> dict[str, Any]:
+def events_table(timeline: Timeline) -> dict[str, Any]:
     """Encode all events as columns. Events with the same field names share a "shape" and its columns.
 
+    A "life" is the part of an incarnation that is on one lane.
     `t` is the wall time in microseconds past the hybrid clock's millisecond, or None if it is out of range.
     """
     kinds: dict[str, int] = {}
-    incarnations: dict[tuple[str, str], int] = {}
+    trace = timeline.trace
+    lives: dict[tuple[int, str, str], int] = {}
     shapes: dict[tuple[str, ...], int] = {}
     rows: list[list[list[Any]]] = []
     shape_of: list[int] = []
-    latest: dict[tuple[str, str], Event] = {}
-    i, lc = [], []
+    latest: dict[int, Event] = {}
+    life_of, i, lc = [], [], []
     for event in trace.events:
-        shape, incarnation = tuple(event.f), (event.n, event.inc)
+        shape = tuple(event.f)
+        life = lives.setdefault((timeline.lane(event), event.n, event.inc), len(lives))
+        life_of.append(life)
         number = shapes.setdefault(shape, len(shapes))
         if number == len(rows):
             rows.append([[] for _ in shape])
         for values, value in zip(rows[number], event.f.values(), strict=True):
             values.append(value)
         shape_of.append(number)
-        before = latest.get(incarnation)
+        before = latest.get(life)
         i.append(event.i - (before.i + 1 if before is not None else 0))
         lc.append(event.lc - (before.lc if before is not None else 0))
-        latest[incarnation] = event
+        latest[life] = event
     start = trace.events[0].ms if trace.events else 0
     return {
         "count": len(trace.events),
         "start": start,
         "kind": [kinds.setdefault(event.k, len(kinds)) for event in trace.events],
         "kinds": list(kinds),
-        "life": [incarnations.setdefault((event.n, event.inc), len(incarnations)) for event in trace.events],
-        "lives": [[lanes[node], inc] for node, inc in incarnations],
+        "life": life_of,
+        "lives": [[lane, f"{node}/{inc}"] for lane, node, inc in lives],
         "i": i,
         "lc": lc,
-        "x": delta_encode(axis),
+        "x": delta_encode(timeline.axis),
         "ms": delta_encode([event.ms - start for event in trace.events]),
         "counter": [event.hlc & 0xFFFF for event in trace.events],
         "t": [_past_millisecond(event) for event in trace.events],
@@ -140,17 +146,19 @@ class Summary(Struct, frozen=True):
     seconds: float
 
 
-def page_data(trace: Trace, story: Sequence[Sentence] = (), *, title: str = "trace") -> dict[str, Any]:
+def page_data(
+    trace: Trace, story: Sequence[Sentence] = (), findings: Sequence[Finding] = (), *, title: str = "trace"
+) -> dict[str, Any]:
     """Build the data for a run's page.
 
     Args:
         trace: The trace. It may be empty, and its fields are untrusted.
         story: Summary sentences to show beside the diagram.
+        findings: The checkers' results.
         title: The name of the run.
     """
-    lanes = lanes_of(trace)
-    placed = time_axis(trace)
-    timeline = Timeline(trace, lanes, placed)
+    timeline = trace.derive(timeline_of)
+    lanes = timeline.lanes
     messages = messages_of(trace, lanes)
     toxic = toxic_bursts(timeline)
     return {
@@ -158,16 +166,43 @@ def page_data(trace: Trace, story: Sequence[Sentence] = (), *, title: str = "tra
         "summary": msgspec.to_builtins(_summary(trace, messages, timeline, title)),
         "lanes": [[lane.name, lane.kind] for lane in lanes],
         "end": timeline.end,
-        "events": events_table(trace, timeline.number, placed),
+        "events": events_table(timeline),
         "messages": _messages(messages),
         "roles": _bars(roles(timeline)),
         "absences": _bars(absences(timeline)),
         "workloads": _bars(workloads(timeline)),
         "operations": _bars(operations(timeline)),
         "toxics": _bars(toxic_bars(timeline, toxic)),
-        "bands": [msgspec.to_builtins(band) for band in bands(timeline, toxic)],
+        "bands": [msgspec.to_builtins(band) for band in bands(timeline) if not band.process],
+        "network": matrix(timeline),
+        "logs": _logs(timeline),
+        "violation": _first_violation(timeline, findings),
         "story": _story(timeline, story),
     }
+
+
+def _logs(timeline: Timeline) -> list[dict[str, Any]]:
+    """Encode the states of each replica's log as columns. `version` selects one of the distinct `terms`."""
+    found = []
+    for name, states in log_states(timeline).items():
+        versions: dict[Terms, int] = {}
+        columns = {
+            "x": [state.since for state in states],
+            "last": [state.last for state in states],
+            "commit": [state.commit for state in states],
+            "version": [versions.setdefault(state.terms, len(versions)) for state in states],
+        }
+        encoded = {key: delta_encode(values) for key, values in columns.items()}
+        found.append({"lane": timeline.number[name], "terms": list(versions), **encoded})
+    return found
+
+
+def _first_violation(timeline: Timeline, findings: Sequence[Finding]) -> dict[str, Any] | None:
+    for finding, event in violations(timeline, findings):
+        if event is not None:
+            refs = [at for at, each in enumerate(timeline.trace.events) if each.ref in finding.refs]
+            return {"name": finding.name, "detail": finding.detail, "event": timeline.at(event), "refs": refs}
+    return None
 
 
 def _summary(trace: Trace, messages: list[Message], timeline: Timeline, title: str) -> Summary:

@@ -73,7 +73,7 @@ class Plot(Struct, frozen=True):
     """A plot.
 
     Attributes:
-        spans: Shaded behind the data. Their labels are drawn above it.
+        spans: Shaded behind the data. Their labels are drawn above it, earlier ones in higher rows.
         note: A sentence that says how to read the plot, or what it shows.
         height: Of the plotting area, in the units of `WIDTH`.
     """
@@ -95,7 +95,7 @@ class Scale:
         values = [*values, *(value for value, _ in axis.ticks)]
         if axis.log:
             positive = [value for value in values if value > 0] or [1.0]
-            low, high = 10.0 ** math.floor(math.log10(min(positive))), _round_up(max(positive))
+            low, high = 10.0 ** math.floor(math.log10(min(positive))), _round_up(1.2 * max(positive))
         else:
             low, high = min([0.0, *values]), max([0.0, *values])
             step = _round_up((high - low) / 5)
@@ -230,13 +230,15 @@ def _bar(span: Span, x: Scale, top: float, room: float) -> str:
 def _span_labels(spans: Sequence[Span], x: Scale) -> tuple[str, int]:
     """Draw the labelled spans in rows, so that no label hides another. Also return the y below the last row."""
     rows: list[list[Span]] = []
-    for span in sorted((span for span in spans if span.label), key=lambda span: span.start):
-        row = next((row for row in rows if _label_end(row[-1], x) <= x(span.start)), None)
+    for span in (span for span in spans if span.label):
+        left, right = x(span.start), _label_end(span, x)
+        row = next((row for row in rows if all(_label_end(s, x) <= left or right <= x(s.start) for s in row)), None)
         if row is None and len(rows) < LABEL_ROWS_MAX:
             rows.append(row := [])
         (min(rows, key=lambda row: row[-1].end) if row is None else row).append(span)
     parts = []
     for number, row in enumerate(rows):
+        row.sort(key=lambda span: span.start)
         limits = [*(x(span.start) for span in row[1:]), WIDTH]
         for span, limit in zip(row, limits, strict=True):
             parts.append(_bar(span, x, 2 + number * LABEL_ROW, limit - x(span.start)))

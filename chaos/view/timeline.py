@@ -1,12 +1,11 @@
-"""Lay out a trace as a timeline: one lane per node, with bars, fault bands and messages.
+"""Lay out a trace as a timeline: one lane per node, with bars and messages.
 
-Bars show roles, downtime, workloads and client operations. Bands show faults that span several lanes.
+Bars show roles, downtime, workloads and client operations. Fault bands are built in `network.py`.
 """
 
 from __future__ import annotations
 
 import heapq
-import itertools
 import re
 from collections.abc import Iterable
 from itertools import pairwise
@@ -31,9 +30,8 @@ _SELF_STOP_REASONS = ("oom", "fenced", "timeout")
 _PHASES = {"ok": "acked", "fail": "refused", "info": "unknown"}
 
 TOGETHER_US = 1_500_000
-LINKS_MAX = 4096
-DEGRADING_FAULTS = ("delay", "loss", "bandwidth", "reset")
-"""Faults that degrade a link without cutting it."""
+CLIENT_LANES_MAX = 16
+"""The most clients of one process that get a lane each."""
 
 DELIVERED, DROPPED, UNSEEN = 0, 1, 2
 MESSAGE_CLASSES = ("election", "replication", "call", "session", "snapshot", "membership", "other")
@@ -52,7 +50,7 @@ _CLASS_BY_KEYWORD = (
 
 
 class Lane(Struct, frozen=True):
-    """One row of the page: a node."""
+    """One row of the page: a node, or one of the clients that a process runs."""
 
     name: str
     kind: str
@@ -79,8 +77,18 @@ def lanes_of(trace: Trace) -> list[Lane]:
             kinds[event.n] = "agent"
     for name in trace.voters:
         kinds[name] = "replica"
+    kinds |= dict.fromkeys(_clients(trace, kinds), "client")
     lanes = [Lane(name, kind) for name, kind in kinds.items()]
     return sorted(lanes, key=lambda lane: (LANE_KINDS.index(lane.kind), _natural(lane.name)))
+
+
+def _clients(trace: Trace, kinds: dict[str, str]) -> list[str]:
+    """Return the clients that get their own lanes because they share a process."""
+    by_process: dict[str, dict[str, None]] = {}
+    for event in trace.kind("op"):
+        if kinds[event.n] == "client" and (client := event.text("client")) and client not in kinds:
+            by_process.setdefault(event.n, {})[client] = None
+    return [client for found in by_process.values() if len(found) > 1 for client in list(found)[:CLIENT_LANES_MAX]]
 
 
 def _natural(name: str) -> list[tuple[int, int, str]]:
@@ -154,6 +162,14 @@ class Timeline:
         """Return the event's time on the axis, in microseconds."""
         return self.axis[self.position[id(event)]]
 
+    def lane(self, event: Event) -> int:
+        """Return the event's lane: that of its client if it has one, otherwise that of its node."""
+        own = self.number[event.n]
+        if event.k != "op" or self.lanes[own].kind != "client":
+            return own
+        lane = self.number.get(event.text("client"), own)
+        return lane if self.lanes[lane].kind == "client" else own
+
     def lane_of(self, target: str) -> int:
         """Return the lane of a fault's target (``n1``, ``a1.sandboxer``), or -1."""
         head = target.replace(":", ".").replace("/", ".").partition(".")[0]
@@ -166,6 +182,11 @@ class Timeline:
             if fault.text("kind") == "kill" and fault.hlc == self.trace.incarnations[incarnation].killed_hlc:
                 last = max(last, self.us(fault))
         return last
+
+
+def timeline_of(trace: Trace) -> Timeline:
+    """Lay out a trace. Call it as ``trace.derive(timeline_of)`` to cache it."""
+    return Timeline(trace, lanes_of(trace), time_axis(trace))
 
 
 def roles(timeline: Timeline) -> list[Bar]:
@@ -277,13 +298,13 @@ def _exit_label(exit_: dict[str, Any]) -> str:
 
 def operations(timeline: Timeline) -> list[Bar]:
     """Build a bar for each client operation. One without a response lasts until its client exits."""
-    invoked: dict[tuple[str, str], Event] = {}
+    invoked: dict[tuple[int, str], Event] = {}
     bars: list[Bar] = []
     for event in timeline.trace.kind("op"):
-        lane = timeline.number[event.n]
+        lane = timeline.lane(event)
         if timeline.lanes[lane].kind != "client":
             continue
-        key = (event.n, event.text("id"))
+        key = (lane, event.text("id"))
         if event.f.get("ph") == "invoke":
             invoked.setdefault(key, event)
         elif key in invoked:
@@ -294,7 +315,7 @@ def operations(timeline: Timeline) -> list[Bar]:
         for incarnation in {(event.n, event.inc) for event in invoked.values()}
     }
     bars += [
-        _operation_bar(timeline, timeline.number[event.n], event, None, ends[event.n, event.inc])
+        _operation_bar(timeline, timeline.lane(event), event, None, ends[event.n, event.inc])
         for event in invoked.values()
     ]
     return _assign_rows(bars)
@@ -324,27 +345,6 @@ def _assign_rows(bars: list[Bar]) -> list[Bar]:
         heapq.heappush(running, (bar.end, row))
         placed.append(replace(bar, row=min(row, ROWS_MAX - 1)))
     return placed
-
-
-class Band(Struct, frozen=True):
-    """A fault, drawn across lanes from `start` to `end`.
-
-    Attributes:
-        cut: Whether the links are blocked completely.
-        sides: The lanes on each side of a partition; empty if no group is fully separated.
-        links: Directed pairs of lanes; empty if it is not a network fault.
-        tints: A background colour per side. The largest side has 0. The others differ from concurrent partitions.
-    """
-
-    start: int
-    end: int
-    label: str
-    cut: bool
-    sides: tuple[tuple[int, ...], ...]
-    links: tuple[tuple[int, int], ...]
-    first: int
-    last: int
-    tints: tuple[int, ...] = ()
 
 
 class ToxicBurst(Struct, frozen=True):
@@ -409,120 +409,6 @@ def toxic_bars(timeline: Timeline, found: list[ToxicBurst]) -> list[Bar]:
 def _links_label(faults: Iterable[Event]) -> str:
     links = sorted({fault.text("target") for fault in faults})
     return links[0] if len(links) == 1 else f"{len(links)} links"
-
-
-def bands(timeline: Timeline, found: list[ToxicBurst]) -> list[Band]:
-    """Build a band for each scenario or simulator fault, and for each burst of toxics outside them."""
-    result = [band for event in timeline.trace.kind("fault") if (band := _of_scenario(timeline, event)) is not None]
-    for burst in found:
-        if not any(_covers(band, burst) for band in result):
-            result.append(_of_toxics(timeline, burst))
-    return _tinted(sorted(result, key=lambda band: band.start))
-
-
-def _tinted(ordered: list[Band]) -> list[Band]:
-    found: list[Band] = []
-    for band in ordered:
-        taken = {tint for other in found if other.end > band.start for tint in other.tints}
-        free = (tint for tint in itertools.count(1) if tint not in taken)
-        largest = max(range(len(band.sides)), key=lambda side: len(band.sides[side]), default=0)
-        tints = tuple(0 if side == largest else next(free) for side in range(len(band.sides)))
-        found.append(replace(band, tints=tints))
-    return found
-
-
-def _covers(band: Band, burst: ToxicBurst) -> bool:
-    return band.start - TOGETHER_US <= burst.start <= band.end
-
-
-def _of_scenario(timeline: Timeline, event: Event) -> Band | None:
-    kind, args = event.text("kind"), event.mapping("args")
-    if event.mapping("by").get("proxy") or kind in ("kill", "pause"):
-        return None
-    pairs = _pairs(timeline, args.get("links"))
-    groups = _groups(timeline, args.get("groups")) if kind != "cut" else ()  # a one-way cut is not a partition
-    heal = timeline.heals.get(event.text("id"))
-    end = timeline.us(heal) if heal is not None else timeline.end
-    cut = bool(pairs or groups) and kind not in DEGRADING_FAULTS
-    sides = (groups or _sides(timeline, pairs)) if cut else ()
-    label = _label(timeline, kind, sides, pairs) if cut else f"{kind} {event.text('target')}"
-    return Band(timeline.us(event), end, label, cut, sides, pairs, timeline.at(event), timeline.at(heal))
-
-
-def _of_toxics(timeline: Timeline, burst: ToxicBurst) -> Band:
-    kind = burst.faults[0].text("kind")
-    pairs = _pairs(timeline, sorted({fault.text("target") for fault in burst.faults}))
-    cut = kind in ("timeout", "down")
-    first = timeline.at(burst.faults[0])
-    sides = _sides(timeline, pairs) if cut else ()
-    return Band(burst.start, burst.end, _label(timeline, kind, sides, pairs), cut, sides, pairs, first, burst.last)
-
-
-def _pairs(timeline: Timeline, links: Any) -> tuple[tuple[int, int], ...]:
-    found = []
-    for link in links[:LINKS_MAX] if isinstance(links, list) else []:
-        source, tilde, target = link.partition("~") if isinstance(link, str) else ("", "", "")
-        if tilde and source in timeline.number and target in timeline.number:
-            found.append((timeline.number[source], timeline.number[target]))
-    return tuple(found)
-
-
-def _groups(timeline: Timeline, groups: Any) -> tuple[tuple[int, ...], ...]:
-    if not isinstance(groups, list):
-        return ()
-    sides = []
-    for group in groups:
-        names = [name for name in group if isinstance(name, str)] if isinstance(group, list) else []
-        sides.append(tuple(sorted(timeline.number[name] for name in names if name in timeline.number)))
-    return tuple(side for side in sides if side) if len(sides) > 1 else ()
-
-
-def _sides(timeline: Timeline, pairs: tuple[tuple[int, int], ...]) -> tuple[tuple[int, ...], ...]:
-    """Return the connected components of replicas and agents without these links, or () if there is only one.
-
-    Two replicas are disconnected only if both directions are cut. An agent has a single link to each replica. Agents
-    that reach no replica are grouped into one component.
-    """
-    cut = set(pairs)
-    kinds = [lane.kind for lane in timeline.lanes]
-    members = [lane for lane, kind in enumerate(kinds) if kind in ("replica", "agent")]
-    left = dict.fromkeys(members)
-    parts: list[tuple[int, ...]] = []
-    while left:
-        start = next(iter(left))
-        part, frontier = [start], [start]
-        del left[start]
-        while frontier:
-            here = frontier.pop()
-            for other in [lane for lane in left if _connected(kinds, cut, here, lane)]:
-                del left[other]
-                part.append(other)
-                frontier.append(other)
-        parts.append(tuple(sorted(part)))
-    lone = tuple(lane for part in parts if all(kinds[lane] == "agent" for lane in part) for lane in part)
-    parts = [part for part in parts if part[0] not in lone] + ([lone] if lone else [])
-    parts.sort(key=len)  # the smaller side is the one that is cut off
-    return tuple(parts) if len(parts) > 1 else ()
-
-
-def _connected(kinds: list[str], cut: set[tuple[int, int]], a: int, b: int) -> bool:
-    both_agents = kinds[a] == "agent" == kinds[b]
-    if both_agents:
-        return False
-    if kinds[a] == "replica" == kinds[b]:
-        return (a, b) not in cut or (b, a) not in cut
-    return (a, b) not in cut and (b, a) not in cut
-
-
-def _label(
-    timeline: Timeline, kind: str, sides: tuple[tuple[int, ...], ...], pairs: tuple[tuple[int, int], ...]
-) -> str:
-    if sides:
-        word = kind if kind == "flap" else "partition"  # a flapping partition keeps its own name
-        return f"{word} " + " | ".join(" ".join(timeline.lanes[lane].name for lane in side) for side in sides)
-    named = [f"{timeline.lanes[a].name}→{timeline.lanes[b].name}" for a, b in pairs]
-    shown = " ".join(named[:6]) + (f" +{len(named) - 6}" if len(named) > 6 else "")
-    return f"{kind} {shown}"
 
 
 class Message(Struct, frozen=True):

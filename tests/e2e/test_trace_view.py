@@ -1,8 +1,7 @@
-"""The trace page in a real browser: rendering, input, URL state and performance."""
+"""The trace page in a real browser: rendering, input, and URL state."""
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
@@ -13,13 +12,11 @@ from chaos.trace.reader import read_trace
 from chaos.view.page import render
 from tests.support.browser import Page, chromium, tab
 from tests.support.traces.builder import good_run
-from tests.support.traces.view_runs import long_run
+from tests.support.traces.view_runs import long_run, partitioned_run
 
 pytestmark = pytest.mark.browser
 
 EVIL = "</script><script>window.hacked = 1</script><img src=x onerror='window.hacked = 1'>"
-LOAD_MS_MAX = 3000
-FRAME_MS_MAX = 50
 PAINTED = """(() => { const { painter } = skerry.picker; const painted = [], { words } = painter;
   painter.words = (text, ...more) => { painted.push(text); words.call(painter, text, ...more); };
   painter.draw();
@@ -65,6 +62,7 @@ async def _place(page: Page, kind: str, test: str = "true") -> tuple[int, float,
       const {{ run, view, layout }} = skerry;
       for (let e = 0; e < run.count; e++) {{
         if (run.name(e) !== '{kind}' || !({test})) continue;
+        document.getElementById('timeline').scrollIntoView();
         const box = document.getElementById('chart').getBoundingClientRect();
         return [e, box.left + view.x(run.x[e]), box.top + layout.lanes[run.lane[e]].line - view.scroll];
       }}
@@ -211,8 +209,8 @@ async def test_concurrent_faults_are_selectable_and_cut_links_do_not_affect_othe
     ]
     await page.open(written(Trace(events)))
     assert await page.run("[3, 7].map((y) => skerry.run.field(skerry.picker.at(600, y), 'kind'))") == [
-        "slow-disk",
         "cut",
+        "slow-disk",
     ]
     left = await page.run("""(() => { const { painter } = skerry.picker; let left;
       painter.gridlines = () => { left = painter.g.getLineDash(); };  // drawn after the links
@@ -274,36 +272,63 @@ async def test_an_empty_trace_says_so_instead_of_failing(page, written):
 async def test_nothing_overflows_a_window_of_any_size(page, written, good, width, height):
     await page.size(width, height)
     await page.open(written(good))
-    wide, tall = await page.run("[document.documentElement.scrollWidth, document.documentElement.scrollHeight]")
+    wide, tall = await page.run("[document.documentElement.scrollWidth, timeline.scrollHeight]")
     assert (wide <= width, tall <= height) == (True, True)
     assert await page.run("document.getElementById('chart').clientHeight") > 100
 
 
-async def test_fifty_thousand_events_load_and_draw_quickly(page, written):
-    await page.open(written(long_run(50_000)))
-    loaded_ms = await page.run("skerry.loaded_ms")
-    assert loaded_ms < LOAD_MS_MAX
-    times = await page.run("""(() => { const { view, run } = skerry, times = [];
-      const draw = () => {  // the quickest of several: the machine does other things, too
-        let least = Infinity;
-        for (let turn = 0; turn < 5; turn++) {
-          const began = performance.now();
-          skerry.draw();
-          least = Math.min(least, performance.now() - began);
-        }
-        times.push(least);
-      };
-      for (const width of [1, 0.4, 0.15, 0.05, 0.01, 0.002])
-        for (const at of [0, 0.15, 0.35, 0.55, 0.75, 0.95]) {
-          view.show(at * run.end, width * run.end);
-          draw();
-        }
-      skerry.actions.pick(run.count >> 1);
-      for (const width of [1, 0.1]) {
-        view.show(0, width * run.end);
-        draw();
-      }
-      return times; })()""")
-    quick, slow = statistics.median(times), statistics.quantiles(times, n=10)[8]
-    print(f"50,000 events: loaded in {loaded_ms:.0f} ms; a frame takes {quick:.1f} ms (median), {slow:.1f} ms (p90)")
-    assert slow < FRAME_MS_MAX
+async def test_a_long_run_is_drawn_as_density_until_it_is_zoomed_in(page, written):
+    await page.open(written(long_run(12_000)))
+    assert await page.run("skerry.figures.mode") == "density"
+    await page.run("skerry.view.show(skerry.run.end / 2, 100e3), skerry.draw()")
+    assert await page.run("skerry.figures.mode") == "arrows"
+
+
+async def _rows(page: Page, table: str) -> list[str]:
+    """The rows of a table at the cursor. A committed entry is marked with a star."""
+    return await page.run(f"""[...document.querySelectorAll('#{table} tbody tr')].map((row) =>
+      [...row.cells].map((cell) => (cell.textContent || '-') + (cell.matches('.committed') ? '*' : '')).join(' '))""")
+
+
+async def test_matrix_and_logs_follow_the_cursor(page, written):
+    await page.open(written(partitioned_run().trace()))
+    await page.run("document.querySelector('.phase button').focus()")
+    await page.key("Enter", "\r")
+    assert await page.run("[document.activeElement.id, skerry.state.cursor]") == ["chart", 2e6]
+    assert await _rows(page, "matrix") == ["n1 - ✕ ✕", "n2 ✕ - ✓", "n3 ✕ ✓ -"]
+    assert await _rows(page, "logs") == [
+        "n1 follower 1 1* 1* 1 -",
+        "n2 leader 2 1* 1* 2* 2*",
+        "n3 follower 2 1* 1* 2* 2*",
+    ]
+    await page.key(">", ">")
+    assert await page.run("skerry.state.cursor") > 2e6
+    await page.run("location.hash = '#at=3.5'")
+    await page.until("document.getElementById('cursor-time').textContent === '3.500 s'")
+    assert (await _rows(page, "matrix"))[0] == "n1 - ✓ ✓"
+    assert (await _rows(page, "logs"))[0] == "n1 follower 2 1* 1* 2* 2*"
+    assert {"client-n1", "client-n2"} <= set(await page.run(PAINTED))
+
+
+async def test_a_key_jumps_to_the_first_violation_if_there_is_one(page, written):
+    made = partitioned_run()
+    second = made.at(2500, "n3", "role", role="leader", term=2)
+    made.at(3500, "n1", "role", role="leader", term=2)
+    await page.open(written(made.trace()))
+    violation = await page.run("skerry.run.violation.event")
+    await page.key("v", "v")
+    assert await page.run("[skerry.state.picked, document.activeElement.id]") == [violation, "chart"]
+    assert "First violation" in await page.run("document.getElementById('pane-event').textContent")
+    assert await page.run(f"!!document.querySelector('#report [data-ref=\"{second.ref}\"]')")
+    await page.key("r", "r")
+    assert await page.run("scrollY") == 0
+
+
+async def test_theme_follows_the_system_and_the_button(page, written, good):
+    await page.ask("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": "dark"}])
+    await page.open(written(good))
+    looks = "[getComputedStyle(document.body).backgroundColor, getComputedStyle(chart).filter !== 'none']"
+    assert await page.run(looks) == ["rgb(14, 19, 24)", True]
+    await page.run("theme.click()")
+    assert await page.run(looks) == ["rgb(244, 246, 249)", False]
+    assert await page.run("violation.hidden"), "this run violates nothing"

@@ -2,7 +2,9 @@
 // The format (version 1) is written by chaos/view/page_data.py.
 
 async function unpack(text) {
-  const bytes = Uint8Array.from(atob(text), (c) => c.charCodeAt(0));
+  const binary = atob(text);
+  const bytes = new Uint8Array(binary.length);
+  for (let i = 0; i < bytes.length; i++) bytes[i] = binary.charCodeAt(i);
   const stream = new Blob([bytes]).stream().pipeThrough(new DecompressionStream('gzip'));
   return new Response(stream).json();
 }
@@ -91,6 +93,9 @@ class Run {
     this.lc = perIncarnation(events.lc, this.life, events.lives.length, 0);
     this.bands = raw.bands;
     this.story = raw.story;
+    this.violation = raw.violation;
+    this.network = raw.network;
+    this.logs = raw.logs.map((log) => ({ ...log, x: sums(log.x), last: sums(log.last), commit: sums(log.commit), version: sums(log.version) }));
     this.roles = barsOf(raw.roles);
     this.absences = barsOf(raw.absences);
     this.workloads = barsOf(raw.workloads);
@@ -120,8 +125,8 @@ class Run {
   }
 
   name(e) { return this.kinds[this.kind[e]]; }
-  node(e) { return this.lanes[this.lane[e]].name; }
-  ref(e) { return `${this.node(e)}/${this.lives[this.life[e]][1]}/${this.i[e]}`; }
+  node(e) { return this.lanes[this.lane[e]].name; } // a client's name, for its operations
+  ref(e) { return `${this.lives[this.life[e]][1]}/${this.i[e]}`; }
 
   field(e, name) {
     const at = this.shapes[this.shape[e]].indexOf(name);
@@ -132,12 +137,9 @@ class Run {
 
   /** Return the event with this ref, or -1. */
   find(ref) {
-    if (!this.refs) {
-      this.refs = new Map();
-      for (let e = 0; e < this.count; e++) this.refs.set(this.ref(e), e);
-    }
-    const e = this.refs.get(ref);
-    return e === undefined ? -1 : e;
+    const number = Number(ref.slice(ref.lastIndexOf('/') + 1));
+    for (let e = this.i.indexOf(number); e >= 0; e = this.i.indexOf(number, e + 1)) if (this.ref(e) === ref) return e;
+    return -1;
   }
 
   /** Return the kind, ref and fields as lower-case text for searching. */

@@ -5,6 +5,7 @@ function listen(chart, overview, strip, view, actions) {
   let drag = null;
 
   chart.addEventListener('wheel', (wheel) => {
+    if (!wheel.ctrlKey && $('timeline').getBoundingClientRect().top > 24) return; // still scrolling down the report
     wheel.preventDefault();
     const lines = wheel.deltaMode === 1 ? 16 : wheel.deltaMode === 2 ? 400 : 1;
     if (wheel.shiftKey || Math.abs(wheel.deltaX) > Math.abs(wheel.deltaY)) view.pan((wheel.deltaX || wheel.deltaY) * lines);
@@ -60,13 +61,12 @@ function listen(chart, overview, strip, view, actions) {
 
   document.addEventListener('keydown', (key) => {
     if (key.ctrlKey || key.metaKey || key.altKey) return;
-    const typing = key.target instanceof HTMLInputElement;
+    const typing = key.target === $('find');
     if (typing) {
       if (key.key === 'Escape') chart.focus();
       return;
     }
-    const inPanel = key.target instanceof HTMLElement && key.target.closest('#panel, header, #legend');
-    if (inPanel && ['ArrowUp', 'ArrowDown', 'ArrowLeft', 'ArrowRight', 'Home', 'End', 'Enter', ' '].includes(key.key)) return;
+    if (key.target !== chart && ['ArrowUp', 'ArrowDown', 'ArrowLeft', 'ArrowRight', 'Home', 'End', 'Enter', ' '].includes(key.key)) return;
     if (actions.key(key.key, key.shiftKey)) key.preventDefault();
   });
 }

@@ -1,7 +1,7 @@
 // Vertical layout of the lanes: their heights, the baselines that arrows attach to, and the rows of their bars.
 
 const HEAD = 46; // the fault strip and the axis above the lanes, in pixels
-const LANE_HEIGHT_MIN = { replica: 74, agent: 46, client: 48, proxy: 36, other: 30 };
+const LANE_HEIGHT_MIN = { replica: 74, agent: 40, client: 26, proxy: 30, other: 26 };
 const ROW_MAX = 13;
 
 class Layout {
@@ -35,7 +35,7 @@ class Layout {
     this.total = top;
   }
 
-  #wanted(kind, rows) { return Math.max(LANE_HEIGHT_MIN[kind], (kind === 'agent' ? 28 : 14) + Math.min(rows, 12) * 4); }
+  #wanted(kind, rows) { return Math.max(LANE_HEIGHT_MIN[kind], (kind === 'agent' ? 28 : 14) + Math.min(rows, 12) * (kind === 'client' ? 2.5 : 4)); }
 
   rows(lane) {
     const { workloads, operations, toxics } = this.run;

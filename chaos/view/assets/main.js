@@ -6,10 +6,10 @@ async function open() {
   try {
     run = new Run(await unpack($('data').textContent));
   } catch (error) {
-    $('status').textContent = `This page's data cannot be read: ${error.message}. It needs a browser from 2023 or later.`;
+    $('status').textContent = `This page's data cannot be read: ${error.message}. It needs a browser from 2024 or later.`;
     throw error;
   }
-  const state = { picked: -1, cone: null, hits: null, hit: -1, query: '', lost: true, classes: run.messages.classes.map(() => true) };
+  const state = { picked: -1, cursor: run.bands.length ? (run.bands.at(-1).start + run.bands.at(-1).end) / 2 : run.end, cone: null, hits: null, hit: -1, query: '', lost: true, classes: run.messages.classes.map(() => true) };
   const view = new View(run.end);
   const layout = new Layout(run);
   const painter = new Painter($('chart'), run, view, layout, state);
@@ -17,8 +17,10 @@ async function open() {
   const causes = new Causes(run);
   const picker = new Picker(run, view, layout, state, painter);
 
+  const moment = new Moment(run);
+
   let asked = false;
-  const draw = () => { asked = false; painter.draw(); strip.draw(); tellStatus(); };
+  const draw = () => { asked = false; painter.draw(); strip.draw(); moment.show(state.cursor, view); tellStatus(); };
   const redraw = () => { if (!asked) { asked = true; requestAnimationFrame(draw); } };
   let saving = 0;
   const moved = () => {
@@ -37,6 +39,7 @@ async function open() {
 
   function pick(e, reveal = false) {
     state.picked = e;
+    if (e >= 0) state.cursor = run.x[e];
     state.cone = e < 0 ? null : causes.of(e);
     panel.event(state.cone);
     if (e >= 0) panel.open('event');
@@ -64,10 +67,74 @@ async function open() {
     const [low, high] = [Math.min(...places), Math.max(...places)];
     const width = Math.max((high - low) * 1.5, Math.min(run.end, 400e3));
     view.show((low + high) / 2 - width / 2, width);
+    point(sentence.timed ? sentence.x : high);
     panel.here(sentence);
     state.hits = sentence.refs;
     state.query = '';
     moved();
+  }
+
+  /** Move the cursor to a time. The selected event is always at the cursor, so the selection ends. */
+  function point(us) {
+    if (state.picked >= 0) { pick(-1); panel.open('story'); }
+    state.cursor = Math.max(0, Math.min(run.end, us));
+    moved();
+  }
+
+  function step(pixels) {
+    point(state.cursor + pixels * view.scale);
+    if (state.cursor < view.first || state.cursor > view.last) view.centre(state.cursor);
+  }
+
+  function toTimeline() {
+    $('timeline').scrollIntoView();
+    $('chart').focus({ preventScroll: true });
+  }
+
+  function toReport() {
+    window.scrollTo(0, 0);
+    $('report').focus({ preventScroll: true });
+  }
+
+  /** Open the timeline on a period of the run, with the cursor in its middle. */
+  function visit(from, to) {
+    const width = Math.max((to - from) * 1.4, Math.min(run.end, 2e6));
+    view.show((from + to - width) / 2, width);
+    point((from + to) / 2);
+    toTimeline();
+  }
+
+  function visitEvent(e) {
+    if (e < 0) return;
+    visit(run.x[e], run.x[e]);
+    pick(e, true);
+  }
+
+  function toViolation() {
+    if (!run.violation) return;
+    if ($('panel').hidden) fold();
+    visitEvent(run.violation.event);
+    state.hits = run.violation.refs;
+  }
+
+  /** Follow a click on a button or a plot of the report. */
+  function leaveReport(click) {
+    const [button, plot] = [click.target.closest('button'), click.target.closest('svg[data-x]')];
+    if (button?.dataset.span) visit(...button.dataset.span.split(' ').map((s) => s * 1e6));
+    else if (button?.dataset.ref) visitEvent(run.find(button.dataset.ref));
+    else if (button) toViolation();
+    else if (plot) {
+      const [left, right, low, high] = plot.dataset.x.split(' ').map(Number);
+      const { x } = new DOMPoint(click.clientX, click.clientY).matrixTransform(plot.getScreenCTM().inverse());
+      const us = (low + ((x - left) / (right - left)) * (high - low)) * 1e6;
+      if (x >= left && x <= right) visit(us, us);
+    }
+  }
+
+  function switchTheme() {
+    const { dataset } = document.documentElement;
+    const dark = dataset.theme ? dataset.theme === 'dark' : matchMedia('(prefers-color-scheme: dark)').matches;
+    dataset.theme = dark ? 'light' : 'dark';
   }
 
   function find(query) {
@@ -129,6 +196,7 @@ async function open() {
     '.': () => { if (state.picked >= 0) { const to = neighbour(state.picked, 1); if (to >= 0) pick(to, true); } },
     '[': () => follow(-1), ']': () => follow(1), n: () => nextHit(1), N: () => nextHit(-1),
     '/': () => { $('find').focus(); $('find').select(); }, '?': () => { if ($('panel').hidden) fold(); panel.open('help'); },
+    '<': () => step(-12), '>': () => step(12), v: toViolation, t: toTimeline, r: toReport,
     p: fold, Escape: () => { pick(-1); state.hits = null; panel.here(null); },
   };
 
@@ -136,8 +204,8 @@ async function open() {
     moved, pick, tell, neighbour,
     causes: (e) => causes.before.get(e) || [],
     effects: (e) => causes.after.get(e) || [],
-    click: (x, y) => { const e = picker.at(x, y); if (e >= 0 || state.picked >= 0) pick(e); },
-    key: (key, shift) => { if (!keys[key]) return false; keys[key](shift); moved(); return true; },
+    click: (x, y) => { const e = picker.at(x, y); if (e >= 0) pick(e); else if (x >= GUTTER) point(view.us(x)); },
+    key: (key, shift) => { if (!keys[key]) return false; if (key !== 'r') $('timeline').scrollIntoView(); keys[key](shift); moved(); return true; },
     hover: (x, y) => hover(x, y),
     share: async (button) => {
       save();
@@ -165,6 +233,7 @@ async function open() {
   function save() {
     const parts = [`t=${(view.first / 1e6).toFixed(6)}`, `w=${((view.span * view.scale) / 1e6).toFixed(6)}`];
     if (state.picked >= 0) parts.push(`ev=${encodeURIComponent(run.ref(state.picked))}`);
+    else parts.push(`at=${(state.cursor / 1e6).toFixed(6)}`);
     if (state.query) parts.push(`q=${encodeURIComponent(state.query)}`);
     const off = run.messages.classes.filter((_, c) => !state.classes[c]);
     if (off.length) parts.push(`off=${off.join(',')}`);
@@ -182,6 +251,8 @@ async function open() {
     if (asked.get('q')) { $('find').value = asked.get('q'); find(asked.get('q')); }
     const e = asked.get('ev') ? run.find(asked.get('ev')) : -1;
     if (e >= 0) pick(e);
+    else if (Number.isFinite(Number(asked.get('at') ?? NaN))) point(asked.get('at') * 1e6);
+    if (location.hash) $('timeline').scrollIntoView();
     const [t, w] = [Number(asked.get('t') ?? NaN), Number(asked.get('w') ?? NaN)].map((s) => s * 1e6);
     if (Number.isFinite(t) && w > 0) view.show(t, w);
     else if (e >= 0) view.show(run.x[e] - 500e3, 1e6);
@@ -208,6 +279,13 @@ async function open() {
   $('zoom-out').onclick = () => { view.zoom(1.6); moved(); };
   $('fit').onclick = () => { view.fit(); view.scroll = 0; moved(); };
   $('fold').onclick = fold;
+  $('violation').hidden = !run.violation;
+  $('violation').onclick = toViolation;
+  $('to-timeline').onclick = toTimeline;
+  $('to-report').onclick = toReport;
+  $('theme').onclick = switchTheme;
+  $('report').onclick = leaveReport;
+  $('cursor').oninput = () => point(view.first + ($('cursor').value / $('cursor').max) * (view.last - view.first));
   let typing = 0;
   $('find').oninput = () => { clearTimeout(typing); typing = setTimeout(() => find($('find').value), 200); };
   $('find').onkeydown = (key) => { if (key.key === 'Enter') { clearTimeout(typing); if ($('find').value.trim() !== state.query) find($('find').value); nextHit(key.shiftKey ? -1 : 1); } };
@@ -284,7 +362,7 @@ function legendEntries(run) {
   for (const [text, ...ways] of [['succeeded', 'ok'], ['stopped', 'stopped'], ['failed', 'failed', 'oom', 'timeout'], ['fenced', 'fenced', 'lease'], ['lost', 'lost']]) {
     if (ways.some((way) => ends.has(way))) found.push([text, box(RUN_COLOURS[ways[0]], 3, 6)]);
   }
-  if (run.operations.count) found.push(['write acknowledged', box(OP_COLOURS.acked, 3, 6)], ['rejected', (g) => { g.strokeStyle = OP_COLOURS.refused; g.lineWidth = 1.5; g.strokeRect(1, 3, 18, 6); }], ['unknown', (g) => { g.strokeStyle = OP_COLOURS.unknown; g.lineWidth = 1.5; g.strokeRect(1, 3, 18, 6); g.fillStyle = OP_COLOURS.unknown; g.fillRect(2, 5.4, 16, 1.2); }]);
+  if (run.operations.count) found.push(['acknowledged', box(OP_COLOURS.acked, 3, 6)], ['rejected', (g) => { g.strokeStyle = OP_COLOURS.refused; g.lineWidth = 1.5; g.strokeRect(1, 3, 18, 6); }], ['unknown', (g) => { g.strokeStyle = OP_COLOURS.unknown; g.lineWidth = 1.5; g.strokeRect(1, 3, 18, 6); g.fillStyle = OP_COLOURS.unknown; g.fillRect(2, 5.4, 16, 1.2); }]);
   if (run.absences.count) found.push(['down', (g) => { g.fillStyle = '#5a687640'; g.fillRect(0, 0, 20, 12); g.strokeStyle = '#1c273366'; g.beginPath(); for (let x = -6; x < 20; x += 6) { g.moveTo(x, 12); g.lineTo(x + 12, 0); } g.stroke(); }]);
   if (run.bands.some((band) => band.sides.length)) found.push(['sides of a partition', (g) => { g.fillStyle = SIDES[1]; g.fillRect(0, 0, 10, 12); g.fillStyle = SIDES[0]; g.fillRect(10, 0, 10, 12); }]);
   return found;

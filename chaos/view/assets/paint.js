@@ -8,7 +8,7 @@ const BAD = '#b3123a';
 const PAST = '#0b63a5';
 const FUTURE = '#b85c00';
 const FONT = 'system-ui, -apple-system, "Segoe UI", "DejaVu Sans", sans-serif';
-const TERMS = ['#0067a3', '#b56a00', '#007a5a', '#a84f84', '#2b7fae', '#bd4a00', '#6656a6', '#6f6f00'];
+const TERMS = ['#0067a3', '#c25e00', '#007a5a', '#a84f84', '#6656a6', '#6f6f00']; // c0 to c5 of theme.css
 const CLASS_COLOURS = { election: '#7b3fa0', replication: '#51677b', call: '#0b8686', session: '#8a6116', snapshot: '#b0307f', membership: '#2f62c9', other: '#6b6b6b' };
 const CLASS_LABELS = { election: 'votes', replication: 'appends', call: 'calls', session: 'agent sessions', snapshot: 'snapshots', membership: 'membership', other: 'other messages' };
 const SIDES = ['#dcebf8', '#fbe8c8', '#e4f1dc', '#f1e3f3']; // the largest side, then the others
@@ -66,6 +66,7 @@ class Painter {
     this.figures.arrows = paintMessages(this);
     paintMarks(this);
     paintRoleNames(this);
+    this.violation();
     this.cursor();
     g.restore();
     this.names();
@@ -138,7 +139,7 @@ class Painter {
     for (const largest of [true, false]) { // draw the smaller sides last, so that concurrent partitions stay visible
       for (const [band, left, right] of shown) {
         band.sides.forEach((side, number) => {
-          const tint = band.tints[number];
+          const tint = band.sides.length - 1 - number; // the largest side is last
           if ((tint === 0) !== largest) return;
           g.fillStyle = SIDES[tint && 1 + ((tint - 1) % (SIDES.length - 1))];
           for (const l of side) g.fillRect(left, layout.lanes[l].top, right - left, layout.lanes[l].height);
@@ -244,6 +245,21 @@ class Painter {
     });
   }
 
+  /** Mark the first violation across all lanes. */
+  violation() {
+    const { g, run, view, layout } = this;
+    if (!run.violation) return;
+    const x = view.x(run.x[run.violation.event]);
+    if (x < GUTTER || x > view.width) return;
+    g.fillStyle = BAD;
+    g.fillRect(x - 1.5, HEAD, 3, layout.total);
+    const text = `violation: ${run.violation.name}`;
+    const width = this.wide(text, 11, 700) + 18;
+    const left = x + width > view.width ? x - width : x;
+    g.fillRect(left, HEAD + view.scroll, width, 17);
+    this.words(text, left + 9, HEAD + view.scroll + 9, { colour: '#fff', weight: 700 });
+  }
+
   cursor() {
     const { g, view, layout, state } = this;
     for (const e of state.hits ? state.hits.slice(0, 2000) : []) {
@@ -252,17 +268,16 @@ class Painter {
       g.fillStyle = '#f2b600';
       g.fillRect(x - 1, layout.lanes[this.run.lane[e]].top + 2, 2, 7);
     }
-    if (state.picked < 0) return;
-    const x = view.x(this.run.x[state.picked]);
-    const y = layout.lanes[this.run.lane[state.picked]].line;
-    g.strokeStyle = '#1c273366';
-    g.lineWidth = 1;
-    g.setLineDash([2, 3]);
+    const x = view.x(state.cursor);
+    g.fillStyle = INK;
+    g.fillRect(x - 0.75, HEAD + view.scroll, 1.5, layout.total);
     g.beginPath();
-    g.moveTo(x, HEAD + view.scroll);
-    g.lineTo(x, layout.total);
-    g.stroke();
-    g.setLineDash([]);
+    g.moveTo(x - 6, HEAD + view.scroll);
+    g.lineTo(x + 6, HEAD + view.scroll);
+    g.lineTo(x, HEAD + view.scroll + 8);
+    g.fill();
+    if (state.picked < 0) return;
+    const y = layout.lanes[this.run.lane[state.picked]].line;
     g.lineWidth = 4;
     g.strokeStyle = '#fff';
     g.beginPath();
@@ -282,7 +297,7 @@ class Painter {
       g.fillStyle = LINE;
       g.fillRect(GUTTER - 1, box.top, 1, box.height);
       this.words(this.fitted(lane.name, GUTTER - 16, 13, 650), 10, box.name, { size: 13, weight: 650 });
-      if (lane.name !== lane.kind && box.height > 40 && lane.kind !== 'other') this.words(lane.kind, 10, box.name + 14, { colour: SOFT, size: 10 });
+      if (!lane.name.startsWith(lane.kind) && box.height > 40 && lane.kind !== 'other') this.words(lane.kind, 10, box.name + 14, { colour: SOFT, size: 10 });
     });
   }
 

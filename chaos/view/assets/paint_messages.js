@@ -62,7 +62,7 @@ function paintArrows(p, list) {
   for (const [style, found] of paths) {
     const marked = style === 'past' || style === 'future';
     g.strokeStyle = style === 'past' ? PAST : style === 'future' ? FUTURE : CLASS_COLOURS[style];
-    g.globalAlpha = marked ? 0.9 : state.cone ? 0.13 : style === 'election' ? 0.9 : crowded;
+    g.globalAlpha = marked ? 0.9 : state.cone ? 0.13 : style === 'election' && p.figures.mode === 'arrows' ? 0.9 : style === 'election' && list.length > 60 ? 0.35 : crowded;
     g.lineWidth = marked || style === 'election' ? 1.5 : 1;
     g.stroke(found);
   }

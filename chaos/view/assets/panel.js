@@ -57,7 +57,7 @@ class Panel {
   /** Highlight the selected sentence. */
   here(sentence) {
     for (const each of this.run.story) each.item.classList.toggle('here', each === sentence);
-    if (sentence) sentence.item.scrollIntoView({ block: 'nearest' });
+    if (sentence && this.current === 'story') sentence.item.scrollIntoView({ block: 'nearest' });
   }
 
   event(cone) {
@@ -73,7 +73,8 @@ class Panel {
     for (const [name, value] of rows) table.append(element('tr', {}, element('th', { scope: 'row' }, name), element('td', {}, shown(value))));
     const cones = element('p', { class: 'cone' }, element('b', { class: 'past' }, `${cone.past.size.toLocaleString('en')} before`), ' · ',
       element('b', { class: 'future' }, `${cone.future.size.toLocaleString('en')} after`), ` of ${counted(run.count - 1, 'event')}`);
-    pane.replaceChildren(element('div', { class: 'event' }, element('h2', {}, describeEvent(run, e)), element('p', { class: 'ref', title: 'Event ID' }, run.ref(e)),
+    const broken = run.violation?.event === e ? element('p', { class: 'broken' }, element('b', {}, `First violation: ${run.violation.name}. `), run.violation.detail) : '';
+    pane.replaceChildren(element('div', { class: 'event' }, broken, element('h2', {}, describeEvent(run, e)), element('p', { class: 'ref', title: 'Event ID' }, run.ref(e)),
       this.#links(e), cones, table));
   }
 
@@ -89,6 +90,7 @@ class Panel {
     };
     link('‹ before', actions.neighbour(e, -1));
     link('after ›', actions.neighbour(e, 1));
+    if (this.run.violation?.event === e) for (const other of this.run.violation.refs) if (other !== e) link(`evidence: ${this.run.node(other)} ${this.run.name(other)}`, other);
     for (const cause of actions.causes(e)) link(`↖ ${this.run.node(cause)} ${this.run.name(cause)}`, cause);
     for (const effect of actions.effects(e).slice(0, 6)) link(`↘ ${this.run.node(effect)} ${this.run.name(effect)}`, effect);
     const share = element('button', { type: 'button' }, 'Copy link');

@@ -1,4 +1,4 @@
-"""Long synthetic traces for the trace page, with many lanes, messages, losses, commits and operations."""
+"""Synthetic traces for the report page: short hand-made ones, and long ones with every kind of event."""
 
 from __future__ import annotations
 
@@ -7,8 +7,68 @@ import random
 from typing import Any
 
 from chaos.trace.events import Event, Trace
+from chaos.view.timeline import Timeline, timeline_of
 
 START_MS = 1_790_000_000_000
+
+
+class Made:
+    """A builder for a trace with events at given milliseconds, numbered per incarnation."""
+
+    def __init__(self) -> None:
+        self.events: list[Event] = []
+
+    def at(self, ms: float, node: str, kind: str, /, inc: str = "1", **fields: Any) -> Event:
+        number = 1 + sum(1 for event in self.events if (event.n, event.inc) == (node, inc))
+        whole = START_MS + int(ms)
+        event = Event(whole << 16, node, inc, number, START_MS / 1000 + ms / 1000, kind, fields, number)
+        self.events.append(event)
+        return event
+
+    def trace(self) -> Trace:
+        return Trace(self.events)
+
+    def line(self) -> Timeline:
+        return timeline_of(self.trace())
+
+    def replicas(self, count: int) -> Made:
+        for number in range(1, count + 1):
+            self.at(0, f"n{number}", "role", role="leader" if number == 1 else "follower", term=1)
+        return self
+
+    def fault(self, ms: float, until_ms: float, kind: str, links: str = "", target: str = "", **args: Any) -> Made:
+        """Add a fault and its heal. In `links`, ``a~b`` is one direction and ``a=b`` is both."""
+        pairs = [link.replace("=", "~") for link in links.split()]
+        pairs += ["~".join(reversed(link.split("="))) for link in links.split() if "=" in link]
+        common = {"id": f"f{len(self.events)}", "kind": kind, "target": target, "by": {"rule": "scenario"}}
+        self.at(ms, "client", "fault", args=args | ({"links": pairs} if pairs else {}), **common)
+        self.at(until_ms, "client", "heal", **common)
+        return self
+
+    def write(self, ms: float, took_ms: float, side: str, outcome: str = "ok") -> None:
+        common = {"id": f"r{len(self.events)}", "op": "submit", "client": f"client-{side}", "side": side}
+        self.at(ms, "client", "op", ph="invoke", **common)
+        self.at(ms + took_ms, "client", "op", ph=outcome, **common)
+
+
+def partitioned_run() -> Made:
+    """n1 is cut off from 1 s to 3 s with an uncommitted entry, n2 takes over at 1.5 s, and two clients write."""
+    made = Made().replicas(3).fault(1000, 3000, "partition", "n1=n2 n1=n3")
+    for node in ("n1", "n2", "n3"):
+        made.at(10, node, "append", term=1, first=1, index=2, last_term=1)
+        made.at(20, node, "commit", term=1, first=1, index=2)
+    made.at(1100, "n1", "append", term=1, first=3, index=3, last_term=1)
+    made.at(1200, "n1", "role", role="follower", term=1)
+    made.at(1500, "n2", "role", role="leader", term=2)
+    for node, ms in (("n2", 1510), ("n3", 1520), ("n1", 3100)):
+        made.at(ms, node, "append", term=2, first=3, index=4, last_term=2)
+        made.at(ms + 20, node, "commit", term=2, first=3, index=4)
+    for node in ("n1", "n2", "n3"):
+        made.at(4000, node, "note", text="the end")
+    for ms in range(50, 4000, 100):
+        made.write(ms, 4, "n1", "fail" if 1000 < ms < 3000 else "ok")
+        made.write(ms, 8, "n2", "fail" if 1000 < ms < 1500 else "ok")
+    return made
 
 
 def long_run(size: int, *, replicas: int = 5, agents: int = 8, seed: int = 1) -> Trace:

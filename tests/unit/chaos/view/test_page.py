@@ -12,13 +12,15 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from chaos.checkers import Finding
 from chaos.errors import TraceUnreadable
+from chaos.scenario.results import RunResult, write_result
 from chaos.trace.events import Event, Trace
 from chaos.view import page as page_module
 from chaos.view.page import render, view_directory
 from skerry.cli.main import root
 from tests.support.traces.builder import good_run
-from tests.support.traces.view_runs import long_run
+from tests.support.traces.view_runs import Made, long_run
 
 EVIL = "</script><script>window.hacked = 1</script><img src=x onerror='window.hacked = 1'>"
 
@@ -48,9 +50,21 @@ def page(tmp_path: Path) -> str:
     return render(good_run().trace(tmp_path / "trace"), title="good")
 
 
-def test_nothing_in_a_trace_becomes_markup(page):
+def test_nothing_in_a_trace_becomes_markup():
+    def page_with(text: str) -> str:
+        made = Made().replicas(2).fault(1, 900, "cut", f"n1~{text}").fault(1, 900, text, target=text)
+        violation = made.at(5, text, "role", role="leader", term=2)
+        made.at(6, text, "note", waits="election", timeout_ms=300)
+        made.write(10, 5, text)
+        made.write(10, 5, "n1")
+        findings = (Finding(text, False, 1, (violation.ref,), text),)
+        named = {"lesson": text, "backend": text, "breaks": (text,), "params": {text: text}, "sides": {text: ("n1",)}}
+        result = RunResult(text, text, (text,), findings, {}, {text: 1}, text, **named)  # type: ignore[arg-type]
+        return render(made.trace(), result, title=text)
+
+    assert Outline(page_with(EVIL)).tags == Outline(page_with("!harmless")).tags
     evil = render(_evil_trace(), title=EVIL)
-    assert Outline(evil).tags == Outline(page).tags
+    assert "img" not in Outline(evil).tags
     assert "hacked = 1</script>" not in evil
     assert html.escape(EVIL) in evil, "the title is shown, as text"
 
@@ -98,11 +112,26 @@ def test_fifty_thousand_events_fit_into_six_megabytes():
     assert len(render(trace, title="long").encode()) <= 6_000_000
 
 
-def test_oversized_trace_is_rejected_with_a_hint(monkeypatch):
+def test_oversized_trace_is_rejected_with_a_hint(monkeypatch, tmp_path):
     monkeypatch.setattr(page_module, "EVENTS_MAX", 100)
     with pytest.raises(TraceUnreadable) as refused:
-        render(long_run(200), title="long")
+        view_directory(good_run().write(tmp_path / "trace"), tmp_path / "x.html")
     assert refused.value.hint
+
+
+def test_oversized_run_still_gets_a_report(monkeypatch):
+    monkeypatch.setattr(page_module, "EVENTS_MAX", 100)
+    assert "The timeline shows only the first 100 events" in render(long_run(200), title="long")
+
+
+def test_view_shows_a_verdict_only_for_a_run_directory(tmp_path):
+    trace, out = good_run().write(tmp_path / "trace"), tmp_path / "x.html"
+    view_directory(trace, out)
+    assert 'class="verdict' not in out.read_text()
+    write_result(tmp_path, RunResult("demo", "pass", (), (), {}, {}, str(trace)))
+    for directory in (tmp_path, trace):
+        view_directory(directory, out)
+        assert '<span class="verdict good">PASS</span><h1>demo</h1>' in out.read_text()
 
 
 def test_the_command_writes_the_page_and_says_where(tmp_path):

@@ -15,11 +15,8 @@ from chaos.view.timeline import (
     DELIVERED,
     DROPPED,
     UNSEEN,
-    Band,
     Bar,
-    Timeline,
     absences,
-    bands,
     lanes_of,
     message_class,
     messages_of,
@@ -31,28 +28,7 @@ from chaos.view.timeline import (
     workloads,
 )
 from tests.support.traces.builder import good_run
-from tests.support.traces.view_runs import START_MS
-
-
-class Made:
-    """A builder for a trace with events at given milliseconds, numbered per incarnation."""
-
-    def __init__(self) -> None:
-        self.events: list[Event] = []
-
-    def at(self, ms: float, node: str, kind: str, /, inc: str = "1", **fields: Any) -> Event:
-        number = 1 + sum(1 for event in self.events if (event.n, event.inc) == (node, inc))
-        whole = START_MS + int(ms)
-        event = Event(whole << 16, node, inc, number, START_MS / 1000 + ms / 1000, kind, fields, number)
-        self.events.append(event)
-        return event
-
-    def trace(self) -> Trace:
-        return Trace(self.events)
-
-    def line(self) -> Timeline:
-        trace = self.trace()
-        return Timeline(trace, lanes_of(trace), time_axis(trace))
+from tests.support.traces.view_runs import Made
 
 
 @pytest.fixture
@@ -251,107 +227,16 @@ def test_power_loss_ends_workload_bars():
     assert [(bar.what, bar.end // 1000) for bar in workloads(made.line())] == [("lost", 40), ("running", 90)]
 
 
-def test_a_scenarios_partition_has_sides_links_and_its_heal():
+def test_clients_that_share_a_process_get_a_lane_each():
     made = Made()
-    for node in ("n1", "n2", "n3"):
-        made.at(0, node, "role", role="follower", term=1)
-    args = {"groups": [["n1"], ["n2", "n3"]], "links": ["n1~n2", "n2~n1"]}
-    made.at(10, "client", "fault", id="p", kind="partition", target="n1", args=args, by={"rule": "scenario"})
-    made.at(11, "proxy", "fault", id="q", kind="timeout", target="n1~n2", args={}, by={"proxy": "n1~n2"})
-    made.at(30, "client", "heal", id="p", kind="partition", target="n1")
+    for ms, client in enumerate(("west", "east")):
+        made.at(ms, "client", "op", ph="invoke", id="r", client=client)
+    made.at(5, "client", "op", ph="ok", id="r", client="west")
     line = made.line()
-    (band,) = bands(line, toxic_bursts(line))
-    assert (band.sides, band.links) == (((0,), (1, 2)), ((0, 1), (1, 0)))
-    assert (band.label, band.start // 1000, band.end // 1000, band.cut) == ("partition n1 | n2 n3", 10, 30, True)
-
-
-def _toxic_run(*links: str, kind: str = "timeout") -> Timeline:
-    made = Made()
-    for node in ("n1", "n2", "n3"):
-        made.at(0, node, "role", role="follower", term=1)
-    made.at(0, "a1", "run", do="start", allocation="default/x.0", epoch=1)
-    for link in links:
-        made.at(10, "proxy", "fault", id=link, kind=kind, target=link, args={"timeout": 0}, by={"proxy": link})
-        made.at(20, "proxy", "heal", id=link, kind=kind, target=link)
-    return made.line()
-
-
-def test_toxics_outside_a_scenario_form_a_band_with_derived_sides():
-    line = _toxic_run("n1~n2", "n2~n1", "n1~n3", "n3~n1", "a1~n1")
-    (band,) = bands(line, toxic_bursts(line))
-    assert band.sides == ((0,), (1, 2, 3))
-
-
-def test_one_way_cut_shows_its_link_but_no_sides():
-    line = _toxic_run("n1~n2", "n1~n3")
-    (band,) = bands(line, toxic_bursts(line))
-    assert (band.sides, band.links, band.cut) == ((), ((0, 1), (0, 2)), True)
-    assert band.label == "timeout n1→n2 n1→n3"
-
-
-def test_agents_cut_off_from_a_replica_do_not_make_its_one_way_cut_a_partition():
-    line = _toxic_run("n1~n2", "n1~n3", "a1~n1")
-    (band,) = bands(line, toxic_bursts(line))
-    assert band.sides == (), "n2 and n3 still reach n1"
-
-
-def test_a_delay_is_no_cut():
-    line = _toxic_run("n1~n2", "n2~n1", "n1~n3", "n3~n1", "a1~n1", kind="latency")
-    (band,) = bands(line, toxic_bursts(line))
-    assert (band.sides, band.cut) == ((), False)
-
-
-def _simulated(*faults: tuple[str, str, dict[str, Any]]) -> list[Band]:
-    """Bands of the simulator's faults, one a millisecond, each for 10 ms, of three replicas and two agents."""
-    made = Made()
-    for node in ("n1", "n2", "n3"):
-        made.at(0, node, "role", role="follower", term=1)
-    for node in ("a1", "a2"):
-        made.at(0, node, "run", do="start", allocation="default/x.0", epoch=1)
-    for number, (kind, target, args) in enumerate(faults):
-        made.at(
-            number, "client", "fault", id=f"{number}", kind=kind, target=target, args=args, by={"rule": "simulator"}
-        )
-    for number, (kind, target, _) in enumerate(faults):
-        made.at(10 + number, "client", "heal", id=f"{number}", kind=kind, target=target)
-    line = made.line()
-    return bands(line, toxic_bursts(line))
-
-
-def _both_ways(node: str, *others: str) -> dict[str, Any]:
-    return {"links": [*(f"{node}~{other}" for other in others), *(f"{other}~{node}" for other in others)]}
-
-
-def test_concurrent_partitions_get_different_backgrounds():
-    one, other = _simulated(
-        ("isolate", "n1", _both_ways("n1", "n2", "n3", "a1", "a2")),
-        ("isolate", "a2", _both_ways("a2", "n1", "n2", "n3")),
-    )
-    assert (one.label, other.label) == ("partition n1 | n2 n3 a1 a2", "partition a2 | n1 n2 n3 a1")
-    assert (one.tints, other.tints) == ((1, 0), (2, 0))
-
-
-def test_one_way_partition_has_no_sides():
-    groups = {"groups": [["n1"], ["n2", "n3"]], "links": ["n1~n2", "n1~n3"]}
-    (band,) = _simulated(("cut", "n1", groups))
-    assert (band.sides, band.cut, band.label) == ((), True, "cut n1→n2 n1→n3")
-
-
-def test_flapping_partition_is_labelled_flap():
-    (band,) = _simulated(("flap", "n1", {"groups": [["n1"], ["n2", "n3"]]}))
-    assert band.label == "flap n1 | n2 n3"
-
-
-def test_agents_that_reach_no_replica_are_one_side():
-    links = [link for agent in ("a1", "a2") for link in _both_ways(agent, "n1", "n2", "n3")["links"]]
-    (band,) = _simulated(("isolate-agents", "a1,a2", {"links": links}))
-    assert band.label == "partition a1 a2 | n1 n2 n3"
-
-
-def test_disk_fault_gets_a_band_without_sides():
-    (band,) = _simulated(("slow-disk", "n2", {"amount": 50}))
-    assert (band.label, band.start // 1000, band.end // 1000) == ("slow-disk n2", 0, 10)
-    assert (band.cut, band.sides, band.links) == (False, (), ())
+    assert [(line.lanes[bar.lane].name, bar.what) for bar in operations(line)] == [
+        ("west", "acked"),
+        ("east", "unknown"),
+    ]
 
 
 _json = st.recursive(

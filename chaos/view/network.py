@@ -1,0 +1,242 @@
+"""Turn the directed link state into fault bands, the reachability matrix and drawings of the network.
+
+Everything here is derived from the links, not from the names of faults, so five partitions can be one ring.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from html import escape
+from itertools import combinations, permutations
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from chaos.trace.reachability import HEALTHY, LinkState, Pair, Phase, injected_faults, network_faults, reachability
+from chaos.view.timeline import Timeline
+
+TRANSITION_US = 50_000
+"""Faults that are due together are applied one after another. A shorter state between two others is not drawn."""
+NAMED_LINKS_MAX = 4
+MATRIX_NODES_MAX = 12
+PROCESS_FAULTS = ("kill", "pause")
+
+
+class Period(Struct, frozen=True):
+    """A time in which the links stayed impaired in one way, in microseconds on the axis."""
+
+    start: int
+    end: int
+    phase: Phase
+    label: str
+
+
+class Band(Struct, frozen=True):
+    """A fault, drawn across lanes from `start` to `end`.
+
+    Attributes:
+        cut: Whether any link is blocked completely.
+        sides: The lanes on each side of a partition, smallest first; empty if no group is fully separated.
+        links: Directed pairs of lanes: the cut links, or else the degraded ones.
+        first: The trace position of the event that began it.
+        process: Whether it is a kill or a pause, which the timeline draws on the process's own lane.
+    """
+
+    start: int
+    end: int
+    label: str
+    first: int
+    cut: bool = False
+    sides: tuple[tuple[int, ...], ...] = ()
+    links: tuple[tuple[int, int], ...] = ()
+    process: bool = False
+
+
+def _impaired(phase: Phase) -> dict[Pair, LinkState]:
+    return {pair: state for pair, state in phase.links.items() if state != HEALTHY}
+
+
+def _changes(timeline: Timeline) -> list[Period]:
+    """Return a period for every state of the links, including the healthy ones."""
+    found: list[Period] = []
+    for phase in timeline.trace.derive(reachability):
+        if found and _impaired(found[-1].phase) == _impaired(phase):
+            continue
+        start = max(timeline.us(phase.began), found[-1].start if found else 0)
+        if found:
+            found[-1] = replace(found[-1], end=start)
+        found.append(Period(start, timeline.end, phase, describe(timeline, phase)))
+    return found
+
+
+def periods(timeline: Timeline) -> list[Period]:
+    """Return the periods in which some link was impaired, without the brief steps into and out of them."""
+    changes = [each for each in _changes(timeline) if _impaired(each.phase)]
+
+    def is_step(each: Period, neighbours: Sequence[Period]) -> bool:
+        return each.end - each.start < TRANSITION_US and any(
+            (other.start == each.end or other.end == each.start) and len(other.phase.links) > len(each.phase.links)
+            for other in neighbours
+        )
+
+    return [each for at, each in enumerate(changes) if not is_step(each, changes[max(0, at - 1) : at + 2])]
+
+
+def bands(timeline: Timeline) -> list[Band]:
+    """Build a band for each period of impaired links, and one for each other fault."""
+    found = []
+    for period in periods(timeline):
+        phase, number = period.phase, timeline.number
+        pairs = sorted(phase.cuts or _impaired(phase))
+        links = tuple((number[a], number[b]) for a, b in pairs if a in number and b in number)
+        sides = tuple(tuple(number[name] for name in side if name in number) for side in _sides(timeline, phase))
+        first = timeline.at(phase.began)
+        found.append(Band(period.start, period.end, period.label, first, bool(phase.cuts), sides, links))
+    on_links = {each.interval.fault for each in timeline.trace.derive(network_faults) if each.state != HEALTHY}
+    for each in timeline.trace.derive(injected_faults):
+        if each.fault not in on_links:
+            start, kind = timeline.us(each.fault), each.fault.text("kind")
+            end = timeline.end if each.heal is None else max(start, timeline.us(each.heal))
+            label = f"{each.fault.mapping('args').get('fault') or kind} {each.fault.text('target').replace(',', ' ')}"
+            found.append(Band(start, end, label, timeline.at(each.fault), process=kind in PROCESS_FAULTS))
+    return sorted(found, key=lambda band: band.start)
+
+
+def _agents(timeline: Timeline) -> list[str]:
+    return [lane.name for lane in timeline.lanes if lane.kind == "agent"]
+
+
+def _sides(timeline: Timeline, phase: Phase) -> list[list[str]]:
+    """Return the sides of a partition, smallest first, or [] if the network has another shape.
+
+    An agent belongs to the only side that it reaches. Agents that reach no replica form one more side.
+    """
+    shape, cuts = phase.shape, phase.cuts
+    if shape.kind not in ("connected", "partition") or not cuts:
+        return []
+    sides: list[list[str]] = [*map(list, shape.groups), []]
+    for agent in _agents(timeline):
+        reached = [
+            number
+            for number, group in enumerate(shape.groups)
+            if any((agent, name) not in cuts and (name, agent) not in cuts for name in group)
+        ]
+        if len(reached) <= 1:
+            sides[reached[0] if reached else -1].append(agent)
+    sides = sorted(filter(None, sides), key=len)
+    return sides if len(sides) > 1 else []
+
+
+def describe(timeline: Timeline, phase: Phase) -> str:
+    """Name the state of the links, such as ``ring n1–n2–n3–n4–n1`` or ``delay 500 ms between all replicas``."""
+    parts = [_describe_cuts(timeline, phase)] if phase.cuts else []
+    degraded: dict[str, list[Pair]] = {}
+    for pair, state in _impaired(phase).items():
+        if not state.cut:
+            degraded.setdefault(impairment(state), []).append(pair)
+    parts += [f"{what} {_name_links(pairs, phase.voters)}" for what, pairs in degraded.items()]
+    return "; ".join(parts) or "all links work"
+
+
+def _describe_cuts(timeline: Timeline, phase: Phase) -> str:
+    shape = phase.shape
+    isolated = f"; {' '.join(shape.isolated)} isolated" if shape.isolated else ""
+    if sides := _sides(timeline, phase):
+        return "partition " + " | ".join(" ".join(side) for side in sides)
+    if shape.kind == "ring":
+        return "ring " + "–".join([*shape.groups[0], shape.groups[0][0]]) + isolated
+    if shape.kind == "bridge":
+        groups = " | ".join(" ".join(group) for group in shape.groups)
+        return f"partial partition {groups}, bridged by {' '.join(shape.bridges)}{isolated}"
+    return f"{'one-way cut' if shape.kind == 'one-way' else 'cut'} {_name_links(phase.cuts, phase.voters)}"
+
+
+def _name_links(pairs: Collection[Pair], voters: Sequence[str]) -> str:
+    links = set(pairs)
+    if len(links) > 2:
+        if links == set(permutations(voters, 2)):
+            return "between all replicas"
+        for node in sorted(min(links)):
+            if all(node in pair for pair in links):
+                targets = sorted(b for a, b in links if a == node)
+                sources = sorted(a for a, b in links if b == node)
+                if targets == sources:
+                    return f"{node} ↔ {' '.join(targets)}"
+                if not sources or not targets:
+                    return f"{' '.join(sources) or node} → {' '.join(targets) or node}"
+    names = [f"{a}{'↔' if (b, a) in links else '→'}{b}" for a, b in sorted(links) if a <= b or (b, a) not in links]
+    more = f" and {len(names) - NAMED_LINKS_MAX} more" if len(names) > NAMED_LINKS_MAX else ""
+    return " ".join(names[:NAMED_LINKS_MAX]) + more
+
+
+def _effects(state: LinkState) -> list[tuple[str, str]]:
+    """Return each impairment of a link as (text for a matrix cell, text for a sentence)."""
+    jitter = f" ± {state.jitter_ms:g}" if state.jitter_ms else ""
+    effects = (
+        (state.cut, "✕", "cut"),
+        (state.flapping, "flap", "flapping"),
+        (state.latency_ms or state.jitter_ms, f"{state.latency_ms:.0f}ms", f"delay {state.latency_ms:g}{jitter} ms"),
+        (state.loss, f"{state.loss:.0%}", f"loss {100 * state.loss:g} %"),
+        (state.bytes_per_s, "slow", f"bandwidth {state.bytes_per_s / 1000:g} kB/s"),
+        (state.reset, "reset", "connection resets"),
+    )
+    return [(short, long) for present, short, long in effects if present]
+
+
+def impairment(state: LinkState) -> str:
+    """Describe an impaired link, such as ``delay 50 ms, loss 5 %``."""
+    return "cut" if state.cut else ", ".join(long for _, long in _effects(state))
+
+
+def matrix(timeline: Timeline) -> dict[str, Any]:
+    """Encode every state of the links between the replicas and those agents whose links are ever impaired."""
+    changes = _changes(timeline)
+    touched = {name for each in changes for pair in _impaired(each.phase) for name in pair}
+    names = [each.name for each in timeline.lanes if each.kind == "replica"]
+    names += [name for name in _agents(timeline) if name in touched]
+    shown = {name: timeline.number[name] for name in names[:MATRIX_NODES_MAX]}
+    phases = [
+        {
+            "label": each.label,
+            "links": [
+                [shown[a], shown[b], state.cut, _effects(state)[0][0], impairment(state)]
+                for (a, b), state in _impaired(each.phase).items()
+                if a in shown and b in shown
+            ],
+        }
+        for each in changes
+    ]
+    return {"lanes": list(shown.values()), "nodes": len(names), "x": [each.start for each in changes], "phases": phases}
+
+
+def drawing(phase: Phase, leaders: Collection[str], label: str) -> str:
+    """Draw the voters on a circle as SVG. A link that works in one direction only is an arrow."""
+    shape = phase.shape
+    order = [name for group in shape.groups for name in group]
+    names = [*order, *(name for name in phase.voters if name not in order)][:MATRIX_NODES_MAX]
+    angles = {name: 2 * math.pi * number / len(names) for number, name in enumerate(names)}
+    places = {name: complex(85 + 62 * math.sin(angle), 80 - 62 * math.cos(angle)) for name, angle in angles.items()}
+    parts = []
+    for a, b in combinations(names, 2):
+        working = [pair for pair in ((a, b), (b, a)) if not phase.link(*pair).cut]
+        source, target = (places[name] for name in (working or [(a, b)])[0])
+        path = f"M{_point(source)}L{_point(target)}"
+        if len(working) == 1:
+            back = (source - target) / abs(source - target)
+            tip = target + 17 * back
+            path += f"M{_point(tip + back * (9 + 5j))}L{_point(tip)}L{_point(tip + back * (9 - 5j))}"
+        style = "good" if phase.link(a, b) == phase.link(b, a) == HEALTHY else "warn" if working else "cut"
+        parts.append(f'<path class="{style}" d="{path}"/>')
+    for name, place in places.items():
+        parts.append(
+            f'<g class="{"leader" if name in leaders else ""}" transform="translate({_point(place)})">'
+            f'<title>{escape(name)}</title><circle r="15"/><text y="4">{escape(name[-4:])}</text></g>'
+        )
+    height = round(max((place.imag for place in places.values()), default=0)) + 18
+    return f'<svg viewBox="0 0 170 {height}" role="img" aria-label="{escape(label)}">{"".join(parts)}</svg>'
+
+
+def _point(place: complex) -> str:
+    return f"{place.real:.1f} {place.imag:.1f}"

@@ -1,0 +1,394 @@
+"""Build the part of the page above the timeline: verdict, summary, network drawings, plots, metrics and invariants.
+
+The result is plain HTML and SVG, so it is readable without scripts. Every text from a trace or a result is escaped.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from html import escape
+from itertools import pairwise
+from statistics import median
+
+from msgspec.structs import replace
+
+from chaos.checkers import Finding
+from chaos.explain.headlines import headlines
+from chaos.explain.sentence import pluralise, wall_time
+from chaos.scenario.metrics import LOAD_STARTED, LOAD_STOPPED
+from chaos.scenario.results import RunResult
+from chaos.trace.events import Event
+from chaos.trace.outages import WRITES, Outage, Write, outages, outages_by_side, writes
+from chaos.view.network import Period, bands, drawing, periods
+from chaos.view.plot import COLOURS, Axis, Plot, Point, Series, Span, figure, strips
+from chaos.view.timeline import Timeline, roles
+
+DRAWINGS_MAX = 6
+SIDES_MAX = 12
+OUTAGE_LABELS_MAX = 3
+PERIODS_MAX = 12
+PERIOD_MIN_S = 0.1
+BUCKETS_MAX = 120
+WRITES_PER_BUCKET = 10
+"""With fewer writes in a bucket, the throughput plot would show mostly rounding."""
+
+_TONES = {"pass": "good", "fail": "bad"}
+_TILES = (
+    ("unavailable_ms", "Longest gap between writes"),
+    ("write_p50_ms", "Median write latency"),
+    ("write_p99_ms", "p99 write latency"),
+    ("elections", "Elections"),
+    ("acked", "Writes acknowledged"),
+    ("acked_lost", "Acknowledged writes lost"),
+)
+
+
+def violations(timeline: Timeline, findings: Iterable[Finding]) -> list[tuple[Finding, Event | None]]:
+    """Return the violated invariants, earliest first, each with the event at which it was first violated."""
+    violated = [each for each in findings if each.ok is False]
+    events = {event.ref: event for event in timeline.trace.events} if violated else {}
+    found = [(each, events.get(each.at or next(iter(each.refs), ""))) for each in violated]
+    return sorted(found, key=lambda pair: math.inf if pair[1] is None else pair[1].hlc)
+
+
+class Report:
+    """The report of one run. Times are seconds since the start of the trace, as in the timeline and the story.
+
+    Attributes:
+        since_s: The start of the plots. A long-lived cluster's trace also holds events from before the run.
+        until_s: The end of the plots.
+    """
+
+    def __init__(self, timeline: Timeline, result: RunResult | None, findings: Sequence[Finding]) -> None:
+        self._timeline = timeline
+        self._trace = timeline.trace
+        self._result = result
+        self._findings = findings
+        self._leaders = [bar for bar in roles(timeline) if bar.what == "leader"]
+        notes = [note for note in self._trace.kind("note") if result is not None and note.text("run") == result.run]
+        load = {note.text("text"): self._s(note) for note in notes}
+        self.since_s = math.floor(load.get(LOAD_STARTED, 0))
+        stopped_s = load.get(LOAD_STOPPED, timeline.end / 1e6)
+        self._writes = [each for each in self._trace.derive(writes) if self.since_s <= self._s(each.sent) <= stopped_s]
+        self.until_s = max([stopped_s, *(self._s(each.ended) for each in self._writes if each.ended)])
+        self._axis = Axis(low=self.since_s, high=self.until_s, unit="s")
+        self._faults = self._visible(
+            Span(band.start / 1e6, band.end / 1e6, band.label, "c4" if band.process else "warn")
+            for band in bands(timeline)
+        )
+
+    def html(self, title: str) -> str:
+        """Return the report."""
+        lesson = self._result.lesson if self._result is not None else ""
+        rows = [(escape(each.label), escape(each.text)) for each in headlines(self._trace, self._findings)]
+        summary = _card("Summary", _table((), rows), "wide summary")
+        return "".join(
+            [
+                self._heading(title),
+                self._reasons(),
+                self._tiles(),
+                f'<div class="columns">{summary}{_card("Lesson", _paragraph(lesson))}</div>',
+                self._network(),
+                _card("What clients saw", self._plots()),
+                _card("Writes by period", self._by_period(), "scrolls"),
+                f'<div class="columns">{self._metrics()}{self._invariants()}</div>',
+            ]
+        )
+
+    def _s(self, event: Event) -> float:
+        return self._timeline.us(event) / 1e6
+
+    def _visible(self, spans: Iterable[Span]) -> list[Span]:
+        return [span for span in spans if span.end >= self.since_s and span.start <= self.until_s]
+
+    def _heading(self, title: str) -> str:
+        kinds = Counter(lane.kind for lane in self._timeline.lanes)
+        facts = [pluralise(kinds["replica"], "replica"), pluralise(kinds["agent"], "agent")]
+        verdict = ""
+        if (result := self._result) is not None:
+            verdict = (
+                f'<span class="verdict {_TONES.get(result.verdict, "warn")}">{escape(result.verdict.upper())}</span>'
+            )
+            facts += [f"{result.backend} backend" if result.backend else "", f"seed {result.seed}"]
+            facts += [f"{name} = {value}" for name, value in (result.params | result.settings).items()]
+        facts += [wall_time(event) for event in self._trace.events[:1] if not result or result.backend != "sim"]
+        line = _paragraph(" · ".join(filter(None, facts)))
+        return f'<div class="heading">{verdict}<h1>{escape(title)}</h1>{line}</div>'
+
+    def _reasons(self) -> str:
+        """List the violations in the order in which they happened, then the other reasons for the verdict."""
+        violated = violations(self._timeline, self._findings)
+        items = [
+            f"{_event_button(event, self._s(event)) if event else ''} <b>{escape(each.name)}</b>: {escape(each.detail)}"
+            for each, event in violated
+        ]
+        result, tone, title = self._result, "bad", "Violated invariants"
+        if result is not None:
+            listed = tuple(f"{each.name}: " for each, _ in violated)
+            items += [escape(reason) for reason in result.reasons if not reason.startswith(listed)]
+            tone = _TONES.get(result.verdict, "warn")
+            title = {"pass": "Verdict", "fail": "Why it failed"}.get(result.verdict, "Why there is no verdict")
+            if result.breaks:
+                names = escape(", ".join(result.breaks))
+                items.append(f"This run had a deliberate bug switched on: <code>--break {names}</code>.")
+        if not items:
+            return ""
+        jump = '<p><button class="bad">Go to the first violation <kbd>v</kbd></button></p>'
+        body = f"<ul>{''.join(f'<li>{item}</li>' for item in items)}</ul>"
+        return _card(title, body + (jump if violated and violated[0][1] else ""), f"reasons {tone}")
+
+    def _tiles(self) -> str:
+        if (result := self._result) is None:
+            return ""
+        tiles = []
+        for name, label in _TILES:
+            if (value := result.metrics.get(name)) is not None:
+                limit = result.budget.get(name)
+                budget = "" if limit is None else f"<small>budget {_quantity(name, limit)}</small>"
+                tone = "bad" if limit is not None and value > limit else "plain"
+                tiles.append(f'<div class="card {tone}">{label}<b>{_quantity(name, value)}</b>{budget}</div>')
+        return f'<div class="tiles">{"".join(tiles)}</div>'
+
+    def _network(self) -> str:
+        """Draw each distinct state of the links once."""
+        states: dict[str, list[Period]] = {}
+        for period in periods(self._timeline):
+            if period.end >= self.since_s * 1e6:
+                states.setdefault(period.label, []).append(period)
+        if not states:
+            return ""
+        figures = "".join(self._phase(found) for found in list(states.values())[:DRAWINGS_MAX])
+        remark = (
+            "Green links work, amber links are degraded or work only along the arrow, and dotted links are cut. "
+            "A filled replica was leader just before the end of the period."
+        )
+        if len(states) > DRAWINGS_MAX:
+            remark += f" The timeline shows {pluralise(len(states) - DRAWINGS_MAX, 'more state')}."
+        return _card("Network", f'<div class="phases">{figures}</div>{_paragraph(remark, "remark")}')
+
+    def _phase(self, found: Sequence[Period]) -> str:
+        period, phase = found[0], found[0].phase
+
+        def leaders(us: int) -> list[str]:
+            return [self._timeline.lanes[bar.lane].name for bar in self._leaders if bar.start < us <= bar.end]
+
+        before, after = (" and ".join(leaders(us)) or "none" for us in (period.start, period.end))
+        text = f"Leader: {before} at the start, {after} at the end."
+        if without := [name for name in phase.voters if not phase.reaches_majority(name)]:
+            text += f" Cannot reach a majority: {', '.join(without)}."
+        elif phase.cuts:
+            text += " Every replica still reaches a majority."
+        start, end = period.start / 1e6, period.end / 1e6
+        again = f", and {pluralise(len(found) - 1, 'more time')}" if len(found) > 1 else ""
+        return (
+            f'<figure class="phase">{drawing(phase, leaders(period.end), period.label)}<figcaption>'
+            f"<b>{escape(period.label)}</b><p>{_span_button(start, end)} "
+            f"for {_duration(1000 * (end - start))}{again}</p>"
+            f"{_paragraph(text)}</figcaption></figure>"
+        )
+
+    def _plots(self) -> str:
+        plots = [figure(self._latency()), figure(self._throughput())] if self._writes else []
+        plots += [self._availability(), self._election_timeout()]
+        remark = "Times count from the start of the trace. Click a plot to open that moment in the timeline."
+        return "".join(plots) + _paragraph(remark, "remark") if any(plots) else ""
+
+    def _latency(self) -> Plot:
+        def points(found: Iterable[Write]) -> list[Point]:
+            return [(self._s(each.sent), each.latency_ms) for each in found]
+
+        acknowledged = [each for each in self._writes if each.acknowledged]
+        sides = sorted({each.side for each in acknowledged})
+        series = [Series("write", points(acknowledged), "dots")]
+        if 1 < len(sides) < COLOURS and all(sides):
+            series = [
+                Series(f"write via {side}", points(each for each in acknowledged if each.side == side), "dots", f"c{n}")
+                for n, side in enumerate(sides)
+            ]
+        reads = [
+            (self._s(event) - ms / 1000, ms)
+            for event in self._trace.kind("op")
+            if event.text("ph") == "ok" and event.text("op") not in WRITES
+            if self.since_s <= self._s(event) <= self.until_s
+            and isinstance(ms := event.f.get("latency_ms"), int | float)
+        ]
+        series.append(Series("read or lock", reads, "dots", "c5"))
+        for phase, name, colour in (("fail", "rejected", "soft"), ("info", "outcome unknown", "bad")):
+            found = [each for each in self._writes if each.ended is not None and each.ended.text("ph") == phase]
+            series.insert(0, Series(f"{name} ({len(found)})", points(found), "crosses", colour))
+        note = "Each mark is one request, at the time it was sent. The scale is logarithmic."
+        least = min((ms for each in series for _, ms in each.points if ms is not None), default=1)
+        axis = Axis(log=True, unit="ms", low=0.1 if least < 0.1 else None)
+        return Plot("Latency", self._axis, axis, series, self._faults, note, 200)
+
+    def _throughput(self) -> Plot:
+        length_s = max(self.until_s - self.since_s, 0.001)
+        buckets = max(1, min(BUCKETS_MAX, len(self._writes) // WRITES_PER_BUCKET))
+        width_s = next((w for w in (0.1, 0.25, 0.5, 1, 2, 5) if w * buckets >= 0.9 * length_s), length_s / buckets)
+        whole = max(1, int(length_s / width_s))
+
+        def rate(acknowledged: bool) -> list[Point]:
+            ends = [each.ended for each in self._writes if each.ended and each.acknowledged == acknowledged]
+            counts = Counter(int((self._s(end) - self.since_s) / width_s) for end in ends)
+            steps = range(whole + 1) if ends else ()
+            return [(self.since_s + n * width_s, counts[min(n, whole - 1)] / width_s) for n in steps]
+
+        series = [Series("acknowledged", rate(True), "area", "good"), Series("failed", rate(False), "steps", "bad")]
+        gaps = sorted(self._outages(self._trace.derive(outages), "outage"), key=lambda gap: gap.start - gap.end)
+        spans = [
+            *self._faults,
+            *gaps[:OUTAGE_LABELS_MAX],
+            *(replace(gap, label="") for gap in gaps[OUTAGE_LABELS_MAX:]),
+        ]
+        note = f"Writes per second from all clients, in steps of {width_s:.3g} s."
+        return Plot("Throughput", self._axis, Axis(unit="/s"), series, spans, note, 120)
+
+    def _outages(self, found: Iterable[Outage], word: str = "") -> list[Span]:
+        return self._visible(
+            Span(self._s(each.began), self._s(each.ended), f"{word} {_duration(each.duration_ms)}".strip(), "bad")
+            for each in found
+        )
+
+    def _availability(self) -> str:
+        """Draw who led, and when each side's writes were served."""
+        rows = []
+        for name in self._trace.voters:
+            spans = self._visible(
+                Span(bar.start / 1e6, bar.end / 1e6, f"term {bar.number}", "c0")
+                for bar in self._leaders
+                if bar.lane == self._timeline.number[name]
+            )
+            rows += [(f"{name} leads", spans)] if spans else []
+        by_side = self._trace.derive(outages_by_side)
+        sides = {"any client": self._trace.derive(outages)} if self._writes else {}
+        sides |= {f"via {side}": by_side[side] for side in list(by_side)[:SIDES_MAX] if len(by_side) > 1}
+        for name, found in sides.items():
+            sent = [each for each in self._writes if name in ("any client", f"via {each.side}")]
+            if sent:
+                rows.append((name, _with_service(self._outages(found), self._s(sent[0].sent), self._s(sent[-1].sent))))
+        legend = [("writes succeed", "good"), ("no write succeeds", "bad")] if sides else []
+        groups = self._result.sides if self._result is not None else {}
+        note = " ".join(f"Side {side} uses {', '.join(names)}." for side, names in groups.items() if names != (side,))
+        if not self._writes:
+            rows += [("fault", [span]) for span in self._faults[:SIDES_MAX]]
+        return strips("Leadership and availability", self._axis, rows, legend, note) if rows else ""
+
+    def _election_timeout(self) -> str:
+        """Plot each replica's election timeout, if any of them changed during the run."""
+        steps: dict[str, list[Point]] = {}
+        changed = False
+        for event in self._trace.kind("store", "note"):
+            adapted = event.k == "note" and event.text("waits") == "election"
+            ms = event.number("timeout_ms" if adapted else "election_ms")
+            if ms > 0 and self._s(event) <= self.until_s:
+                steps.setdefault(event.n, []).append((self._s(event), ms))
+                changed |= adapted and self._s(event) >= self.since_s
+        if not changed:
+            return ""
+        series = [Series(name, [*steps[name], (self.until_s, steps[name][-1][1])], "steps") for name in sorted(steps)]
+        values = [ms for found in steps.values() for _, ms in found if ms is not None]
+        note = (
+            f"It ranged from {_duration(min(values))} to {_duration(max(values))}. A replica raises its timeout when "
+            "responses are slow, so that it does not mistake a slow leader for a dead one."
+        )
+        shades = [replace(span, label="") for span in self._faults]
+        return figure(Plot("Election timeout", self._axis, Axis(unit="ms"), series, shades, note, 110))
+
+    def _by_period(self) -> str:
+        """Tabulate each side's writes between consecutive faults and heals."""
+        edges = {self.since_s, self.until_s, *(edge for span in self._faults for edge in (span.start, span.end))}
+        inside = sorted(edge for edge in edges if self.since_s <= edge <= self.until_s)
+        spans = [(start, end) for start, end in pairwise(inside) if end - start >= PERIOD_MIN_S]
+        sides = sorted({each.side for each in self._writes})
+        sides = sides if 1 < len(sides) < COLOURS and all(sides) else []
+        rows = []
+        for start, end in spans[:PERIODS_MAX] if self._writes else ():
+            sent = [each for each in self._writes if start <= self._s(each.sent) < end]
+            active = "; ".join(span.label for span in self._faults if span.start <= start and end <= span.end)
+            groups = [sent, *([each for each in sent if each.side == side] for side in sides)]
+            rows.append((_span_button(start, end), escape(active or "none"), *map(_outcomes, groups)))
+        head = ("Sent", "Fault", "All clients", *(f"Via {escape(side)}" for side in sides))
+        remark = (
+            "Attempts that were acknowledged, and their median latency. An attempt counts for the period in which it "
+            "was sent, even if the response came later."
+        )
+        if len(spans) > PERIODS_MAX:
+            remark += f" Only the first {PERIODS_MAX} of {len(spans)} periods are listed."
+        return _table(head, rows) + _paragraph(remark, "remark") if rows else ""
+
+    def _metrics(self) -> str:
+        if (result := self._result) is None:
+            return ""
+        rows = []
+        for name in result.metrics | result.budget:
+            value, limit = result.metrics.get(name), result.budget.get(name)
+            if value is not None or limit is not None:
+                over = ' <b class="bad">exceeded</b>' if limit is not None and (value or 0) > limit else ""
+                shown = "not measured" if value is None else _quantity(name, value)
+                budget = "" if limit is None else _quantity(name, limit) + over
+                rows.append((f"<code>{escape(name)}</code>", shown, budget))
+        table = _table(("Metric", "Value", "Budget"), rows)
+        return _card("", f"<details><summary>All {len(rows)} metrics</summary>{table}</details>")
+
+    def _invariants(self) -> str:
+        words = {False: "violated", True: "held", None: "not checked"}
+        counts = Counter(each.ok for each in self._findings)
+        rows = [
+            (escape(each.name), '<b class="bad">violated</b>' if ok is False else word, f"{each.checked:,}")
+            for ok, word in words.items()
+            for each in self._findings
+            if each.ok is ok
+        ]
+        line = ", ".join(f"{counts[ok]} {word}" for ok, word in words.items())
+        remark = _paragraph("An invariant is not checked if the run gave it nothing to compare.", "remark")
+        table = _table(("Invariant", "Result", "Comparisons"), rows)
+        return _card("", f"<details><summary>Invariants: {line}</summary>{remark}{table}</details>")
+
+
+def _with_service(gaps: Sequence[Span], since_s: float, until_s: float) -> list[Span]:
+    """Fill the time between outages with green spans."""
+    starts, ends = [since_s, *(gap.end for gap in gaps)], [*(gap.start for gap in gaps), until_s]
+    return [*(Span(start, end, "", "good") for start, end in zip(starts, ends, strict=True) if start < end), *gaps]
+
+
+def _duration(ms: float) -> str:
+    if ms < 10:
+        return f"{ms:.1f} ms"
+    return f"{ms:.0f} ms" if ms < 1000 else f"{ms / 1000:.1f} s"
+
+
+def _quantity(metric: str, value: float) -> str:
+    return f"{value:,} ms" if metric.partition(".")[0].endswith("_ms") else f"{value:,}"
+
+
+def _outcomes(sent: Sequence[Write]) -> str:
+    latencies = [each.latency_ms for each in sent if each.acknowledged]
+    count = f'<b class="{"plain" if len(latencies) == len(sent) else "bad"}">{len(latencies)}</b> of {len(sent)}'
+    return f'{count} <span class="remark">· {_duration(median(latencies))}</span>' if latencies else count
+
+
+def _span_button(start_s: float, end_s: float) -> str:
+    return f'<button class="jump" data-span="{start_s} {end_s}">{start_s:.1f} s to {end_s:.1f} s</button>'
+
+
+def _event_button(event: Event, at_s: float) -> str:
+    return f'<button class="jump" data-ref="{escape(event.ref)}">{at_s:.3f} s</button>'
+
+
+def _paragraph(text: str, style: str = "") -> str:
+    return f'<p class="{style}">{escape(text)}</p>' if text else ""
+
+
+def _card(title: str, body: str, style: str = "") -> str:
+    return f'<section class="card {style}">{f"<h2>{title}</h2>" if title else ""}{body}</section>' if body else ""
+
+
+def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Build a table from cells that are already HTML. The first cell of a row is its header."""
+    columns = "".join(f'<th scope="col">{name}</th>' for name in head)
+    body = "".join(
+        f'<tr><th scope="row">{name}</th>{"".join(f"<td>{cell}</td>" for cell in cells)}</tr>' for name, *cells in rows
+    )
+    return f"<table>{f'<thead><tr>{columns}</tr></thead>' if head else ''}<tbody>{body}</tbody></table>"

@@ -1,0 +1,87 @@
+from __future__ import annotations
+
+import html
+import re
+from typing import Any
+
+from chaos.checkers import Finding
+from chaos.checkers.base import Verdict
+from chaos.scenario.metrics import LOAD_STARTED, LOAD_STOPPED
+from chaos.scenario.results import RunResult
+from chaos.view.report import Report, violations
+from tests.support.traces.view_runs import Made, partitioned_run
+
+
+def _result(verdict: str = "pass", **fields: Any) -> RunResult:
+    empty: dict[str, Any] = {"reasons": (), "invariants": (), "sometimes": {}, "metrics": {}, "trace": ""}
+    return RunResult(scenario="demo", verdict=verdict, **(empty | fields))
+
+
+def _text(made: Made, result: RunResult | None = None) -> str:
+    """What a reader sees."""
+    page = Report(made.line(), result, result.invariants if result else ()).html("demo")
+    return " ".join(html.unescape(re.sub(r"<title>.*?</title>|<[^>]*>", " ", page)).split())
+
+
+def test_failed_run_shows_its_reasons_lesson_and_exceeded_budget():
+    metrics = {"unavailable_ms": 5476, "acked": 9}
+    budget = {"unavailable_ms": 3000, "acked": 9, "gap_ms": 1}
+    result = _result("fail", reasons=("too slow",), metrics=metrics, budget=budget, lesson="Delay hurts.")
+    text = _text(partitioned_run(), result)
+    assert text.startswith("FAIL demo")
+    for expected in (
+        "Why it failed too slow",
+        "Lesson Delay hurts.",
+        "5,476 ms 3,000 ms exceeded",
+        "gap_ms not measured",
+    ):
+        assert expected in text
+    assert text.count("exceeded") == 1
+
+
+def test_partition_is_told_per_side():
+    text = _text(partitioned_run())
+    assert "Leader: n1 at the start, n2 at the end. Cannot reach a majority: n1." in text
+    assert "any client 508 ms via n1 2.0 s via n2 508 ms" in text
+    assert "1.0 s to 3.0 s partition n1 | n2 n3 15 of 40 · 8.0 ms 0 of 20 15 of 20 · 8.0 ms" in text
+    assert "outage 508 ms" in text
+
+
+def test_run_without_faults_shows_no_outage_network_or_timeout():
+    made = Made().replicas(3)
+    made.at(0, "n1", "store", election_ms=150)
+    for ms in range(0, 1000, 50):
+        made.write(ms, 3, "n1")
+    text = _text(made, _result())
+    assert "Throughput" in text
+    assert not re.search(r"outage \d|Network|Election timeout|violation|Why", text)
+
+
+def test_election_timeout_is_plotted_when_it_changes():
+    made = partitioned_run()
+    made.at(0, "n1", "store", election_ms=150)
+    made.at(1300, "n1", "note", waits="election", timeout_ms=1200)
+    assert "It ranged from 150 ms to 1.2 s." in _text(made)
+
+
+def test_plots_cover_only_this_run_of_a_long_lived_cluster():
+    made = partitioned_run()
+    made.at(60_200, "client", "note", text=LOAD_STARTED, run="r")
+    made.write(61_000, 3, "n1")
+    made.at(65_000, "client", "note", text=LOAD_STOPPED, run="r")
+    made.at(90_000, "client", "note", text="later")
+    report = Report(made.line(), _result(run="r"), ())
+    assert (report.since_s, round(report.until_s)) == (60, 65)
+    assert "Cannot reach a majority" not in report.html("")
+
+
+def test_violations_are_ordered_by_the_event_that_completed_the_first_of_each():
+    made = Made()
+    a, b, c, d = (made.at(ms, "n1", "note") for ms in range(4))
+    late, early = Verdict("late"), Verdict("early")
+    late.violated("x", c, a)
+    early.violated("x", b)
+    early.violated("x", d)
+    findings = [Finding("no evidence", False, 1), late.finding(""), Finding("held", True, 1), early.finding("")]
+    found = [(each.name, event) for each, event in violations(made.line(), findings)]
+    assert found == [("early", b), ("late", c), ("no evidence", None)]
