@@ -1,184 +1,324 @@
-"""Narrate faults and heals, whether they come from a scenario, the proxy or the simulator."""
+"""Narrate faults, heals and the state of the network that results from them.
+
+A network fault is described by what it did to which links, whether a scenario, the fuzzer or a toxic caused it.
+"""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from itertools import permutations
 
-from chaos.explain.sentence import TimedSentence, elapsed, format_bytes, join_names, sentence_at
+from msgspec import Struct
+
+from chaos.explain.sentence import (
+    TimedSentence,
+    duration,
+    elapsed,
+    format_bytes,
+    join_names,
+    join_some,
+    pluralise,
+    sentence_at,
+)
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import FaultInterval, fault_intervals
+from chaos.trace.faults import STOPPED_PROCESS, FaultInterval
+from chaos.trace.reachability import (
+    HEALTHY,
+    LinkState,
+    NetworkFault,
+    Pair,
+    Phase,
+    Shape,
+    injected_faults,
+    network_faults,
+    reachability,
+    shape_of,
+)
 
-TOGETHER_MS = 1500
-LINKS_SHOWN = 8
-SIMULATOR = "simulator"
-TEMPLATES = {
-    "partition": "{0} and {1} were cut off from each other",
-    "bridge": "{0} and {1} were cut off from each other, but not from the nodes between them",
-    "ring": "{0} formed a ring in which each could reach only its two neighbours",
-    "flap": "{0} and {1} were repeatedly cut off from each other",
-    "isolate": "{0} was cut off from all others",
-    "one-way-partition": "Messages from {0} to {1} were dropped, but not the reverse",
-    "cut": "Messages from {0} to {1} were dropped, but not the reverse",
-    "drop-inbound": "All messages to {0} were dropped",
-    "drop-outbound": "All messages from {0} were dropped",
-    "isolate-agents": "{0} were cut off from all replicas",
-    "add-member": "{0} started joining the cluster",
-    "power": "{0} lost power",
-    "power-agent": "{0} lost power",
-    "power-all": "{0} lost power",
-    "restart": "{0} was asked to shut down",
-    "upgrade": "{0} was asked to shut down",
+TOGETHER_MS = 250
+"""Toxics and heals that follow each other within this time share a sentence. Shorter network states are skipped."""
+CLAUSES_MAX = 6
+
+MACHINE_FAULTS = {
+    "kill": "{node} was killed",
+    "pause": "{node} was paused",
+    STOPPED_PROCESS: "{node} was paused with SIGSTOP",
+    "restart": "{node} was asked to shut down",
+    "kill-agent": "The agent of {node} was killed, but not its workloads",
+    "kill-sandboxer": "The sandboxer of {node} was killed",
+    "kill-sandboxer-midstep": "The sandboxer of {node} was set to crash during its next launch or exit of a workload",
+    "kill-node": "The agent and the sandboxer of {node} were killed",
+    "upgrade": "The agent of {node} was stopped, to restart with {cpu_millicores} millicores",
+    "stall": "The whole machine of {node} was frozen",
+    "power": "{node} lost power",
+    "power-agent": "{node} lost power",
+    "power-all": "{node} lost power",
+    "clock-offset": "The wall clock of {node} jumped {offset}",
+    "clock-drift": "The clocks of {node} began to run {drift}",
+    "slow-disk": "Every disk sync of {node} was delayed by {latency}",
+    "hung-disk": "The disk of {node} stopped completing syncs",
+    "full-disk": "The disk of {node} became full",
+    "failing-disk": "The disk of {node} was set to fail its next write or sync",
+    "failing-journal": "The sandboxer's journal on {node} was set to fail its next write or sync",
+    "bit-rot": "{node} was powered off and one bit of its log was flipped",
+    "wipe": "{node} was powered off and its disk was erased",
+    "wipe-agent": "The agent and the sandboxer of {node} were killed and their data was erased",
+    "add-member": "{node} started joining the cluster",
 }
-"""Sentence templates by simulator fault. {0} is the target and {1} the other side."""
+"""Sentences for the faults that do not act on links. Faults aimed at a leader change are traced as their parts."""
 
 
-def process_faults(trace: Trace) -> list[TimedSentence]:
-    """Describe kills and pauses, noting whether the target was the leader."""
-    narration: list[TimedSentence] = []
-    for each in trace.derive(fault_intervals):
-        fault, target = each.fault, each.fault.text("target")
-        kind, rule = fault.text("kind"), fault.mapping("by").get("rule")
-        if kind not in ("kill", "pause"):
-            continue
-        role = _leader_event(trace, target, fault)
-        subject = f"{target}, then leader of term {role.number('term')}," if role is not None else target
-        if rule == SIMULATOR:
-            text = _describe_simulated(each, subject)
+class DescribedFault(Struct, frozen=True):
+    """A fault, or several toxics that were added together.
+
+    Attributes:
+        text: What it did, without a full stop.
+        name: A short name, such as ``the isolate fault on n1``.
+        toxics: The proxy's records of it.
+    """
+
+    text: str
+    name: str
+    intervals: tuple[FaultInterval, ...]
+    toxics: tuple[FaultInterval, ...] = ()
+
+    @property
+    def began(self) -> Event:
+        """Its first `fault` event."""
+        return self.intervals[0].fault
+
+    @property
+    def healed(self) -> Event | None:
+        """Its last `heal` event, or None if a part of it was not healed."""
+        heals = [each.heal for each in self.intervals if each.heal is not None]
+        return max(heals, key=lambda heal: heal.hlc) if len(heals) == len(self.intervals) else None
+
+
+def described_faults(trace: Trace) -> list[DescribedFault]:
+    """Describe every fault, in order."""
+    bursts: list[list[NetworkFault]] = []
+    for each in trace.derive(network_faults):
+        if bursts and _added_together(bursts[-1][-1], each):
+            bursts[-1].append(each)
         else:
-            text = f"{subject} was {'killed' if kind == 'kill' else 'paused'}{f' with {rule}' if rule else ''}."
-        narration.append(sentence_at(fault, text, [fault, role] if role else [fault]))
-        if each.heal is not None:
-            verb = "was restarted" if kind == "kill" else "was resumed"
-            narration.append(
-                sentence_at(
-                    each.heal, f"{target} {verb} {elapsed(fault, each.heal)} later.", [fault, each.heal], rank=-1
-                )
+            bursts.append([each])
+    on_links = {each.interval.fault for each in trace.derive(network_faults)}
+    found = [_network_fault(trace, burst) for burst in bursts]
+    found += [_machine_fault(trace, each) for each in trace.derive(injected_faults) if each.fault not in on_links]
+    return sorted(found, key=lambda each: each.began.hlc)
+
+
+def _added_together(one: NetworkFault, other: NetworkFault) -> bool:
+    toxics = one.interval.link is not None and other.interval.link is not None
+    return toxics and one.state == other.state and other.interval.fault.ms - one.interval.fault.ms <= TOGETHER_MS
+
+
+def _machine_fault(trace: Trace, each: FaultInterval) -> DescribedFault:
+    args, nodes = each.fault.mapping("args"), join_names(each.nodes)
+
+    def amount(name: str) -> int:
+        value = args.get(name, args.get("amount"))
+        return value if isinstance(value, int) and abs(value) < 1 << 62 else 0
+
+    offset_ms, drift_ppm = amount("offset_ms"), amount("drift_ppm")
+    text = MACHINE_FAULTS.get(each.kind, "The fault {kind} hit {node}").format(
+        kind=each.kind,
+        node=_names(each.nodes, leader_at(trace, each.fault)),
+        cpu_millicores=amount("cpu_millicores"),
+        latency=duration(amount("latency_ms")),
+        offset=f"{duration(abs(offset_ms))} {'back' if offset_ms < 0 else 'ahead'}",
+        drift=f"{abs(drift_ppm) / 10_000:.3g}% {'slow' if drift_ppm < 0 else 'fast'}",
+    )
+    return DescribedFault(
+        text, f"the {'pause' if each.kind == STOPPED_PROCESS else each.kind} fault on {nodes}", (each,)
+    )
+
+
+def _network_fault(trace: Trace, burst: list[NetworkFault]) -> DescribedFault:
+    first, intervals = burst[0], tuple(each.interval for each in burst)
+    links = {pair for each in burst for pair in each.links}
+    leader = leader_at(trace, first.interval.fault)
+    toxics = first.toxics if first.interval.link is None else intervals
+    name = _network_name(first.interval, len(links))
+    if first.state == HEALTHY:
+        return DescribedFault(f"Traffic {_routes(links, leader)} got a {first.interval.kind} toxic", name, intervals)
+    if first.state != LinkState(cut=True):
+        return DescribedFault(f"Traffic {_routes(links, leader)} {_effect(first.state)}", name, intervals, toxics)
+    shape = shape_of(sorted({node for pair in links for node in pair}), links)
+    if shape.kind == "ring" and not shape.isolated:
+        ring = _names(shape.groups[0], leader)
+        return DescribedFault(f"{ring} were cut off from all but their two neighbours", name, intervals, toxics)
+    return DescribedFault(_cuts(links, leader), name, intervals, toxics)
+
+
+def _network_name(each: FaultInterval, links: int) -> str:
+    if each.link is not None:
+        return f"the {each.kind} toxic on {pluralise(links, 'link')}"
+    sides = " | ".join(", ".join(side) for side in each.sides)
+    return f"the {each.kind} fault ({sides})" if sides else f"the {each.kind} fault on {join_names(each.nodes)}"
+
+
+def _effect(state: LinkState) -> str:
+    if state.reset:
+        return "was blocked by resetting every connection" if state.cut else "had its connections reset repeatedly"
+    if state.flapping:
+        return "was repeatedly cut and restored"
+    if state.loss:
+        return f"lost {100 * state.loss:.3g}% of its packets"
+    if state.bytes_per_s:
+        return f"was limited to {format_bytes(state.bytes_per_s)} per second"
+    jitter = f" ± {duration(state.jitter_ms)}" if state.jitter_ms else ""
+    return f"was delayed by {duration(state.latency_ms)}{jitter} one way"
+
+
+def _blocks(links: Collection[Pair]) -> list[tuple[list[str], list[str], bool]]:
+    """Cover links with few (sources, targets, both ways) blocks. Empty targets mean all links among the sources."""
+    nodes = sorted({node for pair in links for node in pair})
+    if len(nodes) > 2 and len(links) == len(nodes) * (len(nodes) - 1):
+        return [(nodes, [], True)]
+    blocks = []
+    for both_ways in (True, False):
+        left = {(a, b) for a, b in links if ((b, a) in links) == both_ways}
+        while left:
+            peers = {node: [other for other in nodes if (node, other) in left] for node in nodes}
+            targets = max(peers.values(), key=len)
+            sources = [node for node in nodes if peers[node] == targets]
+            left -= {pair for a in sources for b in targets for pair in ((a, b), (b, a))}
+            blocks.append((sources, targets, both_ways))
+    return blocks
+
+
+def _cuts(links: Collection[Pair], leader: str = "") -> str:
+    clauses: list[str] = []
+    for sources, targets, both_ways in _blocks(links):
+        one, other = _names(sources, leader), _names(targets, leader)
+        if both_ways:
+            clauses.append(f"{one} {'was' if len(sources) == 1 else 'were'} cut off from {other or 'each other'}")
+        else:
+            clauses.append(
+                f"{'traffic' if clauses else 'Traffic'} from {one} to {other} was dropped, but not the reverse"
             )
-    return narration
+    return join_some(clauses, CLAUSES_MAX)
 
 
-def simulated_faults(trace: Trace) -> list[TimedSentence]:
-    """Describe the simulator's network, disk and clock faults."""
-    narration: list[TimedSentence] = []
-    for each in trace.derive(fault_intervals):
-        fault, heal = each.fault, each.heal
-        if fault.mapping("by").get("rule") != SIMULATOR or fault.text("kind") in ("kill", "pause"):
-            continue
-        subject = join_names(each.sides[0] if each.sides else each.nodes)
-        narration.append(sentence_at(fault, _describe_simulated(each, subject), [fault]))
-        if heal is not None:
-            narration.append(
-                sentence_at(
-                    heal,
-                    f"The {each.kind} fault on {subject} ended after {elapsed(fault, heal)}.",
-                    [fault, heal],
-                    rank=-1,
-                )
-            )
-    return narration
+def _routes(links: Collection[Pair], leader: str) -> str:
+    clauses = []
+    for sources, targets, both_ways in _blocks(links):
+        one, other = _names(sources, leader), _names(targets, leader)
+        if both_ways:
+            clauses.append(f"between {one} and {'each of ' * (len(targets) > 1)}{other}" if other else f"among {one}")
+        else:
+            clauses.append(f"from {one} to {other}")
+    return join_some(clauses, CLAUSES_MAX, ", and ")
 
 
-def _describe_simulated(each: FaultInterval, subject: str) -> str:
-    fallback = {"kill": "{0} was killed", "pause": "{0} was paused"}.get(each.fault.text("kind"))
-    phrase = TEMPLATES.get(each.kind, fallback)
-    if phrase is None:
-        return f"A {each.kind} fault hit {subject}."
-    return f"{phrase.format(subject, join_names(each.sides[1]) if len(each.sides) > 1 else '')} (fault {each.kind})."
+def _names(nodes: Sequence[str], leader: str) -> str:
+    return join_names([f"{node} (the leader)" if node == leader else node for node in nodes])
 
 
-def _leader_event(trace: Trace, node: str, at: Event) -> Event | None:
-    """Return the election that made `node` the leader at that time, or None if it was not the leader."""
-    led = None
+def leader_at(trace: Trace, at: Event) -> str:
+    """Return the running replica that led the highest term just before an event, or ""."""
+    leading: dict[str, Event] = {}
     for event in trace.kind("role"):
         if event.hlc > at.hlc:
             break
-        if event.n == node:
-            led = event if event.f.get("role") == "leader" else None
-    incarnations = [info for info in trace.incarnations_of(node) if info.first_hlc <= at.hlc]
-    if (
-        led is None
-        or incarnations[-1].incarnation != (node, led.inc)
-        or (incarnations[-1].killed_hlc or at.hlc) < at.hlc
-    ):
-        return None
-    return led
+        leading.pop(event.n, None)
+        if event.f.get("role") == "leader":
+            leading[event.n] = event
+    for led in sorted(leading.values(), key=lambda event: -event.number("term")):
+        info = trace.incarnations[led.n, led.inc]
+        if all(end is None or end >= at.hlc for end in (info.killed_hlc, info.next_hlc)):
+            return led.n
+    return ""
 
 
-def link_faults(trace: Trace) -> list[TimedSentence]:
-    """Describe proxy faults. Toxics that were added together share one sentence."""
-    narration: list[TimedSentence] = []
-    heals = {e.text("id"): e for e in trace.kind("heal")}
-    bursts: list[list[Event]] = []
-    for fault in trace.kind("fault"):
-        if not fault.mapping("by").get("proxy"):
-            continue
-        last = bursts[-1][-1] if bursts else None
-        if last is not None and fault.ms - last.ms <= TOGETHER_MS and _same_toxic(last, fault):
-            bursts[-1].append(fault)
+def faults(trace: Trace) -> list[TimedSentence]:
+    """Tell each fault and its heal. Faults that began and were healed together share the sentence about the heal."""
+    described = trace.derive(described_faults)
+    narration = []
+    for each in described:
+        unhealed = "" if each.healed is not None else " The trace does not show the end of this fault."
+        narration.append(sentence_at(each.began, f"{each.text}.{unhealed}", [part.fault for part in each.intervals]))
+    groups: list[tuple[Event, list[DescribedFault]]] = []
+    healed = [(heal, each) for each in described if (heal := each.healed) is not None]
+    for heal, each in sorted(healed, key=lambda pair: pair[0].hlc):
+        last, group = groups[-1] if groups else (heal, [])
+        if group and heal.ms - last.ms <= TOGETHER_MS and abs(each.began.ms - group[0].began.ms) <= TOGETHER_MS:
+            groups[-1] = (heal, [*group, each])
         else:
-            bursts.append([fault])
-    for burst in bursts:
-        narration.append(sentence_at(burst[0], _describe_burst(burst, trace.voters), burst))
-        ended = [heals[fault.text("id")] for fault in burst if fault.text("id") in heals]
-        if ended:
-            narration.append(_describe_heal(burst, ended))
-    return narration
+            groups.append((heal, [each]))
+    return narration + [_heal(heal, group) for heal, group in groups]
 
 
-def _same_toxic(one: Event, other: Event) -> bool:
-    return one.text("kind") == other.text("kind") and one.f.get("args") == other.f.get("args")
-
-
-def _describe_burst(burst: list[Event], replicas: Sequence[str]) -> str:
-    first, kind = burst[0], burst[0].text("kind")
-    links = sorted({fault.text("target") for fault in burst})
-    shown = join_names(links) if len(links) <= LINKS_SHOWN else f"{join_names(links[:LINKS_SHOWN])} and others"
-    streams = sorted({str(fault.mapping("by").get("stream")) for fault in burst})
-    both = "both streams" if len(streams) == 2 or streams == ["both"] else f"the {streams[0]} stream"
-    link_count = f"{len(links)} links" if len(links) > 1 else "one link"
-    if kind == "down":
-        return f"The proxy refused connections on {link_count}: {shown}."
-    settings = ", ".join(f"{key} {value}" for key, value in first.mapping("args").items())
-    phrase = f"toxic {kind} ({settings}) in {both} of {shown}"
-    if kind != "timeout":
-        return f"The proxy degraded {link_count}: {phrase}."
-    return f"The proxy {_describe_cut(links, replicas)}: {phrase}."
-
-
-def _describe_cut(links: list[str], replicas: Sequence[str]) -> str:
-    """Describe a cut: ``cut n1 off from n2 and n3`` if one node is on every link, otherwise the number of links.
-
-    Replicas have one connection per direction, so a cut between them can be one-way.
-    """
-    pairs = [link.partition("~")[::2] for link in links]
-    on = Counter(node for pair in pairs for node in pair)
-    everywhere = [node for node, count in on.items() if count == len(pairs)]
-    if len(pairs) == 1 or len(everywhere) != 1:
-        return f"cut {len(pairs)} links" if len(pairs) > 1 else "cut one link"
-    one, others = everywhere[0], join_names(sorted(node for node in on if node != everywhere[0]))
-    if all(node in replicas for node in on):
-        if all(source == one for source, _ in pairs):
-            return f"dropped messages from {one} to {others}, but not the reverse"
-        if all(target == one for _, target in pairs):
-            return f"dropped messages from {others} to {one}, but not the reverse"
-    return f"cut {one} off from {others}"
-
-
-def _describe_heal(burst: list[Event], ended: list[Event]) -> TimedSentence:
-    last = max(ended, key=lambda e: e.hlc)
-    crossed = sum(_counter(heal, "bytes_since_fault") for heal in ended)
-    discarded = sum(_counter(heal, "bytes_discarded") for heal in ended)
-    links = len({heal.text("target") for heal in ended})
-    text = f"{elapsed(burst[0], last)} later {links} {'link was' if links == 1 else 'links were'} healed"
-    if len(ended) < len(burst):
-        text += f" ({len(ended)} of the {len(burst)} toxics; the heal of the others is not in the trace)"
-    if burst[0].text("kind") == "timeout":
+def _heal(heal: Event, group: list[DescribedFault]) -> TimedSentence:
+    names = list(dict.fromkeys(each.name for each in group))
+    subject = join_names(names) if len(names) == len(group) <= 2 else f"all {len(group)} faults"
+    text = f"{subject[0].upper()}{subject[1:]} ended after {elapsed(group[0].began, heal)}"
+    cuts = [toxic.heal for each in group for toxic in each.toxics if toxic.kind == "timeout" and toxic.heal is not None]
+    if cuts:
+        crossed, discarded = (
+            sum(_counter(each, name) for each in cuts) for name in ("bytes_since_fault", "bytes_discarded")
+        )
         text += f"; meanwhile {format_bytes(crossed) if crossed else 'no bytes'} had crossed"
-        text += f" and {format_bytes(discarded)} had been discarded"
-    return sentence_at(last, text + ".", [*ended, *burst])
+        text += f" and {format_bytes(discarded)} had been discarded" if discarded else ""
+    return sentence_at(heal, f"{text}.", [heal, *(each.began for each in group), *cuts], rank=-1)
 
 
 def _counter(event: Event, name: str) -> int:
     value = event.mapping("counters").get(name)
     return value if isinstance(value, int) else 0
+
+
+def network_states(trace: Trace) -> list[TimedSentence]:
+    """Describe the combined effect of the active faults on the replicas, whenever it changes."""
+    narration = []
+    told = ""
+    for phase in trace.derive(reachability):
+        if phase.until_ms - phase.since_ms < TOGETHER_MS:
+            continue
+        state = describe_state(phase)
+        # A stopped minority needs no second sentence.
+        notable = phase.shape.kind != "connected" or not any(map(phase.reaches_majority, phase.voters))
+        if state and state != told and notable:
+            text = f"Now {state}. {_majorities(phase)}"
+            narration.append(sentence_at(phase.began, text, [phase.began, *(f.fault for f in phase.faults)], rank=1))
+        told = state
+    return narration
+
+
+def describe_state(phase: Phase) -> str:
+    """Describe which voters are stopped and how they are connected, or return "" if all is well."""
+    clauses = [
+        f"{join_names(nodes)} {'is' if len(nodes) == 1 else 'are'} {word}"
+        for word, stopped in (("down", phase.down), ("paused", phase.paused))
+        if (nodes := [node for node in stopped if node in phase.voters])
+    ]
+    if (shape := phase.shape).kind != "connected":
+        clauses.append(_describe_shape(shape, phase))
+    return ", and ".join(clauses)
+
+
+def _describe_shape(shape: Shape, phase: Phase) -> str:
+    groups = " | ".join(", ".join(group) for group in shape.groups)
+    alone = f"{join_names(shape.isolated)} {'is' if len(shape.isolated) == 1 else 'are'} isolated, and the other "
+    replicas = f"{alone if shape.isolated else 'the '}replicas"
+    match shape.kind:
+        case "partition":
+            return f"the replicas are split into {len(shape.groups)} sides ({groups})"
+        case "ring":
+            order = " - ".join([*shape.groups[0], shape.groups[0][0]])
+            return f"{replicas} form a ring ({order}) in which each reaches only its two neighbours"
+        case "bridge":
+            return (
+                f"{replicas} are partially partitioned ({groups}), connected only through {join_names(shape.bridges)}"
+            )
+    cuts = [pair for pair in permutations(phase.voters, 2) if phase.link(*pair).cut]
+    links = [f"{a} {'<->' if (b, a) in cuts else '->'} {b}" for a, b in cuts if a < b or (b, a) not in cuts]
+    return f"the replicas are partially connected (cut: {join_some(links, 2 * CLAUSES_MAX, ', ')})"
+
+
+def _majorities(phase: Phase) -> str:
+    able = [voter for voter in phase.voters if phase.reaches_majority(voter)]
+    if len(able) in (0, len(phase.voters)):
+        return f"{'Every' if able else 'No'} replica can reach a majority."
+    return f"Only {join_names(able)} can reach a majority."

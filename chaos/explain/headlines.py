@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from statistics import median
 
 from msgspec import Struct
 
 from chaos.checkers import Finding
 from chaos.checkers.runner import check_trace
-from chaos.explain.sentence import join_names, pluralise
+from chaos.explain.availability import outage_causes, partial_outages, side_name, split_by_faults
+from chaos.explain.causes import leader_losses, leaders, timeout_growths
+from chaos.explain.faults import describe_state, described_faults
+from chaos.explain.sentence import duration, elapsed, join_names, join_some, pluralise
 from chaos.trace.events import Trace
-from chaos.trace.outages import outages, writes
-from chaos.trace.reachability import injected_faults
+from chaos.trace.outages import outages, percentile_ms, writes
+from chaos.trace.reachability import reachability
+
+ITEMS_MAX = 3
+LEADERS_MAX = 5
 
 
 class Headline(Struct, frozen=True):
@@ -22,16 +27,96 @@ class Headline(Struct, frozen=True):
     text: str
 
 
-def headlines(trace: Trace, findings: Sequence[Finding] | None = None) -> list[Headline]:
-    """Return the five lines. Pass the checkers' `findings` if you have them, to avoid checking the trace again."""
-    findings = check_trace(trace).invariants if findings is None else findings
-    leaders = [event.n for event in trace.kind("role") if event.f.get("role") == "leader"]
-    latencies = [each.latency_ms for each in trace.derive(writes) if each.acknowledged]
-    violated = [each.name for each in findings if each.ok is False]
+def headlines(trace: Trace, findings: Sequence[Finding] | None = None, *, since_s: float = 0) -> list[Headline]:
+    """Return the five lines.
+
+    Args:
+        trace: The trace.
+        findings: The checkers' results, to avoid checking the trace again.
+        since_s: Ignore what happened before this Unix time, such as earlier runs on the same cluster.
+    """
     return [
-        Headline("Faults", f"{join_names([each.kind for each in trace.derive(injected_faults)]) or 'None'}."),
-        Headline("Leadership", f"{', then '.join(leaders) or 'No leader'}."),
-        Headline("Availability", f"{pluralise(len(trace.derive(outages)), 'outage').capitalize()}."),
-        Headline("Latency", f"The median write took {median(latencies):.0f} ms." if latencies else "No writes."),
-        Headline("Safety", f"Violated: {join_names(violated)}." if violated else "No invariant was violated."),
+        Headline("Faults", _faults(trace, since_s)),
+        Headline("Leadership", _leadership(trace, since_s)),
+        Headline("Availability", _availability(trace, since_s)),
+        Headline("Latency", _latency(trace, since_s)),
+        Headline("Safety", _safety(check_trace(trace).invariants if findings is None else findings)),
     ]
+
+
+def _faults(trace: Trace, since_s: float) -> str:
+    found = [each for each in trace.derive(described_faults) if each.began.t >= since_s]
+    told = [f"{each.text} ({elapsed(each.began, each.healed) if each.healed else 'not healed'})" for each in found]
+    text = f"{'. '.join(told[:ITEMS_MAX])}{_more(len(told) - ITEMS_MAX)}." if found else "No fault was injected."
+    combined = [p for p in trace.derive(reachability) if len(p.faults) > 1 and p.began.t >= since_s and p.cuts]
+    longest = max(combined, key=lambda phase: phase.until_ms - phase.since_ms, default=None)
+    if longest is None or longest.shape.kind == "connected":
+        return text
+    state = f"{describe_state(longest)}, for {duration(longest.until_ms - longest.since_ms)}."
+    return (
+        f"{len(found)} faults. Their longest overlap: {state}"
+        if len(found) > ITEMS_MAX
+        else f"{text} Together: {state}"
+    )
+
+
+def _leadership(trace: Trace, since_s: float) -> str:
+    if not (elected := trace.derive(leaders)):
+        return "No leader was elected."
+    losses = [loss for loss in trace.derive(leader_losses) if loss.ended.t >= since_s]
+    if not losses:
+        return f"{elected[-1].n} led throughout (term {elected[-1].number('term')})."
+    chain = [losses[0].elected, *(loss.successor for loss in losses)]
+    names = [f"{event.n} (term {event.number('term')})" if event else "no leader" for event in chain]
+    causes = list(dict.fromkeys(loss.cause.text if loss.cause else "unknown" for loss in losses))
+    return f"{', then '.join(names[:LEADERS_MAX])}{_more(len(names) - LEADERS_MAX)}. Cause: {join_some(causes, 2)}."
+
+
+def _more(count: int) -> str:
+    return f", and {count} more" if count > 0 else ""
+
+
+def _availability(trace: Trace, since_s: float) -> str:
+    if not any(each.sent.t >= since_s for each in trace.derive(writes)):
+        return "No writes were sent, so availability is unknown."
+    found = [each for each in trace.derive(outages) if each.began.t >= since_s]
+    text = "No outage of the whole cluster."
+    if found:
+        longest = max(found, key=lambda each: each.duration_ms)
+        total = f"{len(found)} outages, {duration(sum(each.duration_ms for each in found))} in total. The longest"
+        causes = join_some([cause.text for cause in outage_causes(trace, longest)], ITEMS_MAX)
+        text = f"{total if len(found) > 1 else 'One outage, which'} lasted {duration(longest.duration_ms)}"
+        text += f": {causes}." if causes else "; its cause is unknown."
+        text += "" if found[-1].recovered else " Writes did not resume."
+    sides: dict[str, int] = {}
+    for each in trace.derive(partial_outages):
+        if each.began.t >= since_s:
+            sides[each.side] = sides.get(each.side, 0) + each.duration_ms
+    if sides:
+        told = [f"{side_name(trace, side)} for {duration(ms)}" for side, ms in sorted(sides.items())]
+        text += f" Unable to write: {join_some(told, ITEMS_MAX, ', ')}."
+    return text
+
+
+def _latency(trace: Trace, since_s: float) -> str:
+    groups = split_by_faults(trace, [each for each in trace.derive(writes) if each.sent.t >= since_s])
+    told = [
+        f"{duration(percentile_ms(group, 50) or 0)} (p99 {duration(percentile_ms(group, 99) or 0)}) {when} faults"
+        for group, when in zip(groups, ("without", "during"), strict=True)
+        if group
+    ]
+    text = f"The median acknowledged write took {join_names(told)}." if told else "No write was acknowledged."
+    if growths := [each for each in trace.derive(timeout_growths) if each.peak.t >= since_s]:
+        peak_ms = max(each.peak.number("timeout_ms") for each in growths)
+        text += f" The election timeout grew from {growths[0].base_ms} ms to {peak_ms} ms."
+    return text
+
+
+def _safety(findings: Sequence[Finding]) -> str:
+    if violated := [each for each in findings if each.ok is False]:
+        others = f" Also violated: {join_names([each.name for each in violated[1:]])}." if violated[1:] else ""
+        return f"Violated {violated[0].name}: {violated[0].detail}.{others}"
+    held = [each.name for each in findings if each.ok]
+    text = f"{pluralise(len(held), 'invariant').capitalize()} held, and none was violated"
+    text += f"; {len(findings) - len(held)} could not be checked." if len(held) < len(findings) else "."
+    return f"{text} No acknowledged write was lost." if "no-acknowledged-placement-lost" in held else text

@@ -6,9 +6,9 @@ import itertools
 from collections import Counter
 
 from chaos.checkers.harness import absent_voters
+from chaos.explain.causes import leader_losses, leaders, timeout_growths, unexplained
 from chaos.explain.sentence import TimedSentence, elapsed, join_names, pluralise, sentence_at, wall_time
 from chaos.trace.events import Event, Incarnation, IncarnationInfo, Trace
-from chaos.trace.faults import fault_intervals
 from chaos.trace.raft_state import Configuration, configuration_of
 
 
@@ -32,44 +32,38 @@ def overview(trace: Trace) -> list[TimedSentence]:
 
 
 def elections(trace: Trace) -> list[TimedSentence]:
-    """Describe each election, with its votes and any recent fault on the previous leader."""
+    """Describe each election, with its votes and what ended the previous leadership."""
     narration: list[TimedSentence] = []
     votes: dict[tuple[int, str], list[Event]] = {}
     for vote in trace.kind("vote"):
         votes.setdefault((vote.number("term"), vote.text("candidate")), []).append(vote)
-    seen: set[tuple[int, str]] = set()
-    led = ""
-    for event in trace.kind("role"):
-        key = (event.number("term"), event.n)
-        if event.f.get("role") != "leader" or key in seen:
-            continue
-        seen.add(key)
-        granted = {vote.n: vote for vote in votes.get(key, [])}
-        text = f"{event.n} became leader of term {key[0]}"
-        if granted:
-            text += f" with the votes of {join_names(sorted(granted))}"
-        text += f" ({event.text('why')})." if event.text("why") else "."
+    losses = {loss.successor: loss for loss in trace.derive(leader_losses)}
+    for event in trace.derive(leaders):
+        granted = {vote.n: vote for vote in votes.get((event.number("term"), event.n), [])}
+        text = f"{event.n} became leader of term {event.number('term')}"
+        text += f" with the votes of {join_names(sorted(granted))}." if granted else "."
         refs = [event, *granted.values()]
-        before = [
-            each.fault for each in trace.derive(fault_intervals) if each.touches(led) and each.fault.hlc < event.hlc
-        ]
-        if before and event.ms - before[-1].ms < 10_000:
-            fault = _burst_start(before)
-            text = text[:-1] + f", {elapsed(fault, event)} after the fault on the previous leader {led}."
-            refs.append(fault)
-        led = event.n
+        if (loss := losses.get(event)) is not None:
+            text += f" Cause: {loss.cause.text}." if loss.cause else f" {unexplained(trace, loss)}"
+            refs += loss.cause.events if loss.cause else ()
         narration.append(sentence_at(event, text, refs))
     return narration
 
 
-def _burst_start(faults: list[Event]) -> Event:
-    """Return the first fault of the burst that contains the last one."""
-    start = faults[-1]
-    for fault in reversed(faults):
-        if start.ms - fault.ms > 1000:
-            break
-        start = fault
-    return start
+def election_timeouts(trace: Trace) -> list[TimedSentence]:
+    """Describe each period in which an adaptive election timeout was above its configured value."""
+    narration: list[TimedSentence] = []
+    for growth in trace.derive(timeout_growths):
+        peak, nodes = growth.peak, join_names(sorted({note.n for note in growth.notes}))
+        text = (
+            f"The election timeout of {nodes} grew from {growth.base_ms} ms to as much as "
+            f"{peak.number('timeout_ms')} ms ({peak.n}: {peak.text('text').partition(': ')[2]})."
+        )
+        narration.append(sentence_at(peak, text, [peak, *growth.notes]))
+        if growth.ended is not None:
+            text = f"Every election timeout was back at {growth.base_ms} ms."
+            narration.append(sentence_at(growth.ended, text, [growth.ended]))
+    return narration
 
 
 def failed_campaigns(trace: Trace) -> list[TimedSentence]:

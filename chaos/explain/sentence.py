@@ -45,8 +45,20 @@ def join_names(names: Sequence[str]) -> str:
 
 def elapsed(start: Event, end: Event) -> str:
     """Format the time between two events: ``340 ms`` or ``2.3 s``."""
-    ms = max(0, end.ms - start.ms)
-    return f"{ms} ms" if ms < 1000 else f"{ms / 1000:.1f} s"
+    return duration(max(0, end.ms - start.ms))
+
+
+def duration(ms: float) -> str:
+    """Format a duration: ``0.4 ms``, ``340 ms`` or ``2.3 s``."""
+    if 0 < ms < 1:
+        return f"{ms:.1f} ms"
+    return f"{ms:.0f} ms" if ms < 1000 else f"{ms / 1000:.1f} s"
+
+
+def join_some(items: Sequence[str], limit: int, separator: str = "; ") -> str:
+    """Join the first `limit` items and count the rest: ``a; b; and 3 more``."""
+    rest = [f"and {len(items) - limit} more"] if len(items) > limit else []
+    return separator.join([*items[:limit], *rest])
 
 
 def wall_time(event: Event) -> str:

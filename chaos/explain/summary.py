@@ -11,8 +11,10 @@ from pathlib import Path
 
 from chaos.checkers.client_requests import acknowledged_writes
 from chaos.checkers.runner import check_trace
-from chaos.explain.faults import link_faults, process_faults, simulated_faults
+from chaos.explain.availability import side_outages, slow_writes, stranded_followers, write_outages
+from chaos.explain.faults import faults, network_states
 from chaos.explain.raft import (
+    election_timeouts,
     elections,
     failed_campaigns,
     memberships,
@@ -30,9 +32,7 @@ from chaos.explain.workloads import (
     placements,
     replacements,
     workloads,
-    write_outages,
     write_outcomes,
-    writes_while_partitioned,
 )
 from chaos.trace.events import Trace
 from chaos.trace.reader import read_trace
@@ -46,11 +46,13 @@ NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
     memberships,
     restarts,
     trace_gaps,
-    process_faults,
-    link_faults,
-    simulated_faults,
+    faults,
+    network_states,
+    election_timeouts,
     write_outages,
-    writes_while_partitioned,
+    side_outages,
+    stranded_followers,
+    slow_writes,
     placements,
     moves,
     workloads,

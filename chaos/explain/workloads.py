@@ -2,20 +2,30 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
 from collections import Counter
 
-from chaos.checkers.client_requests import WRITES, acknowledged_index
+from chaos.checkers.client_requests import WRITES
 from chaos.explain.sentence import TimedSentence, elapsed, join_names, pluralise, sentence_at
 from chaos.trace.attempts import Attempt, gap_ms, overlap_ms, successions
 from chaos.trace.events import Event, Trace
 
-GAP_MS = 100
-"""Write outages shorter than this are not reported."""
 EXIT_REASONS = {"lease": "its node's lease expired", "timeout": "it exceeded its deadline"}
 """Descriptions of the exit reasons that are not self-explanatory."""
-AFTER_FAULT_MS = 30_000
-"""An outage that ends more than this long after a fault is not attributed to it."""
+
+
+def _job_label(trace: Trace, job: str) -> str:
+    """Return the job's name. The many jobs of a scenario's load share one label, so they are told together."""
+    run = job.rpartition("/")[2].partition("-")[0]
+    return f"the load's jobs ({run}-*)" if run in trace.derive(_runs) else job
+
+
+def _job_label_of(trace: Trace, allocation: str) -> str:
+    return _job_label(trace, allocation.rpartition(".")[0])
+
+
+def _runs(trace: Trace) -> set[str]:
+    """Return the IDs of the runs that generated load."""
+    return {note.text("run") for note in trace.kind("note") if note.text("run")}
 
 
 def write_outcomes(trace: Trace) -> list[TimedSentence]:
@@ -53,88 +63,6 @@ def write_outcomes(trace: Trace) -> list[TimedSentence]:
     return [sentence_at(trace.events[-1], text + ".", [*oks[:1], *oks[-1:], *shown, last], rank=1)]
 
 
-def write_outages(trace: Trace) -> list[TimedSentence]:
-    """Describe the longest period after each fault in which writes were sent but none was acknowledged."""
-    writes = [e for e in trace.kind("op") if e.f.get("op") in WRITES]
-    oks = [e for e in writes if e.f.get("ph") == "ok" and acknowledged_index(e) > 0]
-    sent = [e for e in writes if e.f.get("ph") == "invoke"]
-    narration: list[TimedSentence] = []
-    reported: set[str] = set()
-    for fault in trace.kind("fault"):
-        gap = _longest_gap(fault, oks, sent)
-        if gap is None or gap[1].ms - gap[0].ms < GAP_MS or gap[1].ref in reported:
-            continue
-        begin, end, before, count = gap
-        reported.add(end.ref)
-        text = f"For {elapsed(begin, end)} no write was acknowledged, despite {pluralise(count, 'request')}"
-        if before is not None:
-            text += f"; the previous write was {before.text('id')} at index {acknowledged_index(before)}"
-        text += f", the next {end.text('id')} at index {acknowledged_index(end)}."
-        narration.append(sentence_at(end, text, [begin, *([before] if before is not None else []), end]))
-    return narration
-
-
-def _longest_gap(fault: Event, oks: list[Event], sent: list[Event]) -> tuple[Event, Event, Event | None, int] | None:
-    """Return the longest outage as (first unserved request, next ack, previous ack, number of requests)."""
-    first = bisect_right(oks, fault.hlc, key=lambda e: e.hlc)
-    until = bisect_right(oks, fault.hlc + (AFTER_FAULT_MS << 16), key=lambda e: e.hlc)
-    best: tuple[Event, Event, Event | None, int] | None = None
-    for position in range(first, until):
-        before = oks[position - 1] if position else None
-        low = bisect_right(sent, before.hlc if before is not None else fault.hlc, key=lambda e: e.hlc)
-        high = bisect_left(sent, oks[position].hlc, key=lambda e: e.hlc)
-        if low >= high:
-            continue
-        begin = sent[low]
-        if best is None or oks[position].ms - begin.ms > best[1].ms - best[0].ms:
-            best = (begin, oks[position], before, high - low)
-    return best
-
-
-def writes_while_partitioned(trace: Trace) -> list[TimedSentence]:
-    """Describe the writes sent to a replica while a scenario had it partitioned."""
-    heals = {e.text("id"): e for e in trace.kind("heal")}
-    narration: list[TimedSentence] = []
-    for fault in trace.kind("fault"):
-        heal = heals.get(fault.text("id"))
-        if fault.f.get("kind") not in ("partition", "isolate") or heal is None:
-            continue
-        start, end = _cut_span(trace, fault, heal)
-        for node in fault.text("target").split(","):
-            when = "some of its links were cut" if fault.mapping("args").get("bridge") else "it was cut off"
-            sentence = _while_cut_off(trace, node, start, end, when)
-            if sentence is not None:
-                narration.append(sentence)
-    return narration
-
-
-def _cut_span(trace: Trace, fault: Event, heal: Event) -> tuple[Event, Event]:
-    """Return the events between which the cut was complete: the last toxic added and the first one removed."""
-    prefix = fault.text("id").partition(":")[0] + "_"
-    toxics = [e for e in trace.kind("fault", "heal") if str(e.mapping("by").get("toxic") or "").startswith(prefix)]
-    begun = [e for e in toxics if e.k == "fault"]
-    ended = [e for e in toxics if e.k == "heal"]
-    return (begun[-1] if begun else fault), (ended[0] if ended else heal)
-
-
-def _while_cut_off(trace: Trace, node: str, start: Event, end: Event, when: str) -> TimedSentence | None:
-    clients = (f"client-{node}", f"api-{node}")
-    during = [
-        e
-        for e in trace.kind("op")
-        if e.f.get("client") in clients and start.hlc < e.hlc < end.hlc and e.f.get("op") in WRITES
-    ]
-    sent = {e.text("id"): e for e in during if e.f.get("ph") == "invoke"}
-    if not sent:
-        return None
-    acked = {e.text("id"): e for e in during if e.f.get("ph") == "ok" and e.text("id") in sent}
-    text = (
-        f"While {when}, {node} received {pluralise(len(sent), 'write')} and "
-        f"acknowledged {len(acked) or 'none'} of them before the heal."
-    )
-    return sentence_at(end, text, [start, end, *acked.values(), *sent.values()], rank=-1)
-
-
 def moves(trace: Trace) -> list[TimedSentence]:
     """Describe the allocations that were moved to defragment GPUs."""
     narration: dict[int, TimedSentence] = {}
@@ -156,7 +84,7 @@ def placements(trace: Trace) -> list[TimedSentence]:
     for event in trace.kind("place"):
         key = (event.number("index"), f"{event.text('allocation')}@{event.number('attempt')}")
         if event.f.get("do") == "bind":
-            bound.setdefault(event.text("job"), {}).setdefault(key, event)
+            bound.setdefault(_job_label(trace, event.text("job")), {}).setdefault(key, event)
         elif event.f.get("do") == "refuse":
             rejected.setdefault(event.text("why"), {}).setdefault(key, event)
     for job, found in bound.items():
@@ -194,8 +122,16 @@ def workloads(trace: Trace) -> list[TimedSentence]:
         if event.f.get("do") == "start":
             starts.setdefault((event.text("allocation"), event.number("epoch")), event)
     narration += _ooms(trace, starts)
+    adoptions: dict[tuple[str, str, str], list[Event]] = {}
     for event in trace.kind("run"):
-        if event.f.get("do") != "adopt":
+        if event.f.get("do") == "adopt":
+            adoptions.setdefault((event.n, event.inc, _job_label_of(trace, event.text("allocation"))), []).append(event)
+    for (node, _, job), events in adoptions.items():
+        event = events[0]
+        if len(events) > 1:
+            narration.append(
+                sentence_at(event, f"The agent of {node} adopted {len(events)} attempts of {job}.", events)
+            )
             continue
         start = starts.get((event.text("allocation"), event.number("epoch")))
         since = f", running for {elapsed(start, event)} by then" if start is not None else ""
@@ -241,7 +177,7 @@ def _exits(trace: Trace) -> list[TimedSentence]:
             reason = f"exited with code {result['code']}"
         if result.get("status_known") is False:
             reason += ", exit status unknown"
-        job = event.text("allocation").rpartition(".")[0]
+        job = _job_label_of(trace, event.text("allocation"))
         ends.setdefault((job, reason), {}).setdefault((event.text("allocation"), event.number("epoch")), event)
     narration = []
     for (job, reason), found in ends.items():
@@ -293,7 +229,7 @@ def replacements(trace: Trace) -> list[TimedSentence]:
     groups: dict[tuple[str, str], list[tuple[Attempt, Attempt]]] = {}
     for older, newer in successions(trace):
         if older.node != newer.node:
-            groups.setdefault((older.node, older.allocation.rpartition(".")[0]), []).append((older, newer))
+            groups.setdefault((older.node, _job_label_of(trace, older.allocation)), []).append((older, newer))
     return [_replacement(node, job, pairs) for (node, job), pairs in groups.items()]
 
 

@@ -85,7 +85,8 @@ class Recording:
     def _lines(self, key: Incarnation) -> Iterator[bytes]:
         encode = msgspec.json.Encoder(enc_hook=str).encode
         node, incarnation = key
-        yield encode(self._headers[key]) + b"\n"
+        # The count lets a reader notice a file that was truncated at the end of a line.
+        yield encode(self._headers[key] | {"events": len(self._sinks[key].records)}) + b"\n"
         for i, wall_ns, lc, hlc, kind, fields in self._sinks[key].records:
             common = {"i": i, "t": round(wall_ns / 1e9, 6), "n": node, "inc": incarnation, "lc": lc, "hlc": hlc}
             yield encode({**common, "k": kind, **fields}) + b"\n"

@@ -180,6 +180,8 @@ class Trace:
         self._by_node: dict[str, list[IncarnationInfo]] = {}
         for info in sorted(self.incarnations.values(), key=lambda info: info.first_hlc):
             self._by_node.setdefault(info.incarnation[0], []).append(info)
+        self.incomplete_files: list[str] = []
+        """The names of the trace files that are empty or truncated."""
         self._derived: dict[Callable[[Trace], Any], Any] = {}
         self._mark_kills()
         replicas = {event.n for kind in ("append", "commit", "vote", "role") for event in self.kind(kind)}

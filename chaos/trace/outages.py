@@ -5,8 +5,9 @@ A side is the `side` field of a client's events. Without one, it is the replica 
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
 
@@ -100,6 +101,12 @@ def writes(trace: Trace) -> list[Write]:
     return found
 
 
+def percentile_ms(attempts: Iterable[Write], percent: int) -> float | None:
+    """Return a latency percentile (nearest rank) of the acknowledged attempts, or None if there are none."""
+    latencies = sorted(each.latency_ms for each in attempts if each.acknowledged)
+    return latencies[max(0, math.ceil(len(latencies) * percent / 100) - 1)] if latencies else None
+
+
 def _by_api(event: Event) -> bool:
     return event.text("client").startswith("api-")
 
@@ -124,8 +131,8 @@ def _outages(trace: Trace, attempts: Sequence[Write], side: str) -> list[Outage]
         ((each.ended, each) for each in attempts if each.ended is not None and each.acknowledged),
         key=lambda pair: pair[0].hlc,
     )
-    found: list[Outage] = []
-    first = 0
+    gaps: list[tuple[Outage, Write | None]] = []
+    first, served = 0, None
     for ack, served in acks:
         last = bisect_left(attempts, ack.hlc, lo=first, key=lambda each: each.sent.hlc)
         waiting, first = tuple(attempts[first:last]), last
@@ -133,12 +140,27 @@ def _outages(trace: Trace, attempts: Sequence[Write], side: str) -> list[Outage]
             continue
         failed = tuple(each for each in waiting if each.sent.hlc < served.sent.hlc)
         if failed and served.sent.ms - (evidence := _last_evidence(failed, ack)).ms > IDLE_MS:
-            found.append(Outage(failed[0].sent, evidence, False, failed, side))
+            gaps.append((Outage(failed[0].sent, evidence, False, failed, side), served))
             waiting = waiting[len(failed) :]
-        found.append(Outage(waiting[0].sent, ack, True, waiting, side))
+        gaps.append((Outage(waiting[0].sent, ack, True, waiting, side), served))
     if unserved := tuple(attempts[first:]):
-        found.append(Outage(unserved[0].sent, _last_evidence(unserved, trace.events[-1]), False, unserved, side))
-    return [each for each in found if each.duration_ms >= OUTAGE_MIN_MS and not _only_slow(trace, each)]
+        ended = _last_evidence(unserved, trace.events[-1])
+        gaps.append((Outage(unserved[0].sent, ended, False, unserved, side), served))
+    return [gap for gap, nearest in gaps if gap.duration_ms >= OUTAGE_MIN_MS and _is_outage(trace, gap, nearest)]
+
+
+def _is_outage(trace: Trace, gap: Outage, served: Write | None) -> bool:
+    """Return whether the cluster was unavailable during a gap. `served` is the nearest acknowledged write.
+
+    If only cut-off replicas were tried, the replica that served that write may have been available all along.
+    """
+    if any(gap.since_ms <= role.ms <= gap.until_ms for role in trace.kind("role") if role.f.get("role") == "leader"):
+        return True
+    phases = phases_between(trace, gap.since_ms, gap.until_ms)
+    if any(phase.voters and not any(map(phase.reaches_majority, phase.voters)) for phase in phases):
+        return True
+    early = [each.replica for each in gap.writes if gap.until_ms - each.sent.ms >= OUTAGE_MIN_MS]
+    return (served is None or served.replica in early) and not _only_slow(trace, gap, served)
 
 
 def _last_evidence(attempts: Sequence[Write], limit: Event) -> Event:
@@ -147,19 +169,20 @@ def _last_evidence(attempts: Sequence[Write], limit: Event) -> Event:
     return last if last.hlc < limit.hlc else limit
 
 
-def _only_slow(trace: Trace, gap: Outage) -> bool:
-    """Return whether the gap is the normal latency of a delayed network.
+def _only_slow(trace: Trace, gap: Outage, served: Write | None) -> bool:
+    """Return whether the gap is the normal latency of a delayed network or slow disks.
 
     A write through a follower takes two round trips, and may wait for one more behind the previous batch.
     """
-    if not all(each.acknowledged for each in gap.writes):
+    if not all(each.acknowledged for each in gap.writes if served is None or each.replica == served.replica):
         return False
-    if any(gap.since_ms <= role.ms <= gap.until_ms for role in trace.kind("role") if role.f.get("role") == "leader"):
-        return False
-    delays_ms = [
-        state.latency_ms + state.jitter_ms
-        for phase in phases_between(trace, gap.since_ms, gap.until_ms)
-        for pair, state in phase.links.items()
-        if set(pair) <= set(phase.voters)
-    ]
-    return gap.duration_ms < OUTAGE_MIN_MS + 6 * max(delays_ms, default=0)
+    for phase in phases_between(trace, 0, gap.until_ms):
+        states = [state for pair, state in phase.links.items() if set(pair) <= set(phase.voters)]
+        normal_ms = 6 * max((state.latency_ms + state.jitter_ms for state in states), default=0)
+        slow_disks = [each.fault.mapping("args") for each in phase.faults if each.kind == "slow-disk"]
+        syncs_ms = [ms for args in slow_disks if isinstance(ms := args.get("latency_ms", args.get("amount")), int)]
+        normal_ms += 3 * max(syncs_ms, default=0)
+        # Delayed messages are still in flight after the heal.
+        if gap.since_ms < phase.until_ms + normal_ms and gap.duration_ms < OUTAGE_MIN_MS + normal_ms:
+            return True
+    return False

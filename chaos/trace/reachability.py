@@ -38,7 +38,7 @@ class LinkState(Struct, frozen=True, omit_defaults=True):
         jitter_ms: Variation of that delay.
         loss: Fraction of packets that are dropped.
         bytes_per_s: Bandwidth limit, or 0 for none.
-        reset: Connections are reset.
+        reset: Connections are reset: from time to time or, with `cut`, as soon as they are opened.
         flapping: The link is cut and restored repeatedly, at times that the trace does not record.
     """
 
@@ -283,11 +283,15 @@ def _state(each: FaultInterval) -> LinkState:
             latency_ms, jitter_ms = _number(args, "latency_ms"), _number(args, "jitter_ms")
             return LinkState(latency_ms=latency_ms or amount / 1000, jitter_ms=jitter_ms or amount / 2000)
         case "loss":
-            return LinkState(loss=_number(args, "loss") or amount / 1000)
+            return LinkState(loss=_number(args, "loss") or _number(args, "loss_ppm") / 1e6 or amount / 1000)
         case "bandwidth":
-            return LinkState(bytes_per_s=int(_number(args, "bytes_per_s") or amount))
-        case "reset":
+            return LinkState(
+                bytes_per_s=int(_number(args, "bytes_per_s") or _number(args, "rate_bytes_per_s") or amount)
+            )
+        case "reset" if amount or _number(args, "period_ms"):
             return LinkState(reset=True)
+        case "reset" | "refuse":
+            return LinkState(cut=True, reset=True)
         case "flap":
             return LinkState(flapping=True)
     return CUT
@@ -302,7 +306,7 @@ def _toxic(each: FaultInterval, link: Pair, replicas: Collection[str]) -> Networ
         "down": CUT,
         "latency": LinkState(latency_ms=_number(args, "latency"), jitter_ms=_number(args, "jitter")),
         "bandwidth": LinkState(bytes_per_s=int(1000 * _number(args, "rate"))),
-        "reset_peer": LinkState(reset=True),
+        "reset_peer": LinkState(cut=not _number(args, "timeout"), reset=True),
         "limit_data": LinkState(reset=True),
     }.get(each.kind, HEALTHY)
     source, target = link

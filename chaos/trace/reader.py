@@ -1,7 +1,7 @@
 """Read a directory of trace files (JSON Lines).
 
 An incomplete last line means that the process was killed while writing. Any other malformed line is an error that names
-the file and line.
+the file and line. `damage` lists what is missing from a trace that could be read.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ FILES_MAX = 10_000
 LINE_BYTES_MAX = 1 << 20
 EVENTS_MAX = 10_000_000
 TOTAL_BYTES_MAX = 8 << 30
+TAIL_MS = 2_000
+"""The trace files of a running cluster end within this time of each other."""
 
 _COMMON = ("i", "t", "n", "lc", "hlc", "inc", "k")
 _decoder = msgspec.json.Decoder(dict[str, Any])
@@ -48,11 +50,37 @@ def _read_directory(directory: Path, pattern: str) -> Trace:
         raise TraceUnreadable(f"the trace of {directory} is larger than {TOTAL_BYTES_MAX} bytes")
     events: list[Event] = []
     truncated: list[Incarnation] = []
+    incomplete: list[str] = []
     for file in files:
+        before = len(events)
         cut = _read_file(file, events)
+        if cut is None and len(events) > before and events[before].number("events") > events[-1].i:
+            cut = events[before].n, events[before].inc  # the `meta` event announced more
         if cut is not None:
             truncated.append(cut)
-    return Trace(events, truncated)
+        if cut is not None or len(events) == before:
+            incomplete.append(file.name)
+    trace = Trace(events, truncated)
+    trace.incomplete_files = incomplete
+    return trace
+
+
+def damage(trace: Trace) -> list[str]:
+    """Return a warning for each sign that the trace is incomplete."""
+    warnings = [f"{name} is truncated, so its last events are missing" for name in trace.incomplete_files]
+    for (node, inc), info in trace.incarnations.items():
+        if info.gap:
+            warnings.append(f"events are missing from the trace of {node} (process {inc})")
+        elif not info.contiguous and any(event.i for event in trace if (event.n, event.inc) == (node, inc)):
+            warnings.append(f"events appear twice in the trace of {node} (process {inc})")
+    for recv in trace.kind("recv"):
+        node, _, rest = recv.text("m").partition("/")
+        sender = trace.incarnations.get((node, rest.partition("/")[0]))
+        if sender is None and node and not trace.incarnations_of(node):
+            warnings.append(f"the trace of {node} is missing, although {node} sent messages")
+        elif sender and not sender.lossless and not sender.cut_short and recv.ms - (sender.last_hlc >> 16) > TAIL_MS:
+            warnings.append(f"the trace of {node} is truncated: {node} still sent messages after its last event")
+    return list(dict.fromkeys(warnings))
 
 
 def _read_file(file: Path, events: list[Event]) -> Incarnation | None:

@@ -257,15 +257,18 @@ class Driver:
         self._node.queue_read(call_id, anywhere=anywhere, wait_ns=int(wait_s * 1e9))
         self._wake()
 
-    async def transfer_leadership(self, to: str | None = None) -> str:
+    async def transfer_leadership(self, to: str | None = None, *, why: str = "") -> str:
         """Transfer leadership to voter `to`, or to the first voter that is ready, and return the new leader.
 
-        This takes at most one election timeout. Proposals fail with `not-leader` meanwhile.
+        This takes at most one election timeout. Proposals fail with `not-leader` meanwhile. `why` is recorded in the
+        trace.
 
         Raises:
             NotLeader: This replica is not the leader.
             NoSuccessor: No voter took over.
         """
+        if why:
+            self._node.tracer.note(f"transferring leadership: {why}")
         waiter = self._future()
         self._run_guarded(
             self._node.transfer_leadership, self._register_call(waiter, TRANSFER_S_MAX, no_quorum_error), to

@@ -202,7 +202,7 @@ class Members:
         if leaving != self._node:
             return
         try:
-            leader = await self._driver.transfer_leadership()
+            leader = await self._driver.transfer_leadership(why="it was being removed")
         except NoSuccessor:
             return  # it then removes itself, or Raft rejects the change
         raise NotLeader(f"{self._node} transfers leadership before it is removed", hint="retry shortly", leader=leader)
@@ -222,7 +222,7 @@ class Members:
                 f"{self._node} is the only voter",
                 hint="add another replica first: skerry replica --join",
             )
-        return await self._driver.transfer_leadership(to or None)
+        return await self._driver.transfer_leadership(to or None, why="an operator requested it")
 
     def _local_view(self) -> Membership:
         core = self._driver.core

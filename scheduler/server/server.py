@@ -481,7 +481,7 @@ class Replica:
             return
         try:
             async with asyncio.timeout(TRANSFER_S):
-                leader = await self.driver.transfer_leadership()
+                leader = await self.driver.transfer_leadership(why="it was shutting down")
         except (SkerryError, TimeoutError) as error:
             self._log.info("leadership transfer failed", why=str(error))
         else:

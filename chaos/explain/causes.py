@@ -1,0 +1,208 @@
+"""Find why a leader lost its leadership.
+
+A fault counts as a cause only if its effect on the leader explains the loss: the leader was stopped, could not reach a
+majority, or had a round trip longer than its election timeout. A fault that was merely active is never blamed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import zip_longest
+
+from msgspec import Struct
+
+from chaos.explain.faults import described_faults
+from chaos.explain.sentence import duration, join_names, join_some
+from chaos.trace.events import Event, Trace
+from chaos.trace.reachability import Phase, phases_between
+
+DETECTION_TIMEOUTS = 3
+"""A fault ends a leadership within this many election timeouts. Timers are randomised up to twice the timeout."""
+TRANSFER_NOTE = "transferring leadership: "
+
+
+class Cause(Struct, frozen=True):
+    """A clause that states a cause, and the events that support it."""
+
+    text: str
+    events: tuple[Event, ...]
+
+
+class LeaderLoss(Struct, frozen=True):
+    """The end of a leadership.
+
+    Attributes:
+        elected: The `role` event that began it.
+        ended: The leader's death or step-down or the successor's candidacy, whichever came first.
+        successor: The `role` event of the next leader, if there was one.
+        cause: None if the trace supports none.
+    """
+
+    elected: Event
+    ended: Event
+    successor: Event | None
+    cause: Cause | None
+
+
+class TimeoutGrowth(Struct, frozen=True):
+    """A period in which some election timeout was above `base_ms`. `ended` is None if it lasted to the end."""
+
+    base_ms: int
+    notes: tuple[Event, ...]
+    ended: Event | None
+
+    @property
+    def peak(self) -> Event:
+        """The first note with the highest timeout."""
+        return max(self.notes, key=lambda note: note.number("timeout_ms"))
+
+
+def leaders(trace: Trace) -> list[Event]:
+    """Return the event with which each leader began its term, in order."""
+    found: dict[tuple[int, str], Event] = {}
+    for event in trace.kind("role"):
+        if event.f.get("role") == "leader":
+            found.setdefault((event.number("term"), event.n), event)
+    return list(found.values())
+
+
+def _timeout_changes(trace: Trace) -> list[Event]:
+    """Return the `store` events, which give the configured election timeout, and the notes that change it."""
+    return [event for event in trace.kind("store", "note") if event.k == "store" or event.text("waits") == "election"]
+
+
+def timeout_growths(trace: Trace) -> list[TimeoutGrowth]:
+    """Return the periods with a raised election timeout."""
+    found, notes = [], []
+    base_ms: dict[str, int] = {}
+    raised: set[str] = set()
+    for event in trace.derive(_timeout_changes):
+        if event.k == "store":
+            base_ms[event.n] = event.number("election_ms")
+        if event.number("timeout_ms") > base_ms.get(event.n, -1) > 0:
+            raised.add(event.n)
+            notes.append(event)
+            continue
+        raised.discard(event.n)
+        if notes and not raised:
+            found.append(TimeoutGrowth(base_ms[notes[0].n], tuple(notes), event))
+            notes = []
+    return [*found, TimeoutGrowth(base_ms[notes[0].n], tuple(notes), None)] if notes else found
+
+
+def _election_timeout_ms(trace: Trace, node: str, at: Event) -> int:
+    """Return a replica's election timeout at the time of an event, or 0 if the trace does not record it."""
+    changes = [event for event in trace.derive(_timeout_changes) if event.n == node and event.hlc <= at.hlc]
+    return max(0, changes[-1].number("timeout_ms"), changes[-1].number("election_ms")) if changes else 0
+
+
+def leader_losses(trace: Trace) -> list[LeaderLoss]:
+    """Return every loss of leadership, in order."""
+    elected = trace.derive(leaders)
+    found = (_loss(trace, led, successor) for led, successor in zip_longest(elected, elected[1:]))
+    return [loss for loss in found if loss is not None]
+
+
+def _loss(trace: Trace, led: Event, successor: Event | None) -> LeaderLoss | None:
+    later = [event for event in trace.kind("role", "fault") if event.hlc > led.hlc]
+    step_down = next((e for e in later if (e.n, e.inc) == (led.n, led.inc) and e.f.get("role") != "leader"), None)
+    kill = next((e for e in later if e.text("kind") == "kill" and e.text("target") == led.n), None)
+    candidacy = None
+    if successor is not None:
+        own = (e for e in later if e.n == successor.n and e.number("term") == successor.number("term"))
+        candidacy = next((e for e in own if e.f.get("role") == "candidate"), successor)
+    ends = [event for event in (step_down, kill, candidacy) if event is not None]
+    if not ends:
+        return None
+    ended = min(ends, key=lambda event: event.hlc)
+    if candidacy is not None and candidacy.text("why").startswith(f"{led.n} hands"):
+        return LeaderLoss(led, ended, successor, _transfer(trace, led, candidacy))
+    if ended is kill:
+        return LeaderLoss(led, ended, successor, Cause(f"the leader {led.n} {_death(ended)}", (ended,)))
+    return LeaderLoss(led, ended, successor, _cause(trace, led, ended, successor))
+
+
+def _death(kill: Event) -> str:
+    fault = kill.mapping("args").get("fault")
+    if fault in ("power", "power-all", "wipe", "bit-rot"):
+        return "lost power"
+    return "was shut down" if fault == "restart" else "was killed"
+
+
+def _transfer(trace: Trace, led: Event, candidacy: Event) -> Cause:
+    text = f"{led.n} transferred leadership to {candidacy.n}"
+    since_ms = candidacy.ms - DETECTION_TIMEOUTS * _election_timeout_ms(trace, led.n, candidacy)
+    for note in reversed([e for e in trace.kind("note") if e.n == led.n and led.hlc < e.hlc < candidacy.hlc]):
+        if note.text("text").startswith(TRANSFER_NOTE) and note.ms >= since_ms:
+            return Cause(f"{text} because {note.text('text').removeprefix(TRANSFER_NOTE)}", (candidacy, note))
+        if f"the disk of {led.n} is slow" in note.text("text"):
+            return Cause(f"{text} because its own disk was slow", (candidacy, note))
+        if note.text("text") == "no disk is slow":
+            break
+    return Cause(text, (candidacy,))
+
+
+def _cause(trace: Trace, led: Event, ended: Event, successor: Event | None) -> Cause | None:
+    leader, info = led.n, trace.incarnations[led.n, led.inc]
+    if ended.n == leader and ended.text("why").startswith("its own write hangs"):
+        return Cause(f"a disk write of the leader {leader} took longer than its election timeout", (ended,))
+    timeout_ms = _election_timeout_ms(trace, ended.n, ended)
+    phases = phases_between(trace, max(led.ms, ended.ms - DETECTION_TIMEOUTS * timeout_ms), ended.ms)[::-1]
+    if (cause := leader_impairment(leader, phases)) is not None:
+        return cause
+    for phase in phases:
+        if 0 < timeout_ms <= (round_trip_ms := _quorum_round_trip_ms(phase, leader)):
+            text = (
+                f"a round trip from the leader {leader} to a majority took up to {duration(round_trip_ms)}, "
+                f"but the election timeout was {timeout_ms} ms"
+            )
+            return Cause(text, (ended, *_faults_on(phase, leader)))
+    if info.last_hlc < ended.hlc and info.next_hlc is not None and (info.lossless or info.next_hlc < ended.hlc):
+        return Cause(f"the process of the leader {leader} exited", (ended,))
+    if successor is not None and (cut := next((p for p in phases if p.link(leader, successor.n).cut), None)):
+        return Cause(f"{successor.n} could not hear the leader {leader}", _faults_on(cut, leader))
+    return None
+
+
+def leader_impairment(leader: str, phases: Sequence[Phase]) -> Cause | None:
+    """Return what made it impossible for a leader to commit during these phases, if anything did."""
+    for phase in phases:
+        if not phase.is_running(leader):
+            state = "down" if leader in phase.down else "paused"
+            return Cause(f"the leader {leader} was {state}", _faults_on(phase, leader))
+        if leader in phase.voters and not phase.reaches_majority(leader):
+            lost = [voter for voter in phase.voters if not phase.connected(leader, voter)]
+            text = f"the leader {leader} lost its majority, because it could not reach {join_names(lost)}"
+            return Cause(text, _faults_on(phase, leader, *lost))
+    return None
+
+
+def _quorum_round_trip_ms(phase: Phase, leader: str) -> float:
+    """Return the longest delay that faults add to a round trip to the fastest majority."""
+    round_trips_ms = sorted(
+        phase.round_trip_ms(leader, voter) + phase.link(leader, voter).jitter_ms + phase.link(voter, leader).jitter_ms
+        for voter in phase.voters
+        if phase.connected(leader, voter)
+    )
+    return round_trips_ms[len(phase.voters) // 2] if len(round_trips_ms) > len(phase.voters) // 2 else 0
+
+
+def _faults_on(phase: Phase, *nodes: str) -> tuple[Event, ...]:
+    touching = tuple(each.fault for each in phase.faults if any(map(each.touches, nodes)))
+    return touching or (phase.began,)
+
+
+def unexplained(trace: Trace, loss: LeaderLoss) -> str:
+    """Say that the cause of a loss is unknown."""
+    return unknown_cause(trace, loss.ended.ms, loss.ended.ms)
+
+
+def unknown_cause(trace: Trace, since_ms: int, until_ms: int) -> str:
+    """Say that the trace shows no cause, and name the faults of the period without blaming them."""
+    active = [
+        each.name
+        for each in trace.derive(described_faults)
+        if each.began.ms <= until_ms and (each.healed is None or each.healed.ms >= since_ms)
+    ]
+    names = join_some(list(dict.fromkeys(active)), 4, ", ")
+    return f"The trace does not prove a cause ({f'active: {names}' if active else 'no fault was active'})."
