@@ -73,12 +73,7 @@ run skerry status
 run skerry dev stop
 
 say "Summarize the trace"
-run skerry trace explain "$SKERRY_DIR/trace" "${verbose[@]}" | if [ ${#verbose[@]} = 0 ]; then
-  grep -Ev ' default/c[0-9a-f]{8}-[0-9]+'
-  echo "(Lines about the short jobs that the two scenarios submitted as load are omitted.)"
-else
-  cat
-fi
+run skerry trace explain "$SKERRY_DIR/trace" "${verbose[@]}"
 
 say "Check the trace against the invariants, and render it as a timeline"
 run skerry trace check "$SKERRY_DIR/trace" "${verbose[@]}" | tee "$out/check.txt"

@@ -40,7 +40,7 @@ def headlines(trace: Trace, findings: Sequence[Finding] | None = None, *, since_
         Headline("Leadership", _leadership(trace, since_s)),
         Headline("Availability", _availability(trace, since_s)),
         Headline("Latency", _latency(trace, since_s)),
-        Headline("Safety", _safety(check_trace(trace).invariants if findings is None else findings)),
+        Headline("Safety", _safety(trace.derive(check_trace).invariants if findings is None else findings)),
     ]
 
 

@@ -87,7 +87,7 @@ def _timed(entry: TimedSentence, start_ms: int) -> Sentence:
 def _closing(trace: Trace) -> list[TimedSentence]:
     """Return the closing sentences: any violations, and whether all acknowledged writes survived."""
     last = trace.events[-1]
-    checked = check_trace(trace)
+    checked = trace.derive(check_trace)
     entries = []
     for finding in checked.invariants:
         if finding.ok is False:

@@ -11,6 +11,7 @@ import base64
 import gzip
 import hashlib
 import html
+from collections.abc import Callable
 from importlib.resources import files
 from pathlib import Path
 from typing import Any
@@ -46,8 +47,8 @@ EVENTS_MAX = 1_000_000
 """The most events that a browser handles well. View longer runs in parts."""
 
 
-def view_directory(directory: Path, out: Path) -> int:
-    """Write the page for a trace directory or a run directory, and return its size in bytes.
+def view_directory(directory: Path, out: Path, read: Callable[[Path], Trace] = read_trace) -> int:
+    """Write the page for a trace or run directory, which `read` loads, and return the page's size in bytes.
 
     Raises:
         TraceUnreadable: The trace is unreadable or has too many events.
@@ -56,7 +57,7 @@ def view_directory(directory: Path, out: Path) -> int:
     directory = directory.absolute()
     if (directory / RESULT_FILE).is_file() and (directory / TRACE_DIRECTORY).is_dir():
         directory /= TRACE_DIRECTORY
-    trace = read_trace(directory)
+    trace = read(directory)
     if len(trace.events) > EVENTS_MAX:
         raise TraceUnreadable(
             f"{len(trace.events)} events exceed the limit for one page ({EVENTS_MAX})",

@@ -1,8 +1,10 @@
-"""``skerry trace check|explain|fetch|view``."""
+"""``skerry trace check|diff|explain|export|fetch|view``."""
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -19,10 +21,36 @@ from skerry.cli.common import (
 )
 from skerry.errors import FAILED, OK, UsageError
 
+if TYPE_CHECKING:
+    from chaos.explain.diff import ComparedRun
+    from chaos.trace.events import Trace
+
+WARNINGS_SHOWN = 10
+
 
 @click.group()
 def trace() -> None:
-    """Check, explain and view a recorded run (a directory of *.jsonl files)."""
+    """Check, explain, view, compare and export recorded runs.
+
+    DIRECTORY is a run directory, or a directory of *.jsonl files. A truncated trace causes a warning, and a corrupt or
+    empty one an error.
+    """
+
+
+def _read(directory: Path) -> Trace:
+    """Read a trace, and warn on standard error about what is missing from it."""
+    from chaos.errors import TraceUnreadable
+    from chaos.trace.reader import damage, read_trace
+
+    found = read_trace(directory)
+    if not found.events:
+        raise TraceUnreadable(f"the trace in {directory} has no events", hint="its files are empty or truncated")
+    warnings = damage(found)
+    for warning in warnings[:WARNINGS_SHOWN]:
+        progress(f"warning: {directory}: {warning}")
+    if len(warnings) > WARNINGS_SHOWN:
+        progress(f"warning: {directory}: {len(warnings) - WARNINGS_SHOWN} more parts of the trace are missing")
+    return found
 
 
 @trace.command()
@@ -35,9 +63,9 @@ def check(directory: Path, output: str, verbose: bool) -> int:
     Exits 1 when an invariant is violated or none could be checked. An invariant without evidence is counted as
     "not checked", never as passed. A trace without faults or operations is reported as weak.
     """
-    from chaos.checkers.runner import check_directory
+    from chaos.checkers.runner import check_trace
 
-    result = check_directory(directory)
+    result = check_trace(_read(directory))
     if output == "json":
         print_json(msgspec.to_builtins(result))
         return OK if result.ok else FAILED
@@ -79,21 +107,25 @@ def fetch(target: Target, out: Path) -> int:
 @output_option
 @verbose_option
 def explain(directory: Path, output: str, verbose: bool) -> int:
-    """Summarize the trace in DIRECTORY in plain sentences.
+    """Summarize the trace in DIRECTORY in five lines, then tell the whole run in plain sentences.
 
-    With --verbose, each sentence lists the IDs of its events.
+    The story states every fault and outage. It names a cause only if the trace supports it. With --verbose, each
+    sentence lists the IDs of its events.
     """
-    from chaos.explain.summary import explain_directory
+    from chaos.explain.headlines import headlines
+    from chaos.explain.summary import explain_trace
 
-    sentences = explain_directory(directory)
+    found = _read(directory)
+    summary, sentences = headlines(found), explain_trace(found)
     if output == "json":
-        print_json({"sentences": msgspec.to_builtins(sentences)})
+        print_json(msgspec.to_builtins({"summary": summary, "sentences": sentences}))
         return OK
+    for line in summary:
+        print(f"{line.label + ':':<14}{line.text}")
+    print()
     for sentence in sentences:
         more = f" +{len(sentence.refs) - REFS_SHOWN}" if len(sentence.refs) > REFS_SHOWN else ""
         print(f"{sentence.text}  [{', '.join(sentence.refs[:REFS_SHOWN])}{more}]" if verbose else sentence.text)
-    if not sentences:
-        progress("the trace has no notable events")
     return OK
 
 
@@ -109,11 +141,71 @@ def view(directory: Path, out: Path, output: str) -> int:
     from chaos.view.page import view_directory
 
     try:
-        size_bytes = view_directory(directory, out)
+        size_bytes = view_directory(directory, out, _read)
     except OSError as error:
         raise UsageError(f"cannot write {out}: {error.strerror or error}", hint="pass another --out") from None
     if output == "json":
         print_json({"path": str(out.absolute()), "bytes": size_bytes})
     else:
         print(f"{out} ({size_bytes / 1000:.0f} kB): open it in a browser")
+    return OK
+
+
+@trace.command()
+@click.argument("a", type=click.Path(path_type=Path))
+@click.argument("b", type=click.Path(path_type=Path))
+@output_option
+def diff(a: Path, b: Path, output: str) -> int:
+    """Show how the runs in the directories A and B differ.
+
+    Prints the first divergence, then the faults, leaders, outages and metrics of both. Lines of A start with "-", and
+    lines of B with "+". Run directories also contribute their verdicts. Exits 0 whether or not the runs differ.
+    """
+    from chaos.explain.diff import diff_runs, format_diff
+
+    found = diff_runs(_compared(a), _compared(b))
+    if output == "json":
+        print_json(msgspec.to_builtins(found))
+    else:
+        print("\n".join([f"--- A: {a}", f"+++ B: {b}", "", *format_diff(found)]))
+    return OK
+
+
+def _compared(directory: Path) -> ComparedRun:
+    from chaos.explain.diff import ComparedRun
+    from chaos.scenario.results import TRACE_DIRECTORY, read_result
+
+    found = _read(directory)
+    result = read_result(directory.parent if directory.name == TRACE_DIRECTORY else directory)
+    if result is None:
+        return ComparedRun(found)
+    return ComparedRun(found, result.started_s or 0, {"verdict": result.verdict, "seed": result.seed, **result.metrics})
+
+
+@trace.command()
+@click.argument("directory", type=click.Path(path_type=Path))
+@click.option(
+    "--format", "format_", type=click.Choice(["perfetto", "shiviz", "csv"]), required=True, help="The file format."
+)
+@click.option(
+    "--out", type=click.Path(path_type=Path, dir_okay=False), help="The file to write.  [default: standard output]"
+)
+def export(directory: Path, format_: str, out: Path | None) -> int:
+    """Convert the trace in DIRECTORY for another tool.
+
+    perfetto is JSON for the Perfetto UI, with roles, faults, outages, writes and message arrows. shiviz is a log with
+    vector clocks, to upload to ShiViz. csv has one row per event.
+    """
+    from chaos.trace.export import FORMATS
+
+    found = _read(directory)
+    if out is None:
+        FORMATS[format_](found, sys.stdout)
+        return OK
+    try:
+        with out.open("w", encoding="utf-8", newline="") as file:
+            FORMATS[format_](found, file)
+    except OSError as error:
+        raise UsageError(f"cannot write {out}: {error.strerror or error}", hint="pass another --out") from None
+    progress(f"wrote {len(found.events)} events to {out}")
     return OK

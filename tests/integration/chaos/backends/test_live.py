@@ -64,7 +64,7 @@ async def test_a_partitioned_leader_loses_nothing_and_a_cancelled_run_heals(clus
     assert {finding.name for finding in result.invariants if finding.ok is False} == set()
     story = "\n".join(sentence.text for sentence in explain_directory(cluster.trace))
     assert "no bytes had crossed" in story
-    assert re.search(r"While it was cut off, n\d received \d+ writes? and acknowledged none of them", story)
+    assert re.search(r"Partial outage: clients of n\d had no write acknowledged for", story)
 
     running = asyncio.create_task(run_scenario(parse_scenario(SHORT, "short.toml"), cluster))
     client = ToxiproxyClient(cluster.chaos_api, token=cluster.chaos_token)

@@ -65,8 +65,8 @@ def test_slow_links_appear_in_the_summary(tmp_path):
     text = BROKEN_PROMISE.replace('fault = "isolate"\ntarget = "leader"', delay)
     run_scenario(parse_scenario(text, "x.toml"), out=tmp_path)
     story = "\n".join(sentence.text for sentence in explain_directory(tmp_path))
-    assert "The proxy degraded 2 links: toxic latency (latency 40" in story
-    assert "4.0 s later 2 links were healed" in story
+    assert "(the leader) to n2 and n3 was delayed by 40 ms one way" in story
+    assert "The delay fault on n1 ended after 4.0 s" in story
 
 
 def test_unknown_node_is_rejected_before_the_first_fault(tmp_path):

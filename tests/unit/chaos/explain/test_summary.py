@@ -17,12 +17,12 @@ def test_summary_covers_elections_partitions_kills_and_writes(tmp_path: Path) ->
     text = story(good_run(), tmp_path)
     for words in (
         "n1 became leader of term 1 with the votes of n1, n2 and n3",
-        "The proxy cut n1 off from n2 and n3: toxic timeout (timeout 0, toxicity 1.0) in both streams of n1~n2",
+        "n1 (the leader) was cut off from n2 and n3",
         "n1 stopped leading term 1",
         "heard no majority for an election timeout",
         "n2 became leader of term 2 with the votes of n2 and n3",
         "no bytes had crossed and 616 bytes had been discarded",
-        "n3 was killed with sigkill",
+        "n3 was killed",
         "recovered its log up to index 8",
         "n3 caught up",
         "default/batch.0 was placed on a1 at index 7 by n2",
@@ -48,7 +48,7 @@ def test_killed_leader_is_not_called_leader_at_the_next_kill(tmp_path: Path) -> 
     for id in ("one", "two"):
         made.emit("client", "fault", id=id, kind="kill", target="n1", args={}, by={"rule": "SIGKILL"})
     text = story(made, tmp_path)
-    assert "n1, then leader of term 1, was killed" in text
+    assert "n1 (the leader) was killed" in text
     assert "s  n1 was killed" in text
 
 
@@ -80,10 +80,10 @@ def test_different_runs_have_different_summaries(tmp_path: Path) -> None:
     other = TraceBuilder()
     for number, node in enumerate((*ALL, "client")):
         other.start(node, f"{number:08x}")
-    other.elect("n3", ALL, why="first to time out")
+    other.elect("n3", ALL)
     other.submit(ALL, "default/x", "q1")
     one, two = story(good_run(), tmp_path / "1"), story(other, tmp_path / "2")
-    assert "n3 became leader of term 1 with the votes of n1, n2 and n3 (first to time out)" in two
+    assert "n3 became leader of term 1 with the votes of n1, n2 and n3." in two
     for absent in ("cut", "killed", "was placed on", "stopped leading"):
         assert absent in one
         assert absent not in two
@@ -146,29 +146,10 @@ def test_outage_is_reported_only_while_requests_were_pending(tmp_path: Path) -> 
     text = story(made, tmp_path)
     end = next(line for line in made.lines("op") if line["id"] == "r9" and line["ph"] == "ok")
     waited = (end["hlc"] - asked["hlc"]) >> 16
-    assert f"For {waited} ms no write was acknowledged, despite 2 requests" in text
-    assert not re.search(r"For \d+\.\d s no write", text), "nobody asked in the long pauses"
-
-
-def test_writes_to_a_partitioned_replica_count_only_while_the_cut_is_complete(tmp_path: Path) -> None:
-    made = good_run()
-    last_cut, first_heal = made.lines("fault", "proxy")[-1], made.lines("heal", "proxy")[0]
-    for number, (after, offset) in enumerate(((last_cut, -2), (last_cut, 5), (last_cut, 9), (first_heal, 3))):
-        fields = {"id": f"x{number}", "client": "client-n1", "op": "submit", "key": "default/x", "value": {}}
-        invoked = made.insert("client", "op", after, ph="invoke", **fields)
-        invoked["hlc"] = after["hlc"] + (offset << 16)
-        if number != 1:
-            failed = made.insert("client", "op", invoked, ph="fail", code="no-quorum", **fields)
-            failed["hlc"] = invoked["hlc"] + 1
-    life = made.lives["client"]
-    life.lines.sort(key=lambda line: line["hlc"])
-    for number, line in enumerate(life.lines):
-        line["i"] = number
-    for line in made.lines("fault") + made.lines("heal"):
-        if line["n"] == "proxy":
-            line["by"]["toxic"] = "s1_" + line["by"]["stream"]
-    text = story(made, tmp_path)
-    assert "While it was cut off, n1 received 2 writes and acknowledged none of them before the heal" in text
+    assert f"no write was acknowledged for {waited} ms, despite 2 requests" in text
+    assert not re.search(r"no write was acknowledged for (at least )?\d+\.\d s", text), (
+        "nobody asked in the long pauses"
+    )
 
 
 def test_simulator_faults_are_reported_without_proxy_events(tmp_path: Path) -> None:
@@ -177,7 +158,7 @@ def test_simulator_faults_are_reported_without_proxy_events(tmp_path: Path) -> N
     for id, kind, target, args in (
         ("1", "isolate", "n1", {"fault": "isolate"}),
         ("2", "cut", "n1", halves),
-        ("3", "slow-disk", "n2", {"fault": "slow-disk"}),
+        ("3", "slow-disk", "n2", {"fault": "slow-disk", "amount": 80}),
         ("4", "kill", "n3", {"fault": "power"}),
     ):
         made.emit("client", "fault", id=id, kind=kind, target=target, args=args, by={"rule": "simulator"})
@@ -185,11 +166,11 @@ def test_simulator_faults_are_reported_without_proxy_events(tmp_path: Path) -> N
     made.emit("client", "heal", id="1", kind="isolate", target="n1", args={}, by={"rule": "simulator"})
     text = story(made, tmp_path)
     for words in (
-        "n1 was cut off from all others (fault isolate).",
+        "n1 was cut off from n2 (the leader) and n3.",
         "The isolate fault on n1 ended after 2.0 s.",
-        "Messages from n1 to n2 and n3 were dropped, but not the reverse (fault one-way-partition).",
-        "A slow-disk fault hit n2.",
-        "n3 lost power (fault power).",
+        "Traffic from n1 to n2 (the leader) and n3 was dropped, but not the reverse.",
+        "Every disk sync of n2 (the leader) was delayed by 80 ms.",
+        "n3 lost power. The trace does not show the end of this fault.",
     ):
         assert words in text, words
 
@@ -232,7 +213,7 @@ def test_overwritten_entries_and_the_previous_leaders_fault_are_reported(tmp_pat
     made.emit("n1", "append", term=2, first=2, index=2, last_term=2, ph="cd", marks=[[2, "cd"]])
     text = story(made, tmp_path)
     assert "n1 replaced entries 2 to 3 of term 1 with those of the leader of term 2" in text
-    assert re.search(r"n2 became leader of term 2 .* after the fault on the previous leader n1\.", text)
+    assert re.search(r"n2 became leader of term 2 .* Cause: the leader n1 lost its majority", text)
 
 
 def test_one_way_cut_is_described_as_one_way(tmp_path: Path) -> None:
@@ -246,8 +227,8 @@ def test_one_way_cut_is_described_as_one_way(tmp_path: Path) -> None:
     made.cut("n2", "n1")
     made.cut("n3", "n1")
     text = story(made, tmp_path)
-    assert "The proxy dropped messages from n1 to n2 and n3, but not the reverse: toxic timeout" in text
-    assert "The proxy dropped messages from n2 and n3 to n1, but not the reverse: toxic timeout" in text
+    assert "Traffic from n1 (the leader) to n2 and n3 was dropped, but not the reverse" in text
+    assert "Traffic from n2 and n3 to n1 (the leader) was dropped, but not the reverse" in text
 
 
 def test_membership_changes_are_reported_once(tmp_path: Path) -> None:
