@@ -154,13 +154,13 @@ def recovery(trace: Trace, run: str) -> Recovery | None:
     """Measure the recovery after the run's last heal. None if the run healed nothing."""
     own = {event.text("id") for event in _faults(trace, run)}
     healed_ms = max((event.ms for event in trace.kind("heal") if event.text("id") in own), default=None)
-    end_ms = _note_ms(trace, run, LOAD_STOPPED)
-    if healed_ms is None or end_ms is None:
+    start_ms, end_ms = _note_ms(trace, run, LOAD_STARTED), _note_ms(trace, run, LOAD_STOPPED)
+    if healed_ms is None or start_ms is None or end_ms is None:
         return None
     acks = _requests(trace, run, "ok").values()
     replicas = [replica for each in sides(trace, run).values() for replica in each]
     by_replica = {replica: [ack for ack in acks if ack.text("replica") == replica] for replica in replicas}
-    return measure_recovery(trace, healed_ms, end_ms, by_replica, lambda name: _belongs_to_run(name, run))
+    return measure_recovery(trace, healed_ms, (start_ms, end_ms), by_replica, lambda name: _belongs_to_run(name, run))
 
 
 def _replacement_metrics(trace: Trace, run: str, start: int | None) -> dict[str, int | None]:

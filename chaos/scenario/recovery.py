@@ -28,7 +28,7 @@ class Recovery(Struct, frozen=True):
 def measure_recovery(
     trace: Trace,
     healed_ms: int,
-    load_end_ms: int,
+    load_ms: tuple[int, int],
     acks: Mapping[str, Sequence[Event]],
     is_own: Callable[[str], bool],
 ) -> Recovery:
@@ -42,34 +42,35 @@ def measure_recovery(
     Args:
         trace: The run's trace.
         healed_ms: The time of the last heal.
-        load_end_ms: When the clients stopped sending.
+        load_ms: When the clients started and stopped sending. Members that were already gone at the start are ignored.
         acks: The acknowledged writes of each client, by replica.
         is_own: Whether an allocation belongs to the run.
     """
+    start_ms, end_ms = load_ms
     steps = {
         f"{replica} had acknowledged no write": _first_ms(e for e in events if e.ms >= healed_ms)
         for replica, events in acks.items()
     }
-    steps |= _caught_up(trace, healed_ms) | _registered(trace, healed_ms)
+    steps |= _caught_up(trace, start_ms, healed_ms) | _registered(trace, start_ms, healed_ms)
     missing = tuple(text for text, at_ms in steps.items() if at_ms is None)
     times = [healed_ms, *(at_ms for at_ms in steps.values() if at_ms), *_delayed_starts(trace, healed_ms, is_own)]
-    return Recovery(None if missing else max(times) - healed_ms, missing, max(0, load_end_ms - healed_ms))
+    return Recovery(None if missing else max(times) - healed_ms, missing, max(0, end_ms - healed_ms))
 
 
 def _first_ms(events: Iterable[Event]) -> int | None:
     return min((event.ms for event in events), default=None)
 
 
-def _caught_up(trace: Trace, healed_ms: int) -> dict[str, int | None]:
+def _caught_up(trace: Trace, start_ms: int, healed_ms: int) -> dict[str, int | None]:
     """Return when each replica first held all that was committed before the heal. A restart loses applied state."""
     committed = max((e.number("index") for e in trace.kind("commit") if e.ms <= healed_ms), default=0)
     installs = [event for event in trace.kind("disk") if event.f.get("op") in STATE_REPLACED]
     applied = [e for e in (*trace.kind("apply"), *installs) if e.ms >= healed_ms and e.number("index") >= committed]
-    members = {event.n for event in trace.kind("role")} & set(trace.voters)
+    members = [name for name in trace.voters if any(i.last_hlc >> 16 >= start_ms for i in trace.incarnations_of(name))]
     return {f"{name} had not caught up": _first_ms(e for e in applied if e.n == name) for name in sorted(members)}
 
 
-def _registered(trace: Trace, healed_ms: int) -> dict[str, int | None]:
+def _registered(trace: Trace, start_ms: int, healed_ms: int) -> dict[str, int | None]:
     """Return when each node that was declared lost registered again, or the time of the heal if that is later."""
     changes: dict[tuple[int, str], Event] = {}
     for event in trace.kind("node"):
@@ -78,7 +79,7 @@ def _registered(trace: Trace, healed_ms: int) -> dict[str, int | None]:
     found: dict[str, int | None] = {}
     for _, event in sorted(changes.items()):
         text = f"node {event.text('node')} was still lost"
-        if event.f.get("do") == "lost":
+        if event.f.get("do") == "lost" and event.ms >= start_ms:
             found[text] = None
         elif text in found and found[text] is None:
             found[text] = max(event.ms, healed_ms)

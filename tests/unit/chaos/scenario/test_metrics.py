@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from chaos.scenario.metrics import double_run_ms, metrics, sometimes
+from chaos.scenario.metrics import double_run_ms, metrics, percentile_ms, sometimes
+from chaos.scenario.recovery import Recovery, measure_recovery
 from tests.support.traces.builder import ALL, TraceBuilder, good_run
 
 
@@ -98,3 +99,33 @@ def test_kill_by_an_earlier_run_does_not_count_as_coverage(tmp_path: Path) -> No
     trace = made.trace(tmp_path)
     assert sometimes(trace, "c1")["process-restarted"]
     assert not sometimes(trace, "c2")["process-restarted"]
+
+
+def test_percentiles_are_nearest_rank_and_rounded_up() -> None:
+    samples_s = [number / 1000 for number in range(200, 0, -1)]
+    assert [percentile_ms(samples_s, percent) for percent in (50, 99)] == [100, 198]
+    assert (percentile_ms([0.0002], 99), percentile_ms([], 50)) == (1, None)
+
+
+def test_recovery_waits_for_every_replica_and_lost_node(tmp_path: Path) -> None:
+    made = TraceBuilder()
+    for number, node in enumerate(ALL):
+        made.start(node, f"{number:08x}")
+    made.elect("n1", ALL)
+    start_ms = made.ms
+    made.emit("n1", "commit", first=1, index=9)
+    made.emit("n1", "node", do="lost", node="a1", index=9)
+    made.ms += 100
+    healed_ms = made.ms
+
+    def measure() -> Recovery:
+        return measure_recovery(made.trace(tmp_path / str(made.ms)), healed_ms, (start_ms, made.ms), {}, bool)
+
+    for node, index in zip(ALL, (10, 10, 8), strict=True):
+        made.emit(node, "apply", first=1, index=index)
+    assert measure().missing == ("n3 had not caught up", "node a1 was still lost")
+    made.ms += 100
+    made.emit("n1", "node", do="register", node="a1", index=11)
+    made.ms += 100
+    last = made.emit("n3", "apply", first=9, index=11)
+    assert measure().elapsed_ms == (last["hlc"] >> 16) - healed_ms
