@@ -272,10 +272,11 @@ class JobHandlers:
         """Reject a job that no registered node could ever run.
 
         A rejection needs a read barrier, because this replica may lag. A job that fits a known node needs none. If no
-        node is known and the barrier fails, the job is accepted, since a new leader may soon be able to commit it.
+        node is known, a job with zero replicas needs none either. Any other job is then accepted if the barrier fails,
+        since a new leader may soon be able to commit it.
         """
         infeasible = self._infeasibility(job, name, request_id)
-        if infeasible is None and not has_no_nodes_yet(self._services.state, job.pool):
+        if infeasible is None and not (job.replicas and has_no_nodes_yet(self._services.state, job.pool)):
             return
         try:
             await self._services.proposer.barrier(timeout_s=WRITE_S / 2)
