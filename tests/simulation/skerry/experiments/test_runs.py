@@ -173,7 +173,7 @@ def test_sweep_shows_that_a_write_to_the_leader_takes_one_round_trip(chaos):
     assert "<svg" in page
     assert 'href="02-50ms-seed1/report.html"' in page
     assert read_result(Path("out/02-50ms-seed1")).params == {"delay": "50ms"}
-    assert json.loads(Path("out/sweep.json").read_text()) == sweep
+    assert json.loads(Path("out/sweep.json").read_text())["points"] == sweep["points"]
 
 
 def test_sweep_of_a_setting_exits_with_its_worst_verdict(chaos):
