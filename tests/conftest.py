@@ -1,8 +1,8 @@
 """Skip tests whose requirements are missing, and group tests for parallel runs.
 
-A test marked `root`, `qemu`, `browser` or `docker` is skipped, with the reason, where that is unavailable. With
-SKERRY_NO_SKIPS=1, as in CI, a skip is a failure. Only tests marked `external_data` may still skip, because their
-input is not in the repository.
+A test marked `root`, `netns`, `qemu`, `browser` or `docker` is skipped, with the reason, where that is unavailable.
+With SKERRY_NO_SKIPS=1, as in CI, a skip is a failure. Only tests marked `external_data` may still skip, because
+their input is not in the repository.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from chaos.backends.netns.namespaces import check_requirements
+from chaos.errors import NetnsUnavailable
 from tests.support.compose_cluster import why_no_docker
 
 NO_SKIPS = os.environ.get("SKERRY_NO_SKIPS") == "1"
@@ -38,7 +40,21 @@ def _why_no_browser() -> str:
     return "" if any(map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))) else "needs Chromium"
 
 
-NEEDS = {"root": _why_no_root, "qemu": _why_no_qemu, "browser": _why_no_browser, "docker": why_no_docker}
+def _why_no_netns() -> str:
+    try:
+        check_requirements()
+    except NetnsUnavailable as error:
+        return error.message
+    return ""
+
+
+NEEDS = {
+    "root": _why_no_root,
+    "netns": _why_no_netns,
+    "qemu": _why_no_qemu,
+    "browser": _why_no_browser,
+    "docker": why_no_docker,
+}
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
