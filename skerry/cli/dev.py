@@ -93,6 +93,7 @@ def dev(
         arguments = [word for setting in settings for word in ("--set", setting)]
         arguments += [word for name in breaks for word in ("--break", name)]
         arguments += [f"--agent-cpu={layout.agent_cpu_millicores}m", f"--agent-memory={layout.agent_memory_bytes}"]
+        arguments += ["--netns"] if netns else []
         _announce(start_detached(home, arguments, progress), output)
         return 0
     return _run(home, layout, extra, breaks, output)

@@ -127,7 +127,7 @@ MEASUREMENTS: dict[str, list[tuple[str, Set[Pair], Check]]] = {
         ('groups = ["leader", "replica:n2", "replica:n3"]', two_way("n1", "n2 n3") | two_way("n2", "n3"), is_cut),
     ],
     "one-way-partition": [('groups = ["minority", "rest+agent:*"]', one_way("n1 n2", "n3 n4 n5 a1"), is_cut)],
-    "bridge": [('groups = ["minority", "rest"]; bridge = "replica:n3"', two_way("n1 n2", "n4 n5"), is_cut)],
+    "bridge": [('groups = ["leader+replica:n2", "rest"]; bridge = "replica:n3"', two_way("n1 n2", "n4 n5"), is_cut)],
     "ring": [('target = "replicas"', two_way("n1", "n3 n4") | two_way("n2", "n4 n5") | two_way("n3", "n5"), is_cut)],
     "flap": [('groups = ["minority", "rest+agent:*"]; period = "400ms"', _SPLIT, flaps)],
     "cut": _with("", is_cut, _OUT, _UP),

@@ -25,7 +25,7 @@ NODES = (*REPLICAS, AGENT)
 LINKS = frozenset(permutations(NODES, 2))
 DIALLED = tuple(sorted(pair for pair in LINKS if pair[1] != AGENT))
 PORT = 7100
-PATIENCE_S = 60.0
+PATIENCE_S = 6.0
 """How long to wait for something that must happen. Only a failing test waits this long."""
 HEADER = struct.Struct("!III")
 """A message's size, its number, and the number of its connection."""
