@@ -15,7 +15,7 @@ import pytest
 
 from chaos.faults.links import Pair
 from chaos.faults.registry import FAULTS
-from tests.support.faults.probes import DIALLED, HEADER, LINKS, PATIENCE_S, ProbedNetwork, scheduled, until
+from tests.support.faults.probes import DIALLED, HEADER, LINKS, PATIENCE_S, ProbedNetwork, scheduled
 
 Check = Callable[[ProbedNetwork, Set[Pair]], Awaitable[None]]
 SILENCE_S = 0.1
@@ -78,7 +78,7 @@ async def loses(share: float, network: ProbedNetwork, links: Set[Pair]) -> None:
 async def is_reset(network: ProbedNetwork, links: Set[Pair]) -> None:
     """The connections between the links' ends are closed, whichever end opened them. Others still deliver."""
     doomed = {pair for pair in DIALLED if pair in links or pair[::-1] in links}
-    await until(lambda: network.broken() >= doomed, "connections to be reset")
+    await _send_until_broken(network, doomed)
     await network.delays(link for link in LINKS if link not in links and link[::-1] not in links)
     assert network.broken() == doomed
 
@@ -97,7 +97,15 @@ async def is_reset_repeatedly(network: ProbedNetwork, links: Set[Pair]) -> None:
     async with asyncio.timeout(PATIENCE_S):
         while not await network.accepts_new_connection(pair, PATIENCE_S, keep=True):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-    await until(lambda: pair in network.broken(), "the new connection to be reset")
+    await _send_until_broken(network, {pair})
+
+
+async def _send_until_broken(network: ProbedNetwork, pairs: Set[Pair]) -> None:
+    """The proxy resets a connection when it next carries data."""
+    async with asyncio.timeout(PATIENCE_S):
+        while not network.broken() >= pairs:
+            network.send(pairs)
+            await asyncio.sleep(0.01)
 
 
 async def flaps(network: ProbedNetwork, links: Set[Pair]) -> None:
