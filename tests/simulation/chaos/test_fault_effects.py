@@ -62,6 +62,9 @@ class SimulatedNetwork(ProbedNetwork):
         super().__init__(backend)
         self._world = world
 
+    def now_s(self) -> float:
+        return self._world.now_ns / 1e9
+
     async def on(self, node: str, action: Callable[[], Awaitable[Any]]) -> Any:
         done = asyncio.get_running_loop().create_future()
 

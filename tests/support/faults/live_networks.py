@@ -10,6 +10,7 @@ from typing import Any
 
 from aiohttp import web
 
+from chaos.backends.leases import LeaseHolder
 from chaos.backends.links import ProxyLinks, proxy_name
 from chaos.backends.netns.links import NftLinks, Topology
 from chaos.backends.netns.namespaces import PrivateNetwork, node_addresses
@@ -46,7 +47,10 @@ async def proxied_network() -> AsyncIterator[ProbedNetwork]:
         stack.push_async_callback(runner.cleanup)
         await web.TCPSite(runner, "127.0.0.1", 0).start()
         client = ToxiproxyClient(f"http://127.0.0.1:{runner.addresses[0][1]}")
-        network = ProxiedNetwork(Backend("proxy", FixedRoles(), ProxyLinks(client), NO_PROCESSES, Events()))
+        holder = LeaseHolder("test", Events())
+        links = ProxyLinks(client, holder)
+        await stack.enter_async_context(holder.renewing(links.renew))
+        network = ProxiedNetwork(Backend("proxy", FixedRoles(), links, NO_PROCESSES, holder))
         stack.push_async_callback(network.close)
         ports = await network.listen()
         for pair in DIALLED:

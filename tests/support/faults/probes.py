@@ -7,6 +7,7 @@ that it dialled, and an agent's connection carries both directions.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import struct
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import count, permutations
@@ -25,7 +26,7 @@ NODES = (*REPLICAS, AGENT)
 LINKS = frozenset(permutations(NODES, 2))
 DIALLED = tuple(sorted(pair for pair in LINKS if pair[1] != AGENT))
 PORT = 7100
-PATIENCE_S = 6.0
+PATIENCE_S = 60.0
 """How long to wait for something that must happen. Only a failing test waits this long."""
 HEADER = struct.Struct("!III")
 """A message's size, its number, and the number of its connection."""
@@ -89,7 +90,8 @@ class _End(asyncio.Protocol):
             if len(self._buffer) < size:
                 return
             self._buffer = self._buffer[size:]
-            self._network.arrived_s[message] = asyncio.get_running_loop().time()
+            self._network.arrived_s[message] = self._network.now_s()
+            self._network.arrival.set()
             if self._accepted:
                 self._network.accepted[connection] = self
 
@@ -109,10 +111,15 @@ class ProbedNetwork:
         self.ends: list[_End] = []
         self.accepted: dict[int, _End] = {}
         self.arrived_s: dict[int, float] = {}
+        self.arrival = asyncio.Event()
         self._sent_s: dict[int, float] = {}
         self._dialled: dict[Pair, tuple[int, _End]] = {}
         self._numbers = count()
         self._servers: list[Any] = []
+
+    def now_s(self) -> float:
+        """Read a clock that all nodes share."""
+        return asyncio.get_running_loop().time()
 
     async def on(self, node: str, action: Callable[[], Awaitable[Any]]) -> Any:
         """Run `action`, which creates a socket, on a node."""
@@ -171,8 +178,12 @@ class ProbedNetwork:
     async def delays(self, links: Iterable[Pair], size: int = HEADER.size) -> dict[Pair, float]:
         """Send a message on each link, and return how many seconds each took."""
         sent = self.send(links, size)
-        for link, message in sent.items():
-            await until(lambda message=message: message in self.arrived_s, f"a message from {link[0]} to {link[1]}")
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(PATIENCE_S):
+                while not all(message in self.arrived_s for message in sent.values()):
+                    self.arrival.clear()
+                    await self.arrival.wait()
+        assert [link for link, message in sent.items() if message not in self.arrived_s] == [], "did not deliver"
         return {link: self.arrived_s[message] - self._sent_s[message] for link, message in sent.items()}
 
     def broken(self) -> set[Pair]:
@@ -196,7 +207,7 @@ class ProbedNetwork:
 
     def _write(self, end: _End, connection: int, size: int) -> int:
         message = next(self._numbers)
-        self._sent_s[message] = asyncio.get_running_loop().time()
+        self._sent_s[message] = self.now_s()
         if not end.closed:
             end.transport.write(HEADER.pack(size, message, connection).ljust(size, b"\0"))
         return message

@@ -92,7 +92,9 @@ def test_missing_programs_are_named_with_their_packages(monkeypatch: pytest.Monk
 @pytest.mark.netns
 def test_root_without_capabilities_gets_an_error_before_anything_starts(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "skerry", "chaos", "run", "minority-leader", "--backend", "netns"]
-    ran = subprocess.run(["setpriv", "--bounding-set=-sys_admin", *command], capture_output=True, text=True, cwd=tmp_path)
+    ran = subprocess.run(
+        ["setpriv", "--bounding-set=-sys_admin", *command], capture_output=True, text=True, cwd=tmp_path
+    )
     assert ran.returncode != 0
     assert ran.stderr.startswith("error: cannot create a network namespace")
     assert list(tmp_path.iterdir()) == []
