@@ -18,6 +18,7 @@ _EXIT_BY_CODE = {
     "bad-config": USAGE,
     "break-unknown": USAGE,
     "scenario-invalid": USAGE,
+    "fault-unsupported": USAGE,
     "run-directory": USAGE,
     "no-process-control": USAGE,
     "not-placed": NOT_PLACED,

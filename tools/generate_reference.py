@@ -1,6 +1,6 @@
 """Generate the pages in docs/reference from the definitions in the code.
 
-Run ``make reference`` after changing a command, route, setting, job field, metric, error or checker.
+Run ``make reference`` after changing a command, route, setting, job field, metric, error, checker or fault.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ import msgspec
 from msgspec import inspect as types
 
 from chaos.checkers import CHECKERS
+from chaos.faults.parameters import PARAMETERS
+from chaos.faults.registry import FAULTS
 from cluster.config.settings import Config, all_keys
 from cluster.http.problems import STATUSES, Problem
 from cluster.telemetry.metrics import Metrics
@@ -307,7 +309,7 @@ def metrics_page() -> Iterator[str]:
     yield "# Metrics"
     yield (
         "Each replica serves these Prometheus metrics at `GET /metrics`, which needs the API token.\n"
-        f"They are defined in {source('scheduler/server/metrics.py')}."
+        f"See {source('scheduler/server/metrics.py')}."
     )
     yield table(("Metric", "Type", "Labels", "Description"), sorted(rows))
 
@@ -373,6 +375,31 @@ def checkers_page() -> Iterator[str]:
         yield table(("Checker", "Invariant"), ((f"`{name}`", summary(CHECKERS[name])) for name in names))
 
 
+def faults_page() -> Iterator[str]:
+    """Document the fault registry."""
+    yield "# Faults"
+    yield (
+        "[Scenario files](../guides/chaos.md), `skerry chaos inject`, the dashboard and the\n"
+        f"[fuzzer](../guides/simulator.md) share these faults.\n"
+        f"They are defined in {source('chaos/faults/registry.py')}.\n"
+        "`skerry chaos faults NAME` prints an example of each, like this one:"
+    )
+    yield f"```toml\n{FAULTS['delay'].example_step()}\n```"
+    yield (
+        "Parameters in brackets are optional. The `sim` backend is the simulator, `proxy` is a `skerry dev` or\n"
+        "Compose cluster, and `netns` is a cluster in network namespaces."
+    )
+    for group, specs in groupby(FAULTS.values(), lambda spec: spec.group):
+        yield f"## {group.capitalize()}"
+        rows = []
+        for spec in specs:
+            synopsis = spec.synopsis() + ("" if spec.acts_on == "node" else f" (on {spec.acts_on}s)")
+            rows.append((f"`{spec.name}`", prose(spec.description), synopsis, ", ".join(spec.backends)))
+        yield table(("Fault", "Effect", "Parameters", "Backends"), rows)
+    yield "## Parameters"
+    yield table(("Parameter", "Meaning"), ((f"`{name}`", prose(each.description)) for name, each in PARAMETERS.items()))
+
+
 PAGES = {
     "cli.md": cli_page,
     "api.md": api_page,
@@ -381,6 +408,7 @@ PAGES = {
     "metrics.md": metrics_page,
     "errors.md": errors_page,
     "checkers.md": checkers_page,
+    "faults.md": faults_page,
 }
 
 

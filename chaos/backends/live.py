@@ -18,9 +18,11 @@ from chaos.backends.netns.links import NftLinks, Topology
 from chaos.backends.netns.namespaces import Namespace
 from chaos.backends.protocols import ApiResponse, LiveBackend, LiveProcesses, NoResponse, NotSent, ProcessState
 from chaos.backends.toxiproxy_client import ToxiproxyClient
+from chaos.scenario.cluster_status import StatusReader
+from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
-from chaos.scenario.schema import Scenario
+from chaos.scenario.schema import Scenario, ScheduledFault, Step
 from chaos.trace.events import FLUSH_MS
 from chaos.trace.reader import read_trace
 from cluster.runtime.clock import SystemClock
@@ -172,6 +174,24 @@ async def run_scenario(
     await cluster.collect_trace()
     trace = await asyncio.to_thread(read_trace, cluster.trace)
     return await asyncio.to_thread(evaluate_run, scenario, trace, run, str(cluster.trace))
+
+
+async def hold_fault(cluster: Cluster, step: Step, duration_s: float, say: Progress = no_progress) -> str:
+    """Inject one fault for `duration_s` and return its description. It is healed on exit, even after cancellation.
+
+    Raises:
+        SkerryError: The fault could not be injected or healed.
+    """
+    async with open_backend(cluster) as backend:
+        nemesis = Nemesis(backend, StatusReader(backend.api), Random(), f"i{new_incarnation(SystemRng())}")  # noqa: S311
+        try:
+            description = await nemesis.inject(ScheduledFault("f1", step, 0, duration_s))
+            say(f"injected: {description}; it ends in {duration_s:g} s, or on Ctrl-C")
+            await asyncio.sleep(duration_s)
+        finally:
+            if healed := await nemesis.heal("f1"):
+                say(f"healed: {healed}")
+    return description
 
 
 def _session(cluster: Cluster) -> aiohttp.ClientSession:

@@ -107,7 +107,9 @@ PARAMETERS: Final = {
         Parameter("bridge", "Nodes outside the groups that stay connected to every group."),
         Parameter("from", "The senders of the affected traffic."),
         Parameter("to", "The receivers of the affected traffic."),
-        Parameter("latency", "Added delay in one direction, such as 100ms.", _milliseconds, "ms"),
+        Parameter(
+            "latency", "The added delay, such as 100ms: one way on a link, or per sync on a disk.", _milliseconds, "ms"
+        ),
         Parameter("jitter", "The delay varies uniformly by ± this much, but is never negative.", _milliseconds, "ms"),
         Parameter(
             "loss",

@@ -5,6 +5,7 @@ Scenario files, the fuzzer, the CLI, the dashboard and the reference page all re
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable
 from difflib import get_close_matches
 from typing import Final, Literal
@@ -51,6 +52,16 @@ class FaultSpec(Struct, frozen=True):
     def parameters(self) -> tuple[str, ...]:
         """All parameters that a step may set, as keys of `PARAMETERS`."""
         return (*(("from", "to", "target") if self.directional else ()), *self.required, *self.optional)
+
+    def example_step(self) -> str:
+        """Return the example as a step of a scenario file."""
+        fields = {"t": "2s", "fault": self.name, **self.example, "for": "5s"}
+        return "\n".join(("[[at]]", *(f"{name} = {json.dumps(value)}" for name, value in fields.items())))
+
+    def synopsis(self) -> str:
+        """Return the parameters in one line, with the optional ones in brackets."""
+        scope = ["from + to | target"] if self.directional else []
+        return ", ".join((*scope, *self.required, *(f"[{name}]" for name in self.optional)))
 
 
 class Fault(Struct, frozen=True, omit_defaults=True):
@@ -201,10 +212,12 @@ _SPECS: Final = (
     FaultSpec("clock-drift", "clock", "Make all of a machine's clocks run fast or slow.", _LEADER | {"drift": "20%"}),
     _on_replica("slow-disk", "disk", "Make every sync of a replica take longer.", latency="200ms"),
     _on_replica("hung-disk", "disk", "Block a replica's syncs."),
-    _on_replica("full-disk", "disk", "Fill a replica's disk, so that its files cannot grow."),
+    _on_replica("full-disk", "disk", "Fill a replica's disk. It notices when it next needs a snapshot or log segment."),
     _on_replica("failing-disk", "disk", "Fail a replica's next write or sync. It exits and is restarted."),
     _on_agent("failing-journal", "disk", "Fail the next write or sync of a sandboxer's journal."),
-    _on_replica("bit-rot", "disk", "Power a replica off and flip one synced bit of its log.", "kill"),
+    _on_replica(
+        "bit-rot", "disk", "Power a replica off and flip one synced bit, unless its log is nearly empty.", "kill"
+    ),
     _on_replica("wipe", "disk", "Power a replica off and erase its disk. It restarts empty at the end.", "kill"),
     _on_agent("wipe-agent", "disk", "Kill a node's agent and sandboxer, and erase their data directory.", "kill"),
     FaultSpec(
@@ -226,11 +239,12 @@ _SPECS: Final = (
 FAULTS: Final[dict[str, FaultSpec]] = {spec.name: spec for spec in _SPECS}
 
 
-def find_fault(name: str, where: str) -> FaultSpec:
+def find_fault(name: str, where: str = "") -> FaultSpec:
     """Return the fault with this name. Raise ScenarioInvalid if there is none."""
     if name not in FAULTS:
         guess = "".join(f"did you mean {each}? " for each in get_close_matches(name, FAULTS, 1))
-        raise ScenarioInvalid(f"{where}: there is no fault {name!r}", hint=f"{guess}`skerry chaos faults` lists them")
+        message = f"{where and where + ': '}there is no fault {name!r}"
+        raise ScenarioInvalid(message, hint=f"{guess}`skerry chaos faults` lists them")
     return FAULTS[name]
 
 

@@ -361,9 +361,7 @@ def check_fault(step: Step, where: str) -> None:
         raise ScenarioInvalid(f"{where}: fault {spec.name} needs either from and to, or target", hint=hint)
     if len(step.groups) == 1:
         raise ScenarioInvalid(f"{where}: a partition needs at least two groups")
-    amounts = step.amounts(where)
-    if spec.group == "network" and amounts and not any(amounts.values()):
-        raise ScenarioInvalid(f"{where}: fault {spec.name} has no effect with {' and '.join(amounts)} at zero")
+    step.amounts(where)
     for selector in step.selectors:
         check_selector(selector, where)
 

@@ -8,7 +8,7 @@ A selector is one or more of these parts, joined by ``+``:
 - ``replica:n1``, ``agent:a1``, ``agent:2`` (the second agent) or ``agent:*``
 - a number of additional followers, as in ``leader+1``
 
-Followers that are chosen at the same time are distinct, and those without an active fault are chosen first.
+Followers that are chosen at the same time are distinct, and those with the fewest active faults are chosen first.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _FOLLOWER_COUNT = re.compile(r"[1-9]")
 
 
 class Roles(Struct, frozen=True):
-    """The cluster's members and leader at the time a fault is injected. `faulty` nodes have an active fault."""
+    """The cluster's members and leader at the time a fault is injected. `faulty` has each active fault's nodes."""
 
     leader: str | None
     replicas: tuple[str, ...]
@@ -101,8 +101,8 @@ def _pick_followers(count: int, roles: Roles, rng: Random, excluded: Sequence[st
             f"there are fewer than {count} other followers" if count > 1 else "there is no other follower",
             hint="selectors that apply at the same time pick distinct followers; use replica:ID to name one twice",
         )
-    healthy = [node for node in others if node not in roles.faulty]
-    return rng.sample(healthy if len(healthy) >= count else others, count)
+    faults_max = sorted(map(roles.faulty.count, others))[count - 1]
+    return rng.sample([node for node in others if roles.faulty.count(node) <= faults_max], count)
 
 
 def _part(part: str, roles: Roles, taken: Sequence[str]) -> Sequence[str]:

@@ -1,9 +1,10 @@
-"""``skerry chaos ls|run|sweep|heal|proxy``."""
+"""``skerry chaos ls|run|sweep|faults|inject|heal|proxy``."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import tempfile
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -12,6 +13,8 @@ from typing import TYPE_CHECKING, Any, TextIO
 import click
 import msgspec
 
+from chaos.faults.parameters import PARAMETERS, parse_seconds
+from chaos.faults.registry import BACKENDS, FAULTS, check_supported, find_fault
 from skerry.cli.common import (
     DEV_DIRECTORY,
     directory_option,
@@ -118,7 +121,7 @@ def backend_option(default: str) -> Callable[[Callable[..., Any]], Callable[...,
     """Return the ``--backend`` option."""
     return click.option(
         "--backend",
-        type=click.Choice(["proxy", "sim", "netns"]),
+        type=click.Choice(BACKENDS),
         default=default,
         show_default=True,
         help="proxy: real processes behind the chaos proxy. sim: the simulator. "
@@ -357,6 +360,98 @@ def _print_result(result: RunResult, verbose: bool) -> None:
     print(f"  trace: {result.trace}")
     if result.report:
         print(f"  report: {result.report}")
+
+
+@chaos.command("faults")
+@click.argument("fault", required=False)
+@click.option("--backend", type=click.Choice(BACKENDS), help="List only the faults that this backend supports.")
+@output_option
+def list_faults(fault: str | None, backend: str | None, output: str) -> int:
+    """List the faults, or show the parameters of FAULT and an example."""
+    if fault is not None:
+        check_supported([find_fault(fault).name], backend or "sim")
+    specs = [spec for spec in FAULTS.values() if fault in (None, spec.name) and backend in (None, *spec.backends)]
+    if output == "json":
+        fields = ("name", "group", "description", "parameters", "required", "backends", "acts_on", "example")
+        print_json({"faults": [{name: getattr(spec, name) for name in fields} for spec in specs]})
+    elif fault is None:
+        rows = [(spec.name, spec.group, ",".join(spec.backends), spec.description) for spec in specs]
+        print_table(("fault", "group", "backends", "effect"), rows)
+    else:
+        (spec,) = specs
+        print(f"{spec.name}: {spec.description}\nBackends: {', '.join(spec.backends)}")
+        print(f"Parameters: {spec.synopsis() or 'none'}")
+        for name in spec.parameters:
+            print(f"  {name:8} {PARAMETERS[name].description}")
+        print(f"\n{spec.example_step()}")
+    return OK
+
+
+def fault_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add an option for each fault parameter. Those that only simulated faults take are hidden."""
+    live = {name for spec in FAULTS.values() if spec.backends != ("sim",) for name in spec.parameters}
+    for name, parameter in reversed(PARAMETERS.items()):
+        command = click.option(
+            *(("--group", "--groups", name) if name == "groups" else (f"--{name}",)),
+            multiple=name == "groups",
+            metavar="VALUE" if parameter.parse else "SELECTOR",
+            help=parameter.description + " Repeatable." * (name == "groups"),
+            hidden=name not in live,
+        )(command)
+    return command
+
+
+@chaos.command()
+@click.argument("fault")
+@click.option("--for", "duration", default="30s", show_default=True, metavar="DURATION", help="How long it lasts.")
+@fault_options
+@remote_options
+@directory_option
+@output_option
+def inject(
+    fault: str,
+    duration: str,
+    address: str | None,
+    token: str | None,
+    chaos_api: str | None,
+    directory: Path | None,
+    output: str,
+    **parameters: Any,
+) -> int:
+    """Inject FAULT into a running cluster, wait, and heal it. Ctrl-C heals it early.
+
+    \b
+    skerry chaos inject isolate --target leader --for 10s
+    skerry chaos inject partition --group minority --group 'rest+agent:*'
+    skerry chaos inject delay --from leader --to followers --latency 200ms
+
+    `skerry chaos faults --backend proxy` lists the faults. A selector is leader, follower, followers, replicas,
+    minority, majority, rest, replica:ID, agent:ID or agent:*, or several of them joined by +.
+    """
+    from chaos.backends.live import hold_fault
+    from chaos.scenario.schema import Step, check_fault
+    from skerry.dev.control import DevCluster
+    from skerry.experiments.runs import run_with_cleanup
+
+    step = msgspec.convert({"t": "0s", "fault": find_fault(fault).name, **parameters}, Step)
+    if not (duration_s := parse_seconds(duration, "--for")):
+        raise UsageError("--for must be longer than zero")
+    home = (directory or Path(DEV_DIRECTORY)).absolute()
+    info = read_cluster_info(home) if address is None else None
+    check_supported([fault], "netns" if info and info.get("netns") else "proxy")
+    check_fault(step, "chaos inject")
+    if address is None and info is None:
+        raise UsageError(f"no cluster runs in {home}", hint="start one with `skerry dev`, or pass --dir or --address")
+
+    async def hold(remote_trace: Path) -> str:
+        cluster = DevCluster(info) if info else await _remote_cluster(address or "", token, chaos_api, remote_trace)
+        return await hold_fault(cluster, step, duration_s, progress)
+
+    with tempfile.TemporaryDirectory(prefix="skerry-inject-") as scratch:
+        description = run_with_cleanup(hold(Path(scratch)), progress)
+    if output == "json":
+        print_json({"ok": True, "fault": fault, "description": description, "duration_s": duration_s})
+    return OK
 
 
 @chaos.command()
