@@ -27,7 +27,18 @@ expect = { always = ["linearizable", "locks-linearizable"], eventually.all-place
 def test_settings_and_breaks_reach_a_temporary_cluster(tmp_path: Path) -> None:
     (tmp_path / "scenario.toml").write_text(SCENARIO)
     (tmp_path / "job.toml").write_text('name = "once"\nkind = "batch"\ncommand = ["/bin/true"]')
-    command = [sys.executable, "-m", "skerry", "chaos", "run", "scenario.toml", "--break", "wrong-joint-quorum", "-o", "json"]
+    command = [
+        sys.executable,
+        "-m",
+        "skerry",
+        "chaos",
+        "run",
+        "scenario.toml",
+        "--break",
+        "wrong-joint-quorum",
+        "-o",
+        "json",
+    ]
     ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=180, check=False)
     result = json.loads(ran.stdout)
     assert (ran.returncode, result["reasons"]) == (0, [])
@@ -36,6 +47,10 @@ def test_settings_and_breaks_reach_a_temporary_cluster(tmp_path: Path) -> None:
     assert (directory / "report.html").exists()
     trace = read_trace(directory)
     assert {event.f["capacity"]["cpu_millicores"] for event in trace.kind("node")} == {3000}
-    assert {event.n for event in trace.kind("meta") if event.f.get("breaks") == ["wrong-joint-quorum"]} == {"n1", "n2", "n3"}
+    assert {event.n for event in trace.kind("meta") if event.f.get("breaks") == ["wrong-joint-quorum"]} == {
+        "n1",
+        "n2",
+        "n3",
+    }
     (home,) = re.findall(r"temporary cluster in (\S+)", ran.stderr)
     assert not Path(home).exists()

@@ -70,6 +70,11 @@ def mentions(words):
     return lambda run: any(words in str(event.f) for event in run.trace.events if event.n == run.target)
 
 
+def holds_back_starts(run):
+    """The load adds a job every 500 ms, but nothing starts for 900 ms."""
+    return not any(0 < event.ms - run.faults[0].ms < 900 and event.text("do") == "start" for event in run.trace.events)
+
+
 def slow_writes(ms):
     return lambda run: run.result.metrics["write_p99_ms"] >= ms
 
@@ -92,7 +97,7 @@ EFFECTS = {
     **dict.fromkeys(("kill", "restart", "power", "power-all", "failing-disk", "bit-rot", "wipe"), restarts()),
     **dict.fromkeys(("kill-agent", "upgrade", "kill-sandboxer", "kill-sandboxer-midstep"), restarts()),
     **dict.fromkeys(("kill-node", "power-agent", "wipe-agent"), restarts(2)),
-    "failing-journal": mentions("journal"),
+    "failing-journal": holds_back_starts,
     "bridge": cut_links(2),
     "ring": cut_links(10),
     "isolate-agents": cut_links(6),
