@@ -16,7 +16,7 @@ from chaos.trace.reachability import Phase, phase_at, phases_between, reachabili
 NOTABLE_MS = 500
 """The minimum length of a stranding, and of the part of a side's outage that other sides did not share."""
 LEAD_MS = 50
-"""How long a request may be in flight when a fault begins, or a new leader may take to serve writes."""
+"""How long a request may be in flight when a fault begins."""
 SLOWDOWN_FACTOR, SLOWDOWN_MS, SAMPLES_MIN = 2, 10, 5
 """Writes are slow if the median of enough samples exceeds the baseline by both this factor and this time."""
 CAUSES_MAX = 3
@@ -64,13 +64,12 @@ def outage_causes(trace: Trace, outage: Outage) -> list[Cause]:
     losses = [
         loss
         for loss in trace.derive(leader_losses)
-        if loss.ended.ms <= outage.until_ms
-        and (loss.successor is None or loss.successor.ms + LEAD_MS >= outage.since_ms)
+        if loss.ended.ms <= outage.until_ms and (loss.successor is None or loss.successor.hlc > outage.began.hlc)
     ]
     for loss in losses:
         causes.append(loss.cause or Cause(f"{loss.elected.n} lost its leadership for an unknown reason", (loss.ended,)))
     if not causes and (leader := leader_at(trace, outage.began)):
-        cause = leader_impairment(leader, phases) or _refusal(outage) or _leader_disk(leader, phases)
+        cause = leader_impairment(leader, phases) or _refusal(outage) or _hung_disks(leader, phases)
         causes += [cause] if cause is not None else []
     if stuck := [phase for phase in phases if phase.voters and not any(map(phase.reaches_majority, phase.voters))]:
         stuck_ms = sum(_overlap_ms(phase, outage) for phase in stuck)
@@ -85,15 +84,15 @@ def _overlap_ms(period: Phase | Outage, outage: Outage) -> int:
 
 
 def _refusal(outage: Outage) -> Cause | None:
-    """Return the error with which every write was rejected, if there is a single one."""
+    """Return the error with which every write was rejected, unless it is only a symptom."""
     failures = [each.ended for each in outage.writes if each.ended is not None and not each.acknowledged]
     codes = {event.text("code") if event.f.get("ph") == "fail" else "" for event in failures}
-    if len(codes) != 1 or codes == {""} or 2 * len(failures) < len(outage.writes):
+    if len(codes) != 1 or codes <= {"", "unreachable", "not-leader"} or 2 * len(failures) < len(outage.writes):
         return None
     return Cause(f"writes were rejected with {codes.pop()}", (failures[0],))
 
 
-def _leader_disk(leader: str, phases: Sequence[Phase]) -> Cause | None:
+def _hung_disks(leader: str, phases: Sequence[Phase]) -> Cause | None:
     """Return a cause if the disks of a majority hung, so that nothing could be committed."""
     for phase in phases:
         hung = [each for each in phase.faults if each.kind == "hung-disk"]
@@ -180,6 +179,8 @@ def _side_causes(trace: Trace, outage: Outage) -> list[Cause]:
         for replica in sorted({each.replica for each in outage.writes if each.replica and each.sent.ms < until_ms}):
             if text := _obstacle(phase, replica, leader):
                 causes.append(Cause(text, (phase.began,)))
+            elif any(outage.began.hlc < info.first_hlc < outage.ended.hlc for info in trace.incarnations_of(replica)):
+                causes.append(Cause(f"{replica} was down", (outage.began,)))
     if not causes or any(_overlap_ms(overall, outage) >= NOTABLE_MS for overall in trace.derive(outages)):
         causes += outage_causes(trace, outage)
     return list({cause.text: cause for cause in causes}.values())

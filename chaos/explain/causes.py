@@ -1,7 +1,7 @@
 """Find why a leader lost its leadership.
 
 A fault counts as a cause only if its effect on the leader explains the loss: the leader was stopped, could not reach a
-majority, or had a round trip longer than its election timeout. A fault that was merely active is never blamed.
+majority, or timed out on links that the fault made slow or lossy. A fault that was merely active is never blamed.
 """
 
 from __future__ import annotations
@@ -157,6 +157,9 @@ def _cause(trace: Trace, led: Event, ended: Event, successor: Event | None) -> C
                 f"but the election timeout was {timeout_ms} ms"
             )
             return Cause(text, (ended, *_faults_on(phase, leader)))
+    if "check-quorum" in ended.text("why") and (lossy := next((p for p in phases if _unreliable(p, leader)), None)):
+        text = f"the leader {leader} heard from no majority in time, because its links lost or held back traffic"
+        return Cause(text, (ended, *_faults_on(lossy, leader)))
     if info.last_hlc < ended.hlc and info.next_hlc is not None and (info.lossless or info.next_hlc < ended.hlc):
         return Cause(f"the process of the leader {leader} exited", (ended,))
     if successor is not None and (cut := next((p for p in phases if p.link(leader, successor.n).cut), None)):
@@ -187,14 +190,19 @@ def _quorum_round_trip_ms(phase: Phase, leader: str) -> float:
     return round_trips_ms[len(phase.voters) // 2] if len(round_trips_ms) > len(phase.voters) // 2 else 0
 
 
+def _unreliable(phase: Phase, leader: str) -> bool:
+    """Return whether every majority of the leader depends on a link with loss, resets or a bandwidth limit."""
+
+    def reliable(voter: str) -> bool:
+        state = phase.link(leader, voter).combined(phase.link(voter, leader))
+        return phase.connected(leader, voter) and not (state.loss or state.reset or state.flapping or state.bytes_per_s)
+
+    return 2 * sum(map(reliable, phase.voters)) <= len(phase.voters)
+
+
 def _faults_on(phase: Phase, *nodes: str) -> tuple[Event, ...]:
     touching = tuple(each.fault for each in phase.faults if any(map(each.touches, nodes)))
     return touching or (phase.began,)
-
-
-def unexplained(trace: Trace, loss: LeaderLoss) -> str:
-    """Say that the cause of a loss is unknown."""
-    return unknown_cause(trace, loss.ended.ms, loss.ended.ms)
 
 
 def unknown_cause(trace: Trace, since_ms: int, until_ms: int) -> str:

@@ -167,6 +167,8 @@ def _effect(state: LinkState) -> str:
         return f"lost {100 * state.loss:.3g}% of its packets"
     if state.bytes_per_s:
         return f"was limited to {format_bytes(state.bytes_per_s)} per second"
+    if not state.latency_ms:
+        return f"was delayed by up to {duration(state.jitter_ms)} one way"
     jitter = f" ± {duration(state.jitter_ms)}" if state.jitter_ms else ""
     return f"was delayed by {duration(state.latency_ms)}{jitter} one way"
 

@@ -6,7 +6,7 @@ import itertools
 from collections import Counter
 
 from chaos.checkers.harness import absent_voters
-from chaos.explain.causes import leader_losses, leaders, timeout_growths, unexplained
+from chaos.explain.causes import leader_losses, leaders, timeout_growths, unknown_cause
 from chaos.explain.sentence import TimedSentence, elapsed, join_names, pluralise, sentence_at, wall_time
 from chaos.trace.events import Event, Incarnation, IncarnationInfo, Trace
 from chaos.trace.raft_state import Configuration, configuration_of
@@ -44,7 +44,8 @@ def elections(trace: Trace) -> list[TimedSentence]:
         text += f" with the votes of {join_names(sorted(granted))}." if granted else "."
         refs = [event, *granted.values()]
         if (loss := losses.get(event)) is not None:
-            text += f" Cause: {loss.cause.text}." if loss.cause else f" {unexplained(trace, loss)}"
+            at_ms = loss.ended.ms
+            text += f" Cause: {loss.cause.text}." if loss.cause else f" {unknown_cause(trace, at_ms, at_ms)}"
             refs += loss.cause.events if loss.cause else ()
         narration.append(sentence_at(event, text, refs))
     return narration

@@ -22,7 +22,7 @@ from chaos.trace.reachability import injected_faults
 
 CSV_COLUMNS: Final = ("time_s", "unix_s", "node", "incarnation", "number", "kind", "label", "fields")
 SHIVIZ_PARSER: Final = r"(?<host>\S*) (?<clock>{.*})\n(?<event>.*)"
-LABEL_FIELDS: Final = ("type", "role", "op", "ph", "do", "kind", "target", "what", "text")
+LABEL_FIELDS: Final = ("type", "role", "op", "do", "kind", "target", "what", "text")
 """The fields that best distinguish events of one kind."""
 EVENTS_THREAD, ROLE_THREAD = 0, 1
 """Offsets of a node's two thread IDs from its process ID."""
@@ -30,7 +30,8 @@ EVENTS_THREAD, ROLE_THREAD = 0, 1
 
 def label(event: Event) -> str:
     """Return a short name for an event, such as ``send vote-request``."""
-    return " ".join([event.k, *filter(None, map(event.text, LABEL_FIELDS))])
+    phase = event.text("ph") if event.k == "op" else ""  # elsewhere, `ph` is a prefix hash
+    return " ".join(filter(None, [event.k, *map(event.text, LABEL_FIELDS), phase]))
 
 
 def _fields(event: Event) -> str:

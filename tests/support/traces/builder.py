@@ -174,6 +174,10 @@ class TraceBuilder:
 
     # -- chaos ------------------------------------------------------------------------------
 
+    def fault(self, id: str, kind: str, /, **args: Any) -> Line:
+        """A nemesis injects a fault whose target is n1."""
+        return self.emit("client", "fault", id=id, kind=kind, target="n1", args=args, by={"rule": "scenario"})
+
     def cut(self, source: str, target: str, forwarded: int = 1000) -> list[str]:
         ids = []
         for stream in ("upstream", "downstream"):
@@ -234,6 +238,15 @@ class TraceBuilder:
 
     def trace(self, directory: Path) -> Trace:
         return read_trace(self.write(directory))
+
+
+def started_cluster() -> TraceBuilder:
+    """All processes have started, and n1 leads term 1."""
+    made = TraceBuilder()
+    for number, node in enumerate((*ALL, "a1", "proxy", "client")):
+        made.start(node, f"{number:08x}")
+    made.elect("n1", ALL)
+    return made
 
 
 def good_run() -> TraceBuilder:

@@ -1,0 +1,112 @@
+"""The story of simulated runs: faults, outages, their causes and the recovery."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from chaos.explain.headlines import headlines
+from chaos.explain.summary import explain_trace
+from chaos.scenario.schema import parse_scenario
+from chaos.sim.injector import Injector
+from chaos.sim.scenarios import run_scenario
+from chaos.trace.reader import damage, read_trace
+
+
+def step(at: str, fault: str, lasting: str, **values: Any) -> str:
+    fields = {"t": at, "fault": fault, "for": lasting} | {name.rstrip("_"): value for name, value in values.items()}
+    return "[[at]]\n" + "".join(f"{name} = {json.dumps(value)}\n" for name, value in fields.items())
+
+
+def told(
+    out: Path, *steps: str, seconds: int = 4, replicas: int = 3, agents: int = 0, load: str = ""
+) -> tuple[str, dict[str, str]]:
+    """Run a scenario and return its story and its five lines."""
+    text = f'name = "told"\nduration = "{seconds}s"\n[cluster]\nreplicas = {replicas}\nagents = {agents}\n'
+    run_scenario(parse_scenario(f'{text}[load]\nrate = "15/s"\n{load}\n{"".join(steps)}', "told.toml"), out=out)
+    trace = read_trace(out)
+    assert damage(trace) == []
+    return "\n".join(each.text for each in explain_trace(trace)), {each.label: each.text for each in headlines(trace)}
+
+
+def test_separate_cuts_that_form_a_ring_are_told_as_a_ring(tmp_path: Path) -> None:
+    pairs = ("12", "15", "23", "34", "45")
+    cuts = [step("1s", "partition", "2s", groups=[f"replica:n{a}", f"replica:n{b}"]) for a, b in pairs]
+    story, lines = told(tmp_path, *cuts, replicas=5)
+    assert story.count("Now the replicas") == 1
+    for text in (story, lines["Faults"]):
+        assert "form a ring (n1 - n3 - n5 - n2 - n4 - n1)" in text
+    assert "Outage:" not in story, "requests to the two stranded replicas are no outage of the cluster"
+    assert story.count("Partial outage:") == 2
+
+
+def test_partial_partition_names_the_stranded_follower(tmp_path: Path) -> None:
+    story, lines = told(tmp_path, step("1s", "partition", "2s", groups=["leader", "follower"]))
+    found = re.search(r"(n\d) \(the leader\) was cut off from (n\d)|(n\d) was cut off from (n\d) \(the leader\)", story)
+    assert found is not None
+    leader, follower = (found[1], found[2]) if found[1] else (found[4], found[3])
+    assert f"{follower} was stranded for 2.0 s: it could not reach the leader {leader}, which had a majority" in story
+    assert f"Cause: {follower} could not reach the leader {leader}." in story
+    assert "lost its majority" not in story
+    assert lines["Leadership"].startswith(f"{leader} led throughout")
+    assert lines["Availability"].startswith(f"No outage of the whole cluster. Unable to write: clients of {follower}")
+
+
+def test_requested_transfer_is_not_blamed_on_a_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def leave_connected(*_: object) -> None:
+        """Reduce `interrupt-transfer` to its API request."""
+
+    monkeypatch.setattr(Injector, "_interrupt_transfer", leave_connected)
+    story, lines = told(
+        tmp_path, step("500ms", "isolate", "3s", target="follower"), step("2s", "interrupt-transfer", "1s")
+    )
+    [election] = [line for line in story.splitlines() if "became leader of" in line][1:]
+    for text in (election, lines["Leadership"]):
+        assert re.search(r"Cause: n\d transferred leadership to n\d because an operator requested it\.$", text)
+
+
+def test_overlapping_faults_are_each_told_and_explain_a_stall(tmp_path: Path) -> None:
+    spokes = [f"replica:n{number}" for number in (1, 2, 3, 5)]
+    story, lines = told(
+        tmp_path,
+        step("300ms", "isolate", "1s", target="replica:n4"),
+        step("1s", "partition", "2s", groups=spokes, bridge="replica:n4"),
+        step("1100ms", "isolate", "1500ms", target="replica:n2"),
+        replicas=5,
+    )
+    story = story.replace(" (the leader)", "")
+    for words in (
+        "n4 was cut off from n1, n2, n3 and n5.",
+        "n1, n2, n3 and n5 were cut off from each other.",
+        "n2 was cut off from n1, n3, n4 and n5.",
+        "The isolate fault on n4 ended after 1.0 s",
+        "The isolate fault on n2 ended after 1.5 s",
+        "The partition fault (n1 | n2 | n3 | n5) ended after 2.0 s",
+        "n2 is isolated, and the other replicas are partially partitioned (n1 | n3 | n5), connected only through n4",
+    ):
+        assert words in story, words
+    assert "only n4 could reach a majority, but with too old a log to be elected" in lines["Availability"]
+
+
+@pytest.mark.parametrize("latency_ms", [450, 800])
+def test_high_latency_shows_the_outage_the_latency_and_the_growing_timeout(tmp_path: Path, latency_ms: int) -> None:
+    delay = step("1s", "delay", "16s", from_="replicas", to="replicas", latency=f"{latency_ms}ms")
+    story, lines = told(tmp_path, delay, seconds=18, load='timeout = "15s"')
+    assert f"was delayed by {latency_ms} ms one way" in story
+    assert re.search(r"Outage: no write was acknowledged for [\d.]+ s.* Cause: a round trip from the leader", story)
+    assert story.count("Outage:") == 1, "slow writes are not outages"
+    assert re.search(r"Recovery: writes resumed after .* with the fault still in place", story)
+    assert re.search(r"the median write took [\d.]+ s .* against \d+ ms without faults", story)
+    for text in (story, lines["Latency"]):
+        assert re.search(r"election timeout .*grew from 150 ms to (as much as )?\d{4} ms", text)
+
+
+def test_jobs_of_the_load_are_told_together(tmp_path: Path) -> None:
+    load = 'jobs = 12\nreplicas = 1\nkind = "service"\ncommand = ["/bin/sleep", "100"]'
+    story, _ = told(tmp_path, step("1s", "kill", "1s", target="follower"), seconds=3, agents=1, load=load)
+    assert len([line for line in story.splitlines() if re.search(r"placed|attempts? of", line)]) == 2
+    assert "12 attempts of the load's jobs" in story

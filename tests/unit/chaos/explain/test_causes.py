@@ -1,0 +1,107 @@
+"""Every outage and fault is told, and a cause is named only if the trace supports it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from chaos.explain.faults import MACHINE_FAULTS, described_faults
+from chaos.explain.headlines import headlines
+from chaos.explain.summary import explain_trace
+from chaos.faults.registry import FAULTS
+from chaos.trace.outages import outages, outages_by_side
+from tests.support.traces.builder import ALL, TraceBuilder, started_cluster
+
+BOTH_WAYS = ["n1~n2", "n2~n1", "n1~n3", "n3~n1"]
+
+
+def story(made: TraceBuilder, directory: Path) -> str:
+    return "\n".join(sentence.text for sentence in explain_trace(made.trace(directory)))
+
+
+def write(made: TraceBuilder, replica: str, phase: str, *, took_ms: int = 2) -> None:
+    fields = {"id": f"w{made.ms}", "client": f"client-{replica}", "op": "submit", "key": "default/x", "value": {}}
+    made.emit("client", "op", ph="invoke", **fields)
+    made.ms += took_ms
+    made.emit("client", "op", ph=phase, code="" if phase == "ok" else "timeout", **fields)
+
+
+@pytest.mark.parametrize(
+    ("kind", "args", "cause"),
+    [
+        ("partition", {"links": BOTH_WAYS}, "Cause: the leader n1 lost its majority"),
+        ("delay", {"links": BOTH_WAYS, "latency_ms": 200}, "took up to 400 ms, but the election timeout was 300 ms"),
+        ("loss", {"links": BOTH_WAYS, "loss": 0.3}, "because its links lost or held back traffic"),
+        ("delay", {"links": BOTH_WAYS, "latency_ms": 20}, "does not prove a cause (active: the delay fault on n1)"),
+        ("delay", {"links": BOTH_WAYS[2:], "latency_ms": 900}, "does not prove a cause"),
+        ("loss", {"links": BOTH_WAYS[2:], "loss": 0.3}, "does not prove a cause"),
+        ("partition", {"links": BOTH_WAYS[2:]}, "does not prove a cause"),
+        ("clock-offset", {"amount": 500}, "does not prove a cause"),
+    ],
+)
+def test_fault_is_blamed_only_if_it_explains_the_election(tmp_path: Path, kind: str, args: dict, cause: str) -> None:
+    made = started_cluster()
+    made.fault("f", kind, **args)
+    made.ms += 400
+    made.emit("n1", "role", role="follower", term=1, leader=None, why="no majority answered (check-quorum)")
+    made.elect("n2", ALL)
+    [election] = [line for line in story(made, tmp_path).splitlines() if "n2 became leader" in line]
+    assert cause in election
+
+
+def test_fault_that_ended_long_before_is_not_blamed(tmp_path: Path) -> None:
+    made = started_cluster()
+    made.fault("f", "partition", links=BOTH_WAYS)
+    made.emit("client", "heal", id="f")
+    made.ms += 3000
+    made.elect("n2", ALL)
+    assert "The trace does not prove a cause (no fault was active)." in story(made, tmp_path)
+
+
+def test_outage_is_stated_however_long_it_lasts_and_without_a_fault(tmp_path: Path) -> None:
+    made = started_cluster()
+    write(made, "n1", "ok")
+    for _ in range(45):
+        write(made, "n1", "info", took_ms=998)
+    write(made, "n1", "ok")
+    text = story(made, tmp_path)
+    assert "Outage: no write was acknowledged for 45.0 s, despite 46 requests (timeout 45)." in text
+    assert "Recovery: writes resumed after 45.0 s." in text
+    assert "Cause:" not in text
+
+
+def test_outage_that_lasts_to_the_end_has_no_recovery(tmp_path: Path) -> None:
+    made = started_cluster()
+    write(made, "n1", "ok")
+    write(made, "n1", "info", took_ms=3000)
+    text = story(made, tmp_path)
+    assert "no write was acknowledged for at least 3.0 s" in text
+    assert "The trace does not show a recovery" in text
+    assert headlines(made.trace(tmp_path))[2].text.endswith("Writes did not resume.")
+    assert "No writes were sent" in headlines(made.trace(tmp_path), since_s=made.ms / 1000 + 1)[2].text
+
+
+def test_failures_of_one_replica_are_an_outage_of_its_side_only(tmp_path: Path) -> None:
+    made = started_cluster()
+    for _ in range(3):
+        write(made, "n1", "ok")
+        write(made, "n2", "info", took_ms=500)
+    trace = made.trace(tmp_path)
+    assert outages(trace) == []
+    assert {side: len(found) for side, found in outages_by_side(trace).items()} == {"n1": 0, "n2": 1}
+
+
+def test_every_fault_in_the_registry_has_its_own_sentence(tmp_path: Path) -> None:
+    made = started_cluster()
+    specs = [spec for spec in FAULTS.values() if spec.group != "leaders"]  # those are traced as their parts
+    for spec in specs:
+        links = {"links": ["n1~n2"]} if spec.group == "network" else {}
+        made.fault(spec.name, spec.traced_as or spec.name, fault=spec.name, amount=250_000, **links)
+    texts = {spec.name: each.text for spec, each in zip(specs, described_faults(made.trace(tmp_path)), strict=True)}
+    assert {spec.name for spec in specs if spec.group != "network"} <= MACHINE_FAULTS.keys()
+    assert all("n1" in text and "The fault" not in text for text in texts.values())
+    assert texts["clock-drift"].endswith("began to run 25% fast")
+    assert texts["bandwidth"].endswith("to n2 was limited to 250 kB per second")
+    dropped = {name for name, text in texts.items() if "was dropped" in text}
+    assert not dropped & {"delay", "jitter", "loss", "bandwidth", "reset", "refuse", "flap"}
