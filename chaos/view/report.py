@@ -82,7 +82,9 @@ class Report:
     def html(self, title: str) -> str:
         """Return the report."""
         lesson = self._result.lesson if self._result is not None else ""
-        rows = [(escape(each.label), escape(each.text)) for each in headlines(self._trace, self._findings)]
+        started_s = self._result.started_s if self._result is not None else None
+        lines = headlines(self._trace, self._findings, since_s=started_s or 0)
+        rows = [(escape(each.label), escape(each.text)) for each in lines]
         summary = _card("Summary", _table((), rows), "wide summary")
         return "".join(
             [

@@ -73,17 +73,17 @@ def test_overlapping_faults_are_each_told_and_explain_a_stall(tmp_path: Path) ->
     spokes = [f"replica:n{number}" for number in (1, 2, 3, 5)]
     story, lines = told(
         tmp_path,
-        step("300ms", "isolate", "1s", target="replica:n4"),
+        step("300ms", "kill", "1s", target="replica:n4"),
         step("1s", "partition", "2s", groups=spokes, bridge="replica:n4"),
         step("1100ms", "isolate", "1500ms", target="replica:n2"),
         replicas=5,
     )
     story = story.replace(" (the leader)", "")
     for words in (
-        "n4 was cut off from n1, n2, n3 and n5.",
+        "n4 was killed.",
         "n1, n2, n3 and n5 were cut off from each other.",
         "n2 was cut off from n1, n3, n4 and n5.",
-        "The isolate fault on n4 ended after 1.0 s",
+        "The kill fault on n4 ended after 1.0 s",
         "The isolate fault on n2 ended after 1.5 s",
         "The partition fault (n1 | n2 | n3 | n5) ended after 2.0 s",
         "n2 is isolated, and the other replicas are partially partitioned (n1 | n3 | n5), connected only through n4",
