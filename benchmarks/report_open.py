@@ -1,0 +1,63 @@
+"""Measure how long headless Chromium takes to open a run report: ``python -m benchmarks.report_open``.
+
+The time runs from the start of navigation until the timeline's first frame. Each round opens both reports in new tabs,
+so that other load on the machine affects both alike.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+
+import click
+
+from chaos.view.page import write_report
+from tests.support.browser import chromium, tab
+from tests.support.traces.view_runs import long_run
+
+SIZES = (50_000, 250_000)
+FRAME_MS = """[1, 0.1, 0.01].flatMap((width) => [0, 0.3, 0.6].map((at) => {
+  const { view, run, draw } = skerry, began = performance.now();
+  view.show(at * run.end, width * run.end);
+  draw();
+  return performance.now() - began;
+}))"""
+
+
+async def _open(browser: str, file: Path) -> tuple[float, float]:
+    """Return the time to open a report and the median time to draw a frame, in milliseconds."""
+    async with tab(browser) as page:
+        await page.open(file.as_uri())
+        await page.settle()
+        opened_ms = await page.run("performance.now()")
+        assert not page.errors, page.errors
+        return opened_ms, median(await page.run(FRAME_MS))
+
+
+@click.command()
+@click.option("--rounds", type=click.IntRange(1, 100), default=7, show_default=True, help="The median counts.")
+def main(rounds: int) -> None:
+    """Print a Markdown table of the time to open reports of 50,000 and 250,000 events."""
+    with TemporaryDirectory() as home:
+        files = [Path(home) / f"{size}.html" for size in SIZES]
+        for size, file in zip(SIZES, files, strict=True):
+            write_report(long_run(size), None, file)
+        with chromium() as browser:
+            asyncio.run(_open(browser, files[0]))  # the first tab also pays for starting the browser
+            measured = [[asyncio.run(_open(browser, file)) for file in files] for _ in range(rounds)]
+        print("| Events | File | Open, median (range) | Frame, median |\n| ---: | ---: | ---: | ---: |")
+        medians = []
+        for size, file, samples in zip(SIZES, files, zip(*measured, strict=True), strict=True):
+            opened, frames = zip(*samples, strict=True)
+            medians.append(median(opened))
+            print(
+                f"| {size:,} | {file.stat().st_size / 1e6:.1f} MB | {medians[-1]:,.0f} ms "
+                f"({min(opened):,.0f} to {max(opened):,.0f}) | {median(frames):.0f} ms |"
+            )
+        print(f"\nThe larger report takes {medians[1] / medians[0]:.1f} times as long to open.")
+
+
+if __name__ == "__main__":
+    main()
