@@ -134,9 +134,10 @@ def explain(directory: Path, output: str, verbose: bool) -> int:
 @click.option("--out", type=click.Path(path_type=Path, dir_okay=False), required=True, help="The HTML file to write.")
 @output_option
 def view(directory: Path, out: Path, output: str) -> int:
-    """Render the trace in DIRECTORY as an HTML timeline.
+    """Render the trace in DIRECTORY as an HTML report.
 
-    The page shows messages, faults and their causes. It is self-contained and works offline.
+    The page has a summary, latency and throughput plots, and a timeline of messages, faults and their causes. For a
+    run directory of `chaos run`, it also has the verdict. It is self-contained and works offline.
     """
     from chaos.view.page import view_directory
 
