@@ -189,7 +189,7 @@ def cut_off_leader_steps_down(trace: Trace) -> Finding:
     for leader, known, end_s in spans:
         own_limit_s = limit_s.get((leader.n, leader.inc), 0.0)
         if own_limit_s > TRACE_DELAY_S:
-            _check_leadership(verdict, found, leader, known, end_s, own_limit_s)
+            _check_leadership(verdict, trace, found, leader, known, end_s, own_limit_s)
     return verdict.finding("no leader was partitioned from its majority for long enough")
 
 
@@ -205,6 +205,7 @@ def _step_down_limits(trace: Trace) -> dict[Incarnation, float]:
 
 def _check_leadership(
     verdict: Verdict,
+    trace: Trace,
     found: tuple[FaultInterval, ...],
     leader: Event,
     known: list[Configuration],
@@ -235,11 +236,13 @@ def _check_leadership(
             continue
         verdict.checked += 1
         if end_s > until_s:
+            overdue = next((e for e in trace.events if e.n == leader.n and e.t > until_s), leader)
             verdict.violated(
                 f"{leader.n} still led term {leader.number('term')}, {1000 * limit_s:.0f} ms after a "
                 f"{each.kind} fault cut it off from every majority",
                 each.fault,
                 leader,
+                overdue,
             )
 
 

@@ -68,21 +68,18 @@ def view_directory(directory: Path, out: Path, read: Callable[[Path], Trace] = r
     return out.stat().st_size
 
 
-def write_report(trace: Trace, result: RunResult | None, path: Path, *, title: str = "trace", lesson: str = "") -> None:
+def write_report(trace: Trace, result: RunResult | None, path: Path, *, title: str = "trace") -> None:
     """Write the report of a run as one self-contained HTML file.
 
     Args:
         trace: The run's trace. With more than `EVENTS_MAX` events, the timeline shows only the first ones.
         result: The verdict and metrics, if the trace comes from a scenario.
         path: The file to write.
-        lesson: Replaces the lesson of the result.
         title: The heading if there is no result.
 
     Raises:
         OSError: `path` cannot be written.
     """
-    if lesson and result is not None:
-        result = msgspec.structs.replace(result, lesson=lesson)
     page = render(trace, result, title=title if result is None else result.scenario)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(page, encoding="utf-8", errors="replace")

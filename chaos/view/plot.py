@@ -173,7 +173,7 @@ def strips(
         top = TOP + number * (LABEL_ROW + 3)
         shown = _fitted(name, LEFT - 8)
         parts.append(f"<g><title>{escape(name)}</title>{_text(shown, LEFT - 8, top + 13, 'end')}</g>")
-        parts += [_bar(span, x, top, x(span.end) - x(span.start)) for span in spans]
+        parts += _bars(spans, x, top)
     bottom = TOP + len(rows) * (LABEL_ROW + 3)
     keys = [(name, "bar", colour) for name, colour in legend]
     return _figure(title, note, keys, "".join(parts) + _x_axis(axis, x, bottom), axis, x, bottom)
@@ -217,14 +217,19 @@ def _shade(span: Span, x: Scale, top: float, bottom: float) -> str:
     return f'<rect class="shade {escape(span.colour)}" x="{left}" y="{top}" width="{width}" height="{bottom - top}"/>'
 
 
-def _bar(span: Span, x: Scale, top: float, room: float) -> str:
-    """Draw a span as a bar, with as much of its label as fits in `room`."""
-    left, width = x(span.start), max(1.0, round(x(span.end) - x(span.start), 1))
-    return (
-        f'<g class="bar {escape(span.colour)}"><title>{escape(span.label)}</title>'
-        f'<rect x="{left}" y="{top}" width="{width}" height="{LABEL_ROW - 2}" rx="2"/>'
-        f"{_text(_fitted(span.label, room - 6), left + 5, top + 12.5)}</g>"
-    )
+def _bars(spans: Sequence[Span], x: Scale, top: float) -> list[str]:
+    """Draw one row of bars. A label is shortened to end before the next labelled bar."""
+    labelled = sorted((span for span in spans if span.label), key=lambda span: span.start)
+    limits = [*(x(span.start) for span in labelled[1:]), WIDTH]
+    parts = []
+    for span, limit in [*((span, 0.0) for span in spans if not span.label), *zip(labelled, limits, strict=False)]:
+        left, width, at = x(span.start), max(1.0, round(x(span.end) - x(span.start), 1)), _label_start(span, x)
+        parts.append(
+            f'<g class="bar {escape(span.colour)}"><title>{escape(span.label)}</title>'
+            f'<rect x="{left}" y="{top}" width="{width}" height="{LABEL_ROW - 2}" rx="2"/>'
+            f"{_text(_fitted(span.label, limit - at), at, top + 12.5)}</g>"
+        )
+    return parts
 
 
 def _span_labels(spans: Sequence[Span], x: Scale) -> tuple[str, int]:
@@ -238,15 +243,17 @@ def _span_labels(spans: Sequence[Span], x: Scale) -> tuple[str, int]:
         (min(rows, key=lambda row: row[-1].end) if row is None else row).append(span)
     parts = []
     for number, row in enumerate(rows):
-        row.sort(key=lambda span: span.start)
-        limits = [*(x(span.start) for span in row[1:]), WIDTH]
-        for span, limit in zip(row, limits, strict=True):
-            parts.append(_bar(span, x, 2 + number * LABEL_ROW, limit - x(span.start)))
+        parts += _bars(row, x, 2 + number * LABEL_ROW)
     return "".join(parts), TOP + len(rows) * LABEL_ROW
 
 
 def _label_end(span: Span, x: Scale) -> float:
-    return max(x(span.end), x(span.start) + len(span.label) * CHARACTER_WIDTH + 10)
+    return max(x(span.end), _label_start(span, x) + len(span.label) * CHARACTER_WIDTH + 5)
+
+
+def _label_start(span: Span, x: Scale) -> float:
+    """A label starts inside its bar, or after a bar that is too short for a few letters."""
+    return round(x(span.end if x(span.end) - x(span.start) < 6 * CHARACTER_WIDTH else span.start) + 5, 1)
 
 
 def _series(series: Series, colour: str, x: Scale, y: Scale) -> str:

@@ -5,6 +5,7 @@ The result is plain HTML and SVG, so it is readable without scripts. Every text 
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -14,7 +15,7 @@ from statistics import median
 
 from msgspec.structs import replace
 
-from chaos.checkers import Finding
+from chaos.checkers import CHECKERS, Finding
 from chaos.explain.headlines import headlines
 from chaos.explain.sentence import pluralise, wall_time
 from chaos.scenario.metrics import LOAD_STARTED, LOAD_STOPPED
@@ -36,12 +37,13 @@ WRITES_PER_BUCKET = 10
 
 _TONES = {"pass": "good", "fail": "bad"}
 _TILES = (
-    ("unavailable_ms", "Longest gap between writes"),
-    ("write_p50_ms", "Median write latency"),
-    ("write_p99_ms", "p99 write latency"),
+    ("unavailable_ms", "Longest write gap"),
+    ("recovery_ms", "Recovery after heal"),
+    ("write_p50_ms", "Median write"),
+    ("write_p99_ms", "p99 write"),
     ("elections", "Elections"),
     ("acked", "Writes acknowledged"),
-    ("acked_lost", "Acknowledged writes lost"),
+    ("acked_lost", "Of those, lost"),
 )
 
 
@@ -66,6 +68,7 @@ class Report:
         self._trace = timeline.trace
         self._result = result
         self._findings = findings
+        self._violations = violations(timeline, findings)
         self._leaders = [bar for bar in roles(timeline) if bar.what == "leader"]
         notes = [note for note in self._trace.kind("note") if result is not None and note.text("run") == result.run]
         load = {note.text("text"): self._s(note) for note in notes}
@@ -86,13 +89,17 @@ class Report:
         lines = headlines(self._trace, self._findings, since_s=started_s or 0)
         rows = [(escape(each.label), escape(each.text)) for each in lines]
         summary = _card("Summary", _table((), rows), "wide summary")
+        states = self._link_states()
+        network = self._network(states)
+        beside, below = (network, "") if len(states) == 1 else ("", network)
+        beside = _card("Lesson", _paragraph(lesson)) + beside
         return "".join(
             [
                 self._heading(title),
                 self._reasons(),
                 self._tiles(),
-                f'<div class="columns">{summary}{_card("Lesson", _paragraph(lesson))}</div>',
-                self._network(),
+                f'<div class="columns">{summary}{f"<div class=stack>{beside}</div>" if beside else ""}</div>',
+                below,
                 _card("What clients saw", self._plots()),
                 _card("Writes by period", self._by_period(), "scrolls"),
                 f'<div class="columns">{self._metrics()}{self._invariants()}</div>',
@@ -121,9 +128,10 @@ class Report:
 
     def _reasons(self) -> str:
         """List the violations in the order in which they happened, then the other reasons for the verdict."""
-        violated = violations(self._timeline, self._findings)
+        violated = self._violations
         items = [
             f"{_event_button(event, self._s(event)) if event else ''} <b>{escape(each.name)}</b>: {escape(each.detail)}"
+            + _paragraph(_invariant(each.name), "remark")
             for each, event in violated
         ]
         result, tone, title = self._result, "bad", "Violated invariants"
@@ -153,19 +161,19 @@ class Report:
                 tiles.append(f'<div class="card {tone}">{label}<b>{_quantity(name, value)}</b>{budget}</div>')
         return f'<div class="tiles">{"".join(tiles)}</div>'
 
-    def _network(self) -> str:
-        """Draw each distinct state of the links once."""
+    def _link_states(self) -> list[list[Period]]:
+        """Group the periods of impaired links by their state, so that a repeated state is drawn once."""
         states: dict[str, list[Period]] = {}
         for period in periods(self._timeline):
             if period.end >= self.since_s * 1e6:
                 states.setdefault(period.label, []).append(period)
+        return list(states.values())
+
+    def _network(self, states: Sequence[Sequence[Period]]) -> str:
         if not states:
             return ""
-        figures = "".join(self._phase(found) for found in list(states.values())[:DRAWINGS_MAX])
-        remark = (
-            "Green links work, amber links are degraded or work only along the arrow, and dotted links are cut. "
-            "A filled replica was leader just before the end of the period."
-        )
+        figures = "".join(self._phase(found) for found in states[:DRAWINGS_MAX])
+        remark = "Green: works. Amber: degraded or one-way. Dotted: cut. Filled: leader at the end."
         if len(states) > DRAWINGS_MAX:
             remark += f" The timeline shows {pluralise(len(states) - DRAWINGS_MAX, 'more state')}."
         return _card("Network", f'<div class="phases">{figures}</div>{_paragraph(remark, "remark")}')
@@ -220,10 +228,11 @@ class Report:
         for phase, name, colour in (("fail", "rejected", "soft"), ("info", "outcome unknown", "bad")):
             found = [each for each in self._writes if each.ended is not None and each.ended.text("ph") == phase]
             series.insert(0, Series(f"{name} ({len(found)})", points(found), "crosses", colour))
-        note = "Each mark is one request, at the time it was sent. The scale is logarithmic."
+        note = "Each mark is one request, at the time it was sent; the response may come after a fault ends. Log scale."
+        first = [Span(self._s(at), self._s(at), "first violation", "bad") for _, at in self._violations[:1] if at]
         least = min((ms for each in series for _, ms in each.points if ms is not None), default=1)
         axis = Axis(log=True, unit="ms", low=0.1 if least < 0.1 else None)
-        return Plot("Latency", self._axis, axis, series, self._faults, note, 200)
+        return Plot("Latency", self._axis, axis, series, [*self._faults, *self._visible(first)], note, 200)
 
     def _throughput(self) -> Plot:
         length_s = max(self.until_s - self.since_s, 0.001)
@@ -245,6 +254,8 @@ class Report:
             *(replace(gap, label="") for gap in gaps[OUTAGE_LABELS_MAX:]),
         ]
         note = f"Writes per second from all clients, in steps of {width_s:.3g} s."
+        if gaps:
+            note += " An outage lasts from the first write that has to wait until the next acknowledgement."
         return Plot("Throughput", self._axis, Axis(unit="/s"), series, spans, note, 120)
 
     def _outages(self, found: Iterable[Outage], word: str = "") -> list[Span]:
@@ -264,10 +275,10 @@ class Report:
             )
             rows += [(f"{name} leads", spans)] if spans else []
         by_side = self._trace.derive(outages_by_side)
-        sides = {"any client": self._trace.derive(outages)} if self._writes else {}
+        sides = {"overall": self._trace.derive(outages)} if self._writes else {}
         sides |= {f"via {side}": by_side[side] for side in list(by_side)[:SIDES_MAX] if len(by_side) > 1}
         for name, found in sides.items():
-            sent = [each for each in self._writes if name in ("any client", f"via {each.side}")]
+            sent = [each for each in self._writes if name in ("overall", f"via {each.side}")]
             if sent:
                 rows.append((name, _with_service(self._outages(found), self._s(sent[0].sent), self._s(sent[-1].sent))))
         legend = [("writes succeed", "good"), ("no write succeeds", "bad")] if sides else []
@@ -307,14 +318,14 @@ class Report:
         sides = sides if 1 < len(sides) < COLOURS and all(sides) else []
         rows = []
         for start, end in spans[:PERIODS_MAX] if self._writes else ():
-            sent = [each for each in self._writes if start <= self._s(each.sent) < end]
+            ended = [each for each in self._writes if each.ended and start < self._s(each.ended) <= end]
             active = "; ".join(span.label for span in self._faults if span.start <= start and end <= span.end)
-            groups = [sent, *([each for each in sent if each.side == side] for side in sides)]
+            groups = [ended, *([each for each in ended if each.side == side] for side in sides)]
             rows.append((_span_button(start, end), escape(active or "none"), *map(_outcomes, groups)))
-        head = ("Sent", "Fault", "All clients", *(f"Via {escape(side)}" for side in sides))
+        head = ("Period", "Fault", "All clients", *(f"Via {escape(side)}" for side in sides))
         remark = (
             "Attempts that were acknowledged, and their median latency. An attempt counts for the period in which it "
-            "was sent, even if the response came later."
+            "was answered or timed out."
         )
         if len(spans) > PERIODS_MAX:
             remark += f" Only the first {PERIODS_MAX} of {len(spans)} periods are listed."
@@ -331,7 +342,8 @@ class Report:
                 shown = "not measured" if value is None else _quantity(name, value)
                 budget = "" if limit is None else _quantity(name, limit) + over
                 rows.append((f"<code>{escape(name)}</code>", shown, budget))
-        table = _table(("Metric", "Value", "Budget"), rows)
+        reached = ", ".join(name for name, seen in result.sometimes.items() if seen) or "none"
+        table = _table(("Metric", "Value", "Budget"), rows) + _paragraph(f"Coverage points: {reached}.", "remark")
         return _card("", f"<details><summary>All {len(rows)} metrics</summary>{table}</details>")
 
     def _invariants(self) -> str:
@@ -349,6 +361,13 @@ class Report:
         return _card("", f"<details><summary>Invariants: {line}</summary>{remark}{table}</details>")
 
 
+def _invariant(name: str) -> str:
+    """Return the first paragraph of a checker's docstring, which states its invariant."""
+    checker = CHECKERS.get(name)
+    text = inspect.getdoc(getattr(checker, "rule", checker)) if checker is not None else None
+    return "Invariant: " + " ".join(text.partition("\n\n")[0].replace("`", "").split()) if text else ""
+
+
 def _with_service(gaps: Sequence[Span], since_s: float, until_s: float) -> list[Span]:
     """Fill the time between outages with green spans."""
     starts, ends = [since_s, *(gap.end for gap in gaps)], [*(gap.start for gap in gaps), until_s]
@@ -362,7 +381,8 @@ def _duration(ms: float) -> str:
 
 
 def _quantity(metric: str, value: float) -> str:
-    return f"{value:,} ms" if metric.partition(".")[0].endswith("_ms") else f"{value:,}"
+    unit = {"ms": " ms", "pct": " %"}.get(metric.partition(".")[0].rpartition("_")[2], "")
+    return f"{value:,}{unit}"
 
 
 def _outcomes(sent: Sequence[Write]) -> str:

@@ -111,7 +111,7 @@ class Runner:
             result, backend=self._backend, seed=seed, trace=str(traces), report=str(directory / REPORT_FILE)
         )
         try:
-            write_report(read_trace(traces), result, directory / REPORT_FILE, lesson=scenario.lesson)
+            write_report(read_trace(traces), result, directory / REPORT_FILE)
         except TraceUnreadable as error:
             self._say(f"no report was written: {error.message}")
             result = replace(result, report="")

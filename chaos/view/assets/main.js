@@ -292,6 +292,8 @@ async function open() {
   if (window.innerWidth < 560) fold();
   painter.measure();
   view.fit();
+  const [, , since, until] = (document.querySelector('svg[data-x]')?.dataset.x ?? '').split(' ').map((s) => s * 1e6);
+  if (since > 0) view.show(since, until - since); // the cluster is older than this run
   load();
   measure();
   new ResizeObserver(measure).observe($('stage'));

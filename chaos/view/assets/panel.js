@@ -90,7 +90,7 @@ class Panel {
     };
     link('‹ before', actions.neighbour(e, -1));
     link('after ›', actions.neighbour(e, 1));
-    if (this.run.violation?.event === e) for (const other of this.run.violation.refs) if (other !== e) link(`evidence: ${this.run.node(other)} ${this.run.name(other)}`, other);
+    if (this.run.violation?.event === e) for (const other of this.run.violation.refs.filter((each) => each < e).slice(-3)) link(`evidence: ${this.run.node(other)} ${this.run.name(other)} at ${clock(this.run.x[other])}`, other);
     for (const cause of actions.causes(e)) link(`↖ ${this.run.node(cause)} ${this.run.name(cause)}`, cause);
     for (const effect of actions.effects(e).slice(0, 6)) link(`↘ ${this.run.node(effect)} ${this.run.name(effect)}`, effect);
     const share = element('button', { type: 'button' }, 'Copy link');
