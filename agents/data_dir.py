@@ -67,14 +67,14 @@ class LockedDirectory:
         return f"{status.st_dev:x}:{status.st_ino:x}"
 
     def read(self) -> bytes | None:
-        """See `DataDirFiles.read`."""
+        """Return the contents of ``agent.json``, or None if it does not exist."""
         try:
             return (self._directory / IDENTITY_NAME).read_bytes()
         except FileNotFoundError:
             return None
 
     def replace(self, data: bytes) -> None:
-        """See `DataDirFiles.replace`."""
+        """Replace ``agent.json`` atomically and durably. Raises OSError."""
         temporary = self._directory / f".{IDENTITY_NAME}.new"
         fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
@@ -90,7 +90,7 @@ class LockedDirectory:
             os.close(parent)
 
     def close(self) -> None:
-        """See `DataDirFiles.close`."""
+        """Release the lock."""
         os.close(self._lock)
 
 

@@ -62,12 +62,12 @@ class SocketChannel:
         self._on_closed: Callable[[str], None]
 
     def open(self, on_message: Callable[[dict[str, Any]], None], on_closed: Callable[[str], None]) -> None:
-        """See `Channel.open`."""
+        """Start receiving. `on_closed` is called once with a reason, unless this side closed the channel."""
         self._on_message, self._on_closed = on_message, on_closed
         self._loop.add_reader(self._sock.fileno(), self._readable)
 
     def send(self, message: dict[str, Any]) -> None:
-        """See `Channel.send`."""
+        """Queue a message; never blocks."""
         self._outbox.append(protocol.encode(message))
         self._writable()
 

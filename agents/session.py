@@ -467,7 +467,7 @@ class Dialer:
         self._rotation.confirmed()
 
     def add_replicas(self, added: tuple[str, ...]) -> None:
-        """See `ReplicaRotation.add_replicas`."""
+        """Append the addresses of replicas that joined the cluster after the agent was configured."""
         self._rotation.add_replicas(added)
 
     async def run(self, *, heartbeat_s: float, confirm_timeout_s: float) -> None:

@@ -158,14 +158,14 @@ class Objects(Generic[T]):
         return copy
 
     def freeze(self) -> list[Page]:
-        """See `Section`."""
+        """Return the current pages."""
         for number, page in enumerate(self._frozen):
             if page is None:
                 self._frozen[number] = _objects_page(self._pages[number])
         return [page for page in self._frozen if page is not None]
 
     def load(self, content: bytes) -> None:
-        """See `Section`."""
+        """Append a page from a snapshot. Raise ValueError or msgspec.DecodeError if it is invalid."""
         first = len(self._pages) << OBJECTS_SHIFT
         values = dict(self._decoder.decode(content))
         if any(not first <= number < first + (1 << OBJECTS_SHIFT) for number in values):
@@ -194,11 +194,11 @@ class Value(Generic[T]):
         self._decoder: msgspec.msgpack.Decoder[T] = msgspec.msgpack.Decoder(kind)
 
     def freeze(self) -> list[Page]:
-        """See `Section`."""
+        """Return the current pages."""
         return [_value_page(self._get())]
 
     def load(self, content: bytes) -> None:
-        """See `Section`."""
+        """Append a page from a snapshot. Raise ValueError or msgspec.DecodeError if it is invalid."""
         self._put(self._decoder.decode(content))
 
 

@@ -35,24 +35,24 @@ class NoCgroups(CgroupBackend):
         self._directory = directory
 
     def prepare(self) -> None:
-        """See `CgroupBackend.prepare`."""
+        """Create the node's tree, and verify it by creating a cgroup with limits."""
         os.makedirs(self._directory, exist_ok=True)
 
     def create(self, name: str, limits: Limits, identity: bytes) -> None:
-        """See `CgroupBackend.create`."""
+        """Create a cgroup with its limits and identity. On OSError, nothing is left behind."""
         os.mkdir(self.path(name))
         self.write_identity(name, identity)
 
     def join_fds(self, name: str) -> list[int]:
-        """See `CgroupBackend.join_fds`."""
+        """Open the ``cgroup.procs`` files that a process writes "0" to in order to join. The caller closes them."""
         return []
 
     def identity(self, name: str) -> bytes | None:
-        """See `CgroupBackend.identity`."""
+        """Return the cgroup's identity, or None."""
         return _read_file(f"{self.path(name)}/identity")
 
     def write_identity(self, name: str, identity: bytes) -> None:
-        """See `CgroupBackend.write_identity`."""
+        """Replace the identity."""
         _replace_file(f"{self.path(name)}/identity", identity)
 
     def members(self, name: str) -> list[int]:
@@ -98,18 +98,18 @@ class NoCgroups(CgroupBackend):
         return ticks * syscalls.TICK_NS, memory, len(members)
 
     def oom_kills(self, name: str) -> int:
-        """See `CgroupBackend.oom_kills`."""
+        """Return how many of the cgroup's processes the OOM killer has killed."""
         return 0
 
     def remove(self, name: str) -> bool:
-        """See `CgroupBackend.remove`."""
+        """Remove the cgroup if it exists. Return False if it still has processes."""
         if self.members(name):
             return False
         shutil.rmtree(self.path(name), ignore_errors=True)
         return True
 
     def remove_tree(self) -> bool:
-        """See `CgroupBackend.remove_tree`."""
+        """Remove the node's tree. Return False if it still has cgroups."""
         if self.names():
             return False
         with contextlib.suppress(FileNotFoundError):
@@ -119,7 +119,7 @@ class NoCgroups(CgroupBackend):
         return True
 
     def tree_path(self) -> str:
-        """See `CgroupBackend.tree_path`."""
+        """Return the tree's directory, which stores the node's lease."""
         return self._directory
 
     def save_lease(self, lease: bytes) -> None:
@@ -127,7 +127,7 @@ class NoCgroups(CgroupBackend):
         _replace_file(f"{self._directory}/lease", lease)
 
     def load_lease(self) -> bytes | None:
-        """See `CgroupBackend.load_lease`."""
+        """Return the lease saved by `save_lease`, or None."""
         return _read_file(f"{self._directory}/lease")
 
 

@@ -34,7 +34,7 @@ class V1(CgroupBackend):
         self._other_trees = sorted(set(self._trees.values()) - {self._trees["pids"]})
 
     def prepare(self) -> None:
-        """See `CgroupBackend.prepare`."""
+        """Create the node's tree, and verify it by creating a cgroup with limits."""
         with base.probing(self):
             for tree in (self._trees["pids"], *self._other_trees):
                 base.make_tree(tree)
@@ -43,7 +43,7 @@ class V1(CgroupBackend):
             self._sweep()
 
     def create(self, name: str, limits: Limits, identity: bytes) -> None:
-        """See `CgroupBackend.create`."""
+        """Create a cgroup with its limits and identity. On OSError, nothing is left behind."""
         try:
             for tree in (self._trees["pids"], *self._other_trees):
                 os.mkdir(f"{tree}/{name}")
@@ -70,7 +70,7 @@ class V1(CgroupBackend):
             write_kernel_file(f"{self._dir('pids', name)}/pids.max", str(limits.pids))
 
     def join_fds(self, name: str) -> list[int]:
-        """See `CgroupBackend.join_fds`."""
+        """Open the ``cgroup.procs`` files that a process writes "0" to in order to join. The caller closes them."""
         files = [f"{tree}/{name}/cgroup.procs" for tree in (self._trees["pids"], *self._other_trees)]
         return _open_all(files)
 
@@ -82,7 +82,7 @@ class V1(CgroupBackend):
         return sorted(found)
 
     def kill(self, name: str) -> None:
-        """See `CgroupBackend.kill`."""
+        """SIGKILL every process in the cgroup and its descendants, even if they are forking."""
         if not self.members(name):
             return
         freezer = f"{self._dir('freezer', name)}/freezer.state"
@@ -101,7 +101,7 @@ class V1(CgroupBackend):
                 write_kernel_file(freezer, "FROZEN")
 
     def usage(self, name: str) -> tuple[int, int, int]:
-        """See `CgroupBackend.usage`."""
+        """Return (cumulative cpu_ns, memory_bytes, pids)."""
         return (
             base.read_number(f"{self._dir('cpuacct', name)}/cpuacct.usage"),
             base.read_number(f"{self._dir('memory', name)}/memory.usage_in_bytes"),
@@ -109,7 +109,7 @@ class V1(CgroupBackend):
         )
 
     def oom_kills(self, name: str) -> int:
-        """See `CgroupBackend.oom_kills`."""
+        """Return how many of the cgroup's processes the OOM killer has killed."""
         return base.read_number(f"{self._dir('memory', name)}/memory.oom_control", "oom_kill")
 
     def watch_oom(self, name: str) -> int:
@@ -128,12 +128,12 @@ class V1(CgroupBackend):
         return event
 
     def remove(self, name: str) -> bool:
-        """See `CgroupBackend.remove`."""
+        """Remove the cgroup if it exists. Return False if it still has processes."""
         removed = [base.remove_directories(f"{tree}/{name}") for tree in self._other_trees]
         return all(removed) and base.remove_directories(self._dir("pids", name))
 
     def remove_tree(self) -> bool:
-        """See `CgroupBackend.remove_tree`."""
+        """Remove the node's tree. Return False if it still has cgroups."""
         self._sweep()
         if self.names():
             return False
@@ -141,7 +141,7 @@ class V1(CgroupBackend):
         return all(removed)
 
     def tree_path(self) -> str:
-        """See `CgroupBackend.tree_path`."""
+        """Return the tree's directory, which stores the node's lease."""
         return self._trees["pids"]
 
     def _dir(self, controller: str, name: str) -> str:
@@ -189,7 +189,7 @@ class Hybrid(V1):
         self._other_trees = [*self._other_trees, self._unified]
 
     def prepare(self) -> None:
-        """See `CgroupBackend.prepare`."""
+        """Create the node's tree, and verify it by creating a cgroup with limits."""
         super().prepare()
         probe = f"{self._unified}/{base.PROBE}"
         os.mkdir(probe)
@@ -200,7 +200,7 @@ class Hybrid(V1):
             os.rmdir(probe)
 
     def kill(self, name: str) -> None:
-        """See `CgroupBackend.kill`."""
+        """SIGKILL every process in the cgroup and its descendants, even if they are forking."""
         try:
             write_kernel_file(f"{self._unified}/{name}/cgroup.kill", "1")
         except FileNotFoundError:

@@ -27,7 +27,7 @@ class V2(CgroupBackend):
         self._tree = os.path.join(mount, tree)
 
     def prepare(self) -> None:
-        """See `CgroupBackend.prepare`."""
+        """Create the node's tree, and verify it by creating a cgroup with limits."""
         available = _words(f"{self._mount}/cgroup.controllers")
         missing = [controller for controller in CONTROLLERS if controller not in available]
         if missing:
@@ -53,7 +53,7 @@ class V2(CgroupBackend):
                 ) from error
 
     def create(self, name: str, limits: Limits, identity: bytes) -> None:
-        """See `CgroupBackend.create`."""
+        """Create a cgroup with its limits and identity. On OSError, nothing is left behind."""
         group = self.path(name)
         os.mkdir(group)
         try:
@@ -74,15 +74,15 @@ class V2(CgroupBackend):
             raise
 
     def join_fds(self, name: str) -> list[int]:
-        """See `CgroupBackend.join_fds`."""
+        """Open the ``cgroup.procs`` files that a process writes "0" to in order to join. The caller closes them."""
         return [os.open(f"{self.path(name)}/cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)]
 
     def members(self, name: str) -> list[int]:
-        """See `CgroupBackend.members`."""
+        """Return the PIDs in the cgroup and its descendants, or [] if it does not exist."""
         return sorted(base.processes(self.path(name)))
 
     def kill(self, name: str) -> None:
-        """See `CgroupBackend.kill`."""
+        """SIGKILL every process in the cgroup and its descendants, even if they are forking."""
         try:
             write_kernel_file(f"{self.path(name)}/cgroup.kill", "1")
         except FileNotFoundError:
@@ -98,7 +98,7 @@ class V2(CgroupBackend):
             write_kernel_file(freeze, "0")
 
     def usage(self, name: str) -> tuple[int, int, int]:
-        """See `CgroupBackend.usage`."""
+        """Return (cumulative cpu_ns, memory_bytes, pids)."""
         group = self.path(name)
         return (
             base.read_number(f"{group}/cpu.stat", "usage_usec") * 1000,
@@ -107,21 +107,21 @@ class V2(CgroupBackend):
         )
 
     def oom_kills(self, name: str) -> int:
-        """See `CgroupBackend.oom_kills`."""
+        """Return how many of the cgroup's processes the OOM killer has killed."""
         return base.read_number(f"{self.path(name)}/memory.events", "oom_kill")
 
     def remove(self, name: str) -> bool:
-        """See `CgroupBackend.remove`."""
+        """Remove the cgroup if it exists. Return False if it still has processes."""
         return base.remove_directories(self.path(name))
 
     def remove_tree(self) -> bool:
-        """See `CgroupBackend.remove_tree`."""
+        """Remove the node's tree. Return False if it still has cgroups."""
         if self.names():
             return False
         return base.remove_directories(self._tree)
 
     def tree_path(self) -> str:
-        """See `CgroupBackend.tree_path`."""
+        """Return the tree's directory, which stores the node's lease."""
         return self._tree
 
 

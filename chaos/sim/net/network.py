@@ -130,7 +130,7 @@ class Pipe:
             self._lose(self._cancel_in_flight(), "cut")
 
     def link_changed(self, *, cut_now: bool) -> None:
-        """React to a change in the impairments of the link or route."""
+        """Update the pipe after its impairments changed. A new cut (`cut_now`) drops the data in flight."""
         if cut_now:
             self.lose_in_flight()
         self.clear = self.link.plain and not self.route.impairments and not self.waiting and not self.stopped

@@ -141,7 +141,7 @@ class Topology:
 
 
 def domains(labels: LabelIndex, key: str, count: int) -> Int64s:
-    """See `Topology.domains`."""
+    """Return each node's domain for a label key, numbered from 0. Nodes without the label get -1."""
     slots: list[int] = []
     numbers: list[int] = []
     for number, slots_with in enumerate(slots_with for (name, _), slots_with in labels.items() if name == key):
