@@ -12,6 +12,7 @@ import copy
 from collections.abc import Awaitable, Callable, Mapping
 from random import Random
 
+from chaos.backends.leases import BY_HAND, EXPIRED
 from chaos.backends.protocols import Backend
 from chaos.checkers.runner import check_trace
 from chaos.errors import SelectorUnresolved
@@ -240,6 +241,16 @@ def _check_budgets(
     return failed, inconclusive
 
 
+def ended_early(trace: Trace, run: str) -> list[str]:
+    """Describe the faults of a run that were not healed by the run itself, and so did not last as planned."""
+    causes = {EXPIRED: "its lease expired because the harness stalled", BY_HAND: "another client healed it"}
+    return [
+        f"the {heal.text('kind')} of {heal.text('target')} ended early: {causes[rule]}"
+        for heal in trace.kind("heal")
+        if heal.text("id").startswith(f"{run}-") and (rule := str(heal.mapping("by").get("rule"))) in causes
+    ]
+
+
 def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunResult:
     """Compute the result of a finished run. `where` is the location of its trace."""
     checked = check_trace(trace)
@@ -247,7 +258,7 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     reached = sometimes(trace, run.id)
     expect = scenario.expect
     failed = [*run.failures, *(f"{finding.name}: {finding.detail}" for finding in checked.violated)]
-    inconclusive = list(run.unknowns)
+    inconclusive = [*run.unknowns, *ended_early(trace, run.id)]
     for finding in checked.invariants:
         if finding.name in expect.always and finding.ok is None:
             inconclusive.append(f"{finding.name} could not be decided: {finding.detail}")

@@ -114,6 +114,59 @@ def test_chaos_scenario_passes_and_its_trace_is_downloaded(cluster: ComposeClust
     assert json.loads(fetched.stdout)["unreachable"] == []
 
 
+KILL_AND_PAUSE = """
+name = "kill-and-pause"
+duration = "5s"
+[cluster]
+replicas = 3
+agents = 1
+[load]
+rate = "10/s"
+[[at]]
+t = "1s"
+fault = "kill"
+target = "leader"
+for = "3s"
+[[at]]
+t = "1s"
+fault = "pause"
+target = "agent:a4"
+for = "1s"
+[expect]
+always = ["election-safety"]
+eventually = { state-hash-equal = "60s" }
+sometimes = ["process-restarted"]
+"""
+
+WITHOUT_LEASES = """
+import asyncio
+from pathlib import Path
+from skerry.dev.control import RemoteCluster
+token = Path("/run/skerry/token").read_text().strip()
+cluster = RemoteCluster({}, token=token, chaos_api="", chaos_token=None, trace=Path())
+asyncio.run(cluster.kill("a4"))
+asyncio.run(cluster.pause("n2"))
+"""
+
+
+def test_kill_and_pause_go_through_the_supervisors(cluster: ComposeCluster) -> None:
+    def process_states(service: str, role: str) -> list[str]:
+        rows = cluster.command("docker", "top", cluster.container(service), "-o", "pid,state,args").splitlines()
+        return [row.split()[1] for row in rows if row.endswith(f"-m skerry {role}")]
+
+    in_cli = "docker", "exec", cluster.container("cli")
+    cluster.command(*in_cli, "sh", "-c", 'printf %s "$0" >kill-and-pause.toml', KILL_AND_PAUSE)
+    result = cluster.json("chaos", "run", "kill-and-pause.toml")
+    assert (result["verdict"], result["reasons"]) == ("pass", [])
+
+    cluster.command(*in_cli, "python", "-c", WITHOUT_LEASES)
+    until(lambda: process_states("n2", "replica") == ["T"])
+    assert process_states("a4", "agent") == []
+    assert sorted(cluster.json("chaos", "heal")["healed"]) == ["a4 started", "n2 resumed"]
+    assert len(process_states("a4", "agent")) == 1
+    until(lambda: cluster.json("status")["healthy"])
+
+
 def test_replica_that_lost_its_volume_restarts_empty_and_catches_up(cluster: ComposeCluster) -> None:
     cluster.command("docker", "rm", "--force", cluster.container("n3"))
     cluster.command("docker", "volume", "rm", f"{cluster.project}_n3")

@@ -33,3 +33,12 @@ def test_build_context_has_every_package_and_needs_no_generated_file() -> None:
     wheel = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
     assert included >= set(wheel["packages"])
     assert all((ROOT / path).exists() and not path.startswith("out") for path in included)
+
+
+def test_process_faults_use_supervisors_and_never_the_docker_socket() -> None:
+    supervised = [name for name, each in SERVICES.items() if "SUPERVISOR_LISTEN" in each.get("environment", {})]
+    expected = ",".join(f"{name}={name}:7300" for name in supervised if name != "agent")
+    clients = [each["environment"] for each in SERVICES.values() if "SKERRY_CHAOS_API" in each.get("environment", {})]
+    assert {environment.get("SKERRY_SUPERVISORS") for environment in clients} == {expected}
+    assert "docker.sock" not in str(SERVICES)
+    assert not any("7300" in port for each in SERVICES.values() for port in each.get("ports", ()))

@@ -1,21 +1,26 @@
-"""Run a scenario against three real replicas behind the chaos proxy, and check that cancelling it heals the faults."""
+"""Scenarios against three real replicas behind the chaos proxy, and faults that outlive their injector."""
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator
+import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from chaos.backends.live import heal_everything, run_scenario
+from chaos.backends.live import heal_everything, open_backend, run_scenario
 from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.errors import ProxyRefused
 from chaos.explain.summary import explain_directory
+from chaos.scenario.runner import ended_early
 from chaos.scenario.schema import parse_scenario
-from skerry.dev.control import DevCluster
+from chaos.trace.faults import fault_intervals
+from chaos.trace.reader import read_trace
+from skerry.dev.control import DevCluster, RemoteCluster
 from tests.support.dev_cluster import Cluster
+from tests.support.toxiproxy import stock_toxiproxy
 
 SHORT = """
 name = "short"
@@ -41,14 +46,55 @@ budget = { acked_lost = 0 }
 """
 
 
-@pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[DevCluster]:
-    dev = Cluster(tmp_path / "cluster")
-    facts = await asyncio.to_thread(dev.start, "--replicas", "3", "--agents", "1")
+EXTERNAL = """
+name = "external"
+duration = "3s"
+[cluster]
+replicas = 3
+[load]
+rate = "20/s"
+[[at]]
+t = "0.5s"
+fault = "isolate"
+target = "follower"
+for = "2s"
+[expect]
+always = ["election-safety", "link-cut-silent"]
+sometimes = ["link-cut"]
+"""
+
+INJECTOR = """
+import asyncio, sys
+from pathlib import Path
+from random import Random
+from chaos.backends.live import open_backend
+from chaos.scenario.cluster_status import StatusReader
+from chaos.scenario.nemesis import Nemesis
+from chaos.scenario.schema import ScheduledFault, Step
+from skerry.dev.control import DevCluster
+from skerry.dev.detached import read_cluster_info
+
+async def main():
+    async with open_backend(DevCluster(read_cluster_info(Path(sys.argv[1]))), lease_ms=3000) as backend:
+        nemesis = Nemesis(backend, StatusReader(backend.api), Random(1), "doomed")
+        for fault, target in (("isolate", "replica:n3"), ("pause", "agent:a1"), ("kill", "replica:n3")):
+            await nemesis.inject(ScheduledFault(fault, Step("0s", fault=fault, target=target), 0, 600))
+        await asyncio.sleep(4)  # longer than the lease
+        print("injected", flush=True)
+        await asyncio.sleep(600)
+
+asyncio.run(main())
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevCluster]:
+    dev = Cluster(tmp_path_factory.mktemp("live") / "cluster")
+    facts = dev.start("--replicas", "3", "--agents", "1")
     try:
         yield DevCluster(facts)
     finally:
-        await asyncio.to_thread(dev.run, "dev", "stop")
+        dev.run("dev", "stop")
 
 
 async def test_a_partitioned_leader_loses_nothing_and_a_cancelled_run_heals(cluster: DevCluster) -> None:
@@ -91,3 +137,36 @@ async def test_a_partitioned_leader_loses_nothing_and_a_cancelled_run_heals(clus
     assert sorted(await heal_everything(cluster)) == ["n1 started", "n1~n2", "n2 resumed"]
     assert "n1" in await cluster.pids()
     assert await heal_everything(cluster) == []
+
+
+async def test_stock_toxiproxy_server_gets_a_verdict(cluster: DevCluster, tmp_path: Path) -> None:
+    class Untraced(RemoteCluster):
+        async def collect_trace(self) -> None:
+            await super().collect_trace()
+            for file in self.trace.glob("proxy-*"):
+                file.unlink()
+
+    async with stock_toxiproxy(cluster.chaos_api) as url:
+        remote = Untraced(cluster.apis, token=cluster.token, chaos_api=url, chaos_token=cluster.token, trace=tmp_path)
+        result = await run_scenario(parse_scenario(EXTERNAL, "external.toml"), remote)
+    assert (result.verdict, result.reasons) == ("pass", ())
+
+
+async def test_faults_of_a_killed_injector_end_and_their_heals_are_traced(cluster: DevCluster) -> None:
+    command = sys.executable, "-c", INJECTOR, str(cluster.trace.parent)
+    async with open_backend(cluster) as observer, asyncio.timeout(100):
+        injector = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+        try:
+            assert injector.stdout is not None
+            assert await injector.stdout.readline() == b"injected\n"
+            assert await cluster.states() == {"n1": "running", "n2": "running", "n3": "stopped", "a1": "paused"}
+            assert (await observer.links.active())["n3", "a1"].cut
+        finally:
+            injector.kill()
+            await injector.wait()
+        while await observer.links.active() or set((await cluster.states()).values()) != {"running"}:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        while len(ended_early(trace := await asyncio.to_thread(read_trace, cluster.trace), "doomed")) < 3:  # noqa: ASYNC110
+            await asyncio.sleep(0.2)
+    assert all("lease expired" in reason for reason in ended_early(trace, "doomed"))
+    assert [each.kind for each in fault_intervals(trace) if each.heal is None] == []
