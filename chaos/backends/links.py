@@ -91,13 +91,19 @@ class ProxyLinks:
         self._client = client
         self._holder = holder
         self._extended: bool | None = None
+        self._matrix: LinkMatrix | None = None
+        """The last result of `matrix`. Reusing it makes a fault a single request."""
         self._active: dict[str, list[ToxicCall]] = {}
         self._traced: set[str] = set()
+        self._warned = False
 
     async def matrix(self) -> LinkMatrix:
         """The links that have a proxy."""
         found = [parse_pair(name) for name in await self._client.proxies()]
-        return LinkMatrix(pair for pair in found if pair is not None)
+        if self._extended is None:
+            self._extended = await self._client.has_extensions()
+        self._matrix = LinkMatrix(pair for pair in found if pair is not None)
+        return self._matrix
 
     async def active(self) -> dict[Pair, LinkFault]:
         """Return the combined impairment of each impaired link, whoever injected it."""
@@ -125,11 +131,10 @@ class ProxyLinks:
         if fault in self._active:
             raise ProxyRefused(f"fault {fault} is already active")
         toxics = _toxics(effect)
-        dialled = (await self.matrix()).dialled
-        if self._extended is None:
-            self._extended = await self._client.has_extensions()
-            if not self._extended:
-                logging.getLogger(__name__).warning(NO_LEASES, self._client.api)
+        dialled = (self._matrix or await self.matrix()).dialled
+        if not self._extended and not self._warned:
+            self._warned = True
+            logging.getLogger(__name__).warning(NO_LEASES, self._client.api)
         streams = dict.fromkeys(each for pair in pairs for each in _streams(pair, effect, dialled))
         calls = self._active[fault] = [
             ToxicCall(proxy_name(proxy), f"{fault}_{kind}_{stream}", kind, stream, attributes)

@@ -257,7 +257,7 @@ def _heal(heal: Event, group: list[DescribedFault]) -> TimedSentence:
     subject = join_names(names) if len(names) == len(group) <= 2 else f"all {len(group)} faults"
     text = f"{subject[0].upper()}{subject[1:]} ended after {elapsed(group[0].began, heal)}"
     cuts = [toxic.heal for each in group for toxic in each.toxics if toxic.kind == "timeout" and toxic.heal is not None]
-    if cuts:
+    if cuts and all(each.mapping("counters") for each in cuts):  # a stock Toxiproxy server counts nothing
         crossed, discarded = (
             sum(_counter(each, name) for each in cuts) for name in ("bytes_since_fault", "bytes_discarded")
         )

@@ -391,6 +391,19 @@ def test_a_write_acknowledged_at_the_very_end_is_undecided_not_lost(tmp_path: Pa
     assert "undecided" in detail
 
 
+@pytest.mark.parametrize("crossed", [False, True])
+def test_a_cut_without_counters_is_judged_by_its_messages(crossed: bool, tmp_path: Path) -> None:
+    made = good_run()
+    if crossed:
+        message_crossed(made)
+    for line in made.lines("fault", "proxy") + made.lines("heal", "proxy"):
+        del line["counters"]
+        line["by"] = line["by"] | {"external": True}
+    assert (finding(made, tmp_path, "link-cut-silent")[0] is False) == crossed
+    made.remove(lambda line: line["k"] == "send")
+    assert finding(made, tmp_path / "silent", "link-cut-silent")[0] is None
+
+
 def test_a_cut_without_a_heal_is_undecided(tmp_path: Path) -> None:
     made = good_run()
     made.remove(lambda line: line["k"] == "heal" and line["n"] == "proxy")
