@@ -188,8 +188,8 @@ class Report:
         text = f"Leader: {before} at the start, {after} at the end."
         if without := [name for name in phase.voters if not phase.reaches_majority(name)]:
             text += f" Cannot reach a majority: {', '.join(without)}."
-        elif phase.cuts:
-            text += " Every replica still reaches a majority."
+        elif apart := [a for a in phase.voters if not any(phase.connected(a, b) for b in leaders(period.end) or [a])]:
+            text += f" Every replica reaches a majority. Cannot reach the leader: {', '.join(apart)}."
         start, end = period.start / 1e6, period.end / 1e6
         again = f", and {pluralise(len(found) - 1, 'more time')}" if len(found) > 1 else ""
         return (
@@ -235,16 +235,17 @@ class Report:
         return Plot("Latency", self._axis, axis, series, [*self._faults, *self._visible(first)], note, 200)
 
     def _throughput(self) -> Plot:
-        length_s = max(self.until_s - self.since_s, 0.001)
+        first_s = self._s(self._writes[0].sent)
+        length_s = max(self.until_s - first_s, 0.001)
         buckets = max(1, min(BUCKETS_MAX, len(self._writes) // WRITES_PER_BUCKET))
         width_s = next((w for w in (0.1, 0.25, 0.5, 1, 2, 5) if w * buckets >= 0.9 * length_s), length_s / buckets)
         whole = max(1, int(length_s / width_s))
 
         def rate(acknowledged: bool) -> list[Point]:
             ends = [each.ended for each in self._writes if each.ended and each.acknowledged == acknowledged]
-            counts = Counter(int((self._s(end) - self.since_s) / width_s) for end in ends)
+            counts = Counter(int((self._s(end) - first_s) / width_s) for end in ends)
             steps = range(whole + 1) if ends else ()
-            return [(self.since_s + n * width_s, counts[min(n, whole - 1)] / width_s) for n in steps]
+            return [(first_s + n * width_s, counts[min(n, whole - 1)] / width_s) for n in steps]
 
         series = [Series("acknowledged", rate(True), "area", "good"), Series("failed", rate(False), "steps", "bad")]
         gaps = sorted(self._outages(self._trace.derive(outages), "outage"), key=lambda gap: gap.start - gap.end)
@@ -296,7 +297,8 @@ class Report:
             adapted = event.k == "note" and event.text("waits") == "election"
             ms = event.number("timeout_ms" if adapted else "election_ms")
             if ms > 0 and self._s(event) <= self.until_s:
-                steps.setdefault(event.n, []).append((self._s(event), ms))
+                earlier = steps.get(event.n, []) if self._s(event) > self.since_s else []
+                steps[event.n] = [*earlier, (self._s(event), ms)]
                 changed |= adapted and self._s(event) >= self.since_s
         if not changed:
             return ""
@@ -325,7 +327,7 @@ class Report:
         head = ("Period", "Fault", "All clients", *(f"Via {escape(side)}" for side in sides))
         remark = (
             "Attempts that were acknowledged, and their median latency. An attempt counts for the period in which it "
-            "was answered or timed out."
+            "was answered or timed out, so a write that was in flight when a fault began may still succeed."
         )
         if len(spans) > PERIODS_MAX:
             remark += f" Only the first {PERIODS_MAX} of {len(spans)} periods are listed."
@@ -365,7 +367,8 @@ def _invariant(name: str) -> str:
     """Return the first paragraph of a checker's docstring, which states its invariant."""
     checker = CHECKERS.get(name)
     text = inspect.getdoc(getattr(checker, "rule", checker)) if checker is not None else None
-    return "Invariant: " + " ".join(text.partition("\n\n")[0].replace("`", "").split()) if text else ""
+    summary = " ".join((text or "").partition("\n\n")[0].replace("`", "").split())
+    return summary and f"Invariant: {summary.removeprefix('Check that ')}"
 
 
 def _with_service(gaps: Sequence[Span], since_s: float, until_s: float) -> list[Span]:

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from chaos.explain.summary import explain_trace
 from chaos.trace.events import Event, Trace
 from chaos.view.page_data import column, page_data
+from chaos.view.report import Report
 from chaos.view.timeline import (
     DELIVERED,
     DROPPED,
@@ -23,6 +24,7 @@ from chaos.view.timeline import (
     operations,
     roles,
     time_axis,
+    timeline_of,
     toxic_bars,
     toxic_bursts,
     workloads,
@@ -319,6 +321,7 @@ _values = _json | st.sampled_from(["n1", "n1~n2", "kill", "ok", "start", "exit"]
 def test_no_trace_that_can_be_read_breaks_the_page(events):
     trace = Trace([Event(hlc, n, "1", i, t, k, f, i) for hlc, n, i, t, k, f in events])
     assert msgspec.json.encode(page_data(trace))
+    assert Report(timeline_of(trace), None, ()).html("")
 
 
 def test_lost_node_is_shown_until_it_registers_again():
