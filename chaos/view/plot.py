@@ -18,7 +18,7 @@ from typing import Literal
 from msgspec import Struct
 
 WIDTH = 1200
-LEFT, RIGHT, TOP, BOTTOM = 96, 16, 8, 24
+LEFT, RIGHT, TOP, BOTTOM = 96, 28, 8, 24
 """The margins around the plotting area. Plots with the same x axis line up when they are stacked."""
 LABEL_ROW = 19
 LABEL_ROWS_MAX = 4

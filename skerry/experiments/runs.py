@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from chaos.backends import live
 from chaos.backends.netns.namespaces import check_requirements
-from chaos.errors import TraceUnreadable
+from chaos.errors import RunDirectoryError, TraceUnreadable
 from chaos.faults.registry import check_supported
 from chaos.mutations import LIVE_ROLES, find_mutations
 from chaos.scenario.results import REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
@@ -98,7 +98,9 @@ class Runner:
     def run(self, experiment: Experiment, seed: int, directory: Path) -> RunResult:
         """Run the experiment once, and write its trace, report and result to `directory`."""
         scenario, traces = experiment.scenario, directory / TRACE_DIRECTORY
-        (directory / SCENARIO_FILE).write_text(experiment.text, encoding="utf-8")
+        copy = directory / SCENARIO_FILE
+        if copy.exists() and copy.read_text(encoding="utf-8", errors="replace") != experiment.text:
+            raise RunDirectoryError(f"{copy} would be overwritten", hint="pass another --out")
         if self._backend == "sim":
             from chaos.sim.scenarios import run_scenario  # slow to import
 
@@ -115,6 +117,7 @@ class Runner:
         except TraceUnreadable as error:
             self._say(f"no report was written: {error.message}")
             result = replace(result, report="")
+        copy.write_text(experiment.text, encoding="utf-8")
         write_result(directory, result)
         return result
 

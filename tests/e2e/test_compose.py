@@ -98,7 +98,7 @@ def test_workload_over_its_memory_limit_is_killed_and_reported(cluster: ComposeC
 
 def test_chaos_scenario_passes_and_its_trace_is_downloaded(cluster: ComposeCluster, tmp_path: Path) -> None:
     result = cluster.json("chaos", "run", "minority-leader", "--backend", "proxy", "--out", "/runs/first")
-    assert (result["verdict"], result["trace"]) == ("pass", "/runs/first"), result
+    assert (result["verdict"], result["trace"]) == ("pass", "/runs/first/trace"), result
     assert result["metrics"]["acked"] > 50
     assert {row["ok"] for row in result["invariants"]} <= {True, None}
     addresses = ",".join(cluster.address(name) for name in ("n1", "n2", "n3"))

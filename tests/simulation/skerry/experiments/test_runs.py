@@ -216,4 +216,5 @@ def test_bad_input_is_a_usage_error_before_anything_runs(chaos, text, arguments,
 
 def test_run_does_not_overwrite_another(chaos):
     assert chaos("run", 'duration = "0.2s"', "--out", "out", "--runs", "2")[0] == 0
-    assert [chaos("run", "", "--out", out)[0] for out in ("out", "out/seed-1")] == [2, 2]
+    Path("lab/scenario.toml").write_text("# another scenario")
+    assert [chaos("run", "", "--out", out)[0] for out in ("out", "out/seed-1", "lab")] == [2, 2, 2]
