@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from itertools import count
 from typing import Final
 
@@ -51,6 +51,7 @@ class Topology(Struct, frozen=True):
 class _Impairment(Struct, frozen=True):
     """One fault on one link. `number` makes the names of its counters unique."""
 
+    fault: str
     pair: Pair
     effect: LinkFault
     number: int
@@ -71,7 +72,10 @@ class NftLinks:
         self._hub = hub
         self._topology = topology
         self._trace = trace
-        self._active: dict[str, list[_Impairment]] = {}
+        self._wanted: list[_Impairment] = []
+        self._applied: list[_Impairment] = []
+        self._interrupted = False
+        """Whether the last transaction failed or was cancelled, which leaves the kernel's rules unknown."""
         self._numbers = count()
         self._lock = asyncio.Lock()
 
@@ -83,7 +87,7 @@ class NftLinks:
     async def active(self) -> dict[Pair, LinkFault]:
         """Return the combined impairment of each impaired link."""
         found: dict[Pair, LinkFault] = {}
-        for each in _flatten(self._active):
+        for each in self._applied:
             before = found.get(each.pair, LinkFault())
             loss = before.loss + each.effect.loss - before.loss * each.effect.loss
             found[each.pair] = LinkFault(cut=before.cut or each.effect.cut, loss=loss)
@@ -101,30 +105,37 @@ class NftLinks:
             raise FaultUnsupported("the netns backend can only cut links and drop packets", hint="use --backend proxy")
         if not pairs:
             raise SelectorUnresolved(f"fault {fault} affects no link", hint="name two different groups of nodes")
-        async with self._lock:
-            assert fault not in self._active, "fault IDs are unique"
-            # Recorded first, so that `heal` removes the rules even if this call is cancelled.
-            self._active[fault] = [_Impairment(pair, effect, next(self._numbers)) for pair in pairs]
-            await self._hub.run("nft", "-f", "-", lines=self._ruleset(_flatten(self._active)))
-            for each in self._active[fault]:
-                self._emit("fault", fault, each, {"bytes_forwarded": 0})
+        self._wanted += [_Impairment(fault, pair, effect, next(self._numbers)) for pair in pairs]
+        await self._apply()
 
     async def heal(self, fault: str) -> None:
         """Remove the rules of `fault`. Connections stay open, and TCP retransmits what was dropped."""
+        self._wanted = [each for each in self._wanted if each.fault != fault]
+        await self._apply()
+
+    async def _apply(self) -> None:
+        """Bring the rules up to date. Changes that are requested at the same time share one transaction."""
+        await asyncio.sleep(0)
         async with self._lock:
-            if fault not in self._active:
+            wanted, applied = list(self._wanted), self._applied
+            if wanted == applied and not self._interrupted:
                 return
-            counters = await self._counters()
-            healed, others = self._active[fault], {id: each for id, each in self._active.items() if id != fault}
-            counted = [each for each in healed if f"data{each.number}" in counters]
-            deletions = [f"delete counter {TABLE} {name}{each.number}" for each in counted for name in COUNTERS]
-            await self._hub.run("nft", "-f", "-", lines=[*self._ruleset(_flatten(others)), *deletions])
-            self._active = others
-            for each in counted:
-                arrived, forwarded, data = (counters[f"{name}{each.number}"] for name in COUNTERS)
-                fields = {"bytes_forwarded": data["bytes"], "bytes_since_fault": data["bytes"]}
-                fields |= {"packets_arrived": arrived["packets"], "packets_forwarded": forwarded["packets"]}
-                self._emit("heal", fault, each, fields)
+            healed = [each for each in applied if each not in wanted]
+            counters = await self._counters() if healed or self._interrupted else {}
+            needed = {f"{name}{each.number}" for each in wanted for name in COUNTERS}
+            deletions = [f"delete counter {TABLE} {name}" for name in counters if name not in needed]
+            self._interrupted = True
+            await self._hub.run("nft", "-f", "-", lines=[*self._ruleset(wanted), *deletions])
+            self._applied, self._interrupted = wanted, False
+            for each in healed:
+                if f"data{each.number}" in counters:  # an interrupted transaction may have deleted it
+                    arrived, forwarded, data = (counters[f"{name}{each.number}"] for name in COUNTERS)
+                    fields = {"bytes_forwarded": data["bytes"], "bytes_since_fault": data["bytes"]}
+                    fields |= {"packets_arrived": arrived["packets"], "packets_forwarded": forwarded["packets"]}
+                    self._emit("heal", each, fields)
+            for each in wanted:
+                if each not in applied:
+                    self._emit("fault", each, {"bytes_forwarded": 0})
 
     async def _counters(self) -> dict[str, dict[str, int]]:
         listed = json.loads(await self._hub.run("nft", "--json", "list counters"))["nftables"]
@@ -170,13 +181,10 @@ class NftLinks:
         between_replicas = all(node in ports for node in pair)
         return self._packets(pair) + (f" tcp sport != {ports[pair[0]]}" if between_replicas else "")
 
-    def _emit(self, event: str, fault: str, impairment: _Impairment, counters: dict[str, int]) -> None:
+    def _emit(self, event: str, impairment: _Impairment, counters: dict[str, int]) -> None:
         """Trace a cut as the proxy's equivalent toxic, so that the same checkers verify it."""
         link, effect = proxy_name(impairment.pair), impairment.effect
         kind, args = ("timeout", {"timeout": 0, "toxicity": 1.0}) if effect.cut else ("loss", {"loss": effect.loss})
         by = {"proxy": link, "stream": "upstream", "rule": "nftables"}
-        self._trace.emit(event, id=f"{fault}@{link}", kind=kind, target=link, args=args, by=by, counters=counters)
-
-
-def _flatten(faults: Mapping[str, Sequence[_Impairment]]) -> list[_Impairment]:
-    return [each for impairments in faults.values() for each in impairments]
+        id = f"{impairment.fault}@{link}"
+        self._trace.emit(event, id=id, kind=kind, target=link, args=args, by=by, counters=counters)

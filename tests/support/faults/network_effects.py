@@ -15,7 +15,7 @@ import pytest
 
 from chaos.faults.links import Pair
 from chaos.faults.registry import FAULTS
-from tests.support.faults.probes import DIALLED, HEADER, LINKS, PATIENCE_S, ProbedNetwork, scheduled
+from tests.support.faults.probes import DIALLED, HEADER, LINKS, TIMEOUT_S, ProbedNetwork, scheduled
 
 Check = Callable[[ProbedNetwork, Set[Pair]], Awaitable[None]]
 SILENCE_S = 0.1
@@ -44,7 +44,7 @@ async def is_cut(network: ProbedNetwork, links: Set[Pair]) -> None:
 async def takes(low_s: float, high_s: float, size: int, network: ProbedNetwork, links: Set[Pair]) -> None:
     """A message of `size` bytes takes between the bounds on the links, and less than half of `low_s` elsewhere."""
     waiting = set(LINKS)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while waiting:
             for link, delay_s in (await network.delays(waiting, size)).items():
                 assert link not in links or delay_s >= low_s - TIMER_S, f"{link} took only {delay_s:.3f} s"
@@ -56,7 +56,7 @@ async def takes(low_s: float, high_s: float, size: int, network: ProbedNetwork, 
 async def varies(latency_s: float, jitter_s: float, network: ProbedNetwork, links: Set[Pair]) -> None:
     """Delays reach the lowest and the highest third of latency ± jitter, and stay within that range."""
     samples: list[float] = []
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while len(samples) < 20 or min(samples) > latency_s - jitter_s / 3 or max(samples) < latency_s + jitter_s / 3:
             samples += (await network.delays(links)).values()
     assert latency_s - jitter_s - TIMER_S <= min(samples)
@@ -87,22 +87,22 @@ async def is_refused(network: ProbedNetwork, links: Set[Pair]) -> None:
     """The connections are reset, and new ones deliver nothing."""
     await is_reset(network, links)
     for pair in sorted(network.broken()):
-        assert not await network.accepts_new_connection(pair, PATIENCE_S), f"{pair} accepted a connection"
+        assert not await network.accepts_new_connection(pair, TIMEOUT_S), f"{pair} accepted a connection"
 
 
 async def is_reset_repeatedly(network: ProbedNetwork, links: Set[Pair]) -> None:
     """The connections are reset, new ones work, and those are reset too."""
     await is_reset(network, links)
     pair = min(network.broken())
-    async with asyncio.timeout(PATIENCE_S):
-        while not await network.accepts_new_connection(pair, PATIENCE_S, keep=True):  # noqa: ASYNC110
+    async with asyncio.timeout(TIMEOUT_S):
+        while not await network.accepts_new_connection(pair, TIMEOUT_S, keep=True):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     await _send_until_broken(network, {pair})
 
 
 async def _send_until_broken(network: ProbedNetwork, pairs: Set[Pair]) -> None:
     """The proxy resets a connection when it next carries data."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not network.broken() >= pairs:
             network.send(pairs)
             await asyncio.sleep(0.01)
@@ -110,7 +110,7 @@ async def _send_until_broken(network: ProbedNetwork, pairs: Set[Pair]) -> None:
 
 async def flaps(network: ProbedNetwork, links: Set[Pair]) -> None:
     """A link is cut, works and is cut again. Other connections stay open."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         for works in (False, True, False):
             while await network.accepts_new_connection(("n1", "n3"), SILENCE_S) != works:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)

@@ -26,7 +26,7 @@ NODES = (*REPLICAS, AGENT)
 LINKS = frozenset(permutations(NODES, 2))
 DIALLED = tuple(sorted(pair for pair in LINKS if pair[1] != AGENT))
 PORT = 7100
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 """How long to wait for something that must happen. Only a failing test waits this long."""
 HEADER = struct.Struct("!III")
 """A message's size, its number, and the number of its connection."""
@@ -39,7 +39,7 @@ def scheduled(step: str) -> ScheduledFault:
 
 
 async def until(holds: Callable[[], object], what: str) -> None:
-    deadline_s = asyncio.get_running_loop().time() + PATIENCE_S
+    deadline_s = asyncio.get_running_loop().time() + TIMEOUT_S
     while not holds():
         assert asyncio.get_running_loop().time() < deadline_s, f"timed out: {what}"
         await asyncio.sleep(0.005)
@@ -103,7 +103,7 @@ class ProbedNetwork:
         slack_s: How much longer than its faults explain a message may take.
     """
 
-    slack_s = PATIENCE_S
+    slack_s = TIMEOUT_S
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
@@ -179,7 +179,7 @@ class ProbedNetwork:
         """Send a message on each link, and return how many seconds each took."""
         sent = self.send(links, size)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while not all(message in self.arrived_s for message in sent.values()):
                     self.arrival.clear()
                     await self.arrival.wait()

@@ -21,7 +21,7 @@ from skerry.dev.control import DevCluster
 from tests.support.dev_cluster import Cluster
 from tests.support.faults.live_networks import namespaced_network, proxied_network
 from tests.support.faults.network_effects import measure, network_faults
-from tests.support.faults.probes import PATIENCE_S, scheduled
+from tests.support.faults.probes import TIMEOUT_S, scheduled
 
 NETWORKS = {"proxy": proxied_network, "netns": namespaced_network}
 MARKS = {"netns": pytest.mark.netns}
@@ -38,13 +38,13 @@ async def test_network_fault_has_its_effect(backend: str, fault: str) -> None:
 
 
 async def responds(backend: LiveBackend) -> bool:
-    return await until(StatusReader(backend.api).steady, PATIENCE_S) is not None
+    return await until(StatusReader(backend.api).steady, TIMEOUT_S) is not None
 
 
 async def is_killed(backend: LiveBackend, pid: int, heal: Callable[[], Awaitable[None]]) -> None:
     assert not await asyncio.to_thread(Path(f"/proc/{pid}").exists)
     with pytest.raises(NotSent):
-        await backend.api.request("n1", "/v1/status", timeout_s=PATIENCE_S)
+        await backend.api.request("n1", "/v1/status", timeout_s=TIMEOUT_S)
     await heal()
     assert await responds(backend)
     assert (await backend.processes.pids())["n1"] != pid
@@ -54,7 +54,7 @@ async def is_paused(backend: LiveBackend, pid: int, heal: Callable[[], Awaitable
     async def stopped() -> bool:
         return "State:\tT" in await asyncio.to_thread(Path(f"/proc/{pid}/status").read_text)
 
-    assert await until(stopped, PATIENCE_S)
+    assert await until(stopped, TIMEOUT_S)
     with pytest.raises(NoResponse, match="timeout"):
         await backend.api.request("n1", "/v1/status", timeout_s=0.3)
     await heal()

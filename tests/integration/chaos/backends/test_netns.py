@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import json
@@ -22,7 +23,7 @@ from chaos.trace.reader import read_trace
 from tests.support.dev_cluster import Cluster
 from tests.support.faults.live_networks import NamespacedNetwork, namespaced_network
 from tests.support.faults.network_effects import is_cut
-from tests.support.faults.probes import LINKS, PATIENCE_S
+from tests.support.faults.probes import LINKS, TIMEOUT_S
 
 CUT = LinkFault(cut=True)
 RUN = """
@@ -128,6 +129,31 @@ async def test_overlapping_faults_heal_independently_and_leave_no_rules() -> Non
             await links.impair("slow", [("n1", "n2")], LinkFault(latency_ms=10))
 
 
+@pytest.mark.netns
+async def test_simultaneous_faults_share_a_transaction_and_a_cancelled_one_heals(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with namespaced_network() as network:
+        links, run, transactions = network.backend.links, network.namespaces.hub.run, []
+
+        async def commit_and_cancel(*command: str, lines: list[str]) -> str:
+            transactions.append(await run(*command, lines=lines))
+            for task in tasks:
+                task.cancel()
+            await asyncio.sleep(0)
+            return ""
+
+        await network.connect()
+        with monkeypatch.context() as patch:
+            patch.setattr(network.namespaces.hub, "run", commit_and_cancel)
+            tasks = [asyncio.create_task(links.impair(name, [("n1", name)], CUT)) for name in ("n2", "n3")]
+            await asyncio.wait(tasks)
+        assert len(transactions) == 1
+        await is_cut(network, {("n1", "n2"), ("n1", "n3")})
+        await asyncio.gather(links.heal("n2"), links.heal("n3"))
+        await network.delays(LINKS)
+
+
 async def counters_of(network: NamespacedNetwork, effect: LinkFault) -> dict[str, int]:
     """Send on the link from n1 to a1 during a fault, and return the counters of its heal event."""
     await network.backend.links.impair("fault", [("n1", "a1")], effect)
@@ -200,7 +226,7 @@ def test_a_killed_harness_leaves_nothing_behind(tmp_path: Path) -> None:
         finally:
             harness.kill()
     try:
-        deadline_s = time.monotonic() + PATIENCE_S
+        deadline_s = time.monotonic() + TIMEOUT_S
         while left := [pid for pid, used in namespaces_by_process().items() if used & private and pid != os.getpid()]:
             assert time.monotonic() < deadline_s, f"processes {left} still use the cluster's namespaces"
             time.sleep(0.2)
