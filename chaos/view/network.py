@@ -178,7 +178,7 @@ def _effects(state: LinkState) -> list[tuple[str, str]]:
         (state.cut, "✕", "cut"),
         (state.flapping, "flap", "flapping"),
         (state.latency_ms or state.jitter_ms, f"{state.latency_ms:.0f}ms", f"delay {state.latency_ms:g}{jitter} ms"),
-        (state.loss, f"{state.loss:.0%}", f"loss {100 * state.loss:g} %"),
+        (state.loss, f"{state.loss:.0%}", f"loss {100 * state.loss:.3g} %"),
         (state.bytes_per_s, "slow", f"bandwidth {state.bytes_per_s / 1000:g} kB/s"),
         (state.reset, "reset", "connection resets"),
     )

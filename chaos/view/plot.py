@@ -21,7 +21,7 @@ WIDTH = 1200
 LEFT, RIGHT, TOP, BOTTOM = 96, 28, 8, 24
 """The margins around the plotting area. Plots with the same x axis line up when they are stacked."""
 LABEL_ROW = 19
-LABEL_ROWS_MAX = 4
+LABEL_ROWS_MAX = 3
 CHARACTER_WIDTH = 6.9
 COLOURS = 6
 
@@ -73,7 +73,7 @@ class Plot(Struct, frozen=True):
     """A plot.
 
     Attributes:
-        spans: Shaded behind the data. Their labels are drawn above it, earlier ones in higher rows.
+        spans: Shaded behind the data. Their labels are drawn above it.
         note: A sentence that says how to read the plot, or what it shows.
         height: Of the plotting area, in the units of `WIDTH`.
     """
@@ -233,17 +233,16 @@ def _bars(spans: Sequence[Span], x: Scale, top: float) -> list[str]:
 
 
 def _span_labels(spans: Sequence[Span], x: Scale) -> tuple[str, int]:
-    """Draw the labelled spans in rows, so that no label hides another. Also return the y below the last row."""
-    rows: list[list[Span]] = []
-    for span in (span for span in spans if span.label):
-        left, right = x(span.start), _label_end(span, x)
-        row = next((row for row in rows if all(_label_end(s, x) <= left or right <= x(s.start) for s in row)), None)
+    """Draw the labelled spans in rows, with separate rows for each colour. Also return the y below the last row."""
+    by_colour: dict[str, list[list[Span]]] = {}
+    for span in sorted((span for span in spans if span.label), key=lambda span: span.start):
+        rows = by_colour.setdefault(span.colour, [])
+        row = next((row for row in rows if _label_end(row[-1], x) <= x(span.start)), None)
         if row is None and len(rows) < LABEL_ROWS_MAX:
             rows.append(row := [])
         (min(rows, key=lambda row: row[-1].end) if row is None else row).append(span)
-    parts = []
-    for number, row in enumerate(rows):
-        parts += _bars(row, x, 2 + number * LABEL_ROW)
+    rows = [row for colour in dict.fromkeys(span.colour for span in spans) for row in by_colour.get(colour, ())]
+    parts = [part for number, row in enumerate(rows) for part in _bars(row, x, 2 + number * LABEL_ROW)]
     return "".join(parts), TOP + len(rows) * LABEL_ROW
 
 

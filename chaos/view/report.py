@@ -173,7 +173,7 @@ class Report:
         if not states:
             return ""
         figures = "".join(self._phase(found) for found in states[:DRAWINGS_MAX])
-        remark = "Green: works. Amber: degraded or one-way. Dotted: cut. Filled: leader at the end."
+        remark = "Green: works. Amber: degraded, or works only along the arrow. Dotted: cut. Filled: final leader."
         if len(states) > DRAWINGS_MAX:
             remark += f" The timeline shows {pluralise(len(states) - DRAWINGS_MAX, 'more state')}."
         return _card("Network", f'<div class="phases">{figures}</div>{_paragraph(remark, "remark")}')
@@ -389,6 +389,8 @@ def _quantity(metric: str, value: float) -> str:
 
 
 def _outcomes(sent: Sequence[Write]) -> str:
+    if not sent:
+        return '<span class="remark">no responses</span>'
     latencies = [each.latency_ms for each in sent if each.acknowledged]
     count = f'<b class="{"plain" if len(latencies) == len(sent) else "bad"}">{len(latencies)}</b> of {len(sent)}'
     return f'{count} <span class="remark">· {_duration(median(latencies))}</span>' if latencies else count

@@ -30,8 +30,8 @@ _SELF_STOP_REASONS = ("oom", "fenced", "timeout")
 _PHASES = {"ok": "acked", "fail": "refused", "info": "unknown"}
 
 TOGETHER_US = 1_500_000
-CLIENT_LANES_MAX = 16
-"""The most clients of one process that get a lane each."""
+CLIENT_LANES_MAX = 32
+"""If a process has more clients, as the fuzzer has with one per job, they share its lane."""
 
 DELIVERED, DROPPED, UNSEEN = 0, 1, 2
 MESSAGE_CLASSES = ("election", "replication", "call", "session", "snapshot", "membership", "other")
@@ -88,7 +88,7 @@ def _clients(trace: Trace, kinds: dict[str, str]) -> list[str]:
     for event in trace.kind("op"):
         if kinds[event.n] == "client" and (client := event.text("client")) and client not in kinds:
             by_process.setdefault(event.n, {})[client] = None
-    return [client for found in by_process.values() if len(found) > 1 for client in list(found)[:CLIENT_LANES_MAX]]
+    return [client for found in by_process.values() if 1 < len(found) <= CLIENT_LANES_MAX for client in found]
 
 
 def _natural(name: str) -> list[tuple[int, int, str]]:

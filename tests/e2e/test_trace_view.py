@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
@@ -322,6 +324,22 @@ async def test_a_key_jumps_to_the_first_violation_if_there_is_one(page, written)
     assert await page.run(f"!!document.querySelector('#report [data-ref=\"{second.ref}\"]')")
     await page.key("r", "r")
     assert await page.run("scrollY") == 0
+
+
+async def test_run_with_a_deliberate_bug_writes_a_report_that_leads_to_it(page, tmp_path):
+    arguments = ["chaos", "run", "minority-leader", "--backend", "sim", "--break", "no-check-quorum"]
+    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "skerry", *arguments, "--out", str(tmp_path))
+    assert await process.wait() == 1
+    await page.open((tmp_path / "report.html").as_uri())
+    text = await page.run("report.innerText")
+    assert text.startswith("FAIL")
+    for expected in ("cut-off-leader-steps-down", "--break no-check-quorum", "LESSON", "Latency", "Throughput"):
+        assert expected in text
+    await page.run("document.querySelector('.reasons button.bad').click()")
+    await page.settle()
+    leaders = [row for row in await _rows(page, "logs") if " leader " in row]
+    assert leaders[0].startswith("n1 leader 2"), "the old leader has not stepped down"
+    assert (await _rows(page, "matrix"))[0].startswith("n1 - ✕ ✕")
 
 
 async def test_theme_follows_the_system_and_the_button(page, written, good):
