@@ -119,7 +119,15 @@ def _loss(trace: Trace, led: Event, successor: Event | None) -> LeaderLoss | Non
         return LeaderLoss(led, ended, successor, _transfer(trace, led, candidacy))
     if ended is kill:
         return LeaderLoss(led, ended, successor, Cause(f"the leader {led.n} {_death(ended)}", (ended,)))
-    return LeaderLoss(led, ended, successor, _cause(trace, led, ended, successor))
+    cause = _cause(trace, led, ended, successor)
+    if cause is None and successor is None and _cluster_stopped(trace, ended):
+        return None
+    return LeaderLoss(led, ended, successor, cause)
+
+
+def _cluster_stopped(trace: Trace, at: Event) -> bool:
+    """Return whether the traces of most replicas end before an event, as when the whole cluster is shut down."""
+    return sum(trace.incarnations_of(voter)[-1].last_hlc >= at.hlc for voter in trace.voters) < trace.majority
 
 
 def _death(kill: Event) -> str:

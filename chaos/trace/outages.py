@@ -17,6 +17,8 @@ from chaos.trace.reachability import phases_between
 WRITES = ("submit", "stop")
 OUTAGE_MIN_MS = 100
 """Shorter gaps are not outages."""
+STALL_MS = 500
+"""On a connected cluster, a shorter gap in which no write failed is latency and not an outage."""
 IDLE_MS = 2_000
 """If no write is sent for this long after the last failure, the trace does not show when the outage ended."""
 APPLICATION_ERRORS = ("version-conflict", "over-quota", "too-many-allocations", "no-such-job")
@@ -176,6 +178,11 @@ def _only_slow(trace: Trace, gap: Outage, served: Write | None) -> bool:
     """
     if not all(each.acknowledged for each in gap.writes if served is None or each.replica == served.replica):
         return False
+    broken = any(
+        phase.cuts or phase.down or phase.paused for phase in phases_between(trace, gap.since_ms, gap.until_ms)
+    )
+    if not broken and gap.duration_ms < STALL_MS:
+        return True
     for phase in phases_between(trace, 0, gap.until_ms):
         states = [state for pair, state in phase.links.items() if set(pair) <= set(phase.voters)]
         normal_ms = 6 * max((state.latency_ms + state.jitter_ms for state in states), default=0)

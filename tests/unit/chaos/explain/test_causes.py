@@ -105,3 +105,19 @@ def test_every_fault_in_the_registry_has_its_own_sentence(tmp_path: Path) -> Non
     assert texts["bandwidth"].endswith("to n2 was limited to 250 kB per second")
     dropped = {name for name, text in texts.items() if "was dropped" in text}
     assert not dropped & {"delay", "jitter", "loss", "bandwidth", "reset", "refuse", "flap"}
+
+
+@pytest.mark.parametrize(("phase", "took_ms", "count"), [("ok", 300, 0), ("ok", 700, 1), ("info", 300, 1)])
+def test_briefly_slow_write_is_not_an_outage(tmp_path: Path, phase: str, took_ms: int, count: int) -> None:
+    made = started_cluster()
+    write(made, "n1", phase, took_ms=took_ms)
+    write(made, "n1", "ok")
+    assert len(outages(made.trace(tmp_path))) == count
+
+
+def test_step_down_during_the_shutdown_of_the_cluster_is_no_leader_change(tmp_path: Path) -> None:
+    made = started_cluster()
+    made.emit("n1", "role", role="follower", term=1, leader=None, why="no majority answered (check-quorum)")
+    assert headlines(made.trace(tmp_path))[1].text == "n1 led throughout (term 1)."
+    made.emit("n2", "note", text="still running")
+    assert headlines(made.trace(tmp_path))[1].text == "n1 (term 1), then no leader. Cause: unknown."
