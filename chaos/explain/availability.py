@@ -67,7 +67,9 @@ def outage_causes(trace: Trace, outage: Outage) -> list[Cause]:
         if loss.ended.ms <= outage.until_ms and (loss.successor is None or loss.successor.hlc > outage.began.hlc)
     ]
     for loss in losses:
-        causes.append(loss.cause or Cause(f"{loss.elected.n} lost its leadership for an unknown reason", (loss.ended,)))
+        causes.append(
+            loss.cause or Cause(f"{loss.elected.n} lost its leadership, which no fault explains", (loss.ended,))
+        )
     if not causes and (leader := leader_at(trace, outage.began)):
         cause = leader_impairment(leader, phases) or _refusal(outage) or _hung_disks(leader, phases)
         causes += [cause] if cause is not None else []
@@ -181,7 +183,8 @@ def _side_causes(trace: Trace, outage: Outage) -> list[Cause]:
                 causes.append(Cause(text, (phase.began,)))
             elif any(outage.began.hlc < info.first_hlc < outage.ended.hlc for info in trace.incarnations_of(replica)):
                 causes.append(Cause(f"{replica} was down", (outage.began,)))
-    if not causes or any(_overlap_ms(overall, outage) >= NOTABLE_MS for overall in trace.derive(outages)):
+    shared_ms = sum(_overlap_ms(overall, outage) for overall in trace.derive(outages))
+    if not causes or 2 * shared_ms >= outage.duration_ms:
         causes += outage_causes(trace, outage)
     return list({cause.text: cause for cause in causes}.values())
 

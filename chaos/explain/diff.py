@@ -35,7 +35,7 @@ class ComparedRun(Struct, frozen=True):
 
 
 class Item(Struct, frozen=True):
-    """Something that happened in one run, `time_s` after its start. `ref` is the ID of its event."""
+    """Something that happened in one run, `time_s` after its load or trace began. `ref` is the ID of its event."""
 
     time_s: float
     text: str
@@ -89,6 +89,7 @@ def diff_runs(a: ComparedRun, b: ComparedRun) -> TraceDiff:
     first = min(different, key=lambda each: min(item.time_s for item in (each.a, each.b) if item), default=None)
     metrics_a, metrics_b = _metrics(a), _metrics(b)
     metrics = {name: (value, metrics_b[name]) for name, value in metrics_a.items() if name in metrics_b}
+    metrics = {name: pair for name, pair in metrics.items() if pair != (None, None)}
     return TraceDiff(first_event is None, common, first_event, first, faults, elected, down, metrics)
 
 
@@ -149,7 +150,7 @@ def _align(a: list[Item], b: list[Item]) -> list[Difference]:
 
 
 def _metrics(run: ComparedRun) -> dict[str, str | float | None]:
-    """Return the metrics that any trace provides. Add those of the scenario, if any."""
+    """Return the metrics that any trace provides. A scenario's own results take precedence."""
     sent = [each for each in run.trace.derive(writes) if each.sent.t >= run.since_s]
     down_ms = [each.duration_ms for each in run.trace.derive(outages) if each.began.t >= run.since_s]
     p50_ms, p99_ms = (percentile_ms(sent, percent) for percent in (50, 99))
@@ -157,11 +158,11 @@ def _metrics(run: ComparedRun) -> dict[str, str | float | None]:
         "events": len(run.trace.events),
         "write_attempts": len(sent),
         "write_attempts_acked": sum(each.acknowledged for each in sent),
-        "attempt_p50_ms": p50_ms and round(p50_ms, 1),
-        "attempt_p99_ms": p99_ms and round(p99_ms, 1),
+        "write_p50_ms": p50_ms and round(p50_ms, 1),
+        "write_p99_ms": p99_ms and round(p99_ms, 1),
         "outage_total_ms": sum(down_ms) if sent else None,
     }
-    return {**run.results, **measured}
+    return {**run.results, **{name: value for name, value in measured.items() if name not in run.results}}
 
 
 def format_diff(diff: TraceDiff) -> list[str]:
