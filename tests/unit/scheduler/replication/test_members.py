@@ -28,7 +28,7 @@ class Replica:
         )
         self.members = Members(node=node, driver=stub, proposer=door, address=str, now_ns=lambda: 0)
 
-    async def transfer_leadership(self, to: str | None = None) -> str:
+    async def transfer_leadership(self, to: str | None = None, *, why: str = "") -> str:
         self.handed_over += 1
         return to or "n2"
 
