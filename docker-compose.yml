@@ -1,6 +1,7 @@
-# A whole cluster: three replicas, four agents, a chaos proxy in every link, and a `cli` service to speak to it.
+# A whole cluster: three replicas, four agents, a chaos proxy in every link, a dashboard and a `cli` service.
 #
 #   docker-compose up                             # or: docker compose up; builds the image the first time
+#   docker-compose logs ui                        # the dashboard's login URL, which `up` prints too
 #   docker-compose exec cli skerry status
 #   docker-compose down -v                        # leaves nothing
 #
@@ -156,7 +157,7 @@ services:
       test: ["CMD", "health", "proxy"]
     volumes: ["credentials:/run/skerry", "trace:/var/lib/skerry/trace"]
 
-  cli:
+  cli: &client
     <<: *common
     command: sh -c "until skerry status; do sleep 1; done; cat /etc/skerry/ready.txt; exec sleep infinity"
     cap_drop: [ALL]
@@ -176,6 +177,11 @@ services:
       a4: {condition: service_healthy}
     working_dir: /runs            # where `skerry chaos run` and `skerry trace fetch` leave their traces
     volumes: ["credentials:/run/skerry", "runs:/runs"]
+
+  ui:                             # the dashboard; to do without: docker-compose up --scale ui=0
+    <<: *client
+    command: skerry ui --listen 0.0.0.0:7200 --public-url http://127.0.0.1:${SKERRY_PORT_UI:-7200}
+    ports: ["127.0.0.1:${SKERRY_PORT_UI:-7200}:7200"]
 
 volumes:
   credentials:

@@ -85,6 +85,24 @@ class NoProcessControl(SkerryError):
     code = "no-process-control"
 
 
+class DashboardError(SkerryError):
+    """The dashboard could not carry out a valid request."""
+
+    code = "dashboard"
+
+
+class DashboardConflict(SkerryError):
+    """A request to the dashboard conflicts with a running scenario, a load or an existing file."""
+
+    code = "dashboard-conflict"
+
+
+class DashboardNotFound(SkerryError):
+    """The dashboard has no such scenario, run or file."""
+
+    code = "dashboard-not-found"
+
+
 class ApiError(SkerryError):
     """A replica responded with an RFC 9457 problem document.
 

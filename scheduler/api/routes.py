@@ -38,7 +38,7 @@ from scheduler.api.nodes import LabelRequest, NodeHandlers, TaintRequest
 from scheduler.api.pools import PoolHandlers, SetPoolRequest
 from scheduler.api.profiles import ProfileHandlers, SetProfileRequest
 from scheduler.api.services import IdempotencyQuery, ReadQuery, Services
-from scheduler.api.status import StatusHandler
+from scheduler.api.status import StatusHandler, StatusQuery
 from scheduler.api.trace import TRACE_MEDIA_TYPE, TraceHandlers, TraceQuery
 from scheduler.errors import (
     AllocationNotFound,
@@ -152,7 +152,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         return {"v": 1, "ok": True}
 
     return [
-        get("/v1/status", status.show, "Show cluster health; works without a quorum."),
+        get("/v1/status", status.show, "Show cluster health; works without a quorum.", query=StatusQuery),
         write_job(
             "/v1/jobs", jobs.submit, "Create or replace a job; acknowledged once durable on a majority.",
             body=SubmitRequest, schemas=job_schemas, errors=(*_WRITE, JobFileError, NeverFits),

@@ -10,6 +10,8 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any
 
+from msgspec import Struct
+
 from cluster.http.server import Call
 from raft.node.telemetry import LEARNER, ConsistencyStatus
 from scheduler.api.nodes import with_sessions
@@ -23,6 +25,13 @@ from scheduler.state import FSM
 NAMES_PER_ALERT_MAX = 5
 
 
+class StatusQuery(Struct, frozen=True):
+    """Query parameters of `/v1/status`."""
+
+    digest: bool = True
+    """Hash each replica's state. Clients that poll can turn this off."""
+
+
 class StatusHandler:
     """Handlers for `/v1/status` and `/readyz`."""
 
@@ -31,7 +40,7 @@ class StatusHandler:
 
     async def show(self, call: Call) -> dict[str, Any]:
         """Report health, replicas and nodes within a second. Nodes come from this replica's applied state."""
-        rows = await self._services.replica_statuses(digest=True)
+        rows = await self._services.replica_statuses(digest=call.query.digest)
         found = quorum_health(rows)
         affected: dict[str, list[str]] = {}
 
@@ -60,6 +69,7 @@ class StatusHandler:
             "leader": found.leader,
             "term": found.term,
             "answered_by": self._services.node,
+            "shard_owners": self._services.state.store.shards.owners,
             "alerts": alerts,
             "warnings": [
                 *(line for row in rows for line in row.warning.splitlines()),

@@ -48,6 +48,10 @@ from skerry.errors import UsageError
     help="Set one configuration key for every process, or for one, such as a4:agent.pool=batch; repeatable.",
 )
 @break_option
+@click.option("--ui/--no-ui", default=True, help="Serve the dashboard on loopback.  [default: on]")
+@click.option(
+    "--ui-port", type=click.IntRange(0, 65535), default=0, help="The dashboard's port.  [default: a free one]"
+)
 @click.option("--detach", is_flag=True, help="Run in the background once ready; stop it with `skerry dev stop`.")
 @click.option("--netns", is_flag=True, hidden=True, help="Use network namespaces, for `chaos run --backend netns`.")
 @die_with_option
@@ -62,6 +66,8 @@ def dev(
     agent_memory: str | None,
     settings: tuple[str, ...],
     breaks: tuple[str, ...],
+    ui: bool,
+    ui_port: int,
     detach: bool,
     netns: bool,
     parent_pid: int | None,
@@ -94,9 +100,10 @@ def dev(
         arguments += [word for name in breaks for word in ("--break", name)]
         arguments += [f"--agent-cpu={layout.agent_cpu_millicores}m", f"--agent-memory={layout.agent_memory_bytes}"]
         arguments += ["--netns"] if netns else []
+        arguments += [f"--ui-port={ui_port}" if ui else "--no-ui"]
         _announce(start_detached(home, arguments, progress), output)
         return 0
-    return _run(home, layout, extra, breaks, output)
+    return _run(home, layout, extra, breaks, ui_port if ui else None, output)
 
 
 def _settings(settings: tuple[str, ...]) -> dict[str, str]:
@@ -135,12 +142,19 @@ def _load_layout(
     return load_or_make_layout(directory, replicas, agents, cpu_millicores, memory_bytes)
 
 
-def _run(directory: Path, layout: ClusterLayout, extra: dict[str, str], breaks: tuple[str, ...], output: str) -> int:
+def _run(
+    directory: Path,
+    layout: ClusterLayout,
+    extra: dict[str, str],
+    breaks: tuple[str, ...],
+    ui_port: int | None,
+    output: str,
+) -> int:
     import uvloop
 
     from skerry.dev.supervisor import Supervisor
 
-    supervisor = Supervisor(directory, layout, extra, progress, mutations_by_role(breaks))
+    supervisor = Supervisor(directory, layout, extra, progress, mutations_by_role(breaks), ui_port)
     uvloop.run(supervisor.run(lambda info: _announce(info, output)))
     return 0
 
@@ -154,6 +168,8 @@ def _announce(info: dict[str, Any], output: str) -> None:
     for name, url in info["apis"].items():
         print(f"  {name}  {url}")
     print(f"  chaos proxy  {info['chaos_api']}  (bearer token in {info['token_file']})")
+    if info["ui_url"]:
+        print(f"  dashboard  {info['ui_url']}")
     if Path(info["dir"]).resolve() != Path(DEV_DIRECTORY).resolve():
         print(f"for other commands to find it: export SKERRY_DIR={shlex.quote(info['dir'])}")
     print("try: skerry status    skerry run examples/service.toml --wait    skerry chaos run minority-leader")

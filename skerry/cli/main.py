@@ -11,6 +11,7 @@ import click
 # Command name -> (module, attribute, one-line help). Loading lazily keeps `--help` fast.
 COMMANDS = {
     "dev": ("skerry.cli.dev", "dev", "Run a local development cluster."),
+    "ui": ("skerry.cli.ui", "ui", "Serve the dashboard."),
     "replica": ("skerry.cli.daemons", "replica", "Run one scheduler replica."),
     "agent": ("skerry.cli.daemons", "agent", "Run one node agent."),
     "run": ("skerry.cli.job", "run_job", "Submit a job file."),

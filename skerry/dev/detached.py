@@ -75,6 +75,7 @@ def start_detached(directory: Path, arguments: Sequence[str], on_progress: Calla
     directory.parent.mkdir(parents=True, exist_ok=True)
     log_file = directory.parent / f"{directory.name}.supervisor.log"  # users often redirect our output to DIR.log
     with log_file.open("wb") as log:
+        os.fchmod(log.fileno(), 0o600)  # it receives the dashboard's login URL
         child = subprocess.Popen(  # noqa: S603  # our own interpreter and arguments
             [sys.executable, "-m", "skerry", "dev", "--dir", str(directory), *arguments],
             stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,

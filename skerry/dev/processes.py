@@ -120,7 +120,7 @@ class Child:
         """Exit code of the last run, negative for a signal."""
         return self._process.returncode if self._process else None
 
-    async def start(self) -> None:
+    async def start(self, pass_fds: Sequence[int] = ()) -> None:
         """Start the process in its own session, so that Ctrl-C reaches only the supervisor."""
         if self.running:
             raise DevError(f"{self.name} is already running", hint="kill it first")
@@ -137,6 +137,7 @@ class Child:
                 stderr=log,
                 env=self._environment,
                 start_new_session=True,
+                pass_fds=pass_fds,
             )
         self.close()
         with contextlib.suppress(ProcessLookupError):

@@ -7,6 +7,7 @@ import fcntl
 import json
 import os
 import signal
+import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -20,11 +21,61 @@ from skerry.dev.detached import LOCK, stop_sandboxer
 from skerry.dev.layout import HOST, ClusterLayout, taken_ports, write_files, write_private
 from skerry.dev.processes import Child, ProcessTable, Request
 from skerry.errors import ApiError, DevError, Unreachable
+from skerry.ui.access import login_url
 
 READY_S = 60.0
 POLL_S = 0.1
 AGENT_GRACE_S = 15.0
 GRACE_S = 5.0
+UI_GRACE_S = 15.0
+UI_RESTART_S = 1.0
+
+
+class OnDemandDashboard:
+    """Listen for browsers, and start `skerry ui` on that socket when one connects, as systemd's socket activation does.
+
+    The URL works at once, and an unused dashboard costs nothing. One that exits is started again in the same way.
+
+    Raises:
+        DevError: The port is in use.
+    """
+
+    def __init__(self, directory: Path, port: int) -> None:
+        try:
+            self._socket = socket.create_server((HOST, port))
+        except OSError as error:
+            raise DevError(f"cannot listen on port {port}: {error.strerror}", hint="pass another --ui-port") from None
+        self.url = f"http://{HOST}:{self._socket.getsockname()[1]}"
+        arguments = ["ui", f"--dir={directory}", f"--listen-fd={self._socket.fileno()}", f"--die-with={os.getpid()}"]
+        environment = {k: v for k, v in os.environ.items() if not k.startswith("SKERRY_")}
+        self._child = Child("ui", arguments, directory / "logs" / "ui.log", environment)
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Start waiting for browsers. The dashboard finds the cluster through ``dev.json``."""
+        self._task = asyncio.create_task(self._run())
+
+    async def _run(self) -> None:
+        loop, connected = asyncio.get_running_loop(), asyncio.Event()
+        while True:
+            connected.clear()
+            loop.add_reader(self._socket.fileno(), connected.set)
+            try:
+                await connected.wait()
+            finally:
+                loop.remove_reader(self._socket.fileno())
+            await self._child.start(pass_fds=[self._socket.fileno()])
+            await self._child.wait()
+            await asyncio.sleep(UI_RESTART_S)
+
+    async def close(self) -> None:
+        """Stop the dashboard, which heals its faults first."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+        await self._child.terminate(UI_GRACE_S)
+        self._child.close()
+        self._socket.close()
 
 
 OnProgress = Callable[[str], None]
@@ -39,6 +90,7 @@ class Supervisor:
         settings: Extra settings; see `write_files`.
         on_progress: Prints a progress message.
         breaks: Mutations to enable, by process role.
+        ui_port: The dashboard's port: 0 for any free port, or None for no dashboard.
     """
 
     def __init__(
@@ -48,7 +100,10 @@ class Supervisor:
         settings: dict[str, str],
         on_progress: OnProgress,
         breaks: dict[str, list[str]] | None = None,
+        ui_port: int | None = None,
     ) -> None:
+        self._ui_port = ui_port
+        self._ui: OnDemandDashboard | None = None
         self._directory = directory
         self._layout = layout
         self._settings = settings
@@ -98,11 +153,15 @@ class Supervisor:
                     hint=f"stop that program, or use another --dir (ports are kept in {self._directory})",
                 )
             write_files(self._directory, self._layout, self._settings)
+            if self._ui_port is not None and self._network is None:
+                self._ui = OnDemandDashboard(self._directory, self._ui_port)
             await self._start_all()
             if self._stopping.is_set():
                 return
             info = self._cluster_info()
             write_private(self._directory / "dev.json", json.dumps(info, indent=1))
+            if self._ui:
+                self._ui.start()
             ready(info)
             await self._stopping.wait()
         finally:
@@ -212,6 +271,7 @@ class Supervisor:
             )
 
     def _cluster_info(self) -> dict[str, Any]:
+        token = (self._directory / "token").read_text(encoding="utf-8").strip()
         return {
             "v": 1,
             "ready": True,
@@ -219,6 +279,7 @@ class Supervisor:
             "cluster": self._layout.cluster,
             "apis": self._layout.apis(),
             "chaos_api": f"http://{HOST}:{self._layout.chaos_port}",
+            "ui_url": login_url(self._ui.url, token) if self._ui else None,
             "token_file": str(self._directory / "token"),
             "trace": str(self._directory / "trace"),
             "control": str(self._directory / SOCKET),
@@ -258,6 +319,8 @@ class Supervisor:
     async def _stop_all(self) -> None:
         """Stop the agents first, so that they can still report their stopped workloads, then everything else."""
         self._on_progress("stopping: workloads and agents, then replicas")
+        if self._ui:
+            await self._ui.close()
         await self._processes.close()
         children = self._children
         if self._network:

@@ -129,7 +129,7 @@ class Runner:
 
         result = run_with_cleanup(run(), self._say)
         if Path(result.trace) != traces:
-            _copy_trace(Path(result.trace), traces)
+            copy_trace(Path(result.trace), traces)
         return result
 
     def _run_temporary(self, scenario: Scenario, seed: int, directory: Path) -> RunResult:
@@ -137,7 +137,7 @@ class Runner:
         arguments = ["--replicas", str(scenario.cluster.replicas), "--agents", str(scenario.cluster.agents)]
         arguments += [f"--set={key}={as_text(value)}" for key, value in scenario.settings.items()]
         arguments += [f"--break={name}" for name in scenario.breaks]
-        arguments += ["--die-with", str(os.getpid()), *(["--netns"] if self._backend == "netns" else [])]
+        arguments += ["--no-ui", "--die-with", str(os.getpid()), *(["--netns"] if self._backend == "netns" else [])]
         home = Path(tempfile.mkdtemp(prefix="skerry-chaos-")) / "cluster"
         self._say(f"starting a temporary cluster in {home}")
         handler = signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the cluster on SIGTERM too
@@ -163,7 +163,7 @@ def dev_cluster(info: dict[str, Any]) -> Connect:
     return connect
 
 
-def _copy_trace(source: Path, target: Path) -> None:
+def copy_trace(source: Path, target: Path) -> None:
     """Copy the trace of a running cluster, without the lines that its processes are still writing."""
     target.mkdir(exist_ok=True)
     for file in source.glob("*.jsonl"):

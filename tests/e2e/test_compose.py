@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 import time
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.browser import chromium, tab
 from tests.support.compose_cluster import (
     SERVICES,
     ComposeCluster,
@@ -94,6 +96,36 @@ def test_workload_over_its_memory_limit_is_killed_and_reported(cluster: ComposeC
     [hog] = cluster.json("job", "show", "memory-hog")["allocations"]
     assert (hog["exit"]["signal"], hog["exit"]["reason"]) == (9, "oom")
     assert {node["state"] for node in cluster.json("status")["nodes"]} == {"ready"}
+
+
+@pytest.mark.browser
+async def test_dashboard_isolates_the_leader_heals_and_opens_the_trace(cluster: ComposeCluster) -> None:
+    def printed_urls() -> list[str]:
+        return re.findall(r"http://\S+", cluster.command("docker", "logs", cluster.container("ui")))
+
+    until(printed_urls)
+    leader = "document.querySelector('[data-role=leader]').dataset.id"
+    with chromium() as browser:
+        async with tab(browser) as page:
+            await page.open(printed_urls()[0])
+            await page.shows("Healthy")
+            await page.press("Isolate the leader")
+            await page.until("document.querySelector('.faults li')")
+            [old] = re.findall(r"isolate (n\d)", await page.run("document.querySelector('.faults').innerText"))
+            await page.until(f"document.querySelectorAll('[data-role=leader]').length === 1 && {leader} !== '{old}'")
+            await page.shows("no quorum: 1 of 3 replicas answer")  # the old leader's own view
+            await page.until("document.querySelectorAll('.link.bad:not(.session)').length === 4")
+            await page.press("Heal all")
+            await page.shows("Healthy")
+            await page.until("!document.querySelector('.link.bad')")
+            await page.press("Open trace")
+            await page.shows("Open in a new tab", limit_s=120)
+            assert await page.run("document.querySelector('.heading .badge').innerText") == "pass"
+            assert page.errors == []
+            await page.open(await page.run("document.querySelector('iframe').src"))
+            await page.until(
+                f"/isolat|cut off/i.test(document.body.innerText) && document.body.innerText.includes('{old}')"
+            )
 
 
 def test_chaos_scenario_passes_and_its_trace_is_downloaded(cluster: ComposeCluster, tmp_path: Path) -> None:

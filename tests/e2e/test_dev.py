@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 import time
+import urllib.request
 from pathlib import Path
 
 import msgspec
@@ -244,6 +245,41 @@ def test_second_cluster_or_different_size_in_one_directory_is_rejected(cluster):
     other = cluster.json("dev", "--replicas", "1", code=1)
     assert "3 replicas" in other["error"]["message"]
     assert cluster.json("status")["available"], "the refused command leaves the running cluster alone"
+
+
+def test_dashboard_starts_on_demand_and_its_faults_end_when_it_is_killed(cluster):
+    info = json.loads((cluster.directory / "dev.json").read_text())
+    base, _, token = info["ui_url"].partition("/?token=")
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+    def call(path: str, body: dict[str, str] | None = None):
+        data, headers = body and json.dumps(body).encode(), {"Authorization": f"Bearer {token}"}
+        with opener.open(urllib.request.Request(f"{base}/api/{path}", data, headers), timeout=COMMAND_S) as response:
+            return json.load(response)
+
+    def dashboards() -> list[int]:
+        children = Path(f"/proc/{info['supervisor']}/task/{info['supervisor']}/children").read_text().split()
+        return [int(pid) for pid in children if b"ui" in command(int(pid))]
+
+    def wait_for_faults(*, links: bool, paused: list[str]) -> None:
+        deadline = time.monotonic() + COMMAND_S
+        while True:
+            state = call("state")
+            found = [node["id"] for node in state["nodes"] if node["process"] == "paused"]
+            if state["nodes"] and not state["chaos_error"] and (bool(state["links"]), found) == (links, paused):
+                return
+            assert time.monotonic() < deadline, state
+            time.sleep(0.3)
+
+    assert base.startswith("http://127.0.0.1:")
+    assert dashboards() == []
+    wait_for_faults(links=False, paused=[])
+    call("faults", {"fault": "isolate", "target": "agent:a1"})
+    call("faults", {"fault": "pause", "target": "agent:a2"})
+    wait_for_faults(links=True, paused=["a2"])
+    [dashboard] = dashboards()
+    end([dashboard])
+    wait_for_faults(links=False, paused=[])  # a new dashboard answers
 
 
 def test_a_missing_or_wrong_token_is_not_allowed(cluster):

@@ -6,6 +6,7 @@ import asyncio
 import base64
 import contextlib
 import itertools
+import json
 import os
 import re
 import shutil
@@ -107,6 +108,18 @@ class Page:
         await self.mouse("mousePressed", x, y, button="left", buttons=1, clickCount=1)
         await self.mouse("mouseReleased", x, y, button="left", clickCount=1)
         await self.settle()
+
+    async def press(self, label: str) -> None:
+        """Wait for the control whose name starts with `label`, in the open dialog if there is one, and click it."""
+        control = f"""[...(document.querySelector('dialog[open]') ?? document)
+          .querySelectorAll('button, a, [role=button]')]
+          .find((each) => (each.ariaLabel ?? each.textContent).startsWith({json.dumps(label)}))"""
+        await self.until(control)
+        await self.run(f"{control}.dispatchEvent(new MouseEvent('click', {{bubbles: true, cancelable: true}}))")
+
+    async def shows(self, text: str, limit_s: float = ANSWER_S) -> None:
+        """Wait until the page shows this text."""
+        await self.until(f"document.body.innerText.includes({json.dumps(text)})", limit_s)
 
     async def picture(self, file: Path) -> None:
         shot = await self.ask("Page.captureScreenshot", format="png")

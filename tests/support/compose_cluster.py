@@ -10,9 +10,11 @@ import uuid
 from pathlib import Path
 from typing import Any
 
+from skerry.dev.layout import free_ports
+
 ROOT = Path(__file__).resolve().parents[2]
 IMAGE = "skerry:test"
-SERVICES = ("n1", "n2", "n3", "a1", "a2", "a3", "a4", "proxy", "cli")
+SERVICES = ("n1", "n2", "n3", "a1", "a2", "a3", "a4", "proxy", "cli", "ui")
 COMMAND_S = 100
 BUILD_S = 1500
 """The very first build fetches packages; later ones take seconds."""
@@ -44,6 +46,7 @@ class ComposeCluster:
         self.project = f"skerry-test-{uuid.uuid4().hex[:8]}"
         clean = {key: value for key, value in os.environ.items() if not key.startswith(("SKERRY_", "COMPOSE_"))}
         ports = {f"SKERRY_PORT_N{n}": "" for n in (1, 2, 3)}  # empty: any free port
+        ports["SKERRY_PORT_UI"] = str(free_ports(1)[0])  # the dashboard must know its port to print its URL
         self.environment = clean | ports | {"SKERRY_IMAGE": IMAGE, "COMPOSE_PROJECT_NAME": self.project}
         self.compose = compose_command()
         self._containers: dict[str, str] = {}
@@ -98,7 +101,7 @@ class ComposeCluster:
 
     def health(self) -> dict[str, str]:
         """Service → what Docker says of its health."""
-        wanted = [service for service in SERVICES if service != "cli"]
+        wanted = [service for service in SERVICES if service not in ("cli", "ui")]
         ids = [self.container(service) for service in wanted]
         said = self.command("docker", "inspect", "--format", "{{.State.Health.Status}}", *ids).split()
         return dict(zip(wanted, said, strict=True))

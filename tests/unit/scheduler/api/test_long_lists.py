@@ -13,7 +13,7 @@ import pytest
 from scheduler.api.jobs import JobHandlers, JobsQuery
 from scheduler.api.nodes import NodeHandlers
 from scheduler.api.services import CHUNK_ITEMS
-from scheduler.api.status import StatusHandler
+from scheduler.api.status import StatusHandler, StatusQuery
 from scheduler.model.commands import StopJob
 from scheduler.model.lifecycle import JobState
 from scheduler.state import views
@@ -52,7 +52,7 @@ def test_listing_nodes_yields_to_other_tasks(ask: Callable[..., Any]) -> None:
     names = [f"a{number:04}" for number in range(PARTS * CHUNK_ITEMS)]
     turns: list[int] = []
     services = _services(World(*names))
-    answer = _asked(lambda: ask(services, SimpleNamespace(query=None)), turns.append)
+    answer = _asked(lambda: ask(services, SimpleNamespace(query=StatusQuery())), turns.append)
     assert [node["id"] for node in answer["nodes"]] == names
     assert len(turns) > PARTS
 

@@ -1,0 +1,132 @@
+"""``skerry ui``."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import click
+
+from skerry.cli.chaos import remote_options
+from skerry.cli.common import DEV_DIRECTORY, directory_option, output_option, print_json, token_from_environment
+from skerry.cli.daemons import die_with, die_with_option
+from skerry.dev.detached import read_cluster_info
+from skerry.errors import OK, UsageError
+from skerry.ui.access import login_url
+
+
+@click.command()
+@click.option(
+    "--listen", default="127.0.0.1:0", show_default=True, help="HOST:PORT to listen on. Port 0 is any free port."
+)
+@click.option(
+    "--public-url",
+    help="The URL under which browsers reach the dashboard, if a port mapping or a proxy is in between. "
+    "Other host names, except loopback, are rejected.",
+)
+@click.option(
+    "--runs",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Directory for runs and saved scenarios.  [default: runs in the cluster's or the current directory]",
+)
+@click.option("--listen-fd", type=int, hidden=True)
+@remote_options
+@directory_option
+@output_option
+@die_with_option
+def ui(
+    listen: str,
+    public_url: str | None,
+    runs: Path | None,
+    listen_fd: int | None,
+    address: str | None,
+    token: str | None,
+    chaos_api: str | None,
+    directory: Path | None,
+    output: str,
+    parent_pid: int | None,
+) -> int:
+    """Serve the dashboard, and print the URL that logs a browser in.
+
+    `skerry dev` and Docker Compose already start one. Use --address and --chaos-api for a remote cluster.
+
+    Anyone who has the URL can run jobs and inject faults. When the dashboard exits, its faults are healed.
+    """
+    from chaos.scenario.results import RUNS
+    from cluster.telemetry.log import configure
+    from skerry.dev.control import DevCluster, connect_remote
+    from skerry.ui.server import serve
+
+    die_with(parent_pid)
+    configure()
+    hosts = [_host_name(public_url)] if public_url else []
+    home = (directory or Path(DEV_DIRECTORY)).absolute()
+    info = None if address else read_cluster_info(home)
+    if info is not None:
+        environment = {"SKERRY_DIR": str(home)}
+    elif address is None:
+        raise UsageError(f"no cluster runs in {home}", hint="start one with `skerry dev`, or pass --dir or --address")
+    elif chaos_api is None or not (token := token or token_from_environment()):
+        raise UsageError("a remote cluster needs its API token and chaos proxy", hint="pass --token and --chaos-api")
+    else:
+        environment = {"SKERRY_ADDRESS": address, "SKERRY_TOKEN": token, "SKERRY_CHAOS_API": chaos_api}
+    runs_directory = (runs or (home if info else Path()) / RUNS).absolute()
+
+    async def main(listener: socket.socket, scratch: Path) -> None:
+        cluster: Any
+        if info is not None:
+            cluster = DevCluster(info)
+        else:
+            addresses = [part.strip() for part in (address or "").split(",") if part.strip()]
+            cluster = await connect_remote(addresses, token=token or "", chaos_api=chaos_api or "", trace=scratch)
+
+        def announce() -> None:
+            if listen_fd is None:  # otherwise `skerry dev` has printed the URL, and our output goes to a log file
+                _announce(login_url(public_url or _local_url(listener), cluster.token), output)
+
+        await serve(cluster, listener, runs=runs_directory, environment=environment, hosts=hosts, ready=announce)
+
+    with (
+        _listen(listen) if listen_fd is None else socket.socket(fileno=listen_fd) as listener,
+        tempfile.TemporaryDirectory(prefix="skerry-ui-") as scratch,
+    ):
+        asyncio.run(main(listener, Path(scratch)))
+    return OK
+
+
+def _listen(address: str) -> socket.socket:
+    host, _, port = address.rpartition(":")
+    if not host or not port.isdecimal() or int(port) > 65535:
+        raise UsageError(f"--listen {address} is not an address", hint="write HOST:PORT, such as 127.0.0.1:7200")
+    try:
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        return socket.create_server((host.strip("[]"), int(port)), family=family)
+    except OSError as error:
+        raise UsageError(f"cannot listen on {address}: {error.strerror}", hint="pass another --listen") from None
+
+
+def _local_url(listener: socket.socket) -> str:
+    return f"http://{'[::1]' if listener.family == socket.AF_INET6 else '127.0.0.1'}:{listener.getsockname()[1]}"
+
+
+def _host_name(url: str) -> str:
+    try:
+        parts = urlsplit(url)
+    except ValueError:
+        parts = urlsplit("")
+    if parts.scheme not in ("http", "https") or not parts.hostname or parts.path.strip("/"):
+        raise UsageError(f"--public-url {url} is not valid", hint="write it like http://lab.example.com:7200")
+    return f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
+
+
+def _announce(url: str, output: str) -> None:
+    if output == "json":
+        print_json({"ui_url": url})
+    else:
+        print(f"Open the dashboard: {url}")
+    sys.stdout.flush()

@@ -1,0 +1,25 @@
+"""The dashboard's credentials. This module is cheap to import, because `skerry dev` needs it to print the URL."""
+
+from __future__ import annotations
+
+import hmac
+
+
+def sign(secret: str, text: str) -> str:
+    """Return a signature of `text` that only a holder of `secret` can compute."""
+    return hmac.new(secret.encode(), text.encode(errors="replace"), "sha256").hexdigest()[:48]
+
+
+def matches(given: str, expected: str) -> bool:
+    """Compare a credential in constant time."""
+    return hmac.compare_digest(given.encode(errors="replace"), expected.encode())
+
+
+def login_token(api_token: str) -> str:
+    """Derive the dashboard's token. It survives restarts, and does not reveal the API token."""
+    return sign(api_token, "skerry ui")
+
+
+def login_url(base_url: str, api_token: str) -> str:
+    """Return the URL that logs a browser in."""
+    return f"{base_url.rstrip('/')}/?token={login_token(api_token)}"

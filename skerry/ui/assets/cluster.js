@@ -1,0 +1,165 @@
+// The main page: topology, faults, load, each replica's own view and the hash ring.
+
+import { api } from './api.js';
+import { chart } from './chart.js';
+import { h } from './dom.js';
+import { describeLink, hashRing, impairment, nodeState, replicaState, topology } from './topology.js';
+import {
+  badge, button, capital, card, clock, dialog, empty, facts, field, heading, nodeLink, plural, post, redraw, seconds, table, toast,
+} from './widgets.js';
+
+const SIDES = ['A', 'B', 'C'];
+let selected = null;
+
+const selector = (state, id) => `${state.replicas.some((replica) => replica.id === id) ? 'replica' : 'agent'}:${id}`;
+const number = (id) => Number(document.getElementById(id).value);
+const inject = async (step) => toast(`Injected: ${(await post('faults', step)).description}.`, 'warn');
+const faultButton = (state, label, step, props) => button(label, () => inject(step()), { unless: state.locked, ...props });
+const delayInput = () => h('label', h('input', { id: 'delay', type: 'number', min: 1, max: 60000, value: 100, 'aria-label': 'Delay in milliseconds' }), ' ms');
+
+function select(target, byKeyboard) {
+  selected = JSON.stringify(target) === JSON.stringify(selected) ? null : target;
+  redraw();
+  if (byKeyboard) document.querySelector('.actions button')?.focus();
+}
+
+function splitDialog(state) {
+  const ids = [...state.replicas, ...state.nodes.slice(0, 32)].map(({ id }) => id);
+  const first = state.status?.leader ?? ids[0];
+  const body = () => [
+    h('p.soft', 'All traffic between different sides is dropped. A process on no side keeps all its links.'),
+    table(['Process', ...SIDES.map((side) => `Side ${side}`), 'No side'], ids.map((id) => [
+      [id, ' ', id === state.status?.leader && badge('leader')],
+      ...[...SIDES, ''].map((side) => h('input', { type: 'radio', name: id, value: side, checked: side === (id === first ? 'A' : 'B'), 'aria-label': `${id} on ${side ? `side ${side}` : 'no side'}` }))])),
+  ];
+  dialog('Split the cluster', body, 'Split', (sides) => {
+    const groups = SIDES.map((side) => ids.filter((id) => sides[id] === side).map((id) => selector(state, id)).join('+')).filter(Boolean);
+    return inject({ fault: 'partition', groups });
+  });
+}
+
+/** A form for any fault, built from the registry. */
+async function faultDialog(state) {
+  const { faults, parameters } = await api('faults');
+  const chosen = (values) => faults.find(({ name }) => name === values.fault) ?? faults[0];
+  const selectors = ['leader', 'follower', 'followers', 'replicas', 'minority', 'majority', 'rest', 'agent:*',
+    ...[...state.replicas, ...state.nodes.slice(0, 32)].map(({ id }) => selector(state, id))];
+  function input(fault, name) {
+    const control = h('input', { name, key: fault.name, value: [fault.example[name] ?? []].flat().join(', '), required: fault.required.includes(name), list: parameters[name].selector ? 'selectors' : null, autocomplete: 'off' });
+    return field(name, control, parameters[name].description + (name === 'groups' ? ' Separate them with commas.' : ''));
+  }
+  const body = (values) => [
+    field('Fault', h('select', { name: 'fault' }, [...new Set(faults.map(({ group }) => group))].map((group) => h('optgroup', { label: group },
+      faults.filter((fault) => fault.group === group).map(({ name, supported }) => h('option', { value: name, disabled: !supported }, supported ? name : `${name} (not on a live cluster)`))))),
+    chosen(values).description + (chosen(values).directional ? ' Give either from and to, or target.' : '')),
+    field('Duration', h('input', { name: 'for', placeholder: 'until healed', autocomplete: 'off' }), 'Heal after this time, such as 10s.'),
+    h('datalist', { id: 'selectors' }, selectors.map((value) => h('option', { value }))),
+    chosen(values).parameters.map((name) => input(chosen(values), name)),
+  ];
+  dialog('Inject a fault', body, 'Inject', (values) => {
+    const step = Object.fromEntries(Object.entries(values).map(([name, value]) => [name, value.trim()]).filter(([, value]) => value));
+    return inject(step.groups ? { ...step, groups: step.groups.split(/\s*,\s*/) } : step);
+  });
+}
+
+function linkInspector(state, { from, to }) {
+  const [a, b] = [selector(state, from), selector(state, to)];
+  const both = () => document.getElementById('direction').value === 'both';
+  const delay = () => ({ fault: 'delay', latency: `${number('delay')}ms`, ...(both() ? { from: `${a}+${b}`, to: `${a}+${b}` } : { from: a, to: b }) });
+  return card(`Link ${from} → ${to}`,
+    h('select', { id: 'direction', 'aria-label': 'Direction of the fault' }, h('option', { value: 'both' }, 'Both directions'), h('option', { value: 'one' }, `Only ${from} → ${to}`)),
+    facts({ [`${from} → ${to}`]: describeLink(impairment(state, from, to)), [`${to} → ${from}`]: describeLink(impairment(state, to, from)) }),
+    h('div.actions', faultButton(state, 'Cut', () => (both() ? { fault: 'partition', groups: [a, b] } : { fault: 'cut', from: a, to: b }), { kind: 'danger' }),
+      faultButton(state, 'Delay by', delay), delayInput()));
+}
+
+function inspector(state) {
+  if (selected?.from) return linkInspector(state, selected);
+  const [replica, node] = [state.replicas, state.nodes].map((list) => list.find(({ id }) => id === selected?.id));
+  if (!replica && !node) return card('Selection', null, empty('Select a replica, node or link in the topology to cut, delay, pause or kill it.'));
+  const target = selector(state, selected.id);
+  const { process } = replica ?? node;
+  const unless = state.locked || (!process ? 'This process cannot be controlled from here.' : process === 'stopped' && 'This process is not running.');
+  return card(`${replica ? 'Replica' : 'Node'} ${selected.id}`, badge(replica ? replicaState(replica) : nodeState(node)),
+    facts(replica ? { Term: replica.term, Leader: replica.leader, Committed: replica.commit_index, Applied: replica.applied_index }
+      : { Details: nodeLink(node.id), Allocations: node.allocations, 'Session with': node.session }),
+    h('div.actions', faultButton(state, 'Isolate', () => ({ fault: 'isolate', target }), { kind: 'danger' }),
+      faultButton(state, 'Kill', () => ({ fault: 'kill', target }), { kind: 'danger', unless }),
+      faultButton(state, 'Pause', () => ({ fault: 'pause', target }), { kind: 'danger', unless })),
+    h('div.actions', faultButton(state, 'Delay its links by', () => ({ fault: 'delay', target, latency: `${number('delay')}ms` })), delayInput()));
+}
+
+async function saveDialog() {
+  const { text } = await api('recording');
+  const body = () => [
+    field('Name', h('input', { name: 'name', value: 'my-scenario', required: true, autocomplete: 'off' }), 'Lowercase letters, digits and hyphens.'),
+    field('Scenario', h('textarea', { name: 'text', rows: 15, spellcheck: 'false' }, text), 'Your faults with their timing. You can edit the file before you save it.'),
+  ];
+  dialog('Save as a scenario', body, 'Save', async (values) => {
+    toast(`Saved ${(await post('scenarios', values)).path}.`);
+    location.hash = '#/scenarios';
+  });
+}
+
+async function openTrace() {
+  toast('Collecting and checking the trace…', 'accent');
+  location.hash = `#/runs/${(await post('recording/trace')).id}`;
+}
+
+function faultList(state) {
+  const active = state.faults.filter((fault) => fault.end_s === null);
+  const broken = state.links.length > 0 || [...state.replicas, ...state.nodes].some(({ process }) => process && process !== 'running');
+  const none = !state.faults.length && 'Inject a fault first.';
+  const row = (fault) => h('li', { key: fault.id }, h('div', fault.description, h('small', `${clock(fault.start_s)} · ${seconds((fault.end_s ?? state.time_s) - fault.start_s)}`)),
+    fault.end_s === null ? [h('span.badge.bad', 'active'), button('Heal', () => post('heal', { id: fault.id }), { 'aria-label': `Heal ${fault.description}` })] : h('span.badge.plain', 'healed'));
+  return card('Faults',
+    [button('Clear list', () => post('recording/clear'), { unless: !state.faults.some((fault) => fault.end_s) && 'No fault has been healed yet.' }),
+      button('Heal all', async () => { await post('heal'); toast('All faults are healed.'); }, { kind: (broken || active.length > 0) && 'primary', 'data-key': 'h', unless: state.run?.running && state.locked })],
+    broken && !active.length && h('p.notice.warn', state.run?.running ? `The scenario ${state.run.scenario} is injecting faults.` : 'Faults from outside this dashboard are in effect.'),
+    state.faults.length ? h('ul.faults', [...state.faults].reverse().map(row)) : empty('Faults that you inject are listed here.'),
+    h('footer', button('Open trace', openTrace), button('Save as scenario…', saveDialog, { unless: none })));
+}
+
+function loadCard(state) {
+  const { running, rate } = state.load;
+  const toggle = () => (running ? post('load/stop') : post('load', { rate: number('rate') }));
+  return card('Load',
+    [h('label.soft', h('input', { id: 'rate', type: 'number', min: 1, max: 1000, value: rate, disabled: running }), ' writes per second'),
+      button(running ? 'Stop load' : 'Start load', toggle, { 'data-key': 'l', unless: !running && state.run?.running && state.locked })],
+    running || state.load.samples.length ? h('div.columns',
+      chart('Throughput, writes/s', [{ key: 'ok', label: 'acknowledged', colour: 'good' }, { key: 'failed', label: 'failed or unknown', colour: 'bad' }], state),
+      chart('Write latency, ms (log scale)', [{ key: 'p50_ms', label: 'median', colour: 'series-0' }, { key: 'p99_ms', label: '99th percentile', colour: 'series-1' }], state, { logarithmic: true }))
+      : empty('Start a load to see what faults do to throughput and latency. One client writes to each replica.'));
+}
+
+function views(state) {
+  return card('What each replica sees', h('span.soft', 'each one is asked directly'),
+    table(['Replica', 'Role', '#Term', 'Leader', '#Committed', '#Lag', 'Reaches', 'Its view of the cluster'], state.replicas.map((replica) => [
+      replica.id, badge(replicaState(replica)), replica.term, replica.responding ? replica.leader ?? 'none' : null, replica.commit_index, replica.lag,
+      replica.responding ? replica.reaches.join(', ') || 'no peer' : null, replica.summary])),
+    h('div', [...(state.status?.alerts ?? []), ...(state.status?.warnings ?? [])].map((alert) => h('p.notice.warn', capital(alert)))));
+}
+
+export const clusterPage = {
+  /** The ring is large, so it is loaded only when its owners change. */
+  load: async (_, before, state) => (before && String(before.owners.map(({ id }) => id)) === String(state?.status?.shard_owners) ? before : api('ring')),
+  view(state, ring) {
+    const { status } = state;
+    const ready = state.nodes.filter((node) => nodeState(node) === 'ready').length;
+    return [
+      heading('Cluster', status ? capital(status.summary) : 'No replica responds.', facts({
+        Leader: (status?.available && status.leader) || 'none', Term: status?.term,
+        Replicas: `${state.replicas.filter((replica) => replica.responding).length} of ${state.replicas.length} up`,
+        Nodes: `${ready} of ${state.nodes.length} ready`, Work: plural(state.nodes.reduce((sum, node) => sum + node.allocations, 0), 'allocation'),
+      })),
+      state.chaos_error && h('p.notice.warn', `The state of links and processes is unknown: ${state.chaos_error}`),
+      h('div.columns.wide',
+        card('Topology', [faultButton(state, 'Isolate the leader', () => ({ fault: 'isolate', target: 'leader' }), { kind: 'danger', 'data-key': 'i' }),
+          button('Split…', () => splitDialog(state), { unless: state.locked, 'data-key': 's' }), button('More faults…', () => faultDialog(state), { unless: state.locked, 'data-key': 'f' })],
+        topology(state, selected, select)),
+        h('div.stack', h('div', { key: JSON.stringify(selected) }, inspector(state)), faultList(state))),
+      loadCard(state),
+      h('div.columns.wide', views(state), card('Hash ring', h('span.soft', 'which replica plans for each node'), hashRing(state, ring))),
+    ];
+  },
+};

@@ -1,0 +1,136 @@
+// The frame of the dashboard: login, navigation, theme, keyboard shortcuts and polling.
+
+import { api, setToken, takeToken } from './api.js';
+import { h, patch } from './dom.js';
+import { clusterPage } from './cluster.js';
+import { runPage, runsPage, scenariosPage } from './experiments.js';
+import { badge, button, dialog, empty, field, problem, table } from './widgets.js';
+import { jobPage, jobsPage, nodePage, nodesPage } from './workloads.js';
+
+const POLL_MS = 1000;
+const PER_ITEM_MS = 3; // long lists cost the replicas more, so they are refreshed less often
+const SECTIONS = [
+  { name: 'cluster', title: 'Cluster', list: clusterPage },
+  { name: 'nodes', title: 'Nodes', list: nodesPage, item: nodePage },
+  { name: 'jobs', title: 'Jobs', list: jobsPage, item: jobPage },
+  { name: 'scenarios', title: 'Scenarios', list: scenariosPage },
+  { name: 'runs', title: 'Runs', list: runsPage, item: runPage },
+];
+const SHORTCUTS = [['1 to 5', 'Go to a page'], ['Tab, Enter', 'Select a process or a link, or press a button'], ['i', 'Isolate the leader'], ['s', 'Split the cluster'],
+  ['f', 'Inject any fault'], ['h', 'Heal all faults'], ['l', 'Start or stop the load'], ['t', 'Switch between light and dark'], ['Esc', 'Close a dialog']];
+
+const root = document.documentElement;
+let state = null;
+let stateError = null;
+let route = null;
+
+function navigate() {
+  const [, name, ...rest] = location.hash.split('/');
+  const section = SECTIONS.find((each) => each.name === name) ?? SECTIONS[0];
+  const id = section.item ? rest.filter((part) => /^\w[\w.-]*$/.test(part)).join('/') : '';
+  route = { section, id, page: id ? section.item : section.list, data: null, error: null };
+  document.title = `${id || section.title} · Skerry`;
+}
+
+/** Call `step` repeatedly while the tab is visible. Return a function that calls it again at once. */
+function poller(step) {
+  let [timer, active, again] = [0, false, false];
+  return async function poll() {
+    clearTimeout(timer);
+    again = active;
+    if (active || document.hidden) return;
+    active = true;
+    const pauseMs = await step();
+    active = false;
+    if (stateError?.status !== 401) timer = setTimeout(poll, again ? 0 : pauseMs);
+    draw();
+  };
+}
+
+const pollState = poller(async () => {
+  try {
+    [state, stateError] = [await api('state'), null];
+  } catch (error) {
+    stateError = error;
+  }
+  return POLL_MS + PER_ITEM_MS * (state?.nodes.length ?? 0);
+});
+
+const pollPage = poller(async () => {
+  const current = route;
+  try {
+    [current.data, current.error] = [await current.page.load?.(current.id, current.data, state), null];
+  } catch (error) {
+    current.error = error;
+  }
+  return POLL_MS + PER_ITEM_MS * ((current.data && current.page.size?.(current.data)) ?? 0);
+});
+
+function refresh() {
+  pollState();
+  pollPage();
+}
+
+function switchTheme() {
+  const dark = root.dataset.theme ? root.dataset.theme === 'dark' : matchMedia('(prefers-color-scheme: dark)').matches;
+  root.dataset.theme = dark ? 'light' : 'dark';
+  localStorage.setItem('skerry-theme', root.dataset.theme);
+}
+
+const showShortcuts = () => dialog('Keyboard shortcuts', () => table(['Key', 'Action'], SHORTCUTS.map(([key, action]) => [h('kbd', key), action])));
+
+function login() {
+  const onsubmit = (event) => {
+    event.preventDefault();
+    setToken(new FormData(event.target).get('token').split('token=').pop());
+    refresh();
+  };
+  return h('main.login', h('form.card', { onsubmit }, h('img', { src: '/assets/icon.svg', alt: '', width: 44 }), h('h1', 'Log in to Skerry'),
+    h('p.soft', 'Open the URL that ', h('code', 'skerry dev'), ' or ', h('code', 'docker-compose logs ui'), ' prints, or paste it here.'),
+    field('Login URL or token', h('input', { name: 'token', type: 'password', required: true, autocomplete: 'off' })), h('button.primary', 'Log in')));
+}
+
+function frame() {
+  const { section, page, data, error, id } = route;
+  const ready = state && (data || !page.load);
+  const run = state?.run?.running && state.run;
+  return [
+    h('header.top', h('a.brand', { href: '#/' }, h('img', { src: '/assets/icon.svg', alt: '', width: 26 }), 'Skerry'),
+      h('nav', { 'aria-label': 'Pages' }, SECTIONS.map((each, n) => h('a', { href: `#/${each.name}`, 'aria-current': each === section ? 'page' : null, 'data-key': n + 1 }, each.title))),
+      h('div.tools', run && h('a.badge.accent', { href: '#/scenarios' }, `running ${run.scenario}`),
+        state && !stateError && badge(state.status?.health ?? 'unreachable'),
+        button('◐', switchTheme, { kind: 'icon', 'aria-label': 'Switch between light and dark', 'data-key': 't' }),
+        button('?', showShortcuts, { kind: 'icon', 'aria-label': 'Keyboard shortcuts', 'data-key': '?' }))),
+    h('main', { key: `${section.name}/${id}`, tabindex: -1, class: stateError && 'offline' }, (stateError ?? error) && problem(stateError ?? error),
+      ready ? page.view(state, data) : !stateError && !error && empty('Loading…')),
+  ];
+}
+
+function draw() {
+  patch(document.getElementById('app'), stateError?.status === 401 ? login() : frame());
+  if (state || stateError) root.dataset.ready = 'yes';
+}
+
+addEventListener('keydown', (event) => {
+  if (event.ctrlKey || event.metaKey || event.altKey || event.repeat || event.target.closest?.('input, textarea, select, dialog')) return;
+  const control = [...document.querySelectorAll('[data-key]')].find((each) => each.dataset.key === event.key);
+  if (!control) return;
+  event.preventDefault();
+  control.click();
+});
+addEventListener('hashchange', () => {
+  navigate();
+  draw();
+  document.querySelector('main').focus({ preventScroll: true });
+  scrollTo(0, 0);
+  pollPage();
+});
+addEventListener('refresh', refresh);
+addEventListener('redraw', draw);
+document.addEventListener('visibilitychange', refresh);
+
+if (localStorage.getItem('skerry-theme')) root.dataset.theme = localStorage.getItem('skerry-theme');
+takeToken();
+navigate();
+draw();
+refresh();

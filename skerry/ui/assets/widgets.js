@@ -1,0 +1,113 @@
+// Building blocks and formatting shared by the pages.
+
+import { api } from './api.js';
+import { h, patch } from './dom.js';
+
+const TONES = {
+  good: ['healthy', 'ready', 'running', 'pass', 'complete', 'ok'],
+  warn: ['degraded', 'pending', 'waiting', 'placed', 'stopping', 'unknown', 'paused', 'cordoned', 'draining', 'candidate',
+    'pre-candidate', 'disconnected'],
+  bad: ['unavailable', 'lost', 'failed', 'fail', 'crash-looping', 'quarantined', 'killed', 'unreachable', 'error'],
+  accent: ['leader'],
+};
+export const ROWS_MAX = 200;
+
+export const tone = (word) => Object.keys(TONES).find((name) => TONES[name].includes(word)) ?? 'plain';
+export const badge = (word) => h('span.badge', { class: tone(word) }, word);
+export const empty = (...text) => h('p.empty', text);
+export const problem = (error) => h('p.notice.bad', { role: 'alert' }, h('strong', capital(error.message)), error.hint && ` Hint: ${error.hint}`);
+export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1) + (/[.?]$/.test(text) ? '' : '.');
+export const plural = (count, noun) => `${count.toLocaleString('en')} ${noun}${count === 1 ? '' : 's'}`;
+export const cpu = (millicores) => (millicores % 1000 ? `${millicores}m` : String(millicores / 1000));
+export const memory = (bytes) => (bytes >= 2 ** 30 ? `${+(bytes / 2 ** 30).toFixed(1)} GiB` : `${Math.round(bytes / 2 ** 20)} MiB`);
+export const seconds = (s) => (s < 60 ? `${Math.max(0, Math.round(s))} s` : `${Math.floor(s / 60)} min ${Math.floor(s % 60)} s`);
+export const clock = (unixS) => new Date(unixS * 1000).toLocaleTimeString('en-GB');
+export const jobLink = (id, label = id.replace(/^default\//, '')) => h('a', { href: `#/jobs/${id}` }, label);
+export const nodeLink = (id) => (id ? h('a', { href: `#/nodes/${id}` }, id) : '–');
+
+export function card(title, tools, ...body) {
+  return h('section.card', { 'aria-label': title }, h('header', h('h2', title), h('div.tools', tools)), body);
+}
+
+export function heading(title, subtitle, ...tools) {
+  return h('div.heading', h('div', h('h1', title), h('p', subtitle)), h('div.tools', tools));
+}
+
+/** A table. A column whose title starts with '#' is numeric. */
+export function table(columns, rows, nothing = 'Nothing to show.') {
+  if (!rows.length) return empty(nothing);
+  const numeric = columns.map((title) => (title.startsWith('#') ? 'number' : null));
+  return h('div.scroll', h('table',
+    h('thead', h('tr', columns.map((title, n) => h('th', { scope: 'col', class: numeric[n] }, title.replace('#', ''))))),
+    h('tbody', rows.slice(0, ROWS_MAX).map((row) => h('tr', row.map((cell, n) => h('td', { class: numeric[n] }, cell ?? '–')))))),
+  rows.length > ROWS_MAX && empty(`Showing the first ${ROWS_MAX} of ${rows.length}.`));
+}
+
+export function facts(pairs) {
+  return h('dl.facts', Object.entries(pairs).map(([name, value]) => h('div', h('dt', name), h('dd', value ?? '–'))));
+}
+
+export function meter(used, total, format) {
+  return h('span.meter', h('progress', { value: used, max: total || 1, 'aria-hidden': 'true' }), `${format(used)} of ${format(total)}`);
+}
+
+export const field = (label, control, help) => h('label.field', h('span', label), control, help && h('small', help));
+
+export function toast(text, kind = 'good') {
+  const node = document.createElement('div');
+  patch(node, h('p.toast', { class: kind }, text));
+  document.getElementById('toasts').append(node);
+  setTimeout(() => node.remove(), kind === 'bad' ? 9000 : 3000);
+}
+
+/** POST, then ask the page to refresh. */
+export async function post(path, body = {}) {
+  try {
+    return await api(path, body);
+  } finally {
+    dispatchEvent(new Event('refresh'));
+  }
+}
+
+export const redraw = () => dispatchEvent(new Event('redraw'));
+
+/** Run `action` for a control, unless it is already busy. The control stays enabled, so that it keeps the focus. */
+async function busy(control, action, onError) {
+  if (control.ariaBusy === 'true') return;
+  control.ariaBusy = 'true';
+  try {
+    await action();
+  } catch (error) {
+    onError(error);
+  } finally {
+    control.ariaBusy = null;
+  }
+}
+
+/** A button. If `unless` is a reason, the button shows it instead of acting. */
+export function button(label, action, { kind, unless, ...props } = {}) {
+  const report = (error) => toast(capital(error.message) + (error.hint ? ` Hint: ${error.hint}` : ''), 'bad');
+  const onclick = (event) => (unless ? toast(unless, 'warn') : busy(event.currentTarget, action, report));
+  return h('button', { type: 'button', class: kind, onclick, 'aria-disabled': unless ? 'true' : null, title: unless || null, ...props }, label);
+}
+
+/**
+ * Open a modal form. `body(values)` describes its fields and is called again when one changes.
+ * `submit(values)` closes the form if it succeeds; its error is shown in the form.
+ */
+export function dialog(title, body, verb, submit) {
+  const node = document.getElementById('dialog');
+  const values = () => Object.fromEntries(new FormData(node.querySelector('form') ?? undefined));
+  const onsubmit = (event) => {
+    event.preventDefault();
+    busy(node.querySelector('[type=submit]'), async () => { await submit(values()); node.close(); }, draw);
+  };
+  function draw(error) {
+    patch(node, h('form', { onsubmit, onchange: () => draw() },
+      h('h2', { id: 'dialog-title' }, title), h('div.fields', body(values())), error && problem(error),
+      h('footer', button(submit ? 'Cancel' : 'Close', () => node.close()), submit && h('button.primary', { type: 'submit' }, verb))));
+  }
+  node.replaceChildren();
+  draw();
+  node.showModal();
+}

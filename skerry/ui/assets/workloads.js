@@ -1,0 +1,145 @@
+// The pages for nodes and jobs.
+
+import { api } from './api.js';
+import { h } from './dom.js';
+import { nodeState } from './topology.js';
+import {
+  badge, button, capital, card, clock, cpu, dialog, empty, facts, field, heading, jobLink, memory, meter, nodeLink, plural, post, redraw,
+  table, toast,
+} from './widgets.js';
+
+const LOG_LINES_MAX = 500;
+const LOG_PAGES_MAX = 10;
+const ENDED = ['stopped', 'complete', 'failed'];
+const EXAMPLE = `name = "hello"
+kind = "service"
+replicas = 3
+command = ["/bin/sh", "-c", "while true; do date; sleep 1; done"]
+terminationGracePeriodSeconds = 1
+
+[resources]
+requests = { cpu = "100m", memory = "32Mi" }
+`;
+
+const cpuMeter = (node) => meter(node.allocated.cpu_millicores, node.offered.cpu_millicores, cpu);
+const memoryMeter = (node) => meter(node.allocated.memory_bytes, node.offered.memory_bytes, memory);
+const crumb = (href, parent, name) => [h('a', { href }, parent), h('span.soft', ' / '), name];
+const staleNotice = (state) => !state.status?.available && h('p.notice.warn', 'The cluster has no quorum. This is one replica’s copy of the state, which may be out of date.');
+
+function exitText(exit) {
+  if (!exit) return null;
+  if (exit.detail) return `${exit.reason}: ${exit.detail}`;
+  if (!exit.status_known) return exit.reason;
+  return `${exit.signal ? `signal ${exit.signal}` : `code ${exit.code}`} (${exit.reason})`;
+}
+
+export const nodesPage = {
+  view: (state) => [
+    heading('Nodes', 'Machines that run workloads, with the resources allocated on each.'), staleNotice(state),
+    card(plural(state.nodes.length, 'node'), null, table(['Node', 'State', 'Pool', 'CPU', 'Memory', '#Allocations', 'Session with', 'Shard owner'],
+      state.nodes.map((node) => [nodeLink(node.id), badge(nodeState(node)), node.pool, cpuMeter(node), memoryMeter(node), node.allocations, node.session, node.owner]),
+      'No agent has registered.')),
+  ],
+};
+
+export const nodePage = {
+  load: (id) => api(`nodes/${id}`),
+  view: (state, node) => [
+    heading(crumb('#/nodes', 'Nodes', node.id), node.isolation?.level), staleNotice(state),
+    card('Node', badge(nodeState({ ...node, process: state.nodes.find(({ id }) => id === node.id)?.process })), facts({
+      CPU: cpuMeter(node), Memory: memoryMeter(node), Pool: node.pool, Address: node.address, 'Session with': node.session, 'Shard owner': node.owner,
+      Labels: Object.entries(node.labels).map(([key, value]) => h('code', `${key}=${value}`)),
+      Taints: node.taints.length ? node.taints.map((taint) => h('code', taint)) : 'none',
+    })),
+    card('Allocations', null, table(['Allocation', 'State', '#Attempt', '#PID', 'Exit'], node.allocations.map((each) => [
+      jobLink(each.id.replace(/\.\d+$/, ''), each.id), badge(each.state), each.attempt, each.pid || null, exitText(each.exit)]), 'Nothing runs on this node.')),
+  ],
+};
+
+function submitJob() {
+  const body = () => field('Job file', h('textarea', { name: 'text', rows: 14, spellcheck: 'false', required: true }, EXAMPLE), 'TOML, YAML or JSON, as for skerry run.');
+  dialog('Submit a job', body, 'Submit', async ({ text }) => {
+    const { job, version } = await post('jobs', { text });
+    toast(`Submitted ${job}, version ${version}.`);
+    location.hash = `#/jobs/${job}`;
+  });
+}
+
+function stopButton(job) {
+  const stop = () => dialog(`Stop ${job.job}?`, () => h('p', 'All of its allocations are stopped. Submit the job again to restart it.'), 'Stop job', async () => {
+    await post(`jobs/${job.job}/stop`);
+    toast(`Stopped ${job.job}.`);
+  });
+  return !ENDED.includes(job.state) && button('Stop', stop, { kind: 'danger', 'aria-label': `Stop ${job.job}`, key: job.job });
+}
+
+let filter = '';
+
+export const jobsPage = {
+  load: () => api('jobs'),
+  size: ({ jobs }) => jobs.length,
+  view(state, { jobs }) {
+    const shown = jobs.filter((job) => `${job.job} ${job.state}`.includes(filter)).sort((a, b) => ENDED.includes(a.state) - ENDED.includes(b.state) || !a.replicas - !b.replicas);
+    const oninput = (event) => { filter = event.target.value; redraw(); };
+    return [
+      heading('Jobs', 'Services and batch jobs in all namespaces.', button('Submit a job', submitJob, { kind: 'primary' })), staleNotice(state),
+      card(plural(shown.length, 'job'), h('input', { type: 'search', placeholder: 'Filter by name or state', 'aria-label': 'Filter jobs', value: filter, oninput }),
+        table(['Job', 'State', 'Kind', 'Running', '#Pending', '#Failures', '#Version', ''], shown.map((job) => [
+          jobLink(job.job), badge(job.state), job.kind, meter(job.counts.running, job.replicas, String), job.counts.waiting, job.failures, job.version,
+          h('div.tools', stopButton(job))]), filter ? 'No job matches the filter.' : 'No jobs yet. Submit one to see where it is placed.')),
+    ];
+  },
+};
+
+/** Continue reading a job's logs. A node that is cut off must not hide the rest of the page, so errors are kept. */
+async function readLogs(id, { lines = [], cursor = '' } = {}) {
+  let errors = [];
+  try {
+    for (let page = 0; page < LOG_PAGES_MAX; page++) {
+      const read = await api(`jobs/${id}/logs?cursor=${encodeURIComponent(cursor)}`);
+      [lines, cursor] = [[...lines, ...read.lines].slice(-LOG_LINES_MAX), read.cursor];
+      errors = Object.entries(read.errors ?? {}).map(([allocation, error]) => `${allocation}: ${error.detail ?? error}`);
+      if (read.current || read.ended || !read.lines.length) break;
+    }
+  } catch (error) {
+    errors = [error.message];
+  }
+  return { lines, cursor, errors };
+}
+
+function placement(explained) {
+  const format = { cpu, memory, 'ephemeral-storage': memory };
+  const percent = (value, row) => `${Math.round((100 * value) / row.of)}%`;
+  const rows = [
+    ...(explained.scores ?? []).map((row) => [nodeLink(row.node), h('span.badge.good', 'fits'), percent(row.score, row),
+      Object.entries(row.parts).map(([name, value]) => `${name} ${percent(value, row)}`).join(', ')]),
+    ...(explained.nodes ?? []).filter((row) => row.filter).map((row) => [nodeLink(row.node), h('span.badge.bad', row.filter), null,
+      row.need === null ? null : `needs ${(format[row.filter] ?? String)(row.need)}, has ${(format[row.filter] ?? String)(row.have)}`]),
+  ];
+  return card('Placement', explained.profile && h('span.soft', `profile ${explained.profile}`),
+    h('p.text', capital(explained.reason), explained.nearest && ` Nearest fit: ${explained.nearest.node} (${explained.nearest.change}).`),
+    rows.length > 0 && table(['Node', 'Result', '#Score', 'Why'], rows),
+    explained.replaced?.length > 0 && table(['Moved or restarted', 'From', 'To', 'Why'], explained.replaced.map((row) => [row.allocation, nodeLink(row.from), nodeLink(row.to), row.why])));
+}
+
+export const jobPage = {
+  async load(id, before) {
+    const [job, explained, logs] = await Promise.all([api(`jobs/${id}`), api(`jobs/${id}/explain`), readLogs(id, before?.logs)]);
+    return { job, explained, logs };
+  },
+  size: ({ job, explained }) => job.allocations.length + (explained.nodes?.length ?? 0),
+  view: (state, { job, explained, logs }) => [
+    heading(crumb('#/jobs', 'Jobs', job.job), h('code', job.command?.join(' ')), stopButton(job)), staleNotice(state),
+    card('Job', badge(job.state), facts({
+      Kind: job.kind, Version: job.version, Running: meter(job.counts.running, job.replicas, String), Pool: job.pool, Priority: job.priority,
+      Requests: job.requests && `${cpu(job.requests.cpu_millicores)} CPU, ${memory(job.requests.memory_bytes)}`,
+    })),
+    h('div.columns',
+      card('Allocations', null, table(['Allocation', 'State', 'Node', '#Attempt', '#PID', 'Exit'], job.allocations.map((each) => [
+        each.id, badge(each.state), nodeLink(each.node), each.attempt, each.pid || null, exitText(each.exit)]), 'This job has no allocations.')),
+      placement(explained)),
+    card('Logs', h('span.soft', `last ${LOG_LINES_MAX} lines`), h('div', logs.errors.map((error) => h('p.notice.warn', error))),
+      logs.lines.length ? h('div.log', { tabindex: 0, role: 'region', 'aria-label': 'Log lines' }, h('div', logs.lines.map((line) => h('div', { class: line.stream },
+        h('span.soft', `${clock(line.t)} ${line.allocation.split('/').pop()} `), line.text)))) : empty('No output yet.')),
+  ],
+};

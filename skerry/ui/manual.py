@@ -1,0 +1,237 @@
+"""An experiment by hand: the faults that the user injects, the background load, and their export as a scenario."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import secrets
+import time
+from collections import deque
+from collections.abc import Sequence
+from random import Random
+from typing import Any
+
+import structlog
+from msgspec import Struct
+
+from chaos.backends.protocols import Backend
+from chaos.faults.parameters import DURATION_S_MAX, parse_seconds
+from chaos.scenario.cluster_status import StatusReader, until
+from chaos.scenario.load import LoadGenerator
+from chaos.scenario.nemesis import Nemesis
+from chaos.scenario.schema import STEPS_MAX, Load, ScheduledFault, Step, check_fault
+from raft.errors import SkerryError
+from skerry.errors import DashboardConflict
+
+RATE_DEFAULT = 20
+SAMPLES_KEPT = 120
+CLEANUP_S = 60.0
+"""How long a stopped load tries to stop its jobs, which needs a quorum."""
+CLOSE_S = 3.0
+LEAD_S, IDLE_S_MAX, TAIL_S = 2.0, 5.0, 5.0
+"""In a saved scenario: the time before the first fault, the longest gap between faults, and the time at the end."""
+
+log = structlog.get_logger()
+
+
+class Injected(Struct):
+    """A fault injected by hand. Times are Unix seconds, and `end_s` is None while the fault is active."""
+
+    id: str
+    step: Step
+    description: str
+    start_s: float
+    end_s: float | None = None
+
+
+class ManualFaults:
+    """Inject and heal faults through the nemesis, and remember them.
+
+    Attributes:
+        history: The faults in the order of their injection.
+    """
+
+    def __init__(self, backend: Backend, status: StatusReader) -> None:
+        self.history: list[Injected] = []
+        self._nemesis = Nemesis(backend, status, Random(), f"ui{secrets.token_hex(3)}")  # noqa: S311
+        self._timers: dict[str, asyncio.Task[None]] = {}
+        self._lock = asyncio.Lock()
+        self._count = 0
+
+    @property
+    def active(self) -> list[Injected]:
+        """The faults that have not been healed."""
+        return [fault for fault in self.history if fault.end_s is None]
+
+    async def inject(self, step: Step) -> Injected:
+        """Inject a fault. It ends after the step's ``for``, or else after an hour.
+
+        Raises:
+            SkerryError: The step is invalid or unsupported, a selector has no match, or the backend failed.
+        """
+        check_fault(step, "the form")
+        duration_s = parse_seconds(step.for_, "for") if step.for_ else DURATION_S_MAX
+        async with self._lock:
+            if len(self.history) >= STEPS_MAX:
+                raise DashboardConflict(f"the list has {STEPS_MAX} faults", hint="heal them and clear the list")
+            self._count += 1
+            id, start_s = f"f{self._count}", time.time()
+            try:
+                description = await self._nemesis.inject(ScheduledFault(id, step, 0.0, duration_s))
+            except BaseException:
+                await self._nemesis.heal(id)  # it may have taken effect in part
+                raise
+            self.history.append(Injected(id, step, description, start_s))
+            self._timers[id] = asyncio.create_task(self._expire(id, duration_s))
+            return self.history[-1]
+
+    async def _expire(self, id: str, duration_s: float) -> None:
+        await asyncio.sleep(duration_s)
+        del self._timers[id]
+        try:
+            await self.heal(id)
+        except (SkerryError, OSError) as error:
+            log.warning("a fault could not be healed", fault=id, error=str(error))
+
+    async def heal(self, id: str | None = None) -> None:
+        """Heal one fault, or all of them. A fault that cannot be healed stays active, and its error is raised last."""
+        failure: Exception | None = None
+        async with self._lock:
+            for fault in [each for each in self.active if id in (None, each.id)]:
+                try:
+                    await self._nemesis.heal(fault.id)
+                except (SkerryError, OSError) as error:
+                    failure = error
+                    continue
+                fault.end_s = time.time()
+                if timer := self._timers.pop(fault.id, None):
+                    timer.cancel()
+        if failure is not None:
+            raise failure
+
+    def clear(self) -> None:
+        """Forget the healed faults."""
+        self.history = self.active
+
+
+def scenario_text(faults: Sequence[Injected], *, now_s: float, replicas: int, agents: int, rate: int) -> str:
+    """Return a scenario file that repeats these faults. Long periods without a fault are shortened."""
+    steps: list[str] = []
+    origin_s, busy_until_s = (faults[0].start_s if faults else now_s) - LEAD_S, 0.0
+    for fault in faults:
+        origin_s += max(0.0, fault.start_s - origin_s - busy_until_s - IDLE_S_MAX)
+        start_s = round(fault.start_s - origin_s, 1)
+        length_s = max(0.1, round((fault.end_s or now_s) - fault.start_s, 1))
+        busy_until_s = max(busy_until_s, start_s + length_s)
+        fields = {"t": f"{start_s:g}s", "fault": fault.step.fault, **fault.step.parameters, "for": f"{length_s:g}s"}
+        steps += ["[[at]]", *(f"{key} = {json.dumps(value)}" for key, value in fields.items()), ""]
+    return "\n".join(
+        [
+            'lesson = "Recorded in the dashboard."',
+            f'duration = "{math.ceil(busy_until_s + TAIL_S)}s"\n',
+            f"[cluster]\nreplicas = {replicas}\nagents = {agents}\n",
+            f'[load]\nrate = "{rate}/s"\n',
+            *steps,
+            '[expect]\neventually = { leader = "10s", state-hash-equal = "15s" }\n',
+        ]
+    )
+
+
+class BackgroundLoad:
+    """Run the scenarios' load generator for up to an hour, and summarise its writes for each second.
+
+    It is the generator's `Emitter`: the charts show exactly the operations that reach the trace.
+    """
+
+    def __init__(self, backend: Backend) -> None:
+        self.rate = RATE_DEFAULT
+        self._backend = backend
+        self._samples: deque[dict[str, float | None]] = deque(maxlen=SAMPLES_KEPT)
+        self._latencies_ms: list[float] = []
+        self._failed = 0
+        self._stop = asyncio.Event()
+        self._stop.set()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._run_id = ""
+        self._started_s = self._stopped_s = 0.0
+
+    @property
+    def running(self) -> bool:
+        """Whether writes are being sent."""
+        return not self._stop.is_set()
+
+    def describe(self) -> dict[str, Any]:
+        """Return the rate and the latest samples."""
+        return {"running": self.running, "rate": self.rate, "samples": list(self._samples)}
+
+    def run_covering(self, faults: Sequence[Injected]) -> str:
+        """Return the latest load's ID in the trace if all these faults began during it, and otherwise ""."""
+        end_s = math.inf if self.running else self._stopped_s
+        return self._run_id if all(self._started_s <= fault.start_s <= end_s for fault in faults) else ""
+
+    def start(self, rate: int) -> None:
+        """Start sending `rate` writes per second, spread over all replicas."""
+        if self.running:
+            raise DashboardConflict("the load is already running", hint="stop it first")
+        self.rate, self._stop, self._latencies_ms, self._failed = rate, asyncio.Event(), [], 0
+        self._run_id, self._started_s = f"load-{secrets.token_hex(3)}", time.time()
+        task = asyncio.create_task(self._run(self._run_id, self._stop))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def stop(self) -> None:
+        """Stop sending. The load's jobs are stopped in the background."""
+        if self.running:
+            self._stopped_s = time.time()
+            self._stop.set()
+
+    async def close(self) -> None:
+        """Stop, and wait briefly for the load's jobs to be stopped."""
+        self.stop()
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=CLOSE_S)
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _run(self, run: str, stop: asyncio.Event) -> None:
+        generator = LoadGenerator(Load(rate=f"{self.rate}/s"), self._backend.api, self, run, DURATION_S_MAX)
+        sampling = asyncio.create_task(self._sample(stop))
+        try:
+            await generator.run(stop)
+        finally:
+            stop.set()
+            sampling.cancel()
+        await generator.resolve_unknown()
+        await until(generator.stop_jobs, CLEANUP_S)
+
+    def emit(self, kind: str, /, **fields: Any) -> object:
+        """Trace an event of the generator, and count it if it ends a write."""
+        if kind == "op" and fields["ph"] != "invoke" and not fields.get("retry"):
+            if fields["ph"] == "ok":
+                self._latencies_ms.append(fields["latency_ms"])
+            else:
+                self._failed += 1
+        return self._backend.tracer.emit(kind, **fields)
+
+    async def _sample(self, stop: asyncio.Event) -> None:
+        clock = asyncio.get_running_loop().time
+        for _ in range(int(DURATION_S_MAX)):
+            start_s = clock()
+            await asyncio.sleep(1.0)
+            if stop.is_set():
+                return
+            self._samples.append(sample(self._latencies_ms, self._failed, clock() - start_s) | {"time_s": time.time()})
+            self._latencies_ms, self._failed = [], 0
+        stop.set()
+
+
+def sample(latencies_ms: Sequence[float], failed: int, elapsed_s: float) -> dict[str, float | None]:
+    """Return rates per second and nearest-rank percentiles. Without an acknowledged write, there is no latency."""
+    ordered = sorted(latencies_ms)
+    percentiles = {
+        f"p{percent}_ms": round(ordered[math.ceil(len(ordered) * percent / 100) - 1], 1) if ordered else None
+        for percent in (50, 99)
+    }
+    return {"ok": round(len(ordered) / elapsed_s), "failed": round(failed / elapsed_s), **percentiles}

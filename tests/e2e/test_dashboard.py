@@ -1,0 +1,95 @@
+"""The dashboard's pages in a real browser, in front of a fake cluster. `test_compose.py` uses a real one."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+
+import pytest
+
+from chaos.scenario.results import RunResult, write_result
+from tests.support.browser import Page, chromium, tab
+from tests.support.dashboard import TOKEN, FakeCluster, dashboard
+
+pytestmark = pytest.mark.browser
+
+HOSTILE = "<img src=x onerror=alert(1)><b id=injected>"
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[str]:
+    with chromium() as address:
+        yield address
+
+
+async def enter(page: Page) -> None:
+    await page.key("Enter", "\r")
+
+
+async def test_login_keyboard_and_forms(browser, tmp_path):
+    cluster = FakeCluster(tmp_path)
+    async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
+        await page.open(str(client.make_url("/")))
+        await page.shows("Log in to Skerry")
+        assert cluster.requests == []
+        page.errors.clear()  # the 401 responses
+        await page.open(str(client.make_url(f"/?token={TOKEN}")))
+        await page.shows("Topology")
+        assert TOKEN not in await page.run("location.href")
+
+        await page.run("""document.querySelector('[aria-label^="Link from n1 to n2"]').focus()""")
+        await enter(page)
+        assert await page.run("document.activeElement.textContent") == "Cut"
+        await enter(page)
+        await page.until("document.querySelectorAll('.link.bad').length === 2")
+        assert sorted(await cluster.active()) == [("n1", "n2"), ("n2", "n1")]
+        assert await page.run("document.activeElement.textContent") == "Cut", "a refresh keeps the focus"
+
+        await page.key("f")
+        await page.shows("Inject a fault")
+        await page.run("""{ const select = document.querySelector('[name=fault]');
+          select.value = 'delay'; select.dispatchEvent(new Event('change', {bubbles: true})); }""")
+        await page.run("document.querySelector('[name=latency]').value = 'soon'")
+        await page.press("Inject")
+        await page.shows("is not a duration")
+        page.errors.clear()  # the 400 response
+        await page.run("document.querySelector('[name=latency]').value = '70ms'")
+        await page.press("Inject")
+        await page.until("""document.querySelector('[aria-label="Link from n1 to n3: 70 ms"]')""")
+
+        await page.until("!document.querySelector('dialog[open]')")
+        await page.key("s")
+        await page.press("Split")
+        await page.until("document.querySelectorAll('.faults li').length === 3")
+        for key, text in (("2", "Shard owner"), ("4", "minority-leader"), ("5", "No runs yet")):
+            await page.until("!document.querySelector('dialog[open]')")
+            await page.key(key)
+            await page.shows(text)
+        assert page.errors == []
+        assert {url.split("/")[2] for url in page.requests} == {f"127.0.0.1:{client.port}"}
+
+
+async def test_untrusted_text_and_reports_cannot_run_in_the_page(browser, tmp_path):
+    cluster = FakeCluster(tmp_path)
+    job = {"job": "default/web", "state": HOSTILE, "command": [HOSTILE], "counts": {"running": 0}, "allocations": []}
+    line = {"t": 0, "allocation": "default/web.0", "stream": "stdout", "text": f"log {HOSTILE}"}
+    cluster.documents = {
+        "/v1/jobs/default/web": job,
+        "/v1/explain/default/web": {"reason": HOSTILE},
+        "/v1/logs/default/web": {"lines": [line], "cursor": "", "current": True},
+    }
+    (tmp_path / "run").mkdir()
+    write_result(tmp_path / "run", RunResult(HOSTILE, "pass", (), (), {}, {}, ""))
+    (tmp_path / "run" / "report.html").write_text("""<body><script>
+      try { document.body.append(localStorage.getItem('skerry-token')); } catch { document.body.append('denied'); }
+      document.documentElement.dataset.ready = 'yes';</script>""")
+    async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
+        await page.open(str(client.make_url(f"/?token={TOKEN}#/jobs/default/web")))
+        await page.shows(f"log {HOSTILE}")
+        assert await page.run("document.querySelector('#injected')") is None
+        parse = f"try {{ document.body.innerHTML = {json.dumps(HOSTILE)}; }} catch (error) {{ error.name }}"
+        assert await page.run(parse) == "TypeError"
+        await page.run("location.hash = '#/runs/run'")
+        await page.shows(f"Runs / {HOSTILE}")
+        await page.open(await page.run("document.querySelector('iframe').src"))
+        await page.shows("denied")

@@ -1,0 +1,98 @@
+"""A real dashboard in front of a fake cluster of three replicas and one node."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from aiohttp.test_utils import TestClient, TestServer
+
+from chaos.backends.links import LinkFault, LinkMatrix, Pair
+from chaos.backends.protocols import ApiResponse, LiveBackend, NotSent
+from skerry.ui.access import login_token
+from skerry.ui.server import Dashboard
+
+API_TOKEN = "the-api-token"
+TOKEN = login_token(API_TOKEN)
+RESOURCES = {"cpu_millicores": 1000, "memory_bytes": 1 << 30}
+
+
+class FakeCluster:
+    """Plays the API, links, processes and tracer. `documents` are served by path; `requests` logs every request."""
+
+    replicas = ("n1", "n2", "n3")
+    token = API_TOKEN
+
+    def __init__(self, trace: Path) -> None:
+        self.trace = trace
+        self.requests: list[tuple[str, str, Any]] = []
+        self.documents: dict[str, Any] = {}
+        self.impaired: dict[str, tuple[Sequence[Pair], LinkFault]] = {}
+        self.processes = dict.fromkeys((*self.replicas, "a1"), "running")
+        self.views = {name: self.view(name, "n1", 1, self.replicas) for name in self.replicas}
+
+    def view(self, name: str, leader: str, term: int, reaches: Sequence[str], commit: int = 7) -> dict[str, Any]:
+        """The status that one replica reports."""
+        rows = [
+            {"id": id, "role": "unreachable" if id not in reaches else "leader" if id == leader else "follower"}
+            | {"term": term, "leader": leader, "commit_index": commit, "applied_index": commit}
+            for id in self.replicas
+        ]
+        node = {"id": "a1", "state": "ready", "connected": True, "session": "n1", "owner": "n2", "pool": "default"}
+        health = "healthy" if len(reaches) > 1 else "unavailable"
+        return {
+            "summary": health, "health": health, "available": len(reaches) > 1, "leader": leader, "term": term,
+            "answered_by": name, "shard_owners": self.replicas, "alerts": [], "warnings": [], "replicas": rows,
+            "nodes": [node | {"allocations": 0, "offered": RESOURCES, "allocated": RESOURCES}],
+        }  # fmt: skip
+
+    async def request(self, replica: str, path: str, *, body: Any = None, timeout_s: float) -> ApiResponse:
+        self.requests.append((replica, path, body))
+        route = path.partition("?")[0]
+        if self.processes[replica] != "running":
+            raise NotSent("unreachable")
+        if body is not None:
+            return ApiResponse(200, {"job": "default/web", "version": 1, "index": len(self.requests)})
+        if route == "/v1/status":
+            return ApiResponse(200, self.views[replica])
+        if route in self.documents:
+            return ApiResponse(200, self.documents[route])
+        return ApiResponse(404, {"code": "no-such-job", "detail": "there is no such job"})
+
+    async def matrix(self) -> LinkMatrix:
+        return LinkMatrix((a, b) for a in self.processes for b in self.replicas if a != b)
+
+    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkFault) -> None:
+        self.impaired[fault] = (pairs, effect)
+
+    async def heal(self, fault: str) -> None:
+        self.impaired.pop(fault, None)
+
+    async def active(self) -> dict[Pair, LinkFault]:
+        return {pair: effect for pairs, effect in self.impaired.values() for pair in pairs}
+
+    async def states(self) -> dict[str, str]:
+        return dict(self.processes)
+
+    async def pause(self, name: str) -> None:
+        self.processes[name] = "paused"
+
+    async def resume(self, name: str) -> None:
+        self.processes[name] = "running"
+
+    async def collect_trace(self) -> None:
+        pass
+
+    def emit(self, kind: str, /, **fields: Any) -> None:
+        pass
+
+
+@contextlib.asynccontextmanager
+async def dashboard(cluster: Any, runs: Path) -> AsyncIterator[TestClient]:
+    """Serve the dashboard on loopback, and yield a client that has the token."""
+    backend = LiveBackend("proxy", cluster, cluster, cluster, cluster)
+    server = TestServer(Dashboard(cluster, backend, runs, {}).application())
+    async with TestClient(server, headers={"Authorization": f"Bearer {TOKEN}"}) as client:
+        yield client
