@@ -75,11 +75,14 @@ class Page:
     async def until(self, script: str, limit_s: float = ANSWER_S) -> None:
         """Wait for an expression to become true, asked after every frame of the page."""
         ready = f"""new Promise((done) => {{
+          let over = false;
+          setTimeout(() => {{ over = true; }}, 5000);
           const look = () => {{ let is = false; try {{ is = !!({script}); }} catch {{ /* not yet */ }}
-            if (is) done(true); else setTimeout(look, 10); }};
+            if (is || over) done(is); else setTimeout(look, 10); }};
           look(); }})"""
         async with asyncio.timeout(limit_s):
-            await self.run(ready)
+            while not await self.run(ready):  # in rounds, because a single request has a shorter timeout
+                pass
 
     async def open(self, address: str) -> None:
         await self.ask("Page.navigate", url=address)
