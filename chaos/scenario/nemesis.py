@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from chaos.backends.links import LinkMatrix
-from chaos.backends.protocols import Backend
+from chaos.backends.protocols import Backend, LiveBackend
 from chaos.errors import ChaosError, ScenarioInvalid, SelectorUnresolved
 from chaos.faults.registry import FAULTS, Fault, check_supported
 from chaos.scenario.cluster_status import StatusReader
@@ -72,7 +72,18 @@ class Nemesis:
         roles, matrix = await self._status.known_roles(refresh_leader=False), await self._matrix(schedule)
         for faults in _by_start(schedule).values():
             with _blaming(faults, "injected"):
-                check_resolvable(faults, roles, matrix)
+                await self._check_supervised(check_resolvable(faults, roles, matrix))
+
+    async def _check_supervised(self, faults: Sequence[ResolvedFault]) -> None:
+        """Reject signals to processes that no supervisor controls, such as agents that were started by hand."""
+        targets = {node for fault in faults if fault.kind in SIGNALS for node in fault.nodes}
+        if not targets or not isinstance(self._backend, LiveBackend):
+            return
+        if missing := sorted(targets - set(await self._backend.processes.states())):
+            raise SelectorUnresolved(
+                f"no supervisor controls {', '.join(missing)}",
+                hint="choose another target; for a remote cluster, list the supervisors in SKERRY_SUPERVISORS",
+            )
 
     async def run(self, schedule: Sequence[ScheduledFault], say: Callable[[str], None]) -> None:
         """Inject and heal each fault at its time, counted from now. A slow step does not delay the later ones.

@@ -74,16 +74,14 @@ def resolve_together(
     return resolved
 
 
-def check_resolvable(faults: Sequence[ScheduledFault], roles: Roles, matrix: LinkMatrix) -> None:
-    """Raise SelectorUnresolved if `resolve_together` would fail whichever replica leads."""
+def check_resolvable(faults: Sequence[ScheduledFault], roles: Roles, matrix: LinkMatrix) -> list[ResolvedFault]:
+    """Dry-run `resolve_together`. Raise SelectorUnresolved if it would fail whichever replica leads."""
     errors = []
     for leader in sorted(roles.replicas, key=lambda replica: replica != roles.leader):
         try:
-            resolve_together(faults, replace(roles, leader=leader), matrix, Random(0))  # noqa: S311  a dry run
+            return resolve_together(faults, replace(roles, leader=leader), matrix, Random(0))  # noqa: S311  a dry run
         except SelectorUnresolved as error:
             errors.append(error)
-        else:
-            return
     raise errors[0]
 
 

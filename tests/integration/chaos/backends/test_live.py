@@ -7,15 +7,18 @@ import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from chaos.backends.live import heal_everything, open_backend, run_scenario
 from chaos.backends.toxiproxy_client import ToxiproxyClient
-from chaos.errors import ProxyRefused
+from chaos.errors import ProxyRefused, SelectorUnresolved
 from chaos.explain.summary import explain_directory
+from chaos.scenario.cluster_status import StatusReader
+from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.runner import ended_early
-from chaos.scenario.schema import parse_scenario
+from chaos.scenario.schema import ScheduledFault, Step, parse_scenario
 from chaos.trace.faults import fault_intervals
 from chaos.trace.reader import read_trace
 from skerry.dev.control import DevCluster, RemoteCluster
@@ -150,6 +153,14 @@ async def test_stock_toxiproxy_server_gets_a_verdict(cluster: DevCluster, tmp_pa
         remote = Untraced(cluster.apis, token=cluster.token, chaos_api=url, chaos_token=cluster.token, trace=tmp_path)
         result = await run_scenario(parse_scenario(EXTERNAL, "external.toml"), remote)
     assert (result.verdict, result.reasons) == ("pass", ())
+
+
+async def test_process_without_a_supervisor_is_rejected_before_any_fault(cluster: DevCluster, tmp_path: Path) -> None:
+    remote = RemoteCluster(cluster.apis, token=cluster.token, chaos_api="", chaos_token=None, trace=tmp_path)
+    async with open_backend(remote) as backend:
+        nemesis = Nemesis(backend, StatusReader(backend.api), Random(1), "r")
+        with pytest.raises(SelectorUnresolved, match="no supervisor controls n2"):
+            await nemesis.check([ScheduledFault("f", Step("0s", fault="kill", target="replica:n2"), 0, 1)])
 
 
 async def test_faults_of_a_killed_injector_end_and_their_heals_are_traced(cluster: DevCluster) -> None:
