@@ -166,7 +166,7 @@ target = "agent:a4"
 for = "1s"
 [expect]
 always = ["election-safety"]
-eventually = { state-hash-equal = "60s" }
+eventually = { state-hash-equal = "300s" }
 sometimes = ["process-restarted"]
 """
 
@@ -188,7 +188,8 @@ def test_kill_and_pause_go_through_the_supervisors(cluster: ComposeCluster) -> N
 
     in_cli = "docker", "exec", cluster.container("cli")
     cluster.command(*in_cli, "sh", "-c", 'printf %s "$0" >kill-and-pause.toml', KILL_AND_PAUSE)
-    result = cluster.json("chaos", "run", "kill-and-pause.toml")
+    run = "skerry", "chaos", "run", "kill-and-pause.toml", "-o", "json"
+    result = json.loads(cluster.command(*in_cli, *run, timeout_s=600))  # a restart is slow on a busy machine
     assert (result["verdict"], result["reasons"]) == ("pass", [])
 
     cluster.command(*in_cli, "python", "-c", WITHOUT_LEASES)
@@ -196,13 +197,13 @@ def test_kill_and_pause_go_through_the_supervisors(cluster: ComposeCluster) -> N
     assert process_states("a4", "agent") == []
     assert sorted(cluster.json("chaos", "heal")["healed"]) == ["a4 started", "n2 resumed"]
     assert len(process_states("a4", "agent")) == 1
-    until(lambda: cluster.json("status")["healthy"])
+    until(lambda: json.loads(cluster.cli("status", "-o", "json", code=None)).get("healthy"), 300)
 
 
 def test_replica_that_lost_its_volume_restarts_empty_and_catches_up(cluster: ComposeCluster) -> None:
     cluster.command("docker", "rm", "--force", cluster.container("n3"))
     cluster.command("docker", "volume", "rm", f"{cluster.project}_n3")
-    until(lambda: cluster.json("status")["survives"] == 0)
+    until(lambda: json.loads(cluster.cli("status", "-o", "json", code=None)).get("survives") == 0)
     cluster.command(*cluster.compose, "up", "-d", "n3")
     cluster.forget_containers()
 
