@@ -140,6 +140,6 @@ export const jobPage = {
       placement(explained)),
     card('Logs', h('span.soft', `last ${LOG_LINES_MAX} lines`), h('div', logs.errors.map((error) => h('p.notice.warn', error))),
       logs.lines.length ? h('div.log', { tabindex: 0, role: 'region', 'aria-label': 'Log lines' }, h('div', logs.lines.map((line) => h('div', { class: line.stream },
-        h('span.soft', `${clock(line.t)} ${line.allocation.split('/').pop()} `), line.text)))) : empty('No output yet.')),
+        h('span.soft', `${clock(line.t)} ${line.allocation.split('/').pop()} `), line.text)))) : !logs.errors.length && empty('No output yet.')),
   ],
 };
