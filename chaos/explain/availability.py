@@ -6,7 +6,15 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from chaos.explain.causes import Cause, leader_impairment, leader_losses, leaders, timeout_growths, unknown_cause
+from chaos.explain.causes import (
+    Cause,
+    leader_impairment,
+    leader_losses,
+    leaders,
+    quorum_round_trip_ms,
+    timeout_growths,
+    unknown_cause,
+)
 from chaos.explain.faults import described_faults, leader_at
 from chaos.explain.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
 from chaos.trace.events import Event, Trace
@@ -78,7 +86,25 @@ def outage_causes(trace: Trace, outage: Outage) -> list[Cause]:
         causes.append(Cause(f"for {duration(stuck_ms)} no replica could reach a majority", (stuck[0].began,)))
     if losses and (cause := _stale_candidates(trace, outage, phases)) is not None:
         causes.append(cause)
+    if (cause := _early_timeouts(trace, outage)) is not None:
+        causes.append(cause)
     return list({cause.text: cause for cause in causes}.values())
+
+
+def _early_timeouts(trace: Trace, outage: Outage) -> Cause | None:
+    """Return a cause if there was a leader, but clients timed out before it could reach a majority and hear back."""
+    for each in outage.writes:
+        phase = phase_at(trace, each.sent.ms)
+        if each.ended is None or each.ended.text("code") != "timeout" or each.ended.ms >= phase.until_ms:
+            continue
+        leader = leader_at(trace, each.ended) if any(state.latency_ms for state in phase.links.values()) else ""
+        if leader and each.latency_ms < (round_trip_ms := quorum_round_trip_ms(phase, leader)):
+            text = (
+                f"while {leader} led, requests timed out after {duration(each.latency_ms)}, "
+                f"less than its round trip to a majority (up to {duration(round_trip_ms)})"
+            )
+            return Cause(text, (each.sent, each.ended, phase.began))
+    return None
 
 
 def _overlap_ms(period: Phase | Outage, outage: Outage) -> int:
@@ -243,13 +269,20 @@ def _stranded(trace: Trace, node: str, leader: str, began: Event, until_ms: int)
 
 
 def split_by_faults(trace: Trace, attempts: Sequence[Write]) -> tuple[list[Write], list[Write]]:
-    """Return the acknowledged attempts that overlapped no fault, and those that overlapped one."""
+    """Return the acknowledged attempts that overlapped no fault, and those that overlapped one.
+
+    An attempt that was sent after a fault, while its backlog was still in flight, belongs to neither group.
+    """
+    backlog_until_ms = 0
     healthy: list[Write] = []
     faulty: list[Write] = []
     for each in attempts:
         if each.acknowledged and each.ended is not None:
-            overlaps = any(phase.faults for phase in phases_between(trace, each.sent.ms, each.ended.ms))
-            (faulty if overlaps else healthy).append(each)
+            if any(phase.faults for phase in phases_between(trace, each.sent.ms, each.ended.ms)):
+                faulty.append(each)
+                backlog_until_ms = max(backlog_until_ms, each.ended.ms)
+            elif each.sent.ms >= backlog_until_ms:
+                healthy.append(each)
     return healthy, faulty
 
 

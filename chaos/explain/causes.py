@@ -159,7 +159,7 @@ def _cause(trace: Trace, led: Event, ended: Event, successor: Event | None) -> C
     if (cause := leader_impairment(leader, phases)) is not None:
         return cause
     for phase in phases:
-        if 0 < timeout_ms <= (round_trip_ms := _quorum_round_trip_ms(phase, leader)):
+        if 0 < timeout_ms <= (round_trip_ms := quorum_round_trip_ms(phase, leader)):
             text = (
                 f"a round trip from the leader {leader} to a majority took up to {duration(round_trip_ms)}, "
                 f"but the election timeout was {timeout_ms} ms"
@@ -188,7 +188,7 @@ def leader_impairment(leader: str, phases: Sequence[Phase]) -> Cause | None:
     return None
 
 
-def _quorum_round_trip_ms(phase: Phase, leader: str) -> float:
+def quorum_round_trip_ms(phase: Phase, leader: str) -> float:
     """Return the longest delay that faults add to a round trip to the fastest majority."""
     round_trips_ms = sorted(
         phase.round_trip_ms(leader, voter) + phase.link(leader, voter).jitter_ms + phase.link(voter, leader).jitter_ms

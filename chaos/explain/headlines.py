@@ -12,6 +12,7 @@ from chaos.explain.availability import outage_causes, partial_outages, side_name
 from chaos.explain.causes import leader_losses, leaders, timeout_growths
 from chaos.explain.faults import describe_state, described_faults
 from chaos.explain.sentence import duration, elapsed, join_names, join_some, pluralise
+from chaos.explain.workloads import disruption
 from chaos.trace.events import Trace
 from chaos.trace.outages import outages, percentile_ms, writes
 from chaos.trace.reachability import reachability
@@ -38,7 +39,7 @@ def headlines(trace: Trace, findings: Sequence[Finding] | None = None, *, since_
     return [
         Headline("Faults", _faults(trace, since_s)),
         Headline("Leadership", _leadership(trace, since_s)),
-        Headline("Availability", _availability(trace, since_s)),
+        Headline("Availability", f"{_availability(trace, since_s)} {disruption(trace, since_s)}".rstrip()),
         Headline("Latency", _latency(trace, since_s)),
         Headline("Safety", _safety(trace.derive(check_trace).invariants if findings is None else findings)),
     ]
@@ -113,10 +114,11 @@ def _latency(trace: Trace, since_s: float) -> str:
 
 
 def _safety(findings: Sequence[Finding]) -> str:
+    held = [each.name for each in findings if each.ok]
+    durable = " No acknowledged write was lost." if "no-acknowledged-placement-lost" in held else ""
     if violated := [each for each in findings if each.ok is False]:
         others = f" Also violated: {join_names([each.name for each in violated[1:]])}." if violated[1:] else ""
-        return f"Violated {violated[0].name}: {violated[0].detail}.{others}"
-    held = [each.name for each in findings if each.ok]
+        return f"Violated {violated[0].name}: {violated[0].detail}.{others}{durable}"
     text = f"{pluralise(len(held), 'invariant').capitalize()} held, and none was violated"
     text += f"; {len(findings) - len(held)} could not be checked." if len(held) < len(findings) else "."
-    return f"{text} No acknowledged write was lost." if "no-acknowledged-placement-lost" in held else text
+    return text + durable

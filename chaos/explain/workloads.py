@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections import Counter
 
 from chaos.checkers.client_requests import WRITES
-from chaos.explain.sentence import TimedSentence, elapsed, join_names, pluralise, sentence_at
+from chaos.explain.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
 from chaos.trace.attempts import Attempt, gap_ms, overlap_ms, successions
 from chaos.trace.events import Event, Trace
 
-EXIT_REASONS = {"lease": "its node's lease expired", "timeout": "it exceeded its deadline"}
+EXIT_REASONS = {"lease": "the node's lease expired", "timeout": "the deadline was exceeded"}
 """Descriptions of the exit reasons that are not self-explanatory."""
+NODES_MAX = 5
 
 
 def _job_label(trace: Trace, job: str) -> str:
@@ -231,6 +232,30 @@ def replacements(trace: Trace) -> list[TimedSentence]:
         if older.node != newer.node:
             groups.setdefault((older.node, _job_label_of(trace, older.allocation)), []).append((older, newer))
     return [_replacement(node, job, pairs) for (node, job), pairs in groups.items()]
+
+
+def disruption(trace: Trace, since_s: float) -> str:
+    """Summarise the lost nodes and their workloads since a Unix time. Return "" if there were none."""
+    lost = {e.text("node"): e for e in trace.kind("node") if e.f.get("do") == "lost" and e.t >= since_s}
+    expiries = [e for e in trace.kind("lease") if e.f.get("do") == "expire" and e.t >= since_s]
+    told = []
+    if fenced := sum(max(0, event.number("fenced")) for event in expiries):
+        told.append(f"{pluralise(fenced, 'workload was', 'workloads were')} fenced")
+    if lost:
+        told.append(f"{join_some(sorted(lost), NODES_MAX, ', ')} {'was' if len(lost) == 1 else 'were'} declared lost")
+    moved = [
+        (older, newer)
+        for older, newer in (successions(trace) if lost else [])
+        if older.node in lost and older.node != newer.node and newer.started.t >= since_s
+    ]
+    if moved:
+        text = f"{pluralise(len(moved), 'allocation')} moved"
+        if gap := max(max(0, gap_ms(older, newer) or 0) for older, newer in moved):
+            text += f", after up to {duration(gap)} without running"
+        if overlap := max(overlap_ms(older, newer) for older, newer in moved):
+            text += f", and ran twice for up to {duration(overlap)}"
+        told.append(text)
+    return f"Nodes: {'; '.join(told)}." if told else ""
 
 
 def _replacement(node: str, job: str, pairs: list[tuple[Attempt, Attempt]]) -> TimedSentence:

@@ -37,10 +37,10 @@ WRITES_PER_BUCKET = 10
 
 _TONES = {"pass": "good", "fail": "bad"}
 _TILES = (
-    ("unavailable_ms", "Longest write gap"),
+    ("unavailable_ms", "Longest gap in acks"),
     ("recovery_ms", "Recovery after heal"),
     ("write_p50_ms", "Median write"),
-    ("write_p99_ms", "p99 write"),
+    ("write_p99_ms", "p99 with retries"),
     ("elections", "Elections"),
     ("acked", "Writes acknowledged"),
     ("acked_lost", "Of those, lost"),

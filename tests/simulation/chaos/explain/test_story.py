@@ -98,15 +98,42 @@ def test_high_latency_shows_the_outage_the_latency_and_the_growing_timeout(tmp_p
     story, lines = told(tmp_path, delay, seconds=18, load='timeout = "15s"')
     assert f"was delayed by {latency_ms} ms one way" in story
     assert re.search(r"Outage: no write was acknowledged for [\d.]+ s.* Cause: a round trip from the leader", story)
+    assert "requests timed out" not in story
     assert story.count("Outage:") == 1, "slow writes are not outages"
     assert re.search(r"Recovery: writes resumed after .* with the fault still in place", story)
     assert re.search(r"the median write took [\d.]+ s .* against \d+ ms without faults", story)
+    assert re.search(r"\(p99 \d ms\) without faults", lines["Latency"]), "the backlog is not part of the baseline"
     for text in (story, lines["Latency"]):
         assert re.search(r"election timeout .*grew from 150 ms to (as much as )?\d{4} ms", text)
 
 
+def test_outage_under_a_leader_is_blamed_on_the_short_request_timeout(tmp_path: Path) -> None:
+    delay = step("500ms", "delay", "6s", from_="replicas", to="replicas", latency="300ms")
+    _, lines = told(tmp_path, delay, seconds=7, load='timeout = "400ms"')
+    cause = "requests timed out after 400 ms, less than its round trip to a majority (up to 600 ms)"
+    assert cause in lines["Availability"]
+
+
+def test_summary_tells_what_happened_to_the_workloads_of_a_lost_node(tmp_path: Path) -> None:
+    load = 'jobs = 1\nreplicas = 2\nkind = "service"\ncommand = ["/bin/sleep", "100"]\non_disconnect = "stop"'
+    _, lines = told(tmp_path, step("1s", "isolate", "22s", target="agent:a1"), seconds=24, agents=2, load=load)
+    assert re.search(
+        r"Nodes: 1 workload was fenced; a1 was declared lost; 1 allocation moved, after up to [\d.]+ s without running",
+        lines["Availability"],
+    )
+
+
+def test_summary_of_a_violation_still_says_whether_a_write_was_lost(tmp_path: Path) -> None:
+    text = 'name = "told"\nduration = "3s"\nbreaks = ["no-check-quorum"]\n[load]\nrate = "5/s"\n'
+    run_scenario(parse_scenario(text + step("500ms", "isolate", "2s", target="leader"), "told.toml"), out=tmp_path)
+    safety = headlines(read_trace(tmp_path))[-1].text
+    assert safety.startswith("Violated cut-off-leader-steps-down")
+    assert safety.endswith("No acknowledged write was lost.")
+
+
 def test_jobs_of_the_load_are_told_together(tmp_path: Path) -> None:
     load = 'jobs = 12\nreplicas = 1\nkind = "service"\ncommand = ["/bin/sleep", "100"]'
-    story, _ = told(tmp_path, step("1s", "kill", "1s", target="follower"), seconds=3, agents=1, load=load)
+    story, lines = told(tmp_path, step("1s", "kill", "1s", target="follower"), seconds=3, agents=1, load=load)
+    assert "Nodes:" not in lines["Availability"]
     assert len([line for line in story.splitlines() if re.search(r"placed|attempts? of", line)]) == 2
     assert "12 attempts of the load's jobs" in story
