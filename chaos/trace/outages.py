@@ -18,7 +18,7 @@ WRITES = ("submit", "stop")
 OUTAGE_MIN_MS = 100
 """Shorter gaps are not outages."""
 STALL_MS = 500
-"""On a connected cluster, a shorter gap in which no write failed is latency and not an outage."""
+"""For a replica that reaches a leader with a majority, a shorter gap without a failed write is only latency."""
 IDLE_MS = 2_000
 """If no write is sent for this long after the last failure, the trace does not show when the outage ended."""
 APPLICATION_ERRORS = ("version-conflict", "over-quota", "too-many-allocations", "no-such-job")
@@ -171,6 +171,18 @@ def _last_evidence(attempts: Sequence[Write], limit: Event) -> Event:
     return last if last.hlc < limit.hlc else limit
 
 
+def _obstructed(trace: Trace, gap: Outage, replica: str) -> bool:
+    """Return whether a fault may have separated `replica` from a leader with a majority during a gap."""
+    phases = [p for p in phases_between(trace, gap.since_ms, gap.until_ms) if p.cuts or p.down or p.paused]
+    if not phases:
+        return False
+    elected = [role for role in trace.kind("role") if role.f.get("role") == "leader" and role.ms <= gap.since_ms]
+    if not elected or not replica:
+        return True
+    leader = elected[-1].n
+    return not all(phase.reaches_majority(leader) and phase.connected(replica, leader) for phase in phases)
+
+
 def _only_slow(trace: Trace, gap: Outage, served: Write | None) -> bool:
     """Return whether the gap is the normal latency of a delayed network or slow disks.
 
@@ -178,10 +190,7 @@ def _only_slow(trace: Trace, gap: Outage, served: Write | None) -> bool:
     """
     if not all(each.acknowledged for each in gap.writes if served is None or each.replica == served.replica):
         return False
-    broken = any(
-        phase.cuts or phase.down or phase.paused for phase in phases_between(trace, gap.since_ms, gap.until_ms)
-    )
-    if not broken and gap.duration_ms < STALL_MS:
+    if gap.duration_ms < STALL_MS and not _obstructed(trace, gap, served.replica if served else ""):
         return True
     for phase in phases_between(trace, 0, gap.until_ms):
         states = [state for pair, state in phase.links.items() if set(pair) <= set(phase.voters)]

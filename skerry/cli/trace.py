@@ -114,9 +114,12 @@ def explain(directory: Path, output: str, verbose: bool) -> int:
     """
     from chaos.explain.headlines import headlines
     from chaos.explain.summary import explain_trace
+    from chaos.scenario.results import TRACE_DIRECTORY, read_result
 
     found = _read(directory)
-    summary, sentences = headlines(found), explain_trace(found)
+    result = read_result(directory.parent if directory.name == TRACE_DIRECTORY else directory)
+    started_s = result.started_s if result is not None else None
+    summary, sentences = headlines(found, since_s=started_s or 0), explain_trace(found)
     if output == "json":
         print_json(msgspec.to_builtins({"summary": summary, "sentences": sentences}))
         return OK

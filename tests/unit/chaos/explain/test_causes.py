@@ -115,6 +115,14 @@ def test_briefly_slow_write_is_not_an_outage(tmp_path: Path, phase: str, took_ms
     assert len(outages(made.trace(tmp_path))) == count
 
 
+@pytest.mark.parametrize(("replica", "count"), [("n1", 0), ("n2", 0), ("n3", 1)])
+def test_cut_elsewhere_does_not_turn_a_slow_write_into_an_outage(tmp_path: Path, replica: str, count: int) -> None:
+    made = started_cluster()
+    made.fault("f", "partition", links=BOTH_WAYS[2:])
+    write(made, replica, "ok", took_ms=300)
+    assert len(outages(made.trace(tmp_path))) == count
+
+
 def test_step_down_during_the_shutdown_of_the_cluster_is_no_leader_change(tmp_path: Path) -> None:
     made = started_cluster()
     made.emit("n1", "role", role="follower", term=1, leader=None, why="no majority answered (check-quorum)")

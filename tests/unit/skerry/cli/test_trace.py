@@ -34,6 +34,14 @@ def test_explain_starts_with_five_lines(trace: Run, tmp_path: Path) -> None:
     assert labels == ["Faults", "Leadership", "Availability", "Latency", "Safety", ""]
 
 
+def test_summary_of_a_run_leaves_out_earlier_faults_on_the_same_cluster(trace: Run, tmp_path: Path) -> None:
+    made = good_run()
+    made.write(tmp_path / "trace")
+    assert "No fault was injected" not in trace("explain", tmp_path / "trace")[1]
+    write_result(tmp_path, RunResult("x", "pass", (), (), {}, {}, "", started_s=made.ms / 1000 + 1))
+    assert "No fault was injected" in trace("explain", tmp_path)[1]
+
+
 def test_diff_of_equal_runs(trace: Run, tmp_path: Path) -> None:
     code, out, _ = trace("diff", good_run().write(tmp_path / "a"), good_run().write(tmp_path / "b"))
     assert code == 0
