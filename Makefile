@@ -12,7 +12,7 @@ PACKAGES := skerry raft cluster scheduler agents chaos
 SYSTEM_TESTS := tests/integration tests/e2e
 PYTEST := $(BIN)/python -m pytest --quiet --numprocesses auto
 
-.PHONY: install demo test test-system lint bench soak docs reference clean system-packages image
+.PHONY: install demo test test-system lint bench soak catalogue docs reference clean system-packages image
 .DELETE_ON_ERROR:
 
 install: $(STAMP)
@@ -62,8 +62,13 @@ bench: $(STAMP)
 	@mkdir -p out/bench
 	@$(BIN)/python -m benchmarks raft --docs docs/benchmarks.md -o json
 
+# Runs every built-in chaos scenario that has a live backend, or those named in SCENARIOS, on real processes.
+catalogue: $(STAMP)
+	@$(BIN)/python tools/run_catalogue.py $(SCENARIOS)
+
 # Takes hours: SIM_SEEDS whole-cluster seeds, the Raft model checker, SEEDS Raft schedules, JOB_EXAMPLES generated jobs,
-# and FUZZ_S seconds of fuzzing per decoder. An interrupted run resumes; the results are in out/soak/COMMIT/report.txt.
+# FUZZ_S seconds of fuzzing per decoder, and the live catalogue.
+# An interrupted run resumes; the results are in out/soak/COMMIT/report.txt.
 soak: $(STAMP)
 	@mkdir -p out/soak
 	$(BIN)/python -m chaos.fuzz.soak out/soak/$(COMMIT) $(SIM_SEEDS)
@@ -71,6 +76,7 @@ soak: $(STAMP)
 	@SKERRY_SEEDS=$(SEEDS) $(BIN)/python -m pytest tests/simulation -o timeout=0 $(PYTEST_FLAGS)
 	@SKERRY_JOB_EXAMPLES=$(JOB_EXAMPLES) $(BIN)/python -m pytest tests/unit/scheduler/jobspec/test_schema.py -o timeout=0 $(PYTEST_FLAGS)
 	@SKERRY_FUZZ_S=$(FUZZ_S) $(BIN)/python -m pytest tests/unit/test_decoders_fuzzed.py -o timeout=0 $(PYTEST_FLAGS)
+	@$(MAKE) --no-print-directory catalogue
 
 # BASE_IMAGE=NAME selects the base image; see docs/guides/compose.md.
 IMAGE ?= skerry:local

@@ -1,6 +1,6 @@
 """Generate the pages in docs/reference from the definitions in the code.
 
-Run ``make reference`` after changing a command, route, setting, job field, metric, error, checker or fault.
+Run ``make reference`` after changing a command, route, setting, job field, metric, error, checker, fault or scenario.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ from msgspec import inspect as types
 
 from chaos.checkers import CHECKERS
 from chaos.faults.parameters import PARAMETERS
-from chaos.faults.registry import FAULTS
+from chaos.faults.registry import BACKENDS, FAULTS
+from chaos.scenario.schema import ClusterSize, builtin_scenarios
 from cluster.config.settings import Config, all_keys
 from cluster.http.problems import STATUSES, Problem
 from cluster.telemetry.metrics import Metrics
@@ -400,6 +401,33 @@ def faults_page() -> Iterator[str]:
     yield table(("Parameter", "Meaning"), ((f"`{name}`", prose(each.description)) for name, each in PARAMETERS.items()))
 
 
+def scenarios_page() -> Iterator[str]:
+    """Document the built-in scenarios."""
+    yield "# Scenarios"
+    yield (
+        "Run one with `skerry chaos run NAME --backend BACKEND`, or start with the\n"
+        "[partition tutorial](../partition-tutorial.md). A backend's column gives the verdict to expect, and is empty\n"
+        "if the backend lacks one of the scenario's [faults](faults.md). A scenario marked `fail` demonstrates a\n"
+        "violation. Change a parameter with `--param NAME=VALUE`, or vary it with `skerry chaos sweep`."
+    )
+    yield (
+        "`make test` checks the `sim` column. `make catalogue` runs each live scenario once, on `proxy` if it can and\n"
+        "otherwise on `netns`. An overloaded machine can cause extra elections and exceed a latency budget."
+    )
+    rows = []
+    for scenario in builtin_scenarios():
+        notes = [prose(scenario.lesson)]
+        if scenario.params:
+            notes.append(f"Parameters: {codes(f'{name}={value}' for name, value in scenario.params.items())}.")
+        if scenario.cluster.replicas > ClusterSize().replicas:
+            notes.append(f"Needs {scenario.cluster.replicas} replicas.")
+        link = f"[`{scenario.name}`](../../chaos/scenarios/{scenario.name}.toml)"
+        verdicts = (scenario.verdict if backend in scenario.backends else "" for backend in BACKENDS)
+        faults = codes(dict.fromkeys(step.fault for step in scenario.at if step.fault))
+        rows.append((link, faults, *verdicts, " ".join(notes)))
+    yield table(("Scenario", "Faults", *(f"`{backend}`" for backend in BACKENDS), "Lesson"), rows)
+
+
 PAGES = {
     "cli.md": cli_page,
     "api.md": api_page,
@@ -409,6 +437,7 @@ PAGES = {
     "errors.md": errors_page,
     "checkers.md": checkers_page,
     "faults.md": faults_page,
+    "scenarios.md": scenarios_page,
 }
 
 

@@ -20,7 +20,7 @@ from chaos.checkers import CHECKERS
 from chaos.errors import ScenarioInvalid
 from chaos.faults.parameters import PARAMETERS
 from chaos.faults.parameters import parse_seconds as parse_seconds
-from chaos.faults.registry import find_fault
+from chaos.faults.registry import BACKENDS, FAULTS, find_fault
 from chaos.scenario.params import apply_params
 from chaos.scenario.results import Value
 from chaos.scenario.selectors import check_selector
@@ -207,6 +207,8 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
 
     name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$")]
     lesson: Annotated[str, Meta(max_length=500)] = ""
+    verdict: Literal["pass", "fail"] = "pass"
+    """The documented verdict: "fail" if the scenario demonstrates a violation. It does not change a run's verdict."""
     seed: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0
     duration: str = "15s"
     params: dict[str, Value] = field(default_factory=dict)
@@ -219,6 +221,12 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
     load: Load = field(default_factory=Load)
     at: Annotated[tuple[Step, ...], Meta(max_length=STEPS_MAX)] = ()
     expect: Expect = field(default_factory=Expect)
+
+    @property
+    def backends(self) -> list[str]:
+        """The backends that support all of the scenario's faults."""
+        specs = [FAULTS[step.fault] for step in self.at if step.fault is not None]
+        return [backend for backend in BACKENDS if all(backend in spec.backends for spec in specs)]
 
     @property
     def side_names(self) -> list[str]:

@@ -70,14 +70,16 @@ def chaos() -> None:
 @chaos.command("ls")
 @output_option
 def list_scenarios(output: str) -> int:
-    """List the built-in scenarios."""
+    """List the built-in scenarios, with their backends and the verdict to expect."""
     from chaos.scenario.schema import builtin_scenarios
 
     rows = builtin_scenarios()
     if output == "json":
-        print_json({"scenarios": [{"name": s.name, "lesson": s.lesson} for s in rows]})
+        fields = ("name", "lesson", "backends", "verdict")
+        print_json({"scenarios": [{name: getattr(s, name) for name in fields} for s in rows]})
     else:
-        print_table(("scenario", "lesson"), [(s.name, s.lesson) for s in rows])
+        columns = ("scenario", "backends", "verdict", "lesson")
+        print_table(columns, [(s.name, ",".join(s.backends), s.verdict, s.lesson) for s in rows])
     return OK
 
 

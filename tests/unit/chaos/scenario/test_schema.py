@@ -42,11 +42,10 @@ ROLES = Roles("n2", ("n1", "n2", "n3", "n4", "n5"), ("a1", "a2"))
 
 
 def test_the_built_in_scenarios_are_valid_and_found_by_name() -> None:
-    assert [scenario.name for scenario in builtin_scenarios()] == [
-        *("bridge", "flapping", "isolated-agent", "isolated-agent-killed", "isolated-agent-paused"),
-        *("isolated-replica", "leader-killed", "minority-leader", "one-way-in", "one-way-out", "steady-delay"),
-    ]
-    assert all(scenario.lesson for scenario in builtin_scenarios())
+    scenarios = builtin_scenarios()
+    assert len(scenarios) >= 25
+    assert all(scenario.lesson and load_scenario(scenario.name) == scenario for scenario in scenarios)
+    assert load_scenario("packet-loss").backends == ["sim", "netns"]
     assert load_scenario("minority-leader").expect.budget["acked_lost"] == 0
     with pytest.raises(ScenarioInvalid, match="there is no scenario"):
         load_scenario("majority-follower")

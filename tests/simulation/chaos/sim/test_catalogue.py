@@ -1,0 +1,66 @@
+"""Every built-in scenario reaches its documented verdict in the simulator, and its run shows what its lesson says."""
+
+from __future__ import annotations
+
+import re
+from math import inf
+
+import pytest
+from msgspec.structs import replace
+
+from chaos.explain.summary import explain_directory
+from chaos.scenario.schema import builtin_scenarios, load_scenario
+from chaos.sim.scenarios import run_scenario
+
+RANGES = {
+    "agent-killed": {"replaced": (0, 0)},
+    "broken-fencing": {"double_run_ms": (1, inf)},
+    "clock-drift": {"double_run_ms": (1, inf)},
+    "isolated-agent": {"gap_ms": (1, inf)},
+    "isolated-agent-keep": {"replaced": (0, 0)},
+    "isolated-agent-replace": {"double_run_ms": (1, inf)},
+    "low-bandwidth": {"write_p99_ms": (0, 10)},
+    "packet-loss": {"write_p99_ms": (200, inf)},
+    "quorum-lost": {"unavailable_ms": (2000, 3000)},
+    "slow-agents": {"write_p99_ms": (0, 10), "submit_to_running_p50_ms": (300, inf)},
+    "slow-disk": {"leader_write_p50_ms": (50, 60)},
+    "slow-follower": {"write_p99_ms": (0, 10)},
+    "steady-delay": {"leader_write_p50_ms": (100, 110), "write_p50_ms": (200, 220)},
+    "two-sites": {"unavailable_ms.east": (5000, inf), "unavailable_ms.west": (0, 1000)},
+}
+"""The lessons' claims about metrics that the scenarios' own budgets do not cover."""
+
+STORIES = {
+    "agent-killed": "The agent of a1 adopted",
+    "broken-fencing": "VIOLATED at-most-one-process",
+    "clock-drift": "The lease of a1 expired",
+    "cloudflare-2020": "rejected it while following",
+    "failing-disk": "n1 restarted",
+    "hung-disk": "n1 stopped leading .* write hangs",
+    "isolated-agent-keep": "a1 was declared lost",
+    "jitter": "election timeout .* grew",
+    "minority-leader": r"n1 stopped leading .*\(check-quorum\)",
+    "one-way-in": r"n1 stopped leading .*\(check-quorum\)",
+    "power-loss": "n1, n2 and n3 are down",
+    "satellite-link": "writes resumed .* with the fault still in place",
+    "wiped-replica": "became a learner(?s:.*)became a voter",
+}
+"""The lessons' claims about events, as patterns in the run's story."""
+
+
+@pytest.mark.parametrize("name", [scenario.name for scenario in builtin_scenarios()])
+def test_scenario_has_its_documented_verdict_and_shows_its_lesson(name, tmp_path):
+    scenario = load_scenario(name)
+    result = run_scenario(scenario, out=tmp_path)
+    assert result.verdict == scenario.verdict, result.reasons
+    assert result.metrics["placed_during_fault"]
+    for metric, (low, high) in RANGES.get(name, {}).items():
+        assert low <= result.metrics[metric] <= high, metric
+    if name in STORIES:
+        assert re.search(STORIES[name], "\n".join(sentence.text for sentence in explain_directory(tmp_path)))
+
+
+def test_partial_partition_deposes_the_leader_without_pre_vote(tmp_path):
+    result = run_scenario(replace(load_scenario("cloudflare-2020"), breaks=("no-pre-vote",)), out=tmp_path)
+    assert result.verdict == "fail"
+    assert result.metrics["elections"] > 0

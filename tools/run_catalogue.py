@@ -1,0 +1,75 @@
+"""Run the built-in chaos scenarios on real processes, and compare each verdict with the documented one.
+
+Usage: ``python tools/run_catalogue.py [SCENARIO ...]``. The default is every scenario that has a live backend.
+
+Scenarios share one `skerry dev` cluster. Those that need more replicas, other settings, a deliberate bug or the `netns`
+backend get a temporary one. The reports are kept under ``out/catalogue``. Exits with 1 if a verdict differs.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from chaos.scenario.results import new_run_directory, read_result
+from chaos.scenario.schema import Scenario, builtin_scenarios
+
+OUT = Path(__file__).resolve().parent.parent / "out" / "catalogue"
+REPLICAS, AGENTS = 3, 4
+COMMAND_TIMEOUT_S = 600
+
+
+def skerry(*arguments: object) -> subprocess.CompletedProcess[str]:
+    """Run a command of the CLI. ``SKERRY_*`` variables are dropped, because they could select another cluster."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("SKERRY_")}
+    command = [sys.executable, "-m", "skerry", *map(str, arguments)]
+    return subprocess.run(  # noqa: S603
+        command, env=environment, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False
+    )
+
+
+def run(scenario: Scenario, cluster: str, out: Path) -> bool:
+    """Run one scenario and print its outcome. Return False if it ran without reaching its documented verdict."""
+    backend = "proxy" if "proxy" in scenario.backends else "netns"
+    if backend == "netns" and os.geteuid() != 0:
+        print(f"{scenario.name:24} skipped: the netns backend needs root", flush=True)
+        return True
+    fits = scenario.cluster.replicas <= REPLICAS and scenario.cluster.agents <= AGENTS
+    shared = backend == "proxy" and fits and not (scenario.breaks or scenario.settings)
+    where = ("--dir", cluster) if shared else ("--temporary",)
+    started_s = time.monotonic()
+    finished = skerry("chaos", "run", scenario.name, "--backend", backend, "--out", out, *where)
+    result = read_result(out)
+    verdict, reasons = (result.verdict, result.reasons) if result else ("error", finished.stderr.splitlines()[-3:])
+    as_documented = verdict == scenario.verdict
+    note = "as documented" if as_documented else f"EXPECTED {scenario.verdict}: {'; '.join(reasons)}"
+    print(f"{scenario.name:24} {backend:6} {time.monotonic() - started_s:3.0f} s  {verdict:8} {note}", flush=True)
+    return as_documented
+
+
+def main(names: list[str]) -> int:
+    """Run the named scenarios, or all live ones, and return the exit code."""
+    live = {scenario.name: scenario for scenario in builtin_scenarios() if scenario.backends != ["sim"]}
+    if unknown := [name for name in names if name not in live]:
+        print(f"there is no live scenario {', '.join(unknown)}; see `skerry chaos ls`", file=sys.stderr)
+        return 2
+    out = new_run_directory(OUT, "live")
+    with tempfile.TemporaryDirectory(prefix="skerry-") as cluster:
+        try:
+            started = skerry("dev", "--detach", "--dir", cluster, "--replicas", REPLICAS, "--agents", AGENTS)
+            if started.returncode:
+                print(started.stderr, file=sys.stderr)
+                return 1
+            different = [name for name in names or live if not run(live[name], cluster, out / name)]
+        finally:
+            skerry("dev", "stop", "--dir", cluster)
+    print(f"Unexpected verdicts: {', '.join(different) or 'none'}. Reports: {out}")
+    return 1 if different else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
