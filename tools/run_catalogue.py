@@ -2,7 +2,7 @@
 
 Usage: ``python tools/run_catalogue.py [SCENARIO ...]``. The default is every scenario that has a live backend.
 
-Scenarios share one `skerry dev` cluster. Those that need more replicas, other settings, a deliberate bug or the `netns`
+Scenarios share a `skerry dev` cluster. Those that need more replicas, other settings, a deliberate bug or the `netns`
 backend get a temporary one. The reports are kept under ``out/catalogue``. Exits with 1 if a verdict differs.
 """
 
@@ -13,6 +13,8 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from chaos.scenario.results import new_run_directory, read_result
@@ -21,6 +23,8 @@ from chaos.scenario.schema import Scenario, builtin_scenarios
 OUT = Path(__file__).resolve().parent.parent / "out" / "catalogue"
 REPLICAS, AGENTS = 3, 4
 COMMAND_TIMEOUT_S = 600
+RUNS_PER_CLUSTER = 5
+"""Each run copies and checks its cluster's whole trace, so runs get slower as the cluster gets older."""
 
 
 def skerry(*arguments: object) -> subprocess.CompletedProcess[str]:
@@ -32,15 +36,32 @@ def skerry(*arguments: object) -> subprocess.CompletedProcess[str]:
     )
 
 
-def run(scenario: Scenario, cluster: str, out: Path) -> bool:
+@contextmanager
+def dev_cluster() -> Iterator[str]:
+    """Start a cluster, yield its directory, and then stop and remove it."""
+    with tempfile.TemporaryDirectory(prefix="skerry-") as directory:
+        try:
+            started = skerry("dev", "--detach", "--dir", directory, "--replicas", REPLICAS, "--agents", AGENTS)
+            if started.returncode:
+                sys.exit(started.stderr)
+            yield directory
+        finally:
+            skerry("dev", "stop", "--dir", directory)
+
+
+def can_share(scenario: Scenario) -> bool:
+    """Return whether the scenario runs on a default `skerry dev` cluster."""
+    fits = scenario.cluster.replicas <= REPLICAS and scenario.cluster.agents <= AGENTS
+    return fits and "proxy" in scenario.backends and not (scenario.breaks or scenario.settings)
+
+
+def run(scenario: Scenario, runs: Path, *where: str) -> bool:
     """Run one scenario and print its outcome. Return False if it ran without reaching its documented verdict."""
     backend = "proxy" if "proxy" in scenario.backends else "netns"
     if backend == "netns" and os.geteuid() != 0:
         print(f"{scenario.name:24} skipped: the netns backend needs root", flush=True)
         return True
-    fits = scenario.cluster.replicas <= REPLICAS and scenario.cluster.agents <= AGENTS
-    shared = backend == "proxy" and fits and not (scenario.breaks or scenario.settings)
-    where = ("--dir", cluster) if shared else ("--temporary",)
+    out = runs / scenario.name
     started_s = time.monotonic()
     finished = skerry("chaos", "run", scenario.name, "--backend", backend, "--out", out, *where)
     result = read_result(out)
@@ -58,15 +79,14 @@ def main(names: list[str]) -> int:
         print(f"there is no live scenario {', '.join(unknown)}; see `skerry chaos ls`", file=sys.stderr)
         return 2
     out = new_run_directory(OUT, "live")
-    with tempfile.TemporaryDirectory(prefix="skerry-") as cluster:
-        try:
-            started = skerry("dev", "--detach", "--dir", cluster, "--replicas", REPLICAS, "--agents", AGENTS)
-            if started.returncode:
-                print(started.stderr, file=sys.stderr)
-                return 1
-            different = [name for name in names or live if not run(live[name], cluster, out / name)]
-        finally:
-            skerry("dev", "stop", "--dir", cluster)
+    chosen = [live[name] for name in dict.fromkeys(names or live)]
+    sharing = [scenario for scenario in chosen if can_share(scenario)]
+    different = []
+    for first in range(0, len(sharing), RUNS_PER_CLUSTER):
+        with dev_cluster() as directory:
+            batch = sharing[first : first + RUNS_PER_CLUSTER]
+            different += [scenario.name for scenario in batch if not run(scenario, out, "--dir", directory)]
+    different += [each.name for each in chosen if not can_share(each) and not run(each, out, "--temporary")]
     print(f"Unexpected verdicts: {', '.join(different) or 'none'}. Reports: {out}")
     return 1 if different else 0
 
