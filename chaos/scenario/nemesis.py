@@ -232,16 +232,19 @@ class Nemesis:
             await (processes.kill(node) if kind == "kill" else processes.pause(node))
 
     async def _revive(self, kind: str, node: str) -> None:
-        """Start or resume a process, unless another fault of the same kind still holds it."""
+        """Start or resume a process, unless another fault of that kind holds it. A pause outlasts a restart."""
         processes = self._backend.processes
         async with self._process_locks[node]:
-            holding = [each.fault for each in self._active.values() if not each.ending.is_set()]
-            if any(other.kind == kind and node in other.nodes for other in holding):
+            faults = [each.fault for each in self._active.values() if not each.ending.is_set()]
+            holding = {fault.kind for fault in faults if node in fault.nodes}
+            if kind in holding:
                 return
             if kind == "pause":
                 await processes.resume(node)
             elif node not in await processes.pids():
                 await processes.start(node)
+                if "pause" in holding:
+                    await processes.pause(node)
 
     def _trace(self, event: str, active: _Active, args: dict[str, Any]) -> None:
         """Trace a process fault once per node and a link fault once. The proxies trace the individual links."""

@@ -36,8 +36,17 @@ class Processes:
         return {}
 
 
-@pytest.mark.parametrize(("fault", "ends"), [("kill", "start"), ("pause", "resume")])
-def test_process_stays_down_until_its_last_fault_is_healed(fault: Any, ends: str) -> None:
+@pytest.mark.parametrize(
+    ("first", "second", "between", "ends"),
+    [
+        ("kill", "kill", [], "start"),
+        ("pause", "pause", [], "resume"),
+        ("kill", "pause", ["start n1", "pause n1"], "resume"),
+    ],
+)
+def test_process_stays_down_until_its_last_fault_is_healed(
+    first: str, second: str, between: list[str], ends: str
+) -> None:
     processes = Processes()
 
     async def roles(**_: bool) -> Roles:
@@ -49,11 +58,12 @@ def test_process_stays_down_until_its_last_fault_is_healed(fault: Any, ends: str
         )
         view: Any = SimpleNamespace(known_roles=roles)
         injector = Nemesis(backend, view, Random(1), "r")
-        for id, target in (("one", "replica:n1"), ("two", "replicas")):
+        for id, fault, target in (("one", first, "replica:n1"), ("two", second, "replicas")):
             await injector.inject(ScheduledFault(id, Step("0s", fault=fault, target=target), 0, 1))
         processes.asked.clear()
         await injector.heal("one")
-        assert processes.asked == []
+        assert processes.asked == between
+        processes.asked.clear()
         await injector.heal("two")
 
     asyncio.run(overlap())
