@@ -74,6 +74,9 @@ def outage_causes(trace: Trace, outage: Outage) -> list[Cause]:
         for loss in trace.derive(leader_losses)
         if loss.ended.ms <= outage.until_ms and (loss.successor is None or loss.successor.hlc > outage.began.hlc)
     ]
+    if losses:  # the leader may have been unable to commit well before it lost its leadership
+        earlier = [phase for phase in phases if losses[0].elected.ms < phase.until_ms <= losses[0].ended.ms]
+        causes += filter(None, [leader_impairment(losses[0].elected.n, earlier)])
     for loss in losses:
         causes.append(
             loss.cause or Cause(f"{loss.elected.n} lost its leadership, which no fault explains", (loss.ended,))
@@ -152,7 +155,10 @@ def _recovery(trace: Trace, outage: Outage) -> str:
         return "The trace does not show a recovery: the last writes of the outage were not acknowledged."
     end = outage.ended
     described = trace.derive(described_faults)
-    heals = [heal for each in described if (heal := each.healed) and outage.began.hlc < heal.hlc < end.hlc]
+    ends = [each.healed for each in described] + [
+        cut.heal for each in described if each.flaps for cut in each.intervals
+    ]
+    heals = [heal for heal in ends if heal and outage.began.hlc < heal.hlc < end.hlc]
     elected = [event for event in trace.derive(leaders) if outage.began.hlc < event.hlc < end.hlc]
     after = [f"{elapsed(max(heals, key=lambda heal: heal.hlc), end)} after a fault ended"] if heals else []
     after += [f"{elapsed(event, end)} after {event.n} became leader" for event in elected[-1:]]
@@ -189,10 +195,13 @@ def side_outages(trace: Trace) -> list[TimedSentence]:
         clients = side_name(trace, outage.side)
         text = f"Partial outage: {clients} had no write acknowledged for {_extent(outage)}."
         refs = [outage.began, outage.ended, *(event for cause in causes for event in cause.events)]
-        narration.append(sentence_at(_start(trace, outage), f"{text} {_blame(trace, outage, causes)}", refs, rank=3))
+        text += f" {_blame(trace, outage, causes)}"
+        start, lasted_ms = _start(trace, outage), outage.duration_ms
+        topic = f"outage of {clients}: {[cause.text for cause in causes]}" if outage.recovered else ""
+        narration.append(sentence_at(start, text, refs, rank=3, topic=topic, lasted_ms=lasted_ms))
         if outage.recovered:
             text = f"Recovery: {clients} could write again after {duration(outage.duration_ms)}."
-            narration.append(sentence_at(outage.ended, text, [outage.ended], rank=3))
+            narration.append(sentence_at(outage.ended, text, [outage.ended], rank=3, topic=f"recovery of {clients}"))
     return narration
 
 
@@ -265,7 +274,7 @@ def _stranded(trace: Trace, node: str, leader: str, began: Event, until_ms: int)
         text += f" It fell {pluralise(goal - own, 'entry', 'entries')} behind"
         reached = next((e for e in trace.kind("commit") if e.n == node and e.number("index") >= goal), None)
         text += f" and caught up {duration(max(0, reached.ms - until_ms))} later." if reached else " and stayed behind."
-    return sentence_at(began, text, refs, rank=2)
+    return sentence_at(began, text, refs, rank=2, topic=f"{node} without {leader}", lasted_ms=until_ms - began.ms)
 
 
 def split_by_faults(trace: Trace, attempts: Sequence[Write]) -> tuple[list[Write], list[Write]]:

@@ -69,7 +69,7 @@ MACHINE_FAULTS = {
 
 
 class DescribedFault(Struct, frozen=True):
-    """A fault, or several toxics that were added together.
+    """A fault, several toxics that were added together, or all cuts of a flap.
 
     Attributes:
         text: What it did, without a full stop.
@@ -81,6 +81,11 @@ class DescribedFault(Struct, frozen=True):
     name: str
     intervals: tuple[FaultInterval, ...]
     toxics: tuple[FaultInterval, ...] = ()
+
+    @property
+    def flaps(self) -> bool:
+        """Whether its intervals are the successive cuts of a flap."""
+        return len(self.intervals) > 1 and _flap_period_ms(self.intervals[0]) > 0
 
     @property
     def began(self) -> Event:
@@ -97,15 +102,27 @@ class DescribedFault(Struct, frozen=True):
 def described_faults(trace: Trace) -> list[DescribedFault]:
     """Describe every fault, in order."""
     bursts: list[list[NetworkFault]] = []
+    flaps: dict[tuple[str, tuple[Pair, ...]], list[NetworkFault]] = {}
     for each in trace.derive(network_faults):
-        if bursts and _added_together(bursts[-1][-1], each):
+        name = each.interval.fault.text("id").partition(":")[0]  # a flap's cuts are NAME, NAME-2, NAME-3, ...
+        flapping = _flap_period_ms(each.interval) > 0
+        if flapping and (cuts := flaps.get((name.rpartition("-")[0], each.links))):
+            cuts.append(each)
+        elif bursts and _added_together(bursts[-1][-1], each):
             bursts[-1].append(each)
         else:
             bursts.append([each])
+            if flapping:
+                flaps[name, each.links] = bursts[-1]
     on_links = {each.interval.fault for each in trace.derive(network_faults)}
     found = [_network_fault(trace, burst) for burst in bursts]
     found += [_machine_fault(trace, each) for each in trace.derive(injected_faults) if each.fault not in on_links]
     return sorted(found, key=lambda each: each.began.hlc)
+
+
+def _flap_period_ms(each: FaultInterval) -> int:
+    period_ms = each.fault.mapping("args").get("period_ms")
+    return period_ms if each.kind == "partition" and isinstance(period_ms, int) and period_ms < 1 << 62 else 0
 
 
 def _added_together(one: NetworkFault, other: NetworkFault) -> bool:
@@ -140,6 +157,10 @@ def _network_fault(trace: Trace, burst: list[NetworkFault]) -> DescribedFault:
     leader = leader_at(trace, first.interval.fault)
     toxics = first.toxics if first.interval.link is None else intervals
     name = _network_name(first.interval, len(links))
+    if len(burst) > 1 and (period_ms := _flap_period_ms(first.interval)) > 0:
+        text = f"{_cuts(links, leader)} {len(burst)} times, for {duration(period_ms)} each with equal breaks"
+        toxics = tuple(toxic for each in burst for toxic in each.toxics)
+        return DescribedFault(text, name.replace("partition", "flap", 1), intervals, toxics)
     if first.state == HEALTHY:
         return DescribedFault(f"Traffic {_routes(links, leader)} got a {first.interval.kind} toxic", name, intervals)
     if first.state != LinkState(cut=True):
@@ -283,7 +304,8 @@ def network_states(trace: Trace) -> list[TimedSentence]:
         notable = phase.shape.kind != "connected" or not any(map(phase.reaches_majority, phase.voters))
         if state and state != told and notable:
             text = f"Now {state}. {_majorities(phase)}"
-            narration.append(sentence_at(phase.began, text, [phase.began, *(f.fault for f in phase.faults)], rank=1))
+            refs = [phase.began, *(each.fault for each in phase.faults)]
+            narration.append(sentence_at(phase.began, text, refs, rank=1, topic=text))
         told = state
     return narration
 

@@ -39,7 +39,8 @@ def elections(trace: Trace) -> list[TimedSentence]:
         votes.setdefault((vote.number("term"), vote.text("candidate")), []).append(vote)
     losses = {loss.successor: loss for loss in trace.derive(leader_losses)}
     for event in trace.derive(leaders):
-        granted = {vote.n: vote for vote in votes.get((event.number("term"), event.n), [])}
+        cast = votes.get((event.number("term"), event.n), [])
+        granted = {vote.n: vote for vote in cast if vote.hlc < event.hlc or vote.n == event.n}  # not the late ones
         text = f"{event.n} became leader of term {event.number('term')}"
         text += f" with the votes of {join_names(sorted(granted))}." if granted else "."
         refs = [event, *granted.values()]
@@ -103,7 +104,7 @@ def _not_elected(trace: Trace, began: Event, ended: Event) -> list[TimedSentence
     outcomes = ", ".join(f"{join_names(voters)} {outcome}" for outcome, voters in voters_by_outcome.items())
     times = f"{max(requests.values())} times in {elapsed(began, ended)}"
     text = f"{began.n} requested votes {times} and did not get a majority: {outcomes}."
-    return [sentence_at(ended, text, [began, *responses.values(), ended], rank=-1)]
+    return [sentence_at(ended, text, [began, *responses.values(), ended], rank=-1, topic=f"{began.n}: {outcomes}")]
 
 
 def _vote_outcome(trace: Trace, voter: str, response: Event | None) -> str:

@@ -20,20 +20,29 @@ class Sentence(Struct, frozen=True):
 
 
 class TimedSentence(Struct, frozen=True):
-    """A sentence with its sort key: the hybrid clock, then `rank` to break ties."""
+    """A sentence with its sort key: the hybrid clock, then `rank` to break ties.
+
+    Attributes:
+        topic: Equal in sentences that tell the same thing happening again. "" if it must be told every time.
+        lasted_ms: How long that thing lasted, if the sentence says so.
+    """
 
     hlc: int
     rank: int
     sentence: Sentence
+    topic: str = ""
+    lasted_ms: int = 0
 
 
-def sentence_at(at: Event, text: str, events: Iterable[Event], *, rank: int = 0) -> TimedSentence:
+def sentence_at(
+    at: Event, text: str, events: Iterable[Event], *, rank: int = 0, topic: str = "", lasted_ms: int = 0
+) -> TimedSentence:
     """Build a sentence that is placed at the time of event `at` and cites `events`."""
     refs: dict[str, None] = {}
     for event in events:
         if len(refs) < REFS_MAX:
             refs.setdefault(event.ref)
-    return TimedSentence(at.hlc, rank, Sentence(text, tuple(refs)))
+    return TimedSentence(at.hlc, rank, Sentence(text, tuple(refs)), topic, lasted_ms)
 
 
 def join_names(names: Sequence[str]) -> str:

@@ -9,10 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from chaos.checkers.client_requests import acknowledged_writes
 from chaos.checkers.runner import check_trace
 from chaos.explain.availability import side_outages, slow_writes, stranded_followers, write_outages
-from chaos.explain.faults import faults, network_states
+from chaos.explain.faults import described_faults, faults, network_states
 from chaos.explain.raft import (
     election_timeouts,
     elections,
@@ -24,7 +26,7 @@ from chaos.explain.raft import (
     step_downs,
     trace_gaps,
 )
-from chaos.explain.sentence import Sentence, TimedSentence, sentence_at
+from chaos.explain.sentence import Sentence, TimedSentence, duration, sentence_at
 from chaos.explain.workloads import (
     lease_expiries,
     moves,
@@ -61,6 +63,8 @@ NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
     replacements,
     write_outcomes,
 )
+REPEATS_MIN = 3
+"""What happens this often during a flap is told once, with a count."""
 
 
 def explain_trace(trace: Trace) -> list[Sentence]:
@@ -70,13 +74,30 @@ def explain_trace(trace: Trace) -> list[Sentence]:
     entries = [sentence for narrator in NARRATORS for sentence in narrator(trace)]
     entries.sort(key=lambda each: (each.hlc, each.rank))
     start = trace.events[0].hlc >> 16
-    story = [_timed(each, start) for each in entries]
+    story = [_timed(each, start) for each in _fold_repeats(trace, entries)]
     return story + [each.sentence for each in _closing(trace)]
 
 
 def explain_directory(directory: Path) -> list[Sentence]:
     """Read and explain a trace directory. Raise TraceUnreadable if it cannot be read."""
     return explain_trace(read_trace(directory))
+
+
+def _fold_repeats(trace: Trace, entries: list[TimedSentence]) -> list[TimedSentence]:
+    """Tell once what recurs with the cuts of a flap. Elections and outages of the whole cluster are all kept."""
+    flaps = [each for each in trace.derive(described_faults) if each.flaps]
+    windows = [(each.began.hlc, (each.healed or trace.events[-1]).hlc) for each in flaps]
+    repeats: dict[tuple[int, str], list[int]] = {}
+    for position, each in enumerate(entries):
+        if each.topic and (starts := [start for start, end in windows if start <= each.hlc <= end]):
+            repeats.setdefault((starts[0], each.topic), []).append(position)
+    kept = dict(enumerate(entries))
+    for first, *later in (each for each in repeats.values() if len(each) >= REPEATS_MIN):
+        longest_ms = max(kept.pop(position).lasted_ms for position in later)
+        text = f"{entries[first].sentence.text} This happened {len(later)} more times while the links flapped"
+        text += f", for up to {duration(longest_ms)}." if longest_ms else "."
+        kept[first] = replace(entries[first], sentence=replace(entries[first].sentence, text=text))
+    return list(kept.values())
 
 
 def _timed(entry: TimedSentence, start_ms: int) -> Sentence:

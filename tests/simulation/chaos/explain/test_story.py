@@ -56,6 +56,22 @@ def test_partial_partition_names_the_stranded_follower(tmp_path: Path) -> None:
     assert lines["Availability"].startswith(f"No outage of the whole cluster. Unable to write: clients of {follower}")
 
 
+def test_flap_is_told_once_and_late_votes_are_not_counted(tmp_path: Path) -> None:
+    story, lines = told(tmp_path, step("0.5s", "flap", "5s", groups=["leader", "rest"], period="500ms"), seconds=6)
+    for text in (story, lines["Faults"]):
+        assert text.count("was cut off from") == 1
+        assert "5 times, for 500 ms each" in text
+    assert story.count("The flap fault") == story.count("Now the replicas") == 1
+    assert "This happened 4 more times while the links flapped" in story
+    assert re.search(r"became leader of term 3 with the votes of n\d and n\d\. Cause", story)
+
+
+def test_pause_outlasts_a_kill_and_is_blamed_first(tmp_path: Path) -> None:
+    faults = step("0.5s", "pause", "2.5s", target="replicas"), step("1s", "kill", "0.5s", target="replicas")
+    story, _ = told(tmp_path, *faults)
+    assert re.search(r"Outage: no write was acknowledged for 2\.\d s, .* Cause: the leader n\d was paused", story)
+
+
 def test_requested_transfer_is_not_blamed_on_a_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def leave_connected(*_: object) -> None:
         """Reduce `interrupt-transfer` to its API request."""
