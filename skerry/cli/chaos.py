@@ -339,12 +339,14 @@ def _remote_credentials(token: str | None, chaos_api: str | None) -> tuple[str, 
     return secret, chaos_api
 
 
-async def _remote_cluster(address: str, token: str | None, chaos_api: str | None, trace_dir: Path) -> Any:
+async def _remote_cluster(
+    address: str, token: str | None, chaos_api: str | None, trace_dir: Path, *, degraded: bool = False
+) -> Any:
     from skerry.dev.control import connect_remote
 
     secret, chaos_api = _remote_credentials(token, chaos_api)
     addresses = [part.strip() for part in address.split(",") if part.strip()]
-    return await connect_remote(addresses, token=secret, chaos_api=chaos_api, trace=trace_dir)
+    return await connect_remote(addresses, token=secret, chaos_api=chaos_api, trace=trace_dir, degraded=degraded)
 
 
 def _print_result(result: RunResult, verbose: bool) -> None:
@@ -446,7 +448,11 @@ def inject(
         raise UsageError(f"no cluster runs in {home}", hint="start one with `skerry dev`, or pass --dir or --address")
 
     async def hold(remote_trace: Path) -> str:
-        cluster = DevCluster(info) if info else await _remote_cluster(address or "", token, chaos_api, remote_trace)
+        cluster = (
+            DevCluster(info)
+            if info
+            else await _remote_cluster(address or "", token, chaos_api, remote_trace, degraded=True)
+        )
         return await hold_fault(cluster, step, duration_s, progress)
 
     with tempfile.TemporaryDirectory(prefix="skerry-inject-") as scratch:

@@ -83,7 +83,9 @@ def ui(
             cluster = DevCluster(info)
         else:
             addresses = [part.strip() for part in (address or "").split(",") if part.strip()]
-            cluster = await connect_remote(addresses, token=token or "", chaos_api=chaos_api or "", trace=scratch)
+            cluster = await connect_remote(
+                addresses, token=token or "", chaos_api=chaos_api or "", trace=scratch, degraded=True
+            )
 
         def announce() -> None:
             if listen_fd is None:  # otherwise `skerry dev` has printed the URL, and our output goes to a log file

@@ -13,6 +13,7 @@ import os
 from collections.abc import Awaitable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -244,41 +245,60 @@ class RemoteCluster(ProcessControl):
         return await asyncio.open_connection(*self._supervisors[name], limit=LINE_BYTES_MAX)
 
 
-async def connect_remote(addresses: Sequence[str], *, token: str, chaos_api: str, trace: Path) -> RemoteCluster:
-    """Find the replicas of a remote cluster, such as the Compose cluster. Raises the errors of `find_apis`.
+async def connect_remote(
+    addresses: Sequence[str], *, token: str, chaos_api: str, trace: Path, degraded: bool = False
+) -> RemoteCluster:
+    """Find the replicas of a remote cluster, such as the Compose cluster. See `find_apis` for `degraded` and errors.
 
     The chaos proxy's token is TOXIPROXY_AUTH_TOKEN if that is set, and otherwise the API token.
     """
-    apis = await find_apis(addresses, token)
+    apis = await find_apis(addresses, token, degraded=degraded)
     chaos_token = os.environ.get("TOXIPROXY_AUTH_TOKEN") or token  # ignored by a proxy that needs no token
     return RemoteCluster(apis, token=token, chaos_api=chaos_api, chaos_token=chaos_token, trace=trace)
 
 
-async def find_apis(addresses: Sequence[str], token: str) -> dict[str, str]:
+async def find_apis(addresses: Sequence[str], token: str, *, degraded: bool = False) -> dict[str, str]:
     """Query each address for its replica ID, and return the base URLs by ID.
 
+    Args:
+        addresses: The API address of every replica.
+        token: The API token.
+        degraded: Accept an address that does not respond if its replica can be inferred: the host has the replica's
+            name, or only one address and one replica are left.
+
     Raises:
-        Unreachable: An address does not respond.
+        Unreachable: An address does not respond, and is not accepted.
         UsageError: A replica's address is missing from `addresses`.
     """
 
     async def identify(address: str) -> tuple[str, str, list[str]]:
         url = base_url(address)
-        async with Client([url], token=token, timeout_s=10.0) as client:
+        async with Client([url], token=token, timeout_s=QUERY_TIMEOUT_S if degraded else 10.0) as client:
             status = await client.status()
         return status["answered_by"], url, [row["id"] for row in status["replicas"]]
 
     results = await asyncio.gather(*(identify(address) for address in addresses), return_exceptions=True)
     found: dict[str, str] = {}
     members: set[str] = set()
+    silent: list[str] = []
     for address, result in zip(addresses, results, strict=True):
-        if isinstance(result, BaseException):
-            if isinstance(result, Unreachable):
-                raise Unreachable(f"{address} does not respond", hint="heal the cluster first; every replica is needed")
+        if isinstance(result, Unreachable):
+            silent.append(address)
+        elif isinstance(result, BaseException):
             raise result
-        id, url, rows = result
-        found[id] = url
-        members.update(rows)
+        else:
+            id, url, rows = result
+            found[id] = url
+            members.update(rows)
+    if degraded:
+        for address in list(silent):
+            if (host := urlsplit(base_url(address)).hostname or "") in members - found.keys():
+                found[host] = base_url(address)
+                silent.remove(address)
+        if len(silent) == len(left := members - found.keys()) == 1:
+            found[left.pop()] = base_url(silent.pop())
+    if silent:
+        raise Unreachable(f"{silent[0]} does not respond", hint="check the address, or run `skerry chaos heal` first")
     if missing := sorted(members - set(found)):
         raise UsageError(
             f"no API address is given for {', '.join(missing)}",

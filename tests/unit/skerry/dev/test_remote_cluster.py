@@ -7,13 +7,16 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from scheduler.api.status import not_ready_reason
 from scheduler.replication.health import ReplicaStatus
-from skerry.dev.control import RemoteCluster
-from skerry.errors import NoProcessControl, exit_code
+from skerry.client.client import Client
+from skerry.dev import control
+from skerry.dev.control import RemoteCluster, find_apis
+from skerry.errors import NoProcessControl, Unreachable, exit_code
 
 NOWHERE = "127.0.0.1:9"
 
@@ -57,6 +60,26 @@ async def test_every_process_fault_is_rejected_with_a_hint(tmp_path: Path) -> No
         assert refused.value.hint
         assert exit_code(refused.value) == 2
     assert await cluster.states() == {}
+
+
+async def test_replica_that_is_down_is_inferred_only_if_that_is_unambiguous(monkeypatch: pytest.MonkeyPatch) -> None:
+    class OnlyFirstResponds(Client):
+        def __init__(self, urls: list[str], **options: Any) -> None:
+            super().__init__(urls, **options)
+            self.up = urls == ["http://up:1"]
+
+        async def status(self) -> dict[str, Any]:
+            if not self.up:
+                raise Unreachable("no response")
+            return {"answered_by": "n1", "replicas": [{"id": id} for id in ("n1", "n2", "n3")]}
+
+    monkeypatch.setattr(control, "Client", OnlyFirstResponds)
+    found = await find_apis(["other:1", "up:1", "n2:1"], "token", degraded=True)
+    assert found == {"n1": "http://up:1", "n2": "http://n2:1", "n3": "http://other:1"}
+    with pytest.raises(Unreachable, match="one:1 does not respond"):
+        await find_apis(["up:1", "one:1", "two:1"], "token", degraded=True)
+    with pytest.raises(Unreachable, match="n2:1 does not respond"):
+        await find_apis(["up:1", "n2:1", "n3:1"], "token")
 
 
 @pytest.mark.parametrize(
