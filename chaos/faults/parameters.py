@@ -13,6 +13,7 @@ from chaos.errors import ScenarioInvalid
 DURATION_S_MAX: Final = 3600.0
 PERIOD_MS_MIN: Final = 50
 DRIFT_PERCENT_MAX: Final = 50
+BYTES_PER_S_MAX: Final = 100_000_000_000
 CRASH_POINTS: Final = 5
 """The number of the sandboxer's crash points (`chaos.sim.os.syscalls.CRASH_POINTS`)."""
 
@@ -81,6 +82,8 @@ def _bandwidth(value: Value, where: str) -> int:
     found = _BANDWIDTH.fullmatch(str(value))
     if found is None or (bytes_per_s := round(float(found.group(1)) * _BYTES[found.group(2)])) < 1_000:
         raise ScenarioInvalid(f"{where}: {value!r} is not a rate of at least 1KB/s", hint='write it like "64KB/s"')
+    if bytes_per_s > BYTES_PER_S_MAX:
+        raise ScenarioInvalid(f"{where}: {value} is more than {BYTES_PER_S_MAX // _BYTES['MB']}MB/s")
     return bytes_per_s
 
 

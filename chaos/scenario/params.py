@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping
 from typing import Any
@@ -11,6 +12,8 @@ from chaos.scenario.results import Value
 
 PARAMS_MAX = 32
 NESTING_MAX = 16
+VALUE_LENGTH_MAX = 1000
+"""Bounds how much substitution can enlarge a file."""
 
 _NAME = re.compile(r"[a-z][a-z0-9_]{0,31}")
 _REFERENCE = re.compile(rf"\$(\$?)\{{({_NAME.pattern})\}}")
@@ -41,6 +44,11 @@ def apply_params(document: dict[str, Any], overrides: Mapping[str, str], source:
     params = dict(defaults)
     for name, text in overrides.items():
         params[name] = _convert(name, text, _lookup(name, defaults, source))
+    for name, value in params.items():
+        if len(str(value)) > VALUE_LENGTH_MAX:
+            raise ScenarioInvalid(f"{source}: the parameter {name} is longer than {VALUE_LENGTH_MAX} characters")
+        if isinstance(value, float) and not math.isfinite(value):
+            raise ScenarioInvalid(f"{source}: the parameter {name} is {value}, which is not a finite number")
     rest = {key: _substitute(value, params, source, 0) for key, value in document.items() if key != "params"}
     return rest | {"params": params}
 

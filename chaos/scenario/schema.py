@@ -5,7 +5,9 @@ Every fault must end, either after its `for` duration or at a later ``heal = "<f
 
 from __future__ import annotations
 
+import os
 import re
+import stat
 import tomllib
 from collections.abc import Mapping
 from importlib import resources
@@ -35,7 +37,7 @@ STEPS_MAX = 256
 RATE_MAX = 10_000
 
 _BUILTIN_NAME = re.compile(r"[a-z0-9-]{1,63}")
-_RATE = re.compile(r"([0-9]+(?:\.[0-9]+)?)/s")
+_RATE = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,9})?)/s")
 
 EVENTUALLY = ("leader", "all-placed", "state-hash-equal")
 SOMETIMES = (
@@ -72,7 +74,7 @@ UNBUDGETED = ("acked", "placed_during_fault", "replaced", "gap_ms")
 PER_SIDE = ("unavailable_ms", "availability_pct", "write_p50_ms", "write_p99_ms")
 """The metrics that also exist for each side, as ``METRIC.SIDE``."""
 
-Id = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}$")]
+Id = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}\Z")]
 
 _SUFFIX = ".toml"
 
@@ -130,6 +132,8 @@ class Load(Struct, frozen=True, forbid_unknown_fields=True):
         specs = []
         for file in map(Path, self.files):
             try:
+                if not stat.S_ISREG(file.stat().st_mode):  # opening a pipe would block
+                    raise ScenarioInvalid("it is not a regular file")
                 with file.open("rb") as stream:
                     specs.append(parse_job(stream.read(JOB_FILE_BYTES_MAX + 1), name=file.name))
                 resolve(specs[-1])
@@ -199,13 +203,13 @@ class Expect(Struct, frozen=True, forbid_unknown_fields=True):
     always: tuple[str, ...] = ()
     eventually: dict[str, str] = field(default_factory=dict)
     sometimes: tuple[str, ...] = ()
-    budget: dict[str, int] = field(default_factory=dict)
+    budget: dict[str, Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]] = field(default_factory=dict)
 
 
 class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
     """A scenario file."""
 
-    name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$")]
+    name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,62}\Z")]
     lesson: Annotated[str, Meta(max_length=500)] = ""
     verdict: Literal["pass", "fail"] = "pass"
     """The documented verdict: "fail" if the scenario demonstrates a violation. It does not change a run's verdict."""
@@ -243,13 +247,16 @@ class ScheduledFault(Struct, frozen=True):
     end_s: float
 
 
-def parse_scenario(text: str, source: str, params: Mapping[str, str] | None = None) -> Scenario:
+def parse_scenario(
+    text: str, source: str, params: Mapping[str, str] | None = None, *, confined: bool = False
+) -> Scenario:
     """Parse and validate a scenario.
 
     Args:
         text: The TOML document.
         source: The file's path, for error messages and to find its job files.
         params: Values that replace the defaults of the ``[params]`` table.
+        confined: Reject job files outside the scenario's directory, because the text came over the network.
 
     Raises:
         ScenarioInvalid: The scenario is invalid.
@@ -269,7 +276,9 @@ def parse_scenario(text: str, source: str, params: Mapping[str, str] | None = No
             f"{source}: {error}",
             hint="docs/guides/chaos.md shows the fields, and `skerry chaos faults` those of each fault",
         ) from None
-    files = tuple(str(Path(source).absolute().parent / file) for file in scenario.load.files)
+    except (RecursionError, ValueError):  # tomllib has no limits of its own
+        raise ScenarioInvalid(f"{source} is nested too deeply, or has a number that is too long") from None
+    files = tuple(_job_file(file, source, confined) for file in scenario.load.files)
     scenario = replace(scenario, load=replace(scenario.load, files=files))
     _check_load(scenario.load, source)
     _check_expect(scenario.expect, source)
@@ -279,11 +288,24 @@ def parse_scenario(text: str, source: str, params: Mapping[str, str] | None = No
     return scenario
 
 
+def _job_file(name: str, source: str, confined: bool) -> str:
+    """Return the path of an entry of ``load.files``, without opening it."""
+    home = Path(source).absolute().parent
+    if not name.isprintable():
+        raise ScenarioInvalid(f"{source}: load.files has the invalid path {name!r}")
+    if confined and not Path(os.path.realpath(home / name)).is_relative_to(os.path.realpath(home)):
+        raise ScenarioInvalid(f"{source}: the job file {name} is outside {home}", hint="copy it into that directory")
+    return str(home / name)
+
+
 def _check_load(load: Load, source: str) -> None:
     if not _parse_rate(load.rate, f"{source}: load.rate"):
         raise ScenarioInvalid(f'{source}: load.rate must be like "20/s", not {load.rate!r}')
     _parse_rate(load.reads, f"{source}: load.reads")
-    parse_seconds(load.timeout, f"{source}: load.timeout")
+    if not parse_seconds(load.timeout, f"{source}: load.timeout"):
+        raise ScenarioInvalid(f"{source}: load.timeout must be longer than zero")
+    if not load.command:
+        raise ScenarioInvalid(f"{source}: load.command is empty")
     for side, selector in load.sides.items():
         check_selector(selector, f"{source}: load.sides.{side}")
     if len(load.read_files()) > (load.jobs or len(load.files)):
@@ -319,7 +341,8 @@ def _check_expect(expect: Expect, source: str) -> None:
 
 def fault_schedule(scenario: Scenario, source: str = "scenario") -> list[ScheduledFault]:
     """Return all faults with their end times, sorted by start. Raise ScenarioInvalid if the schedule is invalid."""
-    duration = parse_seconds(scenario.duration, f"{source}: duration")
+    if not (duration := parse_seconds(scenario.duration, f"{source}: duration")):
+        raise ScenarioInvalid(f"{source}: duration must be longer than zero")
     starts: dict[str, tuple[float, Step]] = {}
     ends: dict[str, float] = {}
     for number, step in enumerate(scenario.at, 1):

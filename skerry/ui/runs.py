@@ -66,7 +66,7 @@ class Library:
             for file in sorted(self._folder(saved).glob("*.toml"), key=lambda file: file.stem)[:SAVED_MAX]:
                 try:
                     text = _read(self.scenario_file(file.stem, saved=saved))
-                    described = _describe(parse_scenario(text, file.name))
+                    described = _describe(parse_scenario(text, str(file), confined=True))
                     found.append(described | {"name": file.stem, "saved": saved, "text": text})
                 except (SkerryError, OSError) as error:
                     errors.append(str(error))
@@ -77,8 +77,8 @@ class Library:
         if not re.fullmatch(r"[a-z0-9][a-z0-9-]{0,62}", name):
             raise ScenarioInvalid(f"{name!r} is not a valid name", hint="use lowercase letters, digits and hyphens")
         text = f"name = {json.dumps(name)}\n{text}".replace("\r\n", "\n")
-        parse_scenario(text, f"{name}.toml")
         folder = self._folder(saved=True)
+        parse_scenario(text, str(folder / f"{name}.toml"), confined=True)
         folder.mkdir(parents=True, exist_ok=True)
         if len(list(folder.iterdir())) >= SAVED_MAX:
             raise DashboardConflict(f"{folder} has {SAVED_MAX} scenarios", hint="remove some of them")
@@ -197,7 +197,7 @@ class ScenarioRunner:
         """Start a run. Raise a SkerryError if another is running, or this one is invalid or unsupported."""
         if self.running:
             raise DashboardConflict("another scenario is running", hint="wait for it, or cancel it")
-        scenario = parse_scenario(_read(file), file.name, params)
+        scenario = parse_scenario(_read(file), str(file), params, confined=True)
         check_supported([step.fault for step in scenario.at], backend)
         seed = scenario.seed if seed is None else seed
         directory = new_run_directory(self._library.directory, f"{scenario.name}-seed{seed}")

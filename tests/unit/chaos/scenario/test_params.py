@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 
 from chaos.errors import ScenarioInvalid
@@ -35,3 +37,27 @@ def test_whole_reference_keeps_its_type_and_shell_variables_survive():
 def test_invalid_parameters(text, params, message):
     with pytest.raises(ScenarioInvalid, match=message):
         parse_scenario(text, "test.toml", params)
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        pytest.param("a = " + "[" * 5000, "nested too deeply", id="deep"),
+        pytest.param("seed = " + "9" * 5000, "number that is too long", id="digits"),
+        pytest.param(f'params.a = "{"x" * 1001}"', "longer than 1000", id="long"),
+        ("params.a = nan", "not a finite number"),
+        ('load.files = ["pipe.toml"]', "not a regular file"),
+        ('load.files = ["a\\u0000"]', "invalid path"),
+        ('load.rate = "0.0000000000001/s"', "load.rate must be like"),
+        ('load.timeout = "0s"', "longer than zero"),
+        ("load.command = []", "is empty"),
+        ('load.sides = {"a\\n" = "leader"}', "load.sides"),
+        ('duration = "0s"', "longer than zero"),
+        ("expect.budget.elect_ms = -1", ">= 0"),
+        ('at = [{t = "0s", fault = "bandwidth", target = "leader", rate = "9999999MB/s"}]', "is more than"),
+    ],
+)
+def test_hostile_file_gets_a_clear_error(tmp_path, line, message):
+    os.mkfifo(tmp_path / "pipe.toml")
+    with pytest.raises(ScenarioInvalid, match=message):
+        parse_scenario(f'name = "test"\n{line}', str(tmp_path / "test.toml"))

@@ -230,6 +230,22 @@ async def test_injected_faults_are_saved_as_a_scenario(client):
     await call(client, "scenarios", {"name": "other", "text": "duration = 1"}, 400)
 
 
+async def test_scenario_reads_only_job_files_in_its_own_directory(client, tmp_path):
+    folder, secret = tmp_path / "runs" / "scenarios", tmp_path / "secret.toml"
+    folder.mkdir(parents=True)
+    secret.write_text('hidden = "value"')
+    (folder / "job.json").write_text('{"name": "web", "command": ["/bin/true"]}')
+    (folder / "link.json").symlink_to(secret)
+    text = 'params.job = "job.json"\nload.files = ["${job}"]'
+    await call(client, "scenarios", {"name": "mine", "text": text})
+    assert (await call(client, "scenarios"))["errors"] == []
+    for path in (str(secret), "../../secret.toml", "link.json"):
+        saving = await call(client, "scenarios", {"name": "other", "text": text.replace("job.json", path)}, 400)
+        running = await call(client, "runs", {"scenario": "mine", "saved": True, "params": {"job": path}}, 400)
+        assert "is outside" in saving["detail"]
+        assert "is outside" in running["detail"]
+
+
 async def test_scenario_runs_with_progress_and_leaves_a_report(client):
     text = 'duration = "1s"\n[load]\njobs = 2\n[[at]]\nt = "0.2s"\nfault = "isolate"\ntarget = "follower"\nfor = "0.3s"'
     await call(client, "scenarios", {"name": "short", "text": text})
