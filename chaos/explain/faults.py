@@ -282,7 +282,8 @@ def _heal(heal: Event, group: list[DescribedFault]) -> TimedSentence:
         crossed, discarded = (
             sum(_counter(each, name) for each in cuts) for name in ("bytes_since_fault", "bytes_discarded")
         )
-        text += f"; meanwhile {format_bytes(crossed) if crossed else 'no bytes'} had crossed"
+        text += "; during the cuts" if any(each.flaps for each in group) else "; meanwhile"
+        text += f" {format_bytes(crossed) if crossed else 'no bytes'} had crossed"
         text += f" and {format_bytes(discarded)} had been discarded" if discarded else ""
     return sentence_at(heal, f"{text}.", [heal, *(each.began for each in group), *cuts], rank=-1)
 

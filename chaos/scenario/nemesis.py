@@ -204,6 +204,7 @@ class Nemesis:
             await backend.links.heal(active.phase)
         elif backend.simulator is not None:
             backend.simulator.heal(active.phase)
+            await _all(self._signal("pause", node) for node in fault.nodes if "pause" in self._holding(node))
             return
         whole_ms = 0 if active.effective_since_s is None else int(1000 * (healing_s - active.effective_since_s))
         self._trace("heal", active, {"whole_ms": whole_ms, "healing_ms": int(1000 * (_now_s() - healing_s)) + 1})
@@ -235,16 +236,19 @@ class Nemesis:
         """Start or resume a process, unless another fault of that kind holds it. A pause outlasts a restart."""
         processes = self._backend.processes
         async with self._process_locks[node]:
-            faults = [each.fault for each in self._active.values() if not each.ending.is_set()]
-            holding = {fault.kind for fault in faults if node in fault.nodes}
-            if kind in holding:
+            if kind in self._holding(node):
                 return
             if kind == "pause":
                 await processes.resume(node)
             elif node not in await processes.pids():
                 await processes.start(node)
-                if "pause" in holding:
+                if "pause" in self._holding(node):
                     await processes.pause(node)
+
+    def _holding(self, node: str) -> set[str]:
+        """Return the kinds of the faults on a node that are not ending."""
+        faults = (each.fault for each in self._active.values() if not each.ending.is_set())
+        return {fault.kind for fault in faults if node in fault.nodes}
 
     def _trace(self, event: str, active: _Active, args: dict[str, Any]) -> None:
         """Trace a process fault once per node and a link fault once. The proxies trace the individual links."""

@@ -66,8 +66,9 @@ def test_flap_is_told_once_and_late_votes_are_not_counted(tmp_path: Path) -> Non
     assert re.search(r"became leader of term 3 with the votes of n\d and n\d\. Cause", story)
 
 
-def test_pause_outlasts_a_kill_and_is_blamed_first(tmp_path: Path) -> None:
-    faults = step("0.5s", "pause", "2.5s", target="replicas"), step("1s", "kill", "0.5s", target="replicas")
+@pytest.mark.parametrize("fault", ["kill", "power"])
+def test_pause_outlasts_a_restart_and_is_blamed_first(tmp_path: Path, fault: str) -> None:
+    faults = step("0.5s", "pause", "2.5s", target="replicas"), step("1s", fault, "0.5s", target="replicas")
     story, _ = told(tmp_path, *faults)
     assert re.search(r"Outage: no write was acknowledged for 2\.\d s, .* Cause: the leader n\d was paused", story)
 
