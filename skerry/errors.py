@@ -79,6 +79,13 @@ class DevError(SkerryError):
     code = "dev"
 
 
+class TraceTruncated(SkerryError):
+    """A trace file is truncated, so the trace cannot show that the invariants held."""
+
+    code = "trace-truncated"
+    outcome = "unknown"
+
+
 class NoProcessControl(SkerryError):
     """A fault needs to control a process of a remote cluster, but the process has no supervisor."""
 

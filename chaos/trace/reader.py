@@ -83,6 +83,19 @@ def damage(trace: Trace) -> list[str]:
     return list(dict.fromkeys(warnings))
 
 
+def unexplained_truncations(trace: Trace) -> list[str]:
+    """Return the names of truncated files whose process is not known to have been killed or restarted."""
+    killed = {event.text("target") for event in trace.kind("fault") if event.text("kind") == "kill"}
+    found = []
+    for name in trace.incomplete_files:
+        node, inc = _incarnation_from_name(Path(name))
+        info = trace.incarnations.get((node, inc))
+        crashed = node in killed if info is None else info.killed_hlc is not None or info.next_hlc is not None
+        if not crashed:
+            found.append(name)
+    return found
+
+
 def _read_file(file: Path, events: list[Event]) -> Incarnation | None:
     """Append the file's events to `events`. Return its incarnation if the last line is incomplete."""
     incarnation: Incarnation | None = None

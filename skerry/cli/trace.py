@@ -19,7 +19,7 @@ from skerry.cli.common import (
     target_options,
     verbose_option,
 )
-from skerry.errors import FAILED, OK, UsageError
+from skerry.errors import FAILED, OK, TraceTruncated, UsageError
 
 if TYPE_CHECKING:
     from chaos.explain.diff import ComparedRun
@@ -61,11 +61,19 @@ def check(directory: Path, output: str, verbose: bool) -> int:
     """Check the trace in DIRECTORY against every invariant.
 
     Exits 1 when an invariant is violated or none could be checked. An invariant without evidence is counted as
-    "not checked", never as passed. A trace without faults or operations is reported as weak.
+    "not checked", never as passed. A trace without faults or operations is reported as weak. Exits 6 when
+    nothing is violated but a file is truncated, unless a crash of its process explains that.
     """
     from chaos.checkers.runner import check_trace
+    from chaos.trace.reader import unexplained_truncations
 
-    result = check_trace(_read(directory))
+    found = _read(directory)
+    result = check_trace(found)
+    if not result.violated and (truncated := unexplained_truncations(found)):
+        raise TraceTruncated(
+            f"the rest of the trace violates no invariant, but {truncated[0]} is truncated",
+            hint="copy or fetch the trace again, after the cluster has stopped",
+        )
     if output == "json":
         print_json(msgspec.to_builtins(result))
         return OK if result.ok else FAILED

@@ -144,6 +144,15 @@ def test_every_command_reports_a_damaged_trace(trace: Run, tmp_path: Path, comma
     assert command == "check" or (code == 0) == message.startswith("warning")
 
 
+@pytest.mark.parametrize("damage", ["cut inside a line", "cut after a line", "emptied"])
+def test_truncated_trace_does_not_pass_the_check(trace: Run, tmp_path: Path, damage: str) -> None:
+    file = good_run().write(tmp_path) / "n2-00000001.jsonl"
+    assert trace("check", tmp_path)[0] == 0
+    file.write_bytes(b"".join(DAMAGE[damage][0](file.read_bytes().splitlines(keepends=True))))
+    code, _, err = trace("check", tmp_path)
+    assert (code, "trace-truncated" in err) == (6, True)
+
+
 def test_trace_without_events_is_an_error(trace: Run, tmp_path: Path) -> None:
     (tmp_path / "n1-0.jsonl").write_text('{"i":0,"t"')
     code, _, err = trace("explain", tmp_path)
