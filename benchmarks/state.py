@@ -130,11 +130,11 @@ def _apply(state: FSM, command: commands.Command) -> None:
 def markdown_table(results: list[dict[str, Any]]) -> str:
     """The table for `docs/benchmarks.md`."""
     names = {
-        "freeze_ms": "freeze: hold of the loop, ms (worst)",
-        "apply_beside_ms": "longest command while it is written, ms (worst)",
-        "write_ms": "written by the thread in, ms",
+        "freeze_ms": "freeze: event loop blocked, ms (worst)",
+        "apply_beside_ms": "longest command during the write, ms (worst)",
+        "write_ms": "write, ms",
         "size_mib": "size, MiB",
-        "restore_ms": "read back, checked and derived in, ms",
+        "restore_ms": "read back, ms",
         "digest_after_changes_ms": "digest after few changes, ms",
     }
     head = [f"{r['allocations']:,} in {r['jobs']:,} jobs on {r['nodes']:,} nodes" for r in results]

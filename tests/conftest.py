@@ -7,11 +7,14 @@ their input is not in the repository.
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import structlog
 
 from chaos.backends.netns.namespaces import check_requirements
 from chaos.errors import NetnsUnavailable
@@ -55,6 +58,18 @@ NEEDS = {
     "browser": _why_no_browser,
     "docker": why_no_docker,
 }
+
+
+@pytest.fixture(autouse=True)
+def _restore_logging() -> Iterator[None]:
+    """Undo a test's logging setup, which would make later tests write to its closed output."""
+    config, root = structlog.get_config(), logging.getLogger()
+    before = list(root.handlers)
+    yield
+    structlog.configure(**config)
+    for handler in list(root.handlers):
+        if type(handler) is logging.StreamHandler and handler not in before:
+            root.removeHandler(handler)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -66,13 +66,13 @@ def _rows(depths: list[int]) -> list[Row]:
         ),
         ("memory of a replica after the loads, MiB", "memory_mib", "etcd_memory_mib", "memory_over_etcd", 0),
         ("leader killed → next write, ms", "failover_ms", "etcd_failover_ms", "failover_over_etcd", 0),
-        ("… etcd with our time-outs", "failover_ms", "etcd_tuned_failover_ms", "failover_over_etcd_tuned", 0),
+        ("… etcd with Skerry's timeouts", "failover_ms", "etcd_tuned_failover_ms", "failover_over_etcd_tuned", 0),
         ("leader cut off → next write, ms", "cut_failover_ms", "etcd_cut_failover_ms", "cut_failover_over_etcd", 0),
         (
-            "… etcd with our time-outs",
+            "… etcd with Skerry's timeouts",
             "cut_failover_ms", "etcd_tuned_cut_failover_ms", "cut_failover_over_etcd_tuned", 0,
         ),
-        ("leader told to stop → next write at another replica, ms", "stop_gap_ms", "", "", 0),
+        ("leader stopped → next write at another replica, ms", "stop_gap_ms", "", "", 0),
     ]  # fmt: skip
 
 
@@ -87,9 +87,9 @@ def _sentences(result: dict[str, Any]) -> list[str]:
     results, where, peers = result["results"], result["environment"], result["peers"]
     foreign = [one["foreign_cpu"] for one in where["conditions"]]
     lines = [
-        f"Medians (least–most) of {result['runs']} rounds with loads of {where['seconds']:g} s, the systems in turn,"
+        f"Medians (minimum–maximum) of {result['runs']} rounds with loads of {where['seconds']:g} s, the systems in turn,"
         f" each alone; {where['value_bytes']}-byte values; {where['replicas']} replicas and the load on"
-        f" {where['cpus']} processors ({where['cpu']}, kernel {where['kernel']}, Python {where['python']}). Others used"
+        f" {where['cpus']} CPUs ({where['cpu']}, kernel {where['kernel']}, Python {where['python']}). Other processes used"
         f" {min(foreign):.0%} to {max(foreign):.0%} of the machine.",
         "",
         f"The disk alone: {results['disk_p50_ms']['median']:.3f} ms a synced write (p99"

@@ -188,7 +188,7 @@ async def run_bench(
     """
     shards = {}
     for count in owners:
-        say(f"{count} of 3 replicas place: {per_s:g} placements a second, then {callers} jobs waiting")
+        say(f"{count} of 3 replicas place: {per_s:g} placements a second, then {callers} jobs pending")
         async with _cluster(count, nodes, stuck) as cluster:
             offered = await _measured(
                 cluster, "open", lambda driver: driver.open_loop(per_s, WARM_S + seconds), seconds
@@ -200,7 +200,7 @@ async def run_bench(
     say(f"{per_s:g} placements a second, and the leader is killed")
     async with _cluster(owners[-1], nodes, stuck) as cluster:
         killed = await _killed(cluster, per_s, seconds)
-    say(f"{callers} jobs waiting, and every step of the event loops is timed")
+    say(f"{callers} jobs pending, and every step of the event loops is timed")
     async with _cluster(owners[-1], nodes, stuck, steps=True) as cluster:
         timed = await _measured(
             cluster, "closed", lambda driver: driver.closed_loop(callers, WARM_S + seconds), seconds
@@ -316,11 +316,11 @@ _ROWS: Final = {
     "p99_ms": "… p99, ms",
     "placed_share": "placed, of what was submitted",
     "conflict_share": "conflicts, of the placements proposed",
-    "refused_share": "… refused, since no spare would do",
-    "step_p99_ms": "event loop held by one step, p99, ms",
+    "refused_share": "… rejected, because no fallback node fit",
+    "step_p99_ms": "event loop blocked by one step, p99, ms",
     "step_max_ms": "… longest, ms",
-    "in_steps_share": "… of the loop's processor time, in timed steps",
-    "timer_late_p99_ms": "a timer is served late, p99, ms",
+    "in_steps_share": "… of the loop's CPU time, in timed steps",
+    "timer_late_p99_ms": "timer lateness, p99, ms",
     "timer_late_max_ms": "… at most, ms",
     "acknowledged_jobs": "jobs acknowledged",
     "lost_jobs": "of these lost",
@@ -333,20 +333,20 @@ def markdown_table(result: dict[str, Any]) -> str:
     at = result["environment"]
     columns = {}
     for count, found in result["owners"].items():
-        columns[f"{count} of 3 place, {at['callers']} jobs waiting"] = found["closed"]
-        columns[f"{count} of 3 place, {at['offered_per_s']:g}/s offered"] = found["open"]
+        columns[f"{count} of 3 schedule, {at['callers']} jobs pending"] = found["closed"]
+        columns[f"{count} of 3 schedule, {at['offered_per_s']:g}/s offered"] = found["open"]
     columns["the same, leader killed"] = result["leader_killed"]
-    columns[f"{at['callers']} jobs waiting, steps timed"] = result["steps_timed"]
+    columns[f"{at['callers']} jobs pending, steps timed"] = result["steps_timed"]
     lines = [f"| figure | {' | '.join(columns)} |", "| --- |" + " ---: |" * len(columns)]
     for name, words in _ROWS.items():
         lines.append(f"| {words} | {' | '.join(_shown(name, found) for found in columns.values())} |")
     lines.append(f"| CPU ms a placement | {' | '.join(map(_cpu_shown, columns.values()))} |")
     shares = [found["others_share"] for row in result["owners"].values() for found in row.values()]
     sentences = (
-        f"{at['nodes']} nodes with a session each, {at['stuck']:,} other jobs that wait for room, "
+        f"{at['nodes']} nodes with a session each, {at['stuck']:,} unschedulable jobs, "
         f"jobs of 1 to {SIZE_MAX}, loads of {at['seconds']:g} s "
-        f"({at['cpu']}, {at['cpus']} processors, Python {at['python']}). "
-        f"Others used {min(shares):.0%} to {max(shares):.0%} of the machine."
+        f"({at['cpu']}, {at['cpus']} CPUs, Python {at['python']}). "
+        f"Other processes used {min(shares):.0%} to {max(shares):.0%} of the machine."
     )
     return "\n".join([*lines, "", sentences])
 

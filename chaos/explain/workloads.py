@@ -272,5 +272,5 @@ def _replacement(node: str, job: str, pairs: list[tuple[Attempt, Attempt]]) -> T
     for older, newer in pairs:
         refs += [event for event in (older.ended or older.started, newer.started) if event is not None]
     last = max((newer.started for _, newer in pairs), key=lambda e: e.hlc)
-    took = f" (all within {elapsed(first, last)})" if len(pairs) > 1 else ""
+    took = f" (started within {elapsed(first, last)})" if len(pairs) > 1 and last.ms - first.ms >= 1 else ""
     return sentence_at(first, f"{text}{took}.", refs, rank=1)

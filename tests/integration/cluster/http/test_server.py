@@ -387,7 +387,7 @@ async def test_port_in_use_error_names_port_setting_and_fix():
 
 async def test_network_client_distinguishes_unsent_requests():
     async with served() as (_, http), AiohttpNetwork().client() as client:
-        address = str(http._base_url.authorizer)  # type: ignore[union-attr]
+        address = str(http._base_url.authority)  # type: ignore[union-attr]
         stored = await client.call(address, "POST", "/v1/things", headers=auth(), body=b'{"name": "a", "count": 3}')
         assert (stored.status, json.loads(stored.body)) == (200, {"name": "A", "count": 3})
         shown = await client.call(address, "GET", "/v1/things/x%2Fy?since=7", headers=auth(READ))

@@ -11,9 +11,9 @@ import pytest
 
 from chaos.backends.protocols import NoResponse, NotSent
 from chaos.fuzz.oracles.convergence import check_leader, check_replicas_equal
-from chaos.fuzz.workloads.admin import MembershipWorkload
 from chaos.sim.cluster import SimApi, SimCluster
 from chaos.sim.configs import API_TOKEN, api_address
+from chaos.sim.injector import Membership
 from chaos.sim.net.links import CUT, Impairment
 from chaos.sim.profile import Profile, Transport, draw_profile
 from chaos.sim.world import ProcessHost, World
@@ -278,7 +278,7 @@ def test_replacing_every_member_under_faults_loses_no_acknowledged_write() -> No
     async def story(bed: Bed) -> None:
         cluster, asked, over = bed.cluster, [], False
         cluster.removable += NAMES
-        guests = MembershipWorkload(bed.api, cluster)
+        members = Membership(bed.api, cluster)
 
         async def write() -> list[str]:
             while not over:
@@ -293,7 +293,7 @@ def test_replacing_every_member_under_faults_loses_no_acknowledged_write() -> No
         pairs = [(one, other) for one in everybody for other in everybody if one != other]
         cluster.impair("loss", pairs, Impairment(loss=0.1))
         for come, go in zip(LATER, NAMES, strict=True):
-            guests.add(come)
+            members.add(come)
             await bed.until(lambda come=come: come in voters(cluster, come))
             leader = await bed.until(cluster.leader) if go != NAMES[-1] else go
             cluster.crash(leader)
@@ -302,8 +302,8 @@ def test_replacing_every_member_under_faults_loses_no_acknowledged_write() -> No
             if go == NAMES[-1]:
                 over = True
                 acknowledged = await writes
-            guests.remove(go)
-            assert await guests.settled(60)
+            members.remove(go)
+            assert await members.settled(60)
         assert len(acknowledged) > 10
         await bed.leader(LATER)
         assert voters(cluster, "g1") == LATER
