@@ -119,6 +119,9 @@ class Etcd:
                     except ConnectionError:
                         found.add("")
                         continue
+                    if answer.status != 200:  # a restarting member listens before its gateway is registered
+                        found.add("")
+                        continue
                     status: dict[str, Any] = msgspec.json.decode(answer.body)
                     self._ids[f"{int(status['header']['member_id']):x}"] = name
                     found.add(f"{int(status.get('leader', 0)):x}")
