@@ -222,7 +222,9 @@ def test_the_init_image_waits_until_it_is_killed() -> None:
             stat = syscalls.process_stat(pid)
             assert stat is not None
             assert not stat.zombie, "it ended"
-            if not os.readlink(f"/proc/{pid}/exe").endswith("python3.11") and stat.state == "S":
+            # Only root may read the `exe` link of init, which is not dumpable.
+            executed = Path(f"/proc/{pid}/cmdline").read_bytes() != Path("/proc/self/cmdline").read_bytes()
+            if executed and stat.state == "S":
                 break
     finally:
         signal.pidfd_send_signal(pidfd, signal.SIGKILL)
