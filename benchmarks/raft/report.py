@@ -87,9 +87,11 @@ def _sentences(result: dict[str, Any]) -> list[str]:
     results, where, peers = result["results"], result["environment"], result["peers"]
     foreign = [one["foreign_cpu"] for one in where["conditions"]]
     lines = [
-        f"Medians (minimum–maximum) of {result['runs']} rounds with loads of {where['seconds']:g} s, the systems in turn,"
+        f"Medians (minimum–maximum) of {result['runs']} rounds with loads of "
+        f"{where['seconds']:g} s, the systems in turn,"
         f" each alone; {where['value_bytes']}-byte values; {where['replicas']} replicas and the load on"
-        f" {where['cpus']} CPUs ({where['cpu']}, kernel {where['kernel']}, Python {where['python']}). Other processes used"
+        f" {where['cpus']} CPUs ({where['cpu']}, kernel {where['kernel']}, "
+        f"Python {where['python']}). Other processes used"
         f" {min(foreign):.0%} to {max(foreign):.0%} of the machine.",
         "",
         f"The disk alone: {results['disk_p50_ms']['median']:.3f} ms a synced write (p99"
