@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 import structlog
@@ -20,6 +20,7 @@ from agents import fingerprint, lease
 from agents.data_dir import DataDir
 from agents.disk_pressure import DiskCollector, DiskPressure, is_full
 from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, SessionRejected, run_in_task, unwrap_group
+from agents.hooks import Hook
 from agents.logs import LogFiles, LogService, ReadOutput
 from agents.reconcile import Reconciler
 from agents.reporter import Reporter, UsageTracker
@@ -72,7 +73,9 @@ class Agent:
         read_output: ReadOutput | None = None,
         disk_is_full: Callable[[], bool] | None = None,
         collector: DiskCollector | None = None,
+        hooks: Sequence[Hook] = (),
     ) -> None:
+        self._hooks = hooks
         self.wakeup = asyncio.Event()
         self._connect = connect
         self._settings = settings
@@ -152,7 +155,7 @@ class Agent:
         """Run with one sandboxer connection. Raises SandboxerGone when the connection ends."""
         runner = AllocRunner(
             client, self._reconciler, self._reporter, self._usage, emit=self._tracer.emit, on_report=self.wakeup.set,
-            collector=self._collector,
+            collector=self._collector, hooks=self._hooks,
         )  # fmt: skip
         await runner.adopt()
         if client.incarnation != self._sandboxer_incarnation:
@@ -357,9 +360,9 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
         try:
             tracer.emit("note", text="agent started")
             connect = partial(connect_sandboxer, settings, tracer)
-            await Agent(
-                settings, data_dir, tracer, connect, host=host, collector=DiskCollector(data_dir.directory)
-            ).run(stop)
+            hooks: list[Hook] = []
+            collector = DiskCollector(data_dir.directory)
+            await Agent(settings, data_dir, tracer, connect, host=host, collector=collector, hooks=hooks).run(stop)
             tracer.emit("note", text="agent ended")
         finally:
             tracer.close()

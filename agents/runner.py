@@ -7,13 +7,14 @@ rejects the late start.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import structlog
 from msgspec.structs import replace
 
 from agents.disk_pressure import DiskCollector
+from agents.hooks import Hook, Launch, PrestartFailed
 from agents.reconcile import (
     EXITED,
     RUNNING,
@@ -28,7 +29,7 @@ from agents.reconcile import (
 from agents.reporter import Reporter, UsageTracker
 from agents.sandboxer import events
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
-from scheduler.model.agent_protocol import Assignment
+from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.commands import AllocationStatus
 
 log = structlog.get_logger(__name__)
@@ -70,7 +71,11 @@ class AllocRunner:
         emit: Callable[..., Any],
         on_report: Callable[[], None],
         collector: DiskCollector | None,
+        hooks: Sequence[Hook] = (),
     ) -> None:
+        self._hooks = hooks
+        self._preparing: dict[Key, asyncio.Task[Any]] = {}
+        """The start tasks that are still running hooks."""
         self._collector = collector
         self._client = client
         self._reconciler = reconciler
@@ -113,6 +118,8 @@ class AllocRunner:
                 tasks.create_task(self._watch_events())
                 tasks.create_task(self._renew())
                 tasks.create_task(self._sample_usage(usage_s))
+                for hook in self._hooks:
+                    tasks.create_task(self._collect_for(hook))
                 if self._collector is not None:
                     tasks.create_task(self._collect(self._collector))
         finally:
@@ -162,18 +169,34 @@ class AllocRunner:
         assignment = order.assignment
         if self._collector is not None:  # the scheduler counts the storage of ended attempts as free
             await self._collector.before_start(self._reconciler.storage_requests, assignment.requests.storage_bytes)
+        key = (assignment.allocation, assignment.epoch)
+        self._preparing[key] = asyncio.current_task()  # type: ignore[assignment]
+        try:
+            launch = await self._prepare(assignment)
+        except PrestartFailed as error:
+            await self._client.stop(*key)  # fence the epoch, as a failed exec would
+            self.submit(self._reconciler.start_rejected(*key, str(error)[:DETAIL_CHARS_MAX], retry=False))
+            return
+        finally:
+            self._preparing.pop(key, None)
         async with self._start_slots:
             if not self.starts_allowed:
                 return
             try:
                 record = await self._client.start(
-                    assignment, generation=order.generation, registration=order.registration
+                    assignment, generation=order.generation, registration=order.registration, launch=launch
                 )
             except SandboxerRefused as error:
                 await self._start_rejected(assignment, error)
                 return
         self._journal_failed_since_s = None
         self.submit(self._reconciler.observe(to_status(record)))
+
+    async def _prepare(self, assignment: Assignment) -> Launch:
+        launch = Launch.of(assignment)
+        for hook in self._hooks:
+            await hook.prestart(launch)
+        return launch
 
     async def _start_rejected(self, assignment: Assignment, error: SandboxerRefused) -> None:
         retry = error.retry_may_help and not await self._give_up_on_journal(assignment, error)
@@ -204,6 +227,8 @@ class AllocRunner:
         self.submit(self._reconciler.plan())
 
     async def _stop(self, allocation: str, epoch: int) -> None:
+        if preparing := self._preparing.pop((allocation, epoch), None):
+            preparing.cancel()
         try:
             # no grace period: the sandboxer remembers the workload's own
             record = await self._client.stop(allocation, epoch)
@@ -230,6 +255,11 @@ class AllocRunner:
     async def _collect(self, collector: DiskCollector) -> None:
         while True:
             await collector.collect(self._reconciler.storage_requests)
+            await asyncio.sleep(COLLECT_INTERVAL_S)
+
+    async def _collect_for(self, hook: Hook) -> None:
+        while True:
+            await hook.collect(frozenset(self._reconciler.live()))
             await asyncio.sleep(COLLECT_INTERVAL_S)
 
     async def _sample_usage(self, usage_s: float) -> None:

@@ -7,6 +7,7 @@ be ignored. If the connection ends, pending calls and the event stream raise `Sa
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import os
 import socket
 import subprocess
@@ -19,10 +20,10 @@ from typing import Any, Protocol, Self
 import msgspec
 from msgspec import Struct
 
+from agents.hooks import Launch, expand
 from agents.sandboxer import protocol
 from raft.errors import SkerryError
 from scheduler.model.agent_protocol import Assignment
-from scheduler.model.task import task_fields
 from scheduler.model.types import Exit
 
 READS_PER_WAKE = 64
@@ -307,17 +308,25 @@ class TraceClocks(Protocol):
         ...
 
 
-def spec_of(assignment: Assignment, generation: int = 0) -> dict[str, Any]:
+def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None = None) -> dict[str, Any]:
     """Build the ``spec`` of a start request, adding the fencing token to the environment."""
     workload = assignment.workload
     token = f"{generation}:{assignment.epoch}"
     hosts = [port for _, port in workload.ports]
+    launch = launch or Launch.of(assignment)
+    task = {
+        "command": [expand(argument, launch.env) for argument in launch.argv],
+        "env": launch.env,
+        "terminationGracePeriodSeconds": workload.task.termination_grace_period_seconds,
+        "activeDeadlineSeconds": workload.task.active_deadline_seconds,
+        "workingDir": launch.working_dir,
+    }
     return {
         "allocation": assignment.allocation,
         "epoch": assignment.epoch,
         "attempt": assignment.attempt,
         "job": f"{workload.namespace}/{workload.job}",
-        "task": task_fields(workload.task),
+        "task": {name: value for name, value in task.items() if value is not None},
         "agent_env": {**_gpu_environment(assignment.gpus), "SKERRY_FENCING_TOKEN": token},
         "cpu_millicores": workload.limits.cpu_millicores,
         "memory_bytes": workload.limits.memory_bytes,
@@ -327,6 +336,8 @@ def spec_of(assignment: Assignment, generation: int = 0) -> dict[str, Any]:
         "on_disconnect": workload.on_disconnect,
         "network": workload.network,
         "ports": [list(pair) for pair in zip(hosts, workload.container_ports or hosts, strict=True)],
+        "mounts": [dataclasses.asdict(mount) for mount in launch.mounts],
+        **launch.spec,
     }
 
 
@@ -402,7 +413,9 @@ class SandboxClient:
         """Random ID of the sandboxer process. It does not change when the agent restarts."""
         return self.hello.incarnation
 
-    async def start(self, assignment: Assignment, *, generation: int = 0, registration: int = 0) -> WorkloadRecord:
+    async def start(
+        self, assignment: Assignment, *, generation: int = 0, registration: int = 0, launch: Launch | None = None
+    ) -> WorkloadRecord:
         """Start an attempt. Idempotent per (allocation, epoch).
 
         The workload's fencing token is `generation` plus the epoch. `registration` identifies the lease that an
@@ -412,7 +425,8 @@ class SandboxClient:
             SandboxerRefused: Retryable for epoch-busy, no-lease, journal-failed and shutting-down. Final for
                 stale-epoch, spec-changed and bad-request.
         """
-        response = await self._request("start", spec=spec_of(assignment, generation), registration=registration)
+        spec = spec_of(assignment, generation, launch)
+        response = await self._request("start", spec=spec, registration=registration)
         return msgspec.convert(response["record"], WorkloadRecord)
 
     async def renew(self, deadline_ns: int, registration: int) -> None:

@@ -53,6 +53,7 @@ SPEC_FIELDS: Final = (
     "on_disconnect",
     "network",
     "ports",
+    "mounts",
 )
 
 Json = dict[str, Any]

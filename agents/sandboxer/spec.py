@@ -25,6 +25,7 @@ STOP: Final = "stop"
 NETWORKS: Final = ("", "host", "none", "bridge")
 """Empty means bridge if the node supports it, and host otherwise."""
 PORTS_MAX: Final = 64
+MOUNTS_MAX: Final = 128
 
 Key = tuple[str, int]
 """(allocation, epoch)"""
@@ -57,13 +58,25 @@ class AttemptMeta:
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """The job's task. It mirrors `scheduler.model.task.Task`, which the sandboxer cannot import."""
+    """The process to run. The agent has resolved its image defaults and variables."""
 
     command: tuple[str, ...]
     env: dict[str, str] = field(default_factory=dict)
     termination_grace_period_seconds: float = 5
     active_deadline_seconds: float | None = None
     working_dir: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Mount:
+    """A bind mount of a file or directory of the node."""
+
+    source: str
+    target: str
+    """The absolute path inside the workload."""
+    read_only: bool = False
+    sub_path: str = ""
+    """The part of `source` to mount. A workload may control it, so it must be resolved beneath `source`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +97,7 @@ class Spec:
     network: str = ""
     ports: tuple[tuple[int, int], ...] = ()
     """(host port, workload port) pairs."""
+    mounts: tuple[Mount, ...] = ()
 
 
 def parse(fields: Any) -> Spec:
@@ -123,6 +137,7 @@ def parse(fields: Any) -> Spec:
         memory_request_bytes=_number({**defaults, **fields}, "memory_request_bytes", 0, AMOUNT_MAX),
         network=_network(fields.get("network", "")),
         ports=_ports(fields.get("ports", [])),
+        mounts=_mounts(fields.get("mounts", [])),
     )
 
 
@@ -211,6 +226,20 @@ TASK_FIELDS: Final[dict[str, Callable[[Any, str], Any]]] = {
     "workingDir": _absolute_path,
 }
 """The validator of each `Task` field, by its name in the job file."""
+
+
+def _mounts(value: Any) -> tuple[Mount, ...]:
+    if not isinstance(value, list) or len(value) > MOUNTS_MAX or not all(isinstance(each, dict) for each in value):
+        raise BadSpec(f"mounts is not a list of at most {MOUNTS_MAX} objects")
+    return tuple(
+        Mount(
+            _absolute_path(each.get("source"), "a mount's source"),
+            _absolute_path(each.get("target"), "a mount's target"),
+            bool(each.get("read_only")),
+            _checked_string(each.get("sub_path", ""), "a mount's sub_path"),
+        )
+        for each in value
+    )
 
 
 def _network(value: Any) -> str:

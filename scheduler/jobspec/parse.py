@@ -124,8 +124,6 @@ _LABEL_KEYS_HINT: Final = (
 )
 
 ALIASES: Final = {
-    "image": "Skerry runs programs of the node, not images: use command",
-    "args": "put the arguments into command",
     "limit": "it is called limits",
     "request": "it is called requests",
     "networkMode": "it is called network",
@@ -147,7 +145,6 @@ ALIASES: Final = {
     "gpu": "GPUs can only be requested, not limited: write gpu under resources.requests",
     "ephemeral-storage": "storage can only be requested, not limited: write it under resources.requests",
     "storage": "it is called ephemeral-storage, under resources.requests",
-    "initContainers": "an allocation runs one program: prepare in its command, and request what its largest step needs",
     "overhead": "an allocation runs one program, without a sandbox of its own to pay for: add it to requests",
     "containers": "an allocation runs one program: write command, env, resources and ports in the job itself",
     "template": "there is no template: put its fields in the job itself",

@@ -392,10 +392,12 @@ def _stringify(amounts: object) -> object:
 
 
 def _check_command(spec: JobSpec) -> None:
-    if not spec.command[0]:
+    if not spec.command and not spec.image:
+        raise JobFileError("a job needs an image or a command", hint=HINTS["command"], field="command")
+    if spec.command and not spec.command[0]:
         raise JobFileError("command[0], the program, is empty", hint=HINTS["command"], field="command[0]")
-    size = sum(len(part.encode()) + 1 for part in spec.command)
-    size += sum(len(name.encode()) + len(text.encode()) + 2 for name, text in spec.env.items())
+    size = sum(len(part.encode()) + 1 for part in (*spec.command, *spec.args))
+    size += sum(len(name.encode()) + len(str(text).encode()) + 2 for name, text in spec.env.items())
     if size > TEXT_BYTES_MAX:
         raise JobFileError(
             f"command and env have {size} bytes, more than {TEXT_BYTES_MAX}",

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta, Struct, field
 
 from cluster.config.quantities import QUANTITY_PATTERN
-from scheduler.model.task import Task
+from scheduler.model.task import InitContainer, Quantity, Task
 from scheduler.model.types import (
     BACKOFF_LIMIT_MAX,
     DEFAULT_POOL,
@@ -32,7 +32,6 @@ from scheduler.model.types import (
     NodeTerm,
     PodAffinityTerm,
     PortNumber,
-    Quantity,
     RestartPolicy,
     SpreadConstraint,
     Toleration,
@@ -260,6 +259,7 @@ def job_schemas() -> dict[str, Any]:
     digits = {"type": "string", "pattern": "^[0-9]+$", "maxLength": 10}
     requests["patternProperties"] = {RESOURCE_PATTERN: {"anyOf": [extended["additionalProperties"], digits]}}
     requests["maxProperties"] = len(requests["properties"]) + EXTENDED_MAX
-    env = schemas[JobSpec.__name__]["properties"]["env"]
-    env["propertyNames"] = {"pattern": ENV_NAME_PATTERN, "maxLength": ENV_NAME_MAX}
+    for container in (JobSpec, InitContainer):
+        env = schemas[container.__name__]["properties"]["env"]
+        env["propertyNames"] = {"pattern": ENV_NAME_PATTERN, "maxLength": ENV_NAME_MAX}
     return schemas

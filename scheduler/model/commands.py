@@ -44,6 +44,19 @@ TASK_FIELD_VERSIONS = {
     "terminationGracePeriodSeconds": 1,
     "activeDeadlineSeconds": 1,
     "workingDir": 2,
+    "image": 2,
+    "imagePullPolicy": 2,
+    "imagePullSecrets": 2,
+    "args": 2,
+    "envFrom": 2,
+    "securityContext": 2,
+    "volumeMounts": 2,
+    "volumes": 2,
+    "initContainers": 2,
+    "startupProbe": 2,
+    "readinessProbe": 2,
+    "livenessProbe": 2,
+    "lifecycle": 2,
 }
 """The command version that introduced each field of `Task`."""
 COMMAND_BYTES_MAX = 1 << 20
@@ -474,7 +487,7 @@ def version_of(command: Command) -> int:
     """Return the lowest version that supports a command. Only commands that use a newer feature need more than 1."""
     inner = command.command if isinstance(command, Once) else command
     if isinstance(inner, SubmitJob):
-        return max(TASK_FIELD_VERSIONS[name] for name in task_fields(inner.job.workload.task))
+        return max((TASK_FIELD_VERSIONS[name] for name in task_fields(inner.job.workload.task)), default=1)
     return 1
 
 

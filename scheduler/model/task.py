@@ -1,12 +1,13 @@
 """The task: the job fields that describe the process to run on a node.
 
 A field that only the node needs is declared here and nowhere else in the scheduler. `JobSpec` inherits it, and the log,
-the state, the agent protocol and the sandboxer's start request carry the whole `Task` under the job file's names.
+the state and the agent protocol carry the whole `Task` under the job file's names. Fields follow Kubernetes' container
+and pod specs.
 """
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta, Struct, field
@@ -15,33 +16,355 @@ COMMAND_ARGUMENTS_MAX = 256
 ENVIRONMENT_MAX = 256
 GRACE_S_MAX = 3_600
 ACTIVE_DEADLINE_S_MAX = 31_536_000
+VOLUMES_MAX = 32
+INIT_CONTAINERS_MAX = 8
+KEYS_MAX = 256
+USER_ID_MAX = 65_535
 
+NAME_PATTERN = r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$(?!\n)"
+"""``$`` alone would let a trailing newline pass."""
+Name = Annotated[str, Meta(pattern=NAME_PATTERN, max_length=63, description="DNS label, RFC 1123")]
+ObjectName = Annotated[
+    str,
+    Meta(pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$(?!\n)", max_length=128, description="a name such as db-password"),
+]
+"""The name of a secret, config map or local volume."""
+DataKey = Annotated[
+    str, Meta(pattern=r"^(?!\.\.|\.$)[-._a-zA-Z0-9]+$(?!\n)", max_length=253, description="a key such as nginx.conf")
+]
+Quantity = Annotated[str, Meta(max_length=32, description="Kubernetes quantity, such as 250m or 64Mi")]
+PortNumber = Annotated[int, Meta(ge=1, le=65535)]
 Text = Annotated[str, Meta(max_length=32_768)]
+Arguments = Annotated[tuple[Text, ...], Meta(max_length=COMMAND_ARGUMENTS_MAX)]
 AbsolutePath = Annotated[
     str, Meta(pattern="^/", max_length=1024, description="an absolute path of at most 1024 characters, such as /srv")
 ]
+RelativePath = Annotated[
+    str,
+    Meta(pattern=r"^(?!/)(?!([\s\S]*/)?\.\.(/|$))", max_length=1024, description="a relative path without `..`"),
+]
+UserId = Annotated[int, Meta(ge=0, le=USER_ID_MAX)]
+FileMode = Annotated[int, Meta(ge=0, le=0o777)]
+Seconds = Annotated[int, Meta(ge=0, le=GRACE_S_MAX)]
 
 
-class Task(Struct, frozen=True, kw_only=True, omit_defaults=True):
+class _Fields(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True, rename="camel"):
+    """Options shared by the parts of a task."""
+
+
+class Reference(_Fields, frozen=True):
+    """A secret or config map in the job's namespace."""
+
+    name: ObjectName
+    """Its name."""
+    optional: bool = False
+    """Start the workload even if it does not exist."""
+
+
+class KeyReference(_Fields, frozen=True):
+    """One value of a secret or config map in the job's namespace."""
+
+    name: ObjectName
+    """The name of the secret or config map."""
+    key: DataKey
+    """The key of the value."""
+    optional: bool = False
+    """Leave the variable unset if the value does not exist."""
+
+
+class FieldReference(_Fields, frozen=True):
+    """A fact about the allocation, as in Kubernetes' downward API."""
+
+    field_path: Literal["metadata.name", "metadata.namespace", "spec.nodeName", "status.hostIP", "status.podIP"]
+    """The fact. `metadata.name` is `JOB-INDEX`, and `status.podIP` is the allocation's virtual IP."""
+
+
+class EnvSource(_Fields, frozen=True):
+    """The source of a variable's value. Set exactly one field."""
+
+    secret_key_ref: KeyReference | None = None
+    """A value of a secret."""
+    config_map_key_ref: KeyReference | None = None
+    """A value of a config map."""
+    field_ref: FieldReference | None = None
+    """A fact about the allocation."""
+
+
+class EnvFrom(_Fields, frozen=True):
+    """Make a variable from every key of a secret or a config map. Set exactly one of them."""
+
+    secret_ref: Reference | None = None
+    """The secret."""
+    config_map_ref: Reference | None = None
+    """The config map."""
+    prefix: Annotated[str, Meta(pattern=r"^\w*$(?!\n)", max_length=64)] = ""
+    """Text to put before each variable's name."""
+
+
+class Capabilities(_Fields, frozen=True):
+    """Linux capabilities inside the workload's user namespace."""
+
+    drop: Annotated[tuple[Annotated[str, Meta(max_length=32)], ...], Meta(max_length=64)] = ()
+    """Capabilities to remove from the default set, such as `NET_RAW` or `ALL`."""
+    add: Annotated[tuple[Annotated[str, Meta(max_length=32)], ...], Meta(max_length=64)] = ()
+    """Capabilities to keep despite `drop`. Only those of the default set are allowed."""
+
+
+class SecurityContext(_Fields, frozen=True):
+    """The user and privileges of a process inside its sandbox."""
+
+    run_as_user: UserId | None = None
+    """The UID. Default: the image's user, or 0."""
+    run_as_group: UserId | None = None
+    """The primary GID. Default: the user's group."""
+    run_as_non_root: bool = False
+    """Fail to start instead of running as UID 0."""
+    fs_group: UserId | None = None
+    """A supplementary group that owns the volumes and may write to them."""
+    read_only_root_filesystem: bool = False
+    """Mount the image read-only."""
+    capabilities: Capabilities | None = None
+    """Changes to the default capabilities."""
+
+
+class EmptyDir(_Fields, frozen=True):
+    """A directory that starts empty and is deleted with the allocation."""
+
+    medium: Literal["", "Memory"] = ""
+    """`Memory` uses a tmpfs, which counts against the memory limit."""
+    size_limit: Quantity | None = None
+    """The most that it may hold."""
+
+
+class HostPath(_Fields, frozen=True):
+    """A file or directory of the node. The agent's allow-list must include it."""
+
+    path: AbsolutePath
+    """The path on the node."""
+    type: Literal["", "Directory", "DirectoryOrCreate", "File", "FileOrCreate", "Socket"] = ""
+    """What must exist at the path, or is created there."""
+
+
+class LocalVolume(_Fields, frozen=True):
+    """A named directory on one node. It is created on first use and outlives the job."""
+
+    name: ObjectName
+    """The volume's name within the namespace."""
+    per_allocation: bool = field(default=False, name="per_allocation")
+    """Give each allocation its own volume, named `NAME-INDEX`."""
+
+
+class KeyToPath(_Fields, frozen=True):
+    """The file for one key of a secret or config map."""
+
+    key: DataKey
+    """The key."""
+    path: RelativePath
+    """The file's path within the volume."""
+    mode: FileMode | None = None
+    """The file's permissions. Default: `defaultMode`."""
+
+
+class ConfigMapVolume(_Fields, frozen=True):
+    """A read-only directory with one file per key of a config map."""
+
+    name: ObjectName
+    """The config map."""
+    items: Annotated[tuple[KeyToPath, ...], Meta(max_length=KEYS_MAX)] = ()
+    """The keys to include. Default: all."""
+    default_mode: FileMode = 0o644
+    """The files' permissions."""
+    optional: bool = False
+    """Start the workload even if the config map does not exist."""
+
+
+class SecretVolume(_Fields, frozen=True):
+    """A read-only directory in memory with one file per key of a secret."""
+
+    secret_name: ObjectName
+    """The secret."""
+    items: Annotated[tuple[KeyToPath, ...], Meta(max_length=KEYS_MAX)] = ()
+    """The keys to include. Default: all."""
+    default_mode: FileMode = 0o644
+    """The files' permissions."""
+    optional: bool = False
+    """Start the workload even if the secret does not exist."""
+
+
+class Volume(_Fields, frozen=True):
+    """Storage that `volumeMounts` can refer to. Set exactly one source."""
+
+    name: Name
+    """The name that `volumeMounts` uses."""
+    empty_dir: EmptyDir | None = None
+    """A temporary directory."""
+    host_path: HostPath | None = None
+    """A path of the node."""
+    local: LocalVolume | None = None
+    """A named volume that keeps its data."""
+    config_map: ConfigMapVolume | None = None
+    """Files from a config map."""
+    secret: SecretVolume | None = None
+    """Files from a secret."""
+
+
+class VolumeMount(_Fields, frozen=True):
+    """Where a volume appears in the workload's file system."""
+
+    name: Name
+    """The name of an entry in `volumes`."""
+    mount_path: AbsolutePath
+    """The path inside the workload."""
+    sub_path: RelativePath = ""
+    """Mount only this file or directory of the volume."""
+    read_only: bool = False
+    """Refuse writes."""
+
+
+class ExecAction(_Fields, frozen=True):
+    """Run a command inside the workload. Exit status 0 is success."""
+
+    command: Annotated[tuple[Text, ...], Meta(min_length=1, max_length=COMMAND_ARGUMENTS_MAX)]
+    """The program and its arguments."""
+
+
+class HttpHeader(_Fields, frozen=True):
+    """A request header."""
+
+    name: Annotated[str, Meta(pattern=r"^[-A-Za-z0-9_]+$(?!\n)", max_length=128)]
+    """The header's name."""
+    value: Annotated[str, Meta(pattern=r"^[ -~]*$(?!\n)", max_length=1024)]
+    """The header's value."""
+
+
+class HttpGetAction(_Fields, frozen=True):
+    """Send a GET request to the workload. A status from 200 to 399 is success."""
+
+    port: PortNumber | Name
+    """A container port, or the name of an entry in `ports`."""
+    path: Annotated[str, Meta(max_length=1024)] = "/"
+    """The path and query."""
+    scheme: Literal["HTTP", "HTTPS"] = "HTTP"
+    """With `HTTPS`, the certificate is not verified."""
+    http_headers: Annotated[tuple[HttpHeader, ...], Meta(max_length=16)] = ()
+    """Headers to send."""
+
+
+class TcpSocketAction(_Fields, frozen=True):
+    """Open a TCP connection to the workload."""
+
+    port: PortNumber | Name
+    """A container port, or the name of an entry in `ports`."""
+
+
+class SleepAction(_Fields, frozen=True):
+    """Wait."""
+
+    seconds: Seconds
+    """How long to wait."""
+
+
+class Probe(_Fields, frozen=True):
+    """A periodic health check. Set exactly one of `httpGet`, `tcpSocket` and `exec`."""
+
+    http_get: HttpGetAction | None = None
+    """Check with an HTTP request."""
+    tcp_socket: TcpSocketAction | None = None
+    """Check with a TCP connection."""
+    exec: ExecAction | None = None
+    """Check with a command."""
+    initial_delay_seconds: Seconds = 0
+    """The delay before the first check."""
+    period_seconds: Annotated[int, Meta(ge=1, le=GRACE_S_MAX)] = 10
+    """The time between checks."""
+    timeout_seconds: Annotated[int, Meta(ge=1, le=GRACE_S_MAX)] = 1
+    """A check that takes longer fails."""
+    success_threshold: Annotated[int, Meta(ge=1, le=1000)] = 1
+    """Consecutive successes after which a failed probe passes."""
+    failure_threshold: Annotated[int, Meta(ge=1, le=10_000)] = 3
+    """Consecutive failures after which the probe fails."""
+
+
+class LifecycleHandler(_Fields, frozen=True):
+    """What a hook does. Set exactly one field."""
+
+    exec: ExecAction | None = None
+    """Run a command."""
+    http_get: HttpGetAction | None = None
+    """Send an HTTP request."""
+    sleep: SleepAction | None = None
+    """Wait."""
+
+
+class Lifecycle(_Fields, frozen=True):
+    """Hooks in the life of a workload."""
+
+    pre_stop: LifecycleHandler | None = None
+    """Runs before SIGTERM is sent. Its time counts against the grace period."""
+
+
+class Container(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The fields that the main process and init containers have in common."""
+
+    image: Annotated[str, Meta(min_length=1, max_length=512)] | None = None
+    """The container image, such as `redis:7` or `oci:/srv/layout:TAG`. Without one, a program of the node runs."""
+    image_pull_policy: Literal["IfNotPresent", "Always", "Never"] | None = field(default=None, name="imagePullPolicy")
+    """When to ask the registry. Default: `Always` for the tag `latest` or no tag, otherwise `IfNotPresent`."""
+    command: Arguments = ()
+    """The program and its arguments. It replaces the image's entrypoint, and is required without an image."""
+    args: Arguments = ()
+    """Arguments to append to the command or entrypoint. They replace the image's default arguments."""
+    env: Annotated[dict[str, Text | EnvSource], Meta(max_length=ENVIRONMENT_MAX)] = field(default_factory=dict)
+    """Environment variables. Each is a string, or a `secretKeyRef`, `configMapKeyRef` or `fieldRef`."""
+    env_from: Annotated[tuple[EnvFrom, ...], Meta(max_length=VOLUMES_MAX)] = field(default=(), name="envFrom")
+    """Secrets and config maps whose keys all become variables. `env` overrides them."""
+    working_dir: AbsolutePath | None = field(default=None, name="workingDir")
+    """The directory that the command starts in. Default: the image's, or the attempt's own scratch directory."""
+    security_context: SecurityContext | None = field(default=None, name="securityContext")
+    """The user and privileges of the process."""
+    volume_mounts: Annotated[tuple[VolumeMount, ...], Meta(max_length=2 * VOLUMES_MAX)] = field(
+        default=(), name="volumeMounts"
+    )
+    """Where to mount entries of `volumes`."""
+
+
+class InitContainer(Container, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """A process that must exit with status 0 before the next one starts. It has the job's resource limits."""
+
+    name: Name
+    """A name that is unique within the job."""
+
+
+class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
     """The process that each allocation of a job runs. Changing any field starts a rollout.
 
     Defaults are not encoded, so a new field leaves the bytes of existing jobs unchanged. Never change a default.
     """
 
-    command: Annotated[tuple[Text, ...], Meta(min_length=1, max_length=COMMAND_ARGUMENTS_MAX)]
-    """The program and its arguments. The program must exist on the node; there are no container images."""
-    env: Annotated[dict[str, Text], Meta(max_length=ENVIRONMENT_MAX)] = field(default_factory=dict)
-    """Environment variables of the workload."""
-    termination_grace_period_seconds: Annotated[int, Meta(ge=0, le=GRACE_S_MAX)] = field(
-        default=5, name="terminationGracePeriodSeconds"
-    )
+    termination_grace_period_seconds: Seconds = field(default=5, name="terminationGracePeriodSeconds")
     """The time between SIGTERM and SIGKILL."""
     active_deadline_seconds: Annotated[int, Meta(ge=1, le=ACTIVE_DEADLINE_S_MAX)] | None = field(
         default=None, name="activeDeadlineSeconds"
     )
     """How long one attempt may run before it is stopped and counted as failed. Default: no limit."""
-    working_dir: AbsolutePath | None = field(default=None, name="workingDir")
-    """The directory that the command starts in. Default: the attempt's own scratch directory."""
+    image_pull_secrets: Annotated[tuple[Reference, ...], Meta(max_length=8)] = field(
+        default=(), name="imagePullSecrets"
+    )
+    """Secrets that hold registry credentials under the key `.dockerconfigjson`."""
+    init_containers: Annotated[tuple[InitContainer, ...], Meta(max_length=INIT_CONTAINERS_MAX)] = field(
+        default=(), name="initContainers"
+    )
+    """Processes that run one after another before each attempt."""
+    volumes: Annotated[tuple[Volume, ...], Meta(max_length=VOLUMES_MAX)] = ()
+    """The storage that the job's processes can mount."""
+    startup_probe: Probe | None = field(default=None, name="startupProbe")
+    """Holds back the other probes until it passes. If it fails, the workload is restarted."""
+    readiness_probe: Probe | None = field(default=None, name="readinessProbe")
+    """While it fails, the allocation receives no traffic and does not count as available."""
+    liveness_probe: Probe | None = field(default=None, name="livenessProbe")
+    """If it fails, the workload is restarted."""
+    lifecycle: Lifecycle | None = None
+    """The `preStop` hook."""
 
 
 def task_fields(task: Task) -> dict[str, Any]:

@@ -14,14 +14,13 @@ from typing import Annotated, Final, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from cluster.config.quantities import UnitError
+from scheduler.model.task import NAME_PATTERN as NAME_PATTERN
+from scheduler.model.task import Name as Name
+from scheduler.model.task import PortNumber as PortNumber
 from scheduler.model.task import Task
 from scheduler.model.units import GPUS_MAX
 
-NAME_PATTERN = r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$(?!\n)"
-"""``$`` alone would let a trailing newline pass."""
-Name = Annotated[str, Meta(pattern=NAME_PATTERN, max_length=63, description="DNS label, RFC 1123")]
 PoolName = Annotated[str, Meta(pattern=rf"^(?!all$){NAME_PATTERN[1:]}", description="DNS label other than all")]
-Quantity = Annotated[str, Meta(max_length=32, description="Kubernetes quantity, such as 250m or 64Mi")]
 RequestId = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._:-]{1,128}$(?!\n)")]
 
 KEY_MAX = 253 + 1 + 63
@@ -79,7 +78,6 @@ DISK_PRESSURE = "skerry/disk-pressure"
 
 Amount = Annotated[int, Meta(ge=0, le=1 << 60)]
 """A resource amount. The sum of two fits in int64."""
-PortNumber = Annotated[int, Meta(ge=1, le=65535)]
 Extended = Annotated[dict[ResourceName, Annotated[int, Meta(ge=1, le=UNITS_MAX)]], Meta(max_length=EXTENDED_MAX)]
 """Extended resources: whole-number amounts by name."""
 

@@ -91,8 +91,9 @@ def _structs(kind: Any) -> Iterator[type[Struct]]:
 def _line(kind: type[Struct]) -> str:
     tag = kind.__struct_config__.tag
     required = len(kind.__struct_fields__) - len(kind.__struct_defaults__)
+    types = {name: text for base in kind.__mro__ for name, text in getattr(base, "__annotations__", {}).items()}
     fields = [
-        f"{name}: {kind.__annotations__[name]}{' =' if number >= required else ''}"
+        f"{name}: {types[name]}{' =' if number >= required else ''}"
         for number, name in enumerate(kind.__struct_fields__)
     ]
     return f"{kind.__name__}{'' if tag is None else f' {tag}'} | {' | '.join(fields)}"

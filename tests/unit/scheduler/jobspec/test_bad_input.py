@@ -286,7 +286,6 @@ BAD: list[Case] = [
     (fields(onDisconnect="keep"), "onDisconnect", "did you mean on_disconnect?"),
     (fields(replica=3), "replica", "did you mean replicas?"),
     (fields(comand=["x"]), "comand", "did you mean command?"),
-    (fields(image="nginx"), "image", "use command"),
     (fields(cpu="1"), "cpu", "under requests"),
     (fields(**{"": 1}), "", "known fields"),
     (fields(deep=nested(40)), "deep", "known fields"),

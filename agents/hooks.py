@@ -1,0 +1,61 @@
+"""Prestart hooks: the steps that turn an assignment into a start request for the sandboxer.
+
+Each hook adds its part to a `Launch`: the image, the volumes, the secrets, the DNS configuration. Hooks may take long,
+as an image pull does. A stop order cancels them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from agents.sandboxer.spec import Mount
+from scheduler.model.agent_protocol import Assignment, Key
+from scheduler.model.task import Container
+
+
+class PrestartFailed(Exception):
+    """The attempt cannot start. The message becomes the detail of its ``start-failed`` exit."""
+
+
+@dataclass(slots=True)
+class Launch:
+    """One process of an attempt, while it is being prepared."""
+
+    assignment: Assignment
+    container: Container
+    """The task, or one of its init containers."""
+    progress: Callable[[str], None] = lambda _: None
+    """Tell the user what the attempt is waiting for, such as ``pulling redis:7: 40%``."""
+    argv: tuple[str, ...] = ()
+    env: dict[str, str] = field(default_factory=dict)
+    """The variables, which may hold secrets. Never log or persist them."""
+    working_dir: str | None = None
+    mounts: list[Mount] = field(default_factory=list)
+    spec: dict[str, Any] = field(default_factory=dict)
+    """Further fields of the sandboxer's spec."""
+
+    @classmethod
+    def of(cls, assignment: Assignment, container: Container | None = None) -> Launch:
+        """Return the launch of `container`, or of the main process, before any hook has run."""
+        container = container or assignment.workload.task
+        env = {name: value for name, value in container.env.items() if isinstance(value, str)}
+        argv = (*container.command, *container.args)
+        return cls(assignment, container, argv=argv, env=env, working_dir=container.working_dir)
+
+
+class Hook(Protocol):
+    """A step before the start of every process."""
+
+    async def prestart(self, launch: Launch) -> None:
+        """Add to `launch`. Must be idempotent and cancellable. Raises PrestartFailed."""
+
+    async def collect(self, live: frozenset[Key]) -> None:
+        """Release what is held for attempts other than `live`. Called periodically, also after an agent restart."""
+
+
+def expand(text: str, env: Mapping[str, str]) -> str:
+    """Replace ``$(NAME)`` with its value, as Kubernetes does. Unknown names stay, and ``$$(NAME)`` escapes."""
+    return re.sub(r"(\$?)\$\((\w+)\)", lambda m: m[0][1:] if m[1] else env.get(m[2], m[0]), text)
