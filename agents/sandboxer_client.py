@@ -279,6 +279,8 @@ class WorkloadRecord(Struct, frozen=True):
     oom_kills: int
     started_unix_ms: int
     exit: Exit | None
+    address: str = ""
+    """The workload's IP address on the node's bridge. Empty without a bridge, and after the exit."""
 
 
 class WorkloadEvent(Struct, frozen=True):

@@ -268,9 +268,10 @@ class Runtime:
         self._set_timer()
 
     def describe(self, record: dict[str, Any]) -> dict[str, Any]:
-        """Add the cgroup and output paths to a client record."""
+        """Add the cgroup and output paths and the IP address to a client record."""
         name = protocol.directory_name(record["allocation"], record["epoch"])
-        return {**record, "cgroup": self._backend.path(name), "output": self._outputs.path(name)}
+        paths = {"cgroup": self._backend.path(name), "output": self._outputs.path(name)}
+        return {**record, **paths, "address": self._network.address(name)}
 
     def usage(self) -> tuple[dict[str, tuple[int, int, int]], tuple[int, int]]:
         """Return (usage per running allocation, node total)."""

@@ -321,6 +321,10 @@ class HostNetwork:
         """Return a connection to the host's network."""
         return NetworkAttachment(own_namespace=False)
 
+    def address(self, name: str) -> str:
+        """Return no address."""
+        return ""
+
     def disconnect(self, name: str) -> None:
         """Do nothing."""
 

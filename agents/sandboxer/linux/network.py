@@ -300,6 +300,10 @@ class Network:
             True, VethConfig(self._bridge, interface, address, subnet.prefixlen, str(subnet[GATEWAY_OFFSET])), ports
         )
 
+    def address(self, name: str) -> str:
+        """Return the bridge address of attempt `name`, or ""."""
+        return str(self._subnet[self._offsets[name]]) if self._subnet and name in self._offsets else ""
+
     def disconnect(self, name: str) -> None:
         """Release the address and ports of attempt `name`, if it has any."""
         if self._offsets.pop(name, None) is not None:
