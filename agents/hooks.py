@@ -30,8 +30,10 @@ class Launch:
     progress: Callable[[str], None] = lambda _: None
     """Tell the user what the attempt is waiting for, such as ``pulling redis:7: 40%``."""
     argv: tuple[str, ...] = ()
-    env: dict[str, str] = field(default_factory=dict)
+    env: dict[str, str] = field(default_factory=dict, repr=False)
     """The variables, which may hold secrets. Never log or persist them."""
+    registry_auth: bytes = field(default=b"", repr=False)
+    """The Docker config JSON, ``{"auths": {...}}``, merged from `imagePullSecrets`, or empty. Keep it off the disk."""
     working_dir: str | None = None
     mounts: list[Mount] = field(default_factory=list)
     spec: dict[str, Any] = field(default_factory=dict)

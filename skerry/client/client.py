@@ -248,6 +248,54 @@ class Client:
         """Get the cluster's health. Works without a quorum."""
         return await self._call("GET", "/v1/status")
 
+    # --- secrets and config maps ------------------------------------------------------------
+
+    async def put_secret(self, namespace: str, name: str, data: Mapping[str, bytes]) -> dict[str, Any]:
+        """Create a secret, or replace all its values. Running workloads keep their values until they restart.
+
+        Returns:
+            ``{v, namespace, name, version, index, outcome, used_by}``. `outcome` is created, replaced or unchanged.
+        """
+        return await self._call("POST", _object_path("secrets", namespace, name), {"data": dict(data)})
+
+    async def secrets(self, namespace: str = "") -> dict[str, Any]:
+        """List secrets without their values: ``{items[namespace, name, version, keys, updated_ms, used_by]}``."""
+        return await self._call("GET", "/v1/secrets", query={"namespace": namespace} if namespace else None)
+
+    async def secret(self, namespace: str, name: str) -> dict[str, Any]:
+        """Get one secret without its values."""
+        return await self._call("GET", _object_path("secrets", namespace, name))
+
+    async def secret_values(self, namespace: str, name: str) -> dict[str, bytes]:
+        """Get the decrypted values of a secret."""
+        response = await self._call("GET", f"{_object_path('secrets', namespace, name)}/values")
+        return msgspec.convert(response["data"], dict[str, bytes])
+
+    async def remove_secret(self, namespace: str, name: str, *, force: bool = False) -> dict[str, Any]:
+        """Remove a secret. Without `force`, one that a live job uses is refused with the code ``in-use``."""
+        return await self._call("POST", f"{_object_path('secrets', namespace, name)}/remove", {"force": force})
+
+    async def put_config_map(self, namespace: str, name: str, data: Mapping[str, bytes]) -> dict[str, Any]:
+        """Create a config map, or replace all its values. See `put_secret`."""
+        return await self._call("POST", _object_path("config-maps", namespace, name), {"data": dict(data)})
+
+    async def config_maps(self, namespace: str = "") -> dict[str, Any]:
+        """List config maps without their values. See `secrets`."""
+        return await self._call("GET", "/v1/config-maps", query={"namespace": namespace} if namespace else None)
+
+    async def config_map(self, namespace: str, name: str) -> dict[str, Any]:
+        """Get one config map without its values."""
+        return await self._call("GET", _object_path("config-maps", namespace, name))
+
+    async def config_map_values(self, namespace: str, name: str) -> dict[str, bytes]:
+        """Get the values of a config map."""
+        response = await self._call("GET", f"{_object_path('config-maps', namespace, name)}/values")
+        return msgspec.convert(response["data"], dict[str, bytes])
+
+    async def remove_config_map(self, namespace: str, name: str, *, force: bool = False) -> dict[str, Any]:
+        """Remove a config map. See `remove_secret`."""
+        return await self._call("POST", f"{_object_path('config-maps', namespace, name)}/remove", {"force": force})
+
     # --- locks --------------------------------------------------------------------------------
 
     def lock(self, name: str, *, ttl_s: float = 10.0, wait_s: float | None = None) -> Lock:
@@ -594,6 +642,10 @@ def split_job(job: str) -> tuple[str, str]:
 
 def _node_path(node: str) -> str:
     return f"/v1/nodes/{quote(node, safe='')}"
+
+
+def _object_path(collection: str, namespace: str, name: str) -> str:
+    return f"/v1/{collection}/{quote(namespace, safe='')}/{quote(name, safe='')}"
 
 
 def _job_path(job: str) -> str:
