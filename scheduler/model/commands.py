@@ -165,6 +165,10 @@ class AllocationStatus(Struct, frozen=True, gc=False, array_like=True):
     pid: Annotated[int, Meta(ge=0, le=1 << 31)]
     cgroup: str
     exit: Exit | None
+    ready: bool = True
+    """Whether a running attempt passes its startup and readiness probes. Without them, it is ready at once."""
+    probe_failure: str = ""
+    """The last failure of one of its probes."""
 
 
 class ReportStatus(Struct, frozen=True, gc=False, array_like=True, tag=5):

@@ -148,9 +148,13 @@ def _apply(
         attempts.pid[row] = status.pid
     if status.cgroup:
         attempts.cgroups[row] = status.cgroup[:CGROUP_MAX]
+    if status.probe_failure:
+        attempts.probe_failures[row] = status.probe_failure[:DETAIL_MAX]
     if status.state == EXITED:
         changes.append(store.end(row, _bounded_exit(status.exit), index=index, time_ms=time_ms))
         return
+    if status.ready != (attempts.ready_ms[row] > 0):
+        attempts.ready_ms[row] = max(1, time_ms) if status.ready else 0
     store.note_started(row, time_ms)
 
 

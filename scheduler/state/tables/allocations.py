@@ -32,7 +32,7 @@ _NO_RESOURCES: Final[dict[str, int]] = {}
 _COLUMNS: Final = (
     "job", "ordinal", "attempt", "epoch", "node", "state", "version", "cpu", "memory", "pids", "storage",
     "pid", "sequence", "placed_ms", "started_ms", "ended_ms", "streak", "failures", "stop_index", "previous",
-    "fence", "lost_index", "priority", "replaceable",
+    "fence", "lost_index", "priority", "replaceable", "ready_ms",
 )  # fmt: skip
 
 _PLACED: Final = (
@@ -91,6 +91,8 @@ class AttemptTable:
         """
         self.replaceable = c["replaceable"]
         """1 if the attempt was placed with `on_disconnect: replace`, else 0."""
+        self.ready_ms = c["ready_ms"]
+        """Since when the node reports the attempt as ready, in Unix milliseconds, or 0. Use `is_ready`."""
         self._placed = tuple(c[name] for name in _PLACED)
         self.ports: Objects[tuple[int, ...]] = Objects(tuple[int, ...])
         self.extended: Objects[dict[str, int]] = Objects(dict[str, int])
@@ -98,6 +100,7 @@ class AttemptTable:
         self.gpus: Objects[GpuShare] = Objects(GpuShare)
         self.cgroups: Objects[str] = Objects(str)
         self.exits: Objects[Exit] = Objects(Exit)
+        self.probe_failures: Objects[str] = Objects(str)
         self.causes: dict[int, str] = {}
         """Why the cluster stopped an attempt. Not in snapshots, so no decision may depend on it."""
 
@@ -136,6 +139,14 @@ class AttemptTable:
     def states(self, rows: Int64s) -> Int64s:
         """Return the state codes (positions in `STATES`) of many rows."""
         return self._state.gather(rows)
+
+    def is_ready(self, row: int) -> bool:
+        """Return whether the attempt is running, has no stop order, and passes its startup and readiness probes."""
+        return self._state[row] == RUNNING_CODE and self.ready_ms[row] > 0
+
+    def ready_since_ms(self, rows: Int64s) -> Int64s:
+        """Return since when each attempt `is_ready`, in Unix milliseconds, or 0 if it is not."""
+        return np.where(self.states(rows) == RUNNING_CODE, self.ready_ms.gather(rows), 0)
 
     def may_run(self, row: int) -> bool:
         """Return whether the attempt is running, or probably running, and has no stop order."""
@@ -255,6 +266,7 @@ class AttemptTable:
         self.gpus.discard(row)
         self.cgroups.discard(row)
         self.exits.discard(row)
+        self.probe_failures.discard(row)
         self.causes.pop(row, None)
 
     def used_rows(self) -> Int64s:
@@ -268,6 +280,7 @@ class AttemptTable:
             self.ports.snapshot(), self.extended.snapshot(), self.gpus.snapshot()
         )  # fmt: skip
         frozen.cgroups, frozen.exits = self.cgroups.snapshot(), self.exits.snapshot()
+        frozen.probe_failures = self.probe_failures.snapshot()
         return frozen
 
     def sections(self) -> dict[str, Section]:
@@ -278,6 +291,7 @@ class AttemptTable:
             "attempts/gpus": self.gpus,
             "attempts/cgroups": self.cgroups,
             "attempts/exits": self.exits,
+            "attempts/probe_failures": self.probe_failures,
         }
         return {**self.table.sections("attempts"), **objects}
 
