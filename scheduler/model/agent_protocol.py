@@ -13,8 +13,9 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
+from scheduler.model.catalog import CatalogUpdate
 from scheduler.model.commands import AllocationStatus, Epoch, Identity, Labels, Serial, ShortText, Taints
-from scheduler.model.types import DEFAULT_POOL, NO_GPUS, Capacity, Gpus, PoolName, Workload
+from scheduler.model.types import DEFAULT_POOL, NO_GPUS, Capacity, Gpus, PoolName, PortMapping, Workload
 
 SESSION_PATH = "/v1/agents"
 FRAME_BYTES_MAX = 4 << 20
@@ -109,6 +110,12 @@ class Assignment(Struct, frozen=True, gc=False, array_like=True):
     """The GPU devices assigned to it, exclusively or shared."""
     requests: Capacity = NO_CAPACITY
     """Its resource requests, which determine its share under contention."""
+    ports: tuple[PortMapping, ...] = ()
+    """Its ports, with the dynamic host ports filled in."""
+    address: str = ""
+    """The allocation's virtual IP, or "" if it has no ports."""
+    labels: tuple[tuple[str, str], ...] = ()
+    """The labels from its job file, which ingress rules select."""
 
 
 class StopOrder(Struct, frozen=True, gc=False, array_like=True):
@@ -206,6 +213,7 @@ SessionMessage = (
     | Heartbeat
     | HeartbeatConfirmed
     | Desired
+    | CatalogUpdate
     | Status
     | StatusCommitted
     | LogsRequest

@@ -7,7 +7,7 @@ millicores, memory in bytes, and times in the unit that their name ends with.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from typing import Annotated, Final, Literal
 
@@ -66,6 +66,10 @@ ALL_POOLS = "all"
 """The pool name that lets a job run in any pool."""
 POOL_LABEL = "skerry/pool"
 """The label that holds each node's pool."""
+JOB_LABEL = "skerry/job"
+"""The label that holds the job's name on all its workloads."""
+ALL_NAMESPACES = "*"
+"""The namespace of an ingress rule that matches every namespace."""
 NAMESPACE_NAME = "kubernetes.io/metadata.name"
 """The only label of a namespace. Its value is the namespace's name."""
 OUT_OF_SERVICE = "skerry/out-of-service"
@@ -206,6 +210,27 @@ class Limits(Struct, frozen=True, gc=False, array_like=True):
     pids: Amount
 
 
+class PortMapping(Struct, frozen=True, gc=False, rename="camel"):
+    """A port of a workload, and where its node publishes it."""
+
+    name: str
+    """Empty if the job file gives none."""
+    protocol: str
+    container_port: int
+    host_port: int
+
+
+class IngressRule(Struct, frozen=True, forbid_unknown_fields=True):
+    """Workloads that may connect to a job."""
+
+    namespace: Annotated[str, Meta(pattern=rf"(^\*$(?!\n))|{NAME_PATTERN}", max_length=63)] | None = None
+    """The callers' namespace, or `*` for all. Default: the job's own."""
+    labels: Annotated[dict[LabelKey, LabelValue], Meta(max_length=LABELS_MAX)] = field(default_factory=dict)
+    """Labels that the callers must have. Every job has the label `skerry/job` with its name."""
+    ports: Annotated[tuple[PortNumber | Name, ...], Meta(max_length=PORTS_MAX)] = ()
+    """The container ports or port names that they may connect to. Default: all."""
+
+
 class Workload(Struct, frozen=True, gc=False, array_like=True):
     """Everything a node needs to start one allocation."""
 
@@ -214,7 +239,8 @@ class Workload(Struct, frozen=True, gc=False, array_like=True):
     kind: str
     task: Task
     limits: Limits
-    ports: tuple[tuple[str, PortNumber], ...]
+    ports: tuple[tuple[str, Annotated[int, Meta(ge=0, le=65535)]], ...]
+    """(name, host port). The name may be empty. Host port 0 is dynamic: `Assignment.ports` has the real one."""
     on_disconnect: str
     network: str = ""
     """host | none | bridge; empty: bridge where the node has one, else host."""
@@ -228,13 +254,25 @@ class Workload(Struct, frozen=True, gc=False, array_like=True):
         count = len(self.ports)
         if len(self.protocols) not in (0, count) or len(self.container_ports) not in (0, count):
             raise ValueError("protocols and container ports must be empty or have one entry per port")
-        if count > 1 and len(dict.fromkeys(self.host_ports())) < count:
+        if count > 1 and len(dict.fromkeys(static := self.host_ports())) < len(static):
             raise ValueError("a workload's ports must be unique")
+        if count and not self.container_ports and not all(number for _, number in self.ports):
+            raise ValueError("a dynamic host port needs a container port")
 
     def host_ports(self) -> tuple[tuple[int, str], ...]:
-        """Return (number, protocol) for each host port."""
-        protocols = self.protocols or ("TCP",) * len(self.ports)
-        return tuple((number, protocol) for (_, number), protocol in zip(self.ports, protocols, strict=True))
+        """Return (number, protocol) for each static host port."""
+        return tuple((port.host_port, port.protocol) for port in self.port_mappings() if port.host_port)
+
+    def port_mappings(self, dynamic: Iterable[int] = ()) -> tuple[PortMapping, ...]:
+        """Return all ports. The dynamic ones take their host ports from `dynamic` in order, or else have 0."""
+        if not self.ports:
+            return ()
+        protocols, assigned = self.protocols or ("TCP",) * len(self.ports), iter(dynamic)
+        inside = self.container_ports or [number for _, number in self.ports]
+        return tuple(
+            PortMapping(name, protocol, container, host or next(assigned, 0))
+            for (name, host), protocol, container in zip(self.ports, protocols, inside, strict=True)
+        )
 
 
 class PlacementRules(Struct, frozen=True, gc=False, array_like=True):
@@ -315,6 +353,8 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     """The scheduling profile. Empty selects that of the namespace or the cluster."""
     available_min: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
     """The disruption budget: how many allocations preemption and drains must leave available."""
+    ingress: tuple[IngressRule, ...] | None = None
+    """Who may connect, with every namespace filled in. None means everyone."""
 
     @property
     def shortest_toleration_s(self) -> int:

@@ -550,7 +550,9 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
     gpus = attempts.gpus.get(row)
     workload = store.jobs.spec_of(job, attempts.version[row]).workload
     devices = () if gpus is None else gpus.devices
-    return Assignment(name, epoch, attempts.attempt[row], workload, devices, attempts.need(row))
+    return Assignment(
+        name, epoch, attempts.attempt[row], workload, devices, attempts.need(row), ports=workload.port_mappings()
+    )
 
 
 def recorded_stops(store: StateStore, slot: int) -> tuple[StopOrder, ...]:

@@ -15,7 +15,7 @@ from scheduler.engine.rules.resources import Amounts, format_port, port_key
 from scheduler.engine.usage import allocation_usage
 from scheduler.errors import JobError
 from scheduler.model.resources import capacity_fields, requests_of
-from scheduler.model.types import NO_CRON, Capacity, ResolvedJob, RestartPolicy, allocation_id, job_id
+from scheduler.model.types import JOB_LABEL, NO_CRON, Capacity, ResolvedJob, RestartPolicy, allocation_id, job_id
 from scheduler.state.pages import Int64s, Objects, Section, Value
 from scheduler.state.tables.queue import JobQueue, PendingAllocations
 
@@ -28,8 +28,6 @@ RequestSize = tuple[int, int]
 REQUESTS_KEPT: Final = 64
 JOBS_MAX: Final = 100_000
 ALLOCATIONS_MAX: Final = 1_000_000
-JOB_LABEL: Final = "skerry/job"
-"""The label that holds the job's name on all its workloads."""
 _NONE: Final = -1
 
 
