@@ -20,6 +20,7 @@ from agents.sandboxer import adoption, events, isolation, journal, protocol
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.cgroups.base import LOCK_WAIT_S, CgroupError, TreeLocked
 from agents.sandboxer.core import SandboxCore
+from agents.sandboxer.drivers.process import ProcessDriver
 from agents.sandboxer.journal import Journal
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.linux.network import Network
@@ -27,9 +28,9 @@ from agents.sandboxer.linux.port_forward import PortPublisher
 from agents.sandboxer.linux.syscalls import LINUX
 from agents.sandboxer.loop import Loop
 from agents.sandboxer.output import Outputs
-from agents.sandboxer.process import Spawner
 from agents.sandboxer.runtime import Runtime
 from agents.sandboxer.server import RequestHandler, Server
+from agents.sandboxer.spec import PROCESS
 from agents.sandboxer.trace import Tracer, meta_fields
 
 REMOVE_S_MAX: Final = 10.0
@@ -123,6 +124,7 @@ class Sandboxer:
             "cluster": options.cluster,
             "isolation": self._isolation.level,
             "isolation_why": self._isolation.reason,
+            "drivers": {PROCESS: ""},
         }
         self._network = Network(
             options.cluster,
@@ -143,7 +145,7 @@ class Sandboxer:
             tracer=self._tracer,
             network=self._network,
             kernel=LINUX,
-            spawner=Spawner(self._isolation.features),
+            drivers={PROCESS: ProcessDriver(self._isolation.features)},
             environment={"SKERRY_NODE": options.node, "SKERRY_CLUSTER": options.cluster},
             uid_allocator=self._isolation.uid_allocator,
             recovery=recovery,

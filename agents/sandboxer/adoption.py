@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from agents.sandboxer import core, events, fence, protocol
 from agents.sandboxer.cgroups.base import CgroupBackend
+from agents.sandboxer.drivers.process import PRE_EXEC_NAME
 from agents.sandboxer.events import ExitStatus, RecoveredAttempt, RecoveredState
 from agents.sandboxer.fence import NO_LEASE, Lease
 from agents.sandboxer.linux.syscalls import LINUX, TICK_NS, ProcessStat
-from agents.sandboxer.process import PRE_EXEC_NAME
-from agents.sandboxer.spec import AttemptMeta, Key
+from agents.sandboxer.spec import SIGTERM, AttemptMeta, Key
 
 if TYPE_CHECKING:
     from agents.sandboxer.interfaces import Kernel
@@ -112,6 +112,7 @@ def meta_from_record(record: dict[str, Any]) -> AttemptMeta:
         on_disconnect=str(record["d"]),
         digest=str(record["h"]),
         active_deadline_ms=int(record.get("m", 0)),
+        stop_signal=int(record.get("s", SIGTERM)),
     )
 
 

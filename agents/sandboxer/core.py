@@ -149,6 +149,7 @@ def meta_to_record(meta: AttemptMeta) -> dict[str, Any]:
         "d": meta.on_disconnect,
         "h": meta.digest,
         "m": meta.active_deadline_ms,
+        "s": meta.stop_signal,
     }
 
 
@@ -410,7 +411,7 @@ class SandboxCore:
             if grace_ms == 0:
                 effects += self._kill(attempt, now_ns)
             elif first:
-                effects.append(events.Terminate(attempt.meta.key))
+                effects.append(events.Terminate(attempt.meta.key, attempt.meta.stop_signal))
         return effects
 
     def _kill(self, attempt: Attempt, now_ns: int) -> list[events.Effect]:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from agents.sandboxer.fence import NO_LEASE, Lease
-from agents.sandboxer.spec import AttemptMeta, Key, Spec
+from agents.sandboxer.spec import SIGTERM, AttemptMeta, Key, Spec
 
 # Attempt states, as clients see them.
 STARTING: Final = "starting"
@@ -149,7 +149,7 @@ class StartFailed:
 
 @dataclass(frozen=True, slots=True)
 class StartFenced:
-    """The lease expired just before exec, so the workload never ran."""
+    """The lease expired or a stop arrived just before exec, so the workload never ran."""
 
     key: Key
 
@@ -223,9 +223,10 @@ class Spawn:
 
 @dataclass(frozen=True, slots=True)
 class Terminate:
-    """Send SIGTERM to the main process."""
+    """Send the stop signal to the main process."""
 
     key: Key
+    signal: int = SIGTERM
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,6 @@ from typing import Any, Protocol
 from agents.sandboxer.events import ExitStatus
 from agents.sandboxer.linux.network import NetworkAttachment
 from agents.sandboxer.linux.syscalls import ProcessStat
-from agents.sandboxer.process import SpawnConfig
 
 
 class Kernel(Protocol):
@@ -75,29 +74,6 @@ class Network(Protocol):
     def disconnect(self, name: str) -> None: ...
     def adopt(self, name: str, record: dict[str, Any]) -> None: ...
     def remove_stale(self) -> None: ...
-
-
-class Child(Protocol):
-    """A forked workload that is waiting to exec. See `process.Child`."""
-
-    @property
-    def pid(self) -> int: ...
-    @property
-    def pidfd(self) -> int: ...
-    @property
-    def init_pid(self) -> int: ...
-    @property
-    def init_pidfd(self) -> int: ...
-    @property
-    def report(self) -> int: ...
-    def allow_exec(self) -> None: ...
-    def abort(self) -> None: ...
-
-
-class Spawner(Protocol):
-    """Forks workloads. See `process.Spawner`."""
-
-    def spawn(self, config: SpawnConfig) -> Child: ...
 
 
 class Tracer(Protocol):

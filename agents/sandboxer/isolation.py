@@ -8,8 +8,8 @@ from typing import Final
 
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.cgroups.base import CgroupBackend
+from agents.sandboxer.drivers.process import IsolationFeatures
 from agents.sandboxer.linux import namespaces, network, seccomp, syscalls, uids
-from agents.sandboxer.process import IsolationFeatures
 
 FULL: Final = "{} + pid,mount,uts,ipc,user namespaces + seccomp + network {}"
 DEGRADED: Final = "degraded"

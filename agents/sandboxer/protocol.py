@@ -7,7 +7,7 @@ A request is ``{"op": NAME, "id": N, …}``. Its response is ``{"re": N, "ok": t
 
 | op | fields | response |
 | --- | --- | --- |
-| hello | protocol | protocol, incarnation, pid, boot_id, node, cluster, isolation, isolation_why, sequence |
+| hello | protocol | protocol, incarnation, pid, boot_id, node, cluster, isolation, isolation_why, drivers, sequence |
 | start | spec (`SPEC_FIELDS`), registration | record, after exec succeeded or failed |
 | renew | deadline_ns (CLOCK_BOOTTIME), registration | empty |
 | stop | allocation, epoch, grace_ms (null: the workload's) | record or null, at once; an event reports the exit |
@@ -54,6 +54,9 @@ SPEC_FIELDS: Final = (
     "network",
     "ports",
     "mounts",
+    "driver",
+    "rootfs",
+    "stop_signal",
 )
 
 Json = dict[str, Any]

@@ -6,22 +6,23 @@ import contextlib
 import os
 import signal
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from agents.sandboxer import adoption, events, fence, process, protocol
+from agents.sandboxer import adoption, events, fence, protocol
 from agents.sandboxer.cgroups.base import CgroupBackend, Limits
 from agents.sandboxer.core import SandboxCore
+from agents.sandboxer.drivers import process
+from agents.sandboxer.drivers.base import Child, Driver, SpawnConfig
 from agents.sandboxer.linux import namespaces
 from agents.sandboxer.linux.network import NetworkAttachment
 from agents.sandboxer.linux.uids import UidAllocator
 from agents.sandboxer.output import CHECK_S, TEMPORARY
-from agents.sandboxer.process import SpawnConfig
 from agents.sandboxer.spec import AttemptMeta, Key, Spec
 
 if TYPE_CHECKING:
-    from agents.sandboxer.interfaces import Child, EventLoop, Journal, Kernel, Network, Outputs, Spawner, Tracer
+    from agents.sandboxer.interfaces import EventLoop, Journal, Kernel, Network, Outputs, Tracer
 
 EMPTY_CHECK_S: Final = 0.002
 EMPTY_CHECK_S_MAX: Final = 0.1
@@ -30,6 +31,8 @@ ADOPTED_STATUS_TIMEOUT_S: Final = 10.0
 ADOPTED_STATUS_POLL_S: Final = 0.01
 OOM_CHECK_S: Final = 0.005
 OOM_CHECKS_MAX: Final = 200
+CREATE_TIMEOUT_S: Final = 25.0
+"""How long a driver may take to create a workload. The agent waits 30 s for the response."""
 REMOVE_RETRY_S: Final = 0.01
 REMOVE_S_MAX: Final = 10.0
 RUN_FIELDS: Final = ("allocation", "attempt", "epoch", "pid", "cgroup", "on_disconnect")
@@ -55,6 +58,13 @@ def decode_wait_status(status: int | None) -> events.ExitStatus:
     return events.ExitStatus(code, None) if code >= 0 else events.ExitStatus(None, -code)
 
 
+def _launch_failure(key: Key, error: OSError) -> events.Event:
+    if isinstance(error, fence.LeaseExpiredError):
+        return events.StartFenced(key)
+    where = f" ({error.filename})" if error.filename else ""
+    return events.StartFailed(key, f"preparing its sandbox: {error.strerror or error}{where}")
+
+
 class Launcher:
     """Launch attempts in a crash-safe order: create the cgroup, fork, record the PIDs, then allow exec.
 
@@ -67,7 +77,7 @@ class Launcher:
         outputs: Outputs,
         network: Network,
         kernel: Kernel,
-        spawner: Spawner,
+        drivers: Mapping[str, Driver],
         environment: dict[str, str],
         uid_allocator: UidAllocator | None,
     ) -> None:
@@ -79,14 +89,19 @@ class Launcher:
         for name, uid in outputs.owners().items() if uid_allocator else ():
             self.adopt(name, uid)
         self._kernel = kernel
-        self._spawner = spawner
+        self._drivers = drivers
         self._boot_id = kernel.boot_id()
 
-    def launch(self, spec: Spec, name: str, may_run: Callable[[], bool]) -> Child:
-        """Launch one attempt. On OSError, its cgroup, network and processes are removed.
+    def launch(self, spec: Spec, name: str, may_run: Callable[[], bool]) -> tuple[Child, Callable[[], None]]:
+        """Begin to launch one attempt. On OSError, its cgroup, network and processes are removed.
 
-        `may_run` is checked just before exec. If it returns False, LeaseExpiredError (an OSError) is raised.
+        Returns:
+            The child, and a function that records it and allows exec. Call that once the child is created, and `abort`
+            if it raises OSError. It checks `may_run` last, and raises LeaseExpiredError (an OSError) if that is False.
         """
+        driver = self._drivers.get(spec.driver)
+        if driver is None:
+            raise OSError(f"the {spec.driver} driver is not available on this node")
         limits = Limits(spec.cpu_millicores, spec.memory_bytes, spec.pids, spec.cpu_request_millicores)
         self._backend.create(name, limits, adoption.encode_identity(spec.meta, self._boot_id, {}))
         opened: list[int] = []
@@ -96,26 +111,32 @@ class Launcher:
             opened += self._outputs.open(name, uid)
             cgroup_fds = self._backend.join_fds(name)
             opened += cgroup_fds
-            child = self._spawner.spawn(
-                self._spawn_config(spec, name, (opened[0], opened[1]), cgroup_fds, attachment, uid)
-            )
-            try:
-                self._record_pids(spec.meta, name, child, attachment, uid)
-                if not may_run():
-                    raise fence.LeaseExpiredError
-                child.allow_exec()
-            except OSError:
-                child.abort()
-                raise
+            child = driver.spawn(self._spawn_config(spec, name, (opened[0], opened[1]), cgroup_fds, attachment, uid))
         except OSError:
-            self._network.disconnect(name)
-            self._backend.kill(name)
-            self._backend.remove(name)
+            self.abort(name, None)
             raise
         finally:
             for fd in opened:
                 self._kernel.close(fd)
-        return child
+
+        def run() -> None:
+            if child.creating >= 0:
+                child.finish_creation()
+            self._record_pids(spec.meta, name, child, attachment, uid)
+            if not may_run():
+                raise fence.LeaseExpiredError
+            child.allow_exec()
+
+        return child, run
+
+    def abort(self, name: str, child: Child | None) -> None:
+        """Remove the processes, network and cgroup of an attempt whose command has not run."""
+        if child is not None:
+            child.abort()
+        with contextlib.suppress(OSError):
+            self._network.disconnect(name)
+            self._backend.kill(name)
+            self._backend.remove(name)
 
     def _spawn_config(
         self,
@@ -150,6 +171,7 @@ class Launcher:
             memory_request_bytes=spec.memory_request_bytes,
             address_space_bytes=0 if self._backend.enforces_limits else spec.memory_bytes,
             uid=uid,
+            rootfs=spec.rootfs,
             data_dir=self._outputs.parent,
             uid_lock=-1 if self._uid_allocator is None else self._uid_allocator.lock,
         )
@@ -212,7 +234,7 @@ class Runtime:
         tracer: Tracer,
         network: Network,
         kernel: Kernel,
-        spawner: Spawner,
+        drivers: Mapping[str, Driver],
         environment: dict[str, str],
         uid_allocator: UidAllocator | None,
         recovery: adoption.Recovery,
@@ -226,8 +248,9 @@ class Runtime:
         self._network = network
         self._tracer = tracer
         self._notify = notify
-        self._launcher = Launcher(backend, outputs, network, kernel, spawner, environment, uid_allocator)
+        self._launcher = Launcher(backend, outputs, network, kernel, drivers, environment, uid_allocator)
         self._handles: dict[Key, AttemptHandle] = {}
+        self._creating: dict[Key, Child] = {}
         self._events: deque[events.Event] = deque()
         self._stepping = False
         self._tick_ns: int | None = None
@@ -297,8 +320,10 @@ class Runtime:
                 self._journal.append(effect.sequence, effect.record)
             case events.Spawn():
                 self._spawn(effect.spec)
+            case events.Terminate() | events.Kill() if effect.key in self._creating:
+                self._cancel_creation(effect.key, events.StartFenced(effect.key))
             case events.Terminate():
-                self._terminate(effect.key)
+                self._terminate(effect.key, effect.signal)
             case events.Kill():
                 self._kill(effect.key)
             case events.Release():
@@ -350,13 +375,35 @@ class Runtime:
         key = spec.meta.key
         name = protocol.directory_name(*key)
         try:
-            child = self._launcher.launch(spec, name, lambda: self._may_run(spec))
-        except fence.LeaseExpiredError:
-            self.dispatch(events.StartFenced(key))
-            return
+            child, run = self._launcher.launch(spec, name, lambda: self._may_run(spec))
         except OSError as error:
-            where = f" ({error.filename})" if error.filename else ""
-            self.dispatch(events.StartFailed(key, f"preparing its sandbox: {error.strerror or error}{where}"))
+            self.dispatch(_launch_failure(key, error))
+            return
+        if child.creating < 0:
+            self._run(key, child, run)
+            return
+        self._creating[key] = child
+        self._loop.add_reader(child.creating, lambda: self._run(key, child, run))
+        late = events.StartFailed(key, f"the {spec.driver} driver did not create it within {CREATE_TIMEOUT_S:.0f} s")
+        self._loop.call_later(CREATE_TIMEOUT_S, lambda: self._cancel_creation(key, late))
+
+    def _cancel_creation(self, key: Key, outcome: events.Event) -> None:
+        child = self._creating.pop(key, None)
+        if child is not None:
+            self._loop.remove(child.creating)
+            self._launcher.abort(protocol.directory_name(*key), child)
+            self.dispatch(outcome)
+
+    def _run(self, key: Key, child: Child, run: Callable[[], None]) -> None:
+        """Let a created workload run its command, and watch it."""
+        name = protocol.directory_name(*key)
+        if self._creating.pop(key, None) is not None:
+            self._loop.remove(child.creating)
+        try:
+            run()
+        except OSError as error:
+            self._launcher.abort(name, child)
+            self.dispatch(_launch_failure(key, error))
             return
         handle = AttemptHandle(key, name, child.pid, child.pidfd, child.init_pid, child.init_pidfd, child.report)
         handle.oom = self._backend.watch_oom(name)
@@ -415,10 +462,10 @@ class Runtime:
 
     # -- ending -----------------------------------------------------------------------------------
 
-    def _terminate(self, key: Key) -> None:
+    def _terminate(self, key: Key, number: int) -> None:
         handle = self._handles.get(key)
         if handle is not None and not handle.main_gone:
-            self._kernel.signal(handle.pidfd, signal.SIGTERM)
+            self._kernel.signal(handle.pidfd, number)
 
     def _kill(self, key: Key) -> None:
         handle = self._handles.get(key)

@@ -26,6 +26,10 @@ NETWORKS: Final = ("", "host", "none", "bridge")
 """Empty means bridge if the node supports it, and host otherwise."""
 PORTS_MAX: Final = 64
 MOUNTS_MAX: Final = 128
+PROCESS: Final = "process"
+OCI: Final = "oci"
+SIGTERM: Final = 15
+SIGNAL_MAX: Final = 64
 
 Key = tuple[str, int]
 """(allocation, epoch)"""
@@ -49,6 +53,8 @@ class AttemptMeta:
     """Hash of the whole spec, used to detect a repeated start with different contents."""
     active_deadline_ms: int = 0
     """The active deadline: how long the attempt may run. 0 means unlimited."""
+    stop_signal: int = SIGTERM
+    """The number of the signal that asks the main process to exit."""
 
     @property
     def key(self) -> Key:
@@ -98,6 +104,9 @@ class Spec:
     ports: tuple[tuple[int, int], ...] = ()
     """(host port, workload port) pairs."""
     mounts: tuple[Mount, ...] = ()
+    driver: str = PROCESS
+    rootfs: str = ""
+    """The directory of the unpacked image. Every driver but ``process`` needs one."""
 
 
 def parse(fields: Any) -> Spec:
@@ -124,7 +133,11 @@ def parse(fields: Any) -> Spec:
         on_disconnect=on_disconnect,
         digest=_digest(fields),
         active_deadline_ms=round((task.active_deadline_seconds or 0) * 1000),
+        stop_signal=_number({"stop_signal": SIGTERM, **fields}, "stop_signal", 1, SIGNAL_MAX),
     )
+    driver = _text({"driver": PROCESS, **fields}, "driver")
+    if driver == PROCESS and fields.get("rootfs"):
+        raise BadSpec("the process driver cannot use a rootfs")
     defaults = {"cpu_request_millicores": 0, "memory_request_bytes": 0}
     return Spec(
         meta=meta,
@@ -138,6 +151,8 @@ def parse(fields: Any) -> Spec:
         network=_network(fields.get("network", "")),
         ports=_ports(fields.get("ports", [])),
         mounts=_mounts(fields.get("mounts", [])),
+        driver=driver,
+        rootfs="" if driver == PROCESS else _absolute_path(fields.get("rootfs"), "rootfs"),
     )
 
 

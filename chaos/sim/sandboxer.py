@@ -430,7 +430,7 @@ class SimSandboxer:
             tracer=self._tracer,
             network=HostNetwork(),
             kernel=calls,
-            spawner=calls,
+            drivers={"process": calls},
             environment={"SKERRY_NODE": self.node, "SKERRY_CLUSTER": self.cluster},
             uid_allocator=None,
             recovery=recovery,
@@ -443,6 +443,7 @@ class SimSandboxer:
     def _hello(self, incarnation: str) -> dict[str, Any]:
         return {
             "protocol": protocol.PROTOCOL_VERSION,
+            "drivers": {"process": ""},
             "incarnation": incarnation,
             "pid": 1,
             "boot_id": self._kernel.boot_id,

@@ -11,7 +11,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from agents.sandboxer import __main__, events, process, runtime
+from agents.sandboxer import __main__, events, runtime
+from agents.sandboxer.drivers import process
 
 
 def die(*_: Any, **__: Any) -> Any:

@@ -12,9 +12,10 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Final
 
+from agents.sandboxer.drivers.base import SpawnConfig
+from agents.sandboxer.drivers.process import EXEC_MARK, FAILED_STATUS, PRE_EXEC_NAME
 from agents.sandboxer.events import ExitStatus
 from agents.sandboxer.linux.syscalls import ProcessStat
-from agents.sandboxer.process import EXEC_MARK, FAILED_STATUS, PRE_EXEC_NAME, SpawnConfig
 from chaos.sim.os.kernel import Kernel, Process, Workload
 from chaos.sim.os.programs import MS_NS, program_of
 from cluster.telemetry.trace import Tracer
@@ -262,7 +263,7 @@ class Syscalls:
         if process is not None and process.parent is self and not process.alive:
             self._kernel.reap(process)
 
-    # -- the sandboxer's spawner interface ------------------------------------------------------
+    # -- the sandboxer's driver interface -------------------------------------------------------
 
     def spawn(self, config: SpawnConfig) -> SimChild:
         """Fork an init process and a main process that waits for permission to exec."""
@@ -359,7 +360,7 @@ class Syscalls:
 class SimChild:
     """A forked workload that is waiting to exec."""
 
-    __slots__ = ("_calls", "init", "init_pid", "init_pidfd", "main", "pid", "pidfd", "plan", "report")
+    __slots__ = ("_calls", "creating", "init", "init_pid", "init_pidfd", "main", "pid", "pidfd", "plan", "report")
 
     def __init__(
         self, calls: Syscalls, plan: SpawnConfig, main: Process, init: Process, report: int, pidfd: int, init_pidfd: int
@@ -373,6 +374,10 @@ class SimChild:
         self.pidfd = pidfd
         self.init_pidfd = init_pidfd
         self.report = report
+        self.creating = -1
+
+    def finish_creation(self) -> None:
+        """Do nothing: the PIDs are already known."""
 
     def allow_exec(self) -> None:
         """Allow the exec."""

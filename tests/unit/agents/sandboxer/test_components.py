@@ -16,11 +16,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agents.sandboxer import adoption, journal, process, protocol
+from agents.sandboxer import adoption, journal, protocol
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.cgroups.base import Limits
 from agents.sandboxer.cgroups.detect import NoCgroups
 from agents.sandboxer.core import meta_to_record
+from agents.sandboxer.drivers import process
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.output import Outputs
 from agents.sandboxer.spec import AttemptMeta, BadSpec, parse

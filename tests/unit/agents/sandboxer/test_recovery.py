@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 
 from agents.sandboxer import events, fence, runtime
 from agents.sandboxer.adoption import Verdict, classify_process, rebuild
+from agents.sandboxer.drivers.process import PRE_EXEC_NAME
 from agents.sandboxer.fence import Lease
 from agents.sandboxer.journal import Record, encode_record, parse, torn_bytes
 from agents.sandboxer.linux.syscalls import ProcessStat
-from agents.sandboxer.process import PRE_EXEC_NAME
 from tests.support.sandboxer_driver import CALLER, Driver, of, spec
 
 STAT = ProcessStat(pid=40, name="web", state="S", parent=1, session=40, start_ticks=700, wait_status=0)

@@ -1,4 +1,4 @@
-"""Fork a workload's processes, set up their sandbox between fork and exec, and exec the command.
+"""The ``process`` driver: fork a workload's processes, set up their sandbox, and exec the command.
 
 A workload is two children of the sandboxer in a new PID namespace. *Init* (PID 1) is a tiny binary that only sleeps.
 The *main* process (PID 2) runs the command. The command thus keeps the default signal handling that PID 1 lacks, the
@@ -23,14 +23,13 @@ import resource
 import signal
 import struct
 import time
-from collections.abc import Sequence
 from dataclasses import dataclass
 from stat import S_ISDIR
 from typing import Final, NoReturn
 
+from agents.sandboxer.drivers.base import SpawnConfig
 from agents.sandboxer.linux import namespaces, network, seccomp, syscalls
 from agents.sandboxer.linux.namespaces import GO, SyncSocket
-from agents.sandboxer.spec import Task
 
 _INIT_BASE_ADDRESS: Final = 0x40_0000
 _ELF_HEADER_BYTES: Final = 64 + 56
@@ -128,35 +127,6 @@ class IsolationFeatures:
     capabilities: bool = False
     """Whether all capabilities can be dropped."""
     filter: seccomp.Filter | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class SpawnConfig:
-    """Everything that a workload's processes need between fork and exec."""
-
-    task: Task
-    env: dict[str, str]
-    """The complete environment, including the task's."""
-    directory: str
-    stdout: int
-    stderr: int
-    cgroup_fds: Sequence[int]
-    """Open ``cgroup.procs`` files."""
-    die_with_parent: bool
-    hostname: str = ""
-    own_network: bool = False
-    veth: network.VethConfig | None = None
-    """Its connection to the bridge, or None for loopback only."""
-    memory_request_bytes: int = 0
-    """Its memory request, or 0 if it has none."""
-    address_space_bytes: int = 0
-    """RLIMIT_AS, used when no cgroup limits memory. 0 means unlimited."""
-    uid: int = 0
-    """Its host UID, or 0 if it has no user namespace."""
-    data_dir: str = ""
-    """The agent's data directory, masked except for `directory`. Used only with `uid`."""
-    uid_lock: int = -1
-    """File descriptor of the UID block's lock, which init keeps open. Used only with `uid`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -352,6 +322,10 @@ class Child:
     report: int
     """Pipe that yields `EXEC_MARK` and EOF if exec succeeded, or else a JSON error."""
     gate: int
+    creating: int = -1
+
+    def finish_creation(self) -> None:
+        """Do nothing: the PIDs are known as soon as the processes are forked."""
 
     def allow_exec(self) -> None:
         """Let the main process exec the command."""
@@ -370,7 +344,7 @@ class Child:
                 _kill_and_reap(fd)
 
 
-class Spawner:
+class ProcessDriver:
     """Fork workloads. Use one instance per sandboxer, from a single thread."""
 
     def __init__(self, features: IsolationFeatures) -> None:

@@ -1,0 +1,77 @@
+"""The driver interface.
+
+A driver creates a workload's processes in the cgroups and with the output files that it is given. The sandboxer does
+the rest in the same way for every driver: leases, fencing, logs, exit status and adoption. It needs two processes for
+that, which must become its children: the *main* process, whose exit status is the workload's, and optionally an
+*init*, whose death kills everything else.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from agents.sandboxer.linux import network
+from agents.sandboxer.spec import Task
+
+
+@dataclass(frozen=True, slots=True)
+class SpawnConfig:
+    """Everything that a workload's processes need between fork and exec."""
+
+    task: Task
+    env: dict[str, str]
+    """The complete environment, including the task's."""
+    directory: str
+    stdout: int
+    stderr: int
+    cgroup_fds: Sequence[int]
+    """Open ``cgroup.procs`` files."""
+    die_with_parent: bool
+    hostname: str = ""
+    own_network: bool = False
+    veth: network.VethConfig | None = None
+    """Its connection to the bridge, or None for loopback only."""
+    memory_request_bytes: int = 0
+    """Its memory request, or 0 if it has none."""
+    address_space_bytes: int = 0
+    """RLIMIT_AS, used when no cgroup limits memory. 0 means unlimited."""
+    uid: int = 0
+    """Its host UID, or 0 if it has no user namespace."""
+    data_dir: str = ""
+    """The agent's data directory, masked except for `directory`. Used only with `uid`."""
+    uid_lock: int = -1
+    """File descriptor of the UID block's lock, which init keeps open. Used only with `uid`."""
+    rootfs: str = ""
+    """The unpacked image, which must not be modified. Empty for a driver without images."""
+
+
+class Child(Protocol):
+    """A workload that does not run its command before `allow_exec`. If the sandboxer dies first, it must exit."""
+
+    pid: int
+    pidfd: int
+    init_pid: int
+    """0 if there is no init."""
+    init_pidfd: int
+    report: int
+    """Non-blocking pipe that tells whether the command started. See `process.parse_exec_report`."""
+    creating: int
+    """-1 if the PIDs are known. Otherwise a descriptor that becomes readable when `finish_creation` will not block."""
+
+    def finish_creation(self) -> None:
+        """Set the PIDs and close `creating`. Raises OSError if the workload could not be created."""
+
+    def allow_exec(self) -> None:
+        """Let the main process run the command."""
+
+    def abort(self) -> None:
+        """Kill the processes without running the command, and close all descriptors."""
+
+
+class Driver(Protocol):
+    """A way of running workloads. Its methods run on the sandboxer's event loop, and must not wait for other tools."""
+
+    def spawn(self, config: SpawnConfig) -> Child:
+        """Begin to create a workload. On OSError, nothing is left behind."""
