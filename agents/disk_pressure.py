@@ -108,7 +108,7 @@ class DiskCollector:
         self._visited &= {*ended, *(path / WORK for path in ended)}
         for path in ended:
             if path / WORK not in self._visited and self._is_short(requested_bytes, HEADROOM_PERCENT):
-                await self._empty(path / WORK)  # the directory itself records the attempt's UID
+                await self._empty(path / WORK)
         for path in ended:
             if not is_full(self._attempts) and not self._is_short(starting_bytes, 0):
                 break

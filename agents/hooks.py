@@ -37,7 +37,9 @@ class Launch:
     working_dir: str | None = None
     mounts: list[Mount] = field(default_factory=list)
     spec: dict[str, Any] = field(default_factory=dict)
-    """Further fields of the sandboxer's spec."""
+    """Further fields of the sandboxer's spec. An image's user goes under ``user``, as {uid, gid, groups}."""
+    uid_base: int = 0
+    """The host UID and GID of the workload's root, or 0 if the node has no range."""
 
     @classmethod
     def of(cls, assignment: Assignment, container: Container | None = None) -> Launch:

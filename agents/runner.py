@@ -29,6 +29,7 @@ from agents.reconcile import (
 from agents.reporter import Reporter, UsageTracker
 from agents.sandboxer import events
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
+from agents.security_context import apply_security_context
 from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.commands import AllocationStatus
 
@@ -194,8 +195,10 @@ class AllocRunner:
 
     async def _prepare(self, assignment: Assignment) -> Launch:
         launch = Launch.of(assignment)
+        launch.uid_base = self._client.hello.uid_base
         for hook in self._hooks:
             await hook.prestart(launch)
+        apply_security_context(launch)
         return launch
 
     async def _start_rejected(self, assignment: Assignment, error: SandboxerRefused) -> None:

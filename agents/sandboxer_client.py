@@ -259,6 +259,8 @@ class SandboxerHello(Struct, frozen=True):
     """For example ``cgroup-v2 + pid,mount,uts,ipc,user namespaces + seccomp + network bridge``, or ``degraded``."""
     isolation_why: str
     sequence: int
+    uid_base: int = 0
+    """The host UID and GID of a workload's root. 0 if workloads have no range of their own."""
     drivers: dict[str, str] = {}
     """For each driver: "" if it works on this node, or else the reason and what to install."""
 

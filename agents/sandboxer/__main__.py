@@ -124,6 +124,7 @@ class Sandboxer:
             "cluster": options.cluster,
             "isolation": self._isolation.level,
             "isolation_why": self._isolation.reason,
+            "uid_base": self._isolation.uid_base,
             "drivers": {PROCESS: ""},
         }
         self._network = Network(
@@ -147,7 +148,7 @@ class Sandboxer:
             kernel=LINUX,
             drivers={PROCESS: ProcessDriver(self._isolation.features)},
             environment={"SKERRY_NODE": options.node, "SKERRY_CLUSTER": options.cluster},
-            uid_allocator=self._isolation.uid_allocator,
+            uid_base=self._isolation.uid_base,
             recovery=recovery,
             notify=self._handler.notify,
         )
@@ -203,8 +204,8 @@ class Sandboxer:
             except OSError as error:
                 _log(f"the bridge could not be removed: {error}")
                 self._status = 1
-            if self._isolation.uid_allocator is not None:
-                self._isolation.uid_allocator.close()
+            if self._isolation.uid_claim is not None:
+                self._isolation.uid_claim.close()
         self._journal.close()
         self._server.stop_listening()
         for caller in finish.callers:

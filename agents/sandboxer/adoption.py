@@ -43,8 +43,6 @@ class AdoptedProcesses:
     init_pidfd: int = -1
     network: dict[str, Any] | None = None
     """Its address and published ports, if it uses bridge networking."""
-    uid: int = 0
-    """Its host UID, or 0 if it has no user namespace."""
 
 
 @dataclass(slots=True)
@@ -235,8 +233,7 @@ def _from_cgroup(
         meta, pid, unix_ms, status, oom_kills, reason, stop_reason=stop_reason, started_ns=ticks * TICK_NS
     )
     init_pid = init_pid if init_pidfd >= 0 else 0
-    uid = int(identity.get("user", 0))
-    return survivor, AdoptedProcesses(name, pid, pidfd, init_pid, init_pidfd, identity.get("net"), uid)
+    return survivor, AdoptedProcesses(name, pid, pidfd, init_pid, init_pidfd, identity.get("net"))
 
 
 def _open_verified(kernel: Kernel, pid: int, ticks: int, in_group: Callable[[], bool]) -> tuple[int, Verdict]:

@@ -26,8 +26,13 @@ class Isolation:
     """Why bridge networking is unavailable, or "" if it works."""
     level: str
     reason: str
-    uid_allocator: uids.UidAllocator | None
+    uid_claim: uids.UidClaim | None
     """None if workloads get no user namespace, or if the sandboxer is rootless."""
+
+    @property
+    def uid_base(self) -> int:
+        """The host UID of a workload's root, or 0 without a range."""
+        return 0 if self.uid_claim is None else self.uid_claim.first
 
 
 def probe(cgroups: str, tree: str, directory: str, uid_range: str = "") -> Isolation:
@@ -35,7 +40,7 @@ def probe(cgroups: str, tree: str, directory: str, uid_range: str = "") -> Isola
     backend, cgroup_error = detect.choose(cgroups, tree, directory)
     rootless = not syscalls.effective_capabilities() >> CAP_SYS_ADMIN & 1
     namespace_error = namespaces.probe(rootless=rootless)
-    uid_allocator, userns_error = (None, "") if rootless else _claim_uids(uid_range, tree, directory, namespace_error)
+    uid_claim, userns_error = (None, "") if rootless else _claim_uids(uid_range, directory, namespace_error)
     capability_error, seccomp_error = syscalls.probe_capabilities(), seccomp.probe()
     reasons = []
     if cgroup_error:
@@ -60,25 +65,25 @@ def probe(cgroups: str, tree: str, directory: str, uid_range: str = "") -> Isola
         capabilities=not capability_error,
         filter=None if seccomp_error else seccomp.native_filter(),
     )
-    return Isolation(backend, features, bridge_error, level, "; ".join(reasons), uid_allocator)
+    return Isolation(backend, features, bridge_error, level, "; ".join(reasons), uid_claim)
 
 
-def _claim_uids(
-    uid_range: str, tree: str, directory: str, namespace_error: str
-) -> tuple[uids.UidAllocator | None, str]:
-    """Claim a UID block and probe user namespaces. Return (allocator, "") or (None, error message)."""
+def _claim_uids(uid_range: str, directory: str, namespace_error: str) -> tuple[uids.UidClaim | None, str]:
+    """Claim a UID block and probe user namespaces. Return (claim, "") or (None, error message)."""
     if namespace_error:
         return None, "it requires the other namespaces"
     if uid_range == uids.OFF:
         return None, "turned off by configuration"
     try:
-        allocator = uids.claim(uids.parse_range(uid_range), f"{tree} {directory}")
+        claim = uids.claim(uids.parse_range(uid_range), directory)
     except OSError as error:
+        if os.path.exists(os.path.join(directory, uids.BASE_NAME)):
+            raise  # this node has had a range, so do not fall back to running its workloads as root
         return None, str(error)
-    failure = namespaces.probe_userns(allocator.first, directory)
+    failure = namespaces.probe_userns(claim.first, directory)
     if failure:
-        allocator.close()
-    return (None, failure) if failure else (allocator, "")
+        claim.close()
+    return (None, failure) if failure else (claim, "")
 
 
 def _probe_bridge(rootless: bool, namespace_error: str) -> str:

@@ -45,16 +45,8 @@ class Outputs:
         """Return an attempt's working directory."""
         return os.path.join(self._directory, name, WORK)
 
-    def owners(self) -> dict[str, int]:
-        """Return the UID of every attempt that still has a working directory."""
-        found = {}
-        for name in os.listdir(self._directory):
-            with contextlib.suppress(OSError):
-                found[name] = os.stat(self.work_dir(name), follow_symlinks=False).st_uid
-        return found
-
-    def open(self, name: str, uid: int = 0) -> tuple[int, int]:
-        """Create an attempt's files, owned by `uid` unless it is 0. The caller closes the (stdout, stderr) fds."""
+    def open(self, name: str, uid: int = 0, gid: int = 0) -> tuple[int, int]:
+        """Create an attempt's files, owned by these host IDs. The caller closes the (stdout, stderr) fds."""
         path = self.path(name)
         os.makedirs(path, mode=0o755, exist_ok=True)
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
@@ -62,7 +54,7 @@ class Outputs:
         try:
             for stream in STREAMS:
                 fds.append(os.open(os.path.join(path, stream), flags, 0o640))
-            self._create_work_dir(name, uid, *fds)
+            self._create_work_dir(name, uid, gid, *fds)
         except OSError:
             for fd in fds:
                 os.close(fd)
@@ -70,17 +62,17 @@ class Outputs:
         self.watch(name)
         return fds[0], fds[1]
 
-    def _create_work_dir(self, name: str, uid: int, *files: int) -> None:
+    def _create_work_dir(self, name: str, uid: int, gid: int, *files: int) -> None:
         """Create the working and temporary directories, and chown them and `files` to `uid`."""
         work = self.work_dir(name)
         temporary = os.path.join(work, TEMPORARY)
         for directory in (work, temporary):
             with contextlib.suppress(FileExistsError):
                 os.mkdir(directory, 0o700)
-        if uid:
+        if (uid or gid) and os.geteuid() == 0:
             targets: tuple[int | str, ...] = (*files, temporary, work)
             for target in targets:
-                os.chown(target, uid, uid)
+                os.chown(target, uid, gid)
 
     def watch(self, name: str) -> None:
         """Start enforcing the size limit on an attempt's output."""

@@ -17,7 +17,6 @@ from agents.sandboxer.drivers import process
 from agents.sandboxer.drivers.base import Child, Driver, SpawnConfig
 from agents.sandboxer.linux import namespaces
 from agents.sandboxer.linux.network import NetworkAttachment
-from agents.sandboxer.linux.uids import UidAllocator
 from agents.sandboxer.output import CHECK_S, TEMPORARY
 from agents.sandboxer.spec import AttemptMeta, Key, Spec
 
@@ -79,15 +78,13 @@ class Launcher:
         kernel: Kernel,
         drivers: Mapping[str, Driver],
         environment: dict[str, str],
-        uid_allocator: UidAllocator | None,
+        uid_base: int,
     ) -> None:
         self._backend = backend
         self._outputs = outputs
         self._network = network
         self._environment = environment
-        self._uid_allocator = uid_allocator
-        for name, uid in outputs.owners().items() if uid_allocator else ():
-            self.adopt(name, uid)
+        self._uid_base = uid_base
         self._kernel = kernel
         self._drivers = drivers
         self._boot_id = kernel.boot_id()
@@ -107,11 +104,10 @@ class Launcher:
         opened: list[int] = []
         try:
             attachment = self._network.connect(name, spec.network, spec.ports)
-            uid = 0 if self._uid_allocator is None else self._uid_allocator.allocate(name)
-            opened += self._outputs.open(name, uid)
+            opened += self._outputs.open(name, self._uid_base + spec.user.uid, self._uid_base + spec.user.gid)
             cgroup_fds = self._backend.join_fds(name)
             opened += cgroup_fds
-            child = driver.spawn(self._spawn_config(spec, name, (opened[0], opened[1]), cgroup_fds, attachment, uid))
+            child = driver.spawn(self._spawn_config(spec, name, (opened[0], opened[1]), cgroup_fds, attachment))
         except OSError:
             self.abort(name, None)
             raise
@@ -122,7 +118,7 @@ class Launcher:
         def run() -> None:
             if child.creating >= 0:
                 child.finish_creation()
-            self._record_pids(spec.meta, name, child, attachment, uid)
+            self._record_pids(spec.meta, name, child, attachment)
             if not may_run():
                 raise fence.LeaseExpiredError
             child.allow_exec()
@@ -145,7 +141,6 @@ class Launcher:
         output: tuple[int, int],
         cgroup_fds: list[int],
         attachment: NetworkAttachment,
-        uid: int,
     ) -> SpawnConfig:
         work = self._outputs.work_dir(name)
         extra = {
@@ -170,28 +165,19 @@ class Launcher:
             die_with_parent=spec.meta.on_disconnect == "stop",
             memory_request_bytes=spec.memory_request_bytes,
             address_space_bytes=0 if self._backend.enforces_limits else spec.memory_bytes,
-            uid=uid,
+            uid_base=self._uid_base,
+            user=spec.user,
+            capabilities=spec.capabilities,
+            mounts=spec.mounts,
+            read_only_root=spec.read_only_root,
+            address=attachment.address,
             rootfs=spec.rootfs,
             data_dir=self._outputs.parent,
-            uid_lock=-1 if self._uid_allocator is None else self._uid_allocator.lock,
         )
 
-    def adopt(self, name: str, uid: int) -> None:
-        """Reserve the UID of an attempt from an earlier sandboxer. 0 means that it has none."""
-        if self._uid_allocator is not None and uid:
-            self._uid_allocator.adopt(name, uid)
-
-    def discard(self, name: str) -> None:
-        """Delete an attempt's files and free its UID."""
-        self._outputs.discard(name)
-        if self._uid_allocator is not None:
-            self._uid_allocator.free(name)
-
-    def _record_pids(self, meta: AttemptMeta, name: str, child: Child, attachment: NetworkAttachment, uid: int) -> None:
+    def _record_pids(self, meta: AttemptMeta, name: str, child: Child, attachment: NetworkAttachment) -> None:
         """Record the PIDs and start times on the cgroup, so that a later sandboxer can adopt them."""
         processes: dict[str, Any] = {"t": self._kernel.wall_ms()}
-        if uid:
-            processes["user"] = uid
         if attachment.address:
             processes["net"] = attachment.record()
         for role, pid in (("", child.pid), ("init", child.init_pid)):
@@ -236,7 +222,7 @@ class Runtime:
         kernel: Kernel,
         drivers: Mapping[str, Driver],
         environment: dict[str, str],
-        uid_allocator: UidAllocator | None,
+        uid_base: int,
         recovery: adoption.Recovery,
         notify: Callable[[events.Reply | events.Reject | events.Announce | events.Finish], None],
     ) -> None:
@@ -248,7 +234,7 @@ class Runtime:
         self._network = network
         self._tracer = tracer
         self._notify = notify
-        self._launcher = Launcher(backend, outputs, network, kernel, drivers, environment, uid_allocator)
+        self._launcher = Launcher(backend, outputs, network, kernel, drivers, environment, uid_base)
         self._handles: dict[Key, AttemptHandle] = {}
         self._creating: dict[Key, Child] = {}
         self._events: deque[events.Event] = deque()
@@ -329,7 +315,7 @@ class Runtime:
             case events.Release():
                 self._release(protocol.directory_name(*effect.key), self._loop.now_ns())
             case events.Discard():
-                self._launcher.discard(protocol.directory_name(*effect.key))
+                self._outputs.discard(protocol.directory_name(*effect.key))
             case events.Announce():
                 self._trace(effect)
                 self._notify(effect)
@@ -447,7 +433,6 @@ class Runtime:
         handle.oom = -1 if handle.main_gone else self._backend.watch_oom(found.name)
         self._handles[key] = handle
         self._outputs.watch(found.name)
-        self._launcher.adopt(found.name, found.uid)
         if found.network is not None and not handle.main_gone:
             with contextlib.suppress(OSError, KeyError, TypeError, ValueError):
                 self._network.adopt(found.name, found.network)

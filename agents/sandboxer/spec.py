@@ -26,6 +26,13 @@ NETWORKS: Final = ("", "host", "none", "bridge")
 """Empty means bridge if the node supports it, and host otherwise."""
 PORTS_MAX: Final = 64
 MOUNTS_MAX: Final = 128
+USER_ID_MAX: Final = 65_535
+GROUPS_MAX: Final = 64
+CAPABILITIES: Final = {
+    "CHOWN": 0, "DAC_OVERRIDE": 1, "FOWNER": 3, "FSETID": 4, "KILL": 5, "SETGID": 6, "SETUID": 7, "SETPCAP": 8,
+    "NET_BIND_SERVICE": 10, "NET_RAW": 13, "SYS_CHROOT": 18, "MKNOD": 27, "AUDIT_WRITE": 29, "SETFCAP": 31,
+}  # fmt: skip
+"""The capabilities that a workload may have in its user namespace, with their numbers. It is Docker's default set."""
 PROCESS: Final = "process"
 OCI: Final = "oci"
 SIGTERM: Final = 15
@@ -86,6 +93,18 @@ class Mount:
 
 
 @dataclass(frozen=True, slots=True)
+class User:
+    """IDs inside the workload's user namespace. Add the node's ``uid_base`` to get those on the host."""
+
+    uid: int = 0
+    gid: int = 0
+    groups: tuple[int, ...] = ()
+
+
+ROOT: Final = User()
+
+
+@dataclass(frozen=True, slots=True)
 class Spec:
     """Everything needed to start a workload."""
 
@@ -104,6 +123,10 @@ class Spec:
     ports: tuple[tuple[int, int], ...] = ()
     """(host port, workload port) pairs."""
     mounts: tuple[Mount, ...] = ()
+    user: User = ROOT
+    capabilities: tuple[str, ...] = tuple(CAPABILITIES)
+    """Names without ``CAP_``. They apply only inside a user namespace."""
+    read_only_root: bool = False
     driver: str = PROCESS
     rootfs: str = ""
     """The directory of the unpacked image. Every driver but ``process`` needs one."""
@@ -151,6 +174,9 @@ def parse(fields: Any) -> Spec:
         network=_network(fields.get("network", "")),
         ports=_ports(fields.get("ports", [])),
         mounts=_mounts(fields.get("mounts", [])),
+        user=_user(fields.get("user", {})),
+        capabilities=_capabilities(fields.get("capabilities", list(CAPABILITIES))),
+        read_only_root=bool(fields.get("read_only_root")),
         driver=driver,
         rootfs="" if driver == PROCESS else _absolute_path(fields.get("rootfs"), "rootfs"),
     )
@@ -255,6 +281,22 @@ def _mounts(value: Any) -> tuple[Mount, ...]:
         )
         for each in value
     )
+
+
+def _user(value: Any) -> User:
+    groups = value.get("groups", []) if isinstance(value, dict) else None
+    if not isinstance(groups, list) or len(groups) > GROUPS_MAX:
+        raise BadSpec(f"user is not an object with at most {GROUPS_MAX} groups")
+    ids = [value.get("uid", 0), value.get("gid", 0), *groups]
+    if not all(type(number) is int and 0 <= number <= USER_ID_MAX for number in ids):
+        raise BadSpec(f"user has an ID that is not an integer from 0 to {USER_ID_MAX}")
+    return User(ids[0], ids[1], tuple(groups))
+
+
+def _capabilities(value: Any) -> tuple[str, ...]:
+    if not isinstance(value, list) or not all(isinstance(name, str) and name in CAPABILITIES for name in value):
+        raise BadSpec(f"capabilities is not a subset of {', '.join(CAPABILITIES)}")
+    return tuple(dict.fromkeys(value))
 
 
 def _network(value: Any) -> str:

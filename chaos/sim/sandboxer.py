@@ -291,11 +291,7 @@ class NullOutputs:
         """Return the working directory of an attempt."""
         return self.path(name)
 
-    def owners(self) -> dict[str, int]:
-        """Return no directory owners."""
-        return {}
-
-    def open(self, name: str, uid: int) -> tuple[int, int]:
+    def open(self, name: str, uid: int, gid: int) -> tuple[int, int]:
         """Return dummy descriptors for stdout and stderr."""
         return self._calls.open_dummy(), self._calls.open_dummy()
 
@@ -432,7 +428,7 @@ class SimSandboxer:
             kernel=calls,
             drivers={"process": calls},
             environment={"SKERRY_NODE": self.node, "SKERRY_CLUSTER": self.cluster},
-            uid_allocator=None,
+            uid_base=0,
             recovery=recovery,
             notify=self._handler.notify,
         )

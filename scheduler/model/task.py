@@ -370,3 +370,8 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
 def task_fields(task: Task) -> dict[str, Any]:
     """Return the fields that differ from their defaults, as JSON values under the job file's names."""
     return msgspec.json.decode(msgspec.json.encode(task), type=dict[str, Any])
+
+
+def capability_name(text: str) -> str:
+    """Normalize a capability: ``cap_chown`` becomes ``CHOWN``."""
+    return text.upper().removeprefix("CAP_")

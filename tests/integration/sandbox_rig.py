@@ -75,11 +75,10 @@ def trees(node: str) -> list[str]:
     return [path for mount in cgroup_mounts() if os.path.isdir(path := os.path.join(mount, name))]
 
 
-def claims(node: str) -> list[Path]:
-    """Claims on users that name the node."""
-    name = f"{detect.tree_name(None, CLUSTER, node)} "
-    directory = Path(uids.CLAIMS_DIRECTORY)
-    return [path for path in directory.iterdir() if path.read_text().startswith(name)] if directory.exists() else []
+def claims(directory: Path) -> list[Path]:
+    """The claim on the UID range of a data directory, if it exists."""
+    base = uids.stored_base(str(directory), range(uids.UID_MAX))
+    return [path for path in [Path(uids.CLAIMS_DIRECTORY, str(base // uids.BLOCK_SIZE))] if path.exists()]
 
 
 def alive(pid: int) -> bool:
@@ -173,7 +172,7 @@ class Rig:
         await client.close()
         await until(lambda: not alive(pid), "the sandboxer ended")
         assert trees(self.node) == []
-        assert claims(self.node) == []
+        assert claims(self.directory) == []
 
 
 def children(pid: int) -> list[int]:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from agents.sandboxer.linux import network
-from agents.sandboxer.spec import Task
+from agents.sandboxer.spec import ROOT, Mount, Task, User
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,12 +37,17 @@ class SpawnConfig:
     """Its memory request, or 0 if it has none."""
     address_space_bytes: int = 0
     """RLIMIT_AS, used when no cgroup limits memory. 0 means unlimited."""
-    uid: int = 0
-    """Its host UID, or 0 if it has no user namespace."""
+    address: str = ""
+    """Its IP address on the bridge, or ""."""
+    uid_base: int = 0
+    """The host UID of root in its user namespace, or 0 if it has none."""
+    user: User = ROOT
+    capabilities: tuple[str, ...] = ()
+    mounts: tuple[Mount, ...] = ()
+    """Open their sources with `linux.mounts.open_source`, because a workload may control a ``sub_path``."""
+    read_only_root: bool = False
     data_dir: str = ""
-    """The agent's data directory, masked except for `directory`. Used only with `uid`."""
-    uid_lock: int = -1
-    """File descriptor of the UID block's lock, which init keeps open. Used only with `uid`."""
+    """The agent's data directory, which the workload must not see."""
     rootfs: str = ""
     """The unpacked image, which must not be modified. Empty for a driver without images."""
 

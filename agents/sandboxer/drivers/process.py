@@ -28,8 +28,9 @@ from stat import S_ISDIR
 from typing import Final, NoReturn
 
 from agents.sandboxer.drivers.base import SpawnConfig
-from agents.sandboxer.linux import namespaces, network, seccomp, syscalls
+from agents.sandboxer.linux import identity, namespaces, network, seccomp, syscalls
 from agents.sandboxer.linux.namespaces import GO, SyncSocket
+from agents.sandboxer.spec import ROOT
 
 _INIT_BASE_ADDRESS: Final = 0x40_0000
 _ELF_HEADER_BYTES: Final = 64 + 56
@@ -105,14 +106,12 @@ def create_init_memfd() -> int:
     return -1
 
 
-def exec_init(image: int, keep: int = -1) -> NoReturn:
-    """Exec the init binary. If that fails, close every file descriptor except `keep` and sleep forever."""
+def exec_init(image: int) -> NoReturn:
+    """Exec the init binary. If that fails, close every file descriptor and sleep forever."""
     if image >= 0:
         with contextlib.suppress(OSError):
             os.execve(image, ["skerry-init"], {})  # noqa: S606 - our own code
-    if keep >= 0:
-        os.dup2(keep, 3)
-    os.closerange(3 + (keep >= 0), os.sysconf("SC_OPEN_MAX"))
+    os.closerange(3, os.sysconf("SC_OPEN_MAX"))
     while True:
         signal.pause()
 
@@ -144,10 +143,9 @@ class SharedResources:
 def run_init(shared: SharedResources, config: SpawnConfig, parent: int, helper: int, sync: SyncSocket) -> NoReturn:
     """Run as PID 1 of a workload. `helper` is the PID of the rootless fork helper, or -1."""
     try:
-        syscalls.close_all_but(shared.null_fd, shared.init_fd, config.uid_lock, sync.as_init())
-        if config.uid:
+        syscalls.close_all_but(shared.null_fd, shared.init_fd, sync.as_init())
+        if config.uid_base:
             namespaces.create_userns(sync)
-            os.set_inheritable(config.uid_lock, True)
         if config.die_with_parent:  # must follow the UID change, which clears PDEATHSIG
             _die_with_parent(parent, helper)
         os.setsid()
@@ -160,7 +158,7 @@ def run_init(shared: SharedResources, config: SpawnConfig, parent: int, helper: 
             syscalls.drop_capabilities()
         syscalls.prctl(syscalls.PR_SET_DUMPABLE, 0)  # the workload may start before init execs its non-dumpable binary
         if sync.receive() == GO:
-            exec_init(shared.init_fd, config.uid_lock)
+            exec_init(shared.init_fd)
     finally:
         os._exit(FAILED_STATUS)
 
@@ -196,11 +194,13 @@ def run_main(
             os.dup2(source, fd, inheritable=True)
         _reset_signals()
         syscalls.set_name(PRE_EXEC_NAME)
-        if sync is not None and config.uid:
+        if sync is not None and config.uid_base:
             progress.step = "entering its user namespace"
-            namespaces.join_userns(sync, config.uid)
+            namespaces.join_userns(sync, config.uid_base)
         progress.step = "dropping privileges"
-        _drop_privileges(shared.features)
+        _drop_privileges(shared.features, config)
+        if sync is None and config.die_with_parent:  # a change of user clears PDEATHSIG
+            _die_with_parent(parent, -1)
         if os.read(gate, 1) != b"g":
             os._exit(FAILED_STATUS)
         if sync is not None:
@@ -259,7 +259,7 @@ def _enter_namespaces(config: SpawnConfig, progress: _SetupProgress) -> None:
     progress.step = "setting up its network"
     if config.own_network:
         network.configure_namespace(config.veth, host_netlink)
-    if config.uid:
+    if config.uid_base:
         progress.step = "masking the data directory"
         progress.masked = namespaces.mask_directory(config.data_dir, config.directory)
 
@@ -281,8 +281,12 @@ def _set_oom_score(request_bytes: int) -> None:
         file.write(str(score))  # if this is not permitted, usage alone decides
 
 
-def _drop_privileges(features: IsolationFeatures) -> None:
-    if features.capabilities:
+def _drop_privileges(features: IsolationFeatures, config: SpawnConfig) -> None:
+    if config.uid_base:
+        identity.become(config.user, config.capabilities)
+    elif config.user != ROOT and not features.rootless:
+        identity.become(config.user, ())  # capabilities outside a user namespace would apply to the host
+    elif features.capabilities:
         syscalls.drop_capabilities()
     syscalls.prctl(syscalls.PR_SET_NO_NEW_PRIVS, 1)
     if features.filter is not None:
@@ -419,7 +423,7 @@ class ProcessDriver:
         if helper == 0:
             try:
                 self._helper = os.getpid()
-                namespaces.enter_rootless_userns(os.geteuid(), os.getegid())
+                namespaces.enter_rootless_userns(config.user.uid, config.user.gid)
                 syscalls.unshare(syscalls.CLONE_NEWPID)
                 self._fork(config, parent, child, main)
                 os.write(write, json.dumps({"init": child.init_pid, "pid": child.pid}).encode())

@@ -18,6 +18,7 @@ from typing import Final, NoReturn
 
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.linux.syscalls import write_kernel_file
+from agents.sandboxer.linux.uids import BLOCK_SIZE
 
 _READONLY_PROC_PATHS: Final = ("sys", "sysrq-trigger", "irq", "bus", "fs")
 """Paths under /proc to make read-only. UID 0 owns them, and so can write them without any capability."""
@@ -39,12 +40,13 @@ def hostname_of(allocation: str) -> str:
     return allocation.rpartition("/")[2].replace(".", "-")[-HOSTNAME_BYTES_MAX:]
 
 
-def enter_rootless_userns(uid: int, gid: int) -> None:
-    """Enter a new user namespace that maps only `uid` and `gid`, each to itself. Raises OSError."""
+def enter_rootless_userns(uid: int = 0, gid: int = 0) -> None:
+    """Enter a user namespace that maps only our own IDs, to `uid` and `gid` unless they are 0. Raises OSError."""
+    own_uid, own_gid = os.geteuid(), os.getegid()
     syscalls.unshare(syscalls.CLONE_NEWUSER)
     write_kernel_file("/proc/self/setgroups", "deny")
-    write_kernel_file("/proc/self/uid_map", f"{uid} {uid} 1")
-    write_kernel_file("/proc/self/gid_map", f"{gid} {gid} 1")
+    write_kernel_file("/proc/self/uid_map", f"{uid or own_uid} {own_uid} 1")
+    write_kernel_file("/proc/self/gid_map", f"{gid or own_gid} {own_gid} 1")
 
 
 def enter(hostname: str, *, network: bool) -> None:
@@ -106,7 +108,7 @@ def probe(*, rootless: bool) -> str:
 
 def _probe_in_child(rootless: bool) -> None:
     if rootless:
-        enter_rootless_userns(os.geteuid(), os.getegid())
+        enter_rootless_userns()
     before = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
     syscalls.unshare(syscalls.CLONE_NEWPID)
     failure = syscalls.try_in_child(lambda: enter("probe", network=True))
@@ -166,12 +168,12 @@ def create_userns(sync: SyncSocket) -> None:
 
 
 def join_userns(sync: SyncSocket, uid: int) -> None:
-    """In the main process: map root in init's user namespace to host `uid`, and join it. Raises OSError."""
+    """In the main process: map init's user namespace to the range at host `uid`, and join it. Raises OSError."""
     message = sync.receive()
     if message != _CREATED:
         raise OSError(message.decode(errors="replace") or "its init is gone")
     for kind in ("uid", "gid"):
-        write_kernel_file(f"/proc/{_INIT_PID}/{kind}_map", f"0 {uid} 1")
+        write_kernel_file(f"/proc/{_INIT_PID}/{kind}_map", f"0 {uid} {BLOCK_SIZE}")
     namespace = os.open(f"/proc/{_INIT_PID}/ns/user", os.O_RDONLY | os.O_CLOEXEC)
     syscalls.setns(namespace, syscalls.CLONE_NEWUSER)
     os.close(namespace)

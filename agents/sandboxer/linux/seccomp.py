@@ -68,7 +68,7 @@ connect 42 203, getsockname 51 204, getpeername 52 205, sendto 44 206, recvfrom 
 30 196, shmdt 67 197, shmctl 31 195, semget 64 190, semop 65 193, semtimedop 220 192, semctl 66 191, msgget 68 186,
 msgsnd 69 189, msgrcv 70 188, msgctl 71 187, mq_open 240 180, mq_unlink 241 181, mq_timedsend 242 182,
 mq_timedreceive 243 183, mq_notify 244 184, mq_getsetattr 245 185, io_setup 206 0, io_destroy 207 1, io_submit 209
-2, io_cancel 210 3, io_getevents 208 4, io_pgetevents 333 292, getrandom 318 278
+2, io_cancel 210 3, io_getevents 208 4, io_pgetevents 333 292, getrandom 318 278, chroot 161 51
 """
 """Entries are ``name x86_64 aarch64``, with ``-`` if the architecture lacks the call."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import errno
 import fcntl
 import os
 import signal
@@ -35,6 +36,16 @@ PR_SET_NAME: Final = 15
 PR_SET_CHILD_SUBREAPER: Final = 36
 PR_SET_NO_NEW_PRIVS: Final = 38
 _SYS_MOUNT_SETATTR: Final = 442
+_SYS_OPEN_TREE, _SYS_MOVE_MOUNT, _SYS_OPENAT2 = 428, 429, 437
+RESOLVE_BENEATH: Final = 0x08
+RESOLVE_IN_ROOT: Final = 0x10
+_RESOLVE_NO_MAGICLINKS: Final = 0x02
+_RESOLVE_TRIES_MAX: Final = 32
+_OPEN_TREE_CLONE: Final = 0x1
+_MOVE_MOUNT_EMPTY_PATHS: Final = 0x44
+_MOUNT_ATTR_NOSUID_NODEV: Final = 0x6
+_MNT_DETACH: Final = 0x2
+_AT_EMPTY_PATH: Final = 0x1000
 _AT_FDCWD: Final = -100
 _AT_RECURSIVE: Final = 0x8000
 _MOUNT_ATTR_RDONLY: Final = 0x1
@@ -110,14 +121,54 @@ def mount(source: str, target: str, kind: str | None, flags: int, options: str =
     _check(result, f"mount {target}")
 
 
-def mount_read_only(target: str) -> None:
-    """Make the mount at `target` and all below it read-only (Linux ≥ 5.12); raises OSError."""
-    attributes = struct.pack("=4Q", _MOUNT_ATTR_RDONLY, 0, 0, 0)
-    path = target.encode()
-    call = ctypes.c_long(_SYS_MOUNT_SETATTR)
-    size = ctypes.c_size_t(len(attributes))
-    result = _libc.syscall(call, ctypes.c_int(_AT_FDCWD), path, ctypes.c_uint(_AT_RECURSIVE), attributes, size)
+def mount_read_only(target: str, *, recursive: bool = True) -> None:
+    """Make the mount at `target`, and by default all below it, read-only (Linux ≥ 5.12); raises OSError."""
+    result = _mount_setattr(_AT_FDCWD, target, _AT_RECURSIVE if recursive else 0, _MOUNT_ATTR_RDONLY)
     _check(result, f"making {target} read-only")
+
+
+def _mount_setattr(fd: int, path: str, flags: int, attributes: int) -> int:
+    data = struct.pack("=4Q", attributes, 0, 0, 0)
+    result: int = _libc.syscall(_SYS_MOUNT_SETATTR, fd, path.encode(), flags, data, ctypes.c_size_t(len(data)))
+    return result
+
+
+def open_path(directory: int, path: str, resolve: int) -> int:
+    """Open `path` with O_PATH under the restriction `resolve` of openat2(2); raises OSError."""
+    how = struct.pack("=3Q", os.O_PATH | os.O_CLOEXEC, 0, resolve | _RESOLVE_NO_MAGICLINKS)
+    for _ in range(_RESOLVE_TRIES_MAX):
+        fd: int = _libc.syscall(_SYS_OPENAT2, directory, os.fsencode(path), how, ctypes.c_size_t(len(how)))
+        if fd >= 0 or ctypes.get_errno() != errno.EAGAIN:  # a rename anywhere can interrupt the lookup of ".."
+            break
+    _check(fd, path)
+    return fd
+
+
+def clone_tree(fd: int, *, read_only: bool) -> int:
+    """Return a detached, recursive bind mount of `fd` that ignores setuid bits and devices; raises OSError."""
+    flags = _AT_EMPTY_PATH | _AT_RECURSIVE
+    tree: int = _libc.syscall(_SYS_OPEN_TREE, fd, b"", flags | _OPEN_TREE_CLONE | os.O_CLOEXEC)
+    _check(tree, "open_tree")
+    if _mount_setattr(tree, "", flags, _MOUNT_ATTR_NOSUID_NODEV | (_MOUNT_ATTR_RDONLY if read_only else 0)) < 0:
+        os.close(tree)
+        _check(-1, "mount_setattr")
+    return tree
+
+
+def move_mount(tree: int, target: int) -> None:
+    """Attach the detached mount `tree` at the descriptor `target`; raises OSError."""
+    _check(_libc.syscall(_SYS_MOVE_MOUNT, tree, b"", target, b"", _MOVE_MOUNT_EMPTY_PATHS), "move_mount")
+
+
+def unmount(target: str) -> None:
+    """Detach the mount at `target`, even if it is busy; raises OSError."""
+    _check(_libc.umount2(os.fsencode(target), _MNT_DETACH), f"umount {target}")
+
+
+def pivot_root() -> None:
+    """Make the current directory the root, and detach the old root, as pivot_root(2) describes; raises OSError."""
+    _check(_libc.pivot_root(b".", b"."), "pivot_root")
+    unmount(".")
 
 
 def effective_capabilities() -> int:
@@ -316,23 +367,33 @@ class LinuxKernel:
 LINUX: Final = LinuxKernel()
 
 
-def drop_bounding_set() -> None:
-    """Clear the bounding and ambient sets and lock the securebits. Does nothing without CAP_SETPCAP."""
+def drop_bounding_set(keep: int = 0) -> None:
+    """Reduce the bounding set to the mask `keep`, and clear the ambient set. Does nothing without CAP_SETPCAP.
+
+    If nothing is kept, the securebits are locked as well.
+    """
     if not effective_capabilities() >> CAP_SETPCAP & 1:
         return
     for number in range(_CAPABILITY_MAX + 1):
         if prctl_value(_CAPBSET_READ, number) < 0:
             break
-        prctl(_CAPBSET_DROP, number)
+        if not keep >> number & 1:
+            prctl(_CAPBSET_DROP, number)
     prctl(_CAP_AMBIENT, _AMBIENT_CLEAR_ALL)
-    prctl(_SET_SECUREBITS, _SECUREBITS_NO_ROOT)
+    if not keep:
+        prctl(_SET_SECUREBITS, _SECUREBITS_NO_ROOT)
+
+
+def set_capabilities(mask: int) -> None:
+    """Set the effective and permitted sets to `mask` (capabilities 0 to 31), and clear the rest. Raises OSError."""
+    header = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0)
+    _check(_libc.capset(header, (ctypes.c_uint32 * 6)(mask, mask)), "capset")
 
 
 def drop_capabilities() -> None:
     """Permanently clear all five capability sets. Raises OSError."""
     drop_bounding_set()
-    header = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0)
-    _check(_libc.capset(header, (ctypes.c_uint32 * 6)()), "capset")
+    set_capabilities(0)
 
 
 def probe_capabilities() -> str:

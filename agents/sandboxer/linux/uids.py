@@ -1,11 +1,7 @@
-"""Allocate a distinct host UID to each workload, for its user namespace.
+"""Give each node a stable range of 65,536 host UIDs and GIDs, to which its workloads' IDs are mapped.
 
-One UID is enough, because a process without capabilities can neither switch user nor chown a file. A UID stays
-allocated until the attempt's files are deleted.
-
-Each node claims a block of UIDs by locking a file under `CLAIMS_DIRECTORY`. Every workload's init also holds the lock,
-so the claim lasts until the sandboxer and all workloads are gone. A restarted sandboxer recognizes its block by the
-owner name in the file.
+The first UID is stored in the data directory, so files in volumes keep their owners across restarts. A running
+sandboxer also locks a file under `CLAIMS_DIRECTORY`, so that a new node on the same machine picks another range.
 """
 
 from __future__ import annotations
@@ -14,17 +10,19 @@ import contextlib
 import fcntl
 import os
 import re
+from dataclasses import dataclass
 from typing import Final
 
 OFF: Final = "off"
 DEFAULT_RANGE: Final = "1879048192:268304384"
 """0x7000_0000 to 0x7FFD_FFFF: above the ranges of shadow (up to 600,100,000) and systemd (up to 0x6FFF_FFFF)."""
-BLOCK_SIZE: Final = 8192
-"""UIDs per node. This exceeds the number of live and retained attempts that a node can have."""
+BLOCK_SIZE: Final = 65_536
+"""UIDs per node."""
+BASE_NAME: Final = "uid-base"
+"""The file in the data directory that holds the node's first UID."""
 CLAIMS_DIRECTORY: Final = "/run/skerry/users"
 UID_MAX: Final = 0xFFFF_FFFE
 _RANGE: Final = re.compile(r"(\d{1,10}):(\d{1,10})\Z")
-_OWNER_BYTES_MAX: Final = 8192
 _TRIES_MAX: Final = 8
 
 
@@ -46,94 +44,94 @@ def parse_range(text: str) -> range:
     return range(blocks.start * BLOCK_SIZE, blocks.stop * BLOCK_SIZE)
 
 
-class UidAllocator:
-    """Allocate UIDs round-robin from one node's block. `lock` is the file descriptor of the block's claim."""
+@dataclass(frozen=True, slots=True)
+class UidClaim:
+    """A node's range, which starts at `first`. `lock` is the descriptor of the claim file at `path`, or -1."""
 
-    def __init__(self, first: int, lock: int, claim: str) -> None:
-        self.first = first
-        self.lock = lock
-        self._claim = claim
-        self._allocated: dict[str, int] = {}
-        self._next = int.from_bytes(os.urandom(2)) % BLOCK_SIZE
-        """Starts at a random offset, so that a new workload is unlikely to own files that an old one left in /tmp."""
-
-    def allocate(self, name: str) -> int:
-        """Allocate a UID to attempt `name`. Raises UidsUnavailable."""
-        used = set(self._allocated.values())
-        for step in range(BLOCK_SIZE):
-            uid = self.first + (self._next + step) % BLOCK_SIZE
-            if uid not in used:
-                self._next = (uid - self.first + 1) % BLOCK_SIZE
-                self._allocated[name] = uid
-                return uid
-        raise UidsUnavailable(f"all {BLOCK_SIZE} workload UIDs of this node are in use")
-
-    def adopt(self, name: str, uid: int) -> None:
-        """Record the UID that an earlier sandboxer allocated to attempt `name`."""
-        self._allocated[name] = uid
-
-    def free(self, name: str) -> None:
-        """Free the UID of attempt `name`, if it has one."""
-        self._allocated.pop(name, None)
+    first: int
+    lock: int
+    path: str
 
     def close(self) -> None:
-        """Release the block, unless a workload still holds its lock."""
+        """Release the claim. The data directory still remembers the range."""
+        if self.lock < 0:
+            return
         with contextlib.suppress(OSError):
-            fcntl.flock(self.lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            os.unlink(self._claim)
-            os.rmdir(os.path.dirname(self._claim))
-            os.rmdir(os.path.dirname(os.path.dirname(self._claim)))
+            os.unlink(self.path)
+            os.rmdir(os.path.dirname(self.path))
+            os.rmdir(os.path.dirname(os.path.dirname(self.path)))
         os.close(self.lock)
 
 
-def claim(uid_range: range, owner: str, directory: str = CLAIMS_DIRECTORY) -> UidAllocator:
-    """Claim the block that `owner` already holds, or else a random free one. Raises OSError."""
-    blocks = range(uid_range.start // BLOCK_SIZE, uid_range.stop // BLOCK_SIZE)
-    start = int.from_bytes(os.urandom(4)) % len(blocks)
-    candidates = (blocks[(start + step) % len(blocks)] for step in range(len(blocks)))
-    for block in (*_owned(directory, owner, blocks), *candidates):
-        path = os.path.join(directory, str(block))
-        lock = _lock(path, owner)
-        if lock >= 0:
-            return UidAllocator(block * BLOCK_SIZE, lock, path)
+def stored_base(data_dir: str, uid_range: range) -> int:
+    """Return the first UID that `data_dir` remembers, or 0.
+
+    Raises:
+        UidsUnavailable: The stored value is damaged, or outside `uid_range`.
+    """
+    path = os.path.join(data_dir, BASE_NAME)
+    try:
+        with open(path, "rb") as file:
+            text = file.read(32).strip()
+    except FileNotFoundError:
+        return 0
+    if not text.isdigit() or int(text) % BLOCK_SIZE or int(text) not in uid_range:
+        raise UidsUnavailable(
+            f"{path} names a UID range outside agent.workload_users; restore that setting,"
+            " or delete the file and change the owners of the files in volumes"
+        )
+    return int(text)
+
+
+def claim(uid_range: range, data_dir: str, directory: str = CLAIMS_DIRECTORY) -> UidClaim:
+    """Claim the range that `data_dir` remembers, or else a random free one, and store it. Raises OSError."""
+    if first := stored_base(data_dir, uid_range):  # even if it is taken: the node's files belong to these UIDs
+        return _lock(directory, first)
+    firsts = uid_range[::BLOCK_SIZE]
+    start = int.from_bytes(os.urandom(4)) % len(firsts)
+    for step in range(len(firsts)):
+        found = _lock(directory, firsts[(start + step) % len(firsts)])
+        if found.lock >= 0:
+            try:
+                _store(os.path.join(data_dir, BASE_NAME), found.first)
+            except OSError:
+                found.close()
+                raise
+            return found
     raise UidsUnavailable(
         f"other nodes on this machine have claimed all UIDs from {uid_range.start} to {uid_range.stop - 1}"
     )
 
 
-def _owned(directory: str, owner: str, blocks: range) -> list[int]:
-    """Return the blocks whose claim files name `owner`."""
-    found = []
-    with contextlib.suppress(FileNotFoundError):
-        for name in sorted(os.listdir(directory)):
-            with contextlib.suppress(OSError, ValueError), open(os.path.join(directory, name), "rb") as file:
-                if file.read(_OWNER_BYTES_MAX) == owner.encode() and int(name) in blocks:
-                    found.append(int(name))
-    return found
+def _store(path: str, first: int) -> None:
+    with open(f"{path}.new", "w", encoding="ascii") as file:
+        file.write(f"{first}\n")
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(f"{path}.new", path)
+    parent = os.open(os.path.dirname(path), os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.fsync(parent)
+    finally:
+        os.close(parent)
 
 
-def _lock(path: str, owner: str) -> int:
-    """Lock a block's claim file if it is free or belongs to `owner`. Return the fd, or -1. Raises OSError.
-
-    The owner name is written under an exclusive lock, which is then downgraded to a shared one. The downgrade is not
-    atomic, so the name is checked afterwards.
-    """
+def _lock(directory: str, first: int) -> UidClaim:
+    """Try to lock the claim file of a range. Raises OSError."""
+    path = os.path.join(directory, str(first // BLOCK_SIZE))
     for _ in range(_TRIES_MAX):
-        os.makedirs(os.path.dirname(path), mode=0o755, exist_ok=True)
+        fd = -1
         try:
+            os.makedirs(directory, mode=0o755, exist_ok=True)
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-        except FileNotFoundError:  # another sandboxer just removed the directory
-            continue
-        with contextlib.suppress(BlockingIOError):
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            os.ftruncate(fd, 0)
-            os.pwrite(fd, owner.encode(), 0)
-        with contextlib.suppress(BlockingIOError, FileNotFoundError):
-            fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            if os.stat(path).st_ino == os.fstat(fd).st_ino and os.pread(fd, _OWNER_BYTES_MAX, 0) == owner.encode():
-                return fd
-        gone = not os.path.exists(path)
-        os.close(fd)
-        if not gone:
-            return -1
-    return -1
+            if os.stat(path).st_ino == os.fstat(fd).st_ino:
+                return UidClaim(first, fd, path)
+        except BlockingIOError:
+            os.close(fd)
+            break
+        except FileNotFoundError:  # another sandboxer just released the claim
+            pass
+        if fd >= 0:
+            os.close(fd)
+    return UidClaim(first, -1, path)
