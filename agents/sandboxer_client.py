@@ -13,7 +13,7 @@ import socket
 import subprocess
 import sys
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, Protocol, Self
 
@@ -57,7 +57,7 @@ class SocketChannel:
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
         self._loop = asyncio.get_running_loop()
-        self._outbox: deque[bytes] = deque()
+        self._outbox: deque[tuple[bytes, list[int]]] = deque()
         self._closed = False
         self._on_message: Callable[[dict[str, Any]], None]
         self._on_closed: Callable[[str], None]
@@ -68,8 +68,11 @@ class SocketChannel:
         self._loop.add_reader(self._sock.fileno(), self._readable)
 
     def send(self, message: dict[str, Any]) -> None:
-        """Queue a message; never blocks."""
-        self._outbox.append(protocol.encode(message))
+        """Queue a message and copies of the descriptors in its field ``fds``; never blocks."""
+        if self._closed:
+            return
+        fds = [os.dup(fd) for fd in message.pop("fds", ())]
+        self._outbox.append((protocol.encode(message), fds))
         self._writable()
 
     def close(self) -> None:
@@ -80,14 +83,20 @@ class SocketChannel:
         self._loop.remove_reader(self._sock.fileno())
         self._loop.remove_writer(self._sock.fileno())
         self._sock.close()
+        while self._outbox:
+            self._dequeue()
+
+    def _dequeue(self) -> None:
+        for fd in self._outbox.popleft()[1]:
+            os.close(fd)
 
     def _writable(self) -> None:
         if self._closed:
             return
         try:
             while self._outbox:
-                protocol.send(self._sock, self._outbox[0])
-                self._outbox.popleft()
+                protocol.send(self._sock, *self._outbox[0])
+                self._dequeue()
         except BlockingIOError:
             self._loop.add_writer(self._sock.fileno(), self._writable)
             return
@@ -449,6 +458,36 @@ class SandboxClient:
         response = await self._request("stop", allocation=allocation, epoch=epoch, grace_ms=grace_ms)
         record = response["record"]
         return None if record is None else msgspec.convert(record, WorkloadRecord)
+
+    async def exec(
+        self, allocation: str, epoch: int, argv: Sequence[str], stdio: Sequence[int], *, tty: bool = False
+    ) -> int:
+        """Run a command with a running workload's namespaces, cgroup, user, environment and working directory.
+
+        There is no timeout. Cancelling the call or losing the connection kills the command's process group.
+
+        Args:
+            allocation: The workload.
+            epoch: Its attempt.
+            argv: The command, which is looked up in the workload's PATH.
+            stdio: Descriptors for standard input, output and error. The caller still owns them, and sees EOF on a pipe
+                only after closing its own write end.
+            tty: Make standard input the controlling terminal. Pass the slave from `os.openpty` as all of `stdio`.
+
+        Returns:
+            The exit code, or 128 plus the number of the signal that killed the command.
+
+        Raises:
+            SandboxerRefused: not-running, exec-failed (such as a missing program) or too-many-execs.
+        """
+        fields: dict[str, Any] = {"allocation": allocation, "epoch": epoch, "argv": [*argv], "tty": tty}
+        number = self._next_id
+        try:
+            return int((await self._request("exec", timeout_s=None, fds=[*stdio], **fields))["status"])
+        except asyncio.CancelledError:
+            if self._close_reason is None:
+                self._channel.send({"op": "cancel", "id": 0, "request": number})
+            raise
 
     async def list(self) -> list[WorkloadRecord]:
         """Return every attempt that has not been forgotten."""

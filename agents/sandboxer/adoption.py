@@ -19,7 +19,7 @@ from agents.sandboxer.drivers.process import PRE_EXEC_NAME
 from agents.sandboxer.events import ExitStatus, RecoveredAttempt, RecoveredState
 from agents.sandboxer.fence import NO_LEASE, Lease
 from agents.sandboxer.linux.syscalls import LINUX, TICK_NS, ProcessStat
-from agents.sandboxer.spec import SIGTERM, AttemptMeta, Key
+from agents.sandboxer.spec import PROCESS, SIGTERM, AttemptMeta, Key
 
 if TYPE_CHECKING:
     from agents.sandboxer.interfaces import Kernel
@@ -111,6 +111,7 @@ def meta_from_record(record: dict[str, Any]) -> AttemptMeta:
         digest=str(record["h"]),
         active_deadline_ms=int(record.get("m", 0)),
         stop_signal=int(record.get("s", SIGTERM)),
+        driver=str(record.get("i", PROCESS)),
     )
 
 

@@ -150,6 +150,7 @@ def meta_to_record(meta: AttemptMeta) -> dict[str, Any]:
         "h": meta.digest,
         "m": meta.active_deadline_ms,
         "s": meta.stop_signal,
+        "i": meta.driver,
     }
 
 
@@ -207,6 +208,11 @@ class SandboxCore:
     def live(self) -> list[Key]:
         """Return the attempts that have not exited."""
         return [key for key, a in self._attempts.items() if a.state is not AttemptState.EXITED]
+
+    def running(self, key: Key) -> AttemptMeta | None:
+        """Return an attempt's metadata if its main process is running, even if it was asked to stop."""
+        attempt = self._attempts.get(key)
+        return attempt.meta if attempt and attempt.state in (AttemptState.RUNNING, AttemptState.STOPPING) else None
 
     def floor(self, allocation: str) -> int:
         """Return the highest fenced epoch of `allocation`. Only higher epochs may start."""

@@ -30,6 +30,9 @@ BAD_REQUEST: Final = "bad-request"
 PROTOCOL_MISMATCH: Final = "protocol-version"
 NOT_EXITED: Final = "not-exited"
 LEASE_REQUIRED: Final = "no-lease"
+NOT_RUNNING: Final = "not-running"
+EXEC_FAILED: Final = "exec-failed"
+TOO_MANY_EXECS: Final = "too-many-execs"
 
 
 @dataclass(frozen=True, slots=True)

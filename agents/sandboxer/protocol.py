@@ -3,7 +3,8 @@
 A request is ``{"op": NAME, "id": N, …}``. Its response is ``{"re": N, "ok": true, …}`` or ``{"re": N, "ok": false,
 "code", "message", "hint", "retryable"}``. After its hello, every client also receives events: ``{"ev": NAME,
 "sequence": N, "record": {…}}``. Any message may carry the trace clocks ``lc`` and ``hlc``. A message larger than
-`INLINE_BYTES_MAX` is sent as ``{"memfd": SIZE}`` plus a memfd that holds the JSON.
+`INLINE_BYTES_MAX` is sent as ``{"memfd": SIZE}`` plus a memfd that holds the JSON. Other descriptors that travel with
+a message appear in its field ``fds``.
 
 | op | fields | response |
 | --- | --- | --- |
@@ -11,6 +12,8 @@ A request is ``{"op": NAME, "id": N, …}``. Its response is ``{"re": N, "ok": t
 | start | spec (`SPEC_FIELDS`), registration | record, after exec succeeded or failed |
 | renew | deadline_ns (CLOCK_BOOTTIME), registration | empty |
 | stop | allocation, epoch, grace_ms (null: the workload's) | record or null, at once; an event reports the exit |
+| exec | allocation, epoch, argv, tty; three descriptors as stdio | status, when the command has exited |
+| cancel | request | empty; kills the command of that exec request, as disconnecting does |
 | list | | records |
 | usage | | workloads {allocation: [cpu_ns, memory_bytes, pids]}, node [cpu_ns, memory_bytes] |
 | forget | allocation, epoch | empty; deletes an exited attempt's record and output |
@@ -22,6 +25,8 @@ from __future__ import annotations
 import json
 import os
 import socket
+from array import array
+from collections.abc import Sequence
 from typing import Any, Final
 
 PROTOCOL_VERSION: Final = 3
@@ -91,8 +96,8 @@ def decode(data: bytes) -> Json:
     return value
 
 
-def send(sock: socket.socket, data: bytes) -> None:
-    """Send one encoded message, through a memfd if it is large.
+def send(sock: socket.socket, data: bytes, fds: Sequence[int] = ()) -> None:
+    """Send one encoded message and copies of `fds`. A large message goes through a memfd.
 
     Raises:
         BlockingIOError: The socket buffer is full. Nothing was sent.
@@ -100,7 +105,9 @@ def send(sock: socket.socket, data: bytes) -> None:
         OSError: The connection is closed.
     """
     if len(data) <= INLINE_BYTES_MAX:
-        sock.send(data, socket.MSG_NOSIGNAL)
+        sock.sendmsg(
+            [data], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", fds))] if fds else [], socket.MSG_NOSIGNAL
+        )
         return
     if len(data) > MEMFD_BYTES_MAX:
         raise ProtocolError(f"a message of {len(data)} bytes; at most {MEMFD_BYTES_MAX} are sent")
@@ -109,13 +116,13 @@ def send(sock: socket.socket, data: bytes) -> None:
         view = memoryview(data)
         while view:
             view = view[os.write(fd, view) :]
-        socket.send_fds(sock, [encode({"memfd": len(data)})], [fd], socket.MSG_NOSIGNAL)
+        socket.send_fds(sock, [encode({"memfd": len(data)})], [fd, *fds], socket.MSG_NOSIGNAL)
     finally:
         os.close(fd)
 
 
 def receive(sock: socket.socket) -> Json | None:
-    """Receive one message, or return None at EOF.
+    """Receive one message, or return None at EOF. The caller closes the descriptors in its field ``fds``, if any.
 
     Raises:
         BlockingIOError: No message is available.
@@ -129,11 +136,15 @@ def receive(sock: socket.socket) -> Json | None:
         if flags & socket.MSG_TRUNC:
             raise ProtocolError(f"a datagram above {INLINE_BYTES_MAX} bytes")
         message = decode(data)
-        if "memfd" not in message:
-            return message
-        if len(fds) != 1:
-            raise ProtocolError("a memfd message without exactly one descriptor")
-        return decode(_read_memfd(fds[0], message["memfd"]))
+        own = int("memfd" in message)
+        if own:
+            if not fds:
+                raise ProtocolError("a memfd message without a descriptor")
+            message = decode(_read_memfd(fds[0], message["memfd"]))
+        message.pop("fds", None)
+        if fds[own:]:
+            message["fds"], fds = fds[own:], fds[:own]
+        return message
     finally:
         for fd in fds:
             os.close(fd)

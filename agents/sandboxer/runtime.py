@@ -6,7 +6,7 @@ import contextlib
 import os
 import signal
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,7 +14,8 @@ from agents.sandboxer import adoption, events, fence, protocol
 from agents.sandboxer.cgroups.base import CgroupBackend, Limits
 from agents.sandboxer.core import SandboxCore
 from agents.sandboxer.drivers import process
-from agents.sandboxer.drivers.base import Child, Driver, SpawnConfig
+from agents.sandboxer.drivers.base import Child, Driver, ExecConfig, SpawnConfig
+from agents.sandboxer.execs import Execs
 from agents.sandboxer.linux import namespaces
 from agents.sandboxer.linux.network import NetworkAttachment
 from agents.sandboxer.output import CHECK_S, TEMPORARY
@@ -96,9 +97,9 @@ class Launcher:
             The child, and a function that records it and allows exec. Call that once the child is created, and `abort`
             if it raises OSError. It checks `may_run` last, and raises LeaseExpiredError (an OSError) if that is False.
         """
-        driver = self._drivers.get(spec.driver)
+        driver = self._drivers.get(spec.meta.driver)
         if driver is None:
-            raise OSError(f"the {spec.driver} driver is not available on this node")
+            raise OSError(f"the {spec.meta.driver} driver is not available on this node")
         limits = Limits(spec.cpu_millicores, spec.memory_bytes, spec.pids, spec.cpu_request_millicores)
         self._backend.create(name, limits, adoption.encode_identity(spec.meta, self._boot_id, {}))
         opened: list[int] = []
@@ -199,6 +200,7 @@ class AttemptHandle:
     init_pidfd: int
     report: int = -1
     report_data: bytes = b""
+    context: bytes = b""
     oom: int = -1
     adopted: bool = False
     main_gone: bool = False
@@ -236,6 +238,8 @@ class Runtime:
         self._notify = notify
         self._launcher = Launcher(backend, outputs, network, kernel, drivers, environment, uid_base)
         self._handles: dict[Key, AttemptHandle] = {}
+        self._drivers = drivers
+        self.execs = Execs(loop, kernel, notify)
         self._creating: dict[Key, Child] = {}
         self._events: deque[events.Event] = deque()
         self._stepping = False
@@ -289,6 +293,29 @@ class Runtime:
             if not handle.main_gone:
                 used[key[0]] = self._backend.usage(handle.name)
         return used, (sum(item[0] for item in used.values()), sum(item[1] for item in used.values()))
+
+    def exec(self, caller: events.Caller, key: Key, argv: tuple[str, ...], stdio: Sequence[int], tty: bool) -> None:
+        """Run a command inside a running attempt, and respond when it has exited. The caller closes `stdio`."""
+        meta, handle = self._core.running(key), self._handles.get(key)
+        if meta is None or handle is None:
+            message = f"{key[0]} epoch {key[1]} is not running"
+            self._notify(events.Reject(caller, events.NOT_RUNNING, message, "wait until it runs", False))
+            return
+
+        def launch() -> int:
+            if meta.driver not in self._drivers:
+                raise OSError(f"the {meta.driver} driver is no longer available on this node")
+            cgroup_fds = self._backend.join_fds(handle.name)
+            processes = (handle.pid, handle.pidfd, handle.init_pidfd)
+            try:
+                return self._drivers[meta.driver].exec(
+                    ExecConfig(argv, stdio, tty, cgroup_fds, *processes, handle.context)
+                )
+            finally:
+                for fd in cgroup_fds:
+                    self._kernel.close(fd)
+
+        self.execs.start(caller, key, launch)
 
     def reap_orphans(self) -> None:
         """Reap orphaned descendants that were reparented to the sandboxer, which is a subreaper."""
@@ -370,7 +397,7 @@ class Runtime:
             return
         self._creating[key] = child
         self._loop.add_reader(child.creating, lambda: self._run(key, child, run))
-        late = events.StartFailed(key, f"the {spec.driver} driver did not create it within {CREATE_TIMEOUT_S:.0f} s")
+        late = events.StartFailed(key, f"the {spec.meta.driver} driver took more than {CREATE_TIMEOUT_S:.0f} s")
         self._loop.call_later(CREATE_TIMEOUT_S, lambda: self._cancel_creation(key, late))
 
     def _cancel_creation(self, key: Key, outcome: events.Event) -> None:
@@ -392,6 +419,7 @@ class Runtime:
             self.dispatch(_launch_failure(key, error))
             return
         handle = AttemptHandle(key, name, child.pid, child.pidfd, child.init_pid, child.init_pidfd, child.report)
+        handle.context = child.context
         handle.oom = self._backend.watch_oom(name)
         self._handles[key] = handle
         self._watch(handle)
@@ -547,6 +575,7 @@ class Runtime:
 
     def _close_handle(self, handle: AttemptHandle) -> None:
         del self._handles[handle.key]
+        self.execs.cancel(lambda _, key: key == handle.key)  # without cgroups, nothing else has killed them
         self._network.disconnect(handle.name)
         for field in ("report", "pidfd", "init_pidfd", "oom"):
             self._close_fd(handle, field)

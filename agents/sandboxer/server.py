@@ -21,7 +21,7 @@ from agents.sandboxer.fence import LEASE_NS_MAX
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.loop import Loop
 from agents.sandboxer.runtime import Runtime
-from agents.sandboxer.spec import ALLOCATION_PATTERN, EPOCH_MAX, GRACE_MS_MAX, BadSpec, parse
+from agents.sandboxer.spec import ALLOCATION_PATTERN, EPOCH_MAX, GRACE_MS_MAX, BadSpec, parse, parse_command
 from agents.sandboxer.trace import Tracer
 
 if TYPE_CHECKING:
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 CLIENTS_MAX: Final = 64
 OUTBOX_MAX: Final = 8192
 MESSAGES_PER_WAKE: Final = 32
+STDIO_COUNT: Final = 3
 _UCRED: Final = struct.Struct("3i")
 
 
@@ -57,8 +58,9 @@ class RequestHandler:
         self._on_finish = on_finish
 
     def on_disconnect(self, client: int) -> None:
-        """Forget a disconnected client."""
+        """Forget a disconnected client, and kill its commands."""
         self._greeted.pop(client, None)
+        self._runtime.execs.cancel(lambda caller, _: caller.client == client)
 
     def notify(self, effect: events.Reply | events.Reject | events.Announce | events.Finish) -> None:
         """Execute an effect that is addressed to clients."""
@@ -105,6 +107,8 @@ class RequestHandler:
             "start": self._start,
             "renew": self._renew,
             "stop": self._stop,
+            "exec": self._exec,
+            "cancel": self._cancel,
             "list": self._list,
             "usage": self._usage,
             "forget": self._forget,
@@ -140,6 +144,18 @@ class RequestHandler:
         use_default = message.get("grace_ms") is None
         grace_ms = None if use_default else _integer(message, "grace_ms", 0, GRACE_MS_MAX)
         self._runtime.dispatch(events.StopRequested(caller, allocation, epoch, grace_ms))
+
+    def _exec(self, caller: events.Caller, message: protocol.Json) -> None:
+        stdio = message.get("fds", ())
+        if len(stdio) != STDIO_COUNT:
+            raise BadSpec("exec needs three descriptors")
+        argv = parse_command(message.get("argv"), "argv")
+        self._runtime.exec(caller, _key(message), argv, stdio, bool(message.get("tty")))
+
+    def _cancel(self, caller: events.Caller, message: protocol.Json) -> None:
+        target = events.Caller(caller.client, _integer(message, "request", 0, EPOCH_MAX))
+        self._runtime.execs.cancel(lambda other, _: other == target)
+        self.respond(caller, {})
 
     def _forget(self, caller: events.Caller, message: protocol.Json) -> None:
         self._runtime.dispatch(events.ForgetRequested(caller, *_key(message)))
@@ -280,7 +296,11 @@ class Server:
                     self._drop(client)
                     return
                 self._tracer.observe(message.get("lc"), message.get("hlc"))
-                self._on_message(client.number, message)
+                try:
+                    self._on_message(client.number, message)
+                finally:
+                    for fd in message.get("fds", ()):
+                        os.close(fd)
         except BlockingIOError:
             return
         except (OSError, protocol.ProtocolError):

@@ -62,6 +62,7 @@ class AttemptMeta:
     """The active deadline: how long the attempt may run. 0 means unlimited."""
     stop_signal: int = SIGTERM
     """The number of the signal that asks the main process to exit."""
+    driver: str = PROCESS
 
     @property
     def key(self) -> Key:
@@ -127,7 +128,6 @@ class Spec:
     capabilities: tuple[str, ...] = tuple(CAPABILITIES)
     """Names without ``CAP_``. They apply only inside a user namespace."""
     read_only_root: bool = False
-    driver: str = PROCESS
     rootfs: str = ""
     """The directory of the unpacked image. Every driver but ``process`` needs one."""
 
@@ -157,9 +157,9 @@ def parse(fields: Any) -> Spec:
         digest=_digest(fields),
         active_deadline_ms=round((task.active_deadline_seconds or 0) * 1000),
         stop_signal=_number({"stop_signal": SIGTERM, **fields}, "stop_signal", 1, SIGNAL_MAX),
+        driver=_text({"driver": PROCESS, **fields}, "driver"),
     )
-    driver = _text({"driver": PROCESS, **fields}, "driver")
-    if driver == PROCESS and fields.get("rootfs"):
+    if meta.driver == PROCESS and fields.get("rootfs"):
         raise BadSpec("the process driver cannot use a rootfs")
     defaults = {"cpu_request_millicores": 0, "memory_request_bytes": 0}
     return Spec(
@@ -177,8 +177,7 @@ def parse(fields: Any) -> Spec:
         user=_user(fields.get("user", {})),
         capabilities=_capabilities(fields.get("capabilities", list(CAPABILITIES))),
         read_only_root=bool(fields.get("read_only_root")),
-        driver=driver,
-        rootfs="" if driver == PROCESS else _absolute_path(fields.get("rootfs"), "rootfs"),
+        rootfs="" if meta.driver == PROCESS else _absolute_path(fields.get("rootfs"), "rootfs"),
     )
 
 
@@ -233,7 +232,8 @@ def _seconds(value: Any, name: str, highest_ms: int) -> float:
     return float(value)
 
 
-def _command(value: Any, name: str) -> tuple[str, ...]:
+def parse_command(value: Any, name: str) -> tuple[str, ...]:
+    """Validate an argument vector. Raises BadSpec."""
     if not isinstance(value, list) or not 1 <= len(value) <= ARGUMENTS_MAX:
         raise BadSpec(f"{name} is not a list of 1 to {ARGUMENTS_MAX} strings")
     command = tuple(_checked_string(item, name) for item in value)
@@ -260,7 +260,7 @@ def _absolute_path(value: Any, name: str) -> str:
 
 
 TASK_FIELDS: Final[dict[str, Callable[[Any, str], Any]]] = {
-    "command": _command,
+    "command": parse_command,
     "env": _environment,
     "terminationGracePeriodSeconds": lambda value, name: _seconds(value, name, GRACE_MS_MAX),
     "activeDeadlineSeconds": lambda value, name: _seconds(value, name, ACTIVE_DEADLINE_MS_MAX),

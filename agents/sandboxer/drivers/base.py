@@ -52,6 +52,23 @@ class SpawnConfig:
     """The unpacked image, which must not be modified. Empty for a driver without images."""
 
 
+@dataclass(frozen=True, slots=True)
+class ExecConfig:
+    """A command to run inside a workload. The driver does not take over any of the descriptors."""
+
+    argv: tuple[str, ...]
+    stdio: Sequence[int]
+    tty: bool
+    """Whether standard input is a terminal, which becomes the command's controlling terminal."""
+    cgroup_fds: Sequence[int]
+    pid: int
+    """The workload's main process."""
+    pidfd: int
+    init_pidfd: int
+    context: bytes
+    """`Child.context`, or empty if the workload was adopted."""
+
+
 class Child(Protocol):
     """A workload that does not run its command before `allow_exec`. If the sandboxer dies first, it must exit."""
 
@@ -62,6 +79,8 @@ class Child(Protocol):
     init_pidfd: int
     report: int
     """Non-blocking pipe that tells whether the command started. See `process.parse_exec_report`."""
+    context: bytes
+    """What `Driver.exec` needs to know about the workload. It may hold secrets."""
     creating: int
     """-1 if the PIDs are known. Otherwise a descriptor that becomes readable when `finish_creation` will not block."""
 
@@ -80,3 +99,11 @@ class Driver(Protocol):
 
     def spawn(self, config: SpawnConfig) -> Child:
         """Begin to create a workload. On OSError, nothing is left behind."""
+
+    def exec(self, config: ExecConfig) -> int:
+        """Start a command with the workload's isolation, user, environment and working directory. Raises OSError.
+
+        Returns:
+            A socket that yields one message: ``{"status": N}`` when the command has exited, or ``{"why": TEXT}`` if it
+            could not start. Shutting the socket down or closing it kills the command.
+        """

@@ -27,7 +27,8 @@ from dataclasses import dataclass
 from stat import S_ISDIR
 from typing import Final, NoReturn
 
-from agents.sandboxer.drivers.base import SpawnConfig
+from agents.sandboxer.drivers import enter
+from agents.sandboxer.drivers.base import ExecConfig, SpawnConfig
 from agents.sandboxer.linux import identity, namespaces, network, seccomp, syscalls
 from agents.sandboxer.linux.namespaces import GO, SyncSocket
 from agents.sandboxer.spec import ROOT
@@ -158,6 +159,7 @@ def run_init(shared: SharedResources, config: SpawnConfig, parent: int, helper: 
             syscalls.drop_capabilities()
         syscalls.prctl(syscalls.PR_SET_DUMPABLE, 0)  # the workload may start before init execs its non-dumpable binary
         if sync.receive() == GO:
+            enter.keep_context(context_of(config).encode())
             exec_init(shared.init_fd)
     finally:
         os._exit(FAILED_STATUS)
@@ -182,12 +184,11 @@ def run_main(
         progress.step = "joining its cgroups"
         for fd in config.cgroup_fds:
             os.write(fd, b"0")
-        if config.memory_request_bytes:
-            _set_oom_score(config.memory_request_bytes)
+        syscalls.set_oom_score(oom_score(config.memory_request_bytes))
         if shared.features.namespaces:
             _enter_namespaces(config, progress)
         progress.step = "setting limits"
-        _set_rlimits(shared, config)
+        _set_rlimits(shared, config.address_space_bytes)
         progress.step = "opening its files"
         os.chdir(config.directory)
         for fd, source in zip(STDIO, (shared.null_fd, config.stdout, config.stderr), strict=True):
@@ -264,24 +265,35 @@ def _enter_namespaces(config: SpawnConfig, progress: _SetupProgress) -> None:
         progress.masked = namespaces.mask_directory(config.data_dir, config.directory)
 
 
-def _set_rlimits(shared: SharedResources, config: SpawnConfig) -> None:
+def _set_rlimits(shared: SharedResources, address_space_bytes: int) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, shared.nofile_limit)
     resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
-    if config.address_space_bytes:
-        resource.setrlimit(resource.RLIMIT_AS, (config.address_space_bytes, config.address_space_bytes))
+    if address_space_bytes:
+        resource.setrlimit(resource.RLIMIT_AS, (address_space_bytes, address_space_bytes))
 
 
-def _set_oom_score(request_bytes: int) -> None:
-    """Set ``oom_score_adj`` so that the workload furthest above its memory request is killed first.
+def oom_score(request_bytes: int) -> int:
+    """Return the ``oom_score_adj`` that makes the workload furthest above its memory request die first, or 0.
 
     The OOM killer picks the highest sum of usage and adjustment, both in thousandths of total memory.
     """
-    score = max(OOM_SCORE_MIN, 1000 - 1000 * request_bytes // syscalls.memory_bytes())
-    with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w", encoding="ascii") as file:
-        file.write(str(score))  # if this is not permitted, usage alone decides
+    return max(OOM_SCORE_MIN, 1000 - 1000 * request_bytes // syscalls.memory_bytes()) if request_bytes else 0
 
 
-def _drop_privileges(features: IsolationFeatures, config: SpawnConfig) -> None:
+def context_of(config: SpawnConfig) -> enter.Context:
+    """Return the settings that commands inside the workload share with its main process."""
+    return enter.Context(
+        env=config.env,
+        working_dir=config.task.working_dir or config.directory,
+        uid_base=config.uid_base,
+        user=config.user,
+        capabilities=config.capabilities,
+        oom_score=oom_score(config.memory_request_bytes),
+        address_space_bytes=config.address_space_bytes,
+    )
+
+
+def _drop_privileges(features: IsolationFeatures, config: SpawnConfig | enter.Context) -> None:
     if config.uid_base:
         identity.become(config.user, config.capabilities)
     elif config.user != ROOT and not features.rootless:
@@ -326,6 +338,7 @@ class Child:
     report: int
     """Pipe that yields `EXEC_MARK` and EOF if exec succeeded, or else a JSON error."""
     gate: int
+    context: bytes
     creating: int = -1
 
     def finish_creation(self) -> None:
@@ -368,7 +381,7 @@ class ProcessDriver:
         """
         gate_read, gate_write = os.pipe2(os.O_CLOEXEC)
         report_read, report_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-        child = Child(0, -1, 0, -1, report_read, gate_write)
+        child = Child(0, -1, 0, -1, report_read, gate_write, context_of(config).encode())
         parent = os.getpid()
         blocked = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
         main = (gate_read, gate_write, report_write)
@@ -393,6 +406,15 @@ class ProcessDriver:
             os.close(gate_read)
             os.close(report_write)
         return child
+
+    def exec(self, config: ExecConfig) -> int:
+        """See `Driver.exec`."""
+        return enter.start(config, self._restrict)
+
+    def _restrict(self, context: enter.Context) -> None:
+        _set_rlimits(self._shared, context.address_space_bytes)
+        _reset_signals()
+        _drop_privileges(self._features, context)
 
     def _fork(self, config: SpawnConfig, parent: int, child: Child, main: tuple[int, int, int]) -> None:
         """Fork init, then main, into the newly unshared PID namespace."""

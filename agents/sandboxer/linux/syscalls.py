@@ -46,6 +46,7 @@ _MOVE_MOUNT_EMPTY_PATHS: Final = 0x44
 _MOUNT_ATTR_NOSUID_NODEV: Final = 0x6
 _MNT_DETACH: Final = 0x2
 _AT_EMPTY_PATH: Final = 0x1000
+_SYS_PIDFD_GETFD: Final = 438
 _AT_FDCWD: Final = -100
 _AT_RECURSIVE: Final = 0x8000
 _MOUNT_ATTR_RDONLY: Final = 0x1
@@ -105,6 +106,20 @@ def unshare(flags: int) -> None:
 def setns(fd: int, kind: int) -> None:
     """setns(2); raises OSError."""
     _check(_libc.setns(ctypes.c_int(fd), ctypes.c_int(kind)), "setns")
+
+
+def pidfd_getfd(pidfd: int, fd: int) -> int:
+    """Duplicate a descriptor of another process, with pidfd_getfd(2). Raises OSError."""
+    result: int = _libc.syscall(ctypes.c_long(_SYS_PIDFD_GETFD), pidfd, fd, 0)
+    _check(result, "pidfd_getfd")
+    return result
+
+
+def set_oom_score(score: int) -> None:
+    """Set this process's ``oom_score_adj``, unless `score` is 0. If that is not permitted, usage alone decides."""
+    if score:
+        with contextlib.suppress(OSError):
+            write_kernel_file("/proc/self/oom_score_adj", str(score))
 
 
 def sethostname(name: str) -> None:
@@ -216,7 +231,7 @@ def write_kernel_file(path: str, text: str) -> None:
 def close_all_but(*kept: int) -> None:
     """Close all file descriptors except stdio and `kept`, so that a forked child holds no sockets or pipes open."""
     last = 2
-    for fd in (*sorted(fd for fd in kept if fd > last), os.sysconf("SC_OPEN_MAX")):
+    for fd in (*sorted({fd for fd in kept if fd > last}), os.sysconf("SC_OPEN_MAX")):
         os.closerange(last + 1, fd)
         last = fd
 
@@ -348,6 +363,10 @@ class LinuxKernel:
         """Reset an eventfd's counter."""
         with contextlib.suppress(OSError):
             os.eventfd_read(fd)
+
+    def shutdown(self, fd: int) -> None:
+        """Shut down the sending side of a socket, even if a forked child has a copy of `fd`."""
+        _libc.shutdown(fd, 1)
 
     def close(self, fd: int) -> None:
         """Close a descriptor."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Final
 
-from agents.sandboxer.drivers.base import SpawnConfig
+from agents.sandboxer.drivers.base import ExecConfig, SpawnConfig
 from agents.sandboxer.drivers.process import EXEC_MARK, FAILED_STATUS, PRE_EXEC_NAME
 from agents.sandboxer.events import ExitStatus
 from agents.sandboxer.linux.syscalls import ProcessStat
@@ -283,6 +283,13 @@ class Syscalls:
         self._crash_point(FORKED)
         return child
 
+    def exec(self, config: ExecConfig) -> int:
+        """Fail: commands inside workloads are not simulated."""
+        raise OSError(f"the simulator cannot run {config.argv[0]!r} inside a workload")
+
+    def shutdown(self, fd: int) -> None:
+        """Do nothing: only `exec` creates sockets."""
+
     def allow_exec(self, child: SimChild) -> None:
         """Allow the child to exec its program after a short random delay."""
         self._crash_point(RECORDED)
@@ -360,7 +367,19 @@ class Syscalls:
 class SimChild:
     """A forked workload that is waiting to exec."""
 
-    __slots__ = ("_calls", "creating", "init", "init_pid", "init_pidfd", "main", "pid", "pidfd", "plan", "report")
+    __slots__ = (
+        "_calls",
+        "context",
+        "creating",
+        "init",
+        "init_pid",
+        "init_pidfd",
+        "main",
+        "pid",
+        "pidfd",
+        "plan",
+        "report",
+    )
 
     def __init__(
         self, calls: Syscalls, plan: SpawnConfig, main: Process, init: Process, report: int, pidfd: int, init_pidfd: int
@@ -374,6 +393,7 @@ class SimChild:
         self.pidfd = pidfd
         self.init_pidfd = init_pidfd
         self.report = report
+        self.context = b""
         self.creating = -1
 
     def finish_creation(self) -> None:
