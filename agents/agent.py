@@ -74,8 +74,11 @@ class Agent:
         disk_is_full: Callable[[], bool] | None = None,
         collector: DiskCollector | None = None,
         hooks: Sequence[Hook] = (),
+        cached_images: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
         self._hooks = hooks
+        self._cached_images = cached_images
+        self._images_sent: tuple[str, ...] | None = None
         self.wakeup = asyncio.Event()
         self._connect = connect
         self._settings = settings
@@ -247,13 +250,19 @@ class Agent:
         if response.cluster_id:
             self._data_dir.bind_cluster(response.cluster_id)
         self._reporter.session_started()
+        self._images_sent = None
         self._admitted.set()
         self.wakeup.set()
 
     def next_heartbeat(self) -> Heartbeat:
         """Build the next heartbeat, including resource usage."""
         self._heartbeat_number += 1
-        return Heartbeat(self._heartbeat_number, self._usage.by_allocation(), self._usage.node())
+        before, self._images_sent = self._images_sent, self._cached_images()
+        return Heartbeat(
+            self._heartbeat_number, self._usage.by_allocation(), self._usage.node(),
+            progress=self._runner.progress() if self._runner is not None else {},
+            images=None if before == self._images_sent else self._images_sent,
+        )  # fmt: skip
 
     def on_heartbeat_confirmed(self, message: HeartbeatConfirmed, sent_ns: int) -> None:
         """Renew the lease, counting from when the confirmed heartbeat was sent."""

@@ -29,6 +29,8 @@ class Launch:
     """The task, or one of its init containers."""
     progress: Callable[[str], None] = lambda _: None
     """Tell the user what the attempt is waiting for, such as ``pulling redis:7: 40%``."""
+    drivers: Mapping[str, str] = field(default_factory=dict)
+    """For each driver: "" if it works on this node, or else the reason."""
     argv: tuple[str, ...] = ()
     env: dict[str, str] = field(default_factory=dict, repr=False)
     """The variables, which may hold secrets. Never log or persist them."""

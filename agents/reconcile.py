@@ -13,7 +13,7 @@ This is a pure state machine: methods take an input and return an ordered tuple 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from msgspec import Struct, structs
 
@@ -94,6 +94,8 @@ class Reconciler:
         self._stops: dict[Key, StopOrder] = {}
         self._records: dict[Key, AllocationStatus] = {}
         self._starting: dict[Key, None] = {}
+        self._initializing: dict[Key, bool] = {}
+        """Adopted attempts that got only as far as their init containers, and whether one of those was running."""
         self._fenced: dict[Key, None] = {}
         self._exit_committed: dict[Key, int] = {}
         self._retained: dict[Key, AllocationStatus] = {}
@@ -109,7 +111,7 @@ class Reconciler:
     def live(self) -> tuple[Key, ...]:
         """Return the attempts that are starting or running, sorted."""
         records = [key for key, record in self._records.items() if record.state != EXITED]
-        return tuple(sorted([*records, *self._starting]))
+        return tuple(sorted([*records, *self._starting, *self._initializing]))
 
     def live_epochs(self, allocation: str) -> tuple[int, ...]:
         """Return the epochs of `allocation` that are live, or assigned and not yet started."""
@@ -149,7 +151,18 @@ class Reconciler:
         if not self._partial:
             self._prune(desired.index)
         unsure_reports = [Report(self._records[key]) for key in desired.unsure if self._is_reportable(key)]
-        return (*resent, *unsure_reports, *self.plan())
+        return (*resent, *unsure_reports, *self._resume_initializing(), *self.plan())
+
+    def _resume_initializing(self) -> list[Action]:
+        """Let assigned attempts resume their init containers, and forget those that ended before the main process."""
+        actions: list[Action] = []
+        for key, running in list(self._initializing.items()):
+            if key in self._assignments:
+                del self._initializing[key]
+            elif not (running or self._partial or key in self._stops or key[1] > self.known_index):
+                del self._initializing[key]
+                actions.append(ForgetWorkload(*key))
+        return actions
 
     def _report_all_again(self) -> tuple[Action, ...]:
         """Report every known attempt again, including exits that were already committed."""
@@ -171,7 +184,9 @@ class Reconciler:
         record = self._records.get(key)
         return record is not None and record.state != STARTING
 
-    def adopt(self, records: Iterable[AllocationStatus], sequence: int) -> tuple[Action, ...]:
+    def adopt(
+        self, records: Iterable[AllocationStatus], sequence: int, initialized: Mapping[Key, bool] | None = None
+    ) -> tuple[Action, ...]:
         """Replace all records with the sandboxer's list, after connecting to it.
 
         A live attempt that is missing from the list is reported as lost. Requests that were in flight on the previous
@@ -180,10 +195,11 @@ class Reconciler:
         Args:
             records: Every attempt that the sandboxer knows.
             sequence: The last sequence number that the sandboxer issued.
+            initialized: The attempts that have init containers in the sandboxer, and whether one is running.
         """
         self._sequence = max(self._sequence, sequence)
         before, self._records = self._records, {}
-        self._starting = {}
+        self._starting, self._initializing = {}, {}
         self._fenced = {key: None for key in self._fenced if key not in self._stops}
         actions: list[Action] = []
         for status in sorted(records, key=lambda record: record.sequence):
@@ -192,7 +208,9 @@ class Reconciler:
             if key not in self._records:
                 gone = status if status.state == EXITED else self._exit_report(key, ExitReason.LOST, NOT_FOUND, status)
                 actions.extend(self._observe(gone))
-        return (*actions, *self.plan())
+        known = {**self._records, **self._exit_committed, **self._retained}
+        self._initializing = {key: running for key, running in (initialized or {}).items() if key not in known}
+        return (*actions, *self._resume_initializing(), *self.plan())
 
     def observe(self, status: AllocationStatus) -> tuple[Action, ...]:
         """Apply one sandboxer event. Duplicate and stale events are ignored."""
@@ -206,13 +224,15 @@ class Reconciler:
         key = (allocation, epoch)
         return self.observe(self._exit_report(key, ExitReason.STOPPED, NEVER_STARTED, self._records.get(key)))
 
-    def start_rejected(self, allocation: str, epoch: int, detail: str, *, retry: bool) -> tuple[Action, ...]:
+    def start_rejected(
+        self, allocation: str, epoch: int, detail: str, *, retry: bool, reason: ExitReason = ExitReason.START_FAILED
+    ) -> tuple[Action, ...]:
         """Handle a rejected start. With `retry`, the next `plan` starts it again; otherwise its exit is reported."""
         key = (allocation, epoch)
         self._starting.pop(key, None)
         if retry:
             return ()
-        reason = ExitReason.STOPPED if key in self._stops else ExitReason.START_FAILED
+        reason = ExitReason.STOPPED if key in self._stops else reason
         return self.observe(self._exit_report(key, reason, detail, self._records.get(key)))
 
     def committed(self, reports: Iterable[AllocationStatus], index: int) -> tuple[Action, ...]:
@@ -235,10 +255,9 @@ class Reconciler:
         """Return running attempts that are in no set (rule 5), except those newer than the current set."""
         if self._partial:
             return ()
-        unlisted = [key for key in self._records if key not in self._assignments and key not in self._stops]
-        return tuple(
-            key for key in sorted(unlisted) if self._records[key].state != EXITED and key[1] <= self.known_index
-        )
+        live = [*(key for key, record in self._records.items() if record.state != EXITED), *self._initializing]
+        unlisted = [key for key in live if key not in self._assignments and key not in self._stops]
+        return tuple(key for key in sorted(unlisted) if key[1] <= self.known_index)
 
     def _observe(self, status: AllocationStatus) -> tuple[Action, ...]:
         key = (status.allocation, status.epoch)
@@ -248,6 +267,7 @@ class Reconciler:
         if before is not None and before.state == EXITED:
             return ()
         self._starting.pop(key, None)
+        self._initializing.pop(key, None)
         self._sequence = max(self._sequence, status.sequence)
         self._newest[key[0]] = max(self._newest.get(key[0], 0), key[1])
         self._records[key] = status

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any
 
 import structlog
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 
 from agents.disk_pressure import DiskCollector
 from agents.hooks import Hook, Launch, PrestartFailed
+from agents.init_containers import InitContainers, InitFailed, init_name, split_name
 from agents.reconcile import (
     EXITED,
     RUNNING,
@@ -30,8 +32,10 @@ from agents.reporter import Reporter, UsageTracker
 from agents.sandboxer import events
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
 from agents.security_context import apply_security_context
-from scheduler.model.agent_protocol import Assignment, Key
+from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, PROGRESS_MAX, Assignment, Key
 from scheduler.model.commands import AllocationStatus
+from scheduler.model.task import Container, InitContainer
+from scheduler.model.types import ExitReason
 
 log = structlog.get_logger(__name__)
 
@@ -76,7 +80,9 @@ class AllocRunner:
     ) -> None:
         self._hooks = hooks
         self._preparing: dict[Key, asyncio.Task[Any]] = {}
-        """The start tasks that are still running hooks."""
+        """The start tasks that are still running hooks or init containers."""
+        self._inits = InitContainers()
+        self._progress: dict[Key, str] = {}
         self._collector = collector
         self._client = client
         self._reconciler = reconciler
@@ -98,7 +104,7 @@ class AllocRunner:
 
     async def adopt(self) -> None:
         """Adopt the sandboxer's existing workloads. Raises SandboxerGone."""
-        records = await self._client.list()
+        records = [record for record in await self._client.list() if not self._inits.observe(record)]
         for record in records:
             if record.state in ("running", "stopping"):
                 self._emit(
@@ -108,7 +114,12 @@ class AllocRunner:
         if records:
             log.info("workloads adopted", records=len(records), sandboxer=self._client.incarnation)
         statuses = [to_status(record) for record in records]
-        self._pending = self._reconciler.adopt(statuses, self._client.hello.sequence)
+        self._pending = self._reconciler.adopt(statuses, self._client.hello.sequence, self._inits.running())
+
+    def progress(self) -> dict[str, str]:
+        """Return what the allocations that are being prepared are waiting for."""
+        waiting = list(self._progress.items())[:PROGRESS_MAX]
+        return {allocation: text[:PROGRESS_CHARS_MAX] for (allocation, _), text in waiting if text}
 
     async def run(self, usage_s: float) -> None:
         """Run until cancelled. Raises an exception group with SandboxerGone if the connection ends."""
@@ -168,36 +179,86 @@ class AllocRunner:
 
     async def _start(self, order: StartWorkload) -> None:
         assignment = order.assignment
-        if self._collector is not None:  # the scheduler counts the storage of ended attempts as free
-            await self._collector.before_start(self._reconciler.storage_requests, assignment.requests.storage_bytes)
         key = (assignment.allocation, assignment.epoch)
         self._preparing[key] = asyncio.current_task()  # type: ignore[assignment]
         try:
-            launch = await self._prepare(assignment)
-        except PrestartFailed as error:
+            try:
+                if self._collector is not None:  # the scheduler counts the storage of ended attempts as free
+                    requests = self._reconciler.storage_requests
+                    await self._collector.before_start(requests, assignment.requests.storage_bytes)
+                for container in assignment.workload.task.init_containers:
+                    if not await self._run_init(order, container):
+                        return
+                launch = await self._prepare(assignment, assignment.workload.task)
+            finally:
+                self._preparing.pop(key, None)
+                self._progress.pop(key, None)
+            record = await self._request_start(order, launch)
+        except SandboxerRefused as error:
+            await self._start_rejected(assignment, error)
+        except (PrestartFailed, InitFailed) as error:
             await self._client.stop(*key)  # fence the epoch, as a failed exec would
-            self.submit(self._reconciler.start_rejected(*key, str(error)[:DETAIL_CHARS_MAX], retry=False))
-            return
-        finally:
-            self._preparing.pop(key, None)
+            reason = error.reason if isinstance(error, InitFailed) else ExitReason.START_FAILED
+            detail = str(error)[:DETAIL_CHARS_MAX]
+            self.submit(self._reconciler.start_rejected(*key, detail, retry=False, reason=reason))
+        else:
+            if record is not None:
+                self.submit(self._reconciler.observe(to_status(record)))
+
+    async def _request_start(self, order: StartWorkload, launch: Launch) -> WorkloadRecord | None:
+        """Start a prepared process. Return None if the agent is shutting down. Raises SandboxerRefused."""
         async with self._start_slots:
             if not self.starts_allowed:
-                return
-            try:
-                record = await self._client.start(
-                    assignment, generation=order.generation, registration=order.registration, launch=launch
-                )
-            except SandboxerRefused as error:
-                await self._start_rejected(assignment, error)
-                return
+                return None
+            record = await self._client.start(
+                order.assignment, generation=order.generation, registration=order.registration, launch=launch
+            )
         self._journal_failed_since_s = None
-        self.submit(self._reconciler.observe(to_status(record)))
+        return record
 
-    async def _prepare(self, assignment: Assignment) -> Launch:
-        launch = Launch.of(assignment)
+    async def _run_init(self, order: StartWorkload, container: InitContainer) -> bool:
+        """Run an init container, or wait for one that already runs. Return False if the agent is shutting down.
+
+        Raises:
+            PrestartFailed: A hook failed.
+            SandboxerRefused: The start was rejected.
+            InitFailed: The container failed.
+        """
+        assignment = order.assignment
+        key, name = (assignment.allocation, assignment.epoch), init_name(assignment.allocation, container.name)
+        if not self._inits.has_started(key, name):
+            try:
+                launch = await self._prepare(assignment, container)
+            except PrestartFailed as error:
+                raise PrestartFailed(f"init container {container.name}: {error}") from None
+            launch.spec |= {"allocation": name, "ports": []}
+            self._inits.starting(key, name)
+            started = await self._request_start(order, launch)
+            if started is None:
+                return False
+            self._inits.observe(started)
+        self._progress[key] = f"init container {container.name}"
+        record = await self._inits.wait(key, name)
+        if record.exit is None or (record.exit.reason, record.exit.code) != (ExitReason.EXITED, 0):
+            raise InitFailed(record)
+        return True
+
+    async def _prepare(self, assignment: Assignment, container: Container) -> Launch:
+        """Run the hooks. Raises PrestartFailed, also for a bug in a hook, which must not end the agent."""
+        launch = Launch.of(assignment, container)
+        launch.progress = partial(self._progress.__setitem__, (assignment.allocation, assignment.epoch))
+        launch.drivers = self._client.hello.drivers
         launch.uid_base = self._client.hello.uid_base
         for hook in self._hooks:
-            await hook.prestart(launch)
+            try:
+                await hook.prestart(launch)
+            except PrestartFailed:
+                raise
+            except Exception as error:
+                log.error("hook failed", hook=type(hook).__name__, allocation=assignment.allocation, exc_info=error)
+                why = error.strerror if isinstance(error, OSError) else type(error).__name__  # its text may be secret
+                raise PrestartFailed(f"{type(hook).__name__} failed: {why}; see the agent's log") from None
+            launch.progress("")
         apply_security_context(launch)
         return launch
 
@@ -235,6 +296,11 @@ class AllocRunner:
         try:
             # no grace period: the sandboxer remembers the workload's own
             record = await self._client.stop(allocation, epoch)
+            for name in self._inits.names((allocation, epoch)):
+                init = await self._client.stop(name, epoch)
+                if init is not None and init.epoch == epoch:
+                    self._inits.observe(init)
+                    await self._inits.wait((allocation, epoch), name)  # the exit report frees its capacity
         except SandboxerRefused as error:
             log.warning("stop rejected", allocation=allocation, epoch=epoch, code=error.reason, why=error.message)
             return
@@ -245,7 +311,8 @@ class AllocRunner:
 
     async def _forget(self, allocation: str, epoch: int) -> None:
         try:
-            await self._client.forget(allocation, epoch)
+            for name in (allocation, *self._inits.forget((allocation, epoch))):
+                await self._client.forget(name, epoch)
         except SandboxerRefused as error:
             log.warning("forget rejected", allocation=allocation, epoch=epoch, code=error.reason, why=error.message)
 
@@ -253,7 +320,8 @@ class AllocRunner:
         async for event in self._client.events():
             if event.kind == "oom":
                 log.warning("out of memory", allocation=event.record.allocation, epoch=event.record.epoch)
-            self.submit(self._reconciler.observe(to_status(event.record)))
+            if not self._inits.observe(event.record):
+                self.submit(self._reconciler.observe(to_status(event.record)))
 
     async def _collect(self, collector: DiskCollector) -> None:
         while True:
@@ -262,10 +330,14 @@ class AllocRunner:
 
     async def _collect_for(self, hook: Hook) -> None:
         while True:
-            await hook.collect(frozenset(self._reconciler.live()))
+            try:  # attempts that wait for a retry keep their volumes, which init containers may have filled
+                await hook.collect(frozenset(self._reconciler.storage_requests()))
+            except Exception as error:
+                log.error("hook failed to collect garbage", hook=type(hook).__name__, exc_info=error)
             await asyncio.sleep(COLLECT_INTERVAL_S)
 
     async def _sample_usage(self, usage_s: float) -> None:
         while True:
-            self._usage.update((await self._client.usage()).workloads)
+            workloads = (await self._client.usage()).workloads
+            self._usage.update({split_name(name)[0]: usage for name, usage in workloads.items()})
             await asyncio.sleep(usage_s)

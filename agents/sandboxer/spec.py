@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-ALLOCATION_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9./-]{0,179}\Z")
+ALLOCATION_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9./-]{0,209}\Z")
 """Excludes underscores, so that `protocol.directory_name` is collision-free."""
 EPOCH_MAX: Final = 1 << 62
 ARGUMENTS_MAX: Final = 1024

@@ -34,6 +34,7 @@ from scheduler.jobspec.cron import check_fires
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import PromoteJob, StopJob, SubmitJob
 from scheduler.model.lifecycle import JobState
+from scheduler.model.task import Task
 from scheduler.model.types import NAME_PATTERN, NO_CRON, RequestId, ResolvedJob, job_id
 from scheduler.replication.proposals import Applied
 from scheduler.state.views import describe_drain, job_summary
@@ -244,7 +245,14 @@ class JobHandlers:
         if failure is not None:
             job, head["reason"] = await self._services.quarantine(failure, key)
             head |= job_summary(state.store, job)
+        if found["counts"]["placed"] and _may_take_long(job.spec.workload.task):
+            head["progress"] = await self._progress(key)
         return {**head, "allocations": msgspec.Raw(allocations)}
+
+    async def _progress(self, key: str) -> dict[str, str]:
+        """Return what the job's placed allocations are waiting for, from the replicas that hold their sessions."""
+        rows = await self._services.replica_statuses()
+        return {name: text for row in rows for name, text in row.progress.items() if name.rpartition(".")[0] == key}
 
     async def explain(self, call: Call) -> dict[str, Any]:
         """Explain a job's placement, or why it is pending. Nodes without a session count as disconnected."""
@@ -335,3 +343,9 @@ def job_path(call: Call) -> tuple[str, str]:
             f"{namespace[:64]}/{name[:64]} is not a valid job name", hint="namespace and name must be DNS labels"
         )
     return namespace, name
+
+
+def _may_take_long(task: Task) -> bool:
+    """Return whether the task needs preparation on the node. Other jobs are shown without asking other replicas."""
+    references = any(not isinstance(value, str) for value in task.env.values())
+    return bool(task.image or task.init_containers or task.volumes or task.env_from or references)

@@ -62,6 +62,8 @@ class ClusterView(Struct, frozen=True):
     """Typical GPU requests as (millicores, thousandths of a GPU, count)."""
     removed: int = 0
     """The number of slots of removed nodes."""
+    images: Mapping[str, Mapping[int, object]] = {}
+    """An image's full name -> the slots that have cached it."""
 
     def __len__(self) -> int:
         return len(self.names)
@@ -94,6 +96,8 @@ class PlacementRequest(Struct, frozen=True):
     pool: str = ALL_POOLS
     profile: str = ""
     """The job's own profile. Empty means that of its namespace or the cluster."""
+    image: str = ""
+    """The full name of its image, if it has one."""
 
     def needs_unknown_resource(self, view: ClusterView) -> bool:
         """Return whether the request needs an extended resource that no node has."""

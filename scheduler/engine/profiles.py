@@ -13,6 +13,7 @@ Other parts are shared between profiles:
 - job-spread: 1 / (1 + live attempts of the same job on the node).
 - untainted: 1 / (1 + untolerated PreferNoSchedule taints).
 - gpu-packing: prefers nodes with little free GPU, for GPU requests under a profile that does not score GPUs.
+- image-locality: a small bonus for nodes that have cached the job's image, if any node has.
 - The request's own preferences (`engine.constraints`).
 """
 
@@ -31,6 +32,8 @@ from scheduler.engine.rules.gpus import WHOLE, FragmentationModel
 from scheduler.engine.rules.selectors import ByResource, Int64s, Mask, Topology
 from scheduler.engine.scores import FREE_WEIGHT, JOB_SPREAD_WEIGHT, UNIT
 
+IMAGE_BONUS: Final = 38
+"""What a cached image adds to a total. It outweighs the local shard (36), but not a second attempt on a node (40)."""
 STEP: Final = 40
 """Gradients are rounded to this many thousandths of a GPU. Following the exact gradient packs worse."""
 STEPS: Final = 256
@@ -157,6 +160,16 @@ def totals(view: ClusterView, request: PlacementRequest, used: ByResource, prefe
     for values in preferred.values():
         total += PREFERENCE_WEIGHT * values
     return total
+
+
+def image_locality(view: ClusterView, request: PlacementRequest) -> ScoreParts:
+    """Return the image-locality part. Empty if no node has the request's image."""
+    holders = view.images.get(request.image)
+    if not holders:
+        return {}
+    part = np.zeros(len(view), dtype=np.int64)
+    part[list(holders)] = IMAGE_BONUS * UNIT // PREFERENCE_WEIGHT
+    return {"image-locality": part}
 
 
 def gpu_packing(view: ClusterView, request: PlacementRequest) -> ScoreParts:

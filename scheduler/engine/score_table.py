@@ -119,6 +119,7 @@ class ScoreTable:
             rules.node_preferences,
             constraints.has_workload_rules(rules),
             request.needs_unknown_resource(self.view),
+            request.image if request.image in self.view.images else "",
         )
         entry = self._rows.pop((need, static_key), None)
         if entry is None:
@@ -237,6 +238,7 @@ def _compute_static(view: ClusterView, request: PlacementRequest) -> _StaticScor
         view, request
     )
     preferred = constraints.node_preference_scores(filters.node_metadata(view), request, scores.UNIT)
+    preferred |= profiles.image_locality(view, request)
     for values in preferred.values():
         base = base + PREFERENCE_WEIGHT * values
     ignores_shards = constraints.needs_all_nodes(request.rules) or (

@@ -15,11 +15,14 @@ from msgspec import Meta, Struct
 
 from scheduler.model.catalog import CatalogUpdate
 from scheduler.model.commands import AllocationStatus, Epoch, Identity, Labels, Serial, ShortText, Taints
+from scheduler.model.images import ImageNames
 from scheduler.model.types import DEFAULT_POOL, NO_GPUS, Capacity, Gpus, PoolName, PortMapping, Workload
 
 SESSION_PATH = "/v1/agents"
 FRAME_BYTES_MAX = 4 << 20
 PROTOCOL_VERSION = 2
+PROGRESS_MAX = 256
+PROGRESS_CHARS_MAX = 200
 
 
 LogicalClock = Annotated[int, Meta(ge=0, lt=1 << 62)]
@@ -82,6 +85,12 @@ class Heartbeat(Struct, frozen=True, gc=False, array_like=True, tag=4):
     usage: dict[str, tuple[int, int, int]]
     node_usage: tuple[int, int]
     """(cpu_ns, memory_bytes) of all workloads of the node."""
+    progress: Annotated[
+        dict[str, Annotated[str, Meta(max_length=PROGRESS_CHARS_MAX)]], Meta(max_length=PROGRESS_MAX)
+    ] = {}
+    """What each allocation that is being prepared is waiting for. It never enters the Raft log."""
+    images: ImageNames | None = None
+    """The node's cached images, or None if they are unchanged in this session."""
 
 
 class HeartbeatConfirmed(Struct, frozen=True, gc=False, array_like=True, tag=5):

@@ -13,6 +13,7 @@ from msgspec import Meta, Struct
 
 from raft.messages import DECODE_ERRORS
 from scheduler.errors import REASON_MAX, BadCommand, CommandTooNew
+from scheduler.model.images import ImageNames
 from scheduler.model.resources import CpuPercent, MemoryPercent
 from scheduler.model.task import task_fields
 from scheduler.model.types import (
@@ -269,6 +270,13 @@ class SetNodeTaints(Struct, frozen=True, gc=False, array_like=True, tag=27):
     time_ms: TimeMs
 
 
+class SetNodeImages(Struct, frozen=True, gc=False, array_like=True, tag=96):
+    """Record the images that a node has cached. They affect only scores."""
+
+    node: Identity
+    images: ImageNames
+
+
 class Evict(Struct, frozen=True, gc=False, array_like=True, tag=28):
     """Stop the allocations on these nodes whose ``tolerationSeconds`` has run out."""
 
@@ -443,6 +451,7 @@ Command = (
     | Collect
     | SetNodeLabels
     | SetNodeTaints
+    | SetNodeImages
     | Evict
     | OpenSession
     | EndSessions

@@ -63,6 +63,8 @@ class ReplicaStatus(Struct, frozen=True, array_like=True):
     """The Skerry version."""
     warning: str = ""
     """Advice that does not make the cluster degraded, such as a slow disk."""
+    progress: dict[str, str] = {}
+    """What allocations on the connected nodes are waiting for, such as an image pull."""
 
 
 class QuorumHealth(Struct, frozen=True):

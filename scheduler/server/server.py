@@ -573,6 +573,7 @@ class Replica:
             status.election_timeout_ms,
             self._host.version,
             describe_slow_disks(self.driver.core.slow_disks),
+            progress=self.sessions.progress(),
         )
 
     def _disk_alert(self) -> str:

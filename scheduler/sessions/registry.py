@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import re
 from collections.abc import Awaitable, Callable, Mapping
+from itertools import islice
 
 from cluster.net.interfaces import NotAnUpgrade, Response, UpgradeHandler, UpgradeRequest
 from cluster.telemetry.log import Logger
@@ -31,6 +32,7 @@ BARRIER_S = 3.0
 REGISTER_S = 5.0
 GOODBYE_S = 1.0
 AMOUNT_MAX = 1 << 50
+PROGRESS_ENTRIES_MAX = 2048
 REPORT_INTERVAL_S = 0.05
 """Minimum interval between batches of status reports, which make up most of the log."""
 
@@ -111,6 +113,11 @@ class SessionRegistry:
     def usage(self) -> dict[str, tuple[int, int]]:
         """Return each connected node's last reported (CPU nanoseconds, memory bytes)."""
         return {node: session.node_usage for node, session in sorted(self._by_node.items())}
+
+    def progress(self) -> dict[str, str]:
+        """Return what the allocations that connected nodes are preparing are waiting for."""
+        waiting = (item for session in self._by_node.values() for item in session.progress.items())
+        return dict(islice(waiting, PROGRESS_ENTRIES_MAX))
 
     def by_node(self) -> Mapping[str, AgentSession]:
         """Return all sessions by node."""

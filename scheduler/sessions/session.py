@@ -33,7 +33,7 @@ from scheduler.model.agent_protocol import (
     decode_frame,
     encode_frame,
 )
-from scheduler.model.commands import AllocationStatus, ReportStatus, StopUnknown
+from scheduler.model.commands import AllocationStatus, ReportStatus, SetNodeImages, StopUnknown
 from scheduler.protocols import Trace
 from scheduler.replication.proposals import Proposer
 from scheduler.sessions.desired_state import DesiredStateTracker, split_frames
@@ -46,6 +46,7 @@ CLOSE_S = 1.0
 IDLE_S = 15.0
 """A session without a frame for this long is closed."""
 BARRIER_S = 2.0
+IMAGES_INTERVAL_S = 5.0
 PROPOSE_S = 5.0
 RETRY_S = 0.2
 RENEWALS_MAX = 16
@@ -197,6 +198,9 @@ class AgentSession:
         self.node = hello.node
         self.hello = hello
         self.node_usage: tuple[int, int] = (0, 0)
+        self.progress: dict[str, str] = {}
+        self._images: tuple[str, ...] = ()
+        self._images_changed = Wakeup()
         self._connection = connection
         self._state = state
         self._proposer = proposer
@@ -223,7 +227,9 @@ class AgentSession:
     async def serve(self) -> str:
         """Run the session until it ends and return the reason."""
         async with asyncio.TaskGroup() as group:
-            loops = [group.create_task(loop()) for loop in (self._push, self._confirm, self._commit)]
+            loops = [
+                group.create_task(loop()) for loop in (self._push, self._confirm, self._commit_images, self._commit)
+            ]
             try:
                 return await self._read()
             finally:
@@ -288,6 +294,10 @@ class AgentSession:
             case Heartbeat():
                 self._heartbeat = body.number
                 self.node_usage = body.node_usage
+                self.progress = body.progress
+                if body.images is not None:
+                    self._images = body.images
+                    self._images_changed.set()
                 self._heartbeat_received.set()
             case Status():
                 if not self._statuses.full():  # otherwise the agent resends it
@@ -377,6 +387,18 @@ class AgentSession:
                 await self._connection.send(StatusCommitted(status.number, index))
             except SessionLost:
                 return
+
+    async def _commit_images(self) -> None:
+        """Commit the node's cached images when they change, at a limited rate."""
+        while True:
+            await self._images_changed.wait()
+            known = self._state.registration(self.node)
+            if known is not None and known.images != self._images:
+                try:
+                    await self._proposer.propose(SetNodeImages(self.node, self._images), timeout_s=PROPOSE_S)
+                except SkerryError:
+                    self._images_changed.set()
+                await asyncio.sleep(IMAGES_INTERVAL_S)
 
     async def _commit_reports(self, reports: Sequence[AllocationStatus]) -> int:
         index = 0

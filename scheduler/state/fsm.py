@@ -117,6 +117,8 @@ class FSM:
                 return labels_taints.set_labels(store, index, command)
             case commands.SetNodeTaints():
                 return labels_taints.set_taints(store, index, command)
+            case commands.SetNodeImages():
+                return labels_taints.set_images(store, index, command)
             case commands.Evict():
                 return labels_taints.evict_expired(store, index, command)
             case commands.Collect():

@@ -17,6 +17,7 @@ from scheduler.engine.rules.resources import Amounts, format_port
 from scheduler.engine.usage import UNIT, dominant_share, total_capacity
 from scheduler.jobspec.schema import DEFAULT_MIN_READY_S
 from scheduler.model.agent_protocol import Assignment, StopOrder
+from scheduler.model.images import full_name
 from scheduler.model.lifecycle import JobState, job_state
 from scheduler.model.resources import amounts_of, capacity_fields, vector
 from scheduler.model.task import task_fields
@@ -232,6 +233,7 @@ def cluster_view(store: StateStore, absent: Sequence[str], owner: str = "") -> C
         gpus=nodes.gpus.free(count),
         labels=nodes.label_index.labels,
         taints=nodes.label_index.taints,
+        images=nodes.label_index.images,
         topology=nodes.topology(),
         workloads=store.jobs.workloads if store.jobs.with_workload_rules else None,
         largest=tuple(column.dense(count) for column in nodes.physical),
@@ -576,4 +578,5 @@ def request_for(job: JobRecord, resources: Sequence[str], ordinal: int = 0) -> P
         spec.extended,
         spec.pool,
         spec.profile,
+        image=full_name(spec.workload.task.image),
     )

@@ -23,6 +23,7 @@ from skerry.cli.common import (
     POLL_S,
     Target,
     call,
+    escape_controls,
     format_exit,
     print_json,
     print_result,
@@ -182,7 +183,13 @@ def _format_progress(current: dict[str, Any]) -> str:
     if rollout["phase"] == "done" and rollout["ready"] < counts.get("running", 0):
         parts.append(f"{rollout['ready']} ready")
     suffix = "" if rollout["phase"] == "done" else f"; {format_rollout(current)}"
+    suffix += "".join(f"; {text}" for text in _format_waiting(current)[:1])
     return f"{current['state']} ({', '.join(parts) or 'nothing placed yet'}){suffix}"
+
+
+def _format_waiting(current: dict[str, Any]) -> list[str]:
+    """Describe what each placed allocation is waiting for."""
+    return [escape_controls(f"{name}: {text}") for name, text in sorted(current.get("progress", {}).items())]
 
 
 def format_rollout(current: dict[str, Any]) -> str:
@@ -336,6 +343,8 @@ def show_job(target: Target, name: str, limits: bool) -> int:
         print(f"disruption budget: {budget['available']} available, {budget['needed']} required")
     if response.get("reason"):
         print(response["reason"])
+    for text in _format_waiting(response):
+        print(text)
     print()
     print_table(
         ("allocation", "attempt", "node", "epoch", "state", "pid", "last exit"),

@@ -1,7 +1,7 @@
-"""Apply SetNodeLabels, SetNodeTaints and Evict.
+"""Apply SetNodeLabels, SetNodeTaints, SetNodeImages and Evict.
 
 Labels and taints come from the agent's registration or from an operator. The operator's survive registrations and take
-precedence. Any change raises the node's generation, so older plans are rejected.
+precedence. Changing either raises the node's generation, so older plans are rejected.
 
 As in Kubernetes, a NoExecute taint evicts the allocations that do not tolerate it. `tolerationSeconds` counts from the
 committed time of the taint or of the placement, whichever is later, so it survives a leader change.
@@ -20,7 +20,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from scheduler.engine.rules.taints import is_tolerated, tolerated_s
-from scheduler.model.commands import Evict, SetNodeLabels, SetNodeTaints
+from scheduler.model.commands import Evict, SetNodeImages, SetNodeLabels, SetNodeTaints
 from scheduler.model.types import LABELS_MAX, OUT_OF_SERVICE, TAINTS_MAX, Taint, TaintEffect, format_taint
 from scheduler.state.results import Change, NodeResult, Result
 from scheduler.state.store import StateStore
@@ -179,6 +179,15 @@ def set_labels(store: StateStore, index: int, command: SetNodeLabels) -> NodeRes
         replace(entry, given_labels=dict(sorted(given.items()))),
         "labelled" if command.put else "unlabelled",
     )
+
+
+def set_images(store: StateStore, index: int, command: SetNodeImages) -> Result:
+    """Record a node's cached images. The generation stays, because no plan becomes invalid."""
+    slot = store.nodes.slot_of.get(command.node)
+    if slot is None:
+        return no_such_node(index, command.node)
+    store.nodes.put(slot, replace(store.nodes.entries[slot], images=tuple(sorted(set(command.images)))))
+    return Result(index=index)
 
 
 def set_taints(store: StateStore, index: int, command: SetNodeTaints) -> NodeResult:

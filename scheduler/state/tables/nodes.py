@@ -49,12 +49,14 @@ NODE_LABEL: Final = "skerry/node"
 
 
 class LabelTaintIndex:
-    """Inverted indexes from labels and taints to node slots, derived from the registrations."""
+    """Inverted indexes from labels, taints and cached images to node slots, derived from the registrations."""
 
     def __init__(self) -> None:
         self.labels: dict[tuple[str, str], dict[int, None]] = {}
         """(key, value) → slots."""
         self.taints: dict[Taint, dict[int, None]] = {}
+        self.images: dict[str, dict[int, None]] = {}
+        self._images_by_slot: dict[int, tuple[str, ...]] = {}
         self.changes = 0
         """Counts changes."""
         self._by_slot: dict[int, tuple[tuple[tuple[str, str], ...], tuple[Taint, ...]]] = {}
@@ -62,10 +64,19 @@ class LabelTaintIndex:
     def put(self, slot: int, node: Registration) -> None:
         """Replace the labels and taints of a node."""
         self._put(slot, tuple(node.all_labels().items()), node.all_taints())
+        self._put_images(slot, node.images)
 
     def drop(self, slot: int) -> None:
         """Remove a node."""
         self._put(slot, (), ())
+        self._put_images(slot, ())
+
+    def _put_images(self, slot: int, images: tuple[str, ...]) -> None:
+        old = self._images_by_slot.get(slot, ())
+        if images != old:
+            self._images_by_slot[slot] = images
+            self.changes += 1
+            _reindex(self.images, slot, old, images)
 
     def _put(self, slot: int, labels: tuple[tuple[str, str], ...], taints: tuple[Taint, ...]) -> None:
         old_labels, old_taints = self._by_slot.get(slot, ((), ()))
@@ -222,6 +233,8 @@ class Registration(Struct, frozen=True):
 
     Taints that were added while no job had `tolerationSeconds` are omitted.
     """
+    images: tuple[str, ...] = ()
+    """The full names of the images that the node has cached, sorted."""
 
     @property
     def is_schedulable(self) -> bool:

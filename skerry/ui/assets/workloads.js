@@ -136,7 +136,8 @@ export const jobPage = {
     })),
     h('div.columns',
       card('Allocations', null, table(['Allocation', 'State', 'Node', '#Attempt', '#PID', 'Exit'], job.allocations.map((each) => [
-        each.id, badge(each.state), nodeLink(each.node), each.attempt, each.pid || null, exitText(each.exit)]), 'This job has no allocations.')),
+        each.id, h('span', badge(each.state), job.progress?.[each.id] && h('span.soft', ` ${job.progress[each.id]}`)),
+        nodeLink(each.node), each.attempt, each.pid || null, exitText(each.exit)]), 'This job has no allocations.')),
       placement(explained)),
     card('Logs', h('span.soft', `last ${LOG_LINES_MAX} lines`), h('div', logs.errors.map((error) => h('p.notice.warn', error))),
       logs.lines.length ? h('div.log', { tabindex: 0, role: 'region', 'aria-label': 'Log lines' }, h('div', logs.lines.map((line) => h('div', { class: line.stream },

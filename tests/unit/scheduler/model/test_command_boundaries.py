@@ -81,6 +81,7 @@ def cluster() -> tuple[World, list[commands.Command]]:
         commands.SetNodeState("a1", "draining", now),
         commands.SetNodeLabels("a1", {"k": "v"}, (), now),
         commands.SetNodeTaints("a1", taints, (), now),
+        commands.SetNodeImages("a1", ("docker.io/library/redis:7",)),
         commands.RemoveNode("a3", now),
         commands.Evict(("a1",), now),
         commands.SetOwners(1, ("n1", "n2"), "n1", "", now),

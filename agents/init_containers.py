@@ -1,0 +1,105 @@
+"""Track the init containers of a node's attempts.
+
+Each init container is an attempt of its own in the sandboxer, named ``ALLOCATION/CONTAINER`` and with the epoch of the
+attempt that it belongs to. Fencing, the lease and adoption therefore apply to it, and the sandboxer's records tell a
+restarted agent where to resume. The reconciler and the cluster never see these records.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from contextlib import suppress
+
+from agents.sandboxer.output import STREAMS
+from agents.sandboxer_client import WorkloadRecord
+from scheduler.model.agent_protocol import Key
+from scheduler.model.types import ExitReason
+
+OUTPUT_BYTES_SHOWN = 160
+"""How much of each stream's end a failure quotes."""
+
+
+def init_name(allocation: str, container: str) -> str:
+    """Return the sandboxer's name for an init container, such as ``default/web.0/migrate``."""
+    return f"{allocation}/{container}"
+
+
+def split_name(name: str) -> tuple[str, str]:
+    """Return (allocation, init container) for a name in the sandboxer. The container is "" for the main process."""
+    allocation, _, container = name.rpartition("/")
+    return (allocation, container) if "/" in allocation else (name, "")
+
+
+class InitFailed(Exception):
+    """An init container did not exit with status 0. The attempt ends with `reason` and this message."""
+
+    def __init__(self, record: WorkloadRecord) -> None:
+        end = record.exit
+        assert end is not None, "only an ended container can have failed"
+        status = f"signal {end.signal}" if end.signal else f"code {end.code}"
+        status = f"{end.reason.value} with {status}" if end.status_known else end.reason.value
+        parts = (f"init container {split_name(record.allocation)[1]}", status, end.detail, _last_output(record))
+        super().__init__(": ".join(filter(None, parts)))
+        interrupted = end.reason in (ExitReason.STOPPED, ExitReason.LEASE, ExitReason.LOST)
+        self.reason = end.reason if interrupted else ExitReason.START_FAILED
+
+
+def _last_output(record: WorkloadRecord) -> str:
+    """Return the end of both streams as one printable line."""
+    data = b""
+    for stream in STREAMS:
+        with suppress(OSError), open(os.path.join(record.output, stream), "rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - OUTPUT_BYTES_SHOWN))
+            data += file.read(OUTPUT_BYTES_SHOWN) + b"\n"
+    lines = ("".join(filter(str.isprintable, line)).strip() for line in data.decode(errors="replace").splitlines())
+    return " / ".join(filter(None, lines))
+
+
+class InitContainers:
+    """The newest sandboxer record of each init container, by the attempt that it belongs to."""
+
+    def __init__(self) -> None:
+        self._records: dict[Key, dict[str, WorkloadRecord | None]] = {}
+        """None stands for a start request without a response."""
+        self._changed = asyncio.Event()
+
+    def observe(self, record: WorkloadRecord) -> bool:
+        """Keep `record` and return True if it is an init container's."""
+        allocation, container = split_name(record.allocation)
+        if not container:
+            return False
+        records = self._records.setdefault((allocation, record.epoch), {})
+        before = records.get(record.allocation)
+        if before is None or before.sequence <= record.sequence:
+            records[record.allocation] = record
+        self._changed.set()
+        self._changed = asyncio.Event()
+        return True
+
+    def starting(self, key: Key, name: str) -> None:
+        """Note that a start request is about to be sent, so that a stop covers it."""
+        self._records.setdefault(key, {}).setdefault(name, None)
+
+    def names(self, key: Key) -> list[str]:
+        """Return the sandboxer's names for the attempt's init containers that may have started."""
+        return list(self._records.get(key, ()))
+
+    def has_started(self, key: Key, name: str) -> bool:
+        """Return whether the sandboxer has accepted the container's start."""
+        record = self._records.get(key, {}).get(name)
+        return record is not None and record.state != "starting"  # a start that is not durable may be rolled back
+
+    def running(self) -> dict[Key, bool]:
+        """Return the attempts that have init containers, and for each whether one has not exited."""
+        return {key: any(r and r.exit is None for r in records.values()) for key, records in self._records.items()}
+
+    async def wait(self, key: Key, name: str) -> WorkloadRecord:
+        """Return a started container's record once it has exited."""
+        while (record := self._records[key][name]) is None or record.exit is None:
+            await self._changed.wait()
+        return record
+
+    def forget(self, key: Key) -> list[str]:
+        """Drop the attempt's records and return their names."""
+        return list(self._records.pop(key, ()))
