@@ -146,6 +146,8 @@ class SandboxerOptions(Struct, frozen=True, kw_only=True):
     """Subnet for bridge networking, such as ``10.200.4.0/22``. Empty picks a free one."""
     users: str = ""
     """Host UIDs for workloads: ``FIRST:COUNT`` or ``off``. Empty uses the default range."""
+    runc: str = "runc"
+    """The runtime of the ``oci`` driver. Empty turns the driver off."""
     trace_dir: str | None = None
     output_bytes_max: int = 8 << 20
     """Disk space per output stream, above which the oldest output is dropped."""
@@ -198,7 +200,7 @@ def launch(directory: Path, options: SandboxerOptions) -> str:
     root = Path(__file__).resolve().parent.parent
     command = [sys.executable, "-S", "-s", "-m", "agents.sandboxer", "--detach", "--dir", str(directory.resolve())]
     command += ["--node", options.node, "--cluster", options.cluster, "--cgroups", options.cgroups]
-    command += ["--output-bytes-max", str(options.output_bytes_max)]
+    command += ["--output-bytes-max", str(options.output_bytes_max), "--runc", options.runc]
     if options.cgroup_root:
         command += ["--cgroup-root", options.cgroup_root]
     if options.bridge_subnet:

@@ -20,6 +20,8 @@ from agents.sandboxer import adoption, events, isolation, journal, protocol
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.cgroups.base import LOCK_WAIT_S, CgroupError, TreeLocked
 from agents.sandboxer.core import SandboxCore
+from agents.sandboxer.drivers import oci
+from agents.sandboxer.drivers.base import Driver
 from agents.sandboxer.drivers.process import ProcessDriver
 from agents.sandboxer.journal import Journal
 from agents.sandboxer.linux import syscalls
@@ -30,7 +32,7 @@ from agents.sandboxer.loop import Loop
 from agents.sandboxer.output import Outputs
 from agents.sandboxer.runtime import Runtime
 from agents.sandboxer.server import RequestHandler, Server
-from agents.sandboxer.spec import PROCESS
+from agents.sandboxer.spec import OCI, PROCESS
 from agents.sandboxer.trace import Tracer, meta_fields
 
 REMOVE_S_MAX: Final = 10.0
@@ -53,6 +55,7 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument(
         "--users", default="", help="host UIDs for workloads, as FIRST:COUNT or off; default: an unused range"
     )
+    parser.add_argument("--runc", default="runc", help="the runtime of the oci driver; empty turns the driver off")
     parser.add_argument("--trace-dir", default="")
     parser.add_argument("--output-bytes-max", type=int, default=8 << 20)
     parser.add_argument("--revision", default="")
@@ -102,6 +105,7 @@ class Sandboxer:
         syscalls.prctl(syscalls.PR_SET_CHILD_SUBREAPER, 1)
         recovery = adoption.recover(self._isolation.backend, contents.records, LINUX)
         _compact(journal_path, recovery, keep_corrupt=bool(contents.corrupt))
+        drivers, availability = self._probe_drivers(options.runc)
         incarnation = os.urandom(8).hex()
         self._loop = Loop()
         trace_path = _trace_path(options.trace_dir, options.node, incarnation[:8])
@@ -125,7 +129,7 @@ class Sandboxer:
             "isolation": self._isolation.level,
             "isolation_why": self._isolation.reason,
             "uid_base": self._isolation.uid_base,
-            "drivers": {PROCESS: ""},
+            "drivers": availability,
         }
         self._network = Network(
             options.cluster,
@@ -146,7 +150,7 @@ class Sandboxer:
             tracer=self._tracer,
             network=self._network,
             kernel=LINUX,
-            drivers={PROCESS: ProcessDriver(self._isolation.features)},
+            drivers=drivers,
             environment={"SKERRY_NODE": options.node, "SKERRY_CLUSTER": options.cluster},
             uid_base=self._isolation.uid_base,
             recovery=recovery,
@@ -155,6 +159,20 @@ class Sandboxer:
         self._tracer.emit("meta", **meta_fields(options.node, options.revision))
         self._status = 0
 
+    def _probe_drivers(self, runc: str) -> tuple[dict[str, Driver], dict[str, str]]:
+        """Return the drivers that work on this node, and for every driver "" or why it does not."""
+        found = self._isolation
+        process = ProcessDriver(found.features)
+        if not runc:
+            images, reason = None, "it is turned off"
+        elif os.geteuid() or found.level == isolation.DEGRADED:
+            images, reason = None, f"it needs full isolation; run the agent as root ({found.reason})"
+        else:
+            images, reason = oci.probe(runc, process.shared, found.uid_base, self._directory)
+        if reason:
+            _log(f"the oci driver is unavailable: {reason}")
+        return {PROCESS: process, **({OCI: images} if images else {})}, {PROCESS: "", OCI: reason}
+
     def run(self, ready: int) -> int:
         """Serve until shutdown and return the exit status. `ready` is the pipe from `_detach`, or -1."""
         self._journal.open()
@@ -162,6 +180,7 @@ class Sandboxer:
         self._handler.attach(self._runtime, self._finish)
         self._server.listen(self._handler.handle, self._handler.on_disconnect)
         self._runtime.start()
+        self._runtime.reap_orphans()  # those of the smoke run
         syscalls.set_name("skerry-sandbox")
         _log(f"ready; isolation: {self._isolation.level} {self._isolation.reason}".rstrip())
         if ready >= 0:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from agents.sandboxer import core, events, fence, protocol
 from agents.sandboxer.cgroups.base import CgroupBackend
-from agents.sandboxer.drivers.process import PRE_EXEC_NAME
+from agents.sandboxer.drivers.process import PRE_EXEC_NAMES
 from agents.sandboxer.events import ExitStatus, RecoveredAttempt, RecoveredState
 from agents.sandboxer.fence import NO_LEASE, Lease
 from agents.sandboxer.linux.syscalls import LINUX, TICK_NS, ProcessStat
@@ -138,7 +138,7 @@ def classify_process(stat: ProcessStat | None, ticks: int, in_group: Callable[[]
         return Verdict.GONE
     if not stat.zombie and not in_group():
         return Verdict.GONE
-    return Verdict.PRE_EXEC if stat.name == PRE_EXEC_NAME else Verdict.OURS
+    return Verdict.PRE_EXEC if stat.name in PRE_EXEC_NAMES else Verdict.OURS
 
 
 def recover(backend: CgroupBackend, records: list[Record], kernel: Kernel) -> Recovery:

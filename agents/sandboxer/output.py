@@ -10,6 +10,7 @@ The workload's UID owns the files but not their directory, so it cannot swap in 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 from typing import Final
 
@@ -73,6 +74,17 @@ class Outputs:
             targets: tuple[int | str, ...] = (*files, temporary, work)
             for target in targets:
                 os.chown(target, uid, gid)
+
+    def flushed(self, name: str) -> bool:
+        """Return whether an attempt's output is complete. A process that copies into a file holds a lock on it."""
+        for stream in STREAMS:
+            try:
+                with open(os.path.join(self.path(name), stream), "rb", buffering=0) as file:
+                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except OSError as error:
+                if isinstance(error, BlockingIOError):
+                    return False
+        return True
 
     def watch(self, name: str) -> None:
         """Start enforcing the size limit on an attempt's output."""

@@ -33,6 +33,7 @@ OOM_CHECK_S: Final = 0.005
 OOM_CHECKS_MAX: Final = 200
 CREATE_TIMEOUT_S: Final = 25.0
 """How long a driver may take to create a workload. The agent waits 30 s for the response."""
+FLUSH_TIMEOUT_S: Final = 1.0
 REMOVE_RETRY_S: Final = 0.01
 REMOVE_S_MAX: Final = 10.0
 RUN_FIELDS: Final = ("allocation", "attempt", "epoch", "pid", "cgroup", "on_disconnect")
@@ -145,8 +146,7 @@ class Launcher:
     ) -> SpawnConfig:
         work = self._outputs.work_dir(name)
         extra = {
-            "HOME": work,
-            "TMPDIR": f"{work}/{TEMPORARY}",
+            **({} if spec.rootfs else {"HOME": work, "TMPDIR": f"{work}/{TEMPORARY}"}),
             **self._environment,
             "SKERRY_ALLOCATION": spec.meta.allocation,
             "SKERRY_EPOCH": str(spec.meta.epoch),
@@ -206,6 +206,7 @@ class AttemptHandle:
     main_gone: bool = False
     init_gone: bool = False
     checking: bool = False
+    flush_deadline_ns: int = 0
 
 
 class Runtime:
@@ -543,9 +544,8 @@ class Runtime:
     def _check_empty(self, key: Key, delay_s: float = EMPTY_CHECK_S) -> None:
         """Dispatch `CgroupEmpty` once all of the attempt's processes are gone, polling with backoff until then."""
         handle = self._handles.get(key)
-        if (handle is None or self._main_and_init_gone(handle)) and not self._backend.members(
-            protocol.directory_name(*key)
-        ):
+        gone = handle is None or self._main_and_init_gone(handle)
+        if gone and not self._backend.members(protocol.directory_name(*key)) and self._output_complete(handle):
             if handle is not None:
                 self._close_handle(handle)
             self.dispatch(events.CgroupEmpty(key))
@@ -555,6 +555,13 @@ class Runtime:
                 return
             handle.checking = True
         self._loop.call_later(delay_s, lambda: self._check_again(key, delay_s))
+
+    def _output_complete(self, handle: AttemptHandle | None) -> bool:
+        """Return whether the last output has reached the files, or has taken too long."""
+        if handle is None or self._outputs.flushed(handle.name):
+            return True
+        handle.flush_deadline_ns = handle.flush_deadline_ns or self._loop.now_ns() + int(FLUSH_TIMEOUT_S * 1e9)
+        return self._loop.now_ns() > handle.flush_deadline_ns
 
     def _main_and_init_gone(self, handle: AttemptHandle) -> bool:
         """Return whether the main process and init have exited.

@@ -54,6 +54,7 @@ OOM_SCORE_MIN: Final = 1
 """Lowest ``oom_score_adj`` for a workload. The node's own processes have 0."""
 PRE_EXEC_NAME: Final = "skerry-waits"
 """Name of a main process before exec. It tells a new sandboxer that the workload never ran."""
+PRE_EXEC_NAMES: Final = (PRE_EXEC_NAME, "runc:[2:INIT]")
 STDIO: Final = (0, 1, 2)
 SIGNALS: Final = tuple(sorted(signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}))
 UNPRIVILEGED_HINT: Final = (
@@ -141,8 +142,10 @@ class SharedResources:
     """RLIMIT_NOFILE for workloads. The sandboxer raises its own."""
 
 
-def run_init(shared: SharedResources, config: SpawnConfig, parent: int, helper: int, sync: SyncSocket) -> NoReturn:
-    """Run as PID 1 of a workload. `helper` is the PID of the rootless fork helper, or -1."""
+def run_init(
+    shared: SharedResources, config: SpawnConfig, parent: int, helper: int, sync: SyncSocket, *, context: bytes
+) -> NoReturn:
+    """Run as PID 1 of a workload. `helper` is the PID of the process that forked it if that is not `parent`, or -1."""
     try:
         syscalls.close_all_but(shared.null_fd, shared.init_fd, sync.as_init())
         if config.uid_base:
@@ -153,13 +156,13 @@ def run_init(shared: SharedResources, config: SpawnConfig, parent: int, helper: 
         os.chdir("/")
         for fd in STDIO:
             os.dup2(shared.null_fd, fd, inheritable=True)
-        _reset_signals()
+        reset_signals()
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel then reaps orphans in the namespace
         if shared.features.capabilities:
             syscalls.drop_capabilities()
         syscalls.prctl(syscalls.PR_SET_DUMPABLE, 0)  # the workload may start before init execs its non-dumpable binary
         if sync.receive() == GO:
-            enter.keep_context(context_of(config).encode())
+            enter.keep_context(context)
             exec_init(shared.init_fd)
     finally:
         os._exit(FAILED_STATUS)
@@ -188,12 +191,12 @@ def run_main(
         if shared.features.namespaces:
             _enter_namespaces(config, progress)
         progress.step = "setting limits"
-        _set_rlimits(shared, config.address_space_bytes)
+        set_rlimits(shared, config.address_space_bytes)
         progress.step = "opening its files"
         os.chdir(config.directory)
         for fd, source in zip(STDIO, (shared.null_fd, config.stdout, config.stderr), strict=True):
             os.dup2(source, fd, inheritable=True)
-        _reset_signals()
+        reset_signals()
         syscalls.set_name(PRE_EXEC_NAME)
         if sync is not None and config.uid_base:
             progress.step = "entering its user namespace"
@@ -265,7 +268,8 @@ def _enter_namespaces(config: SpawnConfig, progress: _SetupProgress) -> None:
         progress.masked = namespaces.mask_directory(config.data_dir, config.directory)
 
 
-def _set_rlimits(shared: SharedResources, address_space_bytes: int) -> None:
+def set_rlimits(shared: SharedResources, address_space_bytes: int) -> None:
+    """Give this process a workload's resource limits. An `address_space_bytes` of 0 means unlimited."""
     resource.setrlimit(resource.RLIMIT_NOFILE, shared.nofile_limit)
     resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
     if address_space_bytes:
@@ -291,6 +295,13 @@ def context_of(config: SpawnConfig) -> enter.Context:
         oom_score=oom_score(config.memory_request_bytes),
         address_space_bytes=config.address_space_bytes,
     )
+
+
+def restrict(shared: SharedResources, context: enter.Context) -> None:
+    """Give this process, which has joined a workload's namespaces, the workload's limits and privileges."""
+    set_rlimits(shared, context.address_space_bytes)
+    reset_signals()
+    _drop_privileges(shared.features, context)
 
 
 def _drop_privileges(features: IsolationFeatures, config: SpawnConfig | enter.Context) -> None:
@@ -319,7 +330,7 @@ def _die_with_parent(parent: int, helper: int) -> None:
         os._exit(FAILED_STATUS)
 
 
-def _reset_signals() -> None:
+def reset_signals() -> None:
     """Reset signal handlers and the signal mask. Ignored and blocked signals would survive exec."""
     for number in SIGNALS:
         with contextlib.suppress(OSError, ValueError):
@@ -370,7 +381,7 @@ class ProcessDriver:
         self._own_namespace = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
         null = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
         files = resource.getrlimit(resource.RLIMIT_NOFILE)
-        self._shared = SharedResources(features, null, create_init_memfd(), files)
+        self.shared = SharedResources(features, null, create_init_memfd(), files)
         resource.setrlimit(resource.RLIMIT_NOFILE, (files[1], files[1]))  # each workload needs several fds
 
     def spawn(self, config: SpawnConfig) -> Child:
@@ -409,12 +420,7 @@ class ProcessDriver:
 
     def exec(self, config: ExecConfig) -> int:
         """See `Driver.exec`."""
-        return enter.start(config, self._restrict)
-
-    def _restrict(self, context: enter.Context) -> None:
-        _set_rlimits(self._shared, context.address_space_bytes)
-        _reset_signals()
-        _drop_privileges(self._features, context)
+        return enter.start(config, lambda context: restrict(self.shared, context))
 
     def _fork(self, config: SpawnConfig, parent: int, child: Child, main: tuple[int, int, int]) -> None:
         """Fork init, then main, into the newly unshared PID namespace."""
@@ -422,7 +428,7 @@ class ProcessDriver:
         try:
             child.init_pid = os.fork()
             if child.init_pid == 0:
-                run_init(self._shared, config, parent, self._helper, sync)
+                run_init(self.shared, config, parent, self._helper, sync, context=child.context)
             self._fork_main(config, parent, child, main, sync)
         finally:
             sync.close()
@@ -434,7 +440,7 @@ class ProcessDriver:
         child.pid = os.fork()
         if child.pid == 0:
             os.close(gate_write)
-            run_main(self._shared, config, parent, gate_read, report_write, sync)
+            run_main(self.shared, config, parent, gate_read, report_write, sync)
 
     def _fork_in_user_namespace(
         self, config: SpawnConfig, parent: int, child: Child, main: tuple[int, int, int]

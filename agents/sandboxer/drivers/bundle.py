@@ -1,0 +1,157 @@
+"""Build an OCI runtime bundle: the root file system and ``config.json`` (opencontainers/runtime-spec, version 1.0).
+
+The bundle lives on a tmpfs in a private mount namespace. It therefore never reaches a disk, although it holds the
+workload's variables, and the kernel removes it together with the overlay whichever process crashes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import platform
+import stat
+from typing import Any, Final
+
+from agents.sandboxer.drivers.base import SpawnConfig
+from agents.sandboxer.linux import etc, mounts, seccomp, syscalls
+from agents.sandboxer.linux.uids import BLOCK_SIZE
+from agents.sandboxer.spec import Mount
+
+DIRECTORY: Final = "/tmp"  # noqa: S108 - a private mount point
+ROOTFS: Final = f"{DIRECTORY}/rootfs"
+UPPER: Final = "upper"
+"""The directory, inside the attempt's working directory, that receives what the workload writes to its image."""
+_MASKED: Final = (
+    *(f"/proc/{name}" for name in ("acpi", "asound", "kcore", "keys", "latency_stats", "scsi", "timer_list")),
+    "/sys/firmware",
+    "/sys/devices/virtual/powercap",
+)
+_READ_ONLY: Final = tuple(f"/proc/{name}" for name in ("bus", "fs", "irq", "sys", "sysrq-trigger"))
+_KERNEL_MOUNTS: Final = (
+    ("/proc", "proc", "nosuid,noexec,nodev"),
+    ("/dev", "tmpfs", "nosuid,mode=755,size=65536k"),
+    ("/dev/pts", "devpts", "nosuid,noexec,newinstance,ptmxmode=0666,mode=0620,gid=5"),
+    ("/dev/shm", "tmpfs", "nosuid,noexec,nodev,mode=1777"),  # noqa: S108 - a mount point
+    ("/dev/mqueue", "mqueue", "nosuid,noexec,nodev"),
+)
+_RUNTIME_OWNED: Final = ("dev", "proc", "sys")
+"""Directories that the runtime mounts over. It must also make the mounts inside them, or it would hide them."""
+
+
+def write(config: SpawnConfig, init_pid: int) -> None:
+    """Create the bundle at `DIRECTORY`. Call this in a private mount namespace. Raises OSError."""
+    sources = [(mount, _clone(mount)) for mount in mounts.in_order(config.mounts)]
+    layers = _open_layers(config)
+    syscalls.mount("skerry", DIRECTORY, "tmpfs", syscalls.MS_NOSUID | syscalls.MS_NODEV, "mode=0711")
+    os.mkdir(ROOTFS)
+    # Without "volatile", unmounting would sync the node's whole disk for files that are never used again.
+    options = ",".join(f"{name}=/proc/self/fd/{fd}" for name, fd in layers.items()) + ",volatile"
+    syscalls.mount("overlay", ROOTFS, "overlay", syscalls.MS_NODEV, options)
+    root = os.open(ROOTFS, os.O_PATH | os.O_CLOEXEC)
+    _write_etc(config, root)
+    binds = [("/sys", "/sys")]
+    for number, (mount, tree) in enumerate(sources):
+        try:
+            if os.path.normpath(mount.target).lstrip("/").partition("/")[0] in _RUNTIME_OWNED:
+                binds.append((f"{DIRECTORY}/mount{number}", mount.target))
+                mounts.attach(tree, os.open(DIRECTORY, os.O_PATH | os.O_CLOEXEC), f"mount{number}")
+            else:
+                mounts.attach(tree, root, mount.target)
+        except OSError as error:
+            raise _mount_error(mount, error) from error
+    with open(f"{DIRECTORY}/config.json", "x", encoding="utf-8") as file:
+        json.dump(runtime_config(config, init_pid, binds), file)
+
+
+def _clone(mount: Mount) -> int:
+    try:
+        return mounts.clone(mount)
+    except OSError as error:
+        raise _mount_error(mount, error) from error
+
+
+def _mount_error(mount: Mount, error: OSError) -> OSError:
+    return OSError(f"mounting {mount.target[:200]!r}: {error.strerror or error}")
+
+
+def _open_layers(config: SpawnConfig) -> dict[str, int]:
+    """Open the overlay's directories. Descriptors stay valid under the tmpfs, and need no escaping as options."""
+    image = os.stat(config.rootfs)
+    upper, work = f"{config.directory}/{UPPER}", f"{config.directory}/overlay"
+    for path in (upper, work):
+        os.mkdir(path)
+    os.chown(upper, config.uid_base, config.uid_base)
+    os.chmod(upper, stat.S_IMODE(image.st_mode) | 0o555)  # noqa: S103 - it becomes the mode of /
+    paths = {"lowerdir": config.rootfs, "upperdir": upper, "workdir": work}
+    return {name: os.open(path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC) for name, path in paths.items()}
+
+
+def _write_etc(config: SpawnConfig, root: int) -> None:
+    """Replace the image's network files, which may be symlinks."""
+    directory = mounts.open_or_create(root, "etc", syscalls.RESOLVE_IN_ROOT)
+    for name, text in etc.network_files(config.hostname, config.address, host_network=not config.own_network).items():
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(name, dir_fd=directory)
+        fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644, dir_fd=directory)
+        os.fchown(fd, config.uid_base, config.uid_base)
+        with open(fd, "w", encoding="utf-8") as file:
+            file.write(text)
+
+
+def runtime_config(config: SpawnConfig, init_pid: int, binds: list[tuple[str, str]]) -> dict[str, Any]:
+    """Return the contents of ``config.json``. `binds` are (source, target) pairs.
+
+    The container joins the user and PID namespaces of `init_pid`, and inherits the runtime's network namespace.
+    """
+    user = config.user
+    bounding = [f"CAP_{name}" for name in config.capabilities]
+    held = [] if user.uid else bounding
+    ids = [{"containerID": 0, "hostID": config.uid_base, "size": BLOCK_SIZE}]
+    joined = [{"type": kind, "path": f"/proc/{init_pid}/ns/{kind}"} for kind in ("user", "pid")]
+    return {
+        "ociVersion": "1.0.2",
+        "hostname": config.hostname,
+        "root": {"path": ROOTFS, "readonly": config.read_only_root},
+        "process": {
+            "args": config.task.command,
+            "env": [f"{name}={value}" for name, value in config.env.items()],
+            "cwd": config.task.working_dir or "/",
+            "user": {"uid": user.uid, "gid": user.gid, "additionalGids": user.groups},
+            "capabilities": {"bounding": bounding, "permitted": held, "effective": held},
+            "noNewPrivileges": True,
+        },
+        "mounts": [
+            *(
+                {"destination": target, "type": kind, "source": kind, "options": options.split(",")}
+                for target, kind, options in _KERNEL_MOUNTS
+            ),
+            *({"destination": target, "type": "bind", "source": path, "options": ["rbind"]} for path, target in binds),
+        ],
+        "linux": {
+            "namespaces": [*joined, *({"type": kind} for kind in ("mount", "uts", "ipc"))],
+            "uidMappings": ids,
+            "gidMappings": ids,
+            "maskedPaths": _MASKED,
+            "readonlyPaths": _READ_ONLY,
+            "seccomp": _seccomp_profile(),
+        },
+    }
+
+
+def _seccomp_profile() -> dict[str, Any]:
+    """Express the allowlist of `linux.seccomp` as an OCI profile. The format cannot exclude single ioctls."""
+
+    def allow(name: str, **condition: int | str) -> dict[str, Any]:
+        return {"names": [name], "action": "SCMP_ACT_ALLOW", "args": [{"index": 0, **condition}]}
+
+    return {
+        "defaultAction": "SCMP_ACT_ERRNO",
+        "syscalls": [
+            {"names": [*seccomp.allowed_syscalls(platform.machine()), "ioctl"], "action": "SCMP_ACT_ALLOW"},
+            {"names": [*seccomp.UNIMPLEMENTED], "action": "SCMP_ACT_ERRNO", "errnoRet": errno.ENOSYS},
+            allow("clone", op="SCMP_CMP_MASKED_EQ", value=seccomp.NAMESPACE_FLAGS, valueTwo=0),
+            *(allow("socket", op="SCMP_CMP_EQ", value=family) for family in seccomp.SOCKET_FAMILIES),
+        ],
+    }

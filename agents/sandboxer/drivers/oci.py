@@ -1,0 +1,313 @@
+"""The ``oci`` driver: run a container image with runc.
+
+The sandboxer forks a short-lived *launcher*, so that it never waits for runc itself. The launcher
+
+1. starts the same init as the process driver, in new user and PID namespaces,
+2. enters private mount and network namespaces, and writes the bundle,
+3. runs ``runc create``, which joins init's namespaces, and moves the container into the sandboxer's cgroups,
+4. reports the PIDs, waits for `Container.allow_exec`, runs ``runc start`` and exits.
+
+Init and the container's process are then children of the sandboxer, which is a subreaper, and are supervised like any
+other workload. No runc process or state remains. If the launcher ends early, init exits and takes the container along.
+
+Output goes through pipes, because images reopen ``/dev/stdout``, which would truncate a file or be denied to another
+user. A ``cat`` per stream appends to the output file, and outlives the sandboxer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import os
+import platform
+import select
+import shutil
+import signal
+import subprocess
+import time
+from dataclasses import dataclass, replace
+from typing import Final, NoReturn
+
+from agents.sandboxer.drivers import bundle, enter, process
+from agents.sandboxer.drivers.base import ExecConfig, SpawnConfig
+from agents.sandboxer.linux import identity, network, syscalls
+from agents.sandboxer.linux.namespaces import GO, SyncSocket
+from agents.sandboxer.linux.uids import BLOCK_SIZE
+from agents.sandboxer.spec import ROOT, Task
+
+RUNC_TIMEOUT_S: Final = 30
+SMOKE_TIMEOUT_S: Final = 10.0
+SMOKE_POLL_S: Final = 0.002
+ERROR_LENGTH_MAX: Final = 600
+PASSWD_BYTES_MAX: Final = 1 << 20
+_CONTAINER_ID: Final = "workload"
+_COPY: Final = "until cat; do sleep 1; done"
+"""If the disk is full, output is dropped. Exiting would kill the workload with SIGPIPE."""
+
+
+@dataclass(slots=True)
+class Container:
+    """A container that the launcher is creating, or that waits for `allow_exec`. See `base.Child`."""
+
+    launcher_pidfd: int
+    creating: int
+    gate: int
+    report: int
+    context: bytes
+    pid: int = 0
+    pidfd: int = -1
+    init_pid: int = 0
+    init_pidfd: int = -1
+
+    def finish_creation(self) -> None:
+        """Read the PIDs from the launcher, or raise its error as OSError."""
+        created = os.read(self.creating, process.REPORT_BYTES_MAX)
+        if not created:
+            with contextlib.suppress(BlockingIOError):
+                if reason := process.parse_exec_report(os.read(self.report, process.REPORT_BYTES_MAX)):
+                    raise OSError(reason)
+            raise OSError("the launcher of runc was killed")
+        self._close("creating")
+        self.init_pid, self.pid = json.loads(created)
+        self.init_pidfd = os.pidfd_open(self.init_pid)
+        self.pidfd = os.pidfd_open(self.pid)
+
+    def allow_exec(self) -> None:
+        """Let the launcher start the container."""
+        with contextlib.suppress(BrokenPipeError):
+            os.write(self.gate, GO)
+        self._close("gate", "launcher_pidfd")
+
+    def abort(self) -> None:
+        """Kill the launcher, and thereby everything that it created."""
+        for pidfd in (self.launcher_pidfd, self.init_pidfd):
+            if pidfd >= 0:
+                syscalls.LINUX.signal(pidfd, signal.SIGKILL)
+        self._close("launcher_pidfd", "creating", "gate", "report", "pidfd", "init_pidfd")
+
+    def _close(self, *names: str) -> None:
+        for name in names:
+            if getattr(self, name) >= 0:
+                os.close(getattr(self, name))
+                setattr(self, name, -1)
+
+
+class OciDriver:
+    """Run workloads from images. `runc` is the path of the runtime."""
+
+    def __init__(self, runc: str, shared: process.SharedResources) -> None:
+        self._runc = runc
+        self._shared = shared
+
+    def spawn(self, config: SpawnConfig) -> Container:
+        """See `Driver.spawn`."""
+        config = replace(
+            config,
+            task=replace(config.task, working_dir=config.task.working_dir or "/"),
+            env={"HOSTNAME": config.hostname, **config.env},
+        )
+        context = process.context_of(config).encode()
+        parent = os.getpid()
+        with contextlib.ExitStack() as ours, contextlib.ExitStack() as theirs:
+            creating, created = _pipe(ours, theirs)
+            gate, opener = _pipe(theirs, ours)
+            report, reporter = _pipe(ours, theirs)
+            os.set_blocking(report, False)
+            pid = os.fork()
+            if pid == 0:
+                self._launch(config, context, parent, (created, gate, reporter))
+            container = Container(os.pidfd_open(pid), creating, opener, report, context)
+            ours.pop_all()
+        return container
+
+    def exec(self, config: ExecConfig) -> int:
+        """See `Driver.exec`. Unlike ``runc exec``, this needs no stored state and starts no further program."""
+        return enter.start(config, self._restrict)
+
+    def _restrict(self, context: enter.Context) -> None:
+        process.restrict(self._shared, context)
+        if "HOME" not in context.env:
+            context.env["HOME"] = _home_directory(context.user.uid)
+
+    def _launch(self, config: SpawnConfig, context: bytes, parent: int, pipes: tuple[int, int, int]) -> NoReturn:
+        """Run as the launcher."""
+        created, gate, report = pipes
+        shared = self._shared
+        try:
+            process.reset_signals()
+            os.setsid()
+            os.umask(0o022)
+            syscalls.set_name("skerry-runc")
+            syscalls.close_all_but(
+                *pipes, *config.cgroup_fds, config.stdout, config.stderr, shared.null_fd, shared.init_fd
+            )
+            init_pid, sync = self._start_init(config, context, parent)
+            stdout, stderr = (_start_copier(fd, config.uid_base) for fd in (config.stdout, config.stderr))
+            _enter_namespaces(config)
+            bundle.write(config, init_pid)
+            process.set_rlimits(shared, 0)
+            syscalls.set_oom_score(process.oom_score(config.memory_request_bytes))
+            pid_file = f"{bundle.DIRECTORY}/pid"
+            options = ("--bundle", bundle.DIRECTORY, "--pid-file", pid_file, "--no-new-keyring")
+            self._run("create", *options, stdout=stdout, stderr=stderr)
+            os.close(stdout)
+            os.close(stderr)
+            with open(pid_file, "rb") as file:
+                pid = int(file.read())
+            for fd in config.cgroup_fds:  # only now, so that runc itself does not count against the limits
+                os.write(fd, b"%d" % pid)
+            os.write(created, json.dumps([init_pid, pid]).encode())
+            if os.read(gate, len(GO)) == GO:
+                sync.send(GO)
+                os.write(report, process.EXEC_MARK)
+                self._run("start", stdout=shared.null_fd, stderr=shared.null_fd)
+        except BaseException as error:
+            os.write(report, json.dumps({"why": (str(error) or repr(error))[:ERROR_LENGTH_MAX]}).encode())
+        finally:
+            os._exit(0)
+
+    def _start_init(self, config: SpawnConfig, context: bytes, parent: int) -> tuple[int, SyncSocket]:
+        """Start init through a helper. Its user namespace must own the PID namespace, or runc cannot mount /proc."""
+        sync = SyncSocket()
+        helper = os.fork()
+        if helper == 0:
+            try:
+                sync.as_init()
+                helper = os.getpid()
+                syscalls.unshare(syscalls.CLONE_NEWUSER | syscalls.CLONE_NEWPID)
+                if init_pid := os.fork():
+                    sync.send(b"%d" % init_pid)
+                elif sync.receive():
+                    identity.become(ROOT, ())
+                    process.run_init(self._shared, replace(config, uid_base=0), parent, helper, sync, context=context)
+            except OSError as error:
+                sync.send(str(error).encode())
+            finally:
+                os._exit(0)
+        sync.as_main()
+        os.waitpid(helper, 0)
+        answer = sync.receive().decode()
+        if not answer.isdecimal():
+            raise OSError(f"creating its namespaces: {answer}")
+        for kind in ("uid", "gid"):
+            syscalls.write_kernel_file(f"/proc/{answer}/{kind}_map", f"0 {config.uid_base} {BLOCK_SIZE}")
+        sync.send(b"mapped")
+        return int(answer), sync
+
+    def _run(self, command: str, *options: str, stdout: int, stderr: int) -> None:
+        """Run runc, and raise its last error as OSError. ``--rootless`` makes it accept read-only cgroups."""
+        log = f"{bundle.DIRECTORY}/{command}.log"
+        common = ("--root", f"{bundle.DIRECTORY}/state", "--rootless=true", "--log", log, "--log-format", "json")
+        signal.alarm(RUNC_TIMEOUT_S)  # kills the launcher, even if no sandboxer is left to do so
+        status = subprocess.call(  # noqa: S603
+            [self._runc, *common, command, *options, _CONTAINER_ID],
+            stdin=self._shared.null_fd,
+            stdout=stdout,
+            stderr=stderr,
+            env={},
+            preexec_fn=lambda: syscalls.prctl(syscalls.PR_SET_PDEATHSIG, signal.SIGKILL),
+        )
+        signal.alarm(0)
+        if status:
+            with contextlib.suppress(FileNotFoundError, ValueError, IndexError), open(log, "rb") as file:
+                raise OSError(json.loads(file.readlines()[-1])["msg"])
+            raise OSError(f"runc {command} exited with status {status}")
+
+
+def _pipe(reader: contextlib.ExitStack, writer: contextlib.ExitStack) -> tuple[int, int]:
+    read, write = os.pipe2(os.O_CLOEXEC)
+    reader.callback(os.close, read)
+    writer.callback(os.close, write)
+    return read, write
+
+
+def _start_copier(file: int, owner: int) -> int:
+    """Return a pipe whose contents are appended to `file`. The file stays locked until all of it has been written."""
+    read, write = os.pipe2(os.O_CLOEXEC)
+    os.fchown(write, owner, owner)
+    os.fchmod(write, 0o666)
+    fcntl.flock(file, fcntl.LOCK_SH)
+    stdio = [
+        (os.POSIX_SPAWN_DUP2, read, 0),
+        (os.POSIX_SPAWN_DUP2, file, 1),
+        (os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0),
+    ]
+    os.posix_spawn("/bin/sh", ["skerry-output", "-c", _COPY], {"PATH": process.DEFAULT_PATH}, file_actions=stdio)
+    os.close(read)
+    os.close(file)
+    return write
+
+
+def _enter_namespaces(config: SpawnConfig) -> None:
+    """Enter the namespaces that runc inherits.
+
+    The network namespace belongs to the node's user namespace, so NET_RAW does not let a workload forge packets. The
+    read-only /sys also keeps runc from creating cgroups.
+    """
+    host_netlink = network.Netlink() if config.veth else None
+    syscalls.unshare(syscalls.CLONE_NEWNS | (syscalls.CLONE_NEWNET if config.own_network else 0))
+    syscalls.mount("none", "/", None, syscalls.MS_REC | syscalls.MS_PRIVATE)
+    # A user namespace may mount /proc only where one is fully visible, which it is not inside a container.
+    syscalls.mount("proc", "/proc", "proc", syscalls.MS_NOSUID | syscalls.MS_NODEV | syscalls.MS_NOEXEC)
+    syscalls.mount_read_only("/sys")
+    if config.own_network:
+        network.configure_namespace(config.veth, host_netlink)
+        groups = f"{config.uid_base} {config.uid_base + BLOCK_SIZE - 1}"
+        syscalls.write_kernel_file("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")
+        syscalls.write_kernel_file("/proc/sys/net/ipv4/ping_group_range", groups)
+
+
+def _home_directory(uid: int) -> str:
+    """Return the home directory of `uid` in the image's /etc/passwd, as runc does for the main process."""
+    with contextlib.suppress(OSError), open("/etc/passwd", "rb") as file:
+        for line in os.fsdecode(file.read(PASSWD_BYTES_MAX)).splitlines():
+            match line.split(":"):
+                case [_, _, number, _, _, home, *_] if number == str(uid):
+                    return home
+    return "/"
+
+
+def probe(runc: str, shared: process.SharedResources, uid_base: int, data_dir: str) -> tuple[OciDriver | None, str]:
+    """Run a tiny container. Return (the driver, "") if that works, or else (None, the reason and the remedy)."""
+    path = shutil.which(runc) or shutil.which(runc, path=process.DEFAULT_PATH)
+    program = process.build_init_elf(platform.machine())
+    if path is None:
+        return None, f"{runc} was not found; install the package runc and restart the sandboxer"
+    if program is None:
+        return None, f"the architecture {platform.machine()} is not supported"
+    driver = OciDriver(path, shared)
+    directory = f"{data_dir}/oci-smoke"
+    shutil.rmtree(directory, ignore_errors=True)
+    try:
+        os.makedirs(f"{directory}/image")
+        with open(f"{directory}/image/smoke", "wb") as file:
+            file.write(program)
+            os.fchmod(file.fileno(), 0o755)
+        with open(f"{directory}/output", "ab") as output:
+            stdout, stderr = output.fileno(), os.dup(output.fileno())
+            config = SpawnConfig(Task(("/smoke",)), {}, directory, stdout, stderr, (), die_with_parent=True)
+            try:
+                _smoke_run(driver.spawn(replace(config, uid_base=uid_base, rootfs=f"{directory}/image")))
+            finally:
+                os.close(stderr)
+    except OSError as error:
+        return None, f"a test container failed: {error}; it needs runc 1.1 and a data directory that supports overlayfs"
+    finally:
+        shutil.rmtree(directory, ignore_errors=True)
+    return driver, ""
+
+
+def _smoke_run(container: Container) -> None:
+    deadline = time.monotonic() + SMOKE_TIMEOUT_S
+    try:
+        if not select.select([container.creating], [], [], SMOKE_TIMEOUT_S)[0]:
+            raise OSError("runc create timed out")
+        container.finish_creation()
+        container.allow_exec()
+        while (stat := syscalls.process_stat(container.pid)) is None or stat.zombie or stat.name != "smoke":
+            if stat is None or stat.zombie or time.monotonic() > deadline:
+                raise OSError("its program did not start")
+            time.sleep(SMOKE_POLL_S)
+    finally:
+        container.abort()
