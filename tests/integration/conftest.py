@@ -30,13 +30,19 @@ def shared() -> Iterator[Path]:
 
 
 @pytest.fixture
-async def make_rig(tmp_path: Path, other_cgroups: Decoys) -> AsyncIterator[Callable[..., Rig]]:
+def driver() -> str:
+    """The driver that starts a rig's workloads. See `both_drivers`."""
+    return "process"
+
+
+@pytest.fixture
+async def make_rig(tmp_path: Path, other_cgroups: Decoys, driver: str) -> AsyncIterator[Callable[..., Rig]]:
     """Makes sandboxers that are removed with everything of theirs at the end."""
     made: list[Rig] = []
 
     def make(cgroups: str = "auto", numbers: str = "") -> Rig:
         number = next(_numbers)
-        made.append(Rig(tmp_path / f"node{number}", f"t{os.getpid()}-{number}", cgroups, numbers))
+        made.append(Rig(tmp_path / f"node{number}", f"t{os.getpid()}-{number}", cgroups, numbers, driver))
         return made[-1]
 
     yield make

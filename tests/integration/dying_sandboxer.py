@@ -12,7 +12,6 @@ from collections.abc import Callable
 from typing import Any
 
 from agents.sandboxer import __main__, events, runtime
-from agents.sandboxer.drivers import process
 
 
 def die(*_: Any, **__: Any) -> Any:
@@ -47,7 +46,7 @@ def arm(step: str) -> None:
     elif step == "forked":
         runtime.Launcher._record_pids = die  # type: ignore[method-assign]
     elif step == "recorded":
-        process.Child.allow_exec = die  # type: ignore[method-assign]
+        runtime.Runtime._may_run = die  # type: ignore[method-assign]
     elif step == "executed":
         runtime.Runtime.dispatch = on_event(events.Executed)  # type: ignore[method-assign]
     elif step == "exit-seen":

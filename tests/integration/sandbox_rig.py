@@ -5,14 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import signal
 import subprocess
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
+import pytest
+
+from agents.hooks import Launch
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.linux import uids
+from agents.sandboxer.spec import Mount
 from agents.sandboxer_client import SandboxClient, SandboxerOptions, WorkloadEvent, WorkloadRecord
 from scheduler.model.agent_protocol import NO_CAPACITY, Assignment
 from scheduler.model.task import Task
@@ -99,10 +104,35 @@ async def until(condition: Callable[[], object], what: str) -> None:
         raise AssertionError(f"not within {DEADLINE_S} s: {what}") from None
 
 
+both_drivers = pytest.mark.parametrize("driver", ["process", "oci"])
+"""Marks the contract suite: the tests that every driver must pass. Select it with ``-k oci``."""
+
+
+class ImageClient(SandboxClient):
+    """Starts workloads with the oci driver, in an image that borrows the node's /usr, so that its commands work."""
+
+    rootfs: Path
+
+    async def start(self, assignment: Assignment, *, launch: Launch | None = None, **more: int) -> WorkloadRecord:
+        if not self.rootfs.exists():
+            self.rootfs.mkdir()
+            for name in ("bin", "sbin", "lib", "lib64"):
+                (self.rootfs / name).symlink_to(f"usr/{name}")
+        launch = launch or Launch.of(assignment)
+        if "rootfs" not in launch.spec:
+            shared = set(re.findall(r"/tmp/skerry-shared-\w+", " ".join(launch.argv)))
+            launch.mounts += [Mount("/usr", "/usr", read_only=True), *(Mount(path, path) for path in shared)]
+        launch.spec = {"driver": "oci", "rootfs": str(self.rootfs), **launch.spec}
+        return await super().start(assignment, launch=launch, **more)
+
+
 class Rig:
     """One node's sandboxer and its client."""
 
-    def __init__(self, directory: Path, node: str, cgroups: str = "auto", numbers: str = "") -> None:
+    def __init__(
+        self, directory: Path, node: str, cgroups: str = "auto", numbers: str = "", driver: str = "process"
+    ) -> None:
+        self.driver = driver
         self.directory = directory
         self.node = node
         self.options = SandboxerOptions(
@@ -110,6 +140,7 @@ class Rig:
             cluster=CLUSTER,
             cgroups=cgroups,
             users=numbers,
+            runc="runc" if driver == "oci" else "",
             trace_dir=str(directory / "trace"),
             output_bytes_max=1 << 20,
         )
@@ -117,7 +148,10 @@ class Rig:
         self._events: AsyncIterator[WorkloadEvent]
 
     async def connect(self) -> SandboxClient:
-        self.client = await SandboxClient.connect(self.directory, start_if_absent=True, options=self.options)
+        kind = ImageClient if self.driver == "oci" else SandboxClient
+        self.client = await kind.connect(self.directory, start_if_absent=True, options=self.options)
+        if isinstance(self.client, ImageClient):
+            self.client.rootfs = self.directory / "image"
         self._events = self.client.events()
         return self.client
 

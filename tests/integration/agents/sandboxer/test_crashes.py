@@ -20,7 +20,7 @@ from agents.sandboxer import journal, protocol
 from agents.sandboxer.cgroups import base
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer_client import SandboxerGone, SandboxerRefused
-from tests.integration.sandbox_rig import CLUSTER, Rig, alive, assignment, children, trees, until
+from tests.integration.sandbox_rig import CLUSTER, Rig, alive, assignment, both_drivers, children, trees, until
 
 pytestmark = pytest.mark.root
 
@@ -61,6 +61,7 @@ async def test_workloads_do_not_notice_the_death_of_an_agent(rig: Rig, shared: P
 
 
 @pytest.mark.parametrize("kind", ["hybrid", "v1"])
+@both_drivers
 async def test_sandboxer_kill_spares_keep_workloads_kills_stop_workloads_and_preserves_exit_status(
     make_rig: Callable[..., Rig], shared: Path, kind: str
 ) -> None:
@@ -95,6 +96,7 @@ async def test_sandboxer_kill_spares_keep_workloads_kills_stop_workloads_and_pre
     assert not alive(signalled.pid)
 
 
+@both_drivers
 async def test_adopted_workload_keeps_its_memory_limit_and_is_oom_killed_as_a_whole(rig: Rig, shared: Path) -> None:
     script = f"while [ ! -e {shared / 'go'} ]; do sleep 0.02; done; "
     script += "python3 -c 'x=[]\nwhile 1: x.append(bytearray(1<<20))'; sleep 60"
@@ -179,6 +181,7 @@ async def test_fences_and_exits_outlive_the_sandboxer(rig: Rig) -> None:
         ("exit-durable", True, {"exited"}),
     ],
 )
+@both_drivers
 async def test_kill_at_every_step_of_a_start_and_an_exit(
     make_rig: Callable[..., Rig], shared: Path, step: str, ran: bool, reasons: set[str]
 ) -> None:
@@ -396,7 +399,7 @@ def linux_kill(pidfd: int) -> None:
 async def launch_dying(rig: Rig, step: str) -> None:
     rig.directory.mkdir(exist_ok=True)
     command = [sys.executable, "-S", "-s", str(ROOT / "tests/integration/dying_sandboxer.py"), step, "--detach"]
-    command += ["--dir", str(rig.directory), "--node", rig.node, "--cluster", CLUSTER]
+    command += ["--dir", str(rig.directory), "--node", rig.node, "--runc", rig.options.runc, "--cluster", CLUSTER]
     environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT)}
     with (rig.directory / "dying.log").open("ab") as log:
         done = await asyncio.to_thread(

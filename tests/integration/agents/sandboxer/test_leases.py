@@ -11,7 +11,7 @@ from collections.abc import Callable
 import pytest
 
 from agents.sandboxer_client import SandboxerRefused
-from tests.integration.sandbox_rig import Rig, alive, assignment, until
+from tests.integration.sandbox_rig import Rig, alive, assignment, both_drivers, until
 
 pytestmark = pytest.mark.root
 
@@ -24,6 +24,7 @@ def now_ns() -> int:
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
 
 
+@both_drivers
 async def test_lease_expiry_without_an_agent_stops_only_stop_workloads(rig: Rig) -> None:
     deadline_ns = await rig.renew(0.6, 5)
     strict = await rig.client.start(

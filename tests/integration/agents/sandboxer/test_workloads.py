@@ -15,7 +15,7 @@ import pytest
 from agents.sandboxer import protocol
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, SandboxerUnavailable, WorkloadRecord
-from tests.integration.sandbox_rig import CLUSTER, Decoys, Rig, alive, assignment, children, trees, until
+from tests.integration.sandbox_rig import CLUSTER, Decoys, Rig, alive, assignment, both_drivers, children, trees, until
 
 pytestmark = pytest.mark.root
 
@@ -57,6 +57,7 @@ async def test_missing_or_forbidden_working_dir_fails_the_start(rig: Rig) -> Non
 
 
 @pytest.mark.parametrize("kind", V1_KINDS)
+@both_drivers
 async def test_limit_files_equal_the_spec(make_rig: Callable[..., Rig], kind: str) -> None:
     rig = make_rig(kind)
     client = await rig.connect()
@@ -81,6 +82,7 @@ async def test_limit_files_equal_the_spec(make_rig: Callable[..., Rig], kind: st
         ("kill -KILL $$", None, 9, "signaled"),
     ],
 )
+@both_drivers
 async def test_exit_codes_and_signals_are_told_apart(
     rig: Rig, script: str, code: int | None, number: int | None, reason: str
 ) -> None:
@@ -142,6 +144,7 @@ async def test_directories_a_thousand_deep_are_removed_without_harm(rig: Rig) ->
 
 
 @pytest.mark.parametrize("kind", V1_KINDS)
+@both_drivers
 async def test_a_workload_over_its_memory_is_killed_alone_and_reported_oom(
     make_rig: Callable[..., Rig], kind: str
 ) -> None:
@@ -190,6 +193,7 @@ async def test_cpu_is_limited_to_the_quota_and_usage_is_reported(rig: Rig) -> No
     assert usage.node == (cpu_ns, memory_bytes)
 
 
+@both_drivers
 async def test_stopped_workload_can_exit_during_its_grace_period(rig: Rig) -> None:
     script = "trap 'echo bye; exit 5' TERM; echo up; while :; do sleep 0.05; done"
     record = await rig.client.start(assignment("default/kind.0", "/bin/sh", "-c", script))
@@ -225,6 +229,7 @@ async def test_a_stop_without_a_grace_uses_the_workloads_own(rig: Rig) -> None:
     assert 1 <= time.monotonic() - began < 10
 
 
+@both_drivers
 async def test_a_plain_program_ends_at_sigterm_without_waiting(rig: Rig) -> None:
     await rig.client.start(assignment("default/plain.0", "sleep", "60"))
     await rig.client.stop("default/plain.0", 1, 60)
@@ -233,6 +238,7 @@ async def test_a_plain_program_ends_at_sigterm_without_waiting(rig: Rig) -> None
     assert (ended.signal, ended.reason) == (15, "stopped")
 
 
+@both_drivers
 async def test_leftover_processes_are_killed_when_the_main_process_exits(rig: Rig) -> None:
     script = "setsid sleep 1000 & setsid sleep 1000 & echo ready; sleep 0.2; exit 4"
     record = await rig.client.start(assignment("default/mess.0", "/bin/sh", "-c", script))
@@ -300,6 +306,7 @@ async def test_the_environment_is_clean_and_names_the_fencing_token(rig: Rig) ->
     }
 
 
+@both_drivers
 async def test_a_workload_inherits_no_descriptor_no_ignored_signal_and_no_mask(rig: Rig) -> None:
     script = "import os\nprint(sorted(os.listdir('/proc/self/fd'))[:4])\n"
     script += "print([l for l in open('/proc/self/status') if l[:6] in ('SigIgn','SigBlk')])"
@@ -331,6 +338,7 @@ async def test_fifty_starts_at_once_all_run(rig: Rig) -> None:
     assert len((await rig.client.usage()).workloads) == 50
 
 
+@both_drivers
 async def test_a_start_is_idempotent_and_epochs_fence(rig: Rig) -> None:
     first = await rig.client.start(assignment("default/f.0", "sleep", "60", epoch=10))
     again = await rig.client.start(assignment("default/f.0", "sleep", "60", epoch=10))
@@ -402,6 +410,7 @@ async def test_malformed_message_closes_only_that_connection(rig: Rig) -> None:
     assert await rig.client.list() == []
 
 
+@both_drivers
 async def test_output_is_bounded_on_disk_and_offsets_stay_valid(rig: Rig) -> None:
     script = "i=0; while [ $i -lt 300 ]; do head -c 16384 /dev/zero | tr '\\0' x; i=$((i+1)); done; echo; echo last"
     record = await rig.client.start(assignment("default/loud.0", "/bin/sh", "-c", script))
