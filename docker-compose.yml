@@ -41,6 +41,7 @@ x-replica: &replica
 x-replica-environment: &replica-environment
   <<: *environment
   SKERRY_REPLICA_DATA_DIR: /var/lib/skerry/data/replica
+  SKERRY_SECURITY_SECRETS_KEY_FILE: /run/skerry-keys/secrets-key   # on a volume that only replicas mount
   SKERRY_REPLICA_LISTEN_LINKS: 0.0.0.0:7100
   SKERRY_REPLICA_LISTEN_API: 0.0.0.0:7200
 
@@ -67,7 +68,7 @@ services:
       SKERRY_REPLICA_ID: n1
       SKERRY_REPLICA_PEERS: n1=n1:7100,n2=proxy:7112,n3=proxy:7113
     ports: ["127.0.0.1:${SKERRY_PORT_N1-7201}:7200"]
-    volumes: ["credentials:/run/skerry", "trace:/var/lib/skerry/trace", "n1:/var/lib/skerry/data"]
+    volumes: ["credentials:/run/skerry", "trace:/var/lib/skerry/trace", "n1:/var/lib/skerry/data", "keys:/run/skerry-keys"]
   n2:
     <<: *replica
     environment:
@@ -75,7 +76,7 @@ services:
       SKERRY_REPLICA_ID: n2
       SKERRY_REPLICA_PEERS: n1=proxy:7121,n2=n2:7100,n3=proxy:7123
     ports: ["127.0.0.1:${SKERRY_PORT_N2-7202}:7200"]
-    volumes: ["credentials:/run/skerry", "trace:/var/lib/skerry/trace", "n2:/var/lib/skerry/data"]
+    volumes: ["credentials:/run/skerry", "trace:/var/lib/skerry/trace", "n2:/var/lib/skerry/data", "keys:/run/skerry-keys"]
   n3:
     <<: *replica
     environment:
@@ -83,7 +84,7 @@ services:
       SKERRY_REPLICA_ID: n3
       SKERRY_REPLICA_PEERS: n1=proxy:7131,n2=proxy:7132,n3=n3:7100
     ports: ["127.0.0.1:${SKERRY_PORT_N3-7203}:7200"]
-    volumes: ["credentials:/run/skerry", "trace:/var/lib/skerry/trace", "n3:/var/lib/skerry/data"]
+    volumes: ["credentials:/run/skerry", "trace:/var/lib/skerry/trace", "n3:/var/lib/skerry/data", "keys:/run/skerry-keys"]
 
   a1:
     <<: *agent
@@ -184,6 +185,7 @@ services:
     ports: ["127.0.0.1:${SKERRY_PORT_UI:-7200}:7200"]
 
 volumes:
+  keys:
   credentials:
   trace:
   runs:

@@ -26,6 +26,8 @@ from agents.reconcile import Reconciler
 from agents.reporter import Reporter, UsageTracker
 from agents.runner import AllocRunner
 from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerOptions, SandboxerUnavailable
+from agents.secret_files import SecretFiles
+from agents.secrets import SecretsHook
 from agents.session import Dialer
 from agents.settings import AgentSettings, settings_from
 from cluster.config.loader import LoadedConfig
@@ -76,7 +78,6 @@ class Agent:
         hooks: Sequence[Hook] = (),
         cached_images: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
-        self._hooks = hooks
         self._cached_images = cached_images
         self._images_sent: tuple[str, ...] | None = None
         self.wakeup = asyncio.Event()
@@ -102,6 +103,8 @@ class Agent:
         self._collector = collector
         self._logs = LogService(read_output or LogFiles(data_dir.directory).read, self._reconciler.live_epochs)
         self._dialer = Dialer(settings.replicas, settings.token, self, tracer, host.rng, host.network)
+        self.fetch_values = self._dialer.values
+        self._hooks = (SecretsHook(settings.node, settings.address, self.fetch_values, tracer.emit), *hooks)
         self._client: SandboxClient | None = None
         self._sandboxer_incarnation = ""
         """Incarnation of the current or most recent sandboxer."""
@@ -218,6 +221,8 @@ class Agent:
                     await self._committed.wait()
         except TimeoutError:
             log.warning("exits not committed in time", reports=self._reporter.outstanding)
+        for hook in self._hooks:
+            await hook.collect(frozenset(self._reconciler.live()))
 
     # SessionHandler methods.
 
@@ -369,7 +374,7 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
         try:
             tracer.emit("note", text="agent started")
             connect = partial(connect_sandboxer, settings, tracer)
-            hooks: list[Hook] = []
+            hooks: list[Hook] = [SecretFiles(data_dir.directory)]
             collector = DiskCollector(data_dir.directory)
             await Agent(settings, data_dir, tracer, connect, host=host, collector=collector, hooks=hooks).run(stop)
             tracer.emit("note", text="agent ended")

@@ -6,13 +6,13 @@ as an image pull does. A stop order cancels them.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from agents.sandboxer.spec import Mount
 from scheduler.model.agent_protocol import Assignment, Key
+from scheduler.model.secrets import VARIABLE_REFERENCE, Kind, Values
 from scheduler.model.task import Container
 
 
@@ -34,6 +34,10 @@ class Launch:
     argv: tuple[str, ...] = ()
     env: dict[str, str] = field(default_factory=dict, repr=False)
     """The variables, which may hold secrets. Never log or persist them."""
+    secret_variables: frozenset[str] = frozenset()
+    """The names in `env` whose values come from a secret."""
+    objects: dict[tuple[Kind, str], Values] = field(default_factory=dict, repr=False)
+    """The values of the task's secrets and config maps, by (kind, name). An optional one that is missing is empty."""
     registry_auth: bytes = field(default=b"", repr=False)
     """The Docker config JSON, ``{"auths": {...}}``, merged from `imagePullSecrets`, or empty. Keep it off the disk."""
     working_dir: str | None = None
@@ -64,4 +68,4 @@ class Hook(Protocol):
 
 def expand(text: str, env: Mapping[str, str]) -> str:
     """Replace ``$(NAME)`` with its value, as Kubernetes does. Unknown names stay, and ``$$(NAME)`` escapes."""
-    return re.sub(r"(\$?)\$\((\w+)\)", lambda m: m[0][1:] if m[1] else env.get(m[2], m[0]), text)
+    return VARIABLE_REFERENCE.sub(lambda m: m[0][1:] if m[1] else env.get(m[2], m[0]), text)

@@ -331,8 +331,10 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
     token = f"{generation}:{assignment.epoch}"
     hosts = [port for _, port in workload.ports]
     launch = launch or Launch.of(assignment)
+    # The program's name appears in error messages, so it cannot refer to a secret.
+    public = {name: value for name, value in launch.env.items() if name not in launch.secret_variables}
     task = {
-        "command": [expand(argument, launch.env) for argument in launch.argv],
+        "command": [expand(argument, launch.env if at else public) for at, argument in enumerate(launch.argv)],
         "env": launch.env,
         "terminationGracePeriodSeconds": workload.task.termination_grace_period_seconds,
         "activeDeadlineSeconds": workload.task.active_deadline_seconds,
@@ -354,6 +356,7 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         "network": workload.network,
         "ports": [list(pair) for pair in zip(hosts, workload.container_ports or hosts, strict=True)],
         "mounts": [dataclasses.asdict(mount) for mount in launch.mounts],
+        **({"confidential": True} if launch.secret_variables else {}),
         **launch.spec,
     }
 

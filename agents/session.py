@@ -12,6 +12,7 @@ from collections.abc import Coroutine
 from typing import Any, Protocol
 
 import structlog
+from msgspec.structs import replace
 
 from agents import lease
 from agents.errors import BadFrame, NotAdmitted, SessionLost, SessionRejected, run_in_task, unwrap_group
@@ -36,6 +37,8 @@ from scheduler.model.agent_protocol import (
     SessionRefused,
     Status,
     StatusCommitted,
+    ValuesReply,
+    ValuesRequest,
     decode_frame,
     encode_frame,
 )
@@ -47,6 +50,7 @@ log = structlog.get_logger(__name__)
 LOG_REQUESTS_MAX = 32
 """Maximum concurrent log requests. Further ones get the error ``overloaded``."""
 SEND_TIMEOUT_S = 5.0
+VALUES_TIMEOUT_S = 5.0
 DIAL_TIMEOUT_S = 2.0
 HELLO_TIMEOUT_S = 5.0
 """Includes the time the replica needs to commit a new registration."""
@@ -132,6 +136,8 @@ class Session:
         """Lease duration announced by the replica, or 0 if it announced none."""
         self._heartbeats_sent = 0
         self._open_log_requests = 0
+        self._value_requests: dict[int, asyncio.Future[ValuesReply]] = {}
+        self._value_requests_sent = 0
         self._replica = ""
         self._taints: tuple[Taint, ...] = ()
         """The taints sent in this session's hello."""
@@ -184,7 +190,24 @@ class Session:
             reason = error.message
             raise error from None
         finally:
+            for number, reply in self._value_requests.items():
+                if not reply.done():
+                    reply.set_result(ValuesReply(number, error="the session with the replica ended"))
             self._tracer.emit("conn", peer=self._replica, what="closed", why=reason)
+
+    async def values(self, request: ValuesRequest) -> ValuesReply:
+        """Ask for the values of a secret or config map. Raises SessionLost if there is no response in time."""
+        self._value_requests_sent += 1
+        number = self._value_requests_sent
+        reply = self._value_requests[number] = asyncio.get_running_loop().create_future()
+        try:
+            await self._send(replace(request, id=number))
+            async with asyncio.timeout(VALUES_TIMEOUT_S):
+                return await reply
+        except TimeoutError:
+            raise SessionLost(f"{self._replica} did not respond within {VALUES_TIMEOUT_S:g} s") from None
+        finally:
+            del self._value_requests[number]
 
     async def goodbye(self, reason: str) -> None:
         """Send a goodbye if the connection still works, then close it. Never raises."""
@@ -203,6 +226,9 @@ class Session:
                     self._handler.on_desired(message)
                 case StatusCommitted():
                     self._handler.on_status_committed(message.number, message.index)
+                case ValuesReply():
+                    if (reply := self._value_requests.get(message.id)) is not None and not reply.done():
+                        reply.set_result(message)
                 case LogsRequest():
                     await self._on_logs_request(message, tasks)
                 case Goodbye():
@@ -461,6 +487,12 @@ class Dialer:
     def connected(self) -> bool:
         """Whether a session is currently open."""
         return self._session is not None
+
+    async def values(self, request: ValuesRequest) -> ValuesReply:
+        """Call `Session.values` on the current session. Raises SessionLost if there is none."""
+        if self._session is None:
+            raise SessionLost("the agent is not connected to a replica")
+        return await self._session.values(request)
 
     def confirmed(self) -> None:
         """Reset the backoff after a confirmed heartbeat."""

@@ -62,6 +62,18 @@ class SnapshotTooNew(SkerryError):
     code = "snapshot-too-new"
 
 
+class ObjectNotFound(SkerryError):
+    """There is no secret or config map of that name."""
+
+    code = "no-such-object"
+
+
+class SecretsKeyError(SkerryError):
+    """A replica cannot encrypt or decrypt a secret, because its key file is missing, invalid or different."""
+
+    code = "secrets-key"
+
+
 class NodeUnreachable(SkerryError):
     """No replica has a session with this node, or its agent does not respond."""
 

@@ -59,6 +59,7 @@ SPEC_FIELDS: Final = (
     "network",
     "ports",
     "mounts",
+    "confidential",
     "driver",
     "rootfs",
     "stop_signal",

@@ -194,6 +194,8 @@ def _snake_case(name: str) -> str:
 
 
 def _digest(fields: dict[str, Any]) -> str:
+    if fields.get("confidential"):  # the digest is journaled, and would let a reader test guesses of a secret
+        fields = {**fields, "task": {**fields["task"], "command": None, "env": None}}
     try:
         canonical = json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()
     except (TypeError, ValueError, RecursionError) as error:

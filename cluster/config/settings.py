@@ -237,6 +237,9 @@ class SecuritySection(_Section, frozen=True):
     link_token_file: Annotated[str, Meta(description="file with the link token")] = ""
     api_token: Annotated[Token, Meta(description="bearer token required by the API")] = ""
     api_token_file: Annotated[str, Meta(description="file with the API token")] = ""
+    secrets_key_file: Annotated[
+        str, Meta(description="file with the keys that encrypt secrets; the same on all replicas, and on no agent")
+    ] = ""
 
     def __repr__(self) -> str:
         return "SecuritySection(***)"

@@ -14,10 +14,12 @@ from typing import Annotated, Any
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec.structs import replace
 
 from cluster.http.server import Call
 from raft.errors import SkerryError
 from scheduler.api.profiles import check_profile
+from scheduler.api.secrets import missing_objects
 from scheduler.api.services import WRITE_S, ReadQuery, Services, encode_in_chunks
 from scheduler.controllers.periodic import next_run_ms
 from scheduler.errors import CommandRejected, JobError, JobNotFound, NeverFits
@@ -91,7 +93,7 @@ class RollbackRequest(Struct, forbid_unknown_fields=True):
     version: Annotated[int, Meta(ge=1, le=1 << 53)] | None = None
 
 
-class JobWriteResponse(Struct, frozen=True):
+class JobWriteResponse(Struct, frozen=True, omit_defaults=True):
     """Response to a job write that was committed and applied."""
 
     v: int
@@ -100,6 +102,8 @@ class JobWriteResponse(Struct, frozen=True):
     index: int
     state: str
     outcome: str
+    warnings: tuple[str, ...] = ()
+    """What keeps a submitted job from starting, such as a missing secret."""
 
 
 class JobHandlers:
@@ -124,7 +128,8 @@ class JobHandlers:
             return await self._services.proposer.propose(command, timeout_s=WRITE_S)
 
         expected = "pending" if job.cron == NO_CRON else "scheduled"
-        return await self._traced_write("submit", name, body.request_id, propose(), expected)
+        response = await self._traced_write("submit", name, body.request_id, propose(), expected)
+        return replace(response, warnings=await missing_objects(self._services, job.workload))
 
     async def plan(self, call: Call) -> dict[str, Any]:
         """Report what submitting a job would do, without changing anything."""
@@ -137,7 +142,7 @@ class JobHandlers:
         disconnected = await services.disconnected_nodes()
         frozen = services.state.freeze()
         response = await asyncio.to_thread(dry_run, frozen, command, disconnected, services.state.profiles)
-        return {"v": 1, "index": frozen.index, **response}
+        return {"v": 1, "index": frozen.index, **response, "warnings": await missing_objects(services, job.workload)}
 
     async def stop(self, call: Call) -> JobWriteResponse:
         """Stop every allocation of a job."""

@@ -37,6 +37,7 @@ from scheduler.api.namespaces import NamespaceHandlers, SetNamespaceRequest
 from scheduler.api.nodes import LabelRequest, NodeHandlers, TaintRequest
 from scheduler.api.pools import PoolHandlers, SetPoolRequest
 from scheduler.api.profiles import ProfileHandlers, SetProfileRequest
+from scheduler.api.secrets import ObjectHandlers, ObjectsQuery, PutObjectRequest, RemoveObjectRequest
 from scheduler.api.services import IdempotencyQuery, ReadQuery, Services
 from scheduler.api.status import StatusHandler, StatusQuery
 from scheduler.api.trace import TRACE_MEDIA_TYPE, TraceHandlers, TraceQuery
@@ -48,11 +49,14 @@ from scheduler.errors import (
     NodeNotFound,
     NodeUnreachable,
     NotReady,
+    ObjectNotFound,
     PoolNotFound,
+    SecretsKeyError,
     SessionExpired,
     TraceNotFound,
 )
 from scheduler.jobspec.schema import job_schemas
+from scheduler.model.secrets import CONFIG_MAP, SECRET, Kind
 
 SCHEDULER_STATUSES: dict[str, int] = {
     "bad-job": 422,
@@ -65,6 +69,10 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "no-such-version": 404,
     "no-such-node": 404,
     "no-such-pool": 404,
+    "no-such-object": 404,
+    "in-use": 409,
+    "secrets-key": 409,
+    "too-many-objects": 429,
     "no-such-allocation": 404,
     "no-such-trace": 404,
     "version-conflict": 409,
@@ -145,6 +153,27 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
     write_session = partial(write, scope=Scope.SUBMIT, errors=(*_WRITE, SessionExpired))
     write_member = partial(write, errors=(*_WRITE, MembershipRefused))
 
+    def object_routes(kind: Kind) -> list[Route]:
+        objects, noun = ObjectHandlers(services, kind), kind.replace("-", " ")
+        one = f"/v1/{kind}s/{{namespace}}/{{name}}"
+        key_errors = (SecretsKeyError,) if kind == SECRET else ()
+        return [
+            read(f"/v1/{kind}s", objects.ls, f"List {noun}s without their values.", query=ObjectsQuery),
+            read(one, objects.show, f"Show a {noun} without its values.", errors=(*_READ, ObjectNotFound)),
+            read(
+                f"{one}/values", objects.values, f"Read the values of a {noun}.",
+                scope=Scope.OPERATE if kind == SECRET else Scope.READ, errors=(*_READ, ObjectNotFound, *key_errors),
+            ),
+            write(
+                one, objects.put, f"Create a {noun}, or replace all its values.",
+                scope=Scope.SUBMIT, body=PutObjectRequest, errors=(*_WRITE, *key_errors),
+            ),
+            write(
+                f"{one}/remove", objects.remove, f"Remove a {noun}.",
+                scope=Scope.SUBMIT, body=RemoveObjectRequest, errors=(*_WRITE, ObjectNotFound),
+            ),
+        ]  # fmt: skip
+
     async def metrics_text(call: Call) -> bytes:
         return metrics.render()
 
@@ -184,6 +213,8 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         read(namespace, namespaces.show, "Show a namespace."),
         write(namespace, namespaces.set, "Set quotas and weight.", body=SetNamespaceRequest),
         write(f"{namespace}/remove", namespaces.remove, "Remove quotas and weight."),
+        *object_routes(SECRET),
+        *object_routes(CONFIG_MAP),
         read("/v1/pools", pools.ls, "List node pools with their capacity and allocated resources."),
         read(pool, pools.show, "Show a pool.", errors=(PoolNotFound,)),
         write(pool, pools.set, "Create or configure a pool.", body=SetPoolRequest),

@@ -12,6 +12,7 @@ from msgspec import Meta, Struct
 
 from raft.messages import Snapshot
 from raft.protocols import File
+from scheduler.encryption import Keyring
 from scheduler.errors import JobError, JobNotFound
 from scheduler.explain.placement import quarantine_reason
 from scheduler.leases.clients import ClientSessions
@@ -70,6 +71,7 @@ class Services(Struct, frozen=True, kw_only=True):
         wall_ms: Returns Unix time in milliseconds.
         check_usable: Raises StateDiverged while the local state must not be used.
         clients: Client sessions and locks.
+        keyring: Encrypts and decrypts secrets.
         commit_quarantine: Commits the quarantine of a job.
         generation: Returns the cluster generation, which every restore increments.
     """
@@ -86,6 +88,7 @@ class Services(Struct, frozen=True, kw_only=True):
     wall_ms: Callable[[], int]
     check_usable: Callable[[], None]
     clients: ClientSessions
+    keyring: Keyring
     commit_quarantine: Callable[[JobError], Awaitable[None]]
     generation: Callable[[], int]
 

@@ -16,6 +16,8 @@ from msgspec import Meta, Struct
 from scheduler.model.catalog import CatalogUpdate
 from scheduler.model.commands import AllocationStatus, Epoch, Identity, Labels, Serial, ShortText, Taints
 from scheduler.model.images import ImageNames
+from scheduler.model.secrets import Kind
+from scheduler.model.task import ObjectName
 from scheduler.model.types import DEFAULT_POOL, NO_GPUS, Capacity, Gpus, PoolName, PortMapping, Workload
 
 SESSION_PATH = "/v1/agents"
@@ -209,6 +211,29 @@ class LogsReply(Struct, frozen=True, gc=False, array_like=True, tag=10):
     """Whether everything written so far has been read."""
 
 
+class ValuesRequest(Struct, frozen=True, gc=False, array_like=True, tag=23):
+    """An agent's request for the values of a secret or config map that one of its attempts refers to."""
+
+    allocation: Identity
+    epoch: Epoch
+    kind: Kind
+    name: ObjectName
+    id: Serial = 0
+
+
+class ValuesReply(Struct, frozen=True, gc=False, array_like=True, tag=24):
+    """The response to a `ValuesRequest`. It is sent only after a read barrier."""
+
+    id: int
+    values: dict[str, bytes] | None = None
+    """The values that the attempt refers to, or None if the object does not exist or `error` is set."""
+    error: str = ""
+    """Why the request was refused or the values cannot be decrypted."""
+
+    def __repr__(self) -> str:
+        return f"ValuesReply(id={self.id}, error={self.error!r})"
+
+
 class Goodbye(Struct, frozen=True, gc=False, array_like=True, tag=11):
     """A graceful close. An agent that receives it reconnects to another replica."""
 
@@ -225,6 +250,8 @@ SessionMessage = (
     | CatalogUpdate
     | Status
     | StatusCommitted
+    | ValuesRequest
+    | ValuesReply
     | LogsRequest
     | LogsReply
     | Goodbye

@@ -15,7 +15,8 @@ from raft.messages import DECODE_ERRORS
 from scheduler.errors import REASON_MAX, BadCommand, CommandTooNew
 from scheduler.model.images import ImageNames
 from scheduler.model.resources import CpuPercent, MemoryPercent
-from scheduler.model.task import task_fields
+from scheduler.model.secrets import Kind
+from scheduler.model.task import KEYS_MAX, DataKey, ObjectName, task_fields
 from scheduler.model.types import (
     DEFAULT_POOL,
     LABELS_MAX,
@@ -353,6 +354,30 @@ class SetNamespace(Struct, frozen=True, gc=False, array_like=True, tag=60):
     """Reset to no quota and weight 1 first."""
 
 
+class PutObject(Struct, frozen=True, gc=False, array_like=True, tag=85):
+    """Create or replace a secret or config map."""
+
+    kind: Kind
+    namespace: Name
+    name: ObjectName
+    keys: Annotated[tuple[DataKey, ...], Meta(max_length=KEYS_MAX)]
+    payload: bytes
+    """The values, as `scheduler.encryption` encodes them. Those of a secret are already encrypted."""
+    previous_index: Serial
+    """Compare-and-set on the log index of the object's last change. 0 requires a new object."""
+    time_ms: TimeMs
+
+
+class RemoveObject(Struct, frozen=True, gc=False, array_like=True, tag=86):
+    """Remove a secret or config map. Without `force`, it is rejected while a live job refers to the object."""
+
+    kind: Kind
+    namespace: Name
+    name: ObjectName
+    force: bool
+    time_ms: TimeMs
+
+
 class SetPool(Struct, frozen=True, gc=False, array_like=True, tag=64):
     """Create a node pool, or change its overcommit factors."""
 
@@ -459,6 +484,8 @@ Command = (
     | RollOut
     | PromoteJob
     | SetNamespace
+    | PutObject
+    | RemoveObject
     | SetPool
     | RemovePool
     | RemoveNode

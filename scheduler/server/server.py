@@ -8,7 +8,8 @@ is easier to detect than a partly working replica.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import structlog
@@ -39,6 +40,7 @@ from scheduler.controllers.periodic import PeriodicController
 from scheduler.controllers.reservation import ReservationController
 from scheduler.controllers.shards import ShardController
 from scheduler.controllers.worker import SchedulingService
+from scheduler.encryption import Keyring, read_key_file
 from scheduler.engine.inputs import Profile
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.leases import renewals
@@ -60,6 +62,7 @@ from scheduler.sessions import logs
 from scheduler.sessions.logs import LogReader
 from scheduler.sessions.redirect import Redirector
 from scheduler.sessions.registry import SessionRegistry
+from scheduler.sessions.secrets import ValueService
 from scheduler.state import FSM
 from scheduler.state.results import decode_result, encode_result
 
@@ -122,6 +125,7 @@ class Replica:
         log: The logger.
         host: Provides clock, RNG, disk and network. Defaults to the real machine.
         profiles: The available scheduling profiles.
+        read_keys: Returns the keys for secrets. Defaults to reading ``security.secrets_key_file``.
 
     Raises:
         StoreError: The data directory is locked, corrupt, too new or belongs to another replica.
@@ -133,6 +137,7 @@ class Replica:
         log: structlog.stdlib.BoundLogger,
         host: Host | None = None,
         profiles: Mapping[str, Profile] = BUILT_IN,
+        read_keys: Callable[[], bytes] | None = None,
     ) -> None:
         settings = config.replica
         self._host = host = host or SystemHost(config.links.routes)
@@ -140,6 +145,8 @@ class Replica:
         self.node = settings.id
         self._log = log
         self._clock = host.clock
+        read_keys = read_keys or partial(read_key_file, config.security.secrets_key_file)
+        self._keyring = Keyring(settings.id, read_keys, host.rng)
         self._stop = asyncio.Event()
         self._removed: Removed | None = None
         self._listeners: list[Listening] = []
@@ -343,6 +350,7 @@ class Replica:
             wall_ms=self._wall_ms,
             renewals=self.renewals,
             joined_addresses=self._added_addresses,
+            values=ValueService(self.state, self._keyring, self.tracer),
             lease_ms=config.lease.duration_ms,
         )
         self.consistency_guard = ConsistencyGuard(
@@ -383,6 +391,7 @@ class Replica:
             wall_ms=self._wall_ms,
             check_usable=self.consistency_guard.check,
             clients=self.clients,
+            keyring=self._keyring,
             commit_quarantine=self.scheduling.quarantine,
             generation=self._generation,
         )

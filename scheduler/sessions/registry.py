@@ -22,6 +22,7 @@ from scheduler.model.resources import vector
 from scheduler.model.types import NAME_PATTERN
 from scheduler.protocols import Trace
 from scheduler.replication.proposals import Proposer
+from scheduler.sessions.secrets import ValueService
 from scheduler.sessions.session import CLOSE_S, AgentSession, BadFrame, SessionConnection, SessionLost, Throttle
 from scheduler.state import FSM
 from scheduler.state.tables.nodes import Registration
@@ -62,6 +63,7 @@ class SessionRegistry:
         wall_ms: Unix milliseconds, for display only.
         renewals: Forwards lease renewals to the leader.
         joined_addresses: Returns the addresses of the replicas that joined after bootstrap.
+        values: Answers requests for secrets and config maps.
         lease_ms: The lease duration, from which agents derive their heartbeat interval.
     """
 
@@ -81,6 +83,7 @@ class SessionRegistry:
         wall_ms: Callable[[], int],
         renewals: Renewer,
         joined_addresses: Callable[[], tuple[str, ...]],
+        values: ValueService,
         lease_ms: int,
         sessions_max: int = SESSIONS_MAX,
     ) -> None:
@@ -97,6 +100,7 @@ class SessionRegistry:
         self._wall_ms = wall_ms
         self._renewals = renewals
         self._joined_addresses = joined_addresses
+        self._values = values
         self._lease_ms = lease_ms
         self._sessions_max = sessions_max
         self._report_throttle = Throttle(REPORT_INTERVAL_S)
@@ -209,6 +213,7 @@ class SessionRegistry:
             wait_applied=self._wait_applied,
             renewals=self._renewals,
             joined_addresses=self._joined_addresses,
+            values=self._values,
             report_throttle=self._report_throttle,
         )
         previous = self._by_node.get(hello.node)

@@ -30,6 +30,8 @@ from scheduler.model.agent_protocol import (
     SessionRefused,
     Status,
     StatusCommitted,
+    ValuesReply,
+    ValuesRequest,
     decode_frame,
     encode_frame,
 )
@@ -37,6 +39,7 @@ from scheduler.model.commands import AllocationStatus, ReportStatus, SetNodeImag
 from scheduler.protocols import Trace
 from scheduler.replication.proposals import Proposer
 from scheduler.sessions.desired_state import DesiredStateTracker, split_frames
+from scheduler.sessions.secrets import ValueService
 from scheduler.state import FSM
 
 SEND_S = 5.0
@@ -52,6 +55,7 @@ RETRY_S = 0.2
 RENEWALS_MAX = 16
 """Maximum number of concurrent lease renewals per session."""
 STATUSES_MAX = 16
+VALUE_REQUESTS_MAX = 64
 REPORTS_MAX = 256
 """Maximum number of status reports per command."""
 LOGS_MAX = 64
@@ -177,6 +181,7 @@ class AgentSession:
         generation: The cluster generation. With the log index, it orders `Desired` messages.
         wall_ms: Unix milliseconds, for display only.
         joined_addresses: Returns the addresses of the replicas that joined after bootstrap.
+        values: Answers requests for secrets and config maps.
         report_throttle: Throttles status commits across all sessions of this replica.
     """
 
@@ -193,6 +198,7 @@ class AgentSession:
         wait_applied: Callable[..., Awaitable[None]],
         renewals: Renewer,
         joined_addresses: Callable[[], tuple[str, ...]],
+        values: ValueService,
         report_throttle: Throttle,
     ) -> None:
         self.node = hello.node
@@ -209,6 +215,8 @@ class AgentSession:
         self._wait_applied = wait_applied
         self._renewals = renewals
         self._joined_addresses = joined_addresses
+        self._values = values
+        self._value_requests: asyncio.Queue[ValuesRequest] = asyncio.Queue(VALUE_REQUESTS_MAX)
         self._report_throttle = report_throttle
         self._dirty = Wakeup()
         self._dirty.set()
@@ -228,7 +236,7 @@ class AgentSession:
         """Run the session until it ends and return the reason."""
         async with asyncio.TaskGroup() as group:
             loops = [
-                group.create_task(loop()) for loop in (self._push, self._confirm, self._commit_images, self._commit)
+                group.create_task(loop()) for loop in (self._push, self._confirm, self._commit_images, self._commit, self._send_values)
             ]
             try:
                 return await self._read()
@@ -302,6 +310,9 @@ class AgentSession:
             case Status():
                 if not self._statuses.full():  # otherwise the agent resends it
                     self._statuses.put_nowait(body)
+            case ValuesRequest():
+                if not self._value_requests.full():  # otherwise the agent asks again
+                    self._value_requests.put_nowait(body)
             case LogsReply():
                 future = self._log_requests.get(body.id)
                 if future is not None and not future.done():
@@ -332,6 +343,24 @@ class AgentSession:
             try:
                 for frame in split_frames(desired):
                     await self._connection.send(frame)
+            except SessionLost:
+                return
+
+    async def _send_values(self) -> None:
+        """Answer requests for secrets and config maps. One read barrier covers all that arrived before it."""
+        queue = self._value_requests
+        while True:
+            batch = [await queue.get()]
+            batch += [queue.get_nowait() for _ in range(queue.qsize())]
+            try:
+                await self._proposer.barrier(timeout_s=BARRIER_S)
+                for request in batch:
+                    if self._is_current():
+                        await self._connection.send(self._values.answer(self.node, request))
+                    else:
+                        await self._connection.send(ValuesReply(request.id, error="the node must register again"))
+            except SkerryError:
+                continue  # the agent asks again
             except SessionLost:
                 return
 

@@ -34,7 +34,7 @@ from scheduler.state.evaluations import next_attempt
 from scheduler.state.results import Result
 from scheduler.state.snapshot import FrozenState, restore_store
 from scheduler.state.store import StateStore
-from scheduler.state.tables import namespaces, sessions_locks, shards
+from scheduler.state.tables import namespaces, secrets, sessions_locks, shards
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import Registration, remove_pool, set_pool
 
@@ -134,6 +134,10 @@ class FSM:
             case commands.SetNamespace():
                 store.jobs.unblock_events += 1
                 return namespaces.set_namespace(store.namespaces, index, command)
+            case commands.PutObject():
+                return secrets.put(store.objects, index, command)
+            case commands.RemoveObject():
+                return secrets.remove(store.objects, store.jobs, index, command)
             case commands.SetPool():
                 return set_pool(store.pools, store.nodes, index, command)
             case commands.RemovePool():

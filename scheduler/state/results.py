@@ -139,6 +139,13 @@ class NamespaceResult(Result, frozen=True, gc=False, kw_only=True):
     outcome: str = ""
 
 
+class ObjectResult(Result, frozen=True, gc=False, kw_only=True):
+    """The result of PutObject or RemoveObject. `outcome`: created | replaced | removed."""
+
+    version: int = 0
+    outcome: str = ""
+
+
 class PoolResult(Result, frozen=True, gc=False, kw_only=True):
     """The result of SetPool or RemovePool. `outcome`: set | removed | unchanged."""
 
@@ -177,6 +184,7 @@ _RESULT_TYPES: tuple[type[Result], ...] = (
     SessionResult,
     LockResult,
     NamespaceResult,
+    ObjectResult,
     PoolResult,
 )
 _decoders = {kind.__name__: msgspec.msgpack.Decoder(kind) for kind in _RESULT_TYPES}

@@ -49,6 +49,7 @@ def rebuild(store: StateStore, index: int) -> None:
     store.clients.rebuild()
     store.locks.rebuild(index)
     store.namespaces.named.rebuild()
+    store.objects.rebuild()
     for number, row in store.jobs.rows.items():
         store.jobs.load_record(number, row)
     rows = store.attempts.used_rows()

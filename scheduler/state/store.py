@@ -32,6 +32,7 @@ from scheduler.state.tables.jobs import JobRecord, JobTable, is_ordinal, resourc
 from scheduler.state.tables.namespaces import NamespaceTable, ProfileTable
 from scheduler.state.tables.nodes import NodeTable, PoolTable
 from scheduler.state.tables.reservations import Migrations, Nomination, Nominations, Reservations
+from scheduler.state.tables.secrets import ObjectTable
 from scheduler.state.tables.sessions_locks import LockTable, SessionTable
 from scheduler.state.tables.shards import ShardTable
 
@@ -56,6 +57,7 @@ class StateStore:
         self.clients = SessionTable()
         self.locks = LockTable()
         self.namespaces = NamespaceTable()
+        self.objects = ObjectTable()
         self.profiles = ProfileTable()
         self.reservations = Reservations(self.jobs, self.nodes)
         self.moves = Migrations(self.jobs, self.attempts)
@@ -283,7 +285,7 @@ class StateStore:
         """Return all replicated sections by name. Everything else is derived (`snapshot.rebuild`)."""
         parts = (self.jobs, self.nodes, self.attempts, self.shards, self.clients, self.locks, self.nominations,
                  self.namespaces, self.profiles, self.reservations, self.pools, self.moves, self.failures)  # fmt: skip
-        return {name: section for part in parts for name, section in part.sections().items()}
+        return {name: section for part in (*parts, self.objects) for name, section in part.sections().items()}
 
     def update_pending(self, job: JobRecord, ordinal: int) -> None:
         """Add the allocation to the pending queue or remove it, according to its newest attempt."""

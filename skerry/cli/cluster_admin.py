@@ -48,6 +48,7 @@ def backup(target: Target, out: Path) -> int:
     """Save the state of a running cluster to a file.
 
     The backup contains every write acknowledged before it started. It is verified before it is moved into place.
+    Secrets in it are encrypted: restoring them needs the replicas' key file, which is not part of the backup.
     """
     from scheduler.replication.restore import inspect
 
@@ -62,6 +63,7 @@ def backup(target: Target, out: Path) -> int:
         raise UsageError(f"{out} cannot be written: {error.strerror}", hint="pass another --out") from None
     finally:
         temporary.unlink(missing_ok=True)
+    progress("note: restoring secrets needs the replicas' key file (security.secrets_key_file); save it separately")
     summary = {"file": str(out), "index": snapshot.index, "bytes": snapshot.size_bytes}
     return print_result(target, summary, f"{out}: state up to index {snapshot.index}, {snapshot.size_bytes} bytes")
 

@@ -86,6 +86,7 @@ async def submit_and_wait(
         JobFailed: The job failed, is crash-looping, was stopped, or its new revision stalled and was rolled back.
     """
     response = await client.submit(body, request_id=request_id, expected_version=expected_version)
+    _print_warnings(response)
     if response.get("outcome") == "unchanged" and response["state"] in ENDED_STATES:
         progress(
             f"job {response['job']} has ended and is unchanged: to run it again, `skerry stop {response['job']}` first"
@@ -385,7 +386,13 @@ def plan_job(target: Target, file: Path) -> int:
         print_json(response)
     else:
         _print_plan(response)
+    _print_warnings(response)
     return 1 if response["code"] else 3 if response["waiting"] else 0
+
+
+def _print_warnings(response: dict[str, Any]) -> None:
+    for warning in response.get("warnings", ()):
+        progress(f"warning: {warning}")
 
 
 def _print_plan(response: dict[str, Any]) -> None:

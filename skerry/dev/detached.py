@@ -159,14 +159,22 @@ async def _stop_orphans(directories: Sequence[Path]) -> bool:
 
 
 async def stop_sandboxer(directory: Path) -> bool:
-    """Stop an agent's sandboxer and its workloads. Return False if there is none or it does not respond."""
+    """Stop an agent's sandboxer and its workloads, and remove their secret files.
+
+    Returns:
+        False if there is no sandboxer or it does not respond.
+    """
     from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerUnavailable
+    from agents.secret_files import SecretFiles
 
     try:
         client = await SandboxClient.connect(directory, start_if_absent=False)
     except (SandboxerUnavailable, SandboxerGone):  # a hung sandboxer must not block the rest of the shutdown
         return False
-    with contextlib.suppress(SandboxerGone):
-        await client.shutdown(stop_workloads=True)
-    await client.close()
-    return True
+    else:
+        with contextlib.suppress(SandboxerGone):
+            await client.shutdown(stop_workloads=True)
+        await client.close()
+        return True
+    finally:
+        SecretFiles(directory).remove_except()

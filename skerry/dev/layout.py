@@ -4,6 +4,7 @@
 DIR/plan.json              names and ports; kept between runs
 DIR/dev.json               how to reach the cluster; exists only while it runs
 DIR/token, DIR/link-token  credentials, readable only by the owner
+DIR/secrets-key            the key that encrypts secrets; only replicas read it
 DIR/n1.toml … a1.toml, proxy.json
 DIR/n1/ … DIR/a1/          data directory of each process
 DIR/trace/*.jsonl          the trace
@@ -210,7 +211,7 @@ def write_files(directory: Path, layout: ClusterLayout, extra: dict[str, str]) -
         extra: Additional settings by dotted key. A prefix such as ``a4:`` limits a key to one process.
     """
     write_layout(directory, layout)
-    for name in ("token", "link-token"):
+    for name in ("secrets-key", "token", "link-token"):
         if not (directory / name).exists():
             write_private(directory / name, secrets.token_hex(32) + "\n")
     for sub in ("trace", "logs"):
@@ -251,6 +252,7 @@ def _replica_settings(directory: Path, layout: ClusterLayout, member: Replica) -
     host = layout.host_of(member.id)
     return _common_settings(directory, layout) | {
         "replica.id": member.id,
+        "security.secrets_key_file": str(directory / "secrets-key"),
         "replica.data_dir": str(directory / member.id),
         "replica.listen_links": f"{host}:{member.links_port}",
         "replica.listen_api": f"{host}:{member.api_port}",

@@ -1,0 +1,169 @@
+"""Endpoints for secrets and config maps. Only the route that ends in ``/values`` returns values."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta, Struct
+
+from cluster.errors import BadRequest
+from cluster.http.server import Call
+from raft.errors import SkerryError
+from scheduler.api.services import READ_S, WRITE_S, ReadQuery, Services, encode_in_chunks
+from scheduler.encryption import key_id_of
+from scheduler.errors import ObjectNotFound
+from scheduler.model.commands import PutObject, RemoveObject
+from scheduler.model.secrets import OBJECT_BYTES_MAX, SECRET, Kind, Values, describe
+from scheduler.model.task import KEYS_MAX, NAME_PATTERN, DataKey, ObjectName
+from scheduler.model.types import Workload
+from scheduler.state.tables.secrets import ObjectRow, users
+
+PUT_ATTEMPTS = 3
+
+
+class PutObjectRequest(Struct, forbid_unknown_fields=True):
+    """Request to create a secret or config map, or to replace all its values."""
+
+    data: Annotated[dict[str, bytes], Meta(max_length=KEYS_MAX)]
+    """The values in base64, by key."""
+
+
+class RemoveObjectRequest(Struct, forbid_unknown_fields=True):
+    """Request to remove a secret or config map."""
+
+    force: bool = False
+    """Remove it even if a live job uses it."""
+
+
+class ObjectsQuery(ReadQuery, frozen=True):
+    """Filter for listing secrets or config maps."""
+
+    namespace: Annotated[str, Meta(max_length=253)] = ""
+    """Empty matches all namespaces."""
+
+
+class ObjectHandlers:
+    """Handlers for `/v1/secrets` or `/v1/config-maps`, depending on `kind`."""
+
+    def __init__(self, services: Services, kind: Kind) -> None:
+        self._services = services
+        self._kind = kind
+
+    async def ls(self, call: Call) -> dict[str, Any]:
+        """List the objects without their values."""
+        await self._services.read_barrier(call.query)
+        state, namespace = self._services.state, call.query.namespace
+        index, used = state.index, users(state.store.jobs, namespace)
+        rows = [row for row in state.store.objects.named if row.kind == self._kind and namespace in ("", row.namespace)]
+        return {"v": 1, "index": index, "items": await encode_in_chunks(_summary(row, used) for row in rows)}
+
+    async def show(self, call: Call) -> dict[str, Any]:
+        """Show one object without its values."""
+        row = await self._read(call)
+        state = self._services.state
+        return {"v": 1, "index": state.index, **_summary(row, users(state.store.jobs, row.namespace))}
+
+    async def values(self, call: Call) -> dict[str, Any]:
+        """Return the values of one object in base64."""
+        row = await self._read(call)
+        data = self._services.keyring.decode(row.kind, row.namespace, row.name, row.payload)
+        return {"v": 1, "namespace": row.namespace, "name": row.name, "version": row.version, "data": data}
+
+    async def put(self, call: Call) -> dict[str, Any]:
+        """Create or replace an object.
+
+        The command is conditional on the version that was read, so a delayed duplicate cannot undo a later write.
+        """
+        services, key, data = self._services, self._key(call), _checked(call.body.data)
+        for remaining in reversed(range(PUT_ATTEMPTS)):
+            await services.proposer.barrier(timeout_s=READ_S)
+            table = services.state.store.objects
+            if self._kind == SECRET:  # a replica with another key would write a secret that no other can read
+                stored = (row for _, row in table.named.rows.items() if row.kind == SECRET)
+                services.keyring.check_covers((row.namespace, row.name, row.payload) for row in stored)
+            old, payload = table.get(*key), services.keyring.encode(*key, data)
+            same_key = old is not None and (self._kind != SECRET or key_id_of(old.payload) == key_id_of(payload))
+            if old is not None and same_key and services.keyring.decode(*key, old.payload) == data:
+                return self._written(key, old.version, old.index, "unchanged")
+            command = PutObject(*key, tuple(sorted(data)), payload, old.index if old else 0, services.wall_ms())
+            applied = await services.proposer.propose(command, timeout_s=WRITE_S)
+            if applied.result.code != "version-conflict" or not remaining:
+                break
+        result = applied.checked_result()
+        return self._written(key, result.version, result.index, result.outcome)
+
+    async def remove(self, call: Call) -> dict[str, Any]:
+        """Remove an object. Running workloads keep their values."""
+        key = self._key(call)
+        command = RemoveObject(*key, call.body.force, self._services.wall_ms())
+        return {"v": 1, "namespace": key[1], "name": key[2], **await self._services.write(command)}
+
+    def _written(self, key: tuple[Kind, str, str], version: int, index: int, outcome: str) -> dict[str, Any]:
+        _, namespace, name = key
+        used_by = users(self._services.state.store.jobs, namespace).get(key, [])
+        written = {"version": version, "index": index, "outcome": outcome, "used_by": used_by}
+        return {"v": 1, "namespace": namespace, "name": name, **written}
+
+    async def _read(self, call: Call) -> ObjectRow:
+        key = self._key(call)
+        await self._services.read_barrier(call.query)
+        row = self._services.state.store.objects.get(*key)
+        if row is None:
+            raise ObjectNotFound(f"there is no {describe(*key)}", hint=f"see `skerry {self._kind} ls`")
+        return row
+
+    def _key(self, call: Call) -> tuple[Kind, str, str]:
+        """Return (kind, namespace, name). The error omits the input, which may be a misplaced value."""
+        namespace, name = call.path["namespace"], call.path["name"]
+        if not (re.fullmatch(NAME_PATTERN, namespace) and _is_valid(name, ObjectName)):
+            raise BadRequest(
+                "the namespace or the name is not valid",
+                hint="use lowercase letters, digits and -; a name may also contain dots and has at most 128 characters",
+            )
+        return self._kind, namespace, name
+
+
+async def missing_objects(services: Services, workload: Workload) -> tuple[str, ...]:
+    """Return a warning for each secret or config map that the workload's allocations would wait for."""
+    if not services.state.store.objects.missing(workload):
+        return ()
+    try:
+        await services.proposer.barrier(timeout_s=READ_S)  # this replica may not have applied a recent put
+    except SkerryError:
+        return ()
+    return tuple(f"{why}; allocations wait until it is put" for why in services.state.store.objects.missing(workload))
+
+
+def _is_valid(text: str, kind: Any) -> bool:
+    try:
+        msgspec.convert(text, kind)
+    except msgspec.ValidationError:
+        return False
+    return True
+
+
+def _checked(data: Values) -> Values:
+    for number, key in enumerate(data, start=1):
+        if not _is_valid(key, DataKey):  # not echoed: it may be a value that lacks its key
+            raise BadRequest(f"key number {number} is not valid", hint="use at most 253 letters, digits, dots, - and _")
+    size = sum(len(key) + len(value) for key, value in data.items())
+    if size > OBJECT_BYTES_MAX:
+        raise BadRequest(
+            f"the keys and values have {size} bytes, more than {OBJECT_BYTES_MAX}",
+            hint="split them, or keep large files in an image or a volume",
+        )
+    return data
+
+
+def _summary(row: ObjectRow, used: dict[tuple[Kind, str, str], list[str]]) -> dict[str, Any]:
+    return {
+        "namespace": row.namespace,
+        "name": row.name,
+        "version": row.version,
+        "keys": row.keys,
+        "updated_ms": row.updated_ms,
+        "used_by": used.get((row.kind, row.namespace, row.name), []),
+        **({"key_id": key_id_of(row.payload)} if row.kind == SECRET else {}),
+    }

@@ -1,0 +1,105 @@
+"""Secrets and config maps: their limits, and the values that a task refers to.
+
+Both are named sets of binary values in a namespace, called *objects* here. They differ only in that a secret is stored
+encrypted.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping
+from graphlib import TopologicalSorter
+from typing import Final, Literal
+
+from msgspec import Struct
+
+from scheduler.model.task import Container, EnvSource, Task, Volume
+
+Kind = Literal["secret", "config-map"]
+SECRET: Final = "secret"  # noqa: S105  a kind, not a password
+CONFIG_MAP: Final = "config-map"
+Values = dict[str, bytes]
+
+OBJECT_BYTES_MAX: Final = 512 << 10
+"""Limit on the keys and values of one object. In base64, they still fit into one API request."""
+TOTAL_BYTES_MAX: Final = 64 << 20
+OBJECTS_MAX: Final = 10_000
+REGISTRY_AUTH_KEY: Final = ".dockerconfigjson"
+VARIABLE_REFERENCE: Final = re.compile(r"(\$?)\$\(([-.\w]+)\)")
+"""Matches ``$(NAME)``. The first group is set if it is escaped as ``$$(NAME)``."""
+
+
+class Need(Struct, frozen=True):
+    """One reference of a task to an object in its namespace."""
+
+    kind: Kind
+    name: str
+    key: str
+    """Empty for all keys."""
+    optional: bool
+
+
+def describe(kind: Kind, namespace: str, name: str) -> str:
+    """Name an object for messages, such as ``config map default/nginx``."""
+    return f"{kind.replace('-', ' ')} {namespace}/{name}"
+
+
+def needs_of(task: Task) -> dict[tuple[Kind, str], list[Need]]:
+    """Return the references of a task and its init containers, grouped by (kind, name).
+
+    A volume counts only if a container mounts it.
+    """
+    containers = (*task.init_containers, task)
+    mounted = {mount.name for container in containers for mount in container.volume_mounts}
+    needs = [need for container in containers for need in _variable_needs(container)]
+    needs += [need for volume in task.volumes if volume.name in mounted for need in _volume_needs(volume)]
+    needs += [Need(SECRET, each.name, REGISTRY_AUTH_KEY, each.optional) for each in task.image_pull_secrets]
+    grouped: dict[tuple[Kind, str], list[Need]] = {}
+    for need in needs:
+        grouped.setdefault((need.kind, need.name), []).append(need)
+    return grouped
+
+
+def _variable_needs(container: Container) -> Iterator[Need]:
+    for value in container.env.values():
+        if isinstance(value, EnvSource) and (key := value.secret_key_ref or value.config_map_key_ref):
+            yield Need(SECRET if value.secret_key_ref else CONFIG_MAP, key.name, key.key, key.optional)
+    for source in container.env_from:
+        if whole := source.secret_ref or source.config_map_ref:
+            yield Need(SECRET if source.secret_ref else CONFIG_MAP, whole.name, "", whole.optional)
+
+
+def object_of(volume: Volume) -> tuple[Kind, str] | None:
+    """Return the (kind, name) of the object that fills a volume, or None for other volumes."""
+    if volume.secret is not None:
+        return SECRET, volume.secret.secret_name
+    return None if volume.config_map is None else (CONFIG_MAP, volume.config_map.name)
+
+
+def _volume_needs(volume: Volume) -> Iterator[Need]:
+    if (source := volume.secret or volume.config_map) and (found := object_of(volume)):
+        for key in [item.key for item in source.items] or [""]:
+            yield Need(*found, key, source.optional)
+
+
+def unmet(namespace: str, needs: list[Need], keys: Collection[str] | None) -> str:
+    """Say why an object does not satisfy `needs`, or return "". `keys` is None if the object does not exist."""
+    for need in needs:
+        if not need.optional and keys is None:
+            return f"{describe(need.kind, namespace, need.name)} does not exist"
+        if not need.optional and keys is not None and need.key and need.key not in keys:
+            return f"{describe(need.kind, namespace, need.name)} has no key {need.key}"
+    return ""
+
+
+def expansion_order(env: Mapping[str, str | EnvSource]) -> list[str]:
+    """Order variables so that each follows those that it refers to as ``$(NAME)``. Self-references do not count.
+
+    Raises:
+        graphlib.CycleError: Variables refer to each other.
+    """
+    graph: dict[str, list[str]] = {}
+    for name, value in env.items():
+        found = VARIABLE_REFERENCE.findall(value) if isinstance(value, str) else []
+        graph[name] = [other for escaped, other in found if not escaped and other != name and other in env]
+    return list(TopologicalSorter(graph).static_order())
