@@ -84,6 +84,7 @@ from chaos.checkers.scheduler_policies import (
     rollout_limits,
 )
 from chaos.checkers.scheduler_shards import MinimalShardMovement, NoStaleOwner, OneOwnerPerShard
+from chaos.checkers.secrets import secrets_only_where_needed
 
 _RULES = (
     ElectionSafety,
@@ -156,6 +157,7 @@ CHECKERS: dict[str, Checker] = {
     "one-bind-per-attempt": one_bind_per_attempt,
     "deterministic-apply": deterministic_apply,
     "start-requires-placement": start_requires_placement,
+    "secrets-only-where-needed": secrets_only_where_needed,
     "at-most-one-process": at_most_one_process,
     "surplus-copy-stops": surplus_copy_stops,
     "no-unrequested-stop": no_unrequested_stop,

@@ -18,6 +18,10 @@ from scheduler.leases.nodes import NodeLeaseManager
 from scheduler.leases.renewals import RenewRequest, RenewResponse
 from scheduler.leases.table import LeaseHolder, LeaseTable, _Entry
 from scheduler.model.agent_protocol import Desired, HeartbeatConfirmed, StopOrder
+from scheduler.model.secrets import Need, Values
+from scheduler.model.types import Workload
+from scheduler.sessions import secrets
+from scheduler.state.store import StateStore
 
 FAR_NS = 3_000 * 1_000_000_000
 """Just below one hour, the furthest deadline that the sandboxer accepts."""
@@ -107,3 +111,18 @@ def stop_without_grace(
 ) -> list[Effect]:
     """`kill-without-grace`: kill workloads without a grace period."""
     return _order_stop(self, attempt, 0, now_ns, reason)
+
+
+_assigned_workload = secrets.assigned_workload
+
+
+def workload_on_any_node(store: StateStore, node: str, allocation: str, epoch: int) -> Workload | None:
+    """`secret-to-any-node`: answer a request for a secret without checking which node sent it."""
+    row = store.find(allocation, epoch)
+    owner = store.nodes.names[store.attempts.node[row]] if store.is_live(row) else node
+    return _assigned_workload(store, owner, allocation, epoch)
+
+
+def all_values(values: Values, needs: list[Need]) -> Values:
+    """`secret-with-all-keys`: send a whole secret although the attempt refers to one key."""
+    return values

@@ -240,6 +240,17 @@ ALL = (
         "locks-linearizable",
     ),
     Mutation(
+        "secret-to-any-node",
+        "one compromised node could read the secrets of every running job",
+        _REPLICA, "scheduler.sessions.secrets", "assigned_workload", nodes.workload_on_any_node,
+        "secrets-only-where-needed",
+    ),
+    Mutation(
+        "secret-with-all-keys",
+        "a job that needs one key of a secret would expose the other keys to its node",
+        _REPLICA, "scheduler.sessions.secrets", "needed_values", nodes.all_values, "secrets-only-where-needed",
+    ),
+    Mutation(
         "no-fencing",
         "the sandboxer's deadline never comes, so a workload runs on after its lease",
         _AGENT, "agents.lease", "deadline_ns", nodes.far_deadline_ns, "at-most-one-process",

@@ -18,7 +18,7 @@ import structlog
 from chaos.backends.protocols import ApiResponse, NoResponse, NotSent
 from chaos.scenario.results import Value
 from chaos.scenario.settings import settings_of
-from chaos.sim.configs import DATA, agent_settings, override_agent, override_config, replica_config
+from chaos.sim.configs import DATA, SECRETS_KEY, agent_settings, override_agent, override_config, replica_config
 from chaos.sim.effects import EffectStore
 from chaos.sim.loop.tasks import SimHandle
 from chaos.sim.net.links import MS, US, Impairment
@@ -33,6 +33,7 @@ from cluster.net.interfaces import Client, DialFailed
 from cluster.telemetry.trace import Tracer
 from raft.core.events import Role
 from raft.errors import DiskFull, Removed, StoreError
+from scheduler.model.agent_protocol import ValuesRequest
 from scheduler.server.server import Replica
 
 RESTART_S: Final = 1.0
@@ -88,6 +89,7 @@ class SimCluster:
         self._rates = {machine.name: machine.clock.rate_ppm for machine in (*profile.replicas, *profile.agents)}
         self._rng = world.stream("cluster")
         self.store = EffectStore(trace)
+        self._overheard: list[ValuesRequest] = []
         for machine in profile.replicas:
             self._add(machine)
         self.nodes = {machine.name: self._add_node(machine) for machine in profile.agents}
@@ -95,7 +97,7 @@ class SimCluster:
     def _add_node(self, machine: MachineProfile) -> SimNode:
         features = KernelFeatures(pidfd_exit_info=self._rng.random() < 0.5, oom_groups=self._rng.random() < 0.5)
         settings = override_agent(agent_settings(self.profile, machine.name), settings_of(machine.name, self._settings))
-        return SimNode(self._add(machine), settings, self.store, features=features)
+        return SimNode(self._add(machine), settings, self.store, features=features, overheard=self._overheard)
 
     def _add(self, machine: MachineProfile) -> SimHost:
         return self.world.host(
@@ -233,7 +235,7 @@ class SimCluster:
         async def main(machine: ProcessHost) -> None:
             log = structlog.get_logger("replica").bind(node=name)
             config = override_config(replica_config(self.profile, name), settings_of(name, self._settings))
-            replica = Replica(config, log, host=machine)
+            replica = Replica(config, log, host=machine, read_keys=lambda: SECRETS_KEY)
             self._live[name] = replica
             await replica.run()
 

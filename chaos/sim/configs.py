@@ -27,6 +27,7 @@ PEER_PORT: Final = 7100
 API_PORT: Final = 7200
 LINK_TOKEN: Final = "simulated-link-token"  # noqa: S105  not a real secret
 API_TOKEN: Final = "simulated-api-token"  # noqa: S105
+SECRETS_KEY: Final = b"5e" * 32
 DATA: Final = "/data"
 TRACE: Final = "/trace"
 HEARTBEAT_SAMPLE: Final = 20

@@ -22,8 +22,10 @@ from chaos.sim.loop.incarnation import INCARNATION
 from chaos.sim.os.disk import SimAgentFiles
 from chaos.sim.os.kernel import Kernel, KernelFeatures, Workload
 from chaos.sim.sandboxer import SANDBOXER_DIRECTORY, SimSandboxer
+from chaos.sim.snooper import Snooper
 from chaos.sim.world import ProcessHost, SimHost, SimProcess
 from cluster.telemetry.trace import Tracer
+from scheduler.model.agent_protocol import ValuesReply, ValuesRequest
 
 AGENT_DIRECTORY: Final = "agent"
 RESTART_S: Final = 1.0
@@ -38,14 +40,22 @@ class SimNode:
         settings: The agent's settings.
         store: The external store that workloads write to.
         features: The features of the node's kernel.
+        overheard: The requests for secrets that this node's `Snooper` shares with others.
     """
 
     def __init__(
-        self, host: SimHost, settings: AgentSettings, store: EffectStore, *, features: KernelFeatures | None = None
+        self,
+        host: SimHost,
+        settings: AgentSettings,
+        store: EffectStore,
+        *,
+        features: KernelFeatures | None = None,
+        overheard: list[ValuesRequest] | None = None,
     ) -> None:
         self.host = host
         self.settings = settings
         self.store = store
+        self._overheard = [] if overheard is None else overheard
         self.features = features or KernelFeatures()
         self.agent: SimProcess | None = None
         self.sandboxer: SimSandboxer | None = None
@@ -121,9 +131,14 @@ class SimNode:
         )
         tracer.emit("note", text="agent started")
         stop = self._stop = asyncio.Event()
-        agent = Agent(
+
+        async def fetch(request: ValuesRequest) -> ValuesReply:
+            return await agent.fetch_values(request)
+
+        agent: Agent = Agent(
             settings, home, tracer, lambda: self.connect(tracer),
             host=machine, read_output=_no_output, disk_is_full=lambda: self.host.disks.full,
+            hooks=[Snooper(self._overheard, fetch)],
         )  # fmt: skip
         await agent.run(stop)
         tracer.emit("note", text="agent ended")

@@ -28,8 +28,6 @@ from scheduler.jobspec.cron import resolve_schedule
 from scheduler.jobspec.parse import ALIASES, HINTS, check_plain, parse_text, reject_foreign, validation_error
 from scheduler.jobspec.schema import (
     DEFAULT_MIN_READY_S,
-    ENV_NAME_MAX,
-    ENV_NAME_PATTERN,
     QUANTITY_RANGES,
     JobSpec,
     Port,
@@ -37,6 +35,7 @@ from scheduler.jobspec.schema import (
     RollingUpdate,
     Strategy,
 )
+from scheduler.jobspec.variables import check_variables
 from scheduler.model.task import Task
 from scheduler.model.types import (
     AT_ONCE,
@@ -230,7 +229,6 @@ TEXT_BYTES_MAX: Final = 128 << 10
 _RESOURCE: Final = re.compile(RESOURCE_PATTERN)
 _QUOTED_MAX: Final = 60
 """Maximum number of characters of an invalid name or value to quote in an error."""
-_ENV_NAME: Final = re.compile(ENV_NAME_PATTERN)
 
 
 def parse_job(text: str | bytes, *, name: str | None = None, format: str | None = None) -> JobSpec:
@@ -273,7 +271,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         JobFileError: A rule is violated.
     """
     _check_command(spec)
-    _check_environment(spec)
+    check_variables(spec)
     check_network(spec)
     limits, requests = _amounts(spec.resources)
     requested = spec.resources.requests
@@ -404,21 +402,6 @@ def _check_command(spec: JobSpec) -> None:
             hint="pass large data in a file",
             field="command" if len("".join(spec.command)) > size // 2 else "env",
         )
-
-
-def _check_environment(spec: JobSpec) -> None:
-    for name in spec.env:
-        if _ENV_NAME.fullmatch(name) is None or len(name) > ENV_NAME_MAX:
-            raise JobFileError(
-                f"env.{name[:60]} is not a valid environment variable name",
-                hint="use letters, digits and underscores, not beginning with a digit",
-                field=f"env.{name[:60]}",
-            )
-        if name.startswith("SKERRY_"):
-            raise JobFileError(
-                f"env.{name[:60]} is reserved", hint="names that begin with SKERRY_ are set by the agent",
-                field=f"env.{name[:60]}",
-            )  # fmt: skip
 
 
 def _amounts(resources: Resources) -> tuple[Limits, tuple[int, int, int]]:

@@ -22,6 +22,7 @@ from skerry.cli.common import (
     print_json,
     print_result,
     print_table,
+    progress,
     target_options,
 )
 from skerry.cli.config import load_settings, settings_options

@@ -116,6 +116,10 @@ class Clients:
         self._trace.emit("op", ph=phase, value=value, code=code, replica=replica, **common)
         if write:
             self._record_write(call, phase, value)
+        elif call.kind == "put-secret" and phase == "ok":
+            self.unknown.pop(call.request, None)
+        elif call.kind == "put-secret":  # a job waits for it, so it is repeated after the faults
+            self.unknown[call.request] = call
         elif key == f"node/{call.target}":
             self._record_node_operation(call, phase, value)
         return phase, phase == "info" or (phase == "fail" and code in RETRYABLE_CODES)
@@ -148,6 +152,8 @@ def key_of(call: Call) -> str:
     """Return the key under which a call appears in the history."""
     if call.kind in ("submit", "stop", "promote", "read", "list"):
         return qualified_name(call.target)
+    if call.kind == "put-secret":
+        return f"secret/{call.target}"
     if call.kind == "transfer-leader":
         return "members"
     about = {"quota": "namespace", "unquota": "namespace", "overcommit": "pool", "reset-overcommit": "pool"}
@@ -168,6 +174,8 @@ def request_of(call: Call) -> tuple[str, dict[str, Any] | None]:
             return f"/v1/jobs/{qualified_name(call.target)}", None
         case "list":
             return "/v1/jobs", None
+        case "put-secret":
+            return f"/v1/secrets/default/{call.target}", {"data": {"password": "b25l", "unused": "dHdv"}}
         case "quota":
             return f"/v1/namespaces/{call.target}", {"put": {"allocations": str(call.limit)}}
         case "unquota":

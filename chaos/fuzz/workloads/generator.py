@@ -60,6 +60,8 @@ ROLLOUT_PERCENT: Final = 40
 """Percentage of seeds with a rolling update."""
 STOPPED_SHARE: Final = 0.3
 """Fraction of unchanged affinity services that are stopped, which frees their place for others."""
+SECRET_PERCENT: Final = 30
+"""Percentage of seeds with a job that uses a secret."""
 SCALED_PERCENT: Final = 25
 """Percentage of seeds in which several clients scale one service concurrently."""
 DEVICES: Final = (None, None, None, ("gpu", "0.5"), ("gpu", "1"), (FPGA, 1))
@@ -155,8 +157,8 @@ class Call(Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         kind: submit, stop, promote, read, list, cordon, drain, uncordon, label, taint, untaint, evict, unevict, quota,
-            unquota, overcommit, reset-overcommit or transfer-leader. `list` reads one job from the job listing.
-        target: The job, node, namespace or pool. For transfer-leader, the new leader, or "" for any.
+            unquota, overcommit, reset-overcommit, put-secret or transfer-leader. `list` reads one job from the listing.
+        target: The job, node, namespace, secret or pool. For transfer-leader, the new leader, or "" for any.
         request: The request id.
         replica: The replica to try first.
         job: The job file of a submit.
@@ -202,6 +204,7 @@ def draw_load(profile: Profile) -> tuple[Call, ...]:
     _choose_nodes(profile, calls)
     calls += _eviction_calls(stream(seed, "evicted"), profile, calls, end)
     calls += _defrag_calls(stream(seed, "cramped"), profile, end)
+    calls += _secret_calls(stream(seed, "secret"), profile, end)
     calls = [_draw_replace(seed, call) for call in calls + preemption]
     return tuple(sorted(_assign_namespaces(profile, calls), key=lambda call: (call.at_ms, call.request)))
 
@@ -357,6 +360,19 @@ def _affinity_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
         elif rng.random() < STOPPED_SHARE:
             calls.append(_call(rng, profile, then_ms, "stop", name, 3))
     return calls
+
+
+def _secret_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Maybe submit a job that needs one key of a secret. The secret may be put later, so that the job waits for it."""
+    if rng.randrange(100) >= SECRET_PERCENT:
+        return []
+    job = _job(rng, "private", batch=rng.random() < 0.5) | {"replicas": 2, "nodeSelector": {}}
+    job["env"] = {"PASSWORD": {"secretKeyRef": {"name": "login", "key": "password"}}}
+    put_ms, submit_ms = (rng.randint(START_MS, 4_000) for _ in range(2))
+    return [
+        _call(rng, profile, put_ms, "put-secret", "login", 1),
+        _call(rng, profile, submit_ms, "submit", "private", 1, job=job),
+    ]
 
 
 def _scaling_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:

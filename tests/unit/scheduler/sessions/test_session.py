@@ -50,7 +50,7 @@ def test_desired_state_is_sent_once_the_quorum_returns() -> None:
         session = AgentSession(
             connection=wire, hello=HELLO, generation=1, state=world.state, proposer=Door(2), log=None,
             wall_ms=lambda: 0,
-            wait_applied=None, renewals=None, joined_addresses=tuple, report_throttle=None,
+            wait_applied=None, renewals=None, joined_addresses=tuple, values=None, report_throttle=None,
         )  # type: ignore[arg-type]  # fmt: skip
         push = asyncio.create_task(session._push())
         await asyncio.sleep(30)
@@ -82,7 +82,7 @@ def test_report_is_acknowledged_only_after_it_is_committed() -> None:
         session = AgentSession(
             connection=wire, hello=HELLO, generation=1, state=World("a1").state, proposer=log, log=Mock(),
             wall_ms=lambda: 0,
-            wait_applied=AsyncMock(), renewals=None, joined_addresses=tuple, report_throttle=Throttle(0.05),
+            wait_applied=AsyncMock(), renewals=None, joined_addresses=tuple, values=None, report_throttle=Throttle(0.05),
         )  # type: ignore[arg-type]  # fmt: skip
         committing = asyncio.create_task(session._commit())
         status = Status(1, 0, (AllocationStatus("default/web.0", 3, 1, "running", 7, "", None),), ())
@@ -116,7 +116,7 @@ def test_reports_of_many_sessions_are_committed_together() -> None:
         session = AgentSession(
             connection=Wire(), hello=HELLO, generation=1, state=World("a1").state, proposer=log, log=Mock(),
             wall_ms=lambda: 0,
-            wait_applied=AsyncMock(), renewals=None, joined_addresses=tuple, report_throttle=reports,
+            wait_applied=AsyncMock(), renewals=None, joined_addresses=tuple, values=None, report_throttle=reports,
         )  # type: ignore[arg-type]  # fmt: skip
         committing = asyncio.create_task(session._commit())
         await asyncio.sleep(at_s)

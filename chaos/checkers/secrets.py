@@ -1,0 +1,41 @@
+"""Check the delivery of secrets."""
+
+from __future__ import annotations
+
+from chaos.checkers.base import Finding, Verdict
+from chaos.trace.events import Event
+from chaos.trace.reader import Trace
+
+
+def secrets_only_where_needed(trace: Trace) -> Finding:
+    """Check that a node receives only the keys of secrets that an attempt on that node refers to, while it is live."""
+    verdict = Verdict("secrets-only-where-needed")
+    places: dict[tuple[str, str, int], Event] = {}
+    needs: dict[tuple[str, int], list[list[str]]] = {}
+    for event in trace.kind("place", "secret"):
+        attempt = event.text("allocation"), event.number("epoch")
+        if event.k == "place":
+            places.setdefault((event.text("do"), *attempt), event)
+        elif event.text("do") == "need":
+            needs[attempt] = event.rows("keys", str, str)
+    for event in trace.kind("secret"):
+        if event.text("do") != "send":
+            continue
+        attempt, name = (event.text("allocation"), event.number("epoch")), event.text("secret")
+        bind, release = places.get(("bind", *attempt)), places.get(("release", *attempt))
+        sent = f"{event.n} sent secret {name} to {event.text('node')} for {attempt[0]}"
+        if bind is None:
+            verdict.unknown(f"the placement of {attempt[0]} is not in the trace")
+            continue
+        verdict.checked += 1
+        if bind.text("node") != event.text("node"):
+            verdict.violated(f"{sent}, which was placed on {bind.text('node')}", bind, event)
+        elif release is not None and release.number("index") <= event.number("index"):
+            verdict.violated(f"{sent}, which had ended", release, event)
+        elif attempt not in needs:
+            verdict.retract(f"the references of {attempt[0]} are not in the trace")
+        else:
+            wanted = {key for secret, key in needs[attempt] if secret == name}
+            if "" not in wanted and (extra := [key for key in event.sequence("keys") if key not in wanted]):
+                verdict.violated(f"{sent}, which does not refer to its key {extra[0]}", event)
+    return verdict.finding("no secret was delivered")

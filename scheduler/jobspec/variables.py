@@ -1,0 +1,53 @@
+"""Validate ``env`` and ``envFrom`` of a job and its init containers. No message contains a variable's value."""
+
+from __future__ import annotations
+
+import re
+from graphlib import CycleError
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import astuple
+
+from scheduler.errors import JobFileError
+from scheduler.model.secrets import expansion_order
+from scheduler.model.task import Container, Task
+
+ENV_NAME_MAX: Final = 256
+_ENV_NAME: Final = re.compile(r"[A-Za-z_][-.A-Za-z0-9_]*")
+_RESERVED: Final = "SKERRY_"
+_RESERVED_HINT: Final = f"names that begin with {_RESERVED} are set by the agent"
+
+
+def check_variables(task: Task) -> None:
+    """Raise JobFileError if a variable or a source of variables is invalid."""
+    _check_container(task, "")
+    for number, container in enumerate(task.init_containers):
+        _check_container(container, f"initContainers[{number}].")
+
+
+def _check_container(container: Container, prefix: str) -> None:
+    for name, value in container.env.items():
+        field = f"{prefix}env.{name[:60]}"
+        if _ENV_NAME.fullmatch(name) is None or len(name) > ENV_NAME_MAX:
+            hint = "use letters, digits, underscores, dots and dashes, beginning with a letter or an underscore"
+            raise JobFileError(f"{field} is not a valid environment variable name", hint=hint, field=field)
+        if name.startswith(_RESERVED):
+            raise JobFileError(f"{field} is reserved", hint=_RESERVED_HINT, field=field)
+        if isinstance(value, Struct) and sum(source is not None for source in astuple(value)) != 1:
+            hint = "set one of secretKeyRef, configMapKeyRef and fieldRef"
+            raise JobFileError(f"{field} needs exactly one source", hint=hint, field=field)
+    for number, source in enumerate(container.env_from):
+        field = f"{prefix}envFrom[{number}]"
+        if (source.secret_ref is None) == (source.config_map_ref is None):
+            raise JobFileError(f"{field} needs exactly one source", hint="set secretRef or configMapRef", field=field)
+        if source.prefix.startswith(_RESERVED):
+            raise JobFileError(f"{field}.prefix is reserved", hint=_RESERVED_HINT, field=f"{field}.prefix")
+    try:
+        expansion_order(container.env)
+    except CycleError as error:
+        raise JobFileError(
+            f"variables refer to each other: {' -> '.join(error.args[1])[:300]}",
+            hint="remove one reference, or write $$(NAME) for the literal text $(NAME)",
+            field=f"{prefix}env",
+        ) from None
