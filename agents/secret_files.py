@@ -18,6 +18,7 @@ from typing import Final
 from agents.hooks import Launch, PrestartFailed
 from agents.sandboxer.protocol import directory_name
 from agents.sandboxer.spec import Mount
+from agents.security_context import apply_security_context
 from scheduler.model.agent_protocol import Key
 from scheduler.model.secrets import Values, object_of
 from scheduler.model.task import ConfigMapVolume, InitContainer, SecretVolume
@@ -83,8 +84,8 @@ class SecretFiles:
 def _write_volume(directory: Path, source: SecretVolume | ConfigMapVolume, values: Values, launch: Launch) -> None:
     """Write a volume's files. The directory appears only when it is complete."""
     files = [(item.key, item.path, item.mode) for item in source.items] or [(key, key, None) for key in values]
-    context = launch.container.security_context
-    fs_group = None if context is None else context.fs_group
+    contexts = (launch.container.security_context, launch.assignment.workload.task.security_context)
+    fs_group = next((each.fs_group for each in contexts if each is not None and each.fs_group is not None), None)
     partial = directory.with_name(f".{directory.name}")
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir(parents=True)
@@ -94,6 +95,7 @@ def _write_volume(directory: Path, source: SecretVolume | ConfigMapVolume, value
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_bytes(values[key])
             file.chmod((source.default_mode if mode is None else mode) | (0 if fs_group is None else stat.S_IRGRP))
+    apply_security_context(launch)
     user = launch.spec.get("user", {})
     uid, gid = user.get("uid", 0), user.get("gid", 0) if fs_group is None else fs_group
     for entry in (partial, *partial.rglob("*")):

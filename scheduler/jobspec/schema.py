@@ -42,7 +42,7 @@ from scheduler.model.units import CPU_MILLICORES_MAX, GPUS_MAX, MEMORY_BYTES_MAX
 
 REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
-ENV_NAME_PATTERN: Final = r"^[A-Za-z_][A-Za-z0-9_]*$(?!\n)"
+ENV_NAME_PATTERN: Final = r"^[A-Za-z_][-.A-Za-z0-9_]*$(?!\n)"
 ENV_NAME_MAX: Final = 256
 DEFAULT_MIN_READY_S: Final = 5
 """Default of ``minReadySeconds``."""

@@ -10,11 +10,11 @@ from msgspec import Struct
 from msgspec.structs import astuple
 
 from scheduler.errors import JobFileError
+from scheduler.jobspec.schema import ENV_NAME_MAX, ENV_NAME_PATTERN
 from scheduler.model.secrets import expansion_order
 from scheduler.model.task import Container, Task
 
-ENV_NAME_MAX: Final = 256
-_ENV_NAME: Final = re.compile(r"[A-Za-z_][-.A-Za-z0-9_]*")
+_ENV_NAME: Final = re.compile(ENV_NAME_PATTERN)
 _RESERVED: Final = "SKERRY_"
 _RESERVED_HINT: Final = f"names that begin with {_RESERVED} are set by the agent"
 

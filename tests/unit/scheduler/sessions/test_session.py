@@ -81,8 +81,8 @@ def test_report_is_acknowledged_only_after_it_is_committed() -> None:
     async def serve() -> None:
         session = AgentSession(
             connection=wire, hello=HELLO, generation=1, state=World("a1").state, proposer=log, log=Mock(),
-            wall_ms=lambda: 0,
-            wait_applied=AsyncMock(), renewals=None, joined_addresses=tuple, values=None, report_throttle=Throttle(0.05),
+            wall_ms=lambda: 0, values=None,
+            wait_applied=AsyncMock(), renewals=None, joined_addresses=tuple, report_throttle=Throttle(0.05),
         )  # type: ignore[arg-type]  # fmt: skip
         committing = asyncio.create_task(session._commit())
         status = Status(1, 0, (AllocationStatus("default/web.0", 3, 1, "running", 7, "", None),), ())
