@@ -65,7 +65,7 @@ HINTS: Final = {
     "kind": "use service (runs until stopped) or batch (runs until it has finished)",
     "command": 'add the program and its arguments as a list, such as: command: ["/bin/sleep", "60"]',
     "replicas": "use a whole number from 0 to 100000",
-    "env": 'write names with text or a source, such as: env: {LEVEL: "3", PASS: {secretKeyRef: {name: db, key: pass}}}',
+    "env": 'write names with text values or sources, such as: env: {LEVEL: "3", P: {secretKeyRef: {name: a, key: b}}}',
     "envFrom": "write a list, such as: envFrom: [{secretRef: {name: db}}, {configMapRef: {name: settings}}]",
     "cpu": "write cores or millicores, such as 2, 0.5 or 250m",
     "memory": "write bytes with a suffix, such as 64Mi, 1Gi or 500M",

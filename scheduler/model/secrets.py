@@ -50,7 +50,7 @@ def needs_of(task: Task) -> dict[tuple[Kind, str], list[Need]]:
     A volume counts only if a container mounts it.
     """
     containers = (*task.init_containers, task)
-    mounted = {mount.name for container in containers for mount in container.volume_mounts}
+    mounted = [mount.name for container in containers for mount in container.volume_mounts]
     needs = [need for container in containers for need in _variable_needs(container)]
     needs += [need for volume in task.volumes if volume.name in mounted for need in _volume_needs(volume)]
     needs += [Need(SECRET, each.name, REGISTRY_AUTH_KEY, each.optional) for each in task.image_pull_secrets]

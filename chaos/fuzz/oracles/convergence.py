@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 from msgspec import UNSET
 
 from chaos.fuzz.oracles.affinity import NO_AFFINITY, AffinityModel
-from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, Call, plan_name, qualified_name
+from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, PASSWORD, Call, plan_name, qualified_name
 from chaos.sim.os.kernel import Workload
 from chaos.sim.profile import EVICTING_TAINT, SPECIAL_TAINT, NodeProfile
 from scheduler.model.resources import capacity_fields
@@ -229,10 +229,16 @@ def check_processes(state: FSM, processes: Mapping[str, Collection[AttemptKey]])
 
 
 def check_no_transient_attempts(state: FSM, nodes: Iterable[str]) -> str:
-    """Check that no attempt on these nodes is in a transient state: placed, stopping or unknown."""
+    """Check that no attempt on these nodes is in a transient state: placed, stopping or unknown.
+
+    A placed attempt may wait for a secret that does not exist.
+    """
     transient = (AllocationState.PLACED, AllocationState.STOPPING, AllocationState.UNKNOWN)
     for node in nodes:
         for key, attempt_state in sorted(attempts_on(state, node).items()):
+            workload = state.store.job_of(state.store.find(*key)).spec.workload
+            if attempt_state is AllocationState.PLACED and state.store.objects.missing(workload):
+                continue
             if attempt_state in transient:
                 return f"{key[0]} of epoch {key[1]} on {node} is still {attempt_state.value}"
     return ""
@@ -350,7 +356,8 @@ def check_job_specs(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Work
             ):
                 continue
             env = {name: program.env.get(name) for name in file.get("env", {})}
-            if (list(program.command), env) != (list(file["command"]), file.get("env", {})):
+            wanted = {name: text if isinstance(text, str) else PASSWORD for name, text in file.get("env", {}).items()}
+            if (list(program.command), env) != (list(file["command"]), wanted):
                 return f"{key[0]} of epoch {key[1]} runs on {node} as {program.command} with {env}, unlike its job file"
     return ""
 

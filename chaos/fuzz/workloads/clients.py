@@ -10,13 +10,14 @@ writes.
 from __future__ import annotations
 
 import asyncio
+from base64 import b64encode
 from collections.abc import Callable
 from itertools import product
 from typing import Any, Final, Protocol
 
 from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
 from chaos.fuzz.plan import FailoverProbe
-from chaos.fuzz.workloads.generator import CLIENT_TIMEOUT_MS, Call, qualified_name
+from chaos.fuzz.workloads.generator import CLIENT_TIMEOUT_MS, PASSWORD, Call, qualified_name
 from chaos.sim.profile import EVICTING_TAINT, SPECIAL_TAINT
 
 RETRY_S: Final = 0.5
@@ -33,6 +34,7 @@ RETRYABLE_CODES: Final = ("unreachable", "no-quorum", "no-leader", "overloaded",
 """Error codes that mean the call was not applied and can be retried."""
 
 PROBE_JOB: Final = "watched"
+_PASSWORD: Final = b64encode(PASSWORD.encode()).decode()
 
 
 class Clients:
@@ -175,7 +177,7 @@ def request_of(call: Call) -> tuple[str, dict[str, Any] | None]:
         case "list":
             return "/v1/jobs", None
         case "put-secret":
-            return f"/v1/secrets/default/{call.target}", {"data": {"password": "b25l", "unused": "dHdv"}}
+            return f"/v1/secrets/default/{call.target}", {"data": dict.fromkeys(("password", "unused"), _PASSWORD)}
         case "quota":
             return f"/v1/namespaces/{call.target}", {"put": {"allocations": str(call.limit)}}
         case "unquota":

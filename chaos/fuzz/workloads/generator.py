@@ -62,6 +62,8 @@ STOPPED_SHARE: Final = 0.3
 """Fraction of unchanged affinity services that are stopped, which frees their place for others."""
 SECRET_PERCENT: Final = 30
 """Percentage of seeds with a job that uses a secret."""
+PASSWORD: Final = "simulated-password"  # noqa: S105
+"""The value that the job must receive."""
 SCALED_PERCENT: Final = 25
 """Percentage of seeds in which several clients scale one service concurrently."""
 DEVICES: Final = (None, None, None, ("gpu", "0.5"), ("gpu", "1"), (FPGA, 1))

@@ -36,6 +36,7 @@ def full_run() -> TraceBuilder:
     periodic_run(made)
     status(made, "default/web.0", 1)
     status(made, "default/web.0", 2)
+    delivered(made)
     lease(made, 1)
     made.ms += 400
     lease(made, 2)
@@ -260,6 +261,15 @@ def end_web(made: TraceBuilder) -> None:
     made.emit("a1", "run", do="emptied", **common)
     told = {"code": None, "signal": 15, "reason": "stopped", "status_known": True}
     made.emit("a1", "run", do="exit", exit=told, **common)
+
+
+def delivered(made: TraceBuilder) -> None:
+    """The first attempt receives the one key of a secret that it refers to."""
+    bound = next(line for line in made.lines("place", made.leader) if line["do"] == "bind")
+    attempt = {"allocation": bound["allocation"], "epoch": bound["epoch"]}
+    made.emit(bound["node"], "secret", do="need", keys=[["db", "password"]], **attempt)
+    sent = {"index": bound["index"], "node": bound["node"], "secret": "db", "keys": ["password"]}
+    made.emit(made.leader, "secret", do="send", **sent, **attempt)
 
 
 def begin(made: TraceBuilder, allocation: str, epoch: int) -> None:

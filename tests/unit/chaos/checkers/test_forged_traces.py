@@ -340,6 +340,22 @@ def exit_told_while_it_runs(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "run" and line["do"] == "emptied" and line["epoch"] == told["epoch"])
 
 
+def _delivery(made: TraceBuilder) -> Line:
+    return next(line for line in made.lines("secret") if line["do"] == "send")
+
+
+def secret_to_another_node(made: TraceBuilder) -> None:
+    _delivery(made)["node"] = "a9"
+
+
+def secret_after_the_end(made: TraceBuilder) -> None:
+    _delivery(made)["index"] = 1 << 30
+
+
+def secret_with_another_key(made: TraceBuilder) -> None:
+    _delivery(made)["keys"] = ["password", "root"]
+
+
 def stranger_signalled(made: TraceBuilder) -> None:
     made.emit("a1", "run", do="harmed", pid=77, name="stranger", signal=9)
 
@@ -548,6 +564,9 @@ FORGERIES: list[tuple[Forge, str]] = [
     (older_report, "status-in-order"),
     (invented_exit, "exit-status-accurate"),
     (exit_told_while_it_runs, "exit-after-last-process"),
+    (secret_to_another_node, "secrets-only-where-needed"),
+    (secret_after_the_end, "secrets-only-where-needed"),
+    (secret_with_another_key, "secrets-only-where-needed"),
     (stranger_signalled, "no-stray-signals"),
     (old_token_accepted, "at-most-one-effect"),
     (runs_on, "no-orphan"),
@@ -751,6 +770,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "exit-status-accurate": lambda line: line["k"] == "run" and line["do"] == "ended",
     "exit-after-last-process": lambda line: line["k"] == "run" and line["do"] == "began",
     "no-stray-signals": lambda line: line["k"] == "run" and line["do"] == "ended",
+    "secrets-only-where-needed": lambda line: line["k"] == "secret",
     "at-most-one-effect": lambda line: line["k"] == "effect",
     "no-slot-leaked": lambda line: line["k"] == "job",
     "lock-exclusive": lambda line: line["k"] == "op",

@@ -92,6 +92,8 @@ def cluster() -> tuple[World, list[commands.Command]]:
         commands.RollOut((commands.RolloutTarget("default/web", 1),), now),
         commands.PromoteJob("default", "web", 1, now),
         commands.SetNamespace("default", {"cpu": 5000}, ("memory",), 2, now),
+        commands.PutObject("config-map", "default", "web", ("k",), b"\x80", 0, 0),
+        commands.RemoveObject("config-map", "default", "web", False, 0),
         commands.SetPool("default", 200, 100, now),
         commands.RemovePool("default", now),
         commands.StartRuns((commands.Run("default/cron", 1, now),), now),

@@ -1,0 +1,134 @@
+"""Secrets reach a real workload, and nothing else."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import os
+import signal
+import subprocess
+import time
+import zlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import msgpack
+import pytest
+
+from agents.secret_files import MEMORY_DIRECTORY
+from tests.support.dev_cluster import COMMAND_S, Cluster
+
+pytestmark = pytest.mark.root
+
+MARKER = f"marker-{os.urandom(12).hex()}".encode()
+SCRIPT = """
+printf %s "$URL" | sha256sum; sha256sum </etc/tls/key; cat /etc/app/level; echo
+echo x >/etc/tls/key || echo read-only
+exec sleep 600
+"""
+JOB = {
+    "name": "web",
+    "command": ["/bin/sh", "-c", SCRIPT, "$(PASSWORD)"],
+    "env": {"URL": "db://$(PASSWORD)@host", "PASSWORD": {"secretKeyRef": {"name": "db", "key": "password"}}},
+    "securityContext": {"runAsUser": 1000},
+    "volumes": [
+        {"name": "tls", "secret": {"secretName": "db", "items": [{"key": "tls", "path": "key", "mode": 0o400}]}},
+        {"name": "app", "configMap": {"name": "app"}},
+    ],
+    "volumeMounts": [{"name": "tls", "mountPath": "/etc/tls"}, {"name": "app", "mountPath": "/etc/app"}],
+    "terminationGracePeriodSeconds": 0,
+}
+
+
+@pytest.fixture
+def small(tmp_path: Path) -> Iterator[Cluster]:
+    cluster = Cluster(tmp_path / "cluster")
+    try:
+        cluster.start("--replicas", "2", "--agents", "1")
+        yield cluster
+    finally:
+        cluster.run("dev", "stop")
+
+
+def eventually(probe: Callable[[], Any]) -> None:
+    deadline = time.monotonic() + COMMAND_S
+    while not probe():
+        assert time.monotonic() < deadline
+        time.sleep(0.2)
+
+
+def has_marker(data: bytes) -> bool:
+    """Search for the marker as it is, in hexadecimal, and in base64 at each of the three alignments."""
+    forms = [MARKER, MARKER.hex().encode(), *(base64.b64encode(MARKER[skip:])[:-4] for skip in range(3))]
+    return any(form in data for form in forms)
+
+
+def files_with_marker(directory: Path, pattern: str = "**/*") -> list[Path]:
+    found = []
+    for path in directory.glob(pattern):
+        try:
+            if path.is_file() and has_marker(path.read_bytes()):
+                found.append(path)
+        except FileNotFoundError:
+            continue
+    return found
+
+
+def in_memory() -> list[Path]:
+    return files_with_marker(MEMORY_DIRECTORY, "skerry-*/**/*")
+
+
+def inflated(backup: bytes) -> bytes:
+    """Return the contents of all compressed pages in a backup."""
+    pages = b""
+    for start in (at for at, byte in enumerate(backup) if byte == 0x78):
+        try:
+            pages += zlib.decompressobj().decompress(backup[start:])
+        except zlib.error:
+            continue
+    return pages
+
+
+def test_secret_reaches_the_workload_and_no_file(small: Cluster, tmp_path: Path) -> None:
+    job, key = tmp_path / "job.json", tmp_path / "tls"
+    job.write_text(json.dumps(JOB))
+    key.write_bytes(b"\0\xff" + MARKER)
+    small.json("config-map", "put", "app", "level=visible-setting")
+    assert "secret default/db does not exist" in small.json("job", "plan", str(job))["warnings"][0]
+    assert "warning: secret default/db does not exist" in small.run("run", str(job)).stderr
+    eventually(lambda: "secret default/db does not exist" in small.run("job", "show", "web").stdout)
+
+    put = ("secret", "put", "db", f"password={MARKER.decode()}", "--from-file", str(key))
+    assert [small.json(*put)["outcome"] for _ in range(2)] == ["created", "unchanged"]
+    eventually(lambda: "read-only\n" in small.run("logs", "web").stdout)
+    logs = small.run("logs", "web").stdout
+    for content in (b"db://" + MARKER + b"@host", key.read_bytes()):
+        assert hashlib.sha256(content).hexdigest() in logs
+    assert "visible-setting" in logs
+    assert small.run("secret", "show", "db", "--value", "password").stdout == MARKER.decode()
+    assert "skerry job restart default/web" in small.run(*put, "more=1").stdout
+    assert small.json("secret", "rm", "db", code=1)["error"]["code"] == "in-use"
+
+    outputs = [small.json("secret", "ls"), small.json("secret", "show", "db"), small.json("job", "show", "web")]
+    outputs.append(small.json("secret", "put", "db", f"{MARKER.decode()}!=1", code=1))
+    assert not has_marker(json.dumps(outputs).encode())
+    backup = tmp_path / "backup"
+    assert "key file" in small.run("backup", "--out", str(backup)).stderr
+    state = backup.read_bytes() + inflated(backup.read_bytes())
+    assert msgpack.packb(b"visible-setting") in state
+    assert not has_marker(state)
+    assert (small.directory / "secrets-key").read_bytes().strip() not in state
+    assert files_with_marker(small.directory) == []
+    assert len(in_memory()) == 1
+
+    (small.directory / "secrets-key").write_text("ab" * 32)
+    assert "lacks key" in small.json("secret", "put", "other", "a=b", code=1)["error"]["message"]
+
+    [pid] = subprocess.check_output(["pgrep", "-f", f"skerry agent .*{small.directory}.*a1"]).split()
+    os.kill(int(pid), signal.SIGKILL)
+    small.json("dev", "stop")
+    assert in_memory() == []
+    assert files_with_marker(small.directory) == []
+    assert '"do":"send"' in "".join(path.read_text() for path in (small.directory / "trace").glob("*.jsonl"))

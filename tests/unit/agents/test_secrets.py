@@ -1,0 +1,125 @@
+"""The agent turns secrets and config maps into variables, files and registry credentials."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from agents import secret_files
+from agents.hooks import Launch, PrestartFailed
+from agents.sandboxer import spec
+from agents.sandboxer_client import spec_of
+from agents.secret_files import SecretFiles
+from agents.secrets import SecretsHook
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model.agent_protocol import Assignment, ValuesReply, ValuesRequest
+from tests.support.virtual_loop import run_virtually
+
+Objects = dict[str, dict[str, bytes]]
+PASSWORD = {"secretKeyRef": {"name": "db", "key": "password"}}
+
+
+def launch_of(**fields: Any) -> Launch:
+    workload = resolve_object({"name": "web", "command": ["/bin/true"], **fields}).workload
+    return Launch.of(Assignment("default/web.3", 7, 1, workload))
+
+
+def prepare(launch: Launch, objects: Objects) -> Launch:
+    async def fetch(request: ValuesRequest) -> ValuesReply:
+        return ValuesReply(0, objects.get(request.name))
+
+    run_virtually(SecretsHook("a1", "192.0.2.1", fetch, Mock()).prestart(launch))
+    return launch
+
+
+def test_variables_resolve_in_any_order_and_secret_values_are_not_expanded() -> None:
+    env = {
+        "A_URL": "$(B_LOGIN)@$(NAME) $$(NAME) $(UNKNOWN)",
+        "B_LOGIN": "me:$(PASSWORD)",
+        "PASSWORD": PASSWORD,
+        "NAME": {"fieldRef": {"fieldPath": "metadata.name"}},
+        "APP_PATH": "$(APP_PATH):/b",
+        "UNSET": {"configMapKeyRef": {"name": "none", "key": "k", "optional": True}},
+    }
+    launch = launch_of(env=env, envFrom=[{"configMapRef": {"name": "app"}, "prefix": "APP_"}])
+    prepare(launch, {"db": {"password": b"$(NAME)"}, "app": {"PATH": b"/a"}})
+    assert launch.env["A_URL"] == "me:$(NAME)@web-3 $(NAME) $(UNKNOWN)"
+    assert launch.env["APP_PATH"] == "/a:/b"
+    assert "UNSET" not in launch.env
+    assert launch.secret_variables == {"A_URL", "B_LOGIN", "PASSWORD"}
+
+
+def test_attempt_waits_for_the_secret_and_then_for_its_key() -> None:
+    objects: Objects = {}
+    launch, seen = launch_of(env={"P": PASSWORD}), []
+
+    def progress(text: str) -> None:
+        seen.append(text)
+        objects["db"] = {"password": b"1"} if objects else {}
+
+    launch.progress = progress
+    assert prepare(launch, objects).env == {"P": "1"}
+    assert seen == ["secret default/db does not exist", "secret default/db has no key password", ""]
+
+
+@pytest.mark.parametrize("value", [b"hunter2\0", b"hunter2\xff", b"hunter2" * 20_000], ids=["nul", "binary", "long"])
+def test_unusable_value_fails_without_being_echoed(value: bytes) -> None:
+    with pytest.raises(PrestartFailed, match="variable P") as raised:
+        prepare(launch_of(env={"P": PASSWORD}), {"db": {"password": value}})
+    assert "hunter2" not in str(raised.value)
+
+
+def test_exponential_expansion_is_refused() -> None:
+    with pytest.raises(PrestartFailed, match="exceeds the limit"):
+        prepare(launch_of(env={"V0": "x"} | {f"V{n + 1}": f"$(V{n})" * 10 for n in range(40)}), {})
+
+
+def test_spec_digest_and_program_name_do_not_depend_on_a_secret() -> None:
+    specs = []
+    for value in (b"one", b"two"):
+        launch = prepare(launch_of(env={"P": PASSWORD}, command=["$(P)", "$(P)"]), {"db": {"password": value}})
+        specs.append(spec.parse(spec_of(launch.assignment, launch=launch)))
+    assert specs[0].task.command == ("$(P)", "one")
+    assert specs[0].meta == specs[1].meta
+
+
+def test_pull_secrets_are_merged() -> None:
+    def config(**auths: str) -> dict[str, bytes]:
+        return {".dockerconfigjson": json.dumps({"auths": auths}).encode()}
+
+    fields = {"image": "redis:7", "imagePullSecrets": [{"name": "a"}, {"name": "b"}, {"name": "c", "optional": True}]}
+    launch = prepare(launch_of(**fields), {"a": config(x="1"), "b": config(x="2", y="3")})
+    assert json.loads(launch.registry_auth) == {"auths": {"x": "1", "y": "3"}}
+    with pytest.raises(PrestartFailed, match="secret default/b is not JSON"):
+        prepare(launch_of(**fields), {"a": config(), "b": {".dockerconfigjson": b"[]"}})
+
+
+def volume_launch() -> Launch:
+    items = [{"key": "key", "path": "tls/server.key", "mode": 0o400}, {"key": "absent", "path": "absent"}]
+    volume = {"name": "tls", "secret": {"secretName": "tls", "items": items, "optional": True}}
+    launch = launch_of(volumes=[volume], volumeMounts=[{"name": "tls", "mountPath": "/etc/tls"}])
+    return prepare(launch, {"tls": {"key": b"\0\xff"}})
+
+
+def test_files_are_private_and_a_restarted_agent_removes_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(secret_files, "_is_tmpfs", lambda directory: True)
+    launch = volume_launch()
+    run_virtually(SecretFiles(Path("/data"), tmp_path).prestart(launch))
+    [mount], [top] = launch.mounts, tmp_path.iterdir()
+    [file] = [path for path in top.rglob("*") if path.is_file()]
+    assert (file, mount.read_only) == (Path(mount.source, "tls/server.key"), True)
+    assert (file.read_bytes(), file.stat().st_mode & 0o777, top.stat().st_mode & 0o777) == (b"\0\xff", 0o400, 0o700)
+    SecretFiles(Path("/another-node"), tmp_path).remove_except()
+    SecretFiles(Path("/data"), tmp_path).remove_except(frozenset({("default/web.3", 7)}))
+    assert file.exists()
+    SecretFiles(Path("/data"), tmp_path).remove_except(frozenset({("default/web.3", 8)}))
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_files_are_written_only_to_a_tmpfs() -> None:
+    with pytest.raises(PrestartFailed, match="not a tmpfs"):
+        run_virtually(SecretFiles(Path("/data"), Path("/proc")).prestart(volume_launch()))
