@@ -236,7 +236,8 @@ class AgentSession:
         """Run the session until it ends and return the reason."""
         async with asyncio.TaskGroup() as group:
             loops = [
-                group.create_task(loop()) for loop in (self._push, self._confirm, self._commit_images, self._commit, self._send_values)
+                group.create_task(loop())
+                for loop in (self._push, self._confirm, self._commit_images, self._commit, self._send_values)
             ]
             try:
                 return await self._read()

@@ -272,6 +272,8 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
         commands.SetProfile("gone", "", 1),
         commands.Collect(1, 0, 1, 1),
         commands.Reserve(1),
+        commands.RemoveObject("secret", "default", "gone", False, 1),
+        commands.PutObject("secret", "default", "gone", (), b"", 1, 1),
         commands.Move(
             commands.Placement(gone, 1, 1, "a9", 1, ((gone, 1),)), commands.Placement(gone, 2, 1, "a8", 1), 1
         ),
