@@ -329,7 +329,6 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
     """Build the ``spec`` of a start request, adding the fencing token to the environment."""
     workload = assignment.workload
     token = f"{generation}:{assignment.epoch}"
-    hosts = [port for _, port in workload.ports]
     launch = launch or Launch.of(assignment)
     # The program's name appears in error messages, so it cannot refer to a secret.
     public = {name: value for name, value in launch.env.items() if name not in launch.secret_variables}
@@ -354,7 +353,7 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         "memory_request_bytes": assignment.requests.memory_bytes,
         "on_disconnect": workload.on_disconnect,
         "network": workload.network,
-        "ports": [list(pair) for pair in zip(hosts, workload.container_ports or hosts, strict=True)],
+        "ports": [[port.host_port, port.container_port] for port in assignment.ports],
         "mounts": [dataclasses.asdict(mount) for mount in launch.mounts],
         **({"confidential": True} if launch.secret_variables else {}),
         **launch.spec,

@@ -42,6 +42,7 @@ from scheduler.model.agent_protocol import (
     decode_frame,
     encode_frame,
 )
+from scheduler.model.catalog import CatalogUpdate
 from scheduler.model.types import Taint
 from scheduler.protocols import Trace
 
@@ -231,6 +232,8 @@ class Session:
                         reply.set_result(message)
                 case LogsRequest():
                     await self._on_logs_request(message, tasks)
+                case CatalogUpdate():
+                    pass
                 case Goodbye():
                     owner = message.why.removeprefix(REDIRECT_PREFIX) if message.why.startswith(REDIRECT_PREFIX) else ""
                     raise SessionLost(f"{self._replica} closed the session: {message.why}", owner=owner)

@@ -128,6 +128,12 @@ class PoolNotFound(SkerryError):
     code = "no-such-pool"
 
 
+class ServiceNotFound(SkerryError):
+    """No service has this name."""
+
+    code = "no-such-service"
+
+
 class AllocationNotFound(SkerryError):
     """No allocation has this name, or it was never placed."""
 

@@ -75,6 +75,7 @@ from chaos.checkers.scheduler_placement import (
     placeable,
     quota,
     start_requires_placement,
+    virtual_ips,
 )
 from chaos.checkers.scheduler_policies import (
     TolerationSeconds,
@@ -146,6 +147,7 @@ CHECKERS: dict[str, Checker] = {
     "rejected-without-effect": rejected_without_effect,
     "idempotent-retry": idempotent_retry,
     "capacity": capacity,
+    "virtual-ips": virtual_ips,
     "quota": quota,
     "placeable": placeable,
     "capacity-on-nodes": capacity_on_nodes,

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from ipaddress import IPv4Address
 from itertools import islice
 from operator import eq
 from typing import Any
@@ -13,10 +14,11 @@ from chaos.checkers.base import REFS_MAX, Finding, Rule, Verdict
 from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.raft_state import STATE_REPLACED, AppliedRanges, snapshot_installs
+from scheduler.model.catalog import DYNAMIC_PORTS
 
 Fields = dict[str, Any]
 
-APPLIED_KINDS = ("job", "status", "place", "node", "preempt", "roll", "pool", "namespace")
+APPLIED_KINDS = ("job", "status", "place", "node", "preempt", "roll", "pool", "namespace", "address")
 """Event kinds that a replica traces when it applies an entry."""
 
 _QUOTAS = {"cpu_millicores": "cpu", "memory_bytes": "memory"}
@@ -63,6 +65,7 @@ class _Node:
 
     def __init__(self) -> None:
         self.registered: Event | None = None
+        self.address = ""
         self.allocated: dict[str, Event] = {}
         self.totals: Counter[str] = Counter()
         self.ports: dict[int | str, Event] = {}
@@ -113,12 +116,12 @@ def capacity(trace: Trace) -> Finding:
                 allocatable.update(event)
             node = nodes.setdefault(event.text("node"), _Node())
             if event.k == "node":
-                node.registered = event
+                node.registered, node.address = event, event.text("address") or node.address
             elif event.f.get("do") == "release":
                 node.release(event)
             elif event.f.get("do") == "bind":
                 verdict.checked += 1
-                _check_ports(verdict, node, event)
+                _check_ports(verdict, node, event, nodes.values())
                 node.allocate(event)
                 _check_fit(verdict, incarnation[0], node, event, allocatable)
                 _check_gpus(verdict, node, event)
@@ -164,11 +167,32 @@ def _devices(event: Event) -> dict[int, int]:
     return dict.fromkeys(listed, share) if isinstance(listed, list | tuple) and isinstance(share, int) else {}
 
 
-def _check_ports(verdict: Verdict, node: _Node, event: Event) -> None:
+def _check_ports(verdict: Verdict, node: _Node, event: Event, nodes: Iterable[_Node]) -> None:
+    """Check that a port is free on its node. A dynamic port must be free on all nodes with the same address."""
     for port in _ports(event):
-        other = node.ports.get(port)
-        if other is not None and _attempt(other) != _attempt(event):
-            verdict.violated(f"port {port} of {event.text('node')} is allocated twice", other, event)
+        shared = node.address and int(str(port).partition("/")[0]) in DYNAMIC_PORTS
+        for holder in [each for each in nodes if each.address == node.address] if shared else [node]:
+            other = holder.ports.get(port)
+            if other is not None and _attempt(other) != _attempt(event):
+                verdict.violated(f"port {port} of {event.text('node')} is allocated twice", other, event)
+
+
+def virtual_ips(trace: Trace) -> Finding:
+    """Check that no virtual IP has two owners at any index."""
+    verdict = Verdict("virtual-ips")
+    for _, events in applied_from_start(trace, "address"):
+        held: dict[tuple[int, int], Event] = {}
+        for event in events:
+            first = int(IPv4Address(event.text("first")))
+            end = first + event.number("count")
+            if event.f.get("do") == "free":
+                held.pop((first, end), None)
+                continue
+            verdict.checked += 1
+            for other in [other for (start, stop), other in held.items() if start < end and first < stop]:
+                verdict.violated(f"{event.text('owner')} shares a virtual IP with {other.text('owner')}", other, event)
+            held[first, end] = event
+    return verdict.finding("no virtual IP was assigned")
 
 
 def placeable(trace: Trace) -> Finding:

@@ -150,6 +150,16 @@ ALL = (
         _REPLICA, "scheduler.state.apply.plan_apply", "find_fallback", state.fallback_unchecked, "capacity",
     ),
     Mutation(
+        "dynamic-ports-per-node",
+        "agents on one machine share its ports, so a port that is free on one node may be taken on another",
+        _REPLICA, "scheduler.state.tables.services", "DynamicPorts.find", state.ports_per_node, "capacity",
+    ),
+    Mutation(
+        "virtual-ip-blocks-overlap",
+        "a job holds a block of virtual IPs, so the next owner must start after its end",
+        _REPLICA, "scheduler.state.tables.services", "ServiceTable.find_block", state.overlapping_block, "virtual-ips",
+    ),
+    Mutation(
         "quota-not-rechecked",
         "two replicas can both plan to use the rest of a quota, so it must be rechecked at commit",
         _REPLICA, "scheduler.state.apply.plan_apply", "check_quota", state.quota_unchecked, "quota",

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from weakref import WeakKeyDictionary
 
 import numpy as np
 from msgspec.structs import replace
 
 from cluster.sharding import Ring, position
+from scheduler.engine.rules.resources import port_key
+from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import AllocationStatus, Command, Placement, ReleaseLock
 from scheduler.model.rollout import Fleet, Step, next_step
 from scheduler.model.types import UpdatePolicy
@@ -21,6 +24,7 @@ from scheduler.state.results import JobResult, LockResult, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_STOPPABLE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord, Revision
+from scheduler.state.tables.services import DynamicPorts, ServiceTable
 from scheduler.state.tables.sessions_locks import LockTable, SessionTable
 
 _apply = FSM._apply
@@ -46,6 +50,20 @@ def fallback_unchecked(
         return None
     others = [replace(placement, node=node, node_generation=known, spares=()) for node, known in placement.spares]
     return next((other for other in others if capacity_unchecked(store, job, ordinal, other) is None), None)
+
+
+def ports_per_node(ports: DynamicPorts, slot: int, count: int, seed: int = 0) -> list[int]:
+    """`dynamic-ports-per-node`: pick the lowest ports that are free on the node, whoever else has its address."""
+    holders = ports._nodes.port_holders
+    free = (
+        port for port in DYNAMIC_PORTS if all(slot not in holders.get(port_key(port, p), ()) for p in ("TCP", "UDP"))
+    )
+    return list(islice(free, count))
+
+
+def overlapping_block(table: ServiceTable, count: int) -> int | None:
+    """`virtual-ip-blocks-overlap`: continue after the first address of the last block, instead of after its end."""
+    return table._taken[-1][0] + 1 if table._taken else 1
 
 
 def quota_unchecked(store: StateStore, job: JobRecord) -> Rejection | None:

@@ -88,7 +88,7 @@ def agent_settings(profile: Profile, name: str) -> AgentSettings:
         cluster="sim",
         replicas=tuple(peer_address(each) for each in order),
         token=LINK_TOKEN,
-        address=name,
+        address=f"machine{number // 2}",  # pairs of agents share an address, and so their dynamic ports
         pool=node.pool,
         cpu_millicores=node.cpu_millicores,
         memory_bytes=node.memory_bytes,

@@ -19,6 +19,7 @@ from cluster.net.interfaces import ListenLimits, Response
 from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
 from raft.errors import MembershipRefused, NoQuorum, OutcomeUnknown, SkerryError, SnapshotLate, StateDiverged
 from scheduler.api.backup import BACKUP_MEDIA_TYPE, BackupHandler
+from scheduler.api.catalog import CatalogHandlers, CatalogQuery, ServicesQuery
 from scheduler.api.events import NDJSON, EventsQuery, EventStreamHandler
 from scheduler.api.jobs import (
     DryRunRequest,
@@ -52,10 +53,12 @@ from scheduler.errors import (
     ObjectNotFound,
     PoolNotFound,
     SecretsKeyError,
+    ServiceNotFound,
     SessionExpired,
     TraceNotFound,
 )
 from scheduler.jobspec.schema import job_schemas
+from scheduler.model.catalog import ServiceSpec
 from scheduler.model.secrets import CONFIG_MAP, SECRET, Kind
 
 SCHEDULER_STATUSES: dict[str, int] = {
@@ -73,6 +76,10 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "in-use": 409,
     "secrets-key": 409,
     "too-many-objects": 429,
+    "no-such-service": 404,
+    "too-many-services": 429,
+    "port-taken": 409,
+    "no-free-address": 422,
     "no-such-allocation": 404,
     "no-such-trace": 404,
     "version-conflict": 409,
@@ -140,6 +147,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
     locks, status = LockHandlers(services), StatusHandler(services)
     job, node, member = "/v1/jobs/{namespace}/{name}", "/v1/nodes/{node}", "/v1/members/{member}"
     namespace, pool = "/v1/namespaces/{namespace}", "/v1/pools/{pool}"
+    catalog, service = CatalogHandlers(services), "/v1/services/{namespace}/{name}"
     session, lock = "/v1/sessions/{session}", "/v1/locks/{lock}"
 
     # Route templates. Each takes (path, handler, summary), and keywords that override its defaults.
@@ -201,6 +209,14 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             "/v1/logs/{namespace}/{name}", LogsHandler(services).show, "Read a job's or allocation's logs.",
             query=LogsQuery, errors=(*_READ, JobNotFound, AllocationNotFound, NodeUnreachable),
         ),
+        read("/v1/services", catalog.ls, "List services.", query=ServicesQuery),
+        read(service, catalog.show, "Show a service and its endpoints.", errors=(*_READ, ServiceNotFound)),
+        write(
+            service, catalog.put, "Create or replace a selector service.",
+            method="PUT", scope=Scope.SUBMIT, body=ServiceSpec,
+        ),
+        write(service, catalog.remove, "Remove a selector service.", method="DELETE", scope=Scope.SUBMIT),
+        read("/v1/catalog", catalog.watch, "Get the service catalog, or wait for it to change.", query=CatalogQuery),
         read("/v1/nodes", nodes.ls, "List nodes."),
         read(node, nodes.show, "Show a node.", errors=(NodeNotFound,)),
         write_node(f"{node}/cordon", nodes.cordon, "Mark a node unschedulable."),

@@ -25,6 +25,7 @@ from scheduler.replication.proposals import Applied, Proposer
 from scheduler.sessions.logs import LogReader
 from scheduler.state import FSM
 from scheduler.state.apply.job_lifecycle import can_quarantine
+from scheduler.state.catalog import CatalogFeed
 from scheduler.state.tables.jobs import JobRecord
 
 READ_S = 3.0
@@ -78,6 +79,7 @@ class Services(Struct, frozen=True, kw_only=True):
 
     node: str
     state: FSM
+    catalog: CatalogFeed
     proposer: Proposer
     health: ClusterHealth
     log_reader: LogReader

@@ -8,8 +8,9 @@ Defaults:
   namespace, pool    default
   strategy           service: RollingUpdate, 25% at a time, ready after 5 s, stalled after 10 min; batch: none
   schedule           none (run once); timeZone UTC; concurrencyPolicy Forbid
-  network            bridge if the node has one, else host; bridge if a containerPort differs from its hostPort;
-                     host if a port uses UDP
+  network            bridge if the node has one, else host; bridge if a containerPort differs from its hostPort,
+                     or with ingress rules
+  hostPort           dynamic; with network host, the containerPort
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ from cluster.config.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobspec.affinity import resolve_rules
 from scheduler.jobspec.cron import resolve_schedule
+from scheduler.jobspec.network import resolve_ingress, resolve_network
 from scheduler.jobspec.parse import ALIASES, HINTS, check_plain, parse_text, reject_foreign, validation_error
 from scheduler.jobspec.schema import (
     DEFAULT_MIN_READY_S,
     QUANTITY_RANGES,
     JobSpec,
-    Port,
     Resources,
     RollingUpdate,
     Strategy,
@@ -86,73 +87,6 @@ def resolve_budget(spec: JobSpec) -> int:
 
 def _count_rounded_up(limit: int | str, replicas: int) -> int:
     return limit if isinstance(limit, int) else -(-replicas * int(limit[:-1]) // 100)
-
-
-def check_network(spec: JobSpec) -> None:
-    """Raise JobFileError if ports collide or do not suit the network mode."""
-    _check_ports(spec.ports)
-    if spec.network == "none" and spec.ports:
-        raise JobFileError(
-            "a job with network none cannot have ports", hint="leave the ports out, or use network bridge",
-            field="ports",
-        )  # fmt: skip
-    for position, port in enumerate(spec.ports):
-        if port.protocol == "UDP" and network_mode(spec) != "host":
-            raise JobFileError(
-                f"ports[{position}].protocol: a bridge network publishes only TCP ports",
-                hint="use network host, and leave containerPort out", field=f"ports[{position}].protocol",
-            )  # fmt: skip
-        if spec.network == "host" and _container_port(port) != port.host_port:
-            raise JobFileError(
-                f"ports[{position}].containerPort: a job with network host listens directly on hostPort",
-                hint="leave containerPort out, or use network bridge",
-                field=f"ports[{position}].containerPort",
-            )
-
-
-def network_mode(spec: JobSpec) -> str:
-    """Return the network mode that the job sets or needs. "" leaves the choice to the node."""
-    return spec.network or ("bridge" if _maps_ports(spec) else "host" if _uses_udp(spec) else "")
-
-
-def container_ports(spec: JobSpec) -> tuple[int, ...]:
-    """Return the container ports, or () if each equals its host port."""
-    return tuple(map(_container_port, spec.ports)) if _maps_ports(spec) else ()
-
-
-def protocols(spec: JobSpec) -> tuple[str, ...]:
-    """Return the protocol of each port, or () if all are TCP."""
-    return tuple(port.protocol for port in spec.ports) if _uses_udp(spec) else ()
-
-
-def _check_ports(ports: tuple[Port, ...]) -> None:
-    names: dict[str, int] = {}
-    numbers: dict[tuple[int, str], int] = {}
-    for position, port in enumerate(ports):
-        if port.name in names:
-            raise JobFileError(
-                f"ports[{position}].name {port.name!r} is taken by ports[{names[port.name]}]",
-                hint="give each port its own name", field=f"ports[{position}].name",
-            )  # fmt: skip
-        number = port.host_port, port.protocol
-        if number in numbers:
-            raise JobFileError(
-                f"ports[{position}].hostPort {port.host_port} is taken by ports[{numbers[number]}]",
-                hint="give each port its own number", field=f"ports[{position}].hostPort",
-            )  # fmt: skip
-        names[port.name] = numbers[number] = position
-
-
-def _container_port(port: Port) -> int:
-    return port.host_port if port.container_port is None else port.container_port
-
-
-def _maps_ports(spec: JobSpec) -> bool:
-    return any(_container_port(port) != port.host_port for port in spec.ports)
-
-
-def _uses_udp(spec: JobSpec) -> bool:
-    return any(port.protocol == "UDP" for port in spec.ports)
 
 
 DEFAULT_PROGRESS_DEADLINE_S: Final = 600
@@ -272,7 +206,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
     """
     _check_command(spec)
     check_variables(spec)
-    check_network(spec)
+    network = resolve_network(spec)
     limits, requests = _amounts(spec.resources)
     requested = spec.resources.requests
     policy = spec.restart_policy or _default_policy(spec.kind)
@@ -285,11 +219,8 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         kind=spec.kind,
         task=_task(spec),
         limits=limits,
-        ports=tuple((port.name, port.host_port) for port in spec.ports),
         on_disconnect=spec.on_disconnect,
-        network=network_mode(spec),
-        container_ports=container_ports(spec),
-        protocols=protocols(spec),
+        **network,
     )
     backoff = DEFAULT_BACKOFF_LIMIT[spec.kind] if spec.backoff_limit is None else spec.backoff_limit
     job = ResolvedJob(
@@ -312,6 +243,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         spec.pool,
         spec.scheduler_name or "",
         resolve_budget(spec),
+        ingress=resolve_ingress(spec),
     )
     if (size := len(msgspec.msgpack.encode(job))) > JOB_FILE_BYTES_MAX:
         raise JobFileError(

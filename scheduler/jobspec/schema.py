@@ -26,6 +26,7 @@ from scheduler.model.types import (
     TERMS_MAX,
     TOLERATIONS_MAX,
     Extended,
+    IngressRule,
     LabelKey,
     LabelValue,
     Name,
@@ -94,16 +95,16 @@ class Affinity(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
 
 
 class Port(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """A port that the workload needs on its node's address."""
+    """A port that the workload listens on. Set `containerPort`, `hostPort` or both."""
 
-    name: Name
+    name: Name | None = None
     """The port's name, such as `http`."""
-    host_port: PortNumber
-    """The port on the node. Only one allocation per node can hold it."""
+    host_port: PortNumber | None = None
+    """The port on the node, below 61000. Only one allocation per node can hold it. Default: a dynamic port."""
     container_port: PortNumber | None = None
-    """The port inside the workload's network namespace. Default: the host port."""
+    """The port that the program listens on. Default: the host port."""
     protocol: Literal["TCP", "UDP"] = "TCP"
-    """UDP ports need the `host` network."""
+    """The transport protocol."""
 
 
 class ResourceSet(Struct, frozen=True, forbid_unknown_fields=True):
@@ -187,7 +188,9 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     resources: Resources = field(default_factory=Resources)
     """Resource requests and limits."""
     ports: Annotated[tuple[Port, ...], Meta(max_length=PORTS_MAX)] = ()
-    """Ports to reserve on the node."""
+    """The ports that the workload listens on. A job with ports is a service under its own name."""
+    ingress: Annotated[tuple[IngressRule, ...], Meta(max_length=TERMS_MAX)] | None = None
+    """The workloads that may connect to this job. Default: everyone. An empty list allows nobody."""
     network: Literal["host", "none", "bridge"] | None = None
     """The workload's network. Default: `bridge` on nodes that support it, otherwise `host`."""
     restart_policy: RestartPolicy | None = field(default=None, name="restartPolicy")

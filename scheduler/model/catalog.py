@@ -8,7 +8,7 @@ them. `Catalog.backends` joins the two.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct, field
 from msgspec.msgpack import encode
@@ -43,8 +43,8 @@ class ServicePort(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True,
     """The port on the service's virtual IP."""
     target_port: PortNumber | Name | None = None
     """The container port, or the name of an entry in the job's `ports`. Default: `port`."""
-    protocol: Literal["TCP", "UDP"] = "TCP"
-    """The transport protocol."""
+    protocol: Annotated[str, Meta(pattern=r"^(TCP|UDP)$(?!\n)")] = "TCP"
+    """`TCP` or `UDP`."""
     node_port: Annotated[int, Meta(ge=NODE_PORTS[0], le=NODE_PORTS[-1])] | None = None
     """Also publish the service on this port of every node."""
 
@@ -69,6 +69,25 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     """Resolve the name to the virtual IPs of the allocations, instead of one for the service."""
     publish_not_ready: bool = False
     """Also send traffic to allocations that are not ready."""
+
+    def __post_init__(self) -> None:
+        """Raise ValueError if the ports contradict each other. This also runs on decoding."""
+        if not self.ports and not self.headless:
+            raise ValueError("a service needs ports unless it is headless")
+        if self.headless and self.node_ports():
+            raise ValueError("a headless service cannot have a nodePort")
+        numbers, names = [(p.port, p.protocol) for p in self.ports], [p.name for p in self.ports if p.name]
+        for what, values in (("port", numbers), ("port name", names), ("nodePort", self.node_ports())):
+            if len(dict.fromkeys(values)) < len(values):
+                raise ValueError(f"a service cannot use the same {what} twice")
+
+    def node_ports(self) -> list[tuple[int, str]]:
+        """Return (number, protocol) for each node port."""
+        return [(port.node_port, port.protocol) for port in self.ports if port.node_port]
+
+    def selects(self, labels: Mapping[str, str]) -> bool:
+        """Return whether a job of the service's namespace with these labels belongs to it."""
+        return self.selector.items() <= labels.items()
 
 
 class Service(Struct, frozen=True):

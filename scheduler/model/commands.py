@@ -13,6 +13,7 @@ from msgspec import Meta, Struct
 
 from raft.messages import DECODE_ERRORS
 from scheduler.errors import REASON_MAX, BadCommand, CommandTooNew
+from scheduler.model.catalog import ServiceSpec
 from scheduler.model.images import ImageNames
 from scheduler.model.resources import CpuPercent, MemoryPercent
 from scheduler.model.secrets import Kind
@@ -395,6 +396,19 @@ class RemovePool(Struct, frozen=True, gc=False, array_like=True, tag=65):
     time_ms: TimeMs
 
 
+class PutService(Struct, frozen=True, array_like=True, tag=80):
+    """Create or replace a selector service."""
+
+    spec: ServiceSpec
+
+
+class RemoveService(Struct, frozen=True, gc=False, array_like=True, tag=81):
+    """Remove a selector service."""
+
+    namespace: Name
+    name: Name
+
+
 class Reserve(Struct, frozen=True, gc=False, array_like=True, tag=61):
     """Update reservations, failure records and incomplete gangs as of this time."""
 
@@ -488,6 +502,8 @@ Command = (
     | RemoveObject
     | SetPool
     | RemovePool
+    | PutService
+    | RemoveService
     | RemoveNode
     | StartRuns
     | Reserve

@@ -379,6 +379,7 @@ class Replica:
             state=self.state, proposer=self.proposals, renewals=self.client_renewals, wall_ms=self._wall_ms
         )
         self.services = Services(
+            catalog=self.sessions.catalog,
             node=self.node,
             state=self.state,
             proposer=self.proposals,

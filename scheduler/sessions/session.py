@@ -9,6 +9,7 @@ third of its lease.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 
 from cluster.net.interfaces import Channel, ChannelClosed
@@ -41,6 +42,7 @@ from scheduler.replication.proposals import Proposer
 from scheduler.sessions.desired_state import DesiredStateTracker, split_frames
 from scheduler.sessions.secrets import ValueService
 from scheduler.state import FSM
+from scheduler.state.catalog import CatalogFeed
 
 SEND_S = 5.0
 """The session is closed if a send blocks for this long."""
@@ -200,6 +202,7 @@ class AgentSession:
         joined_addresses: Callable[[], tuple[str, ...]],
         values: ValueService,
         report_throttle: Throttle,
+        catalog: CatalogFeed,
     ) -> None:
         self.node = hello.node
         self.hello = hello
@@ -218,6 +221,13 @@ class AgentSession:
         self._values = values
         self._value_requests: asyncio.Queue[ValuesRequest] = asyncio.Queue(VALUE_REQUESTS_MAX)
         self._report_throttle = report_throttle
+        self._generation = generation
+        self._catalog = catalog
+        self._catalog_sent = (0, 0)
+        """The feed's version and the log index of the last catalog update."""
+        self._catalog_dirty = Wakeup()
+        self._catalog_dirty.set()
+        self._catalog_lock = asyncio.Lock()
         self._dirty = Wakeup()
         self._dirty.set()
         self._desired = DesiredStateTracker(state, hello.node, generation)
@@ -232,12 +242,23 @@ class AgentSession:
         """Signal that the node's desired state may have changed."""
         self._dirty.set()
 
+    def mark_catalog_dirty(self) -> None:
+        """Signal that the catalog has changed."""
+        self._catalog_dirty.set()
+
     async def serve(self) -> str:
         """Run the session until it ends and return the reason."""
         async with asyncio.TaskGroup() as group:
             loops = [
                 group.create_task(loop())
-                for loop in (self._push, self._confirm, self._commit_images, self._commit, self._send_values)
+                for loop in (
+                    self._push_catalog,
+                    self._push,
+                    self._confirm,
+                    self._commit_images,
+                    self._commit,
+                    self._send_values,
+                )
             ]
             try:
                 return await self._read()
@@ -342,6 +363,7 @@ class AgentSession:
             if desired is None:
                 continue
             try:
+                await self._send_catalog()  # a workload's ingress rules must arrive before it starts
                 for frame in split_frames(desired):
                     await self._connection.send(frame)
             except SessionLost:
@@ -364,6 +386,20 @@ class AgentSession:
                 continue  # the agent asks again
             except SessionLost:
                 return
+
+    async def _push_catalog(self) -> None:
+        """Send changes of the catalog. They need no read barrier: the session began with one, and all are committed."""
+        with contextlib.suppress(SessionLost):
+            while True:
+                await self._catalog_dirty.wait()
+                await self._send_catalog()
+
+    async def _send_catalog(self) -> None:
+        async with self._catalog_lock:
+            if pages := self._catalog.updates(self._generation, *self._catalog_sent):
+                self._catalog_sent = self._catalog.version, pages[-1].index
+            for page in pages:
+                await self._connection.send(page)
 
     def _is_current(self) -> bool:
         """Return whether this agent is still the node's registered incarnation and the node is not lost."""

@@ -28,6 +28,7 @@ from scheduler.state.apply import (
     plan_apply,
     preemption,
     reservation,
+    services,
     status_reports,
 )
 from scheduler.state.evaluations import next_attempt
@@ -142,6 +143,10 @@ class FSM:
                 return set_pool(store.pools, store.nodes, index, command)
             case commands.RemovePool():
                 return remove_pool(store.pools, store.nodes, index, command)
+            case commands.PutService():
+                return services.put_service(store, index, command)
+            case commands.RemoveService():
+                return services.remove_service(store, index, command)
             case commands.SetProfile():
                 return namespaces.set_profile(store.profiles, index, command)
             case commands.StartRuns():

@@ -153,6 +153,12 @@ class PoolResult(Result, frozen=True, gc=False, kw_only=True):
     outcome: str = ""
 
 
+class ServiceResult(Result, frozen=True, gc=False, kw_only=True):
+    """The result of PutService or RemoveService. `outcome`: created | replaced | removed | unchanged."""
+
+    outcome: str = ""
+
+
 class SessionResult(Result, frozen=True, gc=False, kw_only=True):
     """The result of OpenSession: the session id."""
 
@@ -185,6 +191,7 @@ _RESULT_TYPES: tuple[type[Result], ...] = (
     LockResult,
     NamespaceResult,
     ObjectResult,
+    ServiceResult,
     PoolResult,
 )
 _decoders = {kind.__name__: msgspec.msgpack.Decoder(kind) for kind in _RESULT_TYPES}

@@ -46,6 +46,8 @@ def rebuild(store: StateStore, index: int) -> None:
     store.nodes.table.finish_loading()
     store.pools.named.rebuild()
     store.nodes.rebuild(index)
+    store.services.rebuild()
+    store.dynamic_ports.cursors.rebuild()
     store.clients.rebuild()
     store.locks.rebuild(index)
     store.namespaces.named.rebuild()
@@ -104,6 +106,7 @@ def _rebuild_usage(store: StateStore, rows: Int64s) -> None:
         store.namespaces.usage.add(store.jobs.by_number[number].namespace, store.usage_of(row))
         for port in attempts.ports.get(row, ()):
             nodes.port_holders.setdefault(port, {})[slot] = row
+            nodes.with_ports.setdefault(slot, {})[row] = None
 
 
 def _count_holding(store: StateStore) -> dict[int, int]:

@@ -11,10 +11,10 @@ from typing import Any, Final
 import numpy as np
 from msgspec.structs import replace
 
-from scheduler.engine.rules.resources import Amounts
+from scheduler.engine.rules.resources import Amounts, port_key
 from scheduler.engine.usage import allocation_usage
 from scheduler.model.lifecycle import HOLDING, LIVE, STABLE_AFTER_MS, AttemptEvent, exit_event, next_state
-from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason
+from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, PortMapping
 from scheduler.state.evaluations import due_ms
 from scheduler.state.pages import Int64s, Section
 from scheduler.state.results import Change
@@ -33,6 +33,7 @@ from scheduler.state.tables.namespaces import NamespaceTable, ProfileTable
 from scheduler.state.tables.nodes import NodeTable, PoolTable
 from scheduler.state.tables.reservations import Migrations, Nomination, Nominations, Reservations
 from scheduler.state.tables.secrets import ObjectTable
+from scheduler.state.tables.services import DynamicPorts, ServiceTable
 from scheduler.state.tables.sessions_locks import LockTable, SessionTable
 from scheduler.state.tables.shards import ShardTable
 
@@ -50,6 +51,8 @@ class StateStore:
         self.pools = PoolTable()
         self.nodes = NodeTable(self.pools)
         self.attempts = AttemptTable()
+        self.services = ServiceTable()
+        self.dynamic_ports = DynamicPorts(self.nodes)
         self.shards = ShardTable()
         self.nominations = Nominations()
         self.command_version = 0
@@ -89,11 +92,16 @@ class StateStore:
         before = job.newest_row(ordinal)
         assert not self.is_holding(before), "an allocation has at most one wanted attempt"
         attempt = attempts.attempt[before] + 1 if before != NONE else 1
+        ports, mappings = job.ports, self._assign_ports(job, slot, time_ms) if job.spec.workload.ports else ()
+        if job.dynamic_ports:
+            ports = tuple(port_key(port.host_port, port.protocol) for port in mappings)
         row = attempts.add(
             job=job.number, ordinal=ordinal, attempt=attempt, epoch=index, node=slot, version=job.version,
-            need=job.need, ports=job.ports, placed_ms=time_ms, previous=before, fence=job.fence,
+            need=job.need, ports=ports, placed_ms=time_ms, previous=before, fence=job.fence,
             priority=job.spec.priority, draining=self.nodes.draining,
         )  # fmt: skip
+        if mappings:
+            attempts.mappings[row] = mappings
         attempts.replaceable[row] = int(job.spec.workload.on_disconnect == "replace")
         if before != NONE:
             self._inherit_from(job, before, row, index)
@@ -104,7 +112,7 @@ class StateStore:
             self.jobs.update_queue(job)
         job.count_on(slot, 1)
         self.jobs.workloads.record_change(job.id, slot)
-        self.nodes.allocate(slot, row, index, job.need, job.ports, job.spec.priority)
+        self.nodes.allocate(slot, row, index, job.need, ports, job.spec.priority)
         self.nominations.drop(job.number, ordinal)
         self.reservations.end(job)
         if job.status.gang_incomplete_ms:
@@ -115,6 +123,11 @@ class StateStore:
         self.namespaces.usage.add(job.namespace, job.usage)
         self.nodes.touch(slot, index)
         return row
+
+    def _assign_ports(self, job: JobRecord, slot: int, time_ms: int) -> tuple[PortMapping, ...]:
+        """Return the ports of a new attempt on a node."""
+        dynamic = self.dynamic_ports.take(slot, job.dynamic_ports, seed=time_ms) if job.dynamic_ports else ()
+        return job.spec.workload.port_mappings(dynamic)
 
     def _inherit_from(self, job: JobRecord, before: int, row: int, index: int) -> None:
         """Carry failure counts over from the previous attempt, and supersede that attempt if it is still live."""
@@ -206,13 +219,15 @@ class StateStore:
         attempts.ended_ms[row] = time_ms
         self._count_end(row, after, time_ms)
         self.failures.record(job, row)
-        if attempts.version[row] >= job.revision_start:  # it has the job's current requests
+        if attempts.version[row] >= job.revision_start and not job.dynamic_ports:  # it holds what the job requests
             need, ports, usage, fields = job.need, job.ports, job.usage, job.resource_fields
         else:
             need, ports, usage = attempts.need(row), attempts.ports.get(row, ()), self.usage_of(row)
             fields = resource_fields_of(need, ports)
         fields = fields | self.gpu_fields(row)
         self.nodes.release(slot, row, need, ports, attempts.priority[row])
+        if ports:
+            attempts.mappings.discard(row)
         self.nodes.gpus.release(slot, attempts.gpus.get(row))
         self.namespaces.usage.add(job.namespace, usage, -1)
         self.nodes.touch(slot, index)
@@ -283,7 +298,8 @@ class StateStore:
 
     def sections(self) -> dict[str, Section]:
         """Return all replicated sections by name. Everything else is derived (`snapshot.rebuild`)."""
-        parts = (self.jobs, self.nodes, self.attempts, self.shards, self.clients, self.locks, self.nominations,
+        parts = (self.services, self.dynamic_ports,
+                 self.jobs, self.nodes, self.attempts, self.shards, self.clients, self.locks, self.nominations,
                  self.namespaces, self.profiles, self.reservations, self.pools, self.moves, self.failures)  # fmt: skip
         return {name: section for part in (*parts, self.objects) for name, section in part.sections().items()}
 

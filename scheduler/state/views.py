@@ -35,6 +35,7 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_LIVE, NONE, STATE_CODE, STATES, AttemptTable
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.namespaces import format_amounts
+from scheduler.state.tables.services import format_address
 
 LISTING_BATCH: Final = 128
 """Allocations encoded at a time. One batch takes a fraction of a millisecond."""
@@ -190,6 +191,8 @@ def describe_attempts(
             "state": STATES[code].value, "pid": pid or None, "cgroup": attempts.cgroups.get(row),
             "exit": None if end is None else msgspec.to_builtins(end),
         })  # fmt: skip
+        if ports := attempts.mappings.get(row):
+            found[-1]["ports"] = [msgspec.to_builtins(port) for port in ports]
         if (gpus := attempts.gpus.get(row)) is not None:
             found[-1]["gpus"] = list(gpus.devices)
     return found
@@ -370,15 +373,24 @@ def job_head(store: StateStore, job: JobRecord) -> dict[str, Any]:
         "tolerations": [msgspec.to_builtins(toleration) for toleration in job.spec.tolerations],
         **_rules(job),
         "ports": [
-            {"name": name, "hostPort": port, "protocol": protocol}
-            for (name, _), (port, protocol) in zip(workload.ports, workload.host_ports(), strict=True)
+            {**msgspec.to_builtins(port), "hostPort": port.host_port or None} for port in workload.port_mappings()
         ],
+        **({} if job.spec.ingress is None else {"ingress": msgspec.to_builtins(job.spec.ingress)}),
+        **({"address": address} if (address := _service_address(store, job)) else {}),
         "restartPolicy": job.policy.value,
         "backoffLimit": job.spec.backoff_limit,
         **({"schedulerName": job.spec.profile} if job.spec.profile else {}),
         **_schedule(job),
         **_budget(store, job),
     }
+
+
+def _service_address(store: StateStore, job: JobRecord) -> str:
+    """Return the virtual IP of the job's own service, unless it has none or a selector service overrides it."""
+    row = store.services.named.get(job.id)
+    return (
+        format_address(row.address) if row and row.spec is None and job.spec.workload.ports and not job.stopped else ""
+    )
 
 
 def _budget(store: StateStore, job: JobRecord) -> dict[str, Any]:
@@ -550,10 +562,20 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
     if stop_index and attempts.effective_state(row) is AllocationState.STOPPING:
         return StopOrder(name, epoch, stop_index)
     gpus = attempts.gpus.get(row)
-    workload = store.jobs.spec_of(job, attempts.version[row]).workload
+    spec = store.jobs.spec_of(job, attempts.version[row])
+    workload = spec.workload
+    address = store.services.address_of(job.id, attempts.ordinal[row]) if workload.ports else ""
     devices = () if gpus is None else gpus.devices
     return Assignment(
-        name, epoch, attempts.attempt[row], workload, devices, attempts.need(row), ports=workload.port_mappings()
+        name,
+        epoch,
+        attempts.attempt[row],
+        workload,
+        devices,
+        attempts.need(row),
+        ports=attempts.mappings[row] if workload.ports else (),
+        address=address,
+        labels=spec.rules.labels,
     )
 
 

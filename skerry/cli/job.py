@@ -342,21 +342,30 @@ def show_job(target: Target, name: str, limits: bool) -> int:
         print(_format_schedule(response))
     if budget := response.get("disruptionBudget"):
         print(f"disruption budget: {budget['available']} available, {budget['needed']} required")
+    if response.get("address"):
+        print(f"service address: {response['address']} (see `skerry service show {name}`)")
     if response.get("reason"):
         print(response["reason"])
     for text in _format_waiting(response):
         print(text)
     print()
-    print_table(
-        ("allocation", "attempt", "node", "epoch", "state", "pid", "last exit"),
-        [
-            [a["id"], a["attempt"], a["node"], a["epoch"], a["state"], a.get("pid") or None, last_exit(a)]
-            for a in response["allocations"]
-        ],
-    )
+    columns = ["allocation", "attempt", "node", "epoch", "state", "pid", "last exit"]
+    rows = [
+        [a["id"], a["attempt"], a["node"], a["epoch"], a["state"], a.get("pid") or None, last_exit(a)]
+        for a in response["allocations"]
+    ]
+    if response.get("ports"):
+        columns.append("host ports")
+        for row, allocation in zip(rows, response["allocations"], strict=True):
+            row.append(", ".join(map(_format_port, allocation.get("ports", ()))) or None)
+    print_table(columns, rows)
     if limits:
         _print_limits(response)
     return int(bool(mismatched))
+
+
+def _format_port(port: dict[str, Any]) -> str:
+    return f"{port['hostPort']}->{port['containerPort']}/{port['protocol']}"
 
 
 def _format_schedule(response: dict[str, Any]) -> str:

@@ -20,6 +20,7 @@ COMMANDS = {
     "job": ("skerry.cli.job", "job", "Inspect, update and roll back jobs."),
     "secret": ("skerry.cli.secrets", "secret", "Manage passwords, keys and registry credentials for jobs."),
     "config-map": ("skerry.cli.secrets", "config_map", "Manage settings and configuration files for jobs."),
+    "service": ("skerry.cli.service", "service", "Inspect and remove services."),
     "node": ("skerry.cli.node", "node", "Inspect, cordon, drain, label and taint nodes."),
     "namespace": ("skerry.cli.policy", "namespace", "Manage namespace quotas and weights."),
     "pool": ("skerry.cli.policy", "pool", "Manage node pools and overcommit."),

@@ -248,6 +248,38 @@ class Client:
         """Get the cluster's health. Works without a quorum."""
         return await self._call("GET", "/v1/status")
 
+    # --- services ---------------------------------------------------------------------------
+
+    async def put_service(self, namespace: str, name: str, spec: Mapping[str, Any]) -> dict[str, Any]:
+        """Create or replace a selector service. `spec` has the other fields of `ServiceSpec`.
+
+        Returns:
+            ``{v, service, index, outcome}``. `outcome` is created, replaced or unchanged.
+        """
+        body = {**spec, "namespace": namespace, "name": name}
+        return await self._call("PUT", _object_path("services", namespace, name), body)
+
+    async def services(self, namespace: str = "") -> dict[str, Any]:
+        """List services: ``{services[service, address, ports, selector, jobs, ready, total]}``."""
+        return await self._call("GET", "/v1/services", query={"namespace": namespace} if namespace else None)
+
+    async def service(self, namespace: str, name: str) -> dict[str, Any]:
+        """Get one service, with its ``endpoints`` and ``warnings``."""
+        return await self._call("GET", _object_path("services", namespace, name))
+
+    async def remove_service(self, namespace: str, name: str) -> dict[str, Any]:
+        """Remove a selector service. The outcome is unchanged if there is none."""
+        return await self._call("DELETE", _object_path("services", namespace, name))
+
+    async def catalog(self, index: int = 0, wait_s: float = 0.0) -> dict[str, Any]:
+        """Get the whole catalog, after waiting up to `wait_s` (at most 30) for a change after `index`.
+
+        Returns:
+            ``{generation, index, service_range, services, endpoints, policies, nodes}``.
+        """
+        query = {"index": str(index), "wait_ms": str(int(wait_s * 1000))}
+        return await self._call("GET", "/v1/catalog", query=query, extra_s=wait_s)
+
     # --- secrets and config maps ------------------------------------------------------------
 
     async def put_secret(self, namespace: str, name: str, data: Mapping[str, bytes]) -> dict[str, Any]:

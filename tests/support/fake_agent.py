@@ -29,6 +29,7 @@ from scheduler.model.agent_protocol import (
     decode_frame,
     encode_frame,
 )
+from scheduler.model.catalog import Catalog, CatalogUpdate
 from scheduler.model.commands import AllocationStatus
 from scheduler.model.types import Capacity, Exit
 
@@ -58,6 +59,7 @@ class FakeAgent:
         self.lines: dict[str, list[str]] = {}
         self._sequence = 0
         self._number = 0
+        self.catalog = Catalog()
         self._news = asyncio.Condition()
         self._http: aiohttp.ClientSession | None = None
         self._ws: aiohttp.ClientWebSocketResponse | None = None
@@ -166,6 +168,8 @@ class FakeAgent:
                     assignments |= {key: one for key, one in self.desired.items() if key not in changed}
                     stops |= {key: one for key, one in self.stops.items() if key not in changed}
                 self.desired, self.stops = assignments, stops
+            case CatalogUpdate():
+                self.catalog.apply(body)
             case HeartbeatConfirmed():
                 self.confirmed = body.number
             case StatusCommitted():

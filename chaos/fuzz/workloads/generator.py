@@ -552,6 +552,8 @@ def _job(rng: Random, name: str, batch: bool) -> dict[str, Any]:
         job["tolerations"] = [{"key": key, "operator": "Equal", "value": value, "effect": effect}]
     if batch:
         job["backoffLimit"] = rng.choice((0, 2))
+    if job["resources"]["requests"]["memory"] == "16Mi":  # half of the jobs get a dynamic port and virtual IPs
+        job["ports"] = [{"containerPort": 80}]
     return job
 
 

@@ -266,6 +266,7 @@ def runtime_spec(spec: ResolvedJob) -> ResolvedJob:
         cron=NO_CRON,
         profile="",
         available_min=0,
+        ingress=None,
     )
 
 

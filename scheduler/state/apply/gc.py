@@ -29,6 +29,7 @@ def collect(store: StateStore, index: int, command: Collect) -> CollectResult:
     for job in _garbage(store, command):
         store.remove_job(job)
         collected.append(job.id)
+        changes += store.services.release_job(job.id, index)
         fields = {"do": "collect", "index": index, "job": job.id, "version": job.version}
         changes.append(("job", fields | {"rows": store.attempts.table.rows_used()}))
     return CollectResult(index=index, jobs=tuple(collected), changes=tuple(changes))

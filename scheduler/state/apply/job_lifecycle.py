@@ -20,7 +20,7 @@ from scheduler.model.commands import QuarantineJob, Run, StartRuns, StopJob, Sub
 from scheduler.model.lifecycle import BACKOFF_MAX_MS
 from scheduler.model.resources import requests_of
 from scheduler.model.types import NO_CRON, ResolvedJob, job_id
-from scheduler.state.apply import deployment
+from scheduler.state.apply import deployment, services
 from scheduler.state.evaluations import due_ms
 from scheduler.state.results import Change, JobResult, Result
 from scheduler.state.store import StateStore
@@ -48,7 +48,7 @@ def submit(store: StateStore, index: int, command: SubmitJob) -> JobResult:
         return rejected
     if job is not None and not job.stopped and not job.quarantine and job.spec == command.job:
         return _accept(store, job, index, command, digest, "unchanged")
-    rejected = _over_quota(store, job, command.job, index)
+    rejected = _over_quota(store, job, command.job, index) or services.check_job_ports(store, command.job, index)
     if rejected is not None:
         return rejected
     outcome = "created" if job is None else "replaced"
@@ -59,6 +59,7 @@ def submit(store: StateStore, index: int, command: SubmitJob) -> JobResult:
             store.update_pending(job, ordinal)
     rollout_events = [] if created else deployment.mark_stable(store, job, index, command.time_ms)
     rollout_events += _put_version(store, job, command, index, created=created)
+    rollout_events += services.assign_addresses(store, job, job.replicas, index)
     return _accept(store, job, index, command, digest, outcome, rollout_events)
 
 

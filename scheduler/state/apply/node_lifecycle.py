@@ -316,6 +316,7 @@ def _node_event(do: str, entry: Registration, index: int) -> Change:
         "installation": entry.installation,
         "capacity": capacity_fields(entry.capacity),
         "pool": entry.pool,
+        "address": entry.address,
         "state": entry.display_state,
     }
     return "node", fields

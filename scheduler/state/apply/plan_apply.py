@@ -20,10 +20,11 @@ from scheduler.model.commands import Placement, Plan
 from scheduler.model.types import ALL_POOLS, format_taint
 from scheduler.state.apply.gang_lifecycle import check_gang
 from scheduler.state.apply.preemption import Rejection, check_capacity, check_gpus, check_victims, nominate, victims_of
+from scheduler.state.apply.services import assign_addresses, check_placement_ports
 from scheduler.state.evaluations import next_attempt
 from scheduler.state.results import Change, PlanResult, RejectedPlacement
 from scheduler.state.store import StateStore
-from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.jobs import JobRecord, resource_fields_of
 from scheduler.state.tables.nodes import Registration
 from scheduler.state.views import request_for
 
@@ -97,6 +98,9 @@ def apply_plan(store: StateStore, index: int, plan: Plan) -> PlanResult:
         row = store.place(job, ordinal, slot, index=index, time_ms=plan.time_ms)
         placed.append((placement.allocation, placement.attempt, index))
         resources = job.resource_fields | store.gpu_fields(row) if job.spec.gpu_thousandths else job.resource_fields
+        if job.spec.workload.ports:
+            resources = resources | resource_fields_of(job.need, store.attempts.ports[row])
+            changes += assign_addresses(store, job, ordinal + 1, index)
         changes.append(_place_event(store, plan, placement, index, "bind", plan.why, resources))
     return PlanResult(index=index, placed=tuple(placed), refused=tuple(rejected), changes=tuple(changes))
 
@@ -199,6 +203,7 @@ def _check_placement(
         or check_quota(store, job)
         or check_node(store, job, ordinal, placement, others)
         or check_constraints(store, job, placement.node)
+        or check_placement_ports(store, job, ordinal, placement.node)
         or _check_shard_owner(store, placement, ring_epoch)
     )
 

@@ -49,6 +49,7 @@ def report(store: StateStore, index: int, command: ReportStatus) -> StatusResult
             hint="reconnect and register again",
         )
     slot = store.nodes.slot_of[command.node]
+    store.nodes.touch_endpoints(slot)
     applied = stale = 0
     unknown: list[tuple[str, int]] = []
     changes: list[Change] = []

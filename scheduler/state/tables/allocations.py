@@ -15,7 +15,7 @@ from msgspec import Struct
 from numpy.typing import NDArray
 
 from scheduler.model.lifecycle import HOLDING, LIVE, TRANSITIONS, AttemptEvent
-from scheduler.model.types import AllocationState, Capacity, Exit, GpuShare
+from scheduler.model.types import AllocationState, Capacity, Exit, GpuShare, PortMapping
 from scheduler.state.pages import Int64s, Objects, Section, Table, fill
 from scheduler.state.tables.jobs import JobRecord, JobTable
 
@@ -95,6 +95,8 @@ class AttemptTable:
         """Since when the node reports the attempt as ready, in Unix milliseconds, or 0. Use `is_ready`."""
         self._placed = tuple(c[name] for name in _PLACED)
         self.ports: Objects[tuple[int, ...]] = Objects(tuple[int, ...])
+        self.mappings: Objects[tuple[PortMapping, ...]] = Objects(tuple[PortMapping, ...])
+        """The ports of live attempts. A stopping attempt can outlive its job's revision, so they are kept here."""
         self.extended: Objects[dict[str, int]] = Objects(dict[str, int])
         """Extended resources, for the attempts that have any."""
         self.gpus: Objects[GpuShare] = Objects(GpuShare)
@@ -281,12 +283,14 @@ class AttemptTable:
         )  # fmt: skip
         frozen.cgroups, frozen.exits = self.cgroups.snapshot(), self.exits.snapshot()
         frozen.probe_failures = self.probe_failures.snapshot()
+        frozen.mappings = self.mappings.snapshot()
         return frozen
 
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections."""
         objects: dict[str, Section] = {
             "attempts/ports": self.ports,
+            "attempts/mappings": self.mappings,
             "attempts/extended": self.extended,
             "attempts/gpus": self.gpus,
             "attempts/cgroups": self.cgroups,

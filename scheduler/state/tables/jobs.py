@@ -173,7 +173,9 @@ class JobRecord(Struct, eq=False, gc=False):
     usage: Amounts = {}
     """What one allocation is charged to the namespace."""
     ports: tuple[int, ...] = ()
-    """Host ports, encoded by `port_key`."""
+    """Static host ports, encoded by `port_key`."""
+    dynamic_ports: int = 0
+    """How many dynamic host ports each allocation needs."""
     fence: int = 0
     """The value of `AttemptTable.fence` for new attempts."""
     resource_fields: dict[str, Any] = {}
@@ -194,6 +196,7 @@ class JobRecord(Struct, eq=False, gc=False):
         self.need = requests_of(spec)
         self.usage = allocation_usage(self.need, spec.gpu_thousandths)
         self.ports = tuple(port_key(*port) for port in spec.workload.host_ports())
+        self.dynamic_ports = len(spec.workload.ports) - len(self.ports)
         grace_s = spec.workload.task.termination_grace_period_seconds
         self.fence = 1 + grace_s if spec.workload.on_disconnect == "stop" else 0
         self.resource_fields = resource_fields_of(self.need, self.ports)
@@ -299,6 +302,10 @@ class JobTable:
         """Jobs with a disruption budget: number -> allocations that must stay available."""
         self.with_timed_tolerations: dict[int, None] = {}
         """Numbers of the jobs with `tolerationSeconds` in any retained revision."""
+        self.networked: dict[str, None] = {}
+        """IDs of the jobs that have had ports or ingress rules."""
+        self.networked_changed: dict[str, None] = {}
+        """Those of them that changed since the catalog was last updated."""
         self.unblock_events = 0
         """Counts changes that may unblock a job without freeing capacity: budgets, quotas, priorities and stops."""
         self.pending: dict[str, None] = {}
@@ -357,6 +364,8 @@ class JobTable:
 
     def _update_indexes(self, record: JobRecord) -> None:
         self.workloads.put(record.id, record.group)
+        if record.spec.workload.ports or record.spec.ingress is not None or record.id in self.networked:
+            self.networked[record.id] = self.networked_changed[record.id] = None
         self.gpu_demand.put(record.number, record.spec)
         set_member(self.gangs, record.number, record.spec.gang)
         set_member(self.rolling, record.number, record.status.rolling_out)
@@ -409,6 +418,9 @@ class JobTable:
         self.update_queue(record)
         self.with_workload_rules.pop(record.number, None)
         self.workloads.drop(record.id)
+        if record.id in self.networked:
+            del self.networked[record.id]
+            self.networked_changed[record.id] = None
         self.gangs.pop(record.number, None)
         self.gpu_demand.drop(record.number)
         self.rolling.pop(record.number, None)

@@ -282,6 +282,10 @@ class NodeTable:
         self.stops = StopRecords()
         self.port_holders: dict[int, dict[int, int]] = {}
         """port → slot → row."""
+        self.with_ports: dict[int, dict[int, None]] = {}
+        """The rows of the live attempts that have ports, by slot."""
+        self.endpoints_changed: dict[int, None] = {}
+        """Slots whose registration or attempts with ports changed since the catalog was last updated."""
         self.draining: dict[int, None] = {}
         """Slots of the draining nodes."""
         self.evicting: dict[int, None] = {}
@@ -421,6 +425,7 @@ class NodeTable:
         self.table.columns["generation"][slot] = registration.generation
         self.table.columns["ready"][slot] = int(registration.is_schedulable)
         self._update_capacity(slot, registration)
+        self.endpoints_changed[slot] = None
         self.touch(slot, registration.registered_index)
 
     def _update_capacity(self, slot: int, registration: Registration) -> None:
@@ -479,6 +484,7 @@ class NodeTable:
             holders = self.port_holders.setdefault(port, {})
             assert slot not in holders, "two attempts hold one port"
             holders[slot] = row
+            self.with_ports.setdefault(slot, {})[row] = None
 
     def restore_allocation(self, slot: int, row: int, epoch: int, need: Capacity, priority: int) -> None:
         """Rebuild the derived part of `allocate` after loading."""
@@ -500,6 +506,11 @@ class NodeTable:
             assert holders.pop(slot) == row, "a port is freed by its holder"
             if not holders:
                 del self.port_holders[port]
+        if ports:
+            self.touch_endpoints(slot)
+            del self.with_ports[slot][row]
+            if not self.with_ports[slot]:
+                del self.with_ports[slot]
 
     def _add(self, slot: int, amounts: Sequence[int], sign: int) -> None:
         taken = self.capacities.allocated[slot]
@@ -514,6 +525,13 @@ class NodeTable:
         """Record that the node's assignments or registration changed at `index`."""
         self._changed[slot] = index
         self._changed.move_to_end(slot)
+        if slot in self.with_ports:
+            self.endpoints_changed[slot] = None
+
+    def touch_endpoints(self, slot: int) -> None:
+        """Record that the node's attempts changed in a way that matters only to the catalog."""
+        if slot in self.with_ports:
+            self.endpoints_changed[slot] = None
 
     def touch_stops(self, slot: int, index: int) -> None:
         """Record that attempts on the node were ordered to stop at `index`."""

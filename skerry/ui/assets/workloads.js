@@ -133,6 +133,7 @@ export const jobPage = {
     card('Job', badge(job.state), facts({
       Kind: job.kind, Version: job.version, Running: meter(job.counts.running, job.replicas, String), Pool: job.pool, Priority: job.priority,
       Requests: job.requests && `${cpu(job.requests.cpu_millicores)} CPU, ${memory(job.requests.memory_bytes)}`,
+      ...(job.address && { Service: job.ports.map((port) => `${job.address}:${port.containerPort}/${port.protocol}`).join(', ') }),
     })),
     h('div.columns',
       card('Allocations', null, table(['Allocation', 'State', 'Node', '#Attempt', '#PID', 'Exit'], job.allocations.map((each) => [

@@ -16,6 +16,7 @@ from scheduler.explain.placement import explain
 from scheduler.jobspec.cron import next_ms
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired, Frame, decode_frame, encode_frame
+from scheduler.model.catalog import ServicePort, ServiceSpec
 from scheduler.model.types import Capacity, CronSchedule, Gpus, Taint, TaintEffect, UpdatePolicy
 from scheduler.replication.versions import VersionGate
 from scheduler.state import FSM
@@ -96,6 +97,8 @@ def cluster() -> tuple[World, list[commands.Command]]:
         commands.RemoveObject("config-map", "default", "web", False, 0),
         commands.SetPool("default", 200, 100, now),
         commands.RemovePool("default", now),
+        commands.PutService(ServiceSpec(name="web", selector={"app": "web"}, ports=(ServicePort(port=80),))),
+        commands.RemoveService("default", "web"),
         commands.StartRuns((commands.Run("default/cron", 1, now),), now),
         commands.Reserve(now),
         commands.QuarantineJob("default/web", 1, "bug", now),

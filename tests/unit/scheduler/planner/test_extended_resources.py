@@ -146,7 +146,7 @@ def test_tcp_and_udp_ports_with_one_number_do_not_conflict() -> None:
 def test_udp_ports_imply_the_host_network() -> None:
     dns = {"name": "dns", "hostPort": 53, "protocol": "UDP"}
     spec = asks({}, ports=[dns, {"name": "tcp", "hostPort": 53}])
-    assert (spec.workload.network, spec.workload.host_ports()) == ("host", ((53, "UDP"), (53, "TCP")))
+    assert (spec.workload.network, spec.workload.host_ports()) == ("", ((53, "UDP"), (53, "TCP")))
     assert asks({}, ports=[{"name": "tcp", "hostPort": 53}]).workload.protocols == ()
     for wrong in ({"network": "bridge", "ports": [dns]}, {"ports": [{**dns, "containerPort": 54}]}):
         with pytest.raises(JobFileError, match="publishes only TCP ports") as caught:

@@ -8,10 +8,12 @@ from unittest.mock import AsyncMock, Mock
 
 from raft.errors import NoQuorum
 from scheduler.model.agent_protocol import PROTOCOL_VERSION, AgentHello, Desired, Status, StatusCommitted
+from scheduler.model.catalog import CatalogUpdate
 from scheduler.model.commands import AllocationStatus
 from scheduler.model.types import Capacity
 from scheduler.replication.proposals import Applied
 from scheduler.sessions.session import AgentSession, Throttle
+from scheduler.state.catalog import CatalogFeed
 from scheduler.state.results import StatusResult
 from tests.support.scheduler_world import World, job
 from tests.support.virtual_loop import run_virtually
@@ -51,13 +53,15 @@ def test_desired_state_is_sent_once_the_quorum_returns() -> None:
             connection=wire, hello=HELLO, generation=1, state=world.state, proposer=Door(2), log=None,
             wall_ms=lambda: 0,
             wait_applied=None, renewals=None, joined_addresses=tuple, values=None, report_throttle=None,
+            catalog=CatalogFeed(world.state),
         )  # type: ignore[arg-type]  # fmt: skip
         push = asyncio.create_task(session._push())
         await asyncio.sleep(30)
         push.cancel()
 
     run_virtually(serve())
-    (told,) = wire.sent
+    catalog, told = wire.sent
+    assert isinstance(catalog, CatalogUpdate), "ingress rules arrive before the workload"
     assert isinstance(told, Desired)
     assert [each.allocation for each in told.assignments] == ["default/web.0"]
 
@@ -83,6 +87,7 @@ def test_report_is_acknowledged_only_after_it_is_committed() -> None:
             connection=wire, hello=HELLO, generation=1, state=World("a1").state, proposer=log, log=Mock(),
             wall_ms=lambda: 0, values=None,
             wait_applied=AsyncMock(), renewals=None, joined_addresses=tuple, report_throttle=Throttle(0.05),
+            catalog=None,
         )  # type: ignore[arg-type]  # fmt: skip
         committing = asyncio.create_task(session._commit())
         status = Status(1, 0, (AllocationStatus("default/web.0", 3, 1, "running", 7, "", None),), ())
@@ -117,6 +122,7 @@ def test_reports_of_many_sessions_are_committed_together() -> None:
             connection=Wire(), hello=HELLO, generation=1, state=World("a1").state, proposer=log, log=Mock(),
             wall_ms=lambda: 0,
             wait_applied=AsyncMock(), renewals=None, joined_addresses=tuple, values=None, report_throttle=reports,
+            catalog=None,
         )  # type: ignore[arg-type]  # fmt: skip
         committing = asyncio.create_task(session._commit())
         await asyncio.sleep(at_s)

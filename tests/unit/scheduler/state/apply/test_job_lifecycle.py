@@ -267,6 +267,7 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
         commands.EndSessions(("1-1",), "expired", 1),
         commands.Once("1-1", 1, commands.ReleaseLock("lock", 1)),
         commands.RemovePool("gone", 1),
+        commands.RemoveService("default", "gone"),
         commands.RemoveNode("a9", 1),
         commands.SetNamespace("gone", {}, ("cpu",), 0, 1),
         commands.SetProfile("gone", "", 1),
@@ -278,7 +279,14 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
             commands.Placement(gone, 1, 1, "a9", 1, ((gone, 1),)), commands.Placement(gone, 2, 1, "a8", 1), 1
         ),
     )
-    makes = {commands.RegisterNode, commands.SubmitJob, commands.OpenSession, commands.SetPool, commands.SetOwners}
+    makes = {
+        commands.PutService,
+        commands.RegisterNode,
+        commands.SubmitJob,
+        commands.OpenSession,
+        commands.SetPool,
+        commands.SetOwners,
+    }
     assert {type(command) for command in late} | makes == set(get_args(commands.Command))
     world = World("a1")
     world.submit(job())

@@ -1,0 +1,101 @@
+"""Validate and resolve a job's ports, network mode and ingress rules."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from scheduler.errors import JobFileError
+from scheduler.jobspec.schema import JobSpec, Port
+from scheduler.model.catalog import DYNAMIC_PORTS
+from scheduler.model.types import IngressRule
+
+
+def resolve_network(spec: JobSpec) -> dict[str, Any]:
+    """Return the `Workload` fields for the job's network and ports. Raises JobFileError."""
+    _check_ports(spec)
+    outside, inside = [_host_port(spec, port) for port in spec.ports], [_container_port(port) for port in spec.ports]
+    maps = any(host not in (0, container) for host, container in zip(outside, inside, strict=True))
+    uses_udp = any(port.protocol == "UDP" for port in spec.ports)
+    return {
+        "network": spec.network or ("bridge" if maps or spec.ingress is not None else ""),
+        "ports": tuple((port.name or "", host) for port, host in zip(spec.ports, outside, strict=True)),
+        "container_ports": () if inside == outside else tuple(inside),
+        "protocols": tuple(port.protocol for port in spec.ports) if uses_udp else (),
+    }
+
+
+def resolve_ingress(spec: JobSpec) -> tuple[IngressRule, ...] | None:
+    """Return the ingress rules with their namespaces filled in. Raises JobFileError."""
+    if spec.ingress is None:
+        return None
+    if spec.network == "host":
+        raise JobFileError(
+            "ingress rules cannot be enforced with network host", hint="use network bridge", field="ingress"
+        )
+    declared = [each for port in spec.ports for each in (port.name, _container_port(port))]
+    for position, rule in enumerate(spec.ingress):
+        for port in rule.ports:
+            if port not in declared:
+                field = f"ingress[{position}].ports"
+                raise JobFileError(
+                    f"{field}: the job declares no port {port}",
+                    hint="use a containerPort or name from ports",
+                    field=field,
+                )
+    return tuple(
+        replace(rule, namespace=rule.namespace or spec.namespace, labels=dict(sorted(rule.labels.items())))
+        for rule in spec.ingress
+    )
+
+
+def _container_port(port: Port) -> int:
+    return port.container_port or port.host_port or 0
+
+
+def _host_port(spec: JobSpec, port: Port) -> int:
+    """Return the static host port, or 0 for a dynamic one."""
+    return port.host_port or (_container_port(port) if spec.network == "host" else 0)
+
+
+def _check_ports(spec: JobSpec) -> None:
+    if spec.network == "none" and spec.ports:
+        raise JobFileError(
+            "a job with network none cannot have ports", hint="leave the ports out, or use network bridge",
+            field="ports",
+        )  # fmt: skip
+    seen: dict[tuple[str, object, str], int] = {}
+    for position, port in enumerate(spec.ports):
+        _check_port(spec, port, f"ports[{position}]")
+        host = _host_port(spec, port)
+        number = ("hostPort", host) if port.host_port else ("containerPort", port.container_port)
+        for field, value, key, what in (
+            ("name", port.name, ("name", port.name, ""), "name"),
+            (*number, ("host" if host else "dynamic", number[1], port.protocol), "number"),
+        ):
+            if value and seen.setdefault(key, position) != position:
+                raise JobFileError(
+                    f"ports[{position}].{field} {value!r} is taken by ports[{seen[key]}]",
+                    hint=f"give each port its own {what}", field=f"ports[{position}].{field}",
+                )  # fmt: skip
+
+
+def _check_port(spec: JobSpec, port: Port, path: str) -> None:
+    host = _host_port(spec, port)
+    if not _container_port(port):
+        raise JobFileError(
+            f"{path} has no number", hint="add the port that the program listens on, such as containerPort: 8080",
+            field=f"{path}.containerPort",
+        )  # fmt: skip
+    if spec.network == "host" and _container_port(port) != host:
+        raise JobFileError(
+            f"{path}.containerPort: a job with network host listens directly on hostPort",
+            hint="leave one of them out, or use network bridge", field=f"{path}.containerPort",
+        )  # fmt: skip
+    if host in DYNAMIC_PORTS:
+        field = f"{path}.{'hostPort' if port.host_port else 'containerPort'}"
+        raise JobFileError(
+            f"{field}: host ports from {DYNAMIC_PORTS.start} on are assigned dynamically",
+            hint="use a lower port, or only a containerPort on the bridge network", field=field,
+        )  # fmt: skip

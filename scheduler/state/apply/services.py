@@ -1,0 +1,92 @@
+"""Apply PutService and RemoveService, and check the virtual IPs and ports of jobs and placements."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from scheduler.engine.rules.resources import port_key
+from scheduler.model.catalog import DYNAMIC_PORTS, SERVICE_RANGE
+from scheduler.model.commands import PutService, RemoveService
+from scheduler.model.types import ResolvedJob, job_id
+from scheduler.state.results import Change, JobResult, ServiceResult
+from scheduler.state.store import StateStore
+from scheduler.state.tables.jobs import JobRecord
+
+SERVICES_MAX: Final = 10_000
+_EXHAUSTED: Final = f"the service range {SERVICE_RANGE} has too few free virtual IPs"
+_EXHAUSTED_HINT: Final = "remove services, or stop jobs with ports and wait until they are garbage collected"
+
+
+def put_service(store: StateStore, index: int, command: PutService) -> ServiceResult:
+    """Create or replace a selector service. It keeps the virtual IP that its name already has."""
+    table, spec = store.services, command.spec
+    name = job_id(spec.namespace, spec.name)
+    before = table.specs.get(name)
+    if before == spec:
+        return ServiceResult(index=index, outcome="unchanged")
+    if before is None and len(table.specs) >= SERVICES_MAX:
+        message = f"{SERVICES_MAX} services exist"
+        return ServiceResult(index=index, code="too-many-services", message=message, hint="see `skerry service rm`")
+    for port in spec.node_ports():
+        if holder := _node_port_holder(store, name, port):
+            message = f"nodePort {port[0]} is taken by {holder}"
+            return ServiceResult(index=index, code="port-taken", message=message, hint="choose another nodePort")
+    row = table.grown(name, 0)
+    if row is None:
+        return ServiceResult(index=index, code="no-free-address", message=_EXHAUSTED, hint=_EXHAUSTED_HINT)
+    changes = table.put(replace(row, spec=spec), index)
+    return ServiceResult(index=index, outcome="created" if before is None else "replaced", changes=tuple(changes))
+
+
+def _node_port_holder(store: StateStore, service: str, port: tuple[int, str]) -> str:
+    if (other := store.services.node_ports.get(port, service)) != service:
+        return f"service {other}"
+    key = port_key(*port)
+    jobs = [store.job_of(row).id for row in store.nodes.port_holders.get(key, {}).values()]
+    jobs += [job.id for job in store.jobs if key in job.ports and not job.stopped]
+    return f"job {min(jobs)}" if jobs else ""
+
+
+def remove_service(store: StateStore, index: int, command: RemoveService) -> ServiceResult:
+    """Remove a selector service. If a job of the same name has ports, its own service takes over."""
+    row = store.services.named.get(job_id(command.namespace, command.name))
+    if row is None or row.spec is None:
+        return ServiceResult(index=index, outcome="unchanged")
+    changes = store.services.put(replace(row, spec=None), index)
+    return ServiceResult(index=index, outcome="removed", changes=tuple(changes))
+
+
+def check_job_ports(store: StateStore, spec: ResolvedJob, index: int) -> JobResult | None:
+    """Reject a job whose host port is a service's node port, or for which too few virtual IPs are left."""
+    workload = spec.workload
+    if not workload.ports:
+        return None
+    name = job_id(workload.namespace, workload.job)
+    for port in workload.host_ports():
+        if service := store.services.node_ports.get(port):
+            return JobResult(
+                index=index, job=name, code="port-taken", message=f"host port {port[0]} is the nodePort of {service}",
+                hint="choose another hostPort, or leave it out to get a dynamic one",
+            )  # fmt: skip
+    if store.services.grown(name, spec.replicas) is None:
+        return JobResult(index=index, job=name, code="no-free-address", message=_EXHAUSTED, hint=_EXHAUSTED_HINT)
+    return None
+
+
+def check_placement_ports(store: StateStore, job: JobRecord, ordinal: int, node: str) -> tuple[str, str] | None:
+    """Check that a placement can get its dynamic host ports and its virtual IP."""
+    if not job.spec.workload.ports:
+        return None
+    # a gang is checked before any member is placed, and all its nodes may share one address
+    count = job.dynamic_ports * (job.replicas if job.spec.gang else 1)
+    if count and len(store.dynamic_ports.find(store.nodes.slot_of[node], count)) < count:
+        return "no-free-port", f"the node's address has too few of its {len(DYNAMIC_PORTS)} dynamic host ports left"
+    return ("no-free-address", _EXHAUSTED) if store.services.grown(job.id, ordinal + 1) is None else None
+
+
+def assign_addresses(store: StateStore, job: JobRecord, allocations: int, index: int) -> list[Change]:
+    """Give virtual IPs to a job with ports and to its first `allocations`. The caller has checked that they fit."""
+    row = store.services.grown(job.id, allocations) if job.spec.workload.ports else None
+    return [] if row is None else store.services.put(replace(row, has_job=True), index)

@@ -1,0 +1,95 @@
+"""``skerry service``: list, show and remove services."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from skerry.cli.common import Target, call, print_json, print_list, print_result, print_table, target_options
+from skerry.client.client import Client
+from skerry.errors import UsageError
+
+
+@click.group()
+def service() -> None:
+    """Inspect and remove services. Every job that declares ports is a service under its own name."""
+
+
+@service.command("ls")
+@click.option("--namespace", default="", metavar="NAME", help="List only this namespace.")
+@target_options
+def list_services(target: Target, namespace: str) -> int:
+    """List services with their virtual IPs, ports and ready endpoints."""
+    response = call(target, lambda client: client.services(namespace))
+    rows = (
+        [s["service"], s["address"] or "headless", _format_ports(s), f"{s['ready']}/{s['total']}", _format_selector(s)]
+        for s in response["services"]
+    )
+    return print_list(target, response, ("service", "address", "ports", "ready", "selector"), rows)
+
+
+@service.command("show")
+@click.argument("name", metavar="SERVICE")
+@target_options
+def show_service(target: Target, name: str) -> int:
+    """Show SERVICE (name, or namespace/name) and where its endpoints listen."""
+    response = call(target, lambda client: client.service(*_split(name)))
+    if target.output == "json":
+        print_json(response)
+        return 0
+    print(f"service {response['service']}: {response['ready']} of {response['total']} endpoints ready")
+    print(f"address   {response['address'] or 'none (headless)'}")
+    print(f"ports     {_format_ports(response) or '-'}")
+    if response["selector"]:
+        print(f"selector  {_format_selector(response)}")
+    for warning in response["warnings"]:
+        print(f"warning: {warning}")
+    rows = [
+        [
+            each["name"], each["address"], each["node"],
+            ", ".join(f"{each['node_address']}:{port['hostPort']}" for port in each["ports"]) or None,
+            "ready" if each["ready"] else "terminating" if each["terminating"] else "not ready",
+        ]
+        for each in response["endpoints"]
+    ]  # fmt: skip
+    if rows:
+        print()
+        print_table(("endpoint", "address", "node", "published at", "state"), rows)
+    return 0
+
+
+@service.command("rm")
+@click.argument("name", metavar="SERVICE")
+@target_options
+def remove_service(target: Target, name: str) -> int:
+    """Remove a service that has a selector. The jobs that it selects keep running."""
+
+    async def remove(client: Client) -> dict[str, Any]:
+        current = await client.service(*_split(name))
+        if not current["selector"]:
+            raise UsageError(
+                f"{current['service']} is the service of the job with that name",
+                hint=f"remove the job's ports, or run `skerry stop {name}`",
+            )
+        return await client.remove_service(*_split(name))
+
+    response = call(target, remove)
+    return print_result(target, response, f"service {response['service']}: removed")
+
+
+def _split(name: str) -> tuple[str, str]:
+    namespace, _, short = name.rpartition("/")
+    return namespace or "default", short
+
+
+def _format_ports(row: dict[str, Any]) -> str:
+    """Format ports as kubectl does: ``80/TCP``, or ``80:30080/TCP`` with a node port."""
+    return ", ".join(
+        f"{port['port']}{':' + str(port['nodePort']) if 'nodePort' in port else ''}/{port['protocol']}"
+        for port in row["ports"]
+    )
+
+
+def _format_selector(row: dict[str, Any]) -> str | None:
+    return ",".join(f"{key}={value}" for key, value in (row["selector"] or {}).items()) or None

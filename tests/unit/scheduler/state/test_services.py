@@ -1,0 +1,204 @@
+"""Services, virtual IPs, dynamic host ports and the catalog that agents receive."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import msgspec
+import pytest
+
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model import commands
+from scheduler.model.catalog import DYNAMIC_PORTS, Catalog, CatalogGap, CatalogUpdate, ServiceSpec
+from scheduler.model.types import ResolvedJob
+from scheduler.state import FSM, catalog
+from scheduler.state.catalog import CatalogFeed
+from scheduler.state.tables import services
+from tests.support.scheduler_world import World
+
+
+def job(name: str = "web", **fields: Any) -> ResolvedJob:
+    return resolve_object({"name": name, "command": ["/bin/true"], "ports": [{"containerPort": 80}]} | fields)
+
+
+def put(world: World, name: str = "front", **fields: Any) -> Any:
+    spec = {"name": name, "selector": {"app": "shop"}, "ports": [{"port": 80}]} | fields
+    return world.apply(commands.PutService(msgspec.convert(spec, ServiceSpec)))
+
+
+def collect(world: World) -> None:
+    world.apply(commands.Collect(world.now_ms + 1, 0, 1000, world.now_ms))
+
+
+def restored(world: World) -> FSM:
+    state = FSM()
+    state.restore(world.state.index, world.state.term, world.state.freeze().chunks())
+    return state
+
+
+def host_ports(world: World, node: str) -> list[int]:
+    return [port.host_port for each in world.state.desired_for(node)[0] for port in each.ports]
+
+
+class Reader:
+    """An agent's end of a feed."""
+
+    def __init__(self, feed: CatalogFeed) -> None:
+        self.feed, self.catalog, self.sent = feed, Catalog(), (0, 0)
+        self.pages: list[CatalogUpdate] = []
+
+    def read(self) -> Catalog:
+        self.pages = self.feed.updates(1, *self.sent)
+        for page in self.pages:
+            self.catalog.apply(msgspec.msgpack.decode(msgspec.msgpack.encode(page), type=CatalogUpdate))
+            self.sent = self.feed.version, page.index
+        return self.catalog
+
+    def backends(self, name: str = "web") -> list[str]:
+        service = self.read().services[f"default/{name}"]
+        return [each.hostname for each, _ in self.catalog.backends(service, service.ports[0])]
+
+
+def test_endpoint_is_published_while_ready_until_its_stop_or_loss() -> None:
+    world = World("a1", "a2")
+    reader = Reader(CatalogFeed(world.state))
+    world.submit(job(replicas=3))
+    world.plan(*(world.at(f"default/web.{n}", node) for n, node in enumerate(("a1", "a2", "a1"))))
+    assert reader.backends() == []
+    for n in range(3):
+        world.runs(f"default/web.{n}")
+    assert reader.backends() == ["web-0", "web-1", "web-2"]
+    world.submit(job(replicas=2))
+    assert reader.backends() == ["web-0", "web-1"]
+    assert [(len(page.endpoints), page.services) for page in reader.pages] == [(1, ())], "a delta has only the change"
+    world.lose("a2")
+    assert reader.backends() == ["web-0"]
+
+
+def test_dynamic_ports_are_shared_by_address_not_reused_at_once_and_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(services, "DYNAMIC_PORTS", DYNAMIC_PORTS[:3])
+    world = World("a1", "a2")  # both have one address
+    world.submit(job(replicas=4))
+    world.plan(world.at("default/web.0", "a1"), world.at("default/web.1", "a2"))
+    (freed,), (kept,) = host_ports(world, "a1"), host_ports(world, "a2")
+    world.ends("default/web.0")
+    world.plan(world.at("default/web.2", "a1"))
+    assert sorted([freed, kept, *host_ports(world, "a1")]) == list(DYNAMIC_PORTS[:3])
+    result = world.plan(world.at("default/web.3", "a1"), world.at("default/web.0", "a1"))
+    assert freed in host_ports(world, "a1")
+    assert [each.code for each in result.refused] == ["no-free-port"]
+
+
+def test_virtual_ips_are_stable_until_collected_and_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(services, "ADDRESSES", 8)
+    world = World("a1")
+    reader, table = Reader(CatalogFeed(world.state)), world.state.store.services
+    world.submit(job(replicas=2))
+    before = reader.read().services["default/web"].address, table.address_of("default/web", 1)
+    world.submit(job(replicas=4, env={"A": "b"}))
+    put(world, "web")
+    assert (reader.read().services["default/web"].address, table.address_of("default/web", 1)) == before
+    assert world.submit(job("other", replicas=2)).code == "no-free-address"
+    assert world.state.job("default/other") is None
+    world.stop()
+    collect(world)
+    assert not world.submit(job("other", replicas=2)).code
+    assert reader.read().services["default/web"].address == before[0]
+
+
+def test_selector_service_follows_labels_and_warns_about_missing_ports() -> None:
+    world = World("a1")
+    reader = Reader(CatalogFeed(world.state))
+    put(world, ports=[{"port": 8000, "targetPort": "http"}])
+    world.submit(job(labels={"app": "shop"}, ports=[{"name": "http", "containerPort": 80}]))
+    world.submit(job("mute", labels={"app": "shop"}, ports=[]))
+    world.submit(job("stranger", labels={"app": "shop"}, namespace="other"))
+    world.schedule()
+    world.runs("default/web.0")
+    assert reader.backends("front") == ["web-0"]
+    (warning,) = reader.feed.detail(reader.catalog.services["default/front"])["warnings"]
+    assert "default/mute" in warning
+    assert "port http/TCP" in warning
+    world.submit(job(labels={"app": "blog"}))
+    assert reader.backends("front") == []
+
+
+def test_node_port_has_one_owner() -> None:
+    world = World()
+    world.submit(job(ports=[{"hostPort": 30_001}]))
+    assert put(world, ports=[{"port": 80, "nodePort": 30_001}]).code == "port-taken"
+    assert put(world, ports=[{"port": 80, "nodePort": 30_002}]).outcome == "created"
+    assert put(world, "second", ports=[{"port": 80, "nodePort": 30_002}]).code == "port-taken"
+    assert world.submit(job(ports=[{"hostPort": 30_002}])).code == "port-taken"
+    world.apply(commands.RemoveService("default", "front"))
+    assert not world.submit(job(ports=[{"hostPort": 30_002}])).code
+
+
+def test_ingress_rules_change_in_place_and_match_namespace_labels_and_port() -> None:
+    world = World("a1")
+    reader = Reader(CatalogFeed(world.state))
+    world.submit(job(ingress=[]))
+    world.schedule()
+    (port,) = world.state.desired_for("a1")[0][0].ports
+    assert not reader.read().policies["default/web"].allows(port, "default", "api", {})
+    rules = [{"labels": {"skerry/job": "api"}, "ports": [80]}, {"namespace": "*", "labels": {"role": "admin"}}]
+    world.submit(job(ingress=rules))
+    assert world.state_of("default/web.0") == "placed"
+    allows = reader.read().policies["default/web"].allows
+    assert allows(port, "default", "api", {})
+    assert not allows(None, "default", "api", {})
+    assert not allows(port, "other", "api", {})
+    assert allows(None, "other", "shell", {"role": "admin"})
+    assert reader.catalog.nodes == {"a1": "10.0.0.1"}
+
+
+def test_catalog_ignores_older_updates_and_detects_gaps() -> None:
+    received = Catalog()
+    assert received.apply(CatalogUpdate(1, 9, nodes=(("a1", "x"),)))
+    assert not received.apply(CatalogUpdate(1, 8))
+    assert not received.apply(CatalogUpdate(1, 12, more=True))
+    assert received.nodes == {"a1": "x"}
+    for update in (CatalogUpdate(1, 12, page=2), CatalogUpdate(1, 12, since=10)):
+        with pytest.raises(CatalogGap):
+            received.apply(update)
+    assert received.apply(CatalogUpdate(2, 1))
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_deltas_add_up_to_the_catalog_of_a_restored_snapshot(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(catalog, "PAGE_BYTES_MAX", 600)
+    monkeypatch.setattr(catalog, "DELTAS_KEPT", 3)
+    rng, world = Random(seed), World("a1", "a2")
+    reader = Reader(CatalogFeed(world.state))
+    for step in range(250):
+        name, node, store = rng.choice(("web", "db")), rng.choice(("a1", "a2")), world.state.store
+        live = [store.allocation_of(row) for rows in store.nodes.rows for row in rows]
+        match rng.randrange(10):
+            case 0 | 1:
+                ports = [{"containerPort": port} for port in rng.sample((80, 81), rng.randrange(3))]
+                labels, ingress = {"app": rng.choice(("shop", "blog"))}, rng.choice((None, None, []))
+                world.submit(job(name, replicas=rng.randrange(4), ports=ports, labels=labels, ingress=ingress))
+            case 2:
+                world.stop(name)
+                collect(world)
+            case 3:
+                put(world, name) if rng.random() < 0.5 else world.apply(commands.RemoveService("default", name))
+            case 4:
+                world.lose(node) if rng.random() < 0.3 else world.register(node)
+            case 5 | 6 | 7 if live:
+                rng.choice((world.runs, world.ends))(rng.choice(live))
+            case _:
+                world.now_ms += 60_000
+                world.schedule()
+        if step == 100:
+            world.state.store = restored(world).store
+        reader.feed.refresh()
+        if rng.random() < 0.2:
+            got, wanted = reader.read(), Reader(CatalogFeed(restored(world))).read()
+            for part in ("services", "endpoints", "policies", "nodes"):
+                assert getattr(got, part) == getattr(wanted, part), f"{part} at step {step}"
+    replayed = FSM()
+    for index, data in enumerate(world.log, 1):
+        replayed.apply(index, 1, data)
+    assert replayed.digest() == world.state.digest()
