@@ -20,7 +20,11 @@ def full_run() -> TraceBuilder:
     for epoch, owners, probes in ((1, ["n1", "n2"], [1, 2, 1, 2]), (2, ["n1", "n2", "n3"], [1, 3, 1, 2])):
         shard(made, epoch, owners, probes)
         digest(made, f"d{epoch}")
-    made.append_and_commit(ALL, [("namespace", {"namespace": "default", "quota": {"allocations": 9}, "weight": 1})])
+    made.append_and_commit(ALL, [
+        ("namespace", {"namespace": "default", "quota": {"allocations": 9}, "weight": 1}),
+        ("address", {"do": "assign", "owner": "default/web", "first": "242.64.0.1", "count": 2}),
+        ("address", {"do": "assign", "owner": "default/ring", "first": "242.64.0.3", "count": 2}),
+    ])  # fmt: skip
     made.submit(ALL, "default/ring", "r7")
     refused = {"ring": 1, "ring_now": 1, "owner": "n1"}
     planned(made, "refuse", "default/ring.0", **refused)

@@ -299,6 +299,10 @@ def quota_was_smaller(made: TraceBuilder) -> None:
         line["quota"] = {"allocations": 1}
 
 
+def virtual_ips_overlap(made: TraceBuilder) -> None:
+    first(made, "address", "n2")["count"] = 3
+
+
 def placed_after_the_jobs_stop(made: TraceBuilder) -> None:
     submitted = last(made, "job", "n2", do="submit", job="default/web")
     made.insert("n2", "job", submitted, do="stop", index=submitted["index"], job="default/web")
@@ -556,6 +560,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (renewed_though_lost, "no-renewal-after-loss"),
     (too_much_runs, "capacity-on-nodes"),
     (quota_was_smaller, "quota"),
+    (virtual_ips_overlap, "virtual-ips"),
     (placed_after_the_jobs_stop, "placeable"),
     (placed_on_a_cordoned_node, "placeable"),
     (freed_at_the_stop, "freed-only-by-exit"),
@@ -786,6 +791,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "idempotent-retry": lambda line: line["k"] == "op",
     "capacity": lambda line: line["k"] == "place",
     "quota": lambda line: line["k"] == "namespace",
+    "virtual-ips": lambda line: line["k"] == "address",
     "placeable": lambda line: line["k"] == "place",
     "capacity-on-nodes": lambda line: line["k"] == "run",
     "disruption-budget": lambda line: line["k"] == "preempt",

@@ -1,0 +1,51 @@
+"""Services, dynamic host ports and the catalog in a real cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+
+import pytest
+
+from raft.errors import SkerryError
+from skerry.cli.common import find_target
+from tests.support.dev_cluster import Cluster
+
+pytestmark = pytest.mark.root
+
+WEB = {
+    "name": "web",
+    "replicas": 3,
+    "minReadySeconds": 0,
+    "labels": {"app": "shop"},
+    "command": ["/bin/sleep", "600"],
+    "ports": [{"name": "http", "containerPort": 8000}],
+}
+
+
+def test_job_with_a_port_becomes_a_service_that_can_be_selected_and_watched(cluster: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "web.json").write_text(json.dumps(WEB))
+    cluster.json("run", str(tmp_path / "web.json"), "--wait")
+    shown = cluster.json("service", "show", "web")
+    published = {(each["node_address"], each["ports"][0]["hostPort"]) for each in shown["endpoints"]}
+    assert (shown["ready"], len(published)) == (3, 3)
+    assert "->8000/TCP" in cluster.run("job", "show", "web").stdout
+    assert "web-2.web" in cluster.run("service", "show", "web").stdout
+    cluster.json("service", "rm", "web", code=2)
+
+    async def select() -> None:
+        async with find_target(None, None, "json", 30, cluster.directory).client() as client:
+            before = await client.catalog()
+            watch = asyncio.create_task(client.catalog(before["index"], wait_s=20))
+            spec = {"selector": {"app": "shop"}, "ports": [{"port": 80, "targetPort": "http"}]}
+            assert (await client.put_service("default", "front", spec))["outcome"] == "created"
+            assert sorted(each["name"] for each in (await watch)["services"]) == ["front", "web"]
+            with pytest.raises(SkerryError, match="needs ports"):
+                await client.put_service("default", "front", {"selector": {"app": "shop"}})
+
+    asyncio.run(select())
+    assert cluster.run("service", "ls").stdout.count("3/3") == 2
+    assert cluster.json("service", "rm", "front")["outcome"] == "removed"
+    cluster.json("stop", "web")
+    assert cluster.json("service", "ls")["services"] == []
