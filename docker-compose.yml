@@ -59,6 +59,7 @@ x-agent-environment: &agent-environment
   SKERRY_AGENT_CPU: "1"
   SKERRY_AGENT_MEMORY: 1Gi
   SKERRY_AGENT_STOP_WORKLOADS_ON_EXIT: "true"
+  SKERRY_IMAGES_LAYOUT_DIRS: /srv/images
 
 services:
   n1:
@@ -140,7 +141,8 @@ services:
     healthcheck:
       <<: *check
       test: ["CMD-SHELL", "health node $$HOSTNAME n1:7200 n2:7200 n3:7200"]
-    volumes: ["credentials:/run/skerry", "trace:/var/lib/skerry/trace"]
+    # Its data needs a volume too: image layers cannot be stacked on the container's own overlay file system.
+    volumes: ["credentials:/run/skerry", "trace:/var/lib/skerry/trace", "/var/lib/skerry/data"]
 
   proxy:
     <<: *common

@@ -21,6 +21,7 @@ from agents.data_dir import DataDir
 from agents.disk_pressure import DiskCollector, DiskPressure, is_full
 from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, SessionRejected, run_in_task, unwrap_group
 from agents.hooks import Hook
+from agents.images.hook import ImageHook
 from agents.logs import LogFiles, LogService, ReadOutput
 from agents.reconcile import Reconciler
 from agents.reporter import Reporter, UsageTracker
@@ -374,9 +375,19 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
         try:
             tracer.emit("note", text="agent started")
             connect = partial(connect_sandboxer, settings, tracer)
-            hooks: list[Hook] = [SecretFiles(data_dir.directory)]
+            images = ImageHook(data_dir.directory, settings.images)
+            hooks: list[Hook] = [SecretFiles(data_dir.directory), images]
             collector = DiskCollector(data_dir.directory)
-            await Agent(settings, data_dir, tracer, connect, host=host, collector=collector, hooks=hooks).run(stop)
+            await Agent(
+                settings,
+                data_dir,
+                tracer,
+                connect,
+                host=host,
+                collector=collector,
+                hooks=hooks,
+                cached_images=images.store.names,
+            ).run(stop)
             tracer.emit("note", text="agent ended")
         finally:
             tracer.close()

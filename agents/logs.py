@@ -20,6 +20,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from agents.init_containers import split_name
 from agents.sandboxer.output import STREAMS
 from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name
 from scheduler.model.agent_protocol import LogLine, LogsReply, LogsRequest
@@ -28,7 +29,8 @@ LINE_BYTES_MAX = 16 << 10
 WAIT_MS_MAX = 30_000
 POLL_S = 0.1
 
-_ALLOCATION = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9-]{1,63}\.[0-9]{1,9}")
+_ALLOCATION = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9-]{1,63}\.[0-9]{1,9}(/[a-z0-9-]{1,63})?")
+"""An allocation, or one of its init containers."""
 _CURSOR = re.compile(r"[0-9]{1,20}(\.[0-9]{1,20}){4}")
 
 CHUNK_BYTES = 256 << 10
@@ -131,7 +133,7 @@ class LogService:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + min(request.wait_ms, WAIT_MS_MAX) / 1000
         while True:
-            live = self._live_epochs(request.allocation)
+            live = self._live_epochs(split_name(request.allocation)[0])
             found = await asyncio.to_thread(self._read, request.allocation, cursor, request.lines_max, live)
             if found is None and not live:
                 return LogsReply(request.id, (), request.cursor, True, "no-logs")

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from cluster.config.loader import LoadedConfig
 from cluster.config.quantities import UnitError
+from cluster.config.settings import ImagesSection
 from cluster.errors import ConfigError
 from scheduler.model.types import DEFAULT_POOL, NO_GPUS, UNITS_MAX, Extended, Gpus, Taint, check_labels, parse_taint
 from scheduler.model.units import GPUS_MAX
@@ -39,6 +40,7 @@ class AgentSettings(Struct, frozen=True, kw_only=True):
     cgroups: str = "auto"
     bridge_subnet: str = ""
     workload_users: str = ""
+    images: ImagesSection = ImagesSection()
     stop_workloads_on_exit: bool = False
     heartbeat_s: float = 1.0
     confirm_timeout_s: float = 0.0
@@ -83,6 +85,7 @@ def settings_from(loaded: LoadedConfig) -> AgentSettings:
         cgroups=agent.cgroups,
         bridge_subnet=agent.bridge_subnet,
         workload_users=agent.workload_users,
+        images=config.images,
         stop_workloads_on_exit=agent.stop_workloads_on_exit,
         heartbeat_s=agent.heartbeat_ms / 1000,
         confirm_timeout_s=agent.confirm_timeout_ms / 1000,

@@ -150,6 +150,30 @@ class AgentSection(_Section, frozen=True):
         return size_bytes(self.storage) if self.storage else 0
 
 
+class ImagesSection(_Section, frozen=True):
+    """How an agent pulls and caches container images."""
+
+    auth_file: Annotated[str, Meta(description="Docker config.json with registry credentials for all jobs")] = ""
+    insecure_registries: Annotated[
+        tuple[str, ...],
+        Meta(description="registries, each HOST[:PORT], that may use plain HTTP; loopback always may", max_length=64),
+    ] = ()
+    mirrors: Annotated[
+        dict[str, str],
+        Meta(description="maps a registry, such as docker.io, to a mirror that is tried first", max_length=64),
+    ] = field(default_factory=dict)
+    layout_dirs: Annotated[
+        tuple[str, ...], Meta(description="directories in which jobs may read oci:/PATH images", max_length=64)
+    ] = ()
+    cache_bytes: Annotated[
+        int, Meta(ge=0, le=1 << 50, description="cache size above which unused images are deleted")
+    ] = 20 << 30
+    image_bytes_max: Annotated[
+        int, Meta(ge=1 << 20, le=1 << 50, description="limit on one image's layers and unpacked files together")
+    ] = 32 << 30
+    pull_timeout_s: Annotated[int, Meta(ge=1, le=86_400, description="time limit for one pull")] = 1800
+
+
 class RaftSection(_Section, frozen=True):
     """Raft. Each election timeout is drawn from [T, 2T], where T adapts to network latency."""
 
@@ -294,6 +318,7 @@ class Config(_Section, frozen=True):
     cluster: ClusterSection = field(default_factory=ClusterSection)
     replica: ReplicaSection = field(default_factory=ReplicaSection)
     agent: AgentSection = field(default_factory=AgentSection)
+    images: ImagesSection = field(default_factory=ImagesSection)
     raft: RaftSection = field(default_factory=RaftSection)
     lease: LeaseSection = field(default_factory=LeaseSection)
     security: SecuritySection = field(default_factory=SecuritySection)

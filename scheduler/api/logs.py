@@ -18,6 +18,7 @@ from cluster.http.server import Call
 from scheduler.api.services import ReadQuery, Services
 from scheduler.errors import AllocationNotFound
 from scheduler.model.lifecycle import LIVE
+from scheduler.model.task import Name
 from scheduler.model.types import NO_CRON, AllocationState, job_id
 from scheduler.sessions.logs import ALLOCATIONS_MAX, LINES_MAX, WAIT_MS_MAX
 
@@ -33,6 +34,8 @@ class LogsQuery(ReadQuery, frozen=True):
     lines_max: Annotated[int, Meta(ge=1, le=LINES_MAX)] = 1000
     wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] = 0
     """How long to wait for new output (long polling)."""
+    container: Name | None = None
+    """Read the output of this init container instead of the main process."""
 
 
 _cursor_decoder = msgspec.json.Decoder(dict[str, str])
@@ -53,13 +56,19 @@ class LogsHandler:
         job = self._services.state.store.jobs.by_id[allocations[0]["id"].rpartition(".")[0]]
         scheduled = job.spec.cron != NO_CRON and not job.stopped
         placed = [entry for entry in allocations if entry["node"] is not None][:ALLOCATIONS_MAX]
-        nodes = {entry["id"]: entry["node"] for entry in placed}
+        names = [container.name for container in job.spec.workload.task.init_containers]
+        if query.container is not None and query.container not in names:
+            raise AllocationNotFound(
+                f"{job.id} has no init container {query.container}", hint=f"it has {', '.join(names) or 'none'}"
+            )
+        suffix = f"/{query.container}" if query.container else ""
+        nodes = {entry["id"] + suffix: entry["node"] for entry in placed}
         output = await self._services.log_reader.read(nodes, cursors, lines_max=query.lines_max, wait_ms=query.wait_ms)
         # An agent knows only that its attempt has ended. The cluster state says whether another will follow.
         finished = not scheduled and not any(entry["waiting"] or entry["state"] in LIVE for entry in allocations)
         if output.ended and not finished and not output.lines:
             await asyncio.sleep(min(query.wait_ms, RESTART_POLL_MS) / 1000)
-        starting = {entry["id"] for entry in placed if entry["state"] == AllocationState.PLACED}
+        starting = {entry["id"] + suffix for entry in placed if entry["state"] == AllocationState.PLACED}
         return {
             "v": 1,
             "lines": output.lines,

@@ -26,6 +26,7 @@ from cluster.config.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobspec.affinity import resolve_rules
 from scheduler.jobspec.cron import resolve_schedule
+from scheduler.jobspec.images import check_images
 from scheduler.jobspec.network import resolve_ingress, resolve_network
 from scheduler.jobspec.parse import ALIASES, HINTS, check_plain, parse_text, reject_foreign, validation_error
 from scheduler.jobspec.schema import (
@@ -205,6 +206,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         JobFileError: A rule is violated.
     """
     _check_command(spec)
+    check_images(spec)
     check_variables(spec)
     network = resolve_network(spec)
     limits, requests = _amounts(spec.resources)

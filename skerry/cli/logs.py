@@ -26,8 +26,9 @@ MISSING_PAUSE_S = 0.5
 @click.option("-f", "--follow", is_flag=True, help="Keep printing, across restarts, until the job ends or is stopped.")
 @click.option("--tail", type=click.IntRange(min=0), help="Start with this many of each allocation's last lines.")
 @click.option("--times", is_flag=True, help="Print the time of each line.")
+@click.option("-c", "--container", metavar="NAME", help="Print the output of this init container.")
 @target_options
-def logs(target: Target, target_name: str, follow: bool, tail: int | None, times: bool) -> int:
+def logs(target: Target, target_name: str, follow: bool, tail: int | None, times: bool, container: str | None) -> int:
     """Print the logs of one allocation, or of all allocations of a job.
 
     With -o json, prints one object, or one object per line when following.
@@ -43,14 +44,19 @@ def logs(target: Target, target_name: str, follow: bool, tail: int | None, times
             print_json(line) if as_json else _print_line(line, times)
         sys.stdout.flush()
 
-    call(target, lambda client: _read(client, target_name, follow, tail, show))
+    call(target, lambda client: _read(client, target_name, follow, tail, show, container))
     if as_json and not follow:
         print_json({"lines": collected})
     return 0
 
 
 async def _read(
-    client: Client, name: str, follow: bool, tail: int | None, show: Callable[[list[dict[str, Any]]], None]
+    client: Client,
+    name: str,
+    follow: bool,
+    tail: int | None,
+    show: Callable[[list[dict[str, Any]]], None],
+    container: str | None = None,
 ) -> None:
     cursor = ""
     past: list[dict[str, Any]] = []
@@ -58,7 +64,7 @@ async def _read(
     while True:
         wait_ms = FOLLOW_WAIT_MS if follow and tail is None else 0
         try:
-            response = await client.logs(name, cursor=cursor, lines_max=LINES_MAX, wait_ms=wait_ms)
+            response = await client.logs(name, cursor=cursor, lines_max=LINES_MAX, wait_ms=wait_ms, container=container)
         except ApiError as error:
             if not (follow and cursor and error.retryable):
                 raise

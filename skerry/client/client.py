@@ -427,12 +427,16 @@ class Client:
 
     # --- streams ----------------------------------------------------------------------------
 
-    async def logs(self, target: str, *, cursor: str = "", lines_max: int = 1000, wait_ms: int = 0) -> dict[str, Any]:
+    async def logs(
+        self, target: str, *, cursor: str = "", lines_max: int = 1000, wait_ms: int = 0, container: str | None = None
+    ) -> dict[str, Any]:
         """Read the logs of an allocation or job: ``{lines[t, allocation, stream, text], cursor, ended, current}``.
 
         `ended` means that no more lines will come. `current` means that all lines written so far have been read.
+        `container` selects an init container.
         """
         query = {"cursor": cursor, "lines_max": str(lines_max), "wait_ms": str(wait_ms)}
+        query |= {"container": container} if container else {}
         path = "/v1/logs/" + quote(target if "/" in target else f"default/{target}", safe="/.")
         return await self._call("GET", path, query=query, extra_s=wait_ms / 1000)
 

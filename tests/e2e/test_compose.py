@@ -22,6 +22,7 @@ from tests.support.compose_cluster import (
     processes_in,
 )
 from tests.support.dev_cluster import COMMAND_S
+from tests.support.images import busybox
 
 pytestmark = [pytest.mark.docker, pytest.mark.root, pytest.mark.timeout(1800)]
 
@@ -89,6 +90,16 @@ def test_workload_runs_in_its_own_cgroup_with_its_limits(cluster: ComposeCluster
         users |= {Path(f"/proc/{pid}").stat().st_uid for pid in pids}
     assert len(users) == 3, "each workload is a user of its own, also of those in other containers"
     assert min(users) >= 0x7000_0000, users
+
+
+def test_image_runs_inside_an_agents_container(cluster: ComposeCluster, tmp_path: Path) -> None:
+    layout = busybox(tmp_path / "images" / "hello", Cmd=["sh", "-c", "echo hello from $(id -un)"], User="nginx")
+    job = {"name": "hello", "kind": "batch", "image": "oci:/srv/images/hello", "nodeSelector": {"skerry/node": "a1"}}
+    (tmp_path / "hello.json").write_text(json.dumps(job))
+    cluster.command("docker", "cp", str(layout.parent), f"{cluster.container('a1')}:/srv/")
+    cluster.command("docker", "cp", str(tmp_path / "hello.json"), f"{cluster.container('cli')}:/tmp/")
+    assert cluster.json("run", "/tmp/hello.json", "--wait")["state"] == "complete"
+    assert [line["text"] for line in cluster.json("logs", "hello")["lines"]] == ["hello from nginx"]
 
 
 def test_workload_over_its_memory_limit_is_killed_and_reported(cluster: ComposeCluster) -> None:

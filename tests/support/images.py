@@ -75,8 +75,13 @@ def script(text: str) -> Entry:
 
 
 def layer(files: Files) -> tuple[bytes, str]:
-    """Return a compressed layer and its diff ID. Parent directories are added. Paths are not checked."""
-    parents = {str(parent): directory() for name in files for parent in PurePosixPath(name).parents if parent.name}
+    """Return a compressed layer and its diff ID. Absolute paths get their parent directories. Paths are not checked."""
+    parents = {
+        str(parent): directory()
+        for name in files
+        for parent in PurePosixPath(name).parents
+        if parent.name and name[0] == "/"
+    }
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as tar:
         for name, entry in sorted({**parents, **files}.items()):
@@ -355,9 +360,7 @@ def main() -> None:
         for name, tag in STOCK_TAGS.items():
             registry.push(stock(name), f"library/{name}:{TAG}")
             print(registry.push(stock(name), f"library/{name}:{tag}"), flush=True)
-        print(
-            f"To use them as redis:7 and so on: export SKERRY_IMAGES_MIRRORS=docker.io={registry.address}", flush=True
-        )
+        print(f"To use them as redis:7 and so on: --set images.mirrors=docker.io={registry.address}", flush=True)
         registry.process.wait()
 
 

@@ -410,3 +410,14 @@ def test_exit_status_is_kept_if_the_sandboxer_died_before_journaling_it():
     other = Reconciler()
     [report] = [action.status for action in other.adopt([lost], sequence=1) if isinstance(action, Report)]
     assert not report.exit.status_known, "nobody saw it"
+
+
+def test_adopted_init_containers_are_resumed_reported_or_forgotten() -> None:
+    resumed, orphan, ended = ("default/web.0", 10), ("default/web.1", 10), ("default/web.2", 10)
+    reconciler = Reconciler()
+    assert reconciler.adopt([], 5, {resumed: True, orphan: True, ended: False}) == ()
+    assert reconciler.live() == (resumed, orphan, ended), "their volumes and images are kept"
+    actions = reconciler.apply_desired(desired(20, assignment(), assignment(orphan[0], 15)))
+    assert actions == (ForgetWorkload(*ended), StartWorkload(assignment()))
+    assert reconciler.unknown() == (orphan,)
+    assert StartWorkload(assignment(orphan[0], 15)) in reconciler.never_started(*orphan)

@@ -271,7 +271,7 @@ def test_unchecked_invariants_are_listed_in_one_paragraph(capsys):
 class Logs:
     """A client whose output comes in three answers, without that of one allocation; the last has nothing new."""
 
-    async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int) -> dict[str, Any]:
+    async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int, **_: Any) -> dict[str, Any]:
         number = int(cursor or 0)
         lines = [{"allocation": each, "text": f"{each}{number}"} for each in "aab"] if number < 2 else []
         errors = {"c": "node-unreachable"}
@@ -304,7 +304,7 @@ def test_a_cell_of_a_table_stays_on_its_line(capsys):
 class Chatty:
     """A client of a workload that has always written one more line when it is asked; 50 were there at first."""
 
-    async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int) -> dict[str, Any]:
+    async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int, **_: Any) -> dict[str, Any]:
         number = int(cursor or 0)
         assert number < 60, "it is read for ever"
         lines = [{"allocation": "a", "text": str(number)}]
@@ -324,7 +324,7 @@ class CutOff(Logs):
     def __init__(self, first: int) -> None:
         self.calls = -first
 
-    async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int) -> dict[str, Any]:
+    async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int, **_: Any) -> dict[str, Any]:
         self.calls += 1
         if 0 < self.calls <= 2:
             raise ApiError({"code": "node-unreachable", "detail": "gone", "retryable": True}, 503)

@@ -1,0 +1,1 @@
+"""Pull, cache and unpack container images."""

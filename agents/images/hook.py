@@ -1,0 +1,152 @@
+"""The prestart hook for images: get the image, then apply its entrypoint, variables, user and stop signal."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import stat
+from pathlib import Path
+from typing import Any
+
+from agents.hooks import Launch, PrestartFailed
+from agents.images.pull import ImageConfig, PullFailed, credentials, missing_packages
+from agents.images.store import ImageStore
+from agents.sandboxer.spec import GROUPS_MAX, USER_ID_MAX
+from cluster.config.settings import ImagesSection
+from scheduler.model.agent_protocol import Key
+from scheduler.model.images import ImageReference, parse_image
+
+DRIVER = "oci"
+DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+ACCOUNTS_BYTES_MAX = 1 << 20
+SYMLINKS_MAX = 40
+
+
+class ImageHook:
+    """Prepare the containers that have an image. Implements `Hook`."""
+
+    def __init__(self, directory: Path, settings: ImagesSection) -> None:
+        self.store = ImageStore(directory / "images", settings)
+        self._settings = settings
+
+    async def prestart(self, launch: Launch) -> None:
+        """See `Hook.prestart`."""
+        name = launch.container.image
+        if name is None:
+            return
+        if why := launch.drivers.get(DRIVER, "its sandboxer has no oci driver"):
+            raise PrestartFailed(f"this node cannot run images: {why}")
+        if packages := missing_packages():
+            raise PrestartFailed(f"this node cannot pull images: install {' and '.join(packages)}")
+        reference = parse_image(name)
+        default_policy = "Always" if reference.tag == "latest" else "IfNotPresent"
+        try:
+            self._check_allowed(reference)
+            image = await self.store.acquire(
+                (launch.assignment.allocation, launch.assignment.epoch),
+                reference,
+                policy=launch.container.image_pull_policy or default_policy,
+                auths=credentials(launch.registry_auth, "an image pull secret"),
+                uid_base=launch.uid_base,
+                progress=lambda status: launch.progress(f"pulling {name}: {status}" if status else f"pulling {name}"),
+            )
+        except PullFailed as error:
+            raise PrestartFailed(f"cannot pull {name}: {error}") from None
+        apply_image(launch, image.config, self.store.rootfs(image))
+
+    async def collect(self, live: frozenset[Key]) -> None:
+        """See `Hook.collect`."""
+        await self.store.collect(live)
+
+    def _check_allowed(self, reference: ImageReference) -> None:
+        if reference.registry:
+            return
+        path = Path(os.path.realpath(reference.path))
+        if not any(path.is_relative_to(os.path.realpath(allowed)) for allowed in self._settings.layout_dirs):
+            raise PullFailed(f"the agent's images.layout_dirs does not include {reference.path}")
+
+
+def apply_image(launch: Launch, config: ImageConfig, rootfs: Path) -> None:
+    """Fill in what the job leaves open from the image. Raises PrestartFailed.
+
+    As in Kubernetes, ``command`` replaces both the entrypoint and the default arguments, and ``args`` only the latter.
+    """
+    container = launch.container
+    if not container.command:
+        defaults = (*(config.entrypoint or ()), *(() if container.args else config.cmd or ()))
+        launch.argv = (*(re.sub(r"\$\(\w+\)", r"$\g<0>", part) for part in defaults), *container.args)  # not expanded
+    if not launch.argv:
+        raise PrestartFailed(f"{container.image} has no entrypoint or default command; set command")
+    run_as = container.security_context.run_as_user if container.security_context else None
+    user, home = resolve_user(rootfs, (config.user or "0") if run_as is None else str(run_as))
+    variables = {name: value for name, _, value in (each.partition("=") for each in config.env or ()) if name}
+    launch.env = {"PATH": DEFAULT_PATH, "HOME": home, **variables, **launch.env}
+    launch.working_dir = launch.working_dir or os.path.join("/", config.working_dir or "")
+    launch.spec |= {"driver": DRIVER, "rootfs": str(rootfs), "user": user}
+    if config.stop_signal:
+        launch.spec["stop_signal"] = _signal_number(config.stop_signal)
+
+
+def resolve_user(rootfs: Path, text: str) -> tuple[dict[str, Any], str]:
+    """Resolve ``USER[:GROUP]``, names or numbers, to ({uid, gid, groups}, home directory). Raises PrestartFailed."""
+    user, _, group = text.partition(":")
+    user = user or "0"
+    accounts = [row for row in _read_table(rootfs, "etc/passwd", 6) if _is_id(row[3])]
+    groups = _read_table(rootfs, "etc/group", 4)
+    account = next((row for row in accounts if row[2 if _is_id(user) else 0] == user), None)
+    if account is None and not _is_id(user):
+        raise PrestartFailed(f"the image's user {user!r} is neither in its /etc/passwd nor a UID up to {USER_ID_MAX}")
+    name, _, uid, gid, _, home, *_ = account or ["", "", user, "0", "", "/"]
+    if group:
+        gid = group if _is_id(group) else next((row[2] for row in groups if row[0] == group), "")
+        if not gid:
+            raise PrestartFailed(f"the image's group {group!r} is not in its /etc/group")
+    others = sorted({int(row[2]) for row in groups if name and not group and name in row[3].split(",")})
+    return {"uid": int(uid), "gid": int(gid), "groups": others[: GROUPS_MAX - 1]}, home or "/"
+
+
+def _is_id(text: str) -> bool:
+    return bool(re.fullmatch(r"[0-9]{1,5}", text)) and int(text) <= USER_ID_MAX
+
+
+def _read_table(rootfs: Path, path: str, columns: int) -> list[list[str]]:
+    """Return the valid rows of the image's passwd or group file, or none if it is not a regular file."""
+    try:
+        file = _resolve_in(rootfs, path)
+        if not stat.S_ISREG(file.lstat().st_mode):
+            return []
+        with file.open(errors="replace") as stream:
+            rows = [line.split(":") for line in stream.read(ACCOUNTS_BYTES_MAX).splitlines()]
+    except OSError:
+        return []
+    return [row for row in rows if len(row) >= columns and _is_id(row[2])]
+
+
+def _resolve_in(root: Path, path: str) -> Path:
+    """Follow symbolic links as if `root` were ``/``. Nothing modifies a cached image, so there is no race."""
+    current, pending, links = root, path.split("/"), 0
+    while pending:
+        part = pending.pop(0)
+        if part == "..":
+            current = current if current == root else current.parent
+        elif (current / part).is_symlink():
+            if (links := links + 1) > SYMLINKS_MAX:
+                raise OSError("too many symbolic links")
+            target = os.readlink(current / part)
+            current, pending = root if target.startswith("/") else current, target.split("/") + pending
+        else:
+            current /= part
+    return current
+
+
+def _signal_number(text: str) -> int:
+    """Parse a signal such as ``SIGQUIT``, ``3`` or ``SIGRTMIN+3``."""
+    name, _, offset = text.upper().removeprefix("SIG").partition("+")
+    try:
+        number = (int(name) if name.isdecimal() else signal.Signals[f"SIG{name}"].value) + int(offset or 0)
+    except (KeyError, ValueError):
+        number = 0
+    if not 0 < number <= signal.SIGRTMAX:
+        raise PrestartFailed(f"the image's StopSignal {text!r} is not a signal")
+    return number

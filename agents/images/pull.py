@@ -1,0 +1,299 @@
+"""Download an image with skopeo and unpack it with umoci. Both verify every digest."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import json
+import os
+import platform
+import re
+import shutil
+import subprocess
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Annotated, Any, BinaryIO, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+
+from agents.hooks import PrestartFailed
+from agents.sandboxer.spec import USER_ID_MAX
+from cluster.config.settings import ImagesSection
+from scheduler.model.images import ImageReference, registry_name
+
+TOOLS = {"skopeo": "skopeo", "umoci": "umoci", "setpriv": "util-linux", "tar": "tar"}
+"""The programs that a pull needs, and their packages."""
+LAYOUT, ROOTFS = "layout", "rootfs"
+BLOBS = f"{LAYOUT}/blobs/sha256"
+DOCUMENT_BYTES_MAX = 4 << 20
+LAYERS_MAX = 256
+SIGNATURE_POLICY = "/etc/containers/policy.json"
+ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
+_INHERITED = ("PATH", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR")
+_LOOPBACK = re.compile(r"(localhost|127(\.\d{1,3}){3}|\[::1\])(:\d+)?")
+_REFUSALS = {
+    r"unauthorized|authentication required|access.* denied|denied:|invalid username": (
+        "access denied; check the name and imagePullSecrets"
+    ),
+    r"manifest unknown|name unknown|no descriptor found": "image not found; check the name and tag",
+    r"digest did not match|does not match|mismatch": "the content does not match its digest",
+}
+"""Summaries of the errors that a retry does not fix, by a pattern in the tool's message."""
+
+T = TypeVar("T")
+Digest = Annotated[str, Meta(pattern=r"^sha256:[0-9a-f]{64}$(?!\n)")]
+
+
+class PullFailed(PrestartFailed):
+    """An image cannot be pulled."""
+
+
+class SourceUnavailable(PullFailed):
+    """The registry did not respond, or responded with an error that says nothing about the image."""
+
+
+class Descriptor(Struct, frozen=True):
+    """A reference to a blob (OCI image specification, descriptor.md)."""
+
+    digest: Digest
+    size: Annotated[int, Meta(ge=0)]
+    platform: dict[str, Any] = {}
+
+    @property
+    def file_name(self) -> str:
+        """The blob's name in a layout."""
+        return self.digest.removeprefix("sha256:")
+
+
+class Manifest(Struct, frozen=True):
+    """An image manifest, or an index of `manifests` for several platforms."""
+
+    config: Descriptor | None = None
+    layers: Annotated[tuple[Descriptor, ...], Meta(max_length=LAYERS_MAX)] = ()
+    manifests: tuple[Descriptor, ...] = ()
+
+
+class ImageConfig(Struct, frozen=True, rename="pascal"):
+    """An image's defaults for its process (OCI image specification, config.md)."""
+
+    entrypoint: tuple[str, ...] | None = None
+    cmd: tuple[str, ...] | None = None
+    env: tuple[str, ...] | None = None
+    user: str | None = None
+    working_dir: str | None = None
+    stop_signal: str | None = None
+
+
+class _Login(Struct, frozen=True):
+    auth: str = ""
+    username: str = ""
+    password: str = ""
+    identitytoken: str = ""
+
+
+class _ConfigBlob(Struct, frozen=True):
+    architecture: str = ARCHITECTURE
+    os: str = "linux"
+    config: ImageConfig | None = None
+
+
+def missing_packages() -> list[str]:
+    """Return the packages to install before this node can pull images."""
+    return [package for tool, package in TOOLS.items() if shutil.which(tool) is None]
+
+
+def credentials(docker_config: bytes, what: str) -> dict[str, Any]:
+    """Return the ``auths`` of a Docker config. The rest is dropped, because it can name programs to run."""
+    try:
+        auths = msgspec.json.decode(docker_config or b"{}", type=dict[str, Any]).get("auths", {})
+        logins = msgspec.convert(auths, dict[str, _Login])
+    except msgspec.DecodeError:
+        raise PullFailed(f'{what} is not a Docker config of the form {{"auths": {{...}}}}') from None
+    return {
+        key: {
+            "auth": login.auth or base64.b64encode(f"{login.username}:{login.password}".encode()).decode(),
+            "identitytoken": login.identitytoken,
+        }
+        for key, login in logins.items()
+    }
+
+
+def credentials_for(auths: dict[str, Any], registry: str) -> dict[str, Any]:
+    """Return the entries for one registry. Keys may be URLs, as ``docker login`` writes them."""
+    hosts = {key: key.split("://")[-1].partition("/")[0] for key in auths}
+    return {key: auths[key] for key, host in hosts.items() if registry_name(host) == registry}
+
+
+async def run_tool(*command: str | Path, home: Path | None = None, fds: Sequence[int] = ()) -> bytes:
+    """Run a program and return its output. It is killed if the call is cancelled or the agent dies.
+
+    Raises:
+        PullFailed: It failed, or printed more than `DOCUMENT_BYTES_MAX`.
+    """
+    environment = {name: value for name, value in os.environ.items() if name.upper() in _INHERITED}
+    environment |= {"HOME": str(home), "TMPDIR": str(home)} if home else {}
+    with _memory_file() as errors:
+        process = await asyncio.create_subprocess_exec(
+            "setpriv", "--pdeathsig", "KILL", *map(str, command), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+            stderr=errors, env=environment, cwd=home, pass_fds=fds,
+        )  # fmt: skip
+        assert process.stdout is not None, "it is a pipe"
+        try:
+            await process.stdout.readexactly(DOCUMENT_BYTES_MAX)
+            raise PullFailed(f"{command[0]} printed more than {DOCUMENT_BYTES_MAX} bytes")
+        except asyncio.IncompleteReadError as end:
+            if await process.wait() == 0:
+                return end.partial
+        finally:
+            with suppress(ProcessLookupError):
+                process.kill()
+            await process.wait()
+        errors.seek(max(0, errors.seek(0, os.SEEK_END) - 4096))
+        last = errors.read().decode(errors="replace").strip().rpartition("\n")[2]
+    message = re.sub(r'^.*? level=\w+ msg="(.*)"$', r"\1", last).replace('\\"', '"')
+    message = "".join(c for c in message if c.isascii() and c.isprintable()).strip()[-240:]
+    for pattern, summary in _REFUSALS.items():
+        if re.search(pattern, last, re.IGNORECASE):
+            raise PullFailed(f"{summary} ({message})")
+    error_type = SourceUnavailable if command[0] == "skopeo" else PullFailed
+    raise error_type(f"{command[0]}: {message or f'exit status {process.returncode}'}")
+
+
+class Puller:
+    """The steps of one pull. All files go into the empty directory `staging`. Every step raises PullFailed.
+
+    Args:
+        reference: The image.
+        auths: The job's credentials. They override those of ``images.auth_file``.
+        staging: The directory.
+        settings: The agent's settings for images.
+    """
+
+    def __init__(
+        self, reference: ImageReference, auths: dict[str, Any], staging: Path, settings: ImagesSection
+    ) -> None:
+        self._reference = reference
+        self._auths = auths
+        self._staging = staging
+        self._settings = settings
+
+    async def resolve(self) -> tuple[str, Manifest]:
+        """Return the digest and the manifest of the image for this machine's platform."""
+        data = await self._skopeo("inspect", "--raw", self._source())
+        manifest = _decode(data, Manifest, "manifest")
+        if manifest.manifests:
+            platforms = {
+                f"{m.platform.get('os')}/{m.platform.get('architecture')}": m for m in manifest.manifests[::-1]
+            }
+            chosen = platforms.get(f"linux/{ARCHITECTURE}")
+            if chosen is None:
+                raise PullFailed(f"the image is for {', '.join(sorted(platforms))}, not linux/{ARCHITECTURE}")
+            if self._reference.registry:
+                data = await self._skopeo("inspect", "--raw", self._source(chosen.digest))
+            else:  # skopeo cannot address a layout by digest
+                data = _read(Path(self._reference.path, "blobs/sha256", chosen.file_name))
+            manifest = _decode(data, Manifest, "manifest")
+        if manifest.config is None:
+            raise PullFailed("the manifest is neither an OCI nor a Docker schema 2 image")
+        return "sha256:" + hashlib.sha256(data).hexdigest(), manifest
+
+    async def download(self, digest: str) -> ImageConfig:
+        """Copy the blobs that `BLOBS` does not have yet, and return the image's configuration."""
+        await self._skopeo("copy", "--quiet", "--remove-signatures", self._source(digest), f"oci:{LAYOUT}:image")
+        config = self._local_manifest().config
+        assert config is not None, "skopeo wrote an image manifest"
+        blob = _decode(_read(self._staging / BLOBS / config.file_name), _ConfigBlob, "configuration")
+        if (blob.os, blob.architecture) != ("linux", ARCHITECTURE):
+            raise PullFailed(f"the image is for {blob.os}/{blob.architecture}, not linux/{ARCHITECTURE}")
+        return blob.config or ImageConfig()
+
+    async def unpack(self, uid_base: int) -> None:
+        """Apply the layers to `ROOTFS`, adding `uid_base` to every owner, and make the result durable."""
+        for layer in self._local_manifest().layers:
+            await self._check_paths(layer)
+        mapping = f"0:{uid_base}:{USER_ID_MAX + 1}"
+        image = f"{LAYOUT}:image"
+        await self._run("umoci", "raw", "unpack", "--uid-map", mapping, "--gid-map", mapping, "--image", image, ROOTFS)
+        await self._run("find", ROOTFS, "-type", "b,c", "-delete")  # they would open the node's devices
+        await self._run("sync", "--file-system", ".")
+
+    async def _check_paths(self, layer: Descriptor) -> None:
+        """Reject a layer with ``..`` in a path. umoci would confine the file to the root, but silently."""
+        await self._run("tar", "--list", "-P", "--index-file", "listing", "--file", f"{BLOBS}/{layer.file_name}")
+
+        def first_escape() -> bytes | None:
+            with (self._staging / "listing").open("rb") as listing:
+                return next((line for line in listing if b".." in line.rstrip(b"\n").split(b"/")), None)
+
+        escape = await asyncio.to_thread(first_escape)
+        (self._staging / "listing").unlink()
+        if escape:
+            path = escape.decode(errors="replace").strip()[:100]
+            raise PullFailed(f"layer {layer.digest[:19]} has a path outside the root: {path}")
+
+    def _local_manifest(self) -> Manifest:
+        index = _decode(_read(self._staging / LAYOUT / "index.json"), Manifest, "index")
+        return _decode(_read(self._staging / BLOBS / index.manifests[0].file_name), Manifest, "manifest")
+
+    def _source(self, digest: str = "") -> str:
+        reference = self._reference
+        if not reference.registry:
+            return str(reference)
+        return f"docker://{ImageReference(reference.registry, reference.path, digest=digest) if digest else reference}"
+
+    async def _run(self, *command: str, fds: Sequence[int] = ()) -> bytes:
+        return await run_tool(*command, home=self._staging, fds=fds)
+
+    async def _skopeo(self, action: str, *arguments: str) -> bytes:
+        """Run skopeo. Credentials reach it through a file in memory."""
+        with ExitStack() as stack:
+            fds = []
+            for text in (json.dumps({"auths": self._all_auths()}), self._registries_conf()):
+                file = stack.enter_context(_memory_file(text))
+                fds.append(file.fileno())
+            auth, registries = (f"/proc/self/fd/{fd}" for fd in fds)
+            policy = () if os.access(SIGNATURE_POLICY, os.F_OK) else ("--insecure-policy",)
+            options = (*policy, "--registries-conf", registries, "--tmpdir", ".")
+            return await self._run("skopeo", *options, action, "--authfile", auth, *arguments, fds=fds)
+
+    def _all_auths(self) -> dict[str, Any]:
+        if not self._settings.auth_file:
+            return self._auths
+        node = credentials(_read(Path(self._settings.auth_file)), "images.auth_file")
+        replaced = credentials_for(node, self._reference.registry) if self._auths else {}
+        return {key: entry for key, entry in node.items() if key not in replaced} | self._auths
+
+    def _registries_conf(self) -> str:
+        """Return the registry's entry in the format of containers-registries.conf(5)."""
+        registry = self._reference.registry
+        text = ""
+        for table, location in (("registry", registry), ("registry.mirror", self._settings.mirrors.get(registry))):
+            if location:
+                host = location.partition("/")[0]
+                insecure = host in self._settings.insecure_registries or bool(_LOOPBACK.fullmatch(host))
+                text += f"[[{table}]]\nlocation = {json.dumps(location)}\ninsecure = {json.dumps(insecure)}\n"
+        return text
+
+
+def _memory_file(text: str = "") -> BinaryIO:
+    file = os.fdopen(os.memfd_create("image-pull"), "w+b", buffering=0)
+    file.write(text.encode())
+    return file
+
+
+def _read(path: Path) -> bytes:
+    try:
+        with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+            return file.read(DOCUMENT_BYTES_MAX) or b""
+    except OSError as error:
+        raise PullFailed(f"cannot read {path}: {error.strerror}") from None
+
+
+def _decode(data: bytes, document: type[T], what: str) -> T:
+    try:
+        return msgspec.json.decode(data, type=document)
+    except msgspec.DecodeError as error:
+        raise PullFailed(f"the image's {what} is invalid: {error}") from None

@@ -1,0 +1,329 @@
+"""The node's image cache.
+
+::
+
+    images/                     only root may enter, because images contain setuid files
+      cache/ID/                 image.json, the blobs and the unpacked root file system
+      leases/ATTEMPT+ID         the attempt uses the image; this survives an agent restart
+      tmp/                      pulls in progress and images being deleted
+
+An image enters and leaves ``cache`` by one rename, so it is either complete or absent. Images share blobs through hard
+links, so deleting one needs no reference counts.
+
+A name is cached together with a *scope*: a hash of the job's credentials, or "" if the pull needed none from the job.
+A job can use a cached name only with the same scope or "". Otherwise it must ask the registry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+from weakref import WeakValueDictionary
+
+import msgspec
+import structlog
+from msgspec import Struct
+
+from agents.disk_pressure import HEADROOM_PERCENT, is_full
+from agents.images.pull import (
+    BLOBS,
+    ROOTFS,
+    ImageConfig,
+    Manifest,
+    Puller,
+    PullFailed,
+    SourceUnavailable,
+    credentials_for,
+    run_tool,
+)
+from agents.sandboxer.protocol import directory_name
+from cluster.config.settings import ImagesSection
+from scheduler.model.agent_protocol import Key
+from scheduler.model.images import NODE_IMAGES_MAX, ImageReference
+
+log = structlog.get_logger(__name__)
+
+CONCURRENT_PULLS_MAX = 3
+RESOLVE_TIMEOUT_S = 60.0
+RECHECK_TIMEOUT_S = 5.0
+"""How long a start waits for the registry if the image is cached."""
+POLL_S = 0.25
+IDLE_S_MIN = 120.0
+"""Unless the disk is full, an image is kept this long after its last use, so that a restart finds it."""
+NAMES_MAX = 64
+"""Names per image. The oldest is dropped first."""
+METADATA = "image.json"
+
+
+class Image(Struct):
+    """A cached image, as stored in `METADATA`."""
+
+    id: str
+    repository: str = ""
+    uid_base: int = -1
+    config: ImageConfig = ImageConfig()
+    size_bytes: int = 0
+    """Its disk usage. Shared blobs count in full."""
+    names: list[tuple[str, str]] = []
+    """(full name, scope) pairs."""
+
+
+@dataclass(slots=True)
+class _Pull:
+    """A pull, shared by the attempts that wait for it."""
+
+    reference: ImageReference
+    auths: dict[str, Any] = field(repr=False)
+    scope: str
+    uid_base: int
+    task: asyncio.Task[Image] = field(init=False)
+    waiters: int = 0
+    status: str = ""
+    image_id: str = ""
+
+
+class ImageStore:
+    """Pull images into `directory`, track their users and delete the least recently used ones."""
+
+    def __init__(self, directory: Path, settings: ImagesSection) -> None:
+        self._settings = settings
+        self._cache, self._leases, self._tmp = (directory.absolute() / name for name in ("cache", "leases", "tmp"))
+        for path in (directory, self._cache, self._leases, self._tmp):
+            path.mkdir(0o700, exist_ok=True)
+        directory.chmod(0o700)
+        paths = sorted(self._cache.iterdir(), key=lambda path: path.stat().st_mtime)
+        self._images = {path.name: _load(path) for path in paths}
+        self._used_s = {path.name: path.stat().st_mtime for path in paths}
+        self._staging: set[Path] = set()
+        self._pulls: dict[tuple[str, str, int], _Pull] = {}
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._slots = asyncio.Semaphore(CONCURRENT_PULLS_MAX)
+
+    def rootfs(self, image: Image) -> Path:
+        """Return the directory of an unpacked image."""
+        return self._cache / image.id / ROOTFS
+
+    def names(self) -> tuple[str, ...]:
+        """Return the names of the largest images, sorted."""
+        by_size = sorted(self._images.values(), key=lambda image: -image.size_bytes)
+        names = dict.fromkeys(name for image in by_size for name, _ in image.names)
+        return tuple(sorted(list(names)[:NODE_IMAGES_MAX]))
+
+    async def acquire(
+        self,
+        key: Key,
+        reference: ImageReference,
+        *,
+        policy: str,
+        auths: dict[str, Any],
+        uid_base: int,
+        progress: Callable[[str], None],
+    ) -> Image:
+        """Return an image, pulling it if necessary, and keep it until `collect` sees that attempt `key` has ended.
+
+        Args:
+            key: The attempt.
+            reference: The image.
+            policy: The ``imagePullPolicy``.
+            auths: The ``auths`` of the job's Docker config.
+            uid_base: The host UID of the image's root.
+            progress: Called with a percentage or a phase, such as ``unpacking``.
+
+        Raises:
+            PullFailed: The image is not available.
+        """
+        auths = credentials_for(auths, reference.registry)
+        scope = await asyncio.to_thread(_scope, auths, reference.registry) if auths else ""
+        image = None if policy == "Always" else self._find(reference, scope, uid_base)
+        if image is None and policy == "Never":
+            raise PullFailed("it is not on this node, and imagePullPolicy is Never")
+        image = image or await self._join(_Pull(reference, auths, scope, uid_base), progress)
+        (self._leases / f"{directory_name(*key)}+{image.id}").touch()
+        return image
+
+    def _find(self, reference: ImageReference, scope: str, uid_base: int) -> Image | None:
+        images = [image for image in self._images.values() if image.uid_base == uid_base]
+        return next((image for each in (scope, "") for image in images if (str(reference), each) in image.names), None)
+
+    async def _join(self, new: _Pull, progress: Callable[[str], None]) -> Image:
+        """Wait for an equal pull, or start `new`. The last waiter to leave cancels it."""
+        key = (str(new.reference), new.scope, new.uid_base)
+        pull = self._pulls.setdefault(key, new)
+        if pull is new:
+            pull.task = asyncio.create_task(self._pull(pull))
+        pull.waiters += 1
+        try:
+            while not pull.task.done():
+                progress(pull.status)
+                await asyncio.wait([pull.task], timeout=POLL_S)
+            return pull.task.result()
+        finally:
+            pull.waiters -= 1
+            if not pull.waiters:
+                del self._pulls[key]
+                pull.task.cancel()
+
+    async def _pull(self, pull: _Pull) -> Image:
+        staging = Path(tempfile.mkdtemp(dir=self._tmp))
+        self._staging.add(staging)
+        cached = self._find(pull.reference, pull.scope, pull.uid_base)
+        pull.image_id = cached.id if cached else ""
+        try:
+            async with asyncio.timeout(self._settings.pull_timeout_s):
+                return await self._fetch(pull, staging, RECHECK_TIMEOUT_S if cached else RESOLVE_TIMEOUT_S)
+        except TimeoutError:
+            raise PullFailed(f"it took longer than images.pull_timeout_s ({self._settings.pull_timeout_s})") from None
+        except SourceUnavailable as error:
+            if cached is None or cached.id not in self._images:
+                raise
+            log.warning("registry unavailable, using the cached image", image=str(pull.reference), why=str(error))
+            pull.image_id = cached.id
+            return cached
+        finally:
+            self._staging.discard(staging)  # `collect` deletes what is left
+
+    async def _fetch(self, pull: _Pull, staging: Path, resolve_timeout_s: float) -> Image:
+        reference = pull.reference
+        puller = Puller(reference, pull.auths, staging, self._settings)
+        try:
+            async with asyncio.timeout(resolve_timeout_s):
+                digest, manifest = await puller.resolve()
+        except TimeoutError:
+            raise SourceUnavailable(f"no response within {resolve_timeout_s:g} s") from None
+        # The repository is part of the ID. Otherwise a copy of a private manifest, served elsewhere, would unlock it.
+        repository = f"{reference.registry}/{reference.path}"
+        pull.image_id = hashlib.sha256(f"{repository}@{digest}+{pull.uid_base}".encode()).hexdigest()[:32]
+        pull.status = "waiting for other pulls"
+        async with self._locks.setdefault(pull.image_id, asyncio.Lock()):
+            if pull.image_id not in self._images:
+                async with self._slots:
+                    image = await self._build(pull, puller, staging, Image(pull.image_id, repository), digest, manifest)
+                self._add(staging, image)
+                log.info("image pulled", image=str(reference), digest=digest, size_bytes=image.size_bytes)
+        self._name(self._images[pull.image_id], (str(reference), pull.scope))
+        return self._images[pull.image_id]
+
+    async def _build(
+        self, pull: _Pull, puller: Puller, staging: Path, image: Image, digest: str, manifest: Manifest
+    ) -> Image:
+        """Download and unpack into `staging`, while watching its size."""
+        total_bytes = sum(layer.size for layer in manifest.layers)
+        self._check_size(total_bytes)
+        self._link_blobs(staging, image.repository, manifest)
+        image.uid_base, pull.status = pull.uid_base, "0%"
+
+        async def work() -> None:
+            image.config = await puller.download(digest)
+            pull.status = "unpacking"
+            await puller.unpack(pull.uid_base)
+
+        task = asyncio.create_task(work())
+        try:
+            while True:
+                done, _ = await asyncio.wait([task], timeout=POLL_S if pull.status != "unpacking" else 4 * POLL_S)
+                if done:
+                    task.result()
+                with suppress(PullFailed):  # du fails if a file disappears during its walk
+                    image.size_bytes = int((await run_tool("du", "-sx", "--block-size=1", staging)).split()[0])
+                self._check_size(image.size_bytes)
+                if done:
+                    return image
+                if pull.status != "unpacking":
+                    pull.status = f"{min(99, 100 * image.size_bytes // max(1, total_bytes))}%"
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    def _add(self, staging: Path, image: Image) -> None:
+        _save(staging, image)
+        staging.rename(self._cache / image.id)
+        self._images[image.id], self._used_s[image.id] = image, time.time()
+
+    def _check_size(self, size_bytes: int) -> None:
+        if size_bytes > self._settings.image_bytes_max:
+            raise PullFailed(f"it is larger than images.image_bytes_max ({self._settings.image_bytes_max})")
+
+    def _link_blobs(self, staging: Path, repository: str, manifest: Manifest) -> None:
+        """Reuse the layers of public images and of the same repository."""
+        (staging / BLOBS).mkdir(parents=True)
+        wanted = {layer.file_name for layer in manifest.layers}
+        for image in self._images.values():
+            if image.repository == repository or any(not scope for _, scope in image.names):
+                with suppress(OSError):
+                    for name in wanted.intersection(os.listdir(self._cache / image.id / BLOBS)):
+                        os.link(self._cache / image.id / BLOBS / name, staging / BLOBS / name)
+                        wanted.remove(name)
+
+    def _name(self, image: Image, name: tuple[str, str]) -> None:
+        """Move a name to `image`."""
+        if name in image.names:
+            return
+        for other in self._images.values():
+            if name in other.names and other.uid_base == image.uid_base:
+                other.names.remove(name)
+                _save(self._cache / other.id, other)
+        image.names = [*image.names, name][-NAMES_MAX:]
+        _save(self._cache / image.id, image)
+
+    async def collect(self, live: frozenset[Key]) -> None:
+        """End the leases of attempts other than `live`, evict images and delete the remains of failed pulls."""
+        attempts, now_s = {directory_name(*key) for key in live}, time.time()
+        in_use = {pull.image_id for pull in self._pulls.values()}
+        for lease in self._leases.iterdir():
+            attempt, _, image_id = lease.name.partition("+")
+            if attempt in attempts:
+                in_use.add(image_id)
+                continue
+            lease.unlink()
+            if image_id in self._images:
+                self._used_s[image_id] = now_s
+                os.utime(self._cache / image_id)
+        unused = sorted(self._images.keys() - in_use, key=self._used_s.__getitem__)
+        for image_id in unused:
+            idle = now_s - self._used_s[image_id] >= IDLE_S_MIN
+            too_large = sum(image.size_bytes for image in self._images.values()) > self._settings.cache_bytes
+            short = is_full(self._cache) or (idle and self._is_short())
+            if not (short or (idle and too_large)):
+                break
+            (self._cache / image_id).rename(self._tmp / f"{image_id}-{time.time_ns()}")
+            log.info("image evicted", names=sorted({name for name, _ in self._images.pop(image_id).names}))
+            del self._used_s[image_id]
+            if short:
+                break  # the next call sees how much this has freed
+        if garbage := [path for path in self._tmp.iterdir() if path not in self._staging]:
+            await run_tool("rm", "-rf", "--one-file-system", *garbage[:256])
+
+    def _is_short(self) -> bool:
+        disk = shutil.disk_usage(self._cache)
+        return disk.free * 100 < disk.total * HEADROOM_PERCENT
+
+
+def _scope(auths: dict[str, Any], registry: str) -> str:
+    """Hash credentials, slowly, because the result is stored on disk."""
+    return hashlib.scrypt(json.dumps(auths, sort_keys=True).encode(), salt=registry.encode(), n=1 << 13, r=8, p=1).hex()
+
+
+def _load(path: Path) -> Image:
+    """Read an image's metadata. Without it the image has no name, and is deleted once it is unused."""
+    try:
+        return msgspec.json.decode((path / METADATA).read_bytes(), type=Image)
+    except (OSError, msgspec.DecodeError):
+        return Image(path.name)
+
+
+def _save(path: Path, image: Image) -> None:
+    with (path / f"{METADATA}.new").open("wb") as file:
+        file.write(msgspec.json.encode(image))
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(file.name, path / METADATA)

@@ -1,0 +1,7 @@
+# Redis from its stock image. See docs/guides/images.md.
+name: redis
+image: redis:7
+args: [--appendonly, "yes"]
+resources:
+  requests: {cpu: 100m, memory: 64Mi}
+  limits: {memory: 128Mi}

@@ -1,0 +1,87 @@
+"""Jobs with images and init containers on a development cluster."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from tests.support import images
+from tests.support.dev_cluster import Cluster
+
+pytestmark = pytest.mark.root
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    running = Cluster(tmp_path_factory.mktemp("images") / "cluster")
+    running.start("--replicas", "3", "--agents", "1", "--no-ui", "--set", f"images.layout_dirs={images.CACHE}")
+    try:
+        yield running
+    finally:
+        running.json("dev", "stop")
+        assert running.cgroups() == []
+
+
+def submit(cluster: Cluster, name: str, *options: str, code: int = 0, **fields: Any) -> None:
+    file = cluster.directory.parent / f"{name}.json"
+    file.write_text(json.dumps({"name": name, **fields}))
+    cluster.json("run", str(file), *options, code=code)
+
+
+def output(cluster: Cluster, *arguments: str) -> str:
+    return cluster.run("logs", *arguments).stdout
+
+
+def until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+
+
+def test_images_that_drop_privileges_start_and_are_reported_as_cached(cluster: Cluster) -> None:
+    ready = {"postgres": "ready to accept connections", "redis": "Ready to accept", "nginx": "start worker process"}
+    for name in ready:
+        submit(cluster, name, image=f"oci:{images.stock(name)}", env={"POSTGRES_PASSWORD": "example"})
+    for name, line in ready.items():
+        until(lambda name=name, line=line: line in "".join(each["text"] for each in lines(cluster, name)))
+    until(lambda: "image-locality" in json.dumps(cluster.json("explain", "redis")))
+    for name in ready:
+        cluster.json("stop", name)
+    until(lambda: any("SIGQUIT" in each["text"] for each in lines(cluster, "nginx")))
+
+
+def lines(cluster: Cluster, name: str) -> list[dict[str, Any]]:
+    found: list[dict[str, Any]] = json.loads(cluster.run("logs", name, "-o", "json").stdout).get("lines", [])
+    return found
+
+
+def test_init_container_survives_an_agent_restart_and_ends_with_a_stop(cluster: Cluster) -> None:
+    first = {"name": "first", "command": ["echo", "once"]}
+    slow = "trap 'sleep 1; echo cleaned up; exit' TERM; echo waiting; sleep 600 & wait"
+    second = {"name": "second", "image": f"oci:{images.stock('busybox')}", "command": ["sh", "-c", slow]}
+    submit(cluster, "slow", command=["echo", "main"], initContainers=[first, second])
+    waiting = {"default/slow.0": "init container second"}
+    until(lambda: cluster.json("job", "show", "slow").get("progress") == waiting)
+    cluster.json("chaos", "inject", "kill", "a1", "--for", "200ms")
+    until(lambda: (cluster.directory / "logs/a1.log").read_text().count("sandboxer connected") == 2)
+    until(lambda: "slow.0: init container second" in cluster.run("job", "show", "slow").stdout)
+    cluster.json("stop", "slow")
+    until(lambda: cluster.json("job", "show", "slow")["allocations"][0]["state"] == "stopped")
+    assert output(cluster, "slow", "-c", "second").split()[1::2] == ["waiting", "cleaned"]
+    assert output(cluster, "slow", "-c", "first").count("once") == 1
+    assert "main" not in output(cluster, "slow")
+
+
+def test_main_process_runs_only_after_its_init_containers_succeed(cluster: Cluster) -> None:
+    batch = {"kind": "batch", "restartPolicy": "Never", "command": ["echo", "main"]}
+    submit(cluster, "good", "--wait", **batch, initContainers=[{"name": "check", "command": ["true"]}])
+    assert "main" in output(cluster, "good")
+    failing = {"name": "migrate", "command": ["sh", "-c", "echo no database >&2; exit 3"]}
+    submit(cluster, "bad", "--wait", code=1, **batch, initContainers=[failing])
+    end = cluster.json("job", "show", "bad")["allocations"][0]["exit"]
+    assert (end["reason"], end["detail"]) == ("start-failed", "init container migrate: exited with code 3: no database")

@@ -1,0 +1,178 @@
+"""The image hook and its cache, with skopeo, umoci and a real registry."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import stat
+import tarfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agents.hooks import Launch, PrestartFailed
+from agents.images import store
+from agents.images.hook import ImageHook
+from cluster.config.settings import ImagesSection
+from scheduler.model.agent_protocol import Assignment
+from scheduler.model.task import Container
+from tests.support import images
+from tests.support.images import Entry, Registry, busybox
+
+pytestmark = pytest.mark.root
+
+UID_BASE = 1_500_000_000
+
+
+@pytest.fixture(scope="module")
+def registry(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Registry]:
+    with Registry(tmp_path_factory.mktemp("public")) as running:
+        yield running
+
+
+def hook_in(directory: Path, **settings: Any) -> ImageHook:
+    return ImageHook(directory, ImagesSection(**settings))
+
+
+async def start(hook: ImageHook, image: str, epoch: int = 1, *, auth: str = "", **fields: Any) -> Launch:
+    assignment = Assignment("default/web.0", epoch, 0, None)  # type: ignore[arg-type]
+    launch = Launch.of(assignment, Container(image=image, **fields))
+    launch.drivers, launch.uid_base, launch.registry_auth = {"oci": ""}, UID_BASE, auth.encode()
+    await hook.prestart(launch)
+    return launch
+
+
+def root_of(launch: Launch) -> Path:
+    return Path(launch.spec["rootfs"])
+
+
+async def assert_fails_cleanly(directory: Path, image: str, message: str, **settings: Any) -> None:
+    hook = hook_in(directory, **settings)
+    with pytest.raises(PrestartFailed, match=message):
+        await start(hook, image)
+    await hook.collect(frozenset())
+    assert list((directory / "images").glob("*/*")) == []
+
+
+async def test_image_is_pulled_once_and_unpacked_for_the_nodes_uid_range(registry: Registry, tmp_path: Path) -> None:
+    files = {"/data": images.directory(owner=999), "/gone": "", "/dev/disk": Entry(type=tarfile.BLKTYPE)}
+    first = registry.push(busybox(tmp_path / "a", files, {"/.wh.gone": ""}, User="redis"), "once:1")
+    second = registry.push(busybox(tmp_path / "b", {"/b": "b"}), "other:1")
+    hook = hook_in(tmp_path)
+    launches = await asyncio.gather(*(start(hook, first, epoch) for epoch in range(1, 6)))
+    (root,) = {root_of(launch) for launch in launches}
+    assert ((root / "data").stat().st_uid, root.stat().st_gid) == (UID_BASE + 999, UID_BASE)
+    assert not (root / "gone").exists()
+    assert not (root / "dev/disk").exists()
+    assert launches[0].spec["user"]["uid"] == 998
+    assert stat.S_IMODE((tmp_path / "images").stat().st_mode) == 0o700
+    await start(hook, second)
+    log = registry.log.read_text()
+    assert (log.count('"GET /v2/once/blobs/'), log.count('"GET /v2/other/blobs/')) == (4, 2)  # the base is shared
+    assert hook.store.names() == (first, second)
+
+
+async def test_short_name_digest_and_platform_are_resolved(registry: Registry, tmp_path: Path) -> None:
+    layout = tmp_path / "multi"
+    platforms = ("s390x", images.ARCHITECTURE)
+    manifests = [images.add_manifest(layout, [images.layer({"/cpu": cpu})], cpu, Cmd=["x"]) for cpu in platforms]
+    document = {"schemaVersion": 2, "mediaType": images.MEDIA_TYPE + "index.v1+json", "manifests": manifests}
+    index = images.add_blob(layout, "index.v1+json", json.dumps(document).encode())
+    registry.push(images.set_tag(layout, index), "library/multi:1")
+    hook = hook_in(tmp_path, mirrors={"docker.io": registry.address}, layout_dirs=(str(tmp_path),))
+    for name in ("multi:1", f"{registry.address}/library/multi@{index['digest']}", f"oci:{layout}"):
+        assert (root_of(await start(hook, name)) / "cpu").read_text() == images.ARCHITECTURE
+    images.set_tag(layout, manifests[0])
+    with pytest.raises(PrestartFailed, match="is for linux/s390x"):
+        await start(hook, f"oci:{layout}")
+
+
+async def test_pull_policy_and_an_unavailable_registry(tmp_path: Path) -> None:
+    with Registry(tmp_path) as registry:
+        name = registry.push(busybox(tmp_path / "a", {"/version": "1"}), "app:latest")
+        hook = hook_in(tmp_path)
+        with pytest.raises(PrestartFailed, match="imagePullPolicy is Never"):
+            await start(hook, name, image_pull_policy="Never")
+        old = root_of(await start(hook, name))
+        registry.push(busybox(tmp_path / "b", {"/version": "2"}), "app:latest")
+        assert root_of(await start(hook, name, image_pull_policy="IfNotPresent")) == old
+        new = root_of(await start(hook, name))
+        assert (new / "version").read_text() == "2"
+    assert root_of(await start(hook_in(tmp_path), name)) == new
+    with pytest.raises(PrestartFailed, match="connection refused"):
+        await start(hook, f"{registry.address}/unknown:1")
+
+
+async def test_private_image_needs_credentials_even_if_cached(tmp_path: Path) -> None:
+    (node := tmp_path / "node").mkdir()
+    with Registry(tmp_path, private=True) as registry:
+        name = registry.push(busybox(tmp_path / "a"), "private:1")
+        hook = hook_in(node)
+        await start(hook, name, auth=registry.docker_config())
+        for auth in ("", registry.docker_config("wrong")):
+            with pytest.raises(PrestartFailed, match="access denied"):
+                await start(hook, name, auth=auth)
+        (tmp_path / "auth.json").write_text(registry.docker_config())
+        await start(hook_in(tmp_path, auth_file=str(tmp_path / "auth.json")), name)
+    await start(hook_in(node), name, auth=registry.docker_config())
+    with pytest.raises(PrestartFailed):
+        await start(hook, name)
+    assert not any(images.PASSWORD.encode() in path.read_bytes() for path in node.rglob("*") if path.is_file())
+
+
+async def test_bad_images_fail_clearly_and_leave_nothing(registry: Registry, tmp_path: Path) -> None:
+    allowed = {"layout_dirs": (str(tmp_path),)}
+    await assert_fails_cleanly(tmp_path, f"{registry.address}/missing:1", "image not found")
+    escape = busybox(tmp_path / "escape", {"../../../../escaped": "x"})
+    await assert_fails_cleanly(tmp_path, f"oci:{escape}", "images.layout_dirs does not include")
+    await assert_fails_cleanly(tmp_path, f"oci:{escape}", "has a path outside the root", **allowed)
+    bomb = busybox(tmp_path / "bomb", {"/zeros": "\0" * (16 << 20)})
+    await assert_fails_cleanly(tmp_path, f"oci:{bomb}", "larger than", image_bytes_max=8 << 20, **allowed)
+    content, _ = images.layer({"/tampered": "a"})
+    name = registry.push(busybox(tmp_path / "tampered", {"/tampered": "a"}), "tampered:1")
+    (blob,) = (path for path in registry.storage.rglob("data") if path.read_bytes() == content)
+    blob.write_bytes(content[:4] + b"\1" + content[5:])
+    await assert_fails_cleanly(tmp_path, name, "does not match its digest")
+
+
+async def test_layer_cannot_write_through_a_symlink(tmp_path: Path) -> None:
+    layout = busybox(tmp_path / "a", {"/out": images.symlink(str(tmp_path))}, {"out/escaped": "x"})
+    await start(hook_in(tmp_path, layout_dirs=(str(tmp_path),)), f"oci:{layout}")
+    assert not (tmp_path / "escaped").exists()
+
+
+async def test_hanging_pull_times_out_or_is_cancelled(registry: Registry, tmp_path: Path) -> None:
+    name = registry.push(busybox(tmp_path / "a"), "slow:1")
+    os.kill(registry.process.pid, signal.SIGSTOP)
+    try:
+        hook = hook_in(tmp_path)
+        cancelled, staying = (asyncio.create_task(start(hook, name, epoch)) for epoch in (1, 2))
+        (other := tmp_path / "other").mkdir()
+        await assert_fails_cleanly(other, name, "longer than images.pull_timeout_s", pull_timeout_s=1)
+        cancelled.cancel()
+    finally:
+        os.kill(registry.process.pid, signal.SIGCONT)
+    assert (root_of(await staying) / "bin/busybox").exists()
+
+
+async def test_only_unused_images_are_evicted_oldest_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store, "HEADROOM_PERCENT", 0)
+    hook = hook_in(tmp_path, layout_dirs=(str(tmp_path),))
+    names = [f"oci:{busybox(tmp_path / name, {'/big': name * (8 << 20)})}" for name in "abc"]
+    roots = [root_of(await start(hook, name, epoch)) for epoch, name in enumerate(names)]
+    (tmp_path / "images/tmp/interrupted").mkdir()
+    restarted = hook_in(tmp_path, cache_bytes=28 << 20)
+    await restarted.collect(frozenset({("default/web.0", 0), ("default/web.0", 1)}))
+    assert all(root.exists() for root in roots), "an image outlives its last use by a while"
+    monkeypatch.setattr(store, "IDLE_S_MIN", 0)
+    await restarted.collect(frozenset({("default/web.0", 0)}))
+    assert [root.exists() for root in roots] == [True, True, False]
+    monkeypatch.setattr(store, "is_full", lambda _: True)
+    for _ in roots:
+        await restarted.collect(frozenset({("default/web.0", 0)}))
+    assert [root.exists() for root in roots] == [True, False, False]
+    assert list((tmp_path / "images/tmp").iterdir()) == []
