@@ -31,6 +31,7 @@ from agents.secret_files import SecretFiles
 from agents.secrets import SecretsHook
 from agents.session import Dialer
 from agents.settings import AgentSettings, settings_from
+from agents.volumes import Volumes
 from cluster.config.loader import LoadedConfig
 from cluster.errors import ConfigError
 from cluster.runtime.host import Host, SystemHost
@@ -77,8 +78,10 @@ class Agent:
         disk_is_full: Callable[[], bool] | None = None,
         collector: DiskCollector | None = None,
         hooks: Sequence[Hook] = (),
+        volumes: Volumes | None = None,
         cached_images: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
+        self._volumes = volumes
         self._cached_images = cached_images
         self._images_sent: tuple[str, ...] | None = None
         self.wakeup = asyncio.Event()
@@ -162,7 +165,7 @@ class Agent:
         """Run with one sandboxer connection. Raises SandboxerGone when the connection ends."""
         runner = AllocRunner(
             client, self._reconciler, self._reporter, self._usage, emit=self._tracer.emit, on_report=self.wakeup.set,
-            collector=self._collector, hooks=self._hooks,
+            collector=self._collector, hooks=self._hooks, volumes=self._volumes,
         )  # fmt: skip
         await runner.adopt()
         if client.incarnation != self._sandboxer_incarnation:
@@ -293,6 +296,8 @@ class Agent:
         """Reconcile against a desired set. Raises BadFrame for a delta whose base set was never received."""
         if not self._reconciler.can_apply(desired):
             raise BadFrame(f"a replica sent a delta against index {desired.since}, which this agent has not seen")
+        if self._volumes is not None:  # first, because an assignment may create a new volume of the same name
+            self._volumes.remove(desired.removed_volumes)
         if self._runner is not None:
             self._runner.submit(self._reconciler.apply_desired(desired))
         self.wakeup.set()
@@ -376,7 +381,8 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
             tracer.emit("note", text="agent started")
             connect = partial(connect_sandboxer, settings, tracer)
             images = ImageHook(data_dir.directory, settings.images)
-            hooks: list[Hook] = [SecretFiles(data_dir.directory), images]
+            volumes = Volumes(data_dir.directory, settings.host_paths, settings.system_paths)
+            hooks: list[Hook] = [SecretFiles(data_dir.directory), images, volumes]
             collector = DiskCollector(data_dir.directory)
             await Agent(
                 settings,
@@ -386,6 +392,7 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
                 host=host,
                 collector=collector,
                 hooks=hooks,
+                volumes=volumes,
                 cached_images=images.store.names,
             ).run(stop)
             tracer.emit("note", text="agent ended")

@@ -1,6 +1,6 @@
 """Reclaim disk space from ended attempts, and taint the node while its disk is full.
 
-Running workloads are never evicted: they may be the ones that free space again.
+A full disk evicts no running workload: it may be the one that frees space again.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 
 import structlog
 
-from agents.sandboxer.output import TEMPORARY, WORK
+from agents.sandboxer.output import TEMPORARY, VAR_TEMPORARY, WORK
 from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name
 from scheduler.model.agent_protocol import Key
 from scheduler.model.types import DISK_PRESSURE, Taint, TaintEffect
@@ -121,8 +121,9 @@ class DiskCollector:
         return spare_bytes < needed_bytes or disk.f_favail < disk.f_files * headroom_percent // 100
 
     async def _empty(self, path: Path) -> None:
-        with suppress(OSError):
-            (path / TEMPORARY).rmdir()
+        for name in (TEMPORARY, VAR_TEMPORARY):
+            with suppress(OSError):
+                (path / name).rmdir()
         if _has_entries(path):
             # find(1) handles trees of any depth, and follows neither symlinks nor mounts.
             delete = ("find", str(path), "-xdev", "-mindepth", "1", "-delete")

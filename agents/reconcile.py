@@ -118,6 +118,10 @@ class Reconciler:
         waiting = [key for key in self._assignments if key not in self._records and key not in self._exit_committed]
         return tuple(epoch for name, epoch in (*self.live(), *waiting) if name == allocation)
 
+    def running(self) -> list[Assignment]:
+        """Return the assignments of the live attempts."""
+        return [self._assignments[key] for key in self.live() if key in self._assignments]
+
     def storage_requests(self) -> dict[Key, int]:
         """Return the storage request, in bytes, of every attempt that is live or waiting to start."""
         requests = dict.fromkeys(self.live(), 0)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -32,6 +33,7 @@ from agents.reporter import Reporter, UsageTracker
 from agents.sandboxer import events
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
 from agents.security_context import apply_security_context
+from agents.volumes import Volumes
 from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, PROGRESS_MAX, Assignment, Key
 from scheduler.model.commands import AllocationStatus
 from scheduler.model.task import Container, InitContainer
@@ -42,6 +44,8 @@ log = structlog.get_logger(__name__)
 CONCURRENT_STARTS_MAX = 64
 RETRY_S = 0.5
 COLLECT_INTERVAL_S = 1.0
+STORAGE_IDLE_FACTOR = 9
+"""Measuring storage takes at most a tenth of the time."""
 JOURNAL_RETRY_TIMEOUT_S = 10.0
 """How long starts are retried while the sandboxer's journal is unwritable. After that they fail, so that the scheduler
 can place them elsewhere.
@@ -77,8 +81,10 @@ class AllocRunner:
         on_report: Callable[[], None],
         collector: DiskCollector | None,
         hooks: Sequence[Hook] = (),
+        volumes: Volumes | None = None,
     ) -> None:
         self._hooks = hooks
+        self._volumes = volumes
         self._preparing: dict[Key, asyncio.Task[Any]] = {}
         """The start tasks that are still running hooks or init containers."""
         self._inits = InitContainers()
@@ -132,6 +138,8 @@ class AllocRunner:
                 tasks.create_task(self._sample_usage(usage_s))
                 for hook in self._hooks:
                     tasks.create_task(self._collect_for(hook))
+                if self._volumes is not None:
+                    tasks.create_task(self._enforce_storage(self._volumes))
                 if self._collector is not None:
                     tasks.create_task(self._collect(self._collector))
         finally:
@@ -327,6 +335,16 @@ class AllocRunner:
         while True:
             await collector.collect(self._reconciler.storage_requests)
             await asyncio.sleep(COLLECT_INTERVAL_S)
+
+    async def _enforce_storage(self, volumes: Volumes) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            began_s = loop.time()
+            for key, reason in (await volumes.over_limit(self._reconciler.running())).items():
+                log.warning("storage limit exceeded", allocation=key[0], epoch=key[1], why=reason)
+                with suppress(SandboxerRefused):
+                    await self._client.stop(*key, grace_s=0, eviction=reason)
+            await asyncio.sleep(max(COLLECT_INTERVAL_S, STORAGE_IDLE_FACTOR * (loop.time() - began_s)))
 
     async def _collect_for(self, hook: Hook) -> None:
         while True:

@@ -452,14 +452,16 @@ class SandboxClient:
         """Extend the node's lease to `deadline_ns` (CLOCK_BOOTTIME). Neither value ever decreases."""
         await self._request("renew", deadline_ns=deadline_ns, registration=registration)
 
-    async def stop(self, allocation: str, epoch: int, grace_s: float | None = None) -> WorkloadRecord | None:
+    async def stop(
+        self, allocation: str, epoch: int, grace_s: float | None = None, eviction: str = ""
+    ) -> WorkloadRecord | None:
         """Fence `allocation` up to `epoch` and stop its attempts: SIGTERM, then SIGKILL after the grace period.
 
         `grace_s` defaults to the workload's own. Returns immediately with the newest record, or None if there is none.
-        The exit arrives later as an event.
+        The exit arrives later as an event. With `eviction`, the storage limit that was exceeded, it is a failure.
         """
         grace_ms = None if grace_s is None else int(grace_s * 1000)
-        response = await self._request("stop", allocation=allocation, epoch=epoch, grace_ms=grace_ms)
+        response = await self._request("stop", allocation=allocation, epoch=epoch, grace_ms=grace_ms, eviction=eviction)
         record = response["record"]
         return None if record is None else msgspec.convert(record, WorkloadRecord)
 

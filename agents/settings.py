@@ -41,6 +41,8 @@ class AgentSettings(Struct, frozen=True, kw_only=True):
     bridge_subnet: str = ""
     workload_users: str = ""
     images: ImagesSection = ImagesSection()
+    host_paths: tuple[str, ...] = ()
+    system_paths: tuple[str, ...] = ()
     stop_workloads_on_exit: bool = False
     heartbeat_s: float = 1.0
     confirm_timeout_s: float = 0.0
@@ -86,6 +88,8 @@ def settings_from(loaded: LoadedConfig) -> AgentSettings:
         bridge_subnet=agent.bridge_subnet,
         workload_users=agent.workload_users,
         images=config.images,
+        host_paths=agent.host_paths,
+        system_paths=agent.system_paths,
         stop_workloads_on_exit=agent.stop_workloads_on_exit,
         heartbeat_s=agent.heartbeat_ms / 1000,
         confirm_timeout_s=agent.confirm_timeout_ms / 1000,

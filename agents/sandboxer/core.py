@@ -65,7 +65,8 @@ class Attempt:
     sequence: int = 0
     adopted: bool = False
     stop_reason: str = ""
-    """The first reason for stopping it (STOPPED, LEASE or TIMEOUT), or ""."""
+    """The first reason for stopping it (STOPPED, LEASE, TIMEOUT or EVICTED), or ""."""
+    eviction: str = ""
     killed: bool = False
     """Whether SIGKILL was sent."""
     kill_at_ns: int | None = None
@@ -126,6 +127,8 @@ def exit_fields(attempt: Attempt) -> dict[str, Any]:
     notes = []
     if attempt.reason == events.TIMEOUT:
         notes.append(f"ran longer than its activeDeadlineSeconds of {attempt.meta.active_deadline_ms // 1000}")
+    if attempt.reason == events.EVICTED and not detail:
+        notes.append(attempt.eviction or "it exceeded a storage limit")
     if attempt.oom_kills and attempt.reason != "oom":
         notes.append(f"the OOM killer killed {attempt.oom_kills} of its processes")
     detail = "; ".join(filter(None, (detail, *(note for note in notes if note not in detail))))
@@ -380,7 +383,9 @@ class SandboxCore:
         for attempt in (*self._released.values(), *self._attempts.values()):
             if attempt.meta.allocation == event.allocation and attempt.meta.epoch <= event.epoch:
                 grace_ms = attempt.meta.grace_ms if event.grace_ms is None else event.grace_ms
-                effects += self._order_stop(attempt, grace_ms, now_ns)
+                attempt.eviction = attempt.eviction or event.eviction
+                reason = events.EVICTED if event.eviction else events.STOPPED
+                effects += self._order_stop(attempt, grace_ms, now_ns, reason)
                 newest = attempt if newest is None or attempt.meta.epoch > newest.meta.epoch else newest
         effects.append(events.Reply(event.caller, {"record": None if newest is None else client_record(newest)}))
         return effects

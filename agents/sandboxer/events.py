@@ -19,6 +19,7 @@ STOPPED: Final = "stopped"
 """A client requested the stop."""
 LEASE: Final = "lease"
 TIMEOUT: Final = "timeout"
+EVICTED: Final = "evicted"
 
 # Error codes of rejected requests.
 STALE_EPOCH: Final = "stale-epoch"
@@ -88,6 +89,8 @@ class StopRequested:
     epoch: int
     grace_ms: int | None
     """None means the workload's own grace period."""
+    eviction: str = ""
+    """The storage limit that it exceeded, if that is the reason. The attempt then counts as failed."""
 
 
 @dataclass(frozen=True, slots=True)

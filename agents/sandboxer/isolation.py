@@ -80,7 +80,7 @@ def _claim_uids(uid_range: str, directory: str, namespace_error: str) -> tuple[u
         if os.path.exists(os.path.join(directory, uids.BASE_NAME)):
             raise  # this node has had a range, so do not fall back to running its workloads as root
         return None, str(error)
-    failure = namespaces.probe_userns(claim.first, directory)
+    failure = namespaces.probe_userns(claim.first)
     if failure:
         claim.close()
     return (None, failure) if failure else (claim, "")

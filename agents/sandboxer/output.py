@@ -19,6 +19,8 @@ from agents.sandboxer.linux import syscalls
 STREAMS: Final = ("stdout", "stderr")
 WORK: Final = "work"
 TEMPORARY: Final = "tmp"
+VAR_TEMPORARY: Final = ".var-tmp"
+"""With `TEMPORARY`, the parts of the working directory that appear as /var/tmp and /tmp."""
 BLOCK_BYTES: Final = 4096
 CHECK_S: Final = 0.25
 SIZE_ON_DISK_UNIT: Final = 512
@@ -66,13 +68,16 @@ class Outputs:
     def _create_work_dir(self, name: str, uid: int, gid: int, *files: int) -> None:
         """Create the working and temporary directories, and chown them and `files` to `uid`."""
         work = self.work_dir(name)
-        temporary = os.path.join(work, TEMPORARY)
-        for directory in (work, temporary):
+        temporaries = (os.path.join(work, TEMPORARY), os.path.join(work, VAR_TEMPORARY))
+        owned: list[int | str] = [*files, work]
+        for directory in (work, *temporaries):
             with contextlib.suppress(FileExistsError):
                 os.mkdir(directory, 0o700)
+                if directory != work:
+                    os.chmod(directory, 0o1777)  # noqa: S103 - the workload may switch users
+                    owned.append(directory)
         if (uid or gid) and os.geteuid() == 0:
-            targets: tuple[int | str, ...] = (*files, temporary, work)
-            for target in targets:
+            for target in owned:
                 os.chown(target, uid, gid)
 
     def flushed(self, name: str) -> bool:
@@ -106,7 +111,7 @@ class Outputs:
         try:
             for stream in STREAMS:
                 os.unlink(os.path.join(path, stream))
-            for directory in (os.path.join(work, TEMPORARY), work, path):
+            for directory in (os.path.join(work, TEMPORARY), os.path.join(work, VAR_TEMPORARY), work, path):
                 os.rmdir(directory)
         except OSError:
             with contextlib.suppress(OSError):

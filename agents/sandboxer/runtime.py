@@ -18,7 +18,7 @@ from agents.sandboxer.drivers.base import Child, Driver, ExecConfig, SpawnConfig
 from agents.sandboxer.execs import Execs
 from agents.sandboxer.linux import namespaces
 from agents.sandboxer.linux.network import NetworkAttachment
-from agents.sandboxer.output import CHECK_S, TEMPORARY
+from agents.sandboxer.output import CHECK_S
 from agents.sandboxer.spec import AttemptMeta, Key, Spec
 
 if TYPE_CHECKING:
@@ -146,7 +146,6 @@ class Launcher:
     ) -> SpawnConfig:
         work = self._outputs.work_dir(name)
         extra = {
-            **({} if spec.rootfs else {"HOME": work, "TMPDIR": f"{work}/{TEMPORARY}"}),
             **self._environment,
             "SKERRY_ALLOCATION": spec.meta.allocation,
             "SKERRY_EPOCH": str(spec.meta.epoch),

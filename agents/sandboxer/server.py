@@ -143,7 +143,8 @@ class RequestHandler:
         allocation, epoch = _key(message)
         use_default = message.get("grace_ms") is None
         grace_ms = None if use_default else _integer(message, "grace_ms", 0, GRACE_MS_MAX)
-        self._runtime.dispatch(events.StopRequested(caller, allocation, epoch, grace_ms))
+        eviction = str(message.get("eviction", ""))[:512]
+        self._runtime.dispatch(events.StopRequested(caller, allocation, epoch, grace_ms, eviction))
 
     def _exec(self, caller: events.Caller, message: protocol.Json) -> None:
         stdio = message.get("fds", ())

@@ -91,6 +91,8 @@ class Mount:
     read_only: bool = False
     sub_path: str = ""
     """The part of `source` to mount. A workload may control it, so it must be resolved beneath `source`."""
+    optional: bool = False
+    """Whether to start without it on a node that has no mount namespaces."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,6 +282,7 @@ def _mounts(value: Any) -> tuple[Mount, ...]:
             _absolute_path(each.get("target"), "a mount's target"),
             bool(each.get("read_only")),
             _checked_string(each.get("sub_path", ""), "a mount's sub_path"),
+            bool(each.get("optional")),
         )
         for each in value
     )

@@ -34,6 +34,7 @@ POOL_PATTERN = r"^(?!all$)[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$(?!\n)"
 Pool = Annotated[str, Meta(pattern=POOL_PATTERN, extra={"form": "a DNS label other than all, such as batch"})]
 Subnet = Annotated[str, Meta(pattern=SUBNET_PATTERN, extra={"form": "an IPv4 network, /8 to /28"})]
 
+NodePath = Annotated[str, Meta(pattern="^/", max_length=1024, extra={"form": "an absolute path, such as /srv"})]
 Users = Annotated[str, Meta(pattern=USERS_PATTERN, extra={"form": "FIRST:COUNT, such as 1879048192:65536, or off"})]
 
 
@@ -118,6 +119,13 @@ class AgentSection(_Section, frozen=True):
     workload_users: Annotated[
         Users, Meta(description="host UID range for workloads when the agent runs as root; empty = an unused range")
     ] = ""
+    host_paths: Annotated[
+        tuple[NodePath, ...], Meta(description="paths at or below which jobs may mount hostPath volumes", max_length=64)
+    ] = ()
+    system_paths: Annotated[
+        tuple[NodePath, ...],
+        Meta(description="further directories that all workloads without an image see read-only", max_length=16),
+    ] = ()
     stop_workloads_on_exit: Annotated[
         bool, Meta(description="stop all workloads and the sandboxer when the agent shuts down cleanly")
     ] = False

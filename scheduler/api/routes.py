@@ -42,6 +42,7 @@ from scheduler.api.secrets import ObjectHandlers, ObjectsQuery, PutObjectRequest
 from scheduler.api.services import IdempotencyQuery, ReadQuery, Services
 from scheduler.api.status import StatusHandler, StatusQuery
 from scheduler.api.trace import TRACE_MEDIA_TYPE, TraceHandlers, TraceQuery
+from scheduler.api.volumes import VolumeHandlers
 from scheduler.errors import (
     AllocationNotFound,
     JobFileError,
@@ -80,6 +81,8 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "too-many-services": 429,
     "port-taken": 409,
     "no-free-address": 422,
+    "no-such-volume": 404,
+    "volume-in-use": 409,
     "no-such-allocation": 404,
     "no-such-trace": 404,
     "version-conflict": 409,
@@ -144,6 +147,7 @@ def _guarded(route: Route, check_usable: Callable[[], None]) -> Route:
 def _table(services: Services, events: EventStreamHandler, metrics: Metrics, trace: TraceHandlers) -> list[Route]:
     jobs, nodes, members = JobHandlers(services), NodeHandlers(services), MemberHandlers(services.members)
     namespaces, pools, profiles = NamespaceHandlers(services), PoolHandlers(services), ProfileHandlers(services)
+    volumes = VolumeHandlers(services)
     locks, status = LockHandlers(services), StatusHandler(services)
     job, node, member = "/v1/jobs/{namespace}/{name}", "/v1/nodes/{node}", "/v1/members/{member}"
     namespace, pool = "/v1/namespaces/{namespace}", "/v1/pools/{pool}"
@@ -231,6 +235,8 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         write(f"{namespace}/remove", namespaces.remove, "Remove quotas and weight."),
         *object_routes(SECRET),
         *object_routes(CONFIG_MAP),
+        read("/v1/volumes/{namespace}", volumes.ls, "List a namespace's local volumes."),
+        write("/v1/volumes/{namespace}/{name}/remove", volumes.remove, "Remove a local volume and its data."),
         read("/v1/pools", pools.ls, "List node pools with their capacity and allocated resources."),
         read(pool, pools.show, "Show a pool.", errors=(PoolNotFound,)),
         write(pool, pools.set, "Create or configure a pool.", body=SetPoolRequest),

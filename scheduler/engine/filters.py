@@ -14,12 +14,13 @@ from numpy.typing import NDArray
 
 from scheduler.engine import constraints, profiles
 from scheduler.engine.constraints import NodeMetadata
-from scheduler.engine.inputs import ClusterView, PlacementRequest
+from scheduler.engine.inputs import ClusterView, PlacementRequest, VolumeRule
 from scheduler.engine.rules import gpus, resources, taints, topology_spread
 from scheduler.engine.rules.domain_counts import DomainFilter, WorkloadIndex, combined_mask
 from scheduler.engine.rules.selectors import ByResource, Int64s, Mask, Topology
 from scheduler.model.resources import RESOURCES
 from scheduler.model.types import (
+    NODE_LABEL,
     POOL_LABEL,
     NodeTerm,
     PodAffinityTerm,
@@ -38,7 +39,7 @@ FILTERS: Final = (
     "ports",
     *WORKLOAD_FILTERS,
 )
-"""The filters of every request. Each extended resource that a request needs adds another (`filter_names`)."""
+"""The filters of every request. Each extended resource adds another, and so do local volumes (`filter_names`)."""
 FITS: Final = 255
 _RESOURCES_END: Final = FILTERS.index(RESOURCES[-1]) + 1
 
@@ -47,9 +48,8 @@ Verdicts = NDArray[np.uint8]
 
 def filter_names(request: PlacementRequest) -> tuple[str, ...]:
     """Return the names of the request's filters, in order."""
-    if not request.extended:
-        return FILTERS
-    return (*FILTERS[:_RESOURCES_END], *sorted(request.extended), *FILTERS[_RESOURCES_END:])
+    last = () if request.volumes is None else ("volumes",)
+    return (*FILTERS[:_RESOURCES_END], *sorted(request.extended), *FILTERS[_RESOURCES_END:], *last)
 
 
 def count_failures(verdicts: Verdicts, request: PlacementRequest) -> dict[str, int]:
@@ -61,6 +61,16 @@ def count_failures(verdicts: Verdicts, request: PlacementRequest) -> dict[str, i
 def port_free(view: ClusterView, ports: Sequence[int]) -> Mask:
     """Return the nodes on which all the ports are free."""
     return resources.ports_free(ports, view.ports, len(view))
+
+
+def volumes_mask(view: ClusterView, rule: VolumeRule | None) -> Mask:
+    """Return the nodes that an allocation's local volumes allow."""
+    if rule is None or not (rule.node or rule.conflict):
+        return np.ones(len(view), dtype=bool)
+    allowed = np.zeros(len(view), dtype=bool)
+    if not rule.conflict:
+        allowed[list(view.labels.get((NODE_LABEL, rule.node), ()))] = True
+    return allowed
 
 
 def gpu_free(view: ClusterView, thousandths: int) -> Mask:
@@ -85,6 +95,8 @@ def verdicts(view: ClusterView, request: PlacementRequest, used: ByResource) -> 
     """
     rules = [combined_mask(domain_filters, len(view)) for domain_filters in workload_filters(view, request)]
     passes = [*node_masks(view, request, used), *rules]
+    if request.volumes is not None:
+        passes.append(volumes_mask(view, request.volumes))
     found = np.full(len(view), FITS, dtype=np.uint8)
     for position in range(len(passes) - 1, -1, -1):
         found[~passes[position]] = position
@@ -194,6 +206,8 @@ def need_and_have(view: ClusterView, request: PlacementRequest, slot: int, verdi
     if name == "taints":
         untolerated = [format_taint(taint) for taint in untolerated_taints(view, request, slot)]
         return f"a toleration of {', '.join(untolerated)}", f"tainted {', '.join(untolerated)}"
+    if name == "volumes" and request.volumes is not None:
+        return "its local volumes", request.volumes.objection(view.names[slot])
     if name == "profile":
         return f"the filter of profile {profiles.profile_of(view, request).name}", "rejected by the filter"
     taken = [port for port in request.ports if slot in view.ports.get(port, ())]

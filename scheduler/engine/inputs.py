@@ -74,6 +74,21 @@ class ClusterView(Struct, frozen=True):
         return len(self) - self.removed
 
 
+class VolumeRule(Struct, frozen=True):
+    """Where an allocation's local volumes let it run."""
+
+    volume: str = ""
+    """One of its volumes that is already bound, or ""."""
+    node: str = ""
+    """The node of that volume. "" allows any node."""
+    conflict: str = ""
+    """Why it cannot run anywhere now, or ""."""
+
+    def objection(self, node: str) -> str:
+        """Return why the allocation cannot run on `node`, or ""."""
+        return self.conflict if self.node in ("", node) else f"volume {self.volume} is on {self.node}"
+
+
 class PlacementRequest(Struct, frozen=True):
     """One allocation to place."""
 
@@ -98,6 +113,8 @@ class PlacementRequest(Struct, frozen=True):
     """The job's own profile. Empty means that of its namespace or the cluster."""
     image: str = ""
     """The full name of its image, if it has one."""
+    volumes: VolumeRule | None = None
+    """Read only by `filters`. Score tables are shared between allocations, so planners pass `volumes_mask` instead."""
 
     def needs_unknown_resource(self, view: ClusterView) -> bool:
         """Return whether the request needs an extended resource that no node has."""

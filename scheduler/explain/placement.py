@@ -41,6 +41,7 @@ from scheduler.state.apply.preemption import valid_nominations
 from scheduler.state.fsm import FSM
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import Registration, pool_exists
+from scheduler.state.tables.volumes import claims_of
 from scheduler.state.views import request_for, state_of
 
 NODES_SHOWN: Final = 1_000
@@ -119,6 +120,11 @@ def _explain(state: FSM, record: JobRecord, now_ms: int, absent: Sequence[str]) 
     ordinal = _ordinal_to_explain(record)
     row = -1 if ordinal is None else record.newest_row(ordinal)
     request = request_for(record, state.store.nodes.capacities.resources, ordinal or 0)
+    if claims := claims_of(record.spec.workload, ordinal or 0):
+        # a live attempt would conflict with itself, so it is only pinned
+        request = replace(request, volumes=state.store.volumes.rule(claims))
+        if state.store.is_live(row):
+            request = replace(request, volumes=state.store.volumes.rule(dict.fromkeys(claims, False)))
     if not state.store.is_live(row):
         view = state.cluster_view(absent)
         used = np.array(state.store.reservations.used_for(record, view.used))
@@ -328,6 +334,12 @@ def _nearest(
     known = list(state.store.nodes.slot_of.values())
     if not known:
         return None
+    if (rule := request.volumes) is not None and (rule.node or rule.conflict):
+        pinned = state.store.nodes.slot_of.get(rule.node)
+        gone = "" if pinned is not None else "that node was removed: register it again, or remove the volume"
+        changes = [] if pinned is None else _changes(state, view, request, pinned, if_empty=if_empty)
+        first = rule.conflict or f"volume {rule.volume} is on {rule.node}"
+        return {"node": rule.node or view.names[known[0]], "change": "; ".join(filter(None, (first, gone, *changes)))}
     gpu_penalty = np.where(_gpus_enough(state, view, request), 0, _COST_UNFIXABLE)
     slot = known[int(np.argmin((_distance(view, request) + gpu_penalty)[known]))]
     changes = _changes(state, view, request, slot, if_empty=if_empty)

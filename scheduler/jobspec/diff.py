@@ -46,6 +46,7 @@ _FORMATTED: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "gpu_thousandths": ("resources.requests.gpu", format_gpu),
     "limits.cpu_millicores": ("resources.limits.cpu", format_cpu),
     "limits.memory_bytes": ("resources.limits.memory", format_memory),
+    "limits.storage_bytes": ("resources.limits.ephemeral-storage", format_memory),
     "limits.pids": ("resources.limits.pids", int),
     "restart_policy": ("restartPolicy", str),
     "backoff_limit": ("backoffLimit", _backoff_limit),

@@ -146,7 +146,6 @@ ALIASES: Final = {
     "startingDeadlineSeconds": "a missed run is started once, as soon as possible",
     "nvidia.com/gpu": "it is called gpu, under requests",
     "gpu": "GPUs can only be requested, not limited: write gpu under resources.requests",
-    "ephemeral-storage": "storage can only be requested, not limited: write it under resources.requests",
     "storage": "it is called ephemeral-storage, under resources.requests",
     "overhead": "an allocation runs one program, without a sandbox of its own to pay for: add it to requests",
     "containers": "an allocation runs one program: write command, env, resources and ports in the job itself",

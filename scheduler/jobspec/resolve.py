@@ -37,8 +37,9 @@ from scheduler.jobspec.schema import (
     RollingUpdate,
     Strategy,
 )
+from scheduler.jobspec.storage import check_storage
 from scheduler.jobspec.variables import check_variables
-from scheduler.model.task import Task
+from scheduler.model.task import Task, has_local_volumes
 from scheduler.model.types import (
     AT_ONCE,
     EXTENDED_MAX,
@@ -209,6 +210,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
     check_images(spec)
     check_variables(spec)
     network = resolve_network(spec)
+    check_storage(spec)
     limits, requests = _amounts(spec.resources)
     requested = spec.resources.requests
     policy = spec.restart_policy or _default_policy(spec.kind)
@@ -221,7 +223,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         kind=spec.kind,
         task=_task(spec),
         limits=limits,
-        on_disconnect=spec.on_disconnect,
+        on_disconnect="keep" if spec.on_disconnect == "replace" and has_local_volumes(spec) else spec.on_disconnect,
         **network,
     )
     backoff = DEFAULT_BACKOFF_LIMIT[spec.kind] if spec.backoff_limit is None else spec.backoff_limit
@@ -240,7 +242,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         spec.preemption_policy,
         spec.gang,
         resolve_schedule(spec),
-        _parse_quantity(requested.storage, "resources.requests.ephemeral-storage", parse_memory_bytes),
+        _storage(requested.storage, "requests") or limits.storage_bytes,
         dict(sorted(requested.extended.items())),
         spec.pool,
         spec.scheduler_name or "",
@@ -352,7 +354,13 @@ def _amounts(resources: Resources) -> tuple[Limits, tuple[int, int, int]]:
     _check_within_limit("cpu", cpu, limit_cpu, format_cpu)
     _check_within_limit("memory", memory, limit_memory, format_memory)
     _check_within_limit("pids", pids, limit_pids, str)
-    return Limits(limit_cpu, limit_memory, limit_pids), (cpu, memory, pids)
+    limit_storage = _storage(limited.storage, "limits")
+    _check_within_limit("ephemeral-storage", _storage(requested.storage, "requests"), limit_storage, format_memory)
+    return Limits(limit_cpu, limit_memory, limit_pids, limit_storage), (cpu, memory, pids)
+
+
+def _storage(text: str | None, section: str) -> int:
+    return _parse_quantity(text, f"resources.{section}.ephemeral-storage", parse_memory_bytes)
 
 
 def _check_tolerations(tolerations: tuple[Toleration, ...]) -> None:

@@ -116,6 +116,8 @@ class ResourceSet(Struct, frozen=True, forbid_unknown_fields=True):
     """Memory in bytes, with an optional suffix, such as `64Mi` or `1G`."""
     pids: Annotated[int, Meta(ge=1, le=4_194_304)] | None = None
     """The number of processes and threads."""
+    storage: Quantity | None = field(default=None, name="ephemeral-storage")
+    """Space for temporary files, logs and `emptyDir` volumes, such as `10Gi`. The limit defaults to the request."""
 
 
 class Requests(ResourceSet, frozen=True, forbid_unknown_fields=True):
@@ -123,8 +125,6 @@ class Requests(ResourceSet, frozen=True, forbid_unknown_fields=True):
 
     gpu: Quantity | None = None
     """A whole number of GPUs, or a fraction of one. Fractions are not enforced."""
-    storage: Quantity | None = field(default=None, name="ephemeral-storage")
-    """Disk space for the working directory, such as `10Gi`. It is not enforced."""
     extended: Extended = field(default_factory=dict, name="/")
     """Extended resources, such as `"example.com/fpga" = 2`. A job file lists them next to cpu and memory."""
 

@@ -157,6 +157,8 @@ class Desired(Struct, frozen=True, gc=False, array_like=True, tag=6):
     """For a delta, the index of the previous message. 0 for a full set."""
     gone: tuple[Key, ...] = ()
     """The attempts removed since the previous message, because the node reported their exit."""
+    removed_volumes: tuple[tuple[str, int], ...] = ()
+    """The local volumes to delete, as (``namespace/name``, log index of the removal)."""
 
 
 class Status(Struct, frozen=True, gc=False, array_like=True, tag=7):

@@ -17,7 +17,7 @@ from scheduler.model.catalog import ServiceSpec
 from scheduler.model.images import ImageNames
 from scheduler.model.resources import CpuPercent, MemoryPercent
 from scheduler.model.secrets import Kind
-from scheduler.model.task import KEYS_MAX, DataKey, ObjectName, task_fields
+from scheduler.model.task import KEYS_MAX, DataKey, ObjectName, VolumeName, task_fields
 from scheduler.model.types import (
     DEFAULT_POOL,
     LABELS_MAX,
@@ -409,6 +409,13 @@ class RemoveService(Struct, frozen=True, gc=False, array_like=True, tag=81):
     name: Name
 
 
+class RemoveVolume(Struct, frozen=True, gc=False, array_like=True, tag=93):
+    """Remove a local volume that is not in use, and have its node delete the files."""
+
+    namespace: Name
+    name: VolumeName
+
+
 class Reserve(Struct, frozen=True, gc=False, array_like=True, tag=61):
     """Update reservations, failure records and incomplete gangs as of this time."""
 
@@ -504,6 +511,7 @@ Command = (
     | RemovePool
     | PutService
     | RemoveService
+    | RemoveVolume
     | RemoveNode
     | StartRuns
     | Reserve

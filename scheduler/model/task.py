@@ -29,6 +29,8 @@ ObjectName = Annotated[
     Meta(pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$(?!\n)", max_length=128, description="a name such as db-password"),
 ]
 """The name of a secret, config map or local volume."""
+VolumeName = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9.-]*$(?!\n)", max_length=140)]
+"""An `ObjectName`, possibly followed by an allocation's index."""
 DataKey = Annotated[
     str, Meta(pattern=r"^(?!\.\.|\.$)[-._a-zA-Z0-9]+$(?!\n)", max_length=253, description="a key such as nginx.conf")
 ]
@@ -128,7 +130,7 @@ class SecurityContext(_Fields, frozen=True):
 
 
 class EmptyDir(_Fields, frozen=True):
-    """A directory that starts empty and is deleted with the allocation."""
+    """A directory that starts empty and is deleted when the attempt ends."""
 
     medium: Literal["", "Memory"] = ""
     """`Memory` uses a tmpfs, which counts against the memory limit."""
@@ -375,3 +377,19 @@ def task_fields(task: Task) -> dict[str, Any]:
 def capability_name(text: str) -> str:
     """Normalize a capability: ``cap_chown`` becomes ``CHOWN``."""
     return text.upper().removeprefix("CAP_")
+
+
+def local_volume_name(volume: LocalVolume, ordinal: int) -> str:
+    """Return the name, within the namespace, of the volume that allocation `ordinal` uses."""
+    return f"{volume.name}-{ordinal}" if volume.per_allocation else volume.name
+
+
+def writes_volume(task: Task, name: str) -> bool:
+    """Return whether any container mounts this entry of `volumes` without ``readOnly``."""
+    containers = (task, *task.init_containers)
+    return any(mount.name == name and not mount.read_only for each in containers for mount in each.volume_mounts)
+
+
+def has_local_volumes(task: Task) -> bool:
+    """Return whether the task's allocations are tied to the nodes that hold their volumes."""
+    return bool(task.volumes) and any(volume.local is not None for volume in task.volumes)

@@ -64,6 +64,8 @@ DEFAULT_POOL = "default"
 """The pool of nodes and jobs that do not name one."""
 ALL_POOLS = "all"
 """The pool name that lets a job run in any pool."""
+NODE_LABEL = "skerry/node"
+"""The label that holds each node's name."""
 POOL_LABEL = "skerry/pool"
 """The label that holds each node's pool."""
 JOB_LABEL = "skerry/job"
@@ -203,11 +205,13 @@ class SpreadConstraint(Struct, frozen=True, gc=False, forbid_unknown_fields=True
 
 
 class Limits(Struct, frozen=True, gc=False, array_like=True):
-    """The limits that the cgroup enforces. 0 means no limit."""
+    """The limits that the node enforces. 0 means no limit."""
 
     cpu_millicores: Amount
     memory_bytes: Amount
     pids: Amount
+    storage_bytes: Amount = 0
+    """Ephemeral storage. 0 means that the request, if any, is the limit."""
 
 
 class PortMapping(Struct, frozen=True, gc=False, rename="camel"):
@@ -420,6 +424,8 @@ class ExitReason(StrEnum):
     """The node stopped it because the node's lease expired."""
     TIMEOUT = "timeout"
     """The node stopped it because it exceeded its active deadline."""
+    EVICTED = "evicted"
+    """The node stopped it because it exceeded a storage limit."""
 
 
 class Exit(Struct, frozen=True, gc=False):

@@ -60,7 +60,7 @@ def domains_with_capacity(
         if freed is None:
             return []
         per_node = _feasible_counts(table, request, table.cache.left + freed, nodes.gpus.total(len(per_node)))
-    return [_only(table, enough)]
+    return [only(table, enough)]
 
 
 def preferred(table: ScoreTable, request: PlacementRequest, count: int) -> Iterator[tuple[Int64s, DomainFilter]]:
@@ -71,7 +71,7 @@ def preferred(table: ScoreTable, request: PlacementRequest, count: int) -> Itera
     ):
         enough = domain_fit_counts(view, request, _feasible_counts_now(table, request), domain_of) >= count
         if enough.any():
-            yield domain_of, _only(table, enough)
+            yield domain_of, only(table, enough)
 
 
 def same_domain(domain_of: Int64s, slot: int) -> DomainFilter:
@@ -81,10 +81,10 @@ def same_domain(domain_of: Int64s, slot: int) -> DomainFilter:
 
 def excluding(table: ScoreTable, slots: list[int]) -> list[DomainFilter]:
     """Return filters that reject these nodes."""
-    return [_only(table, ~np.isin(np.arange(len(table.view)), slots))] if slots else []
+    return [only(table, ~np.isin(np.arange(len(table.view)), slots))] if slots else []
 
 
-def _only(table: ScoreTable, nodes: Mask) -> DomainFilter:
+def only(table: ScoreTable, nodes: Mask) -> DomainFilter:
     """Return a filter that passes these nodes. It reuses `Topology.per_node`, since each new array would be cached."""
     return DomainFilter(filters.node_metadata(table.view).topology.per_node(), np.append(nodes, False))
 

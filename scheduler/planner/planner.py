@@ -25,6 +25,7 @@ from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.selection import NodePicker
 from scheduler.engine.usage import total_capacity
 from scheduler.model.commands import Placement
+from scheduler.model.task import has_local_volumes
 from scheduler.planner import gang
 from scheduler.planner.blocked import CAUSES, LONG_QUEUE_JOBS, BlockCause, BlockedEvals
 from scheduler.planner.drf import NamespaceShares, namespace_turns
@@ -36,6 +37,7 @@ from scheduler.state.fsm import FSM
 from scheduler.state.tables.budgets import ProtectedAttempts
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.reservations import Reservation
+from scheduler.state.tables.volumes import claims_of
 from scheduler.state.views import request_for
 
 FAIR_SHARE: Final = 32
@@ -134,6 +136,7 @@ class SchedulingCycle:
         has_plugin = profile_name(view.profile_names, spec.profile, job.namespace) not in BUILT_IN
         if (
             spec.gang
+            or has_local_volumes(spec.workload.task)
             or cause == "foreign"
             or view.workloads is not None
             or has_plugin
@@ -249,7 +252,10 @@ class SchedulingCycle:
         else:
             limit = min(limit, self.budget if share_limit is None else self._shares.count_until(share_limit, job))
             limit = min(limit, self.budget if quota_left is None else min(quota_left, self.budget))
-            self._place_allocations(job, limit, movable=movable and quota_left is None)
+            if has_local_volumes(job.spec.workload.task):
+                self._place_with_volumes(job, limit)
+            else:
+                self._place_allocations(job, limit, movable=movable and quota_left is None)
         self._shares.charge(job, max(0, len(self.placements) - before - held))
 
     def _is_unschedulable(self, job: JobRecord) -> bool:
@@ -314,6 +320,32 @@ class SchedulingCycle:
             limit -= 1
             if limit == 0 or self.budget <= 0:
                 return
+
+    def _place_with_volumes(self, job: JobRecord, limit: int) -> None:
+        """Like `_place_allocations`, where each allocation may be pinned to another node and none holds up the rest."""
+        store, request, placed, failed = self._state.store, self._request_for(job), 0, dict[str, None]()
+        for key, ordinal in self._unplaced(job):
+            rule = store.volumes.rule(claims_of(job.spec.workload, ordinal))
+            if rule.conflict or rule.node in failed:
+                failed["*" if rule.conflict else rule.node] = None
+                continue
+            within = [gang.only(self.table, filters.volumes_mask(self.table.view, rule))]
+            picker = NodePicker(self.table, job.id, request, within, self._withheld)
+            slot, victims = picker.least_penalized(key[0], store.failures.penalties(job, ordinal)), None
+            self.budget -= picker.setup_cost + picker.cost
+            if slot is None:
+                if (preempted := self._preempt(job, request, within=within)) is None:
+                    failed[rule.node] = None
+                    continue
+                slot, victims = preempted.slot, self._victim_ids(preempted)
+            entry = InFlightPlacement(job.id, request, slot, job, ordinal, job.version)
+            picker.assume(entry)
+            self._add(key, entry, victims)
+            placed += 1
+            if placed >= limit or self.budget <= 0:
+                return
+        if failed:
+            self._mark_unschedulable(job, request)
 
     def _place_gang(self, job: JobRecord) -> None:
         """Place all pending members of a gang, or none. The cycle's budget does not limit a gang.
@@ -486,6 +518,8 @@ class SchedulingCycle:
     def _needs_capacity_only(self, job: JobRecord, request: PlacementRequest) -> bool:
         """Return whether only freed capacity can help the job, whatever happens to affinity and spread."""
         if request.ports or request.gpu_thousandths or self._state.store.failures.repeated(job):
+            return False
+        if has_local_volumes(job.spec.workload.task):
             return False
         return not self.table.has_workload_rules(request) or lacks_capacity(
             self._state, self.table, job.spec.priority, request

@@ -64,6 +64,7 @@ class DesiredStateTracker:
         newest = next(reversed(nodes.rows[slot]), None)
         return (
             nodes.stops_index[slot] > self._index
+            or bool(store.volumes.removed_on(self._node, self._index))
             or nodes.entries[slot].registered_index != self._registration
             or not (newest is None or self._was_sent(newest, nodes.rows[slot][newest]))
             or any(self._records.get(key) != at for key, at in nodes.stops.of(slot).items())
@@ -88,7 +89,8 @@ class DesiredStateTracker:
         records = nodes.stops.of(slot)
         if records or self._records:
             self._stop_records(records, gone, changed)
-        if since and not gone and not changed and registration == self._registration:
+        removed_volumes = store.volumes.removed_on(self._node, since)
+        if since and not gone and not changed and not removed_volumes and registration == self._registration:
             return None
         if self._unsure or not since:  # attempts become unknown only when the node is lost, which ends the session
             self._unsure = unknown_attempts(store, slot)
@@ -102,6 +104,7 @@ class DesiredStateTracker:
             self._unsure,
             since=since,
             gone=tuple(gone),
+            removed_volumes=removed_volumes,
         )
 
     def _attempt_changes(self, store: StateStore, slot: int) -> tuple[list[Key], list[Assignment | StopOrder]]:

@@ -31,6 +31,7 @@ from scheduler.state.apply import (
     services,
     status_reports,
 )
+from scheduler.state.apply.volumes import remove_volume
 from scheduler.state.evaluations import next_attempt
 from scheduler.state.results import Result
 from scheduler.state.snapshot import FrozenState, restore_store
@@ -147,6 +148,8 @@ class FSM:
                 return services.put_service(store, index, command)
             case commands.RemoveService():
                 return services.remove_service(store, index, command)
+            case commands.RemoveVolume():
+                return remove_volume(store, index, command)
             case commands.SetProfile():
                 return namespaces.set_profile(store.profiles, index, command)
             case commands.StartRuns():

@@ -159,6 +159,12 @@ class ServiceResult(Result, frozen=True, gc=False, kw_only=True):
     outcome: str = ""
 
 
+class VolumeResult(Result, frozen=True, gc=False, kw_only=True):
+    """The result of RemoveVolume. `outcome`: removed."""
+
+    outcome: str = ""
+
+
 class SessionResult(Result, frozen=True, gc=False, kw_only=True):
     """The result of OpenSession: the session id."""
 
@@ -193,6 +199,7 @@ _RESULT_TYPES: tuple[type[Result], ...] = (
     ObjectResult,
     ServiceResult,
     PoolResult,
+    VolumeResult,
 )
 _decoders = {kind.__name__: msgspec.msgpack.Decoder(kind) for kind in _RESULT_TYPES}
 _tagged = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])

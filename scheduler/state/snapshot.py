@@ -48,6 +48,7 @@ def rebuild(store: StateStore, index: int) -> None:
     store.nodes.rebuild(index)
     store.services.rebuild()
     store.dynamic_ports.cursors.rebuild()
+    store.volumes.rebuild()
     store.clients.rebuild()
     store.locks.rebuild(index)
     store.namespaces.named.rebuild()

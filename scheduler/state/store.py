@@ -36,6 +36,7 @@ from scheduler.state.tables.secrets import ObjectTable
 from scheduler.state.tables.services import DynamicPorts, ServiceTable
 from scheduler.state.tables.sessions_locks import LockTable, SessionTable
 from scheduler.state.tables.shards import ShardTable
+from scheduler.state.tables.volumes import VolumeTable, claims_of
 
 _UNKNOWN: Final = AllocationState.UNKNOWN
 _STARTED: Final = AttemptEvent.STARTED
@@ -65,6 +66,7 @@ class StateStore:
         self.reservations = Reservations(self.jobs, self.nodes)
         self.moves = Migrations(self.jobs, self.attempts)
         self.failures = Failures(self.jobs, self.attempts)
+        self.volumes = VolumeTable(lambda allocation, epoch: self.is_live(self.find(allocation, epoch)))
         self.budgets = Budgets(self.jobs, self.attempts)
 
     def find(self, allocation: str, epoch: int) -> int:
@@ -113,6 +115,9 @@ class StateStore:
         job.count_on(slot, 1)
         self.jobs.workloads.record_change(job.id, slot)
         self.nodes.allocate(slot, row, index, job.need, ports, job.spec.priority)
+        if job.spec.workload.task.volumes:
+            claims = claims_of(job.spec.workload, ordinal)
+            self.volumes.attach(claims, self.nodes.names[slot], job.allocation(ordinal), index, time_ms)
         self.nominations.drop(job.number, ordinal)
         self.reservations.end(job)
         if job.status.gang_incomplete_ms:
@@ -301,7 +306,9 @@ class StateStore:
         parts = (self.services, self.dynamic_ports,
                  self.jobs, self.nodes, self.attempts, self.shards, self.clients, self.locks, self.nominations,
                  self.namespaces, self.profiles, self.reservations, self.pools, self.moves, self.failures)  # fmt: skip
-        return {name: section for part in (*parts, self.objects) for name, section in part.sections().items()}
+        return {
+            name: section for part in (*parts, self.objects, self.volumes) for name, section in part.sections().items()
+        }
 
     def update_pending(self, job: JobRecord, ordinal: int) -> None:
         """Add the allocation to the pending queue or remove it, according to its newest attempt."""

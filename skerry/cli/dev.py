@@ -47,6 +47,20 @@ from skerry.errors import UsageError
     metavar="[NAME:]SECTION.KEY=VALUE",
     help="Set one configuration key for every process, or for one, such as a4:agent.pool=batch; repeatable.",
 )
+@click.option(
+    "--host-path",
+    "host_paths",
+    multiple=True,
+    type=click.Path(exists=True, resolve_path=True),
+    help="Let jobs mount this path, and anything below it, as a hostPath volume; repeatable.",
+)
+@click.option(
+    "--system-path",
+    "system_paths",
+    multiple=True,
+    type=click.Path(exists=True, resolve_path=True),
+    help="Show this directory read-only to all jobs without an image; repeatable.  [default: Skerry's own Python]",
+)
 @break_option
 @click.option("--ui/--no-ui", default=True, help="Serve the dashboard on loopback.  [default: on]")
 @click.option(
@@ -65,6 +79,8 @@ def dev(
     agent_cpu: str | None,
     agent_memory: str | None,
     settings: tuple[str, ...],
+    host_paths: tuple[str, ...],
+    system_paths: tuple[str, ...],
     breaks: tuple[str, ...],
     ui: bool,
     ui_port: int,
@@ -85,6 +101,8 @@ def dev(
     if breaks:
         mutations_by_role(breaks)
     die_with(parent_pid)
+    paths = {"agent.host_paths": host_paths, "agent.system_paths": system_paths}
+    settings += tuple(f"{key}={','.join(values)}" for key, values in paths.items() if values)
     extra = _settings(settings)
     home = directory.absolute()
     layout = _load_layout(home, replicas, agents, agent_cpu, agent_memory)

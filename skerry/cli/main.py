@@ -23,6 +23,7 @@ COMMANDS = {
     "service": ("skerry.cli.service", "service", "Inspect and remove services."),
     "node": ("skerry.cli.node", "node", "Inspect, cordon, drain, label and taint nodes."),
     "namespace": ("skerry.cli.policy", "namespace", "Manage namespace quotas and weights."),
+    "volume": ("skerry.cli.volume", "volume", "List and remove local volumes."),
     "pool": ("skerry.cli.policy", "pool", "Manage node pools and overcommit."),
     "scheduler": ("skerry.cli.policy", "scheduler", "Select the scheduling profile."),
     "member": ("skerry.cli.cluster_admin", "member", "Manage replicas and transfer leadership."),

@@ -228,6 +228,14 @@ class Client:
         """Set the scheduling profile of a namespace, or of the cluster. A `profile` of None resets it."""
         return await self._call("POST", "/v1/scheduler", {"profile": profile, "namespace": namespace})
 
+    async def volumes(self, *, namespace: str = "default") -> dict[str, Any]:
+        """List a namespace's local volumes: ``{volumes: [{name, node, users}]}``."""
+        return await self._call("GET", f"/v1/volumes/{quote(namespace, safe='')}")
+
+    async def remove_volume(self, name: str, *, namespace: str = "default") -> dict[str, Any]:
+        """Remove a local volume and delete its data. Fails with ``volume-in-use`` while an allocation uses it."""
+        return await self._call("POST", f"/v1/volumes/{quote(namespace, safe='')}/{quote(name, safe='')}/remove")
+
     async def pools(self) -> dict[str, Any]:
         """List node pools with their offered and allocated resources."""
         return await self._call("GET", "/v1/pools")

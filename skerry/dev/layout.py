@@ -20,6 +20,7 @@ import json
 import os
 import secrets
 import socket
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -270,6 +271,7 @@ def _agent_settings(directory: Path, layout: ClusterLayout, agent: str) -> dict[
         "agent.cpu": f"{layout.agent_cpu_millicores}m",
         "agent.memory": str(layout.agent_memory_bytes),
         "agent.stop_workloads_on_exit": True,
+        "agent.system_paths": sorted({sys.prefix, sys.base_prefix} - {"/", "/usr", "/usr/local"}),
     }
 
 

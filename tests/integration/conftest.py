@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.sandbox_rig import Decoys, Rig, guarded
+from agents.sandboxer.spec import Mount
+from tests.integration.sandbox_rig import VISIBLE, Decoys, Rig, guarded
 
 _numbers = itertools.count()
 
@@ -23,10 +24,12 @@ def other_cgroups() -> Iterator[Decoys]:
 
 @pytest.fixture
 def shared() -> Iterator[Path]:
-    """A directory for a test and its workloads, which are nobody on this machine: they may not enter `tmp_path`."""
+    """A directory for a test and the workloads of its rigs, which do not see `tmp_path`."""
     with tempfile.TemporaryDirectory(prefix="skerry-shared-") as name:
         Path(name).chmod(0o777)
+        VISIBLE.append(mount := Mount(name, name, optional=True))
         yield Path(name)
+        VISIBLE.remove(mount)
 
 
 @pytest.fixture

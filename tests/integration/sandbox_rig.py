@@ -8,9 +8,11 @@ import os
 import re
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -25,6 +27,9 @@ from scheduler.model.types import Capacity, Limits, Workload
 
 DEADLINE_S = 30.0
 CLUSTER = "rig"
+PROJECT = str(Path(__file__).resolve().parents[2])
+VISIBLE = [Mount(path, path, read_only=True, optional=True) for path in (PROJECT, sys.prefix)]
+"""What every workload of a rig sees of the host. The `shared` fixture adds its directory."""
 
 
 def assignment(
@@ -126,6 +131,16 @@ class ImageClient(SandboxClient):
         return await super().start(assignment, launch=launch, **more)
 
 
+class RigClient(SandboxClient):
+    """A client that mounts `VISIBLE` into workloads without an image, as the agent does with its system paths."""
+
+    async def start(self, assignment: Assignment, *, launch: Launch | None = None, **options: Any) -> WorkloadRecord:
+        launch = launch or Launch.of(assignment)
+        if "rootfs" not in launch.spec:
+            launch.mounts += [mount for mount in VISIBLE if mount not in launch.mounts]
+        return await super().start(assignment, launch=launch, **options)
+
+
 class Rig:
     """One node's sandboxer and its client."""
 
@@ -148,7 +163,7 @@ class Rig:
         self._events: AsyncIterator[WorkloadEvent]
 
     async def connect(self) -> SandboxClient:
-        kind = ImageClient if self.driver == "oci" else SandboxClient
+        kind = ImageClient if self.driver == "oci" else RigClient
         self.client = await kind.connect(self.directory, start_if_absent=True, options=self.options)
         if isinstance(self.client, ImageClient):
             self.client.rootfs = self.directory / "image"

@@ -23,15 +23,17 @@ import resource
 import signal
 import struct
 import time
+import warnings  # noqa: F401 - os.execvpe imports it, when the standard library may be out of reach
 from dataclasses import dataclass
 from stat import S_ISDIR
 from typing import Final, NoReturn
 
 from agents.sandboxer.drivers import enter
 from agents.sandboxer.drivers.base import ExecConfig, SpawnConfig
-from agents.sandboxer.linux import identity, namespaces, network, seccomp, syscalls
+from agents.sandboxer.linux import etc, filesystem, identity, namespaces, network, seccomp, syscalls
 from agents.sandboxer.linux.namespaces import GO, SyncSocket
-from agents.sandboxer.spec import ROOT
+from agents.sandboxer.output import TEMPORARY
+from agents.sandboxer.spec import ROOT, User
 
 _INIT_BASE_ADDRESS: Final = 0x40_0000
 _ELF_HEADER_BYTES: Final = 64 + 56
@@ -59,7 +61,11 @@ STDIO: Final = (0, 1, 2)
 SIGNALS: Final = tuple(sorted(signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}))
 UNPRIVILEGED_HINT: Final = (
     "; a workload is root in its sandbox, but an unprivileged user on the host:"
-    " the executable and all its parent directories must be accessible to all users"
+    " the executable and its directory must be accessible to all users"
+)
+NOT_VISIBLE_HINT: Final = (
+    "; a workload sees only the node's system directories, such as /usr and /opt:"
+    " mount others with a hostPath volume, or add them to agent.system_paths (`skerry dev --system-path`)"
 )
 
 DEFAULT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -190,10 +196,15 @@ def run_main(
         syscalls.set_oom_score(oom_score(config.memory_request_bytes))
         if shared.features.namespaces:
             _enter_namespaces(config, progress)
+            defaults = {"HOME": filesystem.SCRATCH, "TMPDIR": "/tmp"}  # noqa: S108 - the workload's own
+        else:
+            progress.step = "setting up its file system"
+            _check_needs_no_mounts(config)
+            os.chdir(config.directory)
+            defaults = {"HOME": config.directory, "TMPDIR": f"{config.directory}/{TEMPORARY}"}
         progress.step = "setting limits"
         set_rlimits(shared, config.address_space_bytes)
         progress.step = "opening its files"
-        os.chdir(config.directory)
         for fd, source in zip(STDIO, (shared.null_fd, config.stdout, config.stderr), strict=True):
             os.dup2(source, fd, inheritable=True)
         reset_signals()
@@ -214,7 +225,7 @@ def run_main(
             progress.step = f"entering workingDir {config.task.working_dir[:200]!r}"
             os.chdir(config.task.working_dir)
         progress.step = f"executing {config.task.command[0]!r}"
-        os.execvpe(config.task.command[0], config.task.command, config.env)  # noqa: S606
+        os.execvpe(config.task.command[0], config.task.command, defaults | config.env)  # noqa: S606
     except BaseException as error:
         with contextlib.suppress(OSError):
             os.write(report, json.dumps({"why": progress.failure(error)}).encode()[:REPORT_BYTES_MAX])
@@ -228,13 +239,15 @@ class _SetupProgress:
 
     program: str
     step: str = "preparing"
-    masked: str = ""
-    """The host directory that was masked, if any."""
+    own_root: bool = False
+    """Whether it no longer sees the node's file system."""
 
     def failure(self, error: BaseException) -> str:
         """Format `error` with the step that failed and a hint."""
         reason = error.strerror if isinstance(error, OSError) and error.strerror else repr(error)
         hint = self._hint(error) if isinstance(error, OSError) and self.step.startswith("executing") else ""
+        if self.own_root and isinstance(error, FileNotFoundError) and self.step.startswith("entering workingDir"):
+            hint = NOT_VISIBLE_HINT
         return f"{self.step}: {reason}{hint}"
 
     def _hint(self, error: OSError) -> str:
@@ -242,7 +255,6 @@ class _SetupProgress:
             mode = os.stat(self.program).st_mode
         except OSError:
             mode = 0
-        hidden = isinstance(error, FileNotFoundError) and self.program.startswith(f"{self.masked}/")
         if S_ISDIR(mode):
             return "; it is a directory"
         if mode and not mode & EXECUTE_BITS:
@@ -251,11 +263,13 @@ class _SetupProgress:
             return "; the file exists, but its interpreter or loader does not"
         if error.errno == errno.ENOEXEC:
             return "; it is neither a binary for this architecture nor a script that begins with #!"
-        return UNPRIVILEGED_HINT if self.masked and (isinstance(error, PermissionError) or hidden) else ""
+        if self.own_root and isinstance(error, FileNotFoundError):
+            return NOT_VISIBLE_HINT
+        return UNPRIVILEGED_HINT if self.own_root and isinstance(error, PermissionError) else ""
 
 
 def _enter_namespaces(config: SpawnConfig, progress: _SetupProgress) -> None:
-    """Unshare the host's namespaces, set up the network and mask the data directory."""
+    """Unshare the host's namespaces, and set up the network and the file system."""
     progress.step = "opening netlink on the host"
     host_netlink = network.Netlink() if config.veth else None
     progress.step = "creating its namespaces"
@@ -263,9 +277,22 @@ def _enter_namespaces(config: SpawnConfig, progress: _SetupProgress) -> None:
     progress.step = "setting up its network"
     if config.own_network:
         network.configure_namespace(config.veth, host_netlink)
-    if config.uid_base:
-        progress.step = "masking the data directory"
-        progress.masked = namespaces.mask_directory(config.data_dir, config.directory)
+    progress.step = "setting up its file system"
+    user = config.user if config.uid_base or config.user.uid else User(os.geteuid(), os.getegid())
+    files = etc.network_files(config.hostname, config.address, host_network=not config.own_network)
+    files |= etc.account_files(user, filesystem.SCRATCH)
+    filesystem.enter(config.directory, config.data_dir, files, config.mounts)
+    progress.own_root = True
+
+
+def _check_needs_no_mounts(config: SpawnConfig) -> None:
+    for mount in config.mounts:
+        if not mount.optional and mount.target != "/etc/resolv.conf":
+            raise OSError(
+                errno.ENOTSUP,
+                f"cannot mount {mount.target}, because this node has no mount namespaces;"
+                " run its agent as root, or allow unprivileged user namespaces",
+            )
 
 
 def set_rlimits(shared: SharedResources, address_space_bytes: int) -> None:
@@ -378,6 +405,8 @@ class ProcessDriver:
     def __init__(self, features: IsolationFeatures) -> None:
         self._features = features
         self._helper = -1
+        filesystem.system_entries()  # fill the caches that every child inherits
+        etc.account_files(ROOT, "")
         self._own_namespace = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
         null = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
         files = resource.getrlimit(resource.RLIMIT_NOFILE)

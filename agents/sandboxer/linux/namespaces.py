@@ -1,4 +1,4 @@
-"""Create a workload's Linux namespaces and mounts, and probe whether they work on this machine.
+"""Create a workload's Linux namespaces, and probe whether they work on this machine.
 
 When the sandboxer is root, the user namespace is entered *last* and owns none of the other namespaces. Even a process
 that regained all capabilities in it could not mount anything or change its network. Init creates it. The main process,
@@ -11,21 +11,14 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import socket
-import stat
 from typing import Final, NoReturn
 
-from agents.sandboxer.linux import syscalls
+from agents.sandboxer.linux import filesystem, syscalls
 from agents.sandboxer.linux.syscalls import write_kernel_file
 from agents.sandboxer.linux.uids import BLOCK_SIZE
 
-_READONLY_PROC_PATHS: Final = ("sys", "sysrq-trigger", "irq", "bus", "fs")
-"""Paths under /proc to make read-only. UID 0 owns them, and so can write them without any capability."""
 HOSTNAME_BYTES_MAX: Final = 63
-_PRIVATE_FLAGS: Final = syscalls.MS_NOSUID | syscalls.MS_NODEV | syscalls.MS_NOEXEC
-SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - a mount point
-MESSAGE_QUEUES: Final = "/dev/mqueue"
 
 GO: Final = b"go"
 SYNC_BYTES_MAX: Final = 512
@@ -50,55 +43,21 @@ def enter_rootless_userns(uid: int = 0, gid: int = 0) -> None:
 
 
 def enter(hostname: str, *, network: bool) -> None:
-    """Unshare the mount, UTS, IPC and optionally network namespaces, and set up the mounts. Raises OSError.
-
-    Call this from inside the PID namespace that the new /proc should show.
-    """
+    """Unshare the mount, UTS, IPC and optionally network namespaces. Raises OSError."""
     own_network = syscalls.CLONE_NEWNET if network else 0
     syscalls.unshare(syscalls.CLONE_NEWNS | syscalls.CLONE_NEWUTS | syscalls.CLONE_NEWIPC | own_network)
     syscalls.sethostname(hostname)
     syscalls.mount("none", "/", None, syscalls.MS_REC | syscalls.MS_PRIVATE)
-    syscalls.mount("proc", "/proc", "proc", _PRIVATE_FLAGS)
     if network:  # allow binding ports below 1024 without capabilities
         with contextlib.suppress(OSError):
             write_kernel_file("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")
-    for name in _READONLY_PROC_PATHS:
-        path = f"/proc/{name}"
-        if os.path.exists(path):
-            syscalls.mount(path, path, None, syscalls.MS_BIND | syscalls.MS_REC)
-            syscalls.mount_read_only(path)
-    if os.path.ismount("/sys"):
-        syscalls.mount_read_only("/sys")  # this includes the workload's own cgroup limits
-    if os.path.isdir(SHARED_MEMORY):
-        syscalls.mount("shm", SHARED_MEMORY, "tmpfs", _PRIVATE_FLAGS, "mode=1777")
-    if os.path.isdir(MESSAGE_QUEUES):
-        syscalls.mount("mqueue", MESSAGE_QUEUES, "mqueue", _PRIVATE_FLAGS)
 
 
-def mask_directory(directory: str, keep: str) -> str:
-    """Hide `directory` under a tmpfs, keeping only its descendant `keep` at the same path. Raises OSError.
-
-    Call this after `enter`. If an ancestor of `directory` is not world-searchable, that ancestor is masked instead, so
-    that an unprivileged user can reach `keep`. That user could not have seen its contents anyway.
-
-    Returns:
-        The directory that was masked.
-    """
-    masked = outermost_private_directory(directory)
-    kept = os.open(keep, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    syscalls.mount("skerry", masked, "tmpfs", _PRIVATE_FLAGS, "mode=0755,size=256k")
-    os.makedirs(keep)
-    syscalls.mount(f"/proc/self/fd/{kept}", keep, None, syscalls.MS_BIND)
-    os.close(kept)
-    return masked
-
-
-def outermost_private_directory(directory: str) -> str:
-    """Return the outermost ancestor of `directory` that is not world-searchable, or else `directory`."""
-    ancestors = [directory]
-    while os.path.dirname(ancestors[-1]) not in (ancestors[-1], "/"):
-        ancestors.append(os.path.dirname(ancestors[-1]))
-    return next((path for path in reversed(ancestors) if not os.stat(path).st_mode & stat.S_IXOTH), directory)
+def _enter_for_probe(*, network: bool) -> None:
+    """Build a sandbox whose working directory is in memory, because the disk may be full."""
+    enter("probe", network=network)
+    syscalls.mount("probe", "/sys", "tmpfs", 0, "mode=1777")
+    filesystem.enter("/sys", "", {}, ())
 
 
 def probe(*, rootless: bool) -> str:
@@ -111,7 +70,7 @@ def _probe_in_child(rootless: bool) -> None:
         enter_rootless_userns()
     before = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
     syscalls.unshare(syscalls.CLONE_NEWPID)
-    failure = syscalls.try_in_child(lambda: enter("probe", network=True))
+    failure = syscalls.try_in_child(lambda: _enter_for_probe(network=True))
     if failure:
         raise OSError(failure)
     if not rootless:  # in rootless mode a helper unshares, and never switches back
@@ -188,39 +147,29 @@ def _become_root() -> None:
     os.setresuid(0, 0, 0)
 
 
-def probe_userns(uid: int, directory: str) -> str:
-    """Try a user namespace with a scratch directory under `directory`. Return an error message, or ""."""
-    scratch = os.path.join(os.path.realpath(directory), f"probe-{os.getpid()}")
-    try:
-        os.makedirs(scratch)
-        os.chown(scratch, uid, uid)
-        return syscalls.try_in_child(lambda: _probe_userns_in_child(uid, scratch))
-    except OSError as error:
-        return str(error)
-    finally:
-        shutil.rmtree(scratch, ignore_errors=True)
+def probe_userns(uid: int) -> str:
+    """Try a user namespace whose range starts at `uid`. Return an error message, or ""."""
+    return syscalls.try_in_child(lambda: _probe_userns_in_child(uid))
 
 
-def _probe_userns_in_child(uid: int, scratch: str) -> None:
+def _probe_userns_in_child(uid: int) -> None:
     syscalls.unshare(syscalls.CLONE_NEWPID)
     sync = SyncSocket()
     init = os.fork()
     if init == 0:
         _probe_as_init(sync)
-    failure = syscalls.try_in_child(lambda: _probe_as_main(sync, uid, scratch))
+    failure = syscalls.try_in_child(lambda: _probe_as_main(sync, uid))
     sync.close()
     os.waitpid(init, 0)
     if failure:
         raise OSError(failure)
 
 
-def _probe_as_main(sync: SyncSocket, uid: int, scratch: str) -> None:
+def _probe_as_main(sync: SyncSocket, uid: int) -> None:
     sync.as_main()
-    enter("probe", network=False)
-    mask_directory(os.path.dirname(scratch), scratch)
-    os.chdir(scratch)
+    _enter_for_probe(network=False)
     join_userns(sync, uid)
-    os.mkdir(os.path.join(scratch, "own"))
+    os.mkdir("own")
     if (os.getresuid(), os.getresgid()) != ((0, 0, 0), (0, 0, 0)):
         raise OSError("the process is not root in its user namespace")
 

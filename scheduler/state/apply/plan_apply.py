@@ -26,6 +26,7 @@ from scheduler.state.results import Change, PlanResult, RejectedPlacement
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord, resource_fields_of
 from scheduler.state.tables.nodes import Registration
+from scheduler.state.tables.volumes import claims_of
 from scheduler.state.views import request_for
 
 _WORKLOAD_CHECKS: Final = (
@@ -101,6 +102,8 @@ def apply_plan(store: StateStore, index: int, plan: Plan) -> PlanResult:
         if job.spec.workload.ports:
             resources = resources | resource_fields_of(job.need, store.attempts.ports[row])
             changes += assign_addresses(store, job, ordinal + 1, index)
+        if job.spec.workload.task.volumes and (claims := claims_of(job.spec.workload, ordinal)):
+            resources = {**resources, "volumes": claims}
         changes.append(_place_event(store, plan, placement, index, "bind", plan.why, resources))
     return PlanResult(index=index, placed=tuple(placed), refused=tuple(rejected), changes=tuple(changes))
 
@@ -202,6 +205,7 @@ def _check_placement(
         check_job(store, job, ordinal, placement)
         or check_quota(store, job)
         or check_node(store, job, ordinal, placement, others)
+        or check_volumes(store, job, ordinal, placement.node)
         or check_constraints(store, job, placement.node)
         or check_placement_ports(store, job, ordinal, placement.node)
         or _check_shard_owner(store, placement, ring_epoch)
@@ -237,6 +241,14 @@ def check_quota(store: StateStore, job: JobRecord) -> Rejection | None:
     """Check that the namespace's quota allows one more allocation of the job."""
     shortfalls = store.namespaces.shortfalls(job.namespace, job.usage)
     return ("over-quota", f"the quota of namespace {job.namespace}: {shortfalls[0]}") if shortfalls else None
+
+
+def check_volumes(store: StateStore, job: JobRecord, ordinal: int, node: str) -> Rejection | None:
+    """Check that the allocation's local volumes are on this node or new, and that they get no second writer."""
+    if not job.spec.workload.task.volumes:
+        return None
+    objection = store.volumes.rule(claims_of(job.spec.workload, ordinal)).objection(node)
+    return ("volumes", objection) if objection else None
 
 
 def _selects(store: StateStore, job: JobRecord, slot: int) -> bool:

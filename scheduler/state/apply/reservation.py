@@ -23,6 +23,7 @@ from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.engine.rules import gpus
 from scheduler.errors import JobError
 from scheduler.model.commands import Reserve
+from scheduler.model.task import has_local_volumes
 from scheduler.model.types import RestartPolicy
 from scheduler.state.apply import gang_lifecycle
 from scheduler.state.apply.preemption import valid_nominations, valid_nominations_on
@@ -94,7 +95,7 @@ def excluded_nodes(store: StateStore, job: JobRecord) -> list[int]:
     """
     if job.spec.gang or (job.spec.backoff_limit < 0 and job.policy is not RestartPolicy.NEVER):
         return []
-    slots = store.failures.repeated(job)
+    slots = [] if has_local_volumes(job.spec.workload.task) else store.failures.repeated(job)
     return slots if slots and _choose_nodes(store, job, [0], slots) is not None else []
 
 
@@ -138,6 +139,7 @@ def starving(
         if (
             (began_ms := _began_ms(job)) <= since_ms
             and job.number not in jobs.with_workload_rules
+            and not has_local_volumes(job.spec.workload.task)
             and (only is None or only(job))
         ):
             overdue.append((-job.spec.priority, began_ms, job.number))

@@ -24,6 +24,7 @@ from scheduler.model.types import (
     DEFAULT_POOL,
     GPU_LABEL,
     NO_GPUS,
+    NODE_LABEL,
     POOL_LABEL,
     Capacity,
     Gpus,
@@ -44,8 +45,6 @@ _SIZES: Final = ("cpu", "memory", "pids", "storage")
 """Column names, in the order of `RESOURCES`."""
 _USED: Final = tuple(f"used_{name}" for name in _SIZES)
 _COLUMNS: Final = (*_SIZES, *_USED, "generation", "ready", "hash")
-
-NODE_LABEL: Final = "skerry/node"
 
 
 class LabelTaintIndex:

@@ -1,0 +1,293 @@
+"""Provide ``emptyDir``, ``hostPath`` and local volumes, and measure workloads against their storage limits.
+
+Under the agent's data directory, ``volumes/local/NAMESPACE/NAME/data`` holds a local volume and
+``volumes/empty/ATTEMPT/NAME`` an ``emptyDir``. Those in memory are under `SHARED_MEMORY`, which needs no mount that
+could outlive the agent. A directory is deleted by renaming it into a trash directory, which a subprocess empties.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import stat
+import subprocess
+import tempfile
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+import structlog
+
+from agents.hooks import Launch, PrestartFailed
+from agents.sandboxer.linux import mounts, syscalls
+from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name
+from agents.sandboxer.spec import Mount
+from agents.security_context import apply_security_context
+from scheduler.model.agent_protocol import Assignment, Key
+from scheduler.model.task import HostPath, SecurityContext, Volume, local_volume_name, writes_volume
+from scheduler.model.units import format_memory, parse_memory_bytes
+
+log = structlog.get_logger(__name__)
+
+SHARED_MEMORY: Final = Path("/dev/shm")  # noqa: S108 - used only through a private directory
+TRASH: Final = "trash"
+TOOL_TIMEOUT_S: Final = 300.0
+"""Longest time for one walk over a directory tree."""
+_TYPES: Final = {"Directory": stat.S_ISDIR, "File": stat.S_ISREG, "Socket": stat.S_ISSOCK}
+
+
+class Volumes:
+    """The prestart hook that mounts volumes.
+
+    Args:
+        directory: The agent's data directory.
+        host_paths: The paths at or below which ``hostPath`` volumes may lie.
+        system_paths: Further directories that workloads without an image see read-only.
+    """
+
+    def __init__(self, directory: Path, host_paths: Sequence[str] = (), system_paths: Sequence[str] = ()) -> None:
+        self._directory = directory.resolve()
+        self._disk = self._directory / "volumes"
+        self._memory = SHARED_MEMORY / f"skerry-{hashlib.blake2b(bytes(self._directory), digest_size=8).hexdigest()}"
+        self._host_paths = [Path(path).resolve() for path in host_paths]
+        self._system_paths = system_paths
+
+    async def prestart(self, launch: Launch) -> None:
+        """Create the volumes that the container mounts, and add the mounts. Raises PrestartFailed."""
+        if launch.container.image is None:
+            for path in self._system_paths:
+                self._expose(launch, Mount(path, path, read_only=True, optional=True))
+        volumes = {volume.name: volume for volume in launch.assignment.workload.task.volumes}
+        for wanted in launch.container.volume_mounts:
+            volume = volumes[wanted.name]
+            try:
+                if volume.host_path is not None:
+                    root, below = await asyncio.to_thread(self._host_path, volume.host_path, _owner(launch))
+                    sub_path = "/".join(filter(None, (below, wanted.sub_path)))
+                    self._expose(launch, Mount(root, wanted.mount_path, wanted.read_only, sub_path))
+                elif volume.empty_dir is not None or volume.local is not None:
+                    source = await self._own_directory(launch, volume)
+                    launch.mounts.append(Mount(str(source), wanted.mount_path, wanted.read_only, wanted.sub_path))
+            except OSError as error:
+                raise PrestartFailed(f"volume {volume.name}: {error}") from None
+
+    def _expose(self, launch: Launch, mount: Mount) -> None:
+        """Add a mount of the node's files, and hide the data directory if it lies inside."""
+        launch.mounts.append(mount)
+        source = Path(os.path.realpath(os.path.join(mount.source, mount.sub_path)))
+        if self._directory.is_relative_to(source):
+            mask = _private(self._disk) / "mask"
+            mask.mkdir(exist_ok=True)
+            target = PurePosixPath(mount.target, self._directory.relative_to(source))
+            launch.mounts.append(Mount(str(mask), str(target), read_only=True, optional=mount.optional))
+
+    def _host_path(self, wanted: HostPath, owner: tuple[int, int]) -> tuple[str, str]:
+        """Return (allowed root, path below it). The sandboxer resolves the second beneath the first again."""
+        path = Path(os.path.realpath(wanted.path))
+        roots = [root for root in self._host_paths if path.is_relative_to(root)]
+        if not roots or path.is_relative_to(self._directory):
+            shown = wanted.path if path == Path(wanted.path) else f"{wanted.path}, which leads to {path},"
+            if roots:
+                raise OSError(f"hostPath {shown} is inside the agent's data directory")
+            raise OSError(
+                f"hostPath {shown} is not allowed on this node; add it to agent.host_paths,"
+                " or start `skerry dev` with --host-path"
+            )
+        root = min(roots, key=lambda each: len(each.parts))
+        below = str(path.relative_to(root)) if path != root else ""
+        if wanted.type.endswith("OrCreate") and not path.exists():
+            _create_beneath(root if below else root.parent, below or root.name, wanted.type == "FileOrCreate", owner)
+        if not path.exists():
+            raise OSError(f"hostPath {wanted.path} does not exist; create it, or set type: DirectoryOrCreate")
+        kind = wanted.type.removesuffix("OrCreate")
+        if kind and not _TYPES[kind](path.stat().st_mode):
+            raise OSError(f"hostPath {wanted.path} is not a {kind.lower()}")
+        return str(root), below
+
+    async def _own_directory(self, launch: Launch, volume: Volume) -> Path:
+        """Return the directory of an ``emptyDir`` or local volume, creating it on first use."""
+        assignment = launch.assignment
+        if volume.local is None:
+            path = self._empty_dir(assignment, volume)
+            _private(path.parents[2])
+        else:
+            name = local_volume_name(volume.local, int(assignment.allocation.rpartition(".")[2]))
+            path = _private(self._disk) / "local" / assignment.workload.namespace / name / "data"
+        if not path.exists():
+            await asyncio.to_thread(_create_volume, path, _owner(launch), assignment.epoch if volume.local else 0)
+        group = _fs_group(launch)
+        # Only a writer changes the files: another workload could otherwise swap in symlinks during the walk.
+        if group is not None and path.stat().st_gid != group and writes_volume(assignment.workload.task, volume.name):
+            await _give_to_group(path, group)
+        return path
+
+    def _empty_dir(self, assignment: Assignment, volume: Volume) -> Path:
+        root = self._memory if volume.empty_dir and volume.empty_dir.medium else self._disk
+        return root / "empty" / directory_name(assignment.allocation, assignment.epoch) / volume.name
+
+    def remove(self, removed: Iterable[tuple[str, int]]) -> None:
+        """Delete local volumes, given as (``NAMESPACE/NAME``, log index of the removal). Idempotent.
+
+        A volume that was created after the removal is kept. `collect` frees the disk space.
+        """
+        for name, index in removed:
+            path = self._disk / "local" / name
+            try:
+                if ".." not in path.parts and int((path / "epoch").read_text()) < index:
+                    _discard(path, self._disk)
+                    log.info("volume deleted", volume=name)
+            except (FileNotFoundError, NotADirectoryError):
+                continue
+            except (OSError, ValueError) as error:
+                log.warning("cannot delete a volume", volume=name, why=str(error))
+
+    async def collect(self, live: frozenset[Key]) -> None:
+        """Delete the ``emptyDir`` volumes of ended attempts, and empty the trash. Errors are logged, not raised."""
+        kept = {directory_name(*key) for key in live}
+        roots = [root for root in (self._disk, self._memory) if _is_private(root)]
+        try:
+            for root in roots:  # before the first await, while `live` is current
+                for path in list((root / "empty").glob("*")):
+                    if path.name not in kept:
+                        _discard(path, root)
+            for trash in (root / TRASH for root in roots if (root / TRASH).exists()):
+                await _run("rm", "-rf", "--one-file-system", "--", str(trash))
+                if os.geteuid() != 0 and trash.exists():
+                    await _run("chmod", "-R", "u+rwX", "--", str(trash))
+        except OSError as error:
+            log.warning("cannot delete the files of a volume", why=repr(error))
+        if not live and self._memory in roots:
+            for path in (self._memory / "empty", self._memory):
+                with suppress(OSError):
+                    path.rmdir()
+
+    async def over_limit(self, assignments: Iterable[Assignment]) -> dict[Key, str]:
+        """Return the attempts that exceed ``ephemeral-storage`` or a ``sizeLimit``, each with the reason."""
+        limits = [
+            ((assignment.allocation, assignment.epoch), *limit)
+            for assignment in assignments
+            for limit in self._limits(assignment)
+        ]
+        used: dict[Path, int] = {}
+        if paths := sorted({str(path) for *_, paths in limits for path in paths}):
+            try:
+                _, output = await _run("du", "--summarize", "--one-file-system", "--block-size=1", "-0", "--", *paths)
+            except OSError as error:
+                log.warning("cannot measure storage", why=repr(error))
+                return {}
+            lines = (line.partition("\t") for line in os.fsdecode(output).split("\0") if line)
+            used = {Path(path): int(size) for size, _, path in lines}
+        return {
+            key: f"{what} of {format_memory(limit)}: it held {-(-total >> 20)}Mi"
+            for key, what, limit, paths in limits
+            if (total := sum(used.get(path, 0) for path in paths)) > limit
+        }
+
+    def _limits(self, assignment: Assignment) -> list[tuple[str, int, list[Path]]]:
+        """Return (description, bytes, directories that count) for each limit of an attempt."""
+        found = []
+        on_disk = [self._directory / OUTPUT_DIRECTORY / directory_name(assignment.allocation, assignment.epoch)]
+        for volume in assignment.workload.task.volumes:
+            if volume.empty_dir is not None:
+                path = self._empty_dir(assignment, volume)
+                on_disk += [] if volume.empty_dir.medium else [path]
+                if volume.empty_dir.size_limit is not None:
+                    what = f"the storage in volume {volume.name} exceeded its sizeLimit"
+                    found.append((what, parse_memory_bytes(volume.empty_dir.size_limit), [path]))
+        if limit := assignment.workload.limits.storage_bytes or assignment.requests.storage_bytes:
+            found.append(("it exceeded its ephemeral-storage", limit, on_disk))
+        return found
+
+
+def _owner(launch: Launch) -> tuple[int, int]:
+    """Return the host UID and GID for a new volume: the main process's, even if an init container mounts it first."""
+    if os.geteuid() != 0:
+        return -1, -1
+    apply_security_context(launch)
+    main = launch.assignment.workload.task.security_context or SecurityContext()
+    user = launch.spec.get("user", {})
+    uid = user.get("uid", 0) if main.run_as_user is None else main.run_as_user
+    return launch.uid_base + uid, launch.uid_base + user.get("gid", 0)
+
+
+def _fs_group(launch: Launch) -> int | None:
+    """Return the host GID of ``fsGroup``, or None. Without root, the workload's only user owns everything anyway."""
+    contexts = (launch.container.security_context, launch.assignment.workload.task.security_context)
+    groups = [context.fs_group for context in contexts if context is not None and context.fs_group is not None]
+    return launch.uid_base + groups[0] if groups and os.geteuid() == 0 else None
+
+
+def _is_private(path: Path) -> bool:
+    try:
+        found = path.lstat()
+    except OSError:
+        return False
+    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid()
+
+
+def _private(path: Path) -> Path:
+    """Create a directory that only the agent's user may enter. Raises OSError if another user made it first."""
+    path.mkdir(mode=0o700, exist_ok=True)
+    if not _is_private(path):
+        raise OSError(f"{path} belongs to another user")
+    return path
+
+
+def _create_volume(path: Path, owner: tuple[int, int], epoch: int) -> None:
+    """Create a directory that every user of the workload may write. A local volume also records its first `epoch`."""
+    fresh = path.with_name(f".{path.name}")
+    fresh.mkdir(parents=True, exist_ok=True)
+    os.chown(fresh, *owner)
+    fresh.chmod(0o777)
+    if epoch:
+        with (path.parent / "epoch").open("w") as file:
+            file.write(str(epoch))
+            file.flush()
+            os.fsync(file.fileno())
+    fresh.rename(path)
+
+
+def _create_beneath(root: Path, below: str, is_file: bool, owner: tuple[int, int]) -> None:
+    """Create a file or directory for `owner`, without following a symlink out of `root`."""
+    parent_path, _, name = below.rpartition("/")
+    with ExitStack() as stack, suppress(FileExistsError):
+        stack.callback(os.close, top := os.open(root, os.O_PATH))
+        stack.callback(os.close, parent := mounts.open_or_create(top, parent_path, syscalls.RESOLVE_BENEATH))
+        if not is_file:
+            os.mkdir(name, 0o755, dir_fd=parent)
+        flags = os.O_CREAT | os.O_EXCL if is_file else os.O_DIRECTORY | os.O_NOFOLLOW
+        stack.callback(os.close, created := os.open(name, flags, 0o644, dir_fd=parent))
+        os.fchown(created, *owner)
+
+
+async def _give_to_group(path: Path, group: int) -> None:
+    """Let `group` write the whole volume. The top directory changes last, so an interrupted walk is repeated."""
+    find = ("find", str(path), "-xdev", "-depth")
+    steps = (
+        (*find, "-type", "d", "-exec", "chmod", "g+rwxs", "{}", "+", "-o", "-type", "f", "-exec", "chmod", "g+rw"),
+        (*find, "-exec", "chgrp", "-h", str(group)),
+    )
+    for step in steps:
+        if (await _run(*step, "{}", "+"))[0]:
+            raise OSError("cannot give its files to fsGroup")
+
+
+def _discard(path: Path, root: Path) -> None:
+    (root / TRASH).mkdir(exist_ok=True)
+    path.rename(tempfile.mkdtemp(dir=root / TRASH))
+
+
+async def _run(*command: str) -> tuple[int, bytes]:
+    """Run a tool that walks directories, and return its exit status and output. Raises OSError, also on a timeout."""
+    process = await asyncio.create_subprocess_exec(
+        *command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+    )
+    try:
+        async with asyncio.timeout(TOOL_TIMEOUT_S):
+            output, _ = await process.communicate()
+            return await process.wait(), output
+    finally:
+        with suppress(ProcessLookupError):
+            process.kill()

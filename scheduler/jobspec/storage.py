@@ -1,0 +1,107 @@
+"""Check a job's volumes, volume mounts and security contexts."""
+
+from __future__ import annotations
+
+import posixpath
+from typing import Final, NoReturn
+
+from cluster.config.quantities import UnitError
+from scheduler.errors import JobFileError
+from scheduler.jobspec.schema import JobSpec
+from scheduler.model.task import Container, SecurityContext, Volume, capability_name, writes_volume
+from scheduler.model.units import parse_memory_bytes
+
+DEFAULT_CAPABILITIES: Final = (
+    "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "SETGID", "SETUID", "SETPCAP", "NET_BIND_SERVICE", "NET_RAW",
+    "SYS_CHROOT", "MKNOD", "AUDIT_WRITE", "SETFCAP",
+)  # fmt: skip
+_OTHER_CAPABILITIES: Final = (
+    "ALL", "DAC_READ_SEARCH", "LINUX_IMMUTABLE", "NET_BROADCAST", "NET_ADMIN", "IPC_LOCK", "IPC_OWNER", "SYS_MODULE",
+    "SYS_RAWIO", "SYS_PTRACE", "SYS_PACCT", "SYS_ADMIN", "SYS_BOOT", "SYS_NICE", "SYS_RESOURCE", "SYS_TIME", "LEASE",
+    "SYS_TTY_CONFIG", "AUDIT_CONTROL", "MAC_OVERRIDE", "MAC_ADMIN", "SYSLOG", "WAKE_ALARM", "BLOCK_SUSPEND",
+    "AUDIT_READ", "PERFMON", "BPF", "CHECKPOINT_RESTORE",
+)  # fmt: skip
+
+
+def check_storage(spec: JobSpec) -> None:
+    """Raise JobFileError if a volume, a mount or a security context is invalid."""
+    names: list[str] = []
+    claimed: list[str] = []
+    for position, volume in enumerate(spec.volumes):
+        field = f"volumes[{position}]"
+        if volume.name in names:
+            _fail(f"{field}.name", f"another volume is called {volume.name}", "give each volume its own name")
+        names.append(volume.name)
+        _check_volume(spec, volume, field)
+        if volume.local is not None:
+            if volume.local.name in claimed:
+                _fail(f"{field}.local.name", f"{volume.local.name} is listed twice", "mount one entry several times")
+            claimed.append(volume.local.name)
+    containers: dict[str, Container] = {f"initContainers[{n}].": each for n, each in enumerate(spec.init_containers)}
+    for prefix, container in {"": spec, **containers}.items():
+        _check_mounts(container, names, prefix)
+        if container.security_context is not None:
+            _check_security(container.security_context, container.image is not None, f"{prefix}securityContext")
+
+
+def _check_volume(spec: JobSpec, volume: Volume, field: str) -> None:
+    sources = (volume.empty_dir, volume.host_path, volume.local, volume.config_map, volume.secret)
+    if sum(source is not None for source in sources) != 1:
+        _fail(field, "a volume needs exactly one source", "set emptyDir: {}, hostPath, local, configMap or secret")
+    if volume.host_path is not None:
+        _check_path(volume.host_path.path, f"{field}.hostPath.path")
+    if volume.empty_dir is not None and volume.empty_dir.size_limit is not None:
+        try:
+            parse_memory_bytes(volume.empty_dir.size_limit)
+        except UnitError as error:
+            _fail(f"{field}.emptyDir.sizeLimit", str(error), error.hint)
+    if volume.local is None:
+        return
+    if spec.gang:
+        _fail(f"{field}.local", "a gang cannot use local volumes", "use a hostPath or an emptyDir, or remove gang")
+    if spec.replicas > 1 and not volume.local.per_allocation and writes_volume(spec, volume.name):
+        _fail(
+            f"{field}.local",
+            f"{spec.replicas} replicas cannot all write to the local volume {volume.local.name}",
+            "add per_allocation: true to give each its own, or mount it with readOnly: true",
+        )
+
+
+def _check_mounts(container: Container, names: list[str], prefix: str) -> None:
+    targets: list[str] = []
+    for position, mount in enumerate(container.volume_mounts):
+        field = f"{prefix}volumeMounts[{position}]"
+        if mount.name not in names:
+            hint = f"use one of {', '.join(names)}" if names else "declare it under volumes"
+            _fail(f"{field}.name", f"there is no volume {mount.name}", hint)
+        _check_path(mount.mount_path, f"{field}.mountPath")
+        _check_path(mount.sub_path, f"{field}.subPath")
+        target = posixpath.normpath(mount.mount_path).lstrip("/")
+        if target in ("", "dev") or target.partition("/")[0] in ("proc", "sys"):
+            _fail(f"{field}.mountPath", f"nothing can be mounted at /{target}", "choose a path such as /data")
+        if target in targets:
+            _fail(f"{field}.mountPath", f"another volume is mounted at /{target}", "give each mount its own path")
+        targets.append(target)
+
+
+def _check_path(path: str, field: str) -> None:
+    if ".." in path.split("/") or "\0" in path:
+        _fail(field, "a path must not contain `..` or a NUL", "write the path in full")
+
+
+def _check_security(context: SecurityContext, has_image: bool, field: str) -> None:
+    if context.run_as_non_root and (context.run_as_user == 0 or (context.run_as_user is None and not has_image)):
+        _fail(f"{field}.runAsNonRoot", "the process would run as root", "set runAsUser to a UID other than 0")
+    if context.capabilities is None:
+        return
+    for name in context.capabilities.add:
+        if capability_name(name) not in DEFAULT_CAPABILITIES:
+            hint = f"use one of {', '.join(DEFAULT_CAPABILITIES)}"
+            _fail(f"{field}.capabilities.add", f"a workload cannot have the capability {name}", hint)
+    for name in context.capabilities.drop:
+        if capability_name(name) not in (*DEFAULT_CAPABILITIES, *_OTHER_CAPABILITIES):
+            _fail(f"{field}.capabilities.drop", f"{name} is not a capability", "write a name such as CHOWN, or ALL")
+
+
+def _fail(field: str, message: str, hint: str) -> NoReturn:
+    raise JobFileError(f"{field}: {message}", hint=hint, field=field)

@@ -1,0 +1,40 @@
+"""``skerry volume``: list and remove local volumes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from skerry.cli.common import Target, call, print_list, print_result, target_options
+
+_namespace_option = click.option("--namespace", "-n", default="default", show_default=True, help="The namespace.")
+
+
+@click.group()
+def volume() -> None:
+    """Manage local volumes. A job creates them, and they outlive it."""
+
+
+@volume.command("ls")
+@_namespace_option
+@target_options
+def list_volumes(target: Target, namespace: str) -> int:
+    """List local volumes with their nodes and the allocations that use them."""
+    response = call(target, lambda client: client.volumes(namespace=namespace))
+    rows = ([each["name"], each["node"], ", ".join(map(_user, each["users"])) or "-"] for each in response["volumes"])
+    return print_list(target, response, ("volume", "node", "used by"), rows)
+
+
+@volume.command("rm")
+@click.argument("name")
+@_namespace_option
+@target_options
+def remove_volume(target: Target, name: str, namespace: str) -> int:
+    """Remove a local volume and delete its data. It must not be in use."""
+    response = call(target, lambda client: client.remove_volume(name, namespace=namespace))
+    return print_result(target, response, f"volume {name}: {response['outcome']}")
+
+
+def _user(user: dict[str, Any]) -> str:
+    return f"{user['allocation']}{'' if user['writes'] else ' (read-only)'}"
