@@ -21,11 +21,11 @@ from msgspec.structs import replace
 
 from scheduler.engine.rules.taints import is_tolerated, tolerated_s
 from scheduler.model.commands import Evict, SetNodeImages, SetNodeLabels, SetNodeTaints
-from scheduler.model.types import LABELS_MAX, OUT_OF_SERVICE, TAINTS_MAX, Taint, TaintEffect, format_taint
+from scheduler.model.types import LABELS_MAX, NODE_LABEL, OUT_OF_SERVICE, TAINTS_MAX, Taint, TaintEffect, format_taint
 from scheduler.state.results import Change, NodeResult, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
-from scheduler.state.tables.nodes import NODE_LABEL, Registration
+from scheduler.state.tables.nodes import Registration
 
 
 def evict_expired(store: StateStore, index: int, command: Evict) -> Result:

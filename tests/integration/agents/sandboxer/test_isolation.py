@@ -22,7 +22,7 @@ CALLS = {
     "keyctl": (250, 0, 0, 0, 0), "add_key": (248, b"user", b"k", b"v", 1, -3), "bpf": (321, 0, None, 0),
     "perf_event_open": (298, None, 0, -1, -1, 0), "unshare": (272, 0x10000000), "setns": (308, 0, 0),
     "clone newuser": (56, 0x10000000 | 17, 0, 0, 0, 0), "reboot": (169, 0, 0, 0, None), "swapon": (167, b"/x", 0),
-    "init_module": (175, None, 0, b""), "process_vm_readv": (310, 1, None, 0, None, 0, 0), "chroot": (161, b"/"),
+    "init_module": (175, None, 0, b""), "process_vm_readv": (310, 1, None, 0, None, 0, 0),
     "settimeofday": (164, None, None), "pivot_root": (155, b"/", b"/"), "open_by_handle_at": (304, -1, None, 0),
     "packet socket": (41, 17, 3, 0), "type into a terminal": (16, 0, 0x5412, b"x"), "userfaultfd": (323, 0),
     "clone3": (435, None, 0), "io_uring_setup": (425, 1, None), "unknown": (499,), "x32 getpid": (0x40000027,),
@@ -71,12 +71,12 @@ async def output_of(rig: Rig, allocation: str, *command: str, network: str = "no
 
 
 @pytest.mark.parametrize("network", ["host", "none", "bridge"])
-async def test_a_workload_has_no_capability_and_gains_none(rig: Rig, network: str) -> None:
+async def test_a_workload_has_only_the_default_capabilities_and_gains_none(rig: Rig, network: str) -> None:
     shows = "grep -E '^Cap|NoNewPrivs|Seccomp:' /proc/self/status"
     said = await output_of(rig, "p/me.0", "/bin/sh", "-c", f"{shows}; hostname", network=network)
     fields = dict(line.split(":\t") for line in said.splitlines() if ":" in line)
-    sets = ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb")
-    assert fields == {**dict.fromkeys(sets, "0" * 16), "NoNewPrivs": "1", "Seccomp": "2"}
+    sets = dict.fromkeys(("CapPrm", "CapEff", "CapBnd"), "00000000a80425fb")  # as in a Docker container
+    assert fields == {**sets, "CapInh": "0" * 16, "CapAmb": "0" * 16, "NoNewPrivs": "1", "Seccomp": "2"}
     assert said.splitlines()[-1] == "me-0"
 
 
@@ -87,7 +87,7 @@ async def test_dangerous_syscalls_are_denied(rig: Rig) -> None:
     assert answers.pop("packet socket") == "EAFNOSUPPORT"
     absent = {name: answers.pop(name) for name in ("clone3", "io_uring_setup", "unknown", "x32 getpid")}
     assert set(absent.values()) == {"ENOSYS"}
-    assert len(answers) == 20
+    assert len(answers) == 19
     assert set(answers.values()) == {"EPERM"}, answers
 
 

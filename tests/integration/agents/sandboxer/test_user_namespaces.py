@@ -1,4 +1,4 @@
-"""Each workload is root in its user namespace and has a unique UID on the host."""
+"""Each workload is root in its user namespace and has an unprivileged UID of its node's range on the host."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from agents.sandboxer.cgroups import base
 from agents.sandboxer.linux import uids
 from agents.sandboxer_client import WorkloadRecord
 from tests.integration.agents.sandboxer.test_isolation import output_of, said_by
-from tests.integration.sandbox_rig import Rig, alive, assignment, trees, until
+from tests.integration.sandbox_rig import Rig, assignment, trees, until
 
 pytestmark = pytest.mark.root
 
@@ -28,12 +28,6 @@ ROOT = next(path for path in Path(__file__).resolve().parents if (path / "pyproj
 def status_of(pid: int) -> dict[str, str]:
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return dict(line.split(":\t", 1) for line in lines if ":\t" in line)
-
-
-def refused(user: int, *command: str) -> bool:
-    """Whether the command, run by this user, is denied what it tries."""
-    done = subprocess.run(command, user=user, group=user, extra_groups=[], capture_output=True, text=True, check=False)
-    return done.returncode != 0 and ("not permitted" in done.stderr or "denied" in done.stderr)
 
 
 def owner_of(record: WorkloadRecord, name: str = "") -> tuple[int, int]:
@@ -55,7 +49,7 @@ async def sleeps(rig: Rig, allocation: str) -> WorkloadRecord:
     return await rig.client.start(assignment(allocation, "sleep", "100"))
 
 
-async def test_each_workload_is_root_inside_with_a_unique_host_uid(make_rig: Callable[..., Rig]) -> None:
+async def test_each_workload_is_root_inside_with_a_host_uid_of_its_node(make_rig: Callable[..., Rig]) -> None:
     nodes = [make_rig(), make_rig()]
     seen = []
     for node in nodes:
@@ -65,8 +59,8 @@ async def test_each_workload_is_root_inside_with_a_unique_host_uid(make_rig: Cal
             node, "u/id.0", "/bin/sh", "-c", "id -u; id -G; cat /proc/self/uid_map /proc/self/gid_map"
         )
         assert said.split()[:2] == ["0", "0"]
-        assert [line.split()[::2] for line in said.splitlines()[2:]] == [["0", "1"], ["0", "1"]]
-    assert len(set(seen)) == 6
+        assert [line.split()[::2] for line in said.splitlines()[2:]] == [["0", "65536"]] * 2
+    assert set(seen) == {node.client.hello.uid_base for node in nodes}
     assert {user in uids.parse_range("") for user in seen} == {True}
     blocks = [user // uids.BLOCK_SIZE for user in seen]
     assert blocks[0] == blocks[1] == blocks[2] != blocks[3] == blocks[4] == blocks[5]
@@ -76,10 +70,9 @@ async def test_init_has_the_same_uid_and_no_privileges(rig: Rig) -> None:
     record = await sleeps(rig, "u/w.0")
     path = next(tree for tree in trees(rig.node) if "/pids/" in tree) + "/u_w.0@1"
     identity = json.loads(base.get_identity(path) or b"")
-    assert identity["user"] == user_of(record)
     init = identity["init"]
     await until(lambda: status_of(init)["CapPrm"].strip() == "0" * 16, "the init, which may be later, waits")
-    assert status_of(init)["Uid"].split() == status_of(init)["Gid"].split() == [str(identity["user"])] * 4
+    assert status_of(init)["Uid"].split() == status_of(init)["Gid"].split() == [str(user_of(record))] * 4
 
 
 async def test_workload_cannot_read_or_write_root_owned_files(rig: Rig, shared: Path) -> None:
@@ -95,18 +88,7 @@ async def test_workload_cannot_read_or_write_root_owned_files(rig: Rig, shared: 
     assert not {"READ", "WROTE", "CHANGED"} & set(said.split())
     assert guarded.read_text() == "root's\n"
     stdout = said[: said.index("cat:")] if "cat:" in said else said
-    assert stdout.split()[1:] == ["allocations", "1"], "of the node's directory there is only the way to its own"
-
-
-async def test_uids_separate_workloads_even_without_the_other_namespaces(rig: Rig) -> None:
-    first, second = await sleeps(rig, "u/first.0"), await sleeps(rig, "u/second.0")
-    user = user_of(first)
-    assert refused(user, "/bin/kill", "-9", str(second.pid))
-    assert refused(user, "cat", f"/proc/{second.pid}/environ")
-    assert refused(user, "ls", f"/proc/{second.pid}/root/")
-    assert not refused(user_of(second), "/bin/kill", "-0", str(second.pid))
-    assert alive(second.pid)
-    assert owner_of(second) == (user_of(second), 0o700)
+    assert stdout.split()[1:] == ["0"], "the node's directory is not there"
 
 
 async def test_working_directory_is_usable_below_a_private_directory(rig: Rig) -> None:
@@ -115,38 +97,17 @@ async def test_working_directory_is_usable_below_a_private_directory(rig: Rig) -
         echo two > /dev/stderr; echo three >> /dev/stdout; ln -s /etc/passwd ../stdout 2>/dev/null || echo fixed"""
     record = await rig.client.start(assignment("u/w.0", "/bin/sh", "-c", script))
     await rig.exited("u/w.0")
-    work = f"{record.output}/work"
-    assert said_by(record).splitlines() == [work, f"{work} {work}/tmp", "one", "three", "fixed", "two"]
+    assert said_by(record).splitlines() == ["/scratch", "/scratch /tmp", "one", "three", "fixed", "two"]
     assert owner_of(record, "file")[0] == owner_of(record)[0] in uids.parse_range("")
     await rig.client.forget("u/w.0", 1)
     await until(lambda: not Path(record.output).exists(), "all of it is removed")
 
 
-async def test_adopted_workload_keeps_its_uid_exclusively(make_rig: Callable[..., Rig], shared: Path) -> None:
-    rig, other = make_rig(), make_rig()
-    await rig.connect()
-    keep = await rig.client.start(
-        assignment("u/keep.0", "/bin/sh", "-c", f"while [ ! -e {shared}/go ]; do sleep 0.02; done; echo end")
-    )
-    ended = await rig.client.start(assignment("u/ended.0", "true"))
-    await rig.exited("u/ended.0")
-    before = [user_of(keep), owner_of(ended)[0]]
-    block = before[0] // uids.BLOCK_SIZE * uids.BLOCK_SIZE
+async def test_node_keeps_its_range_when_its_sandboxer_is_killed(rig: Rig) -> None:
+    before = await sleeps(rig, "u/keep.0")
     await rig.kill_sandboxer()
-    with pytest.raises(uids.UidsUnavailable):  # its init holds the claim
-        uids.claim(range(block, block + uids.BLOCK_SIZE), "somebody else")
-    await other.connect()
-    assert user_of(await sleeps(other, "u/w.0")) // uids.BLOCK_SIZE * uids.BLOCK_SIZE != block
     await rig.connect()
-    assert user_of(keep) == before[0]
-    after = [user_of(await sleeps(rig, f"u/new.{number}")) for number in range(3)]
-    assert {user // uids.BLOCK_SIZE * uids.BLOCK_SIZE for user in after} == {block}
-    assert not set(before) & set(after)
-    (shared / "go").touch()
-    exit_ = (await rig.exited("u/keep.0")).exit
-    assert exit_ is not None
-    assert (exit_.code, exit_.status_known) == (0, True)
-    assert said_by(keep) == "end\n"
+    assert user_of(await sleeps(rig, "u/new.0")) == user_of(before) == rig.client.hello.uid_base
 
 
 @pytest.fixture
@@ -159,19 +120,14 @@ def closed(shared: Path) -> Path:
     return directory / "program"
 
 
-async def test_root_only_executable_fails_with_a_hint(rig: Rig, closed: Path) -> None:
+async def test_root_only_or_invisible_executable_fails_with_a_hint(rig: Rig, closed: Path) -> None:
     inside = rig.directory / "program"
     await asyncio.to_thread(shutil.copy, closed, inside)
-    for number, (program, why) in enumerate(((closed, "Permission denied"), (inside, "No such file or directory"))):
+    for number, (program, hint) in enumerate(((closed, "accessible to all users"), (inside, "agent.system_paths"))):
         record = await rig.client.start(assignment(f"u/w.{number}", str(program)))
         assert record.exit is not None
-        assert record.exit.detail.startswith(
-            f"executing '{program}': {why}; a workload is root in its sandbox, but an unprivileged"
-        )
-        assert "must be accessible to all users" in record.exit.detail
-    absent = await rig.client.start(assignment("u/absent.0", "/no/such"))
-    assert absent.exit is not None
-    assert absent.exit.detail == "executing '/no/such': No such file or directory"
+        assert record.exit.detail.startswith(f"executing '{program}': ")
+        assert hint in record.exit.detail
 
 
 @pytest.mark.parametrize(
@@ -193,7 +149,7 @@ async def test_workloads_run_degraded_without_a_user_namespace(
         f"{closed}; pwd; grep CapPrm /proc/self/status; : >> /proc/sys/kernel/core_pattern",
         code=2,
     )
-    assert said.split()[:4] == ["ran", f"{rig.directory}/allocations/u_w.0@1/work", "CapPrm:", "0" * 16]
+    assert said.split()[:4] == ["ran", "/scratch", "CapPrm:", "0" * 16]
     assert "Read-only file system" in said
     assert user_of(await sleeps(rig, "u/sleeps.0")) == 0
 

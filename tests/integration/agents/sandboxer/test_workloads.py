@@ -47,8 +47,8 @@ async def test_command_starts_in_working_dir_or_else_in_its_scratch_directory(ri
     assert directory == home
 
 
-async def test_missing_or_forbidden_working_dir_fails_the_start(rig: Rig) -> None:
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as private:
+async def test_missing_or_forbidden_working_dir_fails_the_start(rig: Rig, shared: Path) -> None:
+    with tempfile.TemporaryDirectory(dir=shared) as private:
         for epoch, (path, reason) in enumerate([("/no/such", "No such file"), (private, "Permission denied")], 1):
             record = await rig.client.start(assignment("default/bad.0", "true", epoch=epoch, working_dir=path))
             assert record.exit is not None
@@ -294,8 +294,8 @@ async def test_the_environment_is_clean_and_names_the_fencing_token(rig: Rig) ->
     variables = dict(item.split("=", 1) for item in output(record).rstrip("\0").split("\0"))
     assert variables == {
         "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
-        "HOME": f"{record.output}/work",
-        "TMPDIR": f"{record.output}/work/tmp",
+        "HOME": "/scratch",
+        "TMPDIR": "/tmp",
         "SKERRY_NODE": rig.node,
         "SKERRY_CLUSTER": CLUSTER,
         "SKERRY_ALLOCATION": "default/env.0",
