@@ -57,6 +57,8 @@ class AgentHello(Struct, frozen=True, gc=False, array_like=True, tag=1):
     """The random ID of the agent's data directory. Two directories cannot act as the same node at once."""
     gpus: Gpus = NO_GPUS
     pool: PoolName = DEFAULT_POOL
+    bridge: bool = True
+    """Whether the node has a bridge network. Without one, workloads use the host network by default."""
 
 
 class SessionAccepted(Struct, frozen=True, gc=False, array_like=True, tag=2):

@@ -102,6 +102,8 @@ class RegisterNode(Struct, frozen=True, gc=False, array_like=True, tag=1):
     """The random ID of the agent's data directory, or "" if it has none."""
     gpus: Gpus = NO_GPUS
     pool: PoolName = DEFAULT_POOL
+    bridge: bool = True
+    """Whether the node has a bridge network. Without one, workloads use the host network by default."""
 
 
 class SubmitJob(Struct, frozen=True, gc=False, array_like=True, tag=2):

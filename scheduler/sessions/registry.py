@@ -313,6 +313,7 @@ class SessionRegistry:
             installation=hello.installation,
             gpus=hello.gpus,
             pool=hello.pool,
+            bridge=hello.bridge,
         )
         applied = await self._proposer.propose(command, timeout_s=REGISTER_S)
         if applied.result.code:
@@ -323,6 +324,6 @@ class SessionRegistry:
 def _matches(registration: Registration, hello: AgentHello) -> bool:
     fields = (
         "incarnation", "boot_id", "capacity", "isolation", "isolation_why", "address", "labels", "taints",
-        "installation", "gpus", "pool",
+        "installation", "gpus", "pool", "bridge",
     )  # fmt: skip
     return all(getattr(registration, field) == getattr(hello, field) for field in fields)

@@ -103,6 +103,8 @@ class StateStore:
             priority=job.spec.priority, draining=self.nodes.draining,
         )  # fmt: skip
         if mappings:
+            if not self.nodes.entries[slot].bridge and not job.spec.workload.network:  # it listens on the node itself
+                mappings = tuple(replace(port, host_port=port.container_port) for port in mappings)
             attempts.mappings[row] = mappings
         attempts.replaceable[row] = int(job.spec.workload.on_disconnect == "replace")
         if before != NONE:

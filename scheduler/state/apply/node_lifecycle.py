@@ -273,7 +273,18 @@ def _outcome(old: Registration, command: RegisterNode) -> str:
         return "rebooted"
     if command.incarnation != old.incarnation:
         return "replaced"
-    fields = ("capacity", "isolation", "isolation_why", "address", "labels", "taints", "installation", "gpus", "pool")
+    fields = (
+        "capacity",
+        "isolation",
+        "isolation_why",
+        "address",
+        "labels",
+        "taints",
+        "installation",
+        "gpus",
+        "pool",
+        "bridge",
+    )
     same = all(getattr(command, field) == getattr(old, field) for field in fields)
     return "unchanged" if same else "updated"
 
@@ -295,6 +306,7 @@ def _registration(command: RegisterNode, state: NodeState, generation: int, inde
         installation=command.installation,
         gpus=command.gpus,
         pool=command.pool,
+        bridge=command.bridge,
     )
 
 

@@ -11,7 +11,7 @@ import pytest
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.catalog import DYNAMIC_PORTS, Catalog, CatalogGap, CatalogUpdate, ServiceSpec
-from scheduler.model.types import ResolvedJob
+from scheduler.model.types import Capacity, ResolvedJob
 from scheduler.state import FSM, catalog
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.tables import services
@@ -88,6 +88,16 @@ def test_dynamic_ports_are_shared_by_address_not_reused_at_once_and_run_out(monk
     result = world.plan(world.at("default/web.3", "a1"), world.at("default/web.0", "a1"))
     assert freed in host_ports(world, "a1")
     assert [each.code for each in result.refused] == ["no-free-port"]
+
+
+def test_node_without_a_bridge_publishes_the_container_port() -> None:
+    world = World()
+    world.apply(commands.RegisterNode("a1", "i1", "b1", Capacity(4000, 1 << 32, 1000), "", "", "a1", 1, bridge=False))
+    world.submit(job())
+    world.schedule()
+    assert host_ports(world, "a1") == [80]
+    world.ends("default/web.0")
+    assert not world.state.store.nodes.port_holders
 
 
 def test_virtual_ips_are_stable_until_collected_and_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
