@@ -267,7 +267,21 @@ _NOMAD_HCL: Final = re.compile(r'^job[ \t]+"[^"\n]*"[ \t]*\{', re.M)
 
 
 def parse_text(text: str | bytes, *, name: str | None = None, format: str | None = None) -> dict[str, Any]:
-    """Parse a job file into a mapping.
+    """Parse a file that holds one job. See `parse_documents`."""
+    documents = parse_documents(text, name=name, format=format)
+    for document in documents:
+        reject_foreign(document)
+    if len(documents) > 1:
+        raise JobFileError(
+            f"expected one job, but the file has {len(documents)} YAML documents",
+            hint="put each job in its own file, or submit them together with `skerry run`",
+            field="",
+        )
+    return documents[0]
+
+
+def parse_documents(text: str | bytes, *, name: str | None = None, format: str | None = None) -> list[dict[str, Any]]:
+    """Parse a file into one mapping, or one for each non-empty YAML document.
 
     Args:
         text: The file's contents, at most `JOB_FILE_BYTES_MAX` bytes of UTF-8.
@@ -286,11 +300,12 @@ def parse_text(text: str | bytes, *, name: str | None = None, format: str | None
         raise
 
 
-def _parse(plain: str, name: str | None, format: str | None) -> dict[str, Any]:
+def _parse(plain: str, name: str | None, format: str | None) -> list[dict[str, Any]]:
     chosen = _detect_format(plain) if name is None and format is None else _format(name, format)
     loaders: dict[str, Callable[[str], Any]] = {"toml": tomllib.loads, "yaml": _load_yaml, "json": _load_json}
     try:
         loaded = loaders[chosen](plain)
+        documents = (loaded or [None]) if chosen == "yaml" else [loaded]
     except JobFileError:
         raise
     except RecursionError:
@@ -301,14 +316,15 @@ def _parse(plain: str, name: str | None, format: str | None) -> dict[str, Any]:
             hint=f"fix the {chosen.upper()}, or use the matching file extension: {', '.join(_EXTENSIONS)}",
             field="",
         ) from None
-    if not isinstance(loaded, dict):
-        raise JobFileError(
-            f"a job file holds fields with values, this one holds {_kind(loaded)}",
-            hint="begin with: name: my-job",
-            field="",
-        )
-    check_plain(loaded)
-    return loaded
+    for document in documents:
+        if not isinstance(document, dict):
+            raise JobFileError(
+                f"a job file holds fields with values, this one holds {_kind(document)}",
+                hint="begin with: name: my-job",
+                field="",
+            )
+        check_plain(document)
+    return documents
 
 
 def reject_foreign(document: object) -> None:
@@ -316,7 +332,11 @@ def reject_foreign(document: object) -> None:
     if not isinstance(document, Mapping) or "command" in document:
         return
     if "apiVersion" in document:
-        raise _foreign("a Kubernetes manifest")
+        raise JobFileError(
+            "this looks like a Kubernetes manifest, not a Skerry job",
+            hint="submit it with `skerry run`, or translate it with `skerry convert`",
+            field="",
+        )
     if "services" in document:
         raise _foreign("a Compose file")
     if "Job" in document or "TaskGroups" in document:
@@ -326,7 +346,7 @@ def reject_foreign(document: object) -> None:
 def _foreign(what: str) -> JobFileError:
     return JobFileError(
         f"this looks like {what}, not a Skerry job",
-        hint='to convert it, see "Coming from Kubernetes or Nomad" in docs/guides/jobs.md',
+        hint='to convert it, see "Coming from Nomad or Compose" in docs/guides/jobs.md',
         field="",
     )
 
@@ -461,13 +481,12 @@ _Loader.yaml_implicit_resolvers = {
 }
 
 
-def _load_yaml(text: str) -> Any:
+def _load_yaml(text: str) -> list[Any]:
     loader = _Loader(text)
     try:
         documents = []
         while loader.check_data():  # type: ignore[no-untyped-call]
             if (document := loader.get_data()) is not None:
-                reject_foreign(document)
                 documents.append(document)
     except yaml.constructor.ConstructorError as error:
         line = error.problem_mark.line + 1 if error.problem_mark is not None else 0
@@ -478,13 +497,7 @@ def _load_yaml(text: str) -> Any:
         ) from None
     finally:
         loader.dispose()
-    if len(documents) > 1:
-        raise JobFileError(
-            f"a job file holds one job, but this one has {len(documents)} YAML documents",
-            hint="put each job in its own file",
-            field="",
-        )
-    return documents[0] if documents else None
+    return documents
 
 
 def _duplicate_key(key: str) -> JobFileError:

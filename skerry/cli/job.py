@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import sys
 import time
 from datetime import UTC, datetime
 from pathlib import Path
@@ -17,7 +16,6 @@ from msgspec import Struct
 from scheduler.jobspec import resolve
 from scheduler.jobspec.schema import DEFAULT_MIN_READY_S, JobSpec
 from scheduler.model.lifecycle import JobState
-from scheduler.model.types import JOB_FILE_BYTES_MAX
 from scheduler.model.units import format_cpu, format_memory
 from skerry.cli.common import (
     POLL_S,
@@ -32,6 +30,7 @@ from skerry.cli.common import (
     target_options,
     wait_options,
 )
+from skerry.cli.manifests import files_argument, put_resource, read_bundle
 from skerry.client.client import Client, new_request_id
 from skerry.errors import JobFailed, NotComplete, NotPlaced, UsageError
 
@@ -40,7 +39,6 @@ TERMINAL_STATES = {*ENDED_STATES, "stopped"}
 """Job states in which nothing more will be placed."""
 FINAL_STATES = {*TERMINAL_STATES, "scheduled"}
 """Job states in which ``--wait`` has nothing more to wait for."""
-STDIN = Path("-")
 STALL_NOTICE_S = 2.0
 """How long a job must make no progress before ``--wait`` prints the reason."""
 
@@ -49,12 +47,14 @@ UNLIMITED_V1 = 1 << 62
 
 
 @click.command("run")
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@files_argument
 @click.option("--request-id", help="Idempotency key: retrying with the same ID submits the job only once.")
 @wait_options("Wait until a service is ready or a batch is complete.", default_s=60.0)
 @target_options
-def run_job(target: Target, file: Path, request_id: str | None, wait: bool, wait_s: float) -> int:
-    """Submit the job in FILE (TOML, YAML or JSON); use - for standard input.
+def run_job(target: Target, files: tuple[Path, ...], request_id: str | None, wait: bool, wait_s: float) -> int:
+    """Submit the jobs or Kubernetes manifests in FILE (TOML, YAML or JSON); use - for standard input.
+
+    A YAML file may hold several documents. All files are validated before anything is submitted.
 
     A service is ready when all its allocations have been running for minReadySeconds (default 5).
 
@@ -66,13 +66,22 @@ def run_job(target: Target, file: Path, request_id: str | None, wait: bool, wait
       4  no leader is reachable
       6  unknown outcome: retry with the same --request-id
     """
-    spec = read_job_file(file)
+    bundle = read_bundle(files)
     request = request_id or new_request_id()
-    body: dict[str, Any] = msgspec.to_builtins(spec)
-    response = call(target, lambda client: submit_and_wait(client, body, request, wait, wait_s))
-    response["request_id"] = request
-    committed = f"job {response['job']} version {response['version']} committed at index {response['index']}"
-    return print_result(target, response, f"{committed}: {response['state']}")
+    bodies = [msgspec.to_builtins(resolve.job_from_object(job)) for job in bundle.jobs]
+
+    async def submit_all(client: Client) -> list[dict[str, Any]]:
+        for resource in bundle.resources:
+            progress(f"{await put_resource(client, resource)} applied")
+        if wait and len(bodies) > 1:  # jobs may need each other to become ready, so wait only once all are submitted
+            for body in bodies:
+                await client.submit(body, request_id=request)
+        return [await submit_and_wait(client, body, request, wait, wait_s) for body in bodies]
+
+    responses = call(target, submit_all)
+    lines = [f"job {r['job']} version {r['version']} committed at index {r['index']}: {r['state']}" for r in responses]
+    result = responses[0] if len(responses) == 1 else {"jobs": responses}
+    return print_result(target, result | {"request_id": request}, "\n".join(lines) or "no jobs to submit")
 
 
 async def submit_and_wait(
@@ -203,26 +212,11 @@ def format_rollout(current: dict[str, Any]) -> str:
 
 
 def read_job_file(file: Path) -> JobSpec:
-    """Read and validate a job file; ``-`` is standard input.
-
-    Raises:
-        UsageError: The file cannot be read.
-        JobFileError: The content is invalid.
-    """
-    if file == STDIN:
-        return _parse_and_validate(sys.stdin.buffer.read(JOB_FILE_BYTES_MAX + 1))
-    try:
-        with file.open("rb") as stream:
-            data = stream.read(JOB_FILE_BYTES_MAX + 1)
-    except OSError as error:
-        raise UsageError(f"{file} cannot be read: {error.strerror}", hint="pass the path of a job file") from None
-    return _parse_and_validate(data, name=file.name)
-
-
-def _parse_and_validate(data: bytes, **options: str) -> JobSpec:
-    spec = resolve.parse_job(data, **options)
-    resolve.resolve(spec)  # report bad units and contradictions before contacting the cluster
-    return spec
+    """Read and validate a file that holds exactly one job. See `read_bundle`."""
+    bundle = read_bundle([file])
+    if len(bundle.jobs) != 1 or bundle.resources:
+        raise UsageError(f"{file} must hold one job and nothing else", hint="use `skerry run` for several documents")
+    return resolve.job_from_object(bundle.jobs[0])
 
 
 @click.command("stop")

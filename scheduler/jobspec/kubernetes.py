@@ -1,0 +1,528 @@
+"""Translate Kubernetes manifests to Skerry jobs, services, secrets and config maps.
+
+Every field of a manifest is accounted for. It is translated, has its default value, is harmless and causes a warning,
+or is refused by name. An unknown field is refused, so a manifest never runs with part of its meaning missing.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from scheduler.errors import JobFileError
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model.catalog import ServiceSpec
+from scheduler.model.task import DataKey, Name, ObjectName
+from scheduler.model.types import BACKOFF_LIMIT_MAX
+
+T = TypeVar("T")
+Json = dict[str, Any]
+
+WORKLOAD_KINDS: Final = ("Pod", "Deployment", "StatefulSet", "DaemonSet", "Job", "CronJob")
+KINDS: Final = (*WORKLOAD_KINDS, "Service", "ConfigMap", "Secret", "PersistentVolumeClaim", "Namespace")
+DEFAULT_GRACE_S: Final = 30
+REFUSALS_SHOWN: Final = 20
+
+_BOOKKEEPING: Final = ("status", "creationTimestamp", "resourceVersion", "uid", "generation", "managedFields")
+"""Written by the API server, so present in the output of ``kubectl get``."""
+_DEFAULTS: Final[Json] = {
+    "dnsPolicy": "ClusterFirst",
+    "schedulerName": "default-scheduler",
+    "terminationMessagePath": "/dev/termination-log",
+    "terminationMessagePolicy": "File",
+    "completionMode": "NonIndexed",
+    "podManagementPolicy": "Parallel",
+    "sessionAffinity": "None",
+    "internalTrafficPolicy": "Cluster",
+    "externalTrafficPolicy": "Cluster",
+    "ipFamilyPolicy": "SingleStack",
+    "ipFamilies": ["IPv4"],
+    "volumeMode": "Filesystem",
+    "mountPropagation": "None",
+    "procMount": "Default",
+    "seccompProfile": {"type": "RuntimeDefault"},
+    "persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Retain", "whenScaled": "Retain"},
+    "partition": 0,
+    "hostUsers": False,
+    "os": {"name": "linux"},
+}
+"""Values that describe what Skerry does anyway. So do null, false and empty values."""
+_NO_API: Final = "there is no Kubernetes API to authenticate to"
+_HARMLESS: Final = {
+    "annotations": "Skerry has no annotations",
+    "finalizers": "Skerry has no finalizers",
+    "serviceAccount": _NO_API,
+    "serviceAccountName": _NO_API,
+    "automountServiceAccountToken": _NO_API,
+    "enableServiceLinks": "services are found through DNS",
+    "revisionHistoryLimit": "Skerry keeps a fixed number of revisions",
+    "successfulJobsHistoryLimit": "runs do not create separate jobs",
+    "failedJobsHistoryLimit": "runs do not create separate jobs",
+    "ttlSecondsAfterFinished": "finished jobs are garbage-collected on the cluster's schedule",
+    "startingDeadlineSeconds": "a missed run is started once, as soon as possible",
+    "terminationMessagePath": "use `skerry logs`",
+    "terminationMessagePolicy": "use `skerry logs`",
+    "stdin": "use `skerry exec`",
+    "stdinOnce": "use `skerry exec`",
+    "tty": "use `skerry exec`",
+    "storageClassName": "every claim becomes a local volume",
+    "fsGroupChangePolicy": "it only affects the speed of mounting",
+    "appProtocol": "traffic is balanced per connection",
+    "clusterIPs": "Skerry assigns virtual IPs",
+    "immutable": "running workloads keep their values anyway",
+    "resizePolicy": "changing resources starts a rollout",
+}
+_ADVICE: Final = {
+    "priorityClassName": "Skerry has no priority classes; convert the file and set `priority`",
+    "privileged": "workloads never get privileges on the node",
+    "allowPrivilegeEscalation": "workloads run with no_new_privs",
+    "postStart": "use an init container or the command",
+    "grpc": "use tcpSocket or exec",
+    "podManagementPolicy": "allocations start in parallel",
+    "paused": "use `strategy.canary` to hold a rollout",
+    "suspend": "use `skerry stop`",
+    "externalName": "use the external name directly",
+}
+_POD_FIELDS: Final = ("nodeSelector", "tolerations", "affinity", "topologySpreadConstraints", "imagePullSecrets")
+_CONTAINER_FIELDS: Final = ("image", "imagePullPolicy", "command", "args", "workingDir", "envFrom")
+_USER_FIELDS: Final = ("runAsUser", "runAsGroup", "runAsNonRoot")
+_PROBES: Final = ("startupProbe", "readinessProbe", "livenessProbe")
+_PROBE_TIMING: Final = (
+    "initialDelaySeconds", "periodSeconds", "timeoutSeconds", "successThreshold", "failureThreshold",
+)  # fmt: skip
+_NODE_LABELS: Final = {"kubernetes.io/hostname": "skerry/node"}
+_TYPE_NAMES: Final = {dict: "a mapping", list: "a list", str: "a string", int: "an integer", bool: "true or false"}
+
+
+@dataclass(frozen=True, slots=True)
+class Resource:
+    """A Service, Secret or ConfigMap."""
+
+    kind: str
+    namespace: str
+    name: str
+    body: Json
+    """The spec of a service, or bytes by key."""
+    manifest: Json
+    """The document that it came from."""
+
+
+@dataclass(slots=True)
+class Bundle:
+    """What a set of documents asks for."""
+
+    jobs: list[Json] = field(default_factory=list)
+    """Valid job files."""
+    resources: list[Resource] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    refusals: list[str] = field(default_factory=list)
+
+
+class _DataNames(msgspec.Struct, frozen=True):
+    namespace: Name
+    name: ObjectName
+    keys: list[DataKey]
+
+
+class _Fields:
+    """A mapping in a manifest. It remembers which keys were read, so that `finish` can report the others."""
+
+    def __init__(self, value: Json, owner: str, path: str, bundle: Bundle) -> None:
+        self.value, self.owner, self._path, self._bundle = value, owner, path, bundle
+        self._unread = dict(value)
+        self._children: list[_Fields] = []
+
+    def get(self, key: str, kind: type[T], default: T) -> T:
+        self._unread.pop(key, None)
+        value = self.value.get(key)
+        if value is not None and not isinstance(value, kind):
+            self.refuse(key, f"expected {_TYPE_NAMES[kind]}")
+        return value if isinstance(value, kind) else default
+
+    def take(self, *keys: str) -> Json:
+        """Return those of `keys` that are set, unchanged. Job validation checks their contents."""
+        return {key: value for key in keys if (value := self.get(key, object, None)) is not None}
+
+    def child(self, key: str) -> _Fields:
+        return self._adopt(self.get(key, dict, {}), key)
+
+    def children(self, key: str) -> Iterator[_Fields]:
+        for position, item in enumerate(self.get(key, list, [])):
+            if isinstance(item, dict):
+                yield self._adopt(item, f"{key}[{position}]")
+            else:
+                self.refuse(f"{key}[{position}]", "expected a mapping")
+
+    def _adopt(self, value: Json, key: str) -> _Fields:
+        self._children.append(_Fields(value, self.owner, f"{self._path}{key}.", self._bundle))
+        return self._children[-1]
+
+    def warn(self, key: str, text: str) -> None:
+        self._unread.pop(key, None)
+        self._bundle.warnings.append(f"{self.owner}: {self._path}{key[:80]}: {text}")
+
+    def refuse(self, key: str, text: str) -> None:
+        self._unread.pop(key, None)
+        self._bundle.refusals.append(f"{self.owner}: {self._path}{key[:80]}: {text}")
+
+    def finish(self) -> None:
+        for key, value in list(self._unread.items()):
+            if key in _BOOKKEEPING or value is None or value is False or value in ("", [], {}, _DEFAULTS.get(key)):
+                continue
+            if key in _HARMLESS:
+                self.warn(key, f"ignored; {_HARMLESS[key]}")
+            else:
+                self.refuse(key, f"not supported; {_ADVICE[key]}" if key in _ADVICE else "not supported")
+        for child in self._children:
+            child.finish()
+
+
+def convert(documents: Iterable[Json]) -> Bundle:
+    """Translate Kubernetes manifests. Documents without ``apiVersion`` are Skerry jobs, and are only validated.
+
+    Raises:
+        JobFileError: A field is unsupported or invalid. The message lists all unsupported fields, and so does
+            ``details["refused"]``.
+    """
+    bundle = Bundle()
+    owners: list[str] = []
+    for document in _flatten(documents):
+        if "apiVersion" not in document or "command" in document:
+            bundle.jobs.append(document)
+            owners.append("")
+        else:
+            owners += _convert_manifest(document, bundle)
+    if refusals := bundle.refusals:
+        more = [f"and {len(refusals) - REFUSALS_SHOWN} more"] if len(refusals) > REFUSALS_SHOWN else []
+        raise JobFileError(
+            "\n  ".join(["Skerry cannot run this manifest as written:", *refusals[:REFUSALS_SHOWN], *more]),
+            hint="remove these fields if the workload does not need them; see docs/guides/kubernetes.md",
+            field="", refused=refusals[:REFUSALS_SHOWN],
+        )  # fmt: skip
+    for resource in bundle.resources:
+        _validate_resource(resource)
+    for job, owner in zip(bundle.jobs, owners, strict=True):
+        _validate(job, owner or (f"job {str(job.get('name'))[:63]}" if len(owners) > 1 else ""))
+        if owner and _declare_target_ports(job, bundle.resources):
+            _validate(job, owner)
+    _check_unique(bundle)
+    return bundle
+
+
+def _flatten(documents: Iterable[Json]) -> Iterator[Json]:
+    for document in documents:
+        items = document.get("items")
+        if document.get("kind") == "List" and isinstance(items, list) and all(isinstance(i, dict) for i in items):
+            yield from items
+        else:
+            yield document
+
+
+def _validate(job: Json, owner: str) -> None:
+    try:
+        resolve_object(job)
+    except JobFileError as error:
+        if not owner:
+            raise
+        raise JobFileError(f"{owner}: {error.message}", hint=error.hint, **error.details) from None
+
+
+def _validate_resource(resource: Resource) -> None:
+    names: Json = {"namespace": resource.namespace, "name": resource.name}
+    try:
+        if resource.kind == "Service":
+            msgspec.convert(resource.body | names, ServiceSpec)
+        else:
+            msgspec.convert(names | {"keys": list(resource.body)}, _DataNames)
+    except msgspec.ValidationError as error:
+        raise JobFileError(
+            f"{resource.kind}/{resource.name[:63]}: {error}", hint="correct the manifest", field=""
+        ) from None
+
+
+def _check_unique(bundle: Bundle) -> None:
+    names = [("job", job.get("namespace", "default"), job["name"]) for job in bundle.jobs]
+    names += [(each.kind, each.namespace, each.name) for each in bundle.resources]
+    seen = set()
+    for key in names:
+        if key in seen:
+            raise JobFileError(f"{key[0]} {key[1]}/{key[2]} is defined twice", hint="rename one of them", field="name")
+        seen.add(key)
+
+
+def _convert_manifest(document: Json, bundle: Bundle) -> list[str]:
+    """Add one manifest to `bundle`. Return its ``Kind/name`` in a list if it became a job."""
+    kind, metadata = str(document.get("kind"))[:63], document.get("metadata")
+    owner = f"{kind}/{str(metadata.get('name'))[:63]}" if isinstance(metadata, dict) else kind
+    root = _Fields(document, owner, "", bundle)
+    root.take("apiVersion", "kind")
+    if kind == "ServiceAccount":
+        root.warn("kind", f"ignored; {_NO_API}")
+        return []
+    if kind not in KINDS:
+        root.refuse("kind", f"not supported; Skerry reads {', '.join(KINDS)}")
+        return []
+    meta = root.child("metadata")
+    name, namespace = meta.get("name", str, ""), meta.get("namespace", str, "") or "default"
+    labels = meta.take("labels")
+    if not name:
+        meta.refuse("name", "is missing")
+    if kind in WORKLOAD_KINDS:
+        job: Json = {"name": name} | ({} if namespace == "default" else {"namespace": namespace})
+        bundle.jobs.append(job)
+        _workload(kind, root.child("spec"), job, labels)
+    elif kind == "Service":
+        bundle.resources.append(Resource(kind, namespace, name, _service(root.child("spec")), document))
+    elif kind == "PersistentVolumeClaim":
+        _claim(root.child("spec"))  # the local volume is created when a job first uses it
+    elif kind != "Namespace":  # namespaces need no creation
+        bundle.resources.append(Resource(kind, namespace, name, _data(root, secret=kind == "Secret"), document))
+    root.finish()
+    return [owner] if kind in WORKLOAD_KINDS else []
+
+
+def _workload(kind: str, spec: _Fields, job: Json, labels: Json) -> None:
+    if kind == "Pod":
+        policy = spec.get("restartPolicy", str, "Always")
+        if policy != "Always":
+            job |= {"kind": "batch", "restartPolicy": policy}
+        if policy == "OnFailure":
+            job["backoffLimit"] = BACKOFF_LIMIT_MAX
+        _pod(spec, job)
+        job |= labels
+        return
+    if kind == "CronJob":
+        job |= {"schedule": spec.get("schedule", str, "")} | spec.take("timeZone", "concurrencyPolicy")
+        if job.get("concurrencyPolicy") == "Allow":
+            spec.refuse("concurrencyPolicy", "Allow is not supported; use Forbid or Replace")
+        elif "concurrencyPolicy" not in job:
+            spec.warn("concurrencyPolicy", "defaults to Forbid; a run is skipped while the previous one is active")
+        template = spec.child("jobTemplate")
+        template.take("metadata")
+        spec = template.child("spec")
+    spec.take("selector")  # it only ties pods to their controller
+    template = spec.child("template")
+    pod, pod_metadata = template.child("spec"), template.child("metadata")
+    pod_metadata.take("name", "namespace")
+    if kind in ("Job", "CronJob"):
+        _batch(spec, job)
+        pod.take("restartPolicy")  # with Never, a Job still retries, in a new pod
+    elif pod.get("restartPolicy", str, "Always") != "Always":
+        pod.refuse("restartPolicy", "must be Always")
+    elif kind == "DaemonSet":
+        job["kind"] = "system"
+    else:
+        job |= spec.take("replicas")
+    _pod(pod, job)
+    job |= pod_metadata.take("labels")
+    if kind == "StatefulSet":
+        _stateful(spec, job)
+    if kind not in ("Job", "CronJob"):
+        _strategy(kind, spec, job)
+
+
+def _batch(spec: _Fields, job: Json) -> None:
+    parallelism = spec.get("parallelism", int, 1)
+    completions = spec.get("completions", int, parallelism)
+    if completions > parallelism:
+        spec.refuse("completions", "more completions than parallelism are not supported; all copies run at once")
+    job |= {"kind": "batch", "replicas": completions} | spec.take("backoffLimit", "activeDeadlineSeconds")
+    if "activeDeadlineSeconds" in job:
+        spec.warn("activeDeadlineSeconds", "applies to each attempt, not to the whole job")
+
+
+def _stateful(spec: _Fields, job: Json) -> None:
+    job["on_disconnect"] = "keep"
+    spec.take("serviceName")  # every service that selects the job gives its allocations names
+    if spec.value.get("podManagementPolicy", "OrderedReady") == "OrderedReady":
+        spec.take("podManagementPolicy")
+        if job.get("replicas", 1) != 1:
+            spec.warn("podManagementPolicy", "allocations start in parallel, and are updated one at a time")
+    for claim in spec.children("volumeClaimTemplates"):
+        claim.take("apiVersion", "kind")
+        metadata = claim.child("metadata")
+        metadata.take("labels")
+        name = metadata.get("name", str, "")
+        _claim(claim.child("spec"))
+        others = [volume for volume in job.get("volumes", ()) if volume.get("name") != name]
+        job["volumes"] = [*others, {"name": name, "local": {"name": f"{name}-{job['name']}", "per_allocation": True}}]
+
+
+def _strategy(kind: str, spec: _Fields, job: Json) -> None:
+    job |= spec.take("minReadySeconds", "progressDeadlineSeconds")
+    strategy = spec.child("strategy" if kind == "Deployment" else "updateStrategy")
+    chosen = strategy.get("type", str, "RollingUpdate")
+    if chosen == "Recreate":
+        job["strategy"] = {"type": chosen}
+        return
+    if chosen != "RollingUpdate":
+        strategy.refuse("type", f"{chosen[:40]} is not supported")
+    pace = strategy.child("rollingUpdate")
+    if kind != "Deployment":
+        job["strategy"] = {"rollingUpdate": {"maxUnavailable": 1} | pace.take("maxUnavailable", "maxSurge")}
+    elif any("local" in volume for volume in job.get("volumes", ())):
+        job["strategy"] = {"type": "Recreate"}
+        pace.take("maxUnavailable", "maxSurge")
+        strategy.warn("type", "becomes Recreate, because two copies cannot share a local volume")
+    else:
+        defaults = {"maxUnavailable": "25%", "maxSurge": "25%"}
+        job["strategy"] = {"rollingUpdate": defaults | pace.take("maxUnavailable", "maxSurge")}
+
+
+def _pod(pod: _Fields, job: Json) -> None:
+    context = pod.child("securityContext").take(*_USER_FIELDS, "fsGroup")
+    containers = list(pod.children("containers"))
+    if len(containers) != 1:
+        pod.refuse("containers", f"an allocation runs one container, not {len(containers)}; make a job of each")
+    for container in containers:
+        job |= _container(container, context) | _main_container(container)
+    for container in pod.children("initContainers"):
+        if container.take("resources").get("resources"):
+            container.warn("resources", "ignored; init containers have the limits of the main container")
+        job.setdefault("initContainers", []).append(container.take("name") | _container(container, context))
+    if volumes := [_volume(volume) for volume in pod.children("volumes")]:
+        job["volumes"] = volumes
+    job["terminationGracePeriodSeconds"] = pod.get("terminationGracePeriodSeconds", int, DEFAULT_GRACE_S)
+    job |= pod.take("activeDeadlineSeconds", "priority", "preemptionPolicy")
+    job |= _rename_node_labels({key: value for key, value in pod.take(*_POD_FIELDS).items() if value})
+    if node := pod.get("nodeName", str, ""):
+        job["nodeSelector"] = _rename_node_labels(pod.get("nodeSelector", dict, {})) | {"skerry/node": node}
+    if pod.get("hostNetwork", bool, False):
+        job["network"] = "host"
+    if pod.value.get("dnsPolicy") == "ClusterFirstWithHostNet":
+        pod.take("dnsPolicy")
+
+
+def _rename_node_labels(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {_NODE_LABELS.get(key, key): _rename_node_labels(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_rename_node_labels(item) for item in value]
+    return _NODE_LABELS.get(value, value) if isinstance(value, str) else value
+
+
+def _container(container: _Fields, pod_context: Json) -> Json:
+    """Translate the fields that init containers also have."""
+    container.take("name")
+    if not container.value.get("image"):
+        container.refuse("image", "is missing")
+    own = container.child("securityContext").take(*_USER_FIELDS, "readOnlyRootFilesystem", "capabilities")
+    mounts = [mount.take("name", "mountPath", "subPath", "readOnly") for mount in container.children("volumeMounts")]
+    env = {variable.get("name", str, ""): _variable(variable) for variable in container.children("env")}
+    optional = {"env": env, "securityContext": pod_context | own, "volumeMounts": mounts}
+    return container.take(*_CONTAINER_FIELDS) | {key: value for key, value in optional.items() if value}
+
+
+def _variable(variable: _Fields) -> str | Json:
+    source = variable.child("valueFrom")
+    if not source.value:
+        return variable.get("value", str, "")
+    reference = source.child("fieldRef")
+    reference.take("apiVersion")
+    downward = {"fieldRef": reference.take("fieldPath")} if reference.value else {}
+    return source.take("secretKeyRef", "configMapKeyRef") | downward
+
+
+def _main_container(container: _Fields) -> Json:
+    fields: Json = {
+        "ports": [port.take("name", "containerPort", "hostPort", "protocol") for port in container.children("ports")],
+        "resources": _resources(container.child("resources")),
+        "lifecycle": container.child("lifecycle").take("preStop"),
+    }
+    for name in _PROBES:
+        probe = container.child(name)
+        fields[name] = probe.take("exec", *_PROBE_TIMING)
+        for action, keys in (("httpGet", ("port", "path", "scheme", "httpHeaders")), ("tcpSocket", ("port",))):
+            if check := probe.child(action).take(*keys):
+                fields[name][action] = check
+    return {key: value for key, value in fields.items() if value}
+
+
+def _resources(resources: _Fields) -> Json:
+    requests, limits = dict(resources.get("requests", dict, {})), dict(resources.get("limits", dict, {}))
+    for name in [name for name in limits if "/" in name]:  # devices are requested, and never overcommitted
+        requests[name] = limits.pop(name)
+    if "nvidia.com/gpu" in requests:
+        requests["gpu"] = requests.pop("nvidia.com/gpu")
+    return {key: value for key, value in (("requests", requests), ("limits", limits)) if value}
+
+
+def _volume(volume: _Fields) -> Json:
+    translated = volume.take("name", "emptyDir", "hostPath", "configMap", "secret")
+    if (claim := volume.child("persistentVolumeClaim")).value:
+        translated["local"] = {"name": claim.get("claimName", str, "")}
+    if volume.value.keys() <= {"name", "emptyDir"}:  # the default source
+        translated.setdefault("emptyDir", {})
+    return translated
+
+
+def _claim(spec: _Fields) -> None:
+    if any(mode not in ("ReadWriteOnce", "ReadWriteOncePod") for mode in spec.get("accessModes", list, [])):
+        spec.refuse("accessModes", "a local volume is on one node; use ReadWriteOnce")
+    if spec.take("resources"):
+        spec.warn("resources", "ignored; local volumes share their node's disk and have no size limit")
+
+
+def _service(spec: _Fields) -> Json:
+    kind = spec.get("type", str, "ClusterIP")
+    if kind not in ("ClusterIP", "NodePort", "LoadBalancer"):
+        spec.refuse("type", f"{kind[:40]} is not supported")
+    selector = spec.get("selector", dict, {})
+    if not selector:
+        spec.refuse("selector", "a service without a selector is not supported")
+    ports = []
+    for port in spec.children("ports"):
+        number = port.get("port", int, 0)
+        ports.append({"port": number, "targetPort": number} | port.take("name", "targetPort", "protocol", "nodePort"))
+    if kind in ("NodePort", "LoadBalancer") and not all("nodePort" in port for port in ports):
+        spec.warn("type", "no port is opened on all nodes without nodePort; `skerry service show` lists the endpoints")
+    elif kind == "LoadBalancer":
+        spec.warn("type", "no load balancer is created; the service is reachable at its nodePort")
+    address = spec.get("clusterIP", str, "")
+    if address not in ("", "None"):
+        spec.warn("clusterIP", "ignored; Skerry assigns virtual IPs")
+    return {
+        "selector": selector,
+        "ports": ports,
+        "headless": address == "None",
+        "publish_not_ready": spec.get("publishNotReadyAddresses", bool, False),
+    }
+
+
+def _declare_target_ports(job: Json, resources: list[Resource]) -> bool:
+    """Add the ports that a service targets. Kubernetes does not need them declared. Return whether any was added."""
+    added = False
+    for service in resources:
+        if service.kind != "Service" or service.namespace != job.get("namespace", "default"):
+            continue
+        if any(job.get("labels", {}).get(key) != value for key, value in service.body["selector"].items()):
+            continue
+        for port in service.body["ports"]:
+            target = port["targetPort"], port.get("protocol", "TCP")
+            declared = [(each.get("containerPort"), each.get("protocol", "TCP")) for each in job.get("ports", ())]
+            if isinstance(target[0], int) and target not in declared:
+                job.setdefault("ports", []).append({"containerPort": target[0], "protocol": target[1]})
+                added = True
+    return added
+
+
+def _data(root: _Fields, *, secret: bool) -> Json:
+    """Return the values of a Secret or ConfigMap as bytes. Errors never quote a value."""
+    root.take("type")
+    data = {}
+    encoded, plain = ("data", "stringData") if secret else ("binaryData", "data")
+    for section in (encoded, plain):
+        values = root.child(section)
+        for key in values.value:
+            text = values.get(key, str, "")
+            try:
+                data[key] = (
+                    text.encode() if section == plain else base64.b64decode("".join(text.split()), validate=True)
+                )
+            except ValueError:
+                values.refuse(key, "is not valid base64")
+    return data
