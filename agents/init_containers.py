@@ -38,11 +38,11 @@ class InitFailed(Exception):
         end = record.exit
         assert end is not None, "only an ended container can have failed"
         status = f"signal {end.signal}" if end.signal else f"code {end.code}"
-        status = f"{end.reason.value} with {status}" if end.status_known else end.reason.value
+        status = f"{end.reason} with {status}" if end.status_known else end.reason
         parts = (f"init container {split_name(record.allocation)[1]}", status, end.detail, _last_output(record))
         super().__init__(": ".join(filter(None, parts)))
         interrupted = end.reason in (ExitReason.STOPPED, ExitReason.LEASE, ExitReason.LOST)
-        self.reason = end.reason if interrupted else ExitReason.START_FAILED
+        self.reason = ExitReason(end.reason) if interrupted else ExitReason.START_FAILED
 
 
 def _last_output(record: WorkloadRecord) -> str:

@@ -67,7 +67,7 @@ def test_init_container_survives_an_agent_restart_and_ends_with_a_stop(cluster: 
     submit(cluster, "slow", command=["echo", "main"], initContainers=[first, second])
     waiting = {"default/slow.0": "init container second"}
     until(lambda: cluster.json("job", "show", "slow").get("progress") == waiting)
-    cluster.json("chaos", "inject", "kill", "a1", "--for", "200ms")
+    assert cluster.run("chaos", "inject", "kill", "--target", "agent:a1", "--for", "200ms").returncode == 0
     until(lambda: (cluster.directory / "logs/a1.log").read_text().count("sandboxer connected") == 2)
     until(lambda: "slow.0: init container second" in cluster.run("job", "show", "slow").stdout)
     cluster.json("stop", "slow")
