@@ -66,7 +66,8 @@ def reason(
         return "a member of the gang failed and will not be retried, so the other members were stopped"
     if not len(job.pending):
         placed = "" if job.live == counts["running"] else f", {job.live} attempts are placed"
-        live = f"{counts['running']} of {job.replicas} allocations run{placed}{notes}"
+        unready = f", {counts['ready']} ready" if counts["ready"] < counts["running"] else ""
+        live = f"{counts['running']} of {job.replicas} allocations run{unready}{placed}{notes}"
         ended = ", ".join(
             f"{counts[name]} {name}" for name in ("complete", "failed", "lost", "stopped") if counts[name]
         )
@@ -75,13 +76,11 @@ def reason(
         return f"{_schedule_note(state, job)}{live}{past}{stopping}{_last_exit(state, row)}"
     if not job.pending.ready_count():
         wait_s = max(0, (job.pending.next_due_ms() or now_ms) - now_ms) / 1000
-        backoff_note = (
-            f"{counts['backing_off']} of {job.replicas} allocations back off, the next for {wait_s:.1f} s more"
-        )
+        backoff_note = f"{counts['backing_off']} of {job.wanted} allocations back off, the next for {wait_s:.1f} s more"
         return f"{backoff_note}{_last_exit(state, row)}"
     fitting = nodes["fit"]
     others = f"{_priority_note(state, job)}{_reservation_note(state, job)}{_held_for_gang(state, job)}{eviction_note}"
-    waiting = f"{job.pending.ready_count()} of {job.replicas} allocations wait{others}"
+    waiting = f"{job.pending.ready_count()} of {job.wanted} allocations wait{others}"
     held = f"; {blocking_budgets}" if blocking_budgets else ""
     if leaving := _preemption_note(state, job):
         return f"{waiting}; {leaving}"

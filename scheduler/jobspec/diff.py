@@ -54,6 +54,7 @@ _FORMATTED: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "profile": ("schedulerName", str),
     "available_min": ("disruptionBudget.minAvailable", int),
     "unavailable_max": ("strategy.rollingUpdate.maxUnavailable", int),
+    "surge_max": ("strategy.rollingUpdate.maxSurge", int),
     "ready_ms": ("minReadySeconds", _seconds),
     "deadline_ms": ("progressDeadlineSeconds", _seconds),
     "canary": ("strategy.canary", int),

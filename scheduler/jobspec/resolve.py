@@ -26,16 +26,17 @@ from cluster.config.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobspec.affinity import resolve_rules
 from scheduler.jobspec.cron import resolve_schedule
+from scheduler.jobspec.health import check_health
 from scheduler.jobspec.images import check_images
 from scheduler.jobspec.network import resolve_ingress, resolve_network
 from scheduler.jobspec.parse import ALIASES, HINTS, check_plain, parse_text, reject_foreign, validation_error
 from scheduler.jobspec.schema import (
-    DEFAULT_MIN_READY_S,
     QUANTITY_RANGES,
     JobSpec,
     Resources,
     RollingUpdate,
     Strategy,
+    default_min_ready_s,
 )
 from scheduler.jobspec.storage import check_storage
 from scheduler.jobspec.variables import check_variables
@@ -104,7 +105,7 @@ def resolve_update(spec: JobSpec) -> UpdatePolicy:
     strategy = spec.strategy or Strategy()
     if spec.kind == "batch" or strategy.type == "Recreate":
         return AT_ONCE
-    ready_s = DEFAULT_MIN_READY_S if spec.min_ready_seconds is None else spec.min_ready_seconds
+    ready_s = default_min_ready_s(spec) if spec.min_ready_seconds is None else spec.min_ready_seconds
     deadline_s = spec.progress_deadline_seconds or DEFAULT_PROGRESS_DEADLINE_S
     if deadline_s <= ready_s:
         raise JobFileError(
@@ -112,8 +113,13 @@ def resolve_update(spec: JobSpec) -> UpdatePolicy:
             hint="a rollout would always stall: allow for minReadySeconds plus the startup time",
             field="progressDeadlineSeconds",
         )  # fmt: skip
+    pace = strategy.rolling_update
+    surge_max = _count_rounded_up(pace.max_surge, spec.replicas)
+    _check_surge(spec, pace)
     return UpdatePolicy(
-        unavailable_max=_count_rounded_down(strategy.rolling_update.max_unavailable, spec.replicas),
+        # at least 1 without surge, so that a rollout can progress
+        unavailable_max=max(_count_rounded_down(pace.max_unavailable, spec.replicas), 0 if surge_max else 1),
+        surge_max=surge_max,
         ready_ms=ready_s * 1000,
         # otherwise promotion would have nothing left to replace
         canary=min(strategy.canary, max(0, spec.replicas - 1)),
@@ -123,8 +129,28 @@ def resolve_update(spec: JobSpec) -> UpdatePolicy:
 
 
 def _count_rounded_down(limit: int | str, replicas: int) -> int:
-    """Resolve a count or percentage, rounding down but to at least 1, so that a rollout can progress."""
-    return limit if isinstance(limit, int) else max(1, replicas * int(limit[:-1]) // 100)
+    return limit if isinstance(limit, int) else replicas * int(limit[:-1]) // 100
+
+
+def _check_surge(spec: JobSpec, pace: RollingUpdate) -> None:
+    if pace.max_surge in (0, "0%"):
+        if pace.max_unavailable in (0, "0%"):
+            raise JobFileError(
+                "maxUnavailable and maxSurge are both 0, so no allocation could ever be replaced",
+                hint="set maxSurge: 1 to start each replacement first", field="strategy.rollingUpdate.maxUnavailable",
+            )  # fmt: skip
+        return
+    conflicts = {
+        "a local volume, which an additional allocation cannot share": has_local_volumes(spec),
+        "a gang, whose size is fixed": spec.gang,
+        f"kind {spec.kind}": spec.kind != "service",
+    }
+    for conflict, applies in conflicts.items():
+        if applies:
+            raise JobFileError(
+                f"maxSurge cannot be used with {conflict}",
+                hint="leave maxSurge out, and use maxUnavailable", field="strategy.rollingUpdate.maxSurge",
+            )  # fmt: skip
 
 
 def _check_strategy(spec: JobSpec) -> None:
@@ -211,6 +237,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
     check_variables(spec)
     network = resolve_network(spec)
     check_storage(spec)
+    check_health(spec)
     limits, requests = _amounts(spec.resources)
     requested = spec.resources.requests
     policy = spec.restart_policy or _default_policy(spec.kind)

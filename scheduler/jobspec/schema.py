@@ -46,7 +46,7 @@ PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
 ENV_NAME_PATTERN: Final = r"^[A-Za-z_][-.A-Za-z0-9_]*$(?!\n)"
 ENV_NAME_MAX: Final = 256
 DEFAULT_MIN_READY_S: Final = 5
-"""Default of ``minReadySeconds``."""
+"""Default of ``minReadySeconds`` without a readiness probe."""
 QUANTITY_RANGES: Final = {
     "cpu": (0.001, CPU_MILLICORES_MAX // 1000),
     "memory": (1, MEMORY_BYTES_MAX),
@@ -144,10 +144,12 @@ Percentage = Annotated[
 
 
 class RollingUpdate(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """How many allocations may be unavailable at a time during an update."""
+    """How many allocations may be unavailable or additional during an update or a drain."""
 
-    max_unavailable: Annotated[int, Meta(ge=1, le=REPLICAS_MAX)] | Percentage = "25%"
-    """A number, or a percentage of the replicas (rounded down, but at least 1)."""
+    max_unavailable: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Percentage = "25%"
+    """A number, or a percentage of the replicas. It is rounded down, but to at least 1 without `maxSurge`."""
+    max_surge: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Percentage = 0
+    """How many additional allocations may start before old ones stop: a number, or a percentage (rounded up)."""
 
 
 class Strategy(Struct, frozen=True, forbid_unknown_fields=True):
@@ -167,7 +169,7 @@ class DisruptionBudget(Struct, frozen=True, forbid_unknown_fields=True, rename="
     """How many allocations must stay available during preemption and drains. Set exactly one field."""
 
     min_available: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Percentage | None = None
-    """The number or percentage of allocations that must keep running."""
+    """The number or percentage of allocations that must stay ready."""
     max_unavailable: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Percentage | None = None
     """The number or percentage of allocations that may be unavailable."""
 
@@ -226,7 +228,7 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     min_ready_seconds: Annotated[int, Meta(ge=0, le=MIN_READY_S_MAX)] | None = field(
         default=None, name="minReadySeconds"
     )
-    """How long an allocation of a service must run before it counts as ready. Default: 5."""
+    """How long an allocation must be ready before a rollout continues. Default: 5, or 0 with a readiness probe."""
     progress_deadline_seconds: Annotated[int, Meta(ge=1, le=PROGRESS_DEADLINE_S_MAX)] | None = field(
         default=None, name="progressDeadlineSeconds"
     )
@@ -241,6 +243,11 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     """If the previous scheduled run is still active: `Forbid` (default) skips the new run, `Replace` stops the old."""
     scheduler_name: Name | None = field(default=None, name="schedulerName")
     """The scheduling profile, such as `binpack`. Default: that of the namespace or the cluster."""
+
+
+def default_min_ready_s(task: Task) -> int:
+    """Return the default of ``minReadySeconds``. Without a readiness probe, only time shows that a workload works."""
+    return 0 if task.readiness_probe else DEFAULT_MIN_READY_S
 
 
 def job_schemas() -> dict[str, Any]:

@@ -1,9 +1,12 @@
 """Decide which allocations to replace next during a rolling update or a node drain.
 
-An old allocation is *ready* while it runs. A new one is ready only after running for `ready_ms`, so that one that
-crashes at once never counts. At most `unavailable_max` allocations may be unavailable for any reason (Kubernetes'
-``maxUnavailable``), so a broken revision stalls its own rollout. Allocations that are not ready are replaced at once.
+An old allocation is *ready* while it runs and passes its probes. A new one is ready only after doing so for `ready_ms`.
+At most `unavailable_max` allocations may be unavailable for any reason (Kubernetes' ``maxUnavailable``), so a broken
+revision stalls its own rollout. Allocations that are not ready are replaced at once.
 Drains come after the update's own replacements, and also respect the job's disruption budget.
+
+A *surge* allocation is a temporary one, with an ordinal after the replicas. Each that is ready lets one more replica be
+replaced. An allocation therefore never has two wanted attempts, and surge needs no rules of its own for placement.
 """
 
 from __future__ import annotations
@@ -37,7 +40,9 @@ class Fleet(Struct, frozen=True, eq=False):
     leaving: NDArray[np.bool_]
     """The attempt is on a draining node and is not stopping yet."""
     since_ms: NDArray[np.int64]
-    """When the attempt started running, in Unix milliseconds. 0 if it is not running or is stopping."""
+    """Since when the attempt runs and passes its probes, in Unix milliseconds. 0 if it does not, or is stopping."""
+    surge: int = 0
+    """How many of the allocations, at the end, are surge allocations."""
 
 
 class Step(Struct, frozen=True):
@@ -53,6 +58,8 @@ class Step(Struct, frozen=True):
     ready: int
     due_ms: int | None
     """When the result may change through time alone, or None."""
+    surge: int = 0
+    """How many surge allocations the job should have from now on."""
 
 
 NO_STEP: Final = Step((), (), Phase.DONE, 0, 0, None)
@@ -69,40 +76,66 @@ def next_step(
         began_ms: When the newest revision was submitted, in Unix milliseconds. 0 if no rollout is in progress.
         promoted: Whether the rollout may continue past its canaries.
         now_ms: Unix milliseconds.
-        needed: How many allocations must keep running during a drain.
+        needed: How many allocations must stay ready during a drain.
     """
-    count = len(fleet.old)
+    count = len(fleet.old) - fleet.surge
+    replica = np.arange(len(fleet.old)) < count
     ready_at = fleet.since_ms + np.where(fleet.old, 0, update.ready_ms)
-    runs = fleet.since_ms > 0
-    ready = runs & (fleet.old | (ready_at <= now_ms))  # `now_ms` may lag: a slow clock or a delayed command
-    updated, ready_count = count - int(np.count_nonzero(fleet.old)), int(np.count_nonzero(ready))
-    draining = bool(np.count_nonzero(fleet.leaving))
+    passes = fleet.since_ms > 0
+    # `now_ms` may lag: a slow clock or a delayed command
+    ready = passes & (fleet.old | (ready_at <= now_ms)) if update.ready_ms else passes
+    old = fleet.old & replica
+    updated, ready_count = count - _count(old), _count(ready[:count])
+    draining = bool(_count(fleet.leaving))
     if began_ms == 0 or updated == ready_count == count:
         phase, deadline_ms = Phase.ROLLING if draining else Phase.DONE, None
+    elif update.canary and not promoted and updated < count and _count((ready & ~old)[:count]) >= update.canary:
+        phase, deadline_ms = Phase.CANARY, None
     else:
-        phase, deadline_ms = _phase(update, ready_at[ready & ~fleet.old], count - updated, began_ms, promoted, now_ms)
-    due = ready_at[runs & ~ready].tolist()
+        phase, deadline_ms = _progress(update, ready_at[ready & ~fleet.old], began_ms, now_ms)
+    due = ready_at[passes & ~ready].tolist()
     if phase is Phase.ROLLING and deadline_ms is not None:
         due.append(deadline_ms)
     due_ms = min(due, default=None)
-    if updated == count and not draining:  # the common case: waiting for replacements to become ready
+    if updated == count and not draining and not fleet.surge:  # the common case: waiting for replacements
         return Step((), (), phase, updated, ready_count, due_ms)
-    rolls = phase is Phase.ROLLING and began_ms > 0
-    rolled = _replaceable(update, fleet.old, updated, promoted) if rolls else np.zeros(count, dtype=np.bool_)
-    budget = update.unavailable_max - (count - ready_count) if update.unavailable_max else count
+    outdated = _replaceable(update, old, updated, promoted) & (began_ms > 0 and phase is not Phase.CANARY)
+    rolled = (outdated | (fleet.old & ~replica & ~ready)) & (began_ms > 0 and phase is Phase.ROLLING)
+    budget = update.unavailable_max - (count - _count(ready)) if update.is_rolling else count
     rolled = _within_budget(rolled, ready, budget)
-    moved = _within_budget(fleet.leaving & ~rolled, ready, budget - int((rolled & ready).sum()))
+    moved = _within_budget(fleet.leaving & ~rolled, ready, budget - _count(rolled & ready))
     if needed:
-        moved = _within_budget(moved, runs, int((runs & ~rolled).sum()) - needed)
-    stop, moves = (tuple(flags.nonzero()[0].tolist()) for flags in (rolled | moved, moved))
-    return Step(stop, moves, phase, updated, ready_count, due_ms)
+        moved = _within_budget(moved, passes, _count(passes & ~rolled) - needed)
+    stays = ~(rolled | moved)
+    waiting = _count(((outdated | fleet.leaving) & passes & stays)[:count])
+    surge = _surge(update, count, waiting, passes & stays, ready & stays)
+    stop, moves = (tuple(flags.nonzero()[0].tolist()) for flags in (~stays, moved))
+    return Step(stop, moves, phase, updated, ready_count, due_ms, surge)
 
 
-def _phase(
-    update: UpdatePolicy, ready_times: NDArray[np.int64], outdated: int, began_ms: int, promoted: bool, now_ms: int
+def _surge(update: UpdatePolicy, count: int, waiting: int, passes: NDArray[np.bool_], ready: NDArray[np.bool_]) -> int:
+    """Return how many surge allocations a job of `count` replicas needs, while `waiting` of them wait to be stopped.
+
+    Existing ones stay as long as they stand in for a replica that is not ready.
+    """
+    surge, wanted, spare = len(ready) - count, min(update.surge_max, waiting), _count(ready) - count
+    while surge > wanted:
+        last = count + surge - 1
+        spare -= int(ready[last])
+        if passes[last] and spare < 0:
+            break
+        surge -= 1
+    return max(surge, wanted)
+
+
+def _count(flags: NDArray[np.bool_]) -> int:
+    return int(np.count_nonzero(flags))
+
+
+def _progress(
+    update: UpdatePolicy, ready_times: NDArray[np.int64], began_ms: int, now_ms: int
 ) -> tuple[Phase, int | None]:
-    if update.canary and not promoted and outdated and len(ready_times) >= update.canary:
-        return Phase.CANARY, None
+    """Return whether the rollout has stalled, and its deadline."""
     if not update.deadline_ms:
         return Phase.ROLLING, None
     deadline_ms = max(began_ms, int(ready_times.max(initial=0))) + update.deadline_ms

@@ -20,6 +20,8 @@ VOLUMES_MAX = 32
 INIT_CONTAINERS_MAX = 8
 KEYS_MAX = 256
 USER_ID_MAX = 65_535
+CHECKS_BYTES_MAX = 8_192
+"""Limit on the JSON of a task's probes and hooks together."""
 
 NAME_PATTERN = r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$(?!\n)"
 """``$`` alone would let a trailing newline pass."""
@@ -367,6 +369,8 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
     """If it fails, the workload is restarted."""
     lifecycle: Lifecycle | None = None
     """The `preStop` hook."""
+    shutdown_delay_seconds: Seconds = 2
+    """How long a ready allocation with ports keeps serving before it is stopped, while nodes remove its endpoint."""
 
 
 def task_fields(task: Task) -> dict[str, Any]:

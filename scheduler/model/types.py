@@ -298,13 +298,20 @@ class UpdatePolicy(Struct, frozen=True, gc=False, array_like=True):
     """How allocations are replaced during a rolling update or a drain."""
 
     unavailable_max: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
-    """How many allocations may be unavailable at a time. 0 replaces all at once."""
+    """How many allocations may be unavailable at a time. If `surge_max` is 0 too, all are replaced at once."""
     ready_ms: Annotated[int, Meta(ge=0, le=1000 * MIN_READY_S_MAX)] = 0
-    """How long a new allocation must run before it counts as ready."""
+    """How long a new allocation must pass its probes before a rollout or drain counts on it."""
     canary: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
     deadline_ms: Annotated[int, Meta(ge=0, le=1000 * PROGRESS_DEADLINE_S_MAX)] = 0
     """How long a rollout may go without an allocation becoming ready, or 0 for no limit."""
     auto_rollback: bool = False
+    surge_max: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
+    """How many allocations may run in addition to the replicas."""
+
+    @property
+    def is_rolling(self) -> bool:
+        """Whether allocations are replaced a few at a time."""
+        return bool(self.unavailable_max or self.surge_max)
 
 
 AT_ONCE = UpdatePolicy()
@@ -426,6 +433,8 @@ class ExitReason(StrEnum):
     """The node stopped it because it exceeded its active deadline."""
     EVICTED = "evicted"
     """The node stopped it because it exceeded a storage limit."""
+    UNHEALTHY = "unhealthy"
+    """The node stopped it because its liveness or startup probe failed."""
 
 
 class Exit(Struct, frozen=True, gc=False):

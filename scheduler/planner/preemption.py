@@ -525,7 +525,7 @@ class _VictimSearch:
             job = self._state.store.jobs.by_id[name]
             limit = job.spec.update.unavailable_max
             allowed = limit - (job.replicas - min(job.live, job.replicas))
-            if limit and allowed < count:
+            if job.spec.update.is_rolling and allowed < count:
                 budgets.append(Budget(job.namespace, (Requirement(JOB_LABEL, "In", (job.name,)),), allowed))
         return budgets
 

@@ -24,7 +24,7 @@ def due_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
     5. Now, if the attempt belongs to an earlier revision or run, or was stopped on purpose.
     6. Otherwise the restart policy decides, with a backoff from the committed exit time.
     """
-    if job.stopped or job.quarantine or ordinal >= job.replicas or job.awaits_first_run or job.gang_failed:
+    if job.stopped or job.quarantine or ordinal >= job.wanted or job.awaits_first_run or job.gang_failed:
         return None
     row = job.newest_row(ordinal)
     if row < 0:

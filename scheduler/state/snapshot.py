@@ -62,7 +62,7 @@ def rebuild(store: StateStore, index: int) -> None:
     store.nominations.rebuild()
     held = _count_holding(store)
     for job in store.jobs:
-        if held.get(job.number, 0) < job.replicas:
+        if held.get(job.number, 0) < job.wanted:
             _rebuild_queue(store, job)
 
 
@@ -79,7 +79,7 @@ def _rebuild_newest(store: StateStore, rows: Int64s) -> None:
     """Find each allocation's newest attempt, which has the highest attempt number."""
     attempts = store.attempts
     for job in store.jobs:
-        job.newest = np.full(job.replicas, NONE, dtype=np.int64)
+        job.newest = np.full(job.wanted, NONE, dtype=np.int64)
     if not len(rows):
         return
     jobs, ordinals = attempts.job.gather(rows), attempts.ordinal.gather(rows)
@@ -112,7 +112,7 @@ def _rebuild_usage(store: StateStore, rows: Int64s) -> None:
 
 def _count_holding(store: StateStore) -> dict[int, int]:
     """Count, by job, the wanted allocations whose newest attempt blocks a new one."""
-    newest = np.concatenate([job.newest[: job.replicas] for job in store.jobs]) if len(store.jobs) else _NO_ROWS
+    newest = np.concatenate([job.newest[: job.wanted] for job in store.jobs]) if len(store.jobs) else _NO_ROWS
     newest = newest[newest != NONE]
     holding = newest[IS_HOLDING[store.attempts.states(newest)]]
     numbers, counts = np.unique(store.attempts.job.gather(holding), return_counts=True)
@@ -123,9 +123,9 @@ def _rebuild_queue(store: StateStore, job: JobRecord) -> None:
     """Queue the pending allocations by ordinal. Their original order is not replicated."""
     if job.stopped or job.quarantine or job.awaits_first_run:
         return
-    ordinals = store.idle_ordinals(job, 0, job.replicas)
-    if (job.newest[: job.replicas] == NONE).all():
-        job.pending.add_range(0, job.replicas)
+    ordinals = store.idle_ordinals(job, 0, job.wanted)
+    if (job.newest[: job.wanted] == NONE).all():
+        job.pending.add_range(0, job.wanted)
         store.jobs.update_queue(job)
         return
     for ordinal in ordinals:

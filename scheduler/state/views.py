@@ -15,7 +15,7 @@ from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.engine.rules import pod_affinity
 from scheduler.engine.rules.resources import Amounts, format_port
 from scheduler.engine.usage import UNIT, dominant_share, total_capacity
-from scheduler.jobspec.schema import DEFAULT_MIN_READY_S
+from scheduler.jobspec.schema import default_min_ready_s
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.images import full_name
 from scheduler.model.lifecycle import JobState, job_state
@@ -80,14 +80,14 @@ def displaced(store: StateStore, slot: int, now_ms: int) -> list[dict[str, Any]]
 
 
 def _has_been_ready(store: StateStore, job: JobRecord, rows: Sequence[int], now_ms: int) -> bool:
-    """Return whether one of these attempts ran for `minReadySeconds`, or at least the default if one has ended."""
+    """Return whether one of these attempts was ready for `minReadySeconds`, at least the default if one has ended."""
     attempts, update = store.attempts, job.spec.update
     ready_ms = update.ready_ms
-    if not update.unavailable_max or not all(map(store.is_live, rows)):
-        ready_ms = max(ready_ms, DEFAULT_MIN_READY_S * 1000)
+    if not update.is_rolling or not all(map(store.is_live, rows)):
+        ready_ms = max(ready_ms, default_min_ready_s(job.spec.workload.task) * 1000)
     for row in rows:
         until_ms = now_ms if attempts.state(row) is AllocationState.RUNNING else attempts.ended_ms[row]
-        if attempts.started_ms[row] and max(0, until_ms - attempts.started_ms[row]) >= ready_ms:
+        if attempts.ready_ms[row] and max(0, until_ms - attempts.ready_ms[row]) >= ready_ms:
             return True
     return False
 
@@ -108,6 +108,8 @@ def _drain_reason(store: StateStore, job: JobRecord) -> str:
     if job.spec.workload.kind == "batch":
         return "batch jobs are allowed to finish"
     now, unavailable_max = store.budgets.status(job), job.spec.update.unavailable_max
+    if job.status.surge:
+        return "it moves once its surge allocations are ready"
     if now.needed and not now.allowed:
         return f"its disruption budget: {now}"
     if not unavailable_max:
@@ -128,7 +130,7 @@ class AllocationListing:
         self._attempts = store.attempts
         self._names: Sequence[str] = store.nodes.names  # append-only
         self._job = (job.namespace, job.name)
-        kept = np.flatnonzero((job.newest != NONE) | (np.arange(len(job.newest)) < job.replicas))
+        kept = np.flatnonzero((job.newest != NONE) | (np.arange(len(job.newest)) < job.wanted))
         self._ordinals, self._rows = kept, job.newest[kept]
         waiting = np.zeros(len(job.newest) + 1, dtype=bool)
         waiting[list(job.pending.ready())] = True
@@ -189,10 +191,12 @@ def describe_attempts(
         found.append({
             "id": allocation_id(*job, ordinal), "node": names[slot], "epoch": epoch, "attempt": attempt,
             "state": STATES[code].value, "pid": pid or None, "cgroup": attempts.cgroups.get(row),
-            "exit": None if end is None else msgspec.to_builtins(end),
+            "exit": None if end is None else msgspec.to_builtins(end), "ready": attempts.is_ready(row),
         })  # fmt: skip
         if ports := attempts.mappings.get(row):
             found[-1]["ports"] = [msgspec.to_builtins(port) for port in ports]
+        if failure := attempts.probe_failures.get(row):
+            found[-1]["probe_failure"] = failure
         if (gpus := attempts.gpus.get(row)) is not None:
             found[-1]["gpus"] = list(gpus.devices)
     return found
@@ -201,7 +205,7 @@ def describe_attempts(
 def allocation(store: StateStore, allocation: str) -> dict[str, Any] | None:
     """Describe one allocation, or return None if it does not exist."""
     job, ordinal = store.locate(allocation)
-    if job is None or (ordinal >= job.replicas and job.newest_row(ordinal) == NONE):
+    if job is None or (ordinal >= job.wanted and job.newest_row(ordinal) == NONE):
         return None
     row = job.newest_row(ordinal)
     rows = store.attempts.chain(row)
@@ -215,7 +219,7 @@ def allocation(store: StateStore, allocation: str) -> dict[str, Any] | None:
 def _unplaced(allocation: str) -> dict[str, Any]:
     return {
         "id": allocation, "node": None, "epoch": 0, "attempt": 0, "state": "pending",
-        "pid": None, "cgroup": None, "exit": None,
+        "pid": None, "cgroup": None, "exit": None, "ready": False,
     }  # fmt: skip
 
 
@@ -248,7 +252,7 @@ def cluster_view(store: StateStore, absent: Sequence[str], owner: str = "") -> C
 
 
 def counts(store: StateStore, job: JobRecord) -> dict[str, int]:
-    """Count a job's allocations by state. `replicas` is the desired number."""
+    """Count a job's allocations by state. `replicas` is the desired number. `ready` includes surge allocations."""
     rows, states = job.newest[: job.replicas], store.attempts.table.columns["state"]
     if len(rows) <= _FEW:
         by_code = [0] * len(STATES)
@@ -259,8 +263,14 @@ def counts(store: StateStore, job: JobRecord) -> dict[str, int]:
         rows = rows[rows != NONE]
         codes = states.gather(rows) if len(rows) else np.zeros(0, dtype=np.int64)
         by_code = np.bincount(codes, minlength=len(STATES)).tolist()
-    found = dict(zip(_STATE_NAMES, by_code, strict=True))
+    found = dict(zip(_STATE_NAMES, by_code, strict=True)) | {"ready": _count_ready(store, job)}
     return {"replicas": job.replicas, "waiting": len(job.pending), "backing_off": job.pending.backing_off(), **found}
+
+
+def _count_ready(store: StateStore, job: JobRecord) -> int:
+    if job.wanted <= _FEW:
+        return sum(row != NONE and store.attempts.is_ready(row) for row in job.newest[: job.wanted].tolist())
+    return store.budgets.status(job).available
 
 
 def state_of(store: StateStore, job: JobRecord, state_counts: Mapping[str, int]) -> str:
@@ -288,7 +298,7 @@ def state_of(store: StateStore, job: JobRecord, state_counts: Mapping[str, int])
 def _exit_streak(store: StateStore, job: JobRecord, state_counts: Mapping[str, int]) -> int:
     """Return the most consecutive exits of any allocation that exited by itself and is waiting to restart."""
     if not state_counts["waiting"] or not (
-        state_counts[AllocationState.FAILED] or state_counts[AllocationState.COMPLETE]
+        state_counts[AllocationState.FAILED] or state_counts[AllocationState.COMPLETE] or job.status.surge
     ):
         return 0
     attempts = store.attempts
@@ -326,10 +336,11 @@ def _count_finished(store: StateStore, job: JobRecord) -> tuple[int, int]:
         ended = [code for code in ended if not IS_LIVE[code]]
         complete = ended.count(STATE_CODE[AllocationState.COMPLETE])
         return complete, len(ended) - complete
-    settled = job.newest[: job.replicas] != NONE
+    settled = job.newest[: job.wanted] != NONE
+    settled[job.replicas :] = False
     settled[list(job.pending.ready())] = False
     settled[list(job.pending.in_backoff())] = False
-    rows = job.newest[: job.replicas][settled]
+    rows = job.newest[: job.wanted][settled]
     if not len(rows):
         return 0, 0
     codes = states.gather(rows)

@@ -56,7 +56,8 @@ def run_job(target: Target, files: tuple[Path, ...], request_id: str | None, wai
 
     A YAML file may hold several documents. All files are validated before anything is submitted.
 
-    A service is ready when all its allocations have been running for minReadySeconds (default 5).
+    A service is ready when all its allocations pass their probes and have done so for minReadySeconds (default 5, or 0
+    with a readiness probe).
 
     \b
     Exit codes:
@@ -164,6 +165,8 @@ def _wait_is_over(current: dict[str, Any], body: dict[str, Any], *, unchanged_s:
     if current["state"] == "crash-looping":
         return not (strategy.get("auto_rollback") and rollout["phase"] in ("rolling", "stalled"))
     ready_s = body.get("minReadySeconds")
+    if ready_s is None and body.get("readinessProbe"):
+        ready_s = 0
     restarted = any(map(_follows_an_exit, current["allocations"]))
     if restarted and ready_s is not None and max(ready_s, unchanged_s) < DEFAULT_MIN_READY_S:
         return False  # with a short minReadySeconds, a crash loop looks ready between its exits
@@ -192,6 +195,8 @@ def _format_progress(current: dict[str, Any]) -> str:
     rollout = current["rollout"]
     if rollout["phase"] == "done" and rollout["ready"] < counts.get("running", 0):
         parts.append(f"{rollout['ready']} ready")
+    failures = [each.get("probe_failure") for each in current["allocations"] if not each.get("ready")]
+    parts += [failure for failure in failures if failure][:1]
     suffix = "" if rollout["phase"] == "done" else f"; {format_rollout(current)}"
     suffix += "".join(f"; {text}" for text in _format_waiting(current)[:1])
     return f"{current['state']} ({', '.join(parts) or 'nothing placed yet'}){suffix}"
@@ -307,8 +312,9 @@ def list_jobs(target: Target, namespace: str, state: str | None) -> int:
     if target.output == "json":
         print_json(response)
     else:
-        columns = ("job", "kind", "version", "replicas", "state", "failures")
-        print_table(columns, [[row.get(c) for c in columns] for row in response["jobs"]])
+        columns = ("job", "kind", "version", "replicas", "ready", "state", "failures")
+        rows = [row | {"ready": row["counts"]["ready"]} for row in response["jobs"]]
+        print_table(columns, [[row.get(c) for c in columns] for row in rows])
         for row in response["jobs"]:
             if "quarantine" in row:
                 print(f"{row['job']} is quarantined: {row['quarantine']}")
@@ -343,16 +349,20 @@ def show_job(target: Target, name: str, limits: bool) -> int:
     for text in _format_waiting(response):
         print(text)
     print()
-    columns = ["allocation", "attempt", "node", "epoch", "state", "pid", "last exit"]
+    columns = ["allocation", "attempt", "node", "epoch", "state", "ready", "pid", "last exit"]
     rows = [
-        [a["id"], a["attempt"], a["node"], a["epoch"], a["state"], a.get("pid") or None, last_exit(a)]
+        [a["id"], a["attempt"], a["node"], a["epoch"], a["state"], "yes" if a["ready"] else "no", a.get("pid") or None,
+         last_exit(a)]
         for a in response["allocations"]
-    ]
+    ]  # fmt: skip
     if response.get("ports"):
         columns.append("host ports")
         for row, allocation in zip(rows, response["allocations"], strict=True):
             row.append(", ".join(map(_format_port, allocation.get("ports", ()))) or None)
     print_table(columns, rows)
+    for allocation in response["allocations"]:
+        if failure := allocation.get("probe_failure"):
+            print(f"last probe failure of {allocation['id']}: {failure}")
     if limits:
         _print_limits(response)
     return int(bool(mismatched))

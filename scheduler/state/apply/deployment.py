@@ -14,14 +14,14 @@ from msgspec.structs import replace
 
 from scheduler.errors import JobError
 from scheduler.jobspec.diff import diff_jobs
-from scheduler.jobspec.schema import DEFAULT_MIN_READY_S
+from scheduler.jobspec.schema import default_min_ready_s
 from scheduler.model.commands import PromoteJob, RollOut, RolloutTarget
 from scheduler.model.rollout import NO_STEP, Fleet, Phase, Step, next_step
 from scheduler.model.types import AT_ONCE, NO_CRON, ResolvedJob, job_id
 from scheduler.state.pages import Int64s
 from scheduler.state.results import Change, JobResult, Result
 from scheduler.state.store import StateStore
-from scheduler.state.tables.allocations import IS_STOPPABLE, NONE, RUNNING_CODE, UNKNOWN_CODE
+from scheduler.state.tables.allocations import IS_STOPPABLE, NONE, UNKNOWN_CODE
 from scheduler.state.tables.jobs import JobRecord, JobStatus, Revision
 
 REVISIONS_KEPT: Final = 10
@@ -68,7 +68,13 @@ def rollout_limits(job: JobRecord) -> dict[str, int]:
         "unavailable_max": update.unavailable_max,
         "ready_ms": update.ready_ms,
         "canary": update.canary,
+        "surge_max": update.surge_max,
     }
+
+
+def surge_limits(job: JobRecord) -> dict[str, int]:
+    """Return the limits of a job with ``maxSurge``, for the trace."""
+    return rollout_limits(job) | {"allocations_max": job.replicas + job.spec.update.surge_max}
 
 
 def rollout_status(store: StateStore, job: JobRecord, now_ms: int) -> dict[str, Any]:
@@ -124,8 +130,9 @@ def mark_stable(store: StateStore, job: JobRecord, index: int, time_ms: int) -> 
     if job.status.stable or job.stopped or job.spec.workload.kind != "service" or not 0 < job.replicas <= job.live:
         return []
     fleet, update = _fleet(store, job), job.spec.update
-    ready_ms = update.ready_ms if update.unavailable_max else DEFAULT_MIN_READY_S * 1000
-    if fleet.old.any() or not fleet.since_ms.all() or int(fleet.since_ms.max()) + ready_ms > time_ms:
+    ready_ms = update.ready_ms if update.is_rolling else default_min_ready_s(job.spec.workload.task) * 1000
+    old, since_ms = fleet.old[: job.replicas], fleet.since_ms[: job.replicas]
+    if old.any() or not since_ms.all() or (ready_ms and int(since_ms.max()) + ready_ms > time_ms):
         return []
     job.status = replace(job.status, stable=True)
     return [("roll", {"index": index, "job": job.id, "version": job.version, "phase": "stable"})]
@@ -171,7 +178,8 @@ def rollout_due(
             now_ms = started_ms  # this clock is behind the one that recorded the start
             step = step_of(store, job, now_ms)
         ends = step.phase is Phase.DONE and job.status.rolling_out
-        if step.stop or ends or (step.phase is Phase.STALLED and _may_roll_back(store, job)):
+        acts = step.stop or ends or step.surge != job.status.surge
+        if acts or (step.phase is Phase.STALLED and _may_roll_back(store, job)):
             found.append(RolloutTarget(job.id, job.version))
         if step.due_ms is not None:
             times.append(step.due_ms)
@@ -180,7 +188,7 @@ def rollout_due(
 
 
 def candidates(store: StateStore) -> list[int]:
-    """Return the jobs that have a rollout in progress or an allocation on a draining node."""
+    """Return the jobs that have a rollout in progress, surge allocations or an allocation on a draining node."""
     found = dict.fromkeys(store.jobs.rolling)
     for slot in store.nodes.draining:
         found.update(dict.fromkeys(store.attempts.job[row] for row in sorted(store.nodes.rows[slot])))
@@ -198,16 +206,34 @@ def advance(store: StateStore, job: JobRecord, index: int, time_ms: int) -> list
     if step.phase is Phase.STALLED and _may_roll_back(store, job):
         return _roll_back(store, job, index, time_ms)
     stable_events: list[Change] = []
+    resized = step.surge != job.status.surge
+    dropped = [each for each in range(job.replicas + step.surge, job.wanted) if each not in step.stop]
     if step.stop:
         store.attempts.note_cause(map(job.newest_row, step.moved), "its node was drained")
         replace_allocations(store, job, step.stop, index)
-    elif step.phase is Phase.DONE and job.status.rolling_out:
+    if resized:
+        _set_surge(store, job, step.surge, index)
+    if step.phase is Phase.DONE and job.status.rolling_out:
         job.status = replace(job.status, rolling_out=False)
         stable_events = mark_stable(store, job, index, time_ms)
         store.jobs.save(job)
-    else:
+    elif not step.stop and not resized:
         return []
-    return [_event(job, index, step.phase, step), *stable_events]
+    return [_event(job, index, step.phase, replace(step, stop=(*step.stop, *dropped))), *stable_events]
+
+
+def _set_surge(store: StateStore, job: JobRecord, surge: int, index: int) -> None:
+    """Queue additional surge allocations, or stop those beyond `surge`."""
+    before = job.wanted
+    job.status = replace(job.status, surge=surge)
+    job.put(job.spec)
+    store.jobs.save(job)
+    store.order_stops(job, job.wanted, index)
+    for ordinal in range(min(before, job.wanted), max(before, job.wanted)):
+        store.update_pending(job, ordinal)
+        if ordinal >= job.wanted:
+            store.nominations.drop(job.number, ordinal)
+            store.forget(job, ordinal)
 
 
 def replace_allocations(store: StateStore, job: JobRecord, ordinals: tuple[int, ...], index: int) -> None:
@@ -234,7 +260,9 @@ def reconcile(
     old_replicas = 0 if before is None else before.replicas
     was_service = before is not None and before.workload.kind == "service"
     is_periodic = job.spec.cron != NO_CRON or (before is not None and before.cron != NO_CRON)
-    store.order_stops(job, job.replicas, index)
+    if job.status.surge > (surge_max := min(job.spec.update.surge_max, job.replicas)):
+        _set_surge(store, job, surge_max, index)
+    store.order_stops(job, job.wanted, index)
     if before is not None and before.priority != job.spec.priority:
         store.update_priority(job)
     if not in_place:
@@ -242,14 +270,14 @@ def reconcile(
             changes = advance(store, job, index, time_ms)
         elif job.spec.cron == NO_CRON or was_service:  # otherwise the next periodic run uses the new specification
             store.order_stops(job, 0, index)
-    for ordinal in store.idle_ordinals(job, job.replicas, len(job.newest)):
+    for ordinal in store.idle_ordinals(job, job.wanted, len(job.newest)):
         store.forget(job, ordinal)
         job.pending.discard(ordinal)
     if old_replicas == 0 and job.live == 0 and not job.awaits_first_run:
         job.pending.clear()
-        job.pending.add_range(0, job.replicas)
+        job.pending.add_range(0, job.wanted)
     else:
-        for ordinal in store.idle_ordinals(job, old_replicas if in_place and not is_periodic else 0, job.replicas):
+        for ordinal in store.idle_ordinals(job, old_replicas if in_place and not is_periodic else 0, job.wanted):
             store.update_pending(job, ordinal)
     store.jobs.update_queue(job)
     return changes
@@ -277,7 +305,7 @@ def revise(
 
     The previous revision is archived, unless the job only restarts with the same specification.
     """
-    rolling_out = job.version > 0 and not job.stopped and bool(spec.update.unavailable_max)
+    rolling_out = job.version > 0 and not job.stopped and spec.update.is_rolling
     changed = job.version > 0 and (runtime_spec(job.spec) != runtime_spec(spec) or job.spec.cron != spec.cron)
     if changed:
         archive_revision(store, job, index)
@@ -295,6 +323,7 @@ def revise(
         cursor_ms=0 if spec.cron == NO_CRON else max(before.cursor_ms, time_ms),
         recent_runs_ms=before.recent_runs_ms,
         stable=before.stable and not changed,
+        surge=before.surge,
     )
     job.stopped = False
     _adopt(store, job)
@@ -315,7 +344,7 @@ def _adopt(store: StateStore, job: JobRecord) -> None:
 
 
 def _fleet(store: StateStore, job: JobRecord) -> Fleet:
-    rows = job.newest[: job.replicas]
+    rows = job.newest[: job.wanted]
     (tried,) = (rows != NONE).nonzero()
     rows = rows[tried]
     attempts = store.attempts
@@ -323,15 +352,15 @@ def _fleet(store: StateStore, job: JobRecord) -> Fleet:
     wanted, unknown = IS_STOPPABLE[codes], codes == UNKNOWN_CODE
     if np.count_nonzero(unknown):  # an unreported attempt probably runs, so do not replace it as if it were down
         wanted |= unknown & (attempts.stop_index.gather(rows) == 0) & ~attempts.unreported(rows)
-    old, leaving = np.zeros(job.replicas, dtype=bool), np.zeros(job.replicas, dtype=bool)
-    since_ms = np.zeros(job.replicas, dtype=np.int64)
+    old, leaving = np.zeros(job.wanted, dtype=bool), np.zeros(job.wanted, dtype=bool)
+    since_ms = np.zeros(job.wanted, dtype=np.int64)
     old[tried] = wanted & (attempts.version.gather(rows) < job.revision_start)
-    since_ms[tried] = np.where(codes == RUNNING_CODE, np.maximum(attempts.started_ms.gather(rows), 1), 0)
+    since_ms[tried] = attempts.ready_since_ms(rows)
     if store.nodes.draining and job.spec.workload.kind == "service":
         drained = np.zeros(len(store.nodes), dtype=bool)
         drained[list(store.nodes.draining)] = True
         leaving[tried] = wanted & drained[attempts.node.gather(rows)]
-    return Fleet(old, leaving, since_ms)
+    return Fleet(old, leaving, since_ms, job.status.surge)
 
 
 def _may_roll_back(store: StateStore, job: JobRecord) -> bool:
@@ -342,13 +371,13 @@ def _may_roll_back(store: StateStore, job: JobRecord) -> bool:
 def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
     """Return the newest stable revision that differs from the current one.
 
-    If no revision ever became stable, return the newest that still runs: it has outlasted the stalled rollout.
+    If no revision ever became stable, return the newest that is still ready: it has outlasted the stalled rollout.
     """
     revisions = store.jobs.revisions.get(job.number) or ()
     usable = [each for each in revisions if each.stable] or [
         each
         for each in revisions
-        if each.spec.workload.kind == "service" and RUNNING_CODE in store.attempts.states(_rows_of(store, job, each))
+        if each.spec.workload.kind == "service" and store.attempts.ready_since_ms(_rows_of(store, job, each)).any()
     ]
     return next((each for each in reversed(usable) if runtime_spec(each.spec) != runtime_spec(job.spec)), None)
 
@@ -384,6 +413,8 @@ def _event(job: JobRecord, index: int, phase: Phase, step: Step, back_to: int = 
         fields["replaced"] = list(step.stop)
     if step.moved:
         fields["moved"] = list(step.moved)
+    if job.status.surge:
+        fields["surge"] = job.status.surge
     if back_to:
         fields["back_to"] = back_to
     return "roll", fields

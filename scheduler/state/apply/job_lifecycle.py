@@ -55,7 +55,7 @@ def submit(store: StateStore, index: int, command: SubmitJob) -> JobResult:
     created, job = job is None, job or store.jobs.create(command.job)
     if job.quarantine:
         store.jobs.set_quarantine(job, "")
-        for ordinal in store.idle_ordinals(job, 0, job.replicas):
+        for ordinal in store.idle_ordinals(job, 0, job.wanted):
             store.update_pending(job, ordinal)
     rollout_events = [] if created else deployment.mark_stable(store, job, index, command.time_ms)
     rollout_events += _put_version(store, job, command, index, created=created)
@@ -82,7 +82,8 @@ def stop(store: StateStore, index: int, command: StopJob) -> JobResult:
         if job.quarantine:
             store.jobs.set_quarantine(job, "")
         store.nominations.drop_all(job.number)
-        job.status = replace(job.status, rolling_out=False)  # otherwise the leader would propose rollout steps forever
+        # otherwise the leader would propose rollout steps forever
+        job.status = replace(job.status, rolling_out=False, surge=0)
         job.pending.clear()
         store.jobs.update_queue(job)
         store.order_stops(job, 0, index)
@@ -147,6 +148,7 @@ def _accept(
         **({"grace_s": grace_s} if (grace_s := job.spec.workload.task.termination_grace_period_seconds) else {}),
         **({"overlap": job.spec.cron.overlap} if job.spec.cron != NO_CRON else {}),
         **({"rolls": deployment.rollout_limits(job)} if job.status.rolling_out else {}),
+        **({"surge": deployment.surge_limits(job)} if job.spec.update.surge_max else {}),
     })  # fmt: skip
     return JobResult(index=index, job=job.id, version=job.version, outcome=outcome, changes=(change, *rollout_events))
 

@@ -146,10 +146,7 @@ def _check_victim_job(store: StateStore, victim_job: JobRecord, ordinal: int, ti
     if victim_job.status.rolling_out or store.budgets.status(victim_job).available < victim_job.replicas:
         return "job-not-ready", f"not all of {victim_job.id} is running its current revision"
     row, ready_ms = victim_job.newest_row(ordinal), victim_job.spec.update.ready_ms
-    if (
-        ready_ms
-        and store.attempts.started_ms.gather(victim_job.newest[: victim_job.replicas]).max() + ready_ms > time_ms
-    ):
+    if ready_ms and store.attempts.ready_since_ms(victim_job.newest[: victim_job.replicas]).max() + ready_ms > time_ms:
         return "job-not-ready", f"not all of {victim_job.id} is ready"
     if not victim_job.is_current(store.attempts.version[row], store.attempts.epoch[row]):
         return "job-not-ready", "it would come back as another revision"

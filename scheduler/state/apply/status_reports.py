@@ -11,6 +11,8 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE, AttemptTable
 
 RUNNING = "running"
+UNREADY = "unready"
+"""In the trace, the state of a running attempt that is not ready."""
 EXITED = "exited"
 STOP_RECORDS_MAX = 4096
 """Stop records for unknown workloads per node. The agent reports the rest again until they get one."""
@@ -65,7 +67,8 @@ def report(store: StateStore, index: int, command: ReportStatus) -> StatusResult
             stale += 1
         else:
             applied += 1
-            accepted.append((status.allocation, status.epoch, status.sequence, status.state))
+            state = UNREADY if status.state == RUNNING and not status.ready else status.state
+            accepted.append((status.allocation, status.epoch, status.sequence, state))
             _apply(store, row, status, index, command.time_ms, changes)
     return StatusResult(
         index=index,

@@ -150,9 +150,9 @@ class AttemptTable:
         """Return since when each attempt `is_ready`, in Unix milliseconds, or 0 if it is not."""
         return np.where(self.states(rows) == RUNNING_CODE, self.ready_ms.gather(rows), 0)
 
-    def may_run(self, row: int) -> bool:
-        """Return whether the attempt is running, or probably running, and has no stop order."""
-        return self._state[row] == RUNNING_CODE or bool(self.unreported(np.array([row]))[0])
+    def may_be_ready(self, row: int) -> bool:
+        """Return whether the attempt is ready, or probably ready."""
+        return self.is_ready(row) or bool(self.unreported(np.array([row]))[0])
 
     def unreported(self, rows: Int64s) -> NDArray[np.bool_]:
         """Return which attempts are on a node that returned after being lost and has not reported them yet."""
@@ -160,9 +160,10 @@ class AttemptTable:
         found &= (self.lost_index.gather(rows) == 0) & (self.stop_index.gather(rows) == 0)
         return found
 
-    def running_rows(self) -> Int64s:
-        """Return the rows of all running attempts, ascending."""
-        return np.flatnonzero(self._state.dense(self.table.rows) == RUNNING_CODE)
+    def ready_rows(self) -> Int64s:
+        """Return the rows of all ready attempts, ascending."""
+        rows = self.table.rows
+        return np.flatnonzero((self._state.dense(rows) == RUNNING_CODE) & (self.ready_ms.dense(rows) > 0))
 
     def order_stop(self, rows: Int64s, index: int) -> None:
         """Mark placed or running attempts as stopping by the decision at `index`."""

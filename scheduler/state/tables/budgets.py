@@ -1,7 +1,7 @@
 """Disruption budgets: how many allocations of a job preemption and drains may stop.
 
 Budgets are checked at apply, where each committed stop counts against the next. So two independent plans cannot exceed
-a budget together. An allocation is available if it is running and not stopping. An unreported attempt on a returned
+a budget together. An allocation is available if it is ready and not stopping. An unreported attempt on a returned
 node is not available, but stopping it uses the budget, because it probably runs. As in Kubernetes, budgets do not limit
 a job's own updates or NoExecute taints.
 """
@@ -15,7 +15,7 @@ from msgspec import Struct
 from numpy.typing import NDArray
 
 from scheduler.state.pages import Int64s
-from scheduler.state.tables.allocations import NONE, RUNNING_CODE, AttemptTable
+from scheduler.state.tables.allocations import NONE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord, JobTable
 
 
@@ -43,16 +43,16 @@ class Budgets:
 
     def status(self, job: JobRecord) -> BudgetStatus:
         """Return the job's current budget status."""
-        rows = job.newest[: job.replicas]
+        rows = job.newest[: job.wanted]
         rows = rows[rows != NONE]
-        return BudgetStatus(int((self._attempts.states(rows) == RUNNING_CODE).sum()), job.spec.available_min)
+        return BudgetStatus(int(np.count_nonzero(self._attempts.ready_since_ms(rows))), job.spec.available_min)
 
     def charged_rows(self, rows: Iterable[int]) -> dict[int, list[int]]:
         """Return the attempts whose stop would use a budget, by job number. `NONE` rows are ignored."""
         charged: dict[int, list[int]] = {}
         budgeted = self._jobs.budgeted
         for row in rows if budgeted else ():
-            if row != NONE and (job := self._attempts.job[row]) in budgeted and self._attempts.may_run(row):
+            if row != NONE and (job := self._attempts.job[row]) in budgeted and self._attempts.may_be_ready(row):
                 charged.setdefault(job, []).append(row)
         return charged
 
@@ -89,8 +89,8 @@ class Budgets:
         return self._protected(rows[order][np.arange(len(rows)) - first[group] >= allowed[order]])
 
     def _budgeted_rows(self) -> tuple[Int64s, Int64s]:
-        """Return the running attempts of jobs with a budget, and for each how many stops its job allows."""
-        budgeted, rows = self._jobs.budgeted, self._attempts.running_rows()
+        """Return the ready attempts of jobs with a budget, and for each how many stops its job allows."""
+        budgeted, rows = self._jobs.budgeted, self._attempts.ready_rows()
         jobs = self._attempts.job.gather(rows)
         needed = np.zeros(self._jobs.next_number, dtype=np.int64)
         needed[list(budgeted)] = list(budgeted.values())

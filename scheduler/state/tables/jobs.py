@@ -121,6 +121,8 @@ class JobStatus(Struct, frozen=True, gc=False, array_like=True):
     """When the gang was first seen holding capacity with members that could not be placed, or 0."""
     gang_failed_index: int = 0
     """The log index at which the gang was stopped because a member failed permanently, or 0."""
+    surge: int = 0
+    """How many allocations the job has in addition to its replicas, for a rollout or drain."""
 
 
 class JobRow(Struct, frozen=True, gc=False, array_like=True):
@@ -210,10 +212,15 @@ class JobRecord(Struct, eq=False, gc=False):
         if spec is not self.spec:  # a new job already has it
             self.spec = spec
             self._derive()
-        missing = spec.replicas - len(self.newest)
+        missing = self.wanted - len(self.newest)
         if missing > 0:
             more = np.full(missing, _NONE, dtype=np.int64)
             self.newest = np.concatenate([self.newest, more]) if len(self.newest) else more
+
+    @property
+    def wanted(self) -> int:
+        """The number of desired allocations: the replicas, followed by the surge allocations."""
+        return self.replicas + self.status.surge
 
     @property
     def awaits_first_run(self) -> bool:
@@ -294,7 +301,7 @@ class JobTable:
         self.gangs: dict[int, None] = {}
         """Numbers of the jobs that are gangs."""
         self.rolling: dict[int, None] = {}
-        """Numbers of the jobs with a rollout in progress."""
+        """Numbers of the jobs with a rollout in progress or with surge allocations."""
         self.periodic: dict[int, int] = {}
         """Periodic jobs, most recently changed last: number -> `periodic_stamp` at that change."""
         self.periodic_stamp = 0
@@ -368,7 +375,7 @@ class JobTable:
             self.networked[record.id] = self.networked_changed[record.id] = None
         self.gpu_demand.put(record.number, record.spec)
         set_member(self.gangs, record.number, record.spec.gang)
-        set_member(self.rolling, record.number, record.status.rolling_out)
+        set_member(self.rolling, record.number, record.status.rolling_out or record.status.surge > 0)
         self.periodic.pop(record.number, None)
         if record.spec.cron != NO_CRON and not record.stopped and not record.quarantine:
             self.periodic_stamp += 1

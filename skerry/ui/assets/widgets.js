@@ -6,7 +6,7 @@ import { h, patch } from './dom.js';
 const TONES = {
   good: ['healthy', 'ready', 'running', 'pass', 'complete', 'ok'],
   warn: ['degraded', 'pending', 'waiting', 'placed', 'stopping', 'unknown', 'paused', 'cordoned', 'draining', 'candidate',
-    'pre-candidate', 'disconnected'],
+    'pre-candidate', 'unready', 'disconnected'],
   bad: ['unavailable', 'lost', 'failed', 'fail', 'crash-looping', 'quarantined', 'killed', 'unreachable', 'error'],
   accent: ['leader'],
 };

@@ -84,8 +84,8 @@ export const jobsPage = {
     return [
       heading('Jobs', 'Services and batch jobs in all namespaces.', button('Submit a job', submitJob, { kind: 'primary' })), staleNotice(state),
       card(plural(shown.length, 'job'), h('input', { type: 'search', placeholder: 'Filter by name or state', 'aria-label': 'Filter jobs', value: filter, oninput }),
-        table(['Job', 'State', 'Kind', 'Running', '#Pending', '#Failures', '#Version', ''], shown.map((job) => [
-          jobLink(job.job), badge(job.state), job.kind, meter(job.counts.running, job.replicas, String), job.counts.waiting, job.failures, job.version,
+        table(['Job', 'State', 'Kind', 'Ready', '#Pending', '#Failures', '#Version', ''], shown.map((job) => [
+          jobLink(job.job), badge(job.state), job.kind, meter(job.counts.ready, job.replicas, String), job.counts.waiting, job.failures, job.version,
           h('div.tools', stopButton(job))]), filter ? 'No job matches the filter.' : 'No jobs yet. Submit one to see where it is placed.')),
     ];
   },
@@ -131,14 +131,14 @@ export const jobPage = {
   view: (state, { job, explained, logs }) => [
     heading(crumb('#/jobs', 'Jobs', job.job), h('code', job.command?.join(' ')), stopButton(job)), staleNotice(state),
     card('Job', badge(job.state), facts({
-      Kind: job.kind, Version: job.version, Running: meter(job.counts.running, job.replicas, String), Pool: job.pool, Priority: job.priority,
+      Kind: job.kind, Version: job.version, Ready: meter(job.counts.ready, job.replicas, String), Pool: job.pool, Priority: job.priority,
       Requests: job.requests && `${cpu(job.requests.cpu_millicores)} CPU, ${memory(job.requests.memory_bytes)}`,
       ...(job.address && { Service: job.ports.map((port) => `${job.address}:${port.containerPort}/${port.protocol}`).join(', ') }),
     })),
     h('div.columns',
-      card('Allocations', null, table(['Allocation', 'State', 'Node', '#Attempt', '#PID', 'Exit'], job.allocations.map((each) => [
-        each.id, h('span', badge(each.state), job.progress?.[each.id] && h('span.soft', ` ${job.progress[each.id]}`)),
-        nodeLink(each.node), each.attempt, each.pid || null, exitText(each.exit)]), 'This job has no allocations.')),
+      card('Allocations', null, table(['Allocation', 'State', 'Node', '#Attempt', '#PID', 'Exit or probe failure'], job.allocations.map((each) => [
+        each.id, h('span', badge(each.state === 'running' && !each.ready ? 'unready' : each.state), job.progress?.[each.id] && h('span.soft', ` ${job.progress[each.id]}`)),
+        nodeLink(each.node), each.attempt, each.pid || null, exitText(each.exit) || each.probe_failure]), 'This job has no allocations.')),
       placement(explained)),
     card('Logs', h('span.soft', `last ${LOG_LINES_MAX} lines`), h('div', logs.errors.map((error) => h('p.notice.warn', error))),
       logs.lines.length ? h('div.log', { tabindex: 0, role: 'region', 'aria-label': 'Log lines' }, h('div', logs.lines.map((line) => h('div', { class: line.stream },

@@ -1,0 +1,74 @@
+"""Validate a job's probes and its `preStop` hook."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import msgspec
+
+from scheduler.errors import JobFileError
+from scheduler.jobspec.schema import JobSpec
+from scheduler.model.task import CHECKS_BYTES_MAX, LifecycleHandler, Probe
+
+_URL_PATH: Final = re.compile(r"[!-~]*")
+
+
+def check_health(spec: JobSpec) -> None:
+    """Raise JobFileError if a probe or hook is incomplete or cannot reach the workload."""
+    handlers: dict[str, Probe | LifecycleHandler | None] = {
+        "startupProbe": spec.startup_probe,
+        "readinessProbe": spec.readiness_probe,
+        "livenessProbe": spec.liveness_probe,
+        "lifecycle.preStop": spec.lifecycle.pre_stop if spec.lifecycle else None,
+    }
+    size = 0
+    for field, handler in handlers.items():
+        if handler is None:
+            continue
+        _check_action(spec, field, handler)
+        if isinstance(handler, Probe) and handler.success_threshold > 1 and field != "readinessProbe":
+            raise JobFileError(
+                f"{field}.successThreshold must be 1",
+                hint="only a readinessProbe can require several successes", field=f"{field}.successThreshold",
+            )  # fmt: skip
+        size += len(msgspec.json.encode(handler))
+        if size > CHECKS_BYTES_MAX:
+            raise JobFileError(
+                f"the probes and the preStop hook have more than {CHECKS_BYTES_MAX} bytes",
+                hint="put long scripts in the image or in a config map", field=field,
+            )  # fmt: skip
+    hook, grace_s = spec.lifecycle.pre_stop if spec.lifecycle else None, spec.termination_grace_period_seconds
+    if hook is not None and (not grace_s or (hook.sleep is not None and hook.sleep.seconds > grace_s)):
+        raise JobFileError(
+            f"lifecycle.preStop cannot finish within the grace period of {grace_s} s",
+            hint="raise terminationGracePeriodSeconds", field="lifecycle.preStop",
+        )  # fmt: skip
+
+
+def _check_action(spec: JobSpec, field: str, handler: Probe | LifecycleHandler) -> None:
+    tcp = handler.tcp_socket if isinstance(handler, Probe) else None
+    third = {"tcpSocket": tcp} if isinstance(handler, Probe) else {"sleep": handler.sleep}
+    actions = {"httpGet": handler.http_get, "exec": handler.exec, **third}
+    given = [name for name, action in actions.items() if action is not None]
+    if len(given) != 1:
+        raise JobFileError(
+            f"{field} has {' and '.join(given) or 'no action'}",
+            hint=f"set exactly one of {', '.join(actions)}", field=field,
+        )  # fmt: skip
+    path, action = f"{field}.{given[0]}", handler.http_get or tcp
+    if action is None:
+        return
+    if spec.network == "none":
+        raise JobFileError(f"{path} cannot reach a job with network none", hint="use exec", field=path)
+    names = [port.name for port in spec.ports if port.protocol == "TCP"]
+    if isinstance(action.port, str) and action.port not in names:
+        raise JobFileError(
+            f"{path}.port: the job has no TCP port named {action.port!r}",
+            hint=f"use a port number{''.join(f' or {name}' for name in names)}", field=f"{path}.port",
+        )  # fmt: skip
+    if handler.http_get is not None and not _URL_PATH.fullmatch(handler.http_get.path):
+        raise JobFileError(
+            f"{path}.path has spaces or characters other than printable ASCII",
+            hint="percent-encode them, such as %20 for a space", field=f"{path}.path",
+        )  # fmt: skip
