@@ -20,6 +20,7 @@ from agents import fingerprint, lease
 from agents.data_dir import DataDir
 from agents.disk_pressure import DiskCollector, DiskPressure, is_full
 from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, SessionRejected, run_in_task, unwrap_group
+from agents.health import actions
 from agents.hooks import Hook
 from agents.images.hook import ImageHook
 from agents.logs import LogFiles, LogService, ReadOutput
@@ -80,10 +81,12 @@ class Agent:
         hooks: Sequence[Hook] = (),
         volumes: Volumes | None = None,
         cached_images: Callable[[], tuple[str, ...]] = tuple,
+        run_action: actions.RunAction = actions.run_action,
     ) -> None:
         self._volumes = volumes
         self._cached_images = cached_images
         self._images_sent: tuple[str, ...] | None = None
+        self._run_action = run_action
         self.wakeup = asyncio.Event()
         self._connect = connect
         self._settings = settings
@@ -166,6 +169,7 @@ class Agent:
         runner = AllocRunner(
             client, self._reconciler, self._reporter, self._usage, emit=self._tracer.emit, on_report=self.wakeup.set,
             collector=self._collector, hooks=self._hooks, volumes=self._volumes,
+            clock=self._clock, run_action=self._run_action,
         )  # fmt: skip
         await runner.adopt()
         if client.incarnation != self._sandboxer_incarnation:

@@ -78,7 +78,8 @@ def _keep_known_exit(status: AllocationStatus, before: AllocationStatus | None) 
 class Reconciler:
     """Level-triggered reconciliation of one node's allocations.
 
-    A record's state is starting, running or exited. Running and exited are each reported once.
+    A record's state is starting, running or exited. Running and exited are each reported once, and so is every change
+    of health before a stop order.
 
     Invariants:
     - `_seen` never decreases.
@@ -276,6 +277,8 @@ class Reconciler:
         self._newest[key[0]] = max(self._newest.get(key[0], 0), key[1])
         self._records[key] = status
         already_reported = before is not None and before.state == status.state
+        if before is not None and key not in self._stops:
+            already_reported &= (before.ready, before.probe_failure) == (status.ready, status.probe_failure)
         return () if already_reported or status.state == STARTING else (Report(status),)
 
     def plan(self) -> tuple[Action, ...]:

@@ -16,6 +16,8 @@ import structlog
 from msgspec.structs import replace
 
 from agents.disk_pressure import DiskCollector
+from agents.health.actions import RunAction
+from agents.health.monitor import HealthMonitor, health_of
 from agents.hooks import Hook, Launch, PrestartFailed
 from agents.init_containers import InitContainers, InitFailed, init_name, split_name
 from agents.reconcile import (
@@ -34,6 +36,7 @@ from agents.sandboxer import events
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
 from agents.security_context import apply_security_context
 from agents.volumes import Volumes
+from cluster.runtime.clock import WallClock
 from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, PROGRESS_MAX, Assignment, Key
 from scheduler.model.commands import AllocationStatus
 from scheduler.model.task import Container, InitContainer
@@ -59,9 +62,11 @@ def to_status(record: WorkloadRecord) -> AllocationStatus:
     exit_info = record.exit
     if exit_info is not None and len(exit_info.detail) > DETAIL_CHARS_MAX:
         exit_info = replace(exit_info, detail=exit_info.detail[:DETAIL_CHARS_MAX])
+    health = health_of(record)
     return AllocationStatus(
-        record.allocation, record.epoch, record.sequence, _STATES[record.state], record.pid, record.cgroup, exit_info
-    )
+        record.allocation, record.epoch, record.sequence, _STATES[record.state], record.pid, record.cgroup, exit_info,
+        ready=health.ready and record.state == events.RUNNING, probe_failure=health.failure,
+    )  # fmt: skip
 
 
 class AllocRunner:
@@ -80,11 +85,17 @@ class AllocRunner:
         emit: Callable[..., Any],
         on_report: Callable[[], None],
         collector: DiskCollector | None,
+        clock: WallClock,
+        run_action: RunAction,
         hooks: Sequence[Hook] = (),
         volumes: Volumes | None = None,
     ) -> None:
         self._hooks = hooks
         self._volumes = volumes
+        self._clock = clock
+        self._run_action = run_action
+        self._adopted: list[WorkloadRecord] = []
+        self._health: HealthMonitor
         self._preparing: dict[Key, asyncio.Task[Any]] = {}
         """The start tasks that are still running hooks or init containers."""
         self._inits = InitContainers()
@@ -111,6 +122,7 @@ class AllocRunner:
     async def adopt(self) -> None:
         """Adopt the sandboxer's existing workloads. Raises SandboxerGone."""
         records = [record for record in await self._client.list() if not self._inits.observe(record)]
+        self._adopted = records
         for record in records:
             if record.state in ("running", "stopping"):
                 self._emit(
@@ -132,6 +144,9 @@ class AllocRunner:
         try:
             async with asyncio.TaskGroup() as tasks:
                 self._tasks = tasks
+                self._health = HealthMonitor(self._client, tasks, self._clock, self._run_action)
+                while self._adopted:
+                    self._health.observe(self._adopted.pop())
                 self.submit(self._pending)
                 tasks.create_task(self._watch_events())
                 tasks.create_task(self._renew())
@@ -301,6 +316,7 @@ class AllocRunner:
     async def _stop(self, allocation: str, epoch: int) -> None:
         if preparing := self._preparing.pop((allocation, epoch), None):
             preparing.cancel()
+        await self._health.stop((allocation, epoch))
         try:
             # no grace period: the sandboxer remembers the workload's own
             record = await self._client.stop(allocation, epoch)
@@ -326,6 +342,7 @@ class AllocRunner:
 
     async def _watch_events(self) -> None:
         async for event in self._client.events():
+            self._health.observe(event.record)
             if event.kind == "oom":
                 log.warning("out of memory", allocation=event.record.allocation, epoch=event.record.epoch)
             if not self._inits.observe(event.record):

@@ -20,8 +20,10 @@ from typing import Any, Protocol, Self
 import msgspec
 from msgspec import Struct
 
+from agents.health.probes import encode_checks
 from agents.hooks import Launch, expand
 from agents.sandboxer import protocol
+from agents.sandboxer.events import STOPPED, Health
 from raft.errors import SkerryError
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.types import Exit
@@ -296,10 +298,14 @@ class WorkloadRecord(Struct, frozen=True):
     exit: Exit | None
     address: str = ""
     """The workload's IP address on the node's bridge. Empty without a bridge, and after the exit."""
+    checks: str = ""
+    """The encoded `probes.Checks`. Empty after the exit."""
+    health: Health | None = None
+    """None until the agent has reported one."""
 
 
 class WorkloadEvent(Struct, frozen=True):
-    """A change to an attempt. `kind` is started, stopping, oom, exited or adopted."""
+    """A change to an attempt. `kind` is started, health, stopping, oom, exited or adopted."""
 
     kind: str
     sequence: int
@@ -356,6 +362,7 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         "ports": [[port.host_port, port.container_port] for port in assignment.ports],
         "mounts": [dataclasses.asdict(mount) for mount in launch.mounts],
         **({"confidential": True} if launch.secret_variables else {}),
+        "checks": encode_checks(workload) if launch.container is workload.task else "",
         **launch.spec,
     }
 
@@ -453,15 +460,18 @@ class SandboxClient:
         await self._request("renew", deadline_ns=deadline_ns, registration=registration)
 
     async def stop(
-        self, allocation: str, epoch: int, grace_s: float | None = None, eviction: str = ""
+        self, allocation: str, epoch: int, grace_s: float | None = None, eviction: str = "", *, reason: str = STOPPED
     ) -> WorkloadRecord | None:
         """Fence `allocation` up to `epoch` and stop its attempts: SIGTERM, then SIGKILL after the grace period.
 
         `grace_s` defaults to the workload's own. Returns immediately with the newest record, or None if there is none.
-        The exit arrives later as an event. With `eviction`, the storage limit that was exceeded, it is a failure.
+        The exit arrives later as an event. With `eviction`, the storage limit that was exceeded, it is a failure. So it
+        is with the `reason` unhealthy.
         """
         grace_ms = None if grace_s is None else int(grace_s * 1000)
-        response = await self._request("stop", allocation=allocation, epoch=epoch, grace_ms=grace_ms, eviction=eviction)
+        response = await self._request(
+            "stop", allocation=allocation, epoch=epoch, grace_ms=grace_ms, eviction=eviction, reason=reason
+        )
         record = response["record"]
         return None if record is None else msgspec.convert(record, WorkloadRecord)
 
@@ -494,6 +504,10 @@ class SandboxClient:
             if self._close_reason is None:
                 self._channel.send({"op": "cancel", "id": 0, "request": number})
             raise
+
+    async def set_health(self, allocation: str, epoch: int, health: Health) -> None:
+        """Store the result of an attempt's probes, unless it is no longer running. A change arrives as an event."""
+        await self._request("health", allocation=allocation, epoch=epoch, **dataclasses.asdict(health))
 
     async def list(self) -> list[WorkloadRecord]:
         """Return every attempt that has not been forgotten."""

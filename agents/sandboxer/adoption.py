@@ -68,6 +68,7 @@ class _JournalEntry:
     started_pid: int = 0
     stop_reason: str = ""
     exited: Record | None = None
+    health: events.Health | None = None
 
 
 @dataclass(slots=True)
@@ -93,6 +94,8 @@ class _JournalState:
             attempt.started_pid = int(record["p"])
         elif kind == "stop":
             attempt.stop_reason = str(record.get("r", events.STOPPED))
+        elif kind == "health":
+            attempt.health = events.Health(**record["s"])
         elif kind == "exited":
             attempt.exited = record
         elif kind == "forget":
@@ -110,6 +113,7 @@ def meta_from_record(record: dict[str, Any]) -> AttemptMeta:
         on_disconnect=str(record["d"]),
         digest=str(record["h"]),
         active_deadline_ms=int(record.get("m", 0)),
+        checks=str(record.get("c", "")),
         stop_signal=int(record.get("s", SIGTERM)),
         driver=str(record.get("i", PROCESS)),
     )
@@ -177,9 +181,11 @@ def rebuild(
 
 
 def compact_records(records: list[Record]) -> list[Record]:
-    """Drop forgotten attempts from a single boot's journal, keeping their epoch fences."""
+    """Drop forgotten attempts and outdated health from a single boot's journal, keeping their epoch fences."""
     journal = _replay(records)
     kept = [record for record in records if (record.get("a"), record.get("e")) in journal.attempts]
+    kept = [record for record in kept if record.get("k") != "health"]
+    kept += [core.health_to_record(key, entry.health) for key, entry in journal.attempts.items() if entry.health]
     return [{"k": "boot", "b": journal.boot}, *_fences(journal), *kept]
 
 
@@ -231,8 +237,9 @@ def _from_cgroup(
     status = None if pidfd >= 0 else unseen
     stop_reason = "" if entry is None else entry.stop_reason
     survivor = RecoveredAttempt(
-        meta, pid, unix_ms, status, oom_kills, reason, stop_reason=stop_reason, started_ns=ticks * TICK_NS
-    )
+        meta, pid, unix_ms, status, oom_kills, reason, stop_reason=stop_reason, started_ns=ticks * TICK_NS,
+        health=None if entry is None else entry.health,
+    )  # fmt: skip
     init_pid = init_pid if init_pidfd >= 0 else 0
     return survivor, AdoptedProcesses(name, pid, pidfd, init_pid, init_pidfd, identity.get("net"))
 
@@ -295,6 +302,8 @@ def _rebuild_records(journal: _JournalState, survivors: list[RecoveredAttempt], 
         records.append({"k": "intent", **core.meta_to_record(meta)})
         if survivor.pid:
             records.append({"k": "started", "a": meta.allocation, "e": meta.epoch, "p": survivor.pid})
+        if survivor.health:
+            records.append(core.health_to_record(meta.key, survivor.health))
         if survivor.stop_reason:
             records.append({"k": "stop", "a": meta.allocation, "e": meta.epoch, "r": survivor.stop_reason})
     return records

@@ -20,7 +20,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from enum import Enum
 from typing import Any, Final
 
@@ -65,7 +65,7 @@ class Attempt:
     sequence: int = 0
     adopted: bool = False
     stop_reason: str = ""
-    """The first reason for stopping it (STOPPED, LEASE, TIMEOUT or EVICTED), or ""."""
+    """The first reason for stopping it (STOPPED, LEASE, TIMEOUT, EVICTED or UNHEALTHY), or ""."""
     eviction: str = ""
     killed: bool = False
     """Whether SIGKILL was sent."""
@@ -82,6 +82,7 @@ class Attempt:
     released: bool = False
     forgotten: bool = False
     """Whether to drop it as soon as its exit is durable."""
+    health: events.Health | None = None
     waiters: list[events.Caller] = field(default_factory=list)
 
 
@@ -100,6 +101,8 @@ def client_record(attempt: Attempt) -> dict[str, Any]:
         "adopted": attempt.adopted,
         "oom_kills": attempt.oom_kills,
         "started_unix_ms": attempt.unix_ms,
+        "checks": "" if attempt.state is AttemptState.EXITED else meta.checks,
+        "health": attempt.health and asdict(attempt.health),
         "exit": exit_fields(attempt) if attempt.state is AttemptState.EXITED else None,
     }
 
@@ -129,6 +132,8 @@ def exit_fields(attempt: Attempt) -> dict[str, Any]:
         notes.append(f"ran longer than its activeDeadlineSeconds of {attempt.meta.active_deadline_ms // 1000}")
     if attempt.reason == events.EVICTED and not detail:
         notes.append(attempt.eviction or "it exceeded a storage limit")
+    if attempt.reason == events.UNHEALTHY and attempt.health is not None:
+        notes.append(attempt.health.failure)
     if attempt.oom_kills and attempt.reason != "oom":
         notes.append(f"the OOM killer killed {attempt.oom_kills} of its processes")
     detail = "; ".join(filter(None, (detail, *(note for note in notes if note not in detail))))
@@ -154,7 +159,13 @@ def meta_to_record(meta: AttemptMeta) -> dict[str, Any]:
         "m": meta.active_deadline_ms,
         "s": meta.stop_signal,
         "i": meta.driver,
+        **({"c": meta.checks} if meta.checks else {}),
     }
+
+
+def health_to_record(key: Key, health: events.Health) -> dict[str, Any]:
+    """Return the journal record of an attempt's health."""
+    return {"k": "health", "a": key[0], "e": key[1], "s": asdict(health)}
 
 
 class SandboxCore:
@@ -232,6 +243,8 @@ class SandboxCore:
                 effects = self._renew(event, now_ns)
             case events.StopRequested():
                 effects = self._stop(event, now_ns)
+            case events.HealthReported():
+                effects = self._set_health(event)
             case events.ForgetRequested():
                 effects = self._forget(event)
             case events.ShutdownRequested():
@@ -375,6 +388,13 @@ class SandboxCore:
         callers, attempt.waiters = attempt.waiters, []
         return [events.Reply(caller, {"record": client_record(attempt)}) for caller in callers]
 
+    def _set_health(self, event: events.HealthReported) -> list[events.Effect]:
+        attempt, reply = self._attempts.get(event.key), events.Reply(event.caller, {})
+        if attempt is None or attempt.state is not AttemptState.RUNNING or attempt.health == event.health:
+            return [reply]
+        attempt.health = event.health
+        return [self._journal(health_to_record(event.key, event.health)), self._announce("health", attempt), reply]
+
     # -- stopping ---------------------------------------------------------------------------------
 
     def _stop(self, event: events.StopRequested, now_ns: int) -> list[events.Effect]:
@@ -384,7 +404,7 @@ class SandboxCore:
             if attempt.meta.allocation == event.allocation and attempt.meta.epoch <= event.epoch:
                 grace_ms = attempt.meta.grace_ms if event.grace_ms is None else event.grace_ms
                 attempt.eviction = attempt.eviction or event.eviction
-                reason = events.EVICTED if event.eviction else events.STOPPED
+                reason = events.EVICTED if event.eviction else event.reason
                 effects += self._order_stop(attempt, grace_ms, now_ns, reason)
                 newest = attempt if newest is None or attempt.meta.epoch > newest.meta.epoch else newest
         effects.append(events.Reply(event.caller, {"record": None if newest is None else client_record(newest)}))
@@ -593,7 +613,7 @@ class SandboxCore:
     def _restore(self, survivor: events.RecoveredAttempt, now_ns: int) -> list[events.Effect]:
         meta = survivor.meta
         attempt = Attempt(meta, AttemptState.RUNNING, pid=survivor.pid, unix_ms=survivor.unix_ms, adopted=True)
-        attempt.oom_kills = survivor.oom_kills
+        attempt.oom_kills, attempt.health = survivor.oom_kills, survivor.health
         attempt.timeout_at_ns = _timeout_at_ns(meta, survivor.started_ns)
         self._attempts[meta.key] = attempt
         self._floors[meta.allocation] = max(self.floor(meta.allocation), meta.epoch)

@@ -20,6 +20,8 @@ STOPPED: Final = "stopped"
 LEASE: Final = "lease"
 TIMEOUT: Final = "timeout"
 EVICTED: Final = "evicted"
+UNHEALTHY: Final = "unhealthy"
+"""A client requested the stop because a probe failed."""
 
 # Error codes of rejected requests.
 STALE_EPOCH: Final = "stale-epoch"
@@ -48,6 +50,17 @@ class ExitStatus:
     def known(self) -> bool:
         """Whether the exit code or signal is known."""
         return self.code is not None or self.signal is not None
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """The result of an attempt's probes. The agent runs them, and the sandboxer only keeps the result."""
+
+    started: bool
+    """Whether the startup probe has succeeded."""
+    ready: bool
+    failure: str = ""
+    """The last failure of any probe."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +104,16 @@ class StopRequested:
     """None means the workload's own grace period."""
     eviction: str = ""
     """The storage limit that it exceeded, if that is the reason. The attempt then counts as failed."""
+    reason: str = STOPPED
+
+
+@dataclass(frozen=True, slots=True)
+class HealthReported:
+    """A client delivered the result of a running attempt's probes."""
+
+    caller: Caller
+    key: Key
+    health: Health
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,6 +216,7 @@ Event = (
     StartRequested
     | RenewRequested
     | StopRequested
+    | HealthReported
     | ForgetRequested
     | ShutdownRequested
     | Journaled
@@ -277,7 +301,7 @@ class Reject:
 
 @dataclass(frozen=True, slots=True)
 class Announce:
-    """Publish a state change to clients and the trace. `kind` is started, stopping, oom, exited or adopted."""
+    """Publish a state change to clients and the trace. `kind` is a key of `runtime.RUN_EVENTS`."""
 
     kind: str
     sequence: int
@@ -361,6 +385,7 @@ class RecoveredAttempt:
     """The journaled reason for a stop in progress, or ""."""
     started_ns: int = 0
     """When its main process started, on the clock of `SandboxCore.step`."""
+    health: Health | None = None
 
 
 @dataclass(frozen=True, slots=True)

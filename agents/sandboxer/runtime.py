@@ -37,7 +37,14 @@ FLUSH_TIMEOUT_S: Final = 1.0
 REMOVE_RETRY_S: Final = 0.01
 REMOVE_S_MAX: Final = 10.0
 RUN_FIELDS: Final = ("allocation", "attempt", "epoch", "pid", "cgroup", "on_disconnect")
-RUN_EVENTS: Final = {"started": "start", "stopping": "stop", "exited": "exit", "adopted": "adopt", "oom": "oom"}
+RUN_EVENTS: Final = {
+    "started": "start",
+    "stopping": "stop",
+    "exited": "exit",
+    "adopted": "adopt",
+    "oom": "oom",
+    "health": "health",
+}
 
 
 def adopted_wait_status(kernel: Kernel, pid: int, pidfd: int) -> int | None:
@@ -361,7 +368,8 @@ class Runtime:
 
     def _trace(self, effect: events.Announce) -> None:
         ended = {"exit": effect.record["exit"]} if effect.kind == "exited" else {}
-        self._trace_run(RUN_EVENTS[effect.kind], effect.record, **ended)
+        health = {"ready": effect.record["health"]["ready"]} if effect.kind == "health" else {}
+        self._trace_run(RUN_EVENTS[effect.kind], effect.record, **ended, **health)
 
     def _trace_run(self, do: str, record: dict[str, Any], **more: Any) -> None:
         described = self.describe(record)

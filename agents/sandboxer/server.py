@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from agents.sandboxer.interfaces import EventLoop
 
 CLIENTS_MAX: Final = 64
+FAILURE_CHARS_MAX: Final = 512
 OUTBOX_MAX: Final = 8192
 MESSAGES_PER_WAKE: Final = 32
 STDIO_COUNT: Final = 3
@@ -109,6 +110,7 @@ class RequestHandler:
             "stop": self._stop,
             "exec": self._exec,
             "cancel": self._cancel,
+            "health": self._health,
             "list": self._list,
             "usage": self._usage,
             "forget": self._forget,
@@ -144,7 +146,13 @@ class RequestHandler:
         use_default = message.get("grace_ms") is None
         grace_ms = None if use_default else _integer(message, "grace_ms", 0, GRACE_MS_MAX)
         eviction = str(message.get("eviction", ""))[:512]
-        self._runtime.dispatch(events.StopRequested(caller, allocation, epoch, grace_ms, eviction))
+        reason = events.UNHEALTHY if message.get("reason") == events.UNHEALTHY else events.STOPPED
+        self._runtime.dispatch(events.StopRequested(caller, allocation, epoch, grace_ms, eviction, reason))
+
+    def _health(self, caller: events.Caller, message: protocol.Json) -> None:
+        failure = str(message.get("failure", ""))[:FAILURE_CHARS_MAX]
+        health = events.Health(message.get("started") is True, message.get("ready") is True, failure)
+        self._runtime.dispatch(events.HealthReported(caller, _key(message), health))
 
     def _exec(self, caller: events.Caller, message: protocol.Json) -> None:
         stdio = message.get("fds", ())

@@ -24,6 +24,7 @@ KEEP: Final = "keep"
 STOP: Final = "stop"
 NETWORKS: Final = ("", "host", "none", "bridge")
 """Empty means bridge if the node supports it, and host otherwise."""
+CHECKS_CHARS_MAX: Final = 16 << 10
 PORTS_MAX: Final = 64
 MOUNTS_MAX: Final = 128
 USER_ID_MAX: Final = 65_535
@@ -63,6 +64,8 @@ class AttemptMeta:
     stop_signal: int = SIGTERM
     """The number of the signal that asks the main process to exit."""
     driver: str = PROCESS
+    checks: str = ""
+    """The agent's description of the attempt's probes and hooks. It is only stored and handed back."""
 
     @property
     def key(self) -> Key:
@@ -158,6 +161,7 @@ def parse(fields: Any) -> Spec:
         on_disconnect=on_disconnect,
         digest=_digest(fields),
         active_deadline_ms=round((task.active_deadline_seconds or 0) * 1000),
+        checks=_checks(fields.get("checks", "")),
         stop_signal=_number({"stop_signal": SIGTERM, **fields}, "stop_signal", 1, SIGNAL_MAX),
         driver=_text({"driver": PROCESS, **fields}, "driver"),
     )
@@ -181,6 +185,12 @@ def parse(fields: Any) -> Spec:
         read_only_root=bool(fields.get("read_only_root")),
         rootfs="" if meta.driver == PROCESS else _absolute_path(fields.get("rootfs"), "rootfs"),
     )
+
+
+def _checks(value: Any) -> str:
+    if not isinstance(value, str) or len(value) > CHECKS_CHARS_MAX:
+        raise BadSpec(f"checks is not a string of at most {CHECKS_CHARS_MAX} characters")
+    return value
 
 
 def _task(value: Any) -> Task:

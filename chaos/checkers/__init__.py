@@ -83,6 +83,7 @@ from chaos.checkers.scheduler_policies import (
     disruption_budget,
     gang_atomicity,
     rollout_limits,
+    surge_limits,
 )
 from chaos.checkers.scheduler_shards import MinimalShardMovement, NoStaleOwner, OneOwnerPerShard
 from chaos.checkers.secrets import secrets_only_where_needed
@@ -153,6 +154,7 @@ CHECKERS: dict[str, Checker] = {
     "capacity-on-nodes": capacity_on_nodes,
     "disruption-budget": disruption_budget,
     "rollout-limits": rollout_limits,
+    "surge-limits": surge_limits,
     "gang-atomicity": gang_atomicity,
     "concurrency-policy": concurrency_policy,
     "freed-only-by-exit": freed_by_exit,

@@ -21,7 +21,7 @@ CLOCK_DRIFT = 0.01
 """Wall clocks may differ by `CLOCK_SKEW_S` at the start of a run, and by this much more per second."""
 CLOCK_FAULTS = ("clock-offset", "clock-drift")
 PROMOTED = "promoted"
-ROLLOUT_FIELDS = ("replicas", "unavailable_max", "ready_ms", "canary")
+ROLLOUT_FIELDS = ("replicas", "unavailable_max", "ready_ms", "canary", "surge_max")
 
 StartTimes = Mapping[tuple[str, int], float]
 """Start time by (allocation, epoch)."""
@@ -53,16 +53,18 @@ def disruption_budget(trace: Trace) -> Finding:
 
 
 class RunningAllocations:
-    """The allocations that are running according to one replica's applied changes.
+    """The allocations that are running and ready according to one replica's applied changes.
 
     Attributes:
         needed: By job, the submission that set its minimum number of running allocations.
         running: (epoch, node) by job and allocation.
+        probed: The last epoch of each allocation that was reported as unready.
     """
 
     def __init__(self) -> None:
         self.needed: dict[str, Event] = {}
         self.running: dict[str, dict[str, tuple[int, str]]] = {}
+        self.probed: dict[str, int] = {}
         self._placed: dict[str, int] = {}
         """The newest epoch of each allocation."""
         self._stopped: dict[str, int] = {}
@@ -76,7 +78,11 @@ class RunningAllocations:
             case "status":
                 for allocation, epoch, _, state in event.rows("reports", str, int, int, str):
                     surplus = epoch < self._placed.get(allocation, 0)
-                    if state == "running" and epoch > self._stopped.get(allocation, 0) and not surplus:
+                    if state == "unready":
+                        self.probed[allocation] = epoch
+                        if self.running.get(_job(allocation), {}).get(allocation, (0, ""))[0] == epoch:
+                            del self.running[_job(allocation)][allocation]
+                    elif state == "running" and epoch > self._stopped.get(allocation, 0) and not surplus:
                         self.running.setdefault(_job(allocation), {})[allocation] = epoch, event.text("node")
             case "place" if event.f.get("do") == "bind":
                 self._placed[event.text("allocation")] = event.number("epoch")
@@ -153,9 +159,7 @@ def rollout_limits(trace: Trace) -> Finding:
             elif event.k == "roll" and (rollout := rollouts.get(job)) is not None:
                 now_s = steps_s[event.number("index")]
                 skew_s = CLOCK_SKEW_S + CLOCK_DRIFT * (now_s - trace.events[0].t)
-                violation = rollout.step(
-                    event, running.running.get(job, {}), began if clocks_steady else {}, now_s, skew_s
-                )
+                violation = rollout.step(event, running, began if clocks_steady else {}, now_s, skew_s)
                 verdict.checked += "replaced" in event.f
                 if violation:
                     verdict.violated(f"{violation} (as applied by {incarnation[0]})", rollout.submitted, event)
@@ -194,22 +198,27 @@ class _Rollout:
         self._promoted = False
 
     def step(
-        self, event: Event, running: Mapping[str, tuple[int, str]], began: StartTimes, now_s: float, skew_s: float
+        self, event: Event, allocations: RunningAllocations, began: StartTimes, now_s: float, skew_s: float
     ) -> str:
         """Check a step taken at `now_s`. Return a description of the violation, or ""."""
         self._promoted = self._promoted or event.f.get("phase") == PROMOTED
         job, moved = event.text("job"), event.sequence("moved")
         stopped = [f"{job}.{ordinal}" for ordinal in event.sequence("replaced")]
-        self._replaced |= dict.fromkeys(
-            f"{job}.{ordinal}" for ordinal in event.sequence("replaced") if ordinal not in moved
-        )
+        running = allocations.running.get(job, {})
         canary, replicas = self._settings["canary"], self._settings["replicas"]
+        self._replaced |= dict.fromkeys(
+            f"{job}.{each}" for each in event.sequence("replaced") if each not in moved and each in range(replicas)
+        )
         if canary and not self._promoted and len(self._replaced) > canary:
             return f"{len(self._replaced)} of {job} were replaced for {canary} canaries before promotion"
         definitely_ready, possibly_ready = (
             [name for name, (epoch, _) in running.items() if self._is_ready(name, epoch, now_s, began, margin_s)]
             for margin_s in (skew_s, -skew_s)
         )
+        if self._settings["ready_ms"]:  # the trace does not show exactly when a new allocation passed its probes
+            new = [name for name in definitely_ready if running[name][0] > self.submitted.number("index")]
+            late = [name for name in new if allocations.probed.get(name) == running[name][0]]
+            definitely_ready = [name for name in definitely_ready if name not in late]
         left = len([name for name in possibly_ready if name not in stopped])
         if any(name in stopped for name in definitely_ready) and left < replicas - self._settings["unavailable_max"]:
             return f"{job} was left with {left} ready allocations of {replicas} at index {event.number('index')}"
@@ -217,14 +226,49 @@ class _Rollout:
 
     def _is_ready(self, name: str, epoch: int, now_s: float, began: StartTimes, margin_s: float) -> bool:
         """Return whether the allocation is ready: always for an old revision, else after `ready_ms` + `margin_s`."""
-        if int(name.rpartition(".")[2]) >= self._settings["replicas"]:
+        if int(name.rpartition(".")[2]) >= self._settings["replicas"] + self._settings["surge_max"]:
             return False
-        if epoch < self.submitted.number("index"):
+        if epoch < self.submitted.number("index") or not self._settings["ready_ms"]:
             return True
         since_s = began.get((name, epoch))
         if since_s is None:
             return margin_s < 0
         return bool(now_s - since_s >= self._settings["ready_ms"] / 1000 + margin_s)
+
+
+def surge_limits(trace: Trace) -> Finding:
+    """Check that a job with `maxSurge` has at most that many additional allocations, and that drains wait for them.
+
+    Allocations that a scale-down left over do not count. Drains are checked only if `minReadySeconds` is 0.
+    """
+    verdict = Verdict("surge-limits")
+    for incarnation, events in applied_from_start(trace, "job", "status", "place", "node", "preempt", "roll"):
+        running, submitted, live = RunningAllocations(), dict[str, Event](), dict[str, dict[str, int]]()
+        for event in events:
+            moved, job, do = running.apply(event), event.text("job"), event.f.get("do")
+            if event.k == "job":
+                submitted.pop(job, None)
+                if is_row([event.mapping("surge").get(name) for name in ROLLOUT_FIELDS], (int,) * len(ROLLOUT_FIELDS)):
+                    submitted[job] = event
+            elif do == "release" and live.get(job, {}).get(event.text("allocation")) == event.number("epoch"):
+                del live[job][event.text("allocation")]
+            elif do == "bind":
+                live.setdefault(job, {})[event.text("allocation")] = event.number("epoch")
+            if job not in submitted or not (do == "bind" or (event.k == "roll" and moved)):
+                continue
+            verdict.checked += 1
+            limits, seen = submitted[job].mapping("surge"), f"(as applied by {incarnation[0]})"
+            allowed = [f"{job}.{ordinal}" for ordinal in range(limits["replicas"] + limits["surge_max"])]
+            since = submitted[job].number("index")
+            count = sum(epoch > since or name in allowed for name, epoch in live.get(job, {}).items())
+            left = len(running.running.get(job, ()))
+            if count > len(allowed):
+                verdict.violated(
+                    f"{job} has {count} allocations of at most {len(allowed)} {seen}", submitted[job], event
+                )
+            elif moved and not limits["ready_ms"] and left < limits["replicas"] - limits["unavailable_max"]:
+                verdict.violated(f"a drain left {job} with {left} ready allocations {seen}", submitted[job], event)
+    return verdict.finding("no job has maxSurge")
 
 
 def concurrency_policy(trace: Trace) -> Finding:

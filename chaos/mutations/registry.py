@@ -187,6 +187,17 @@ ALL = (
         _REPLICA, "scheduler.state.apply.deployment", "next_step", state.next_step_by_the_clock, "rollout-limits",
     ),
     Mutation(
+        "probes-ignored",
+        "a rollout that counts running allocations instead of ready ones stops the last ones that serve",
+        _REPLICA, "scheduler.state.tables.allocations", "AttemptTable.ready_since_ms", state.ready_once_running,
+        "rollout-limits",
+    ),
+    Mutation(
+        "surge-unlimited",
+        "without maxSurge as a limit, a rollout doubles the job's use of resources",
+        _REPLICA, "scheduler.model.rollout", "_surge", state.surge_for_all, "surge-limits",
+    ),
+    Mutation(
         "rollback-to-previous",
         "after two bad releases in a row, the previous revision is broken too",
         _REPLICA, "scheduler.state.apply.deployment", "rollback_target", state.previous_revision, "rollout-limits",

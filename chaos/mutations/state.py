@@ -8,12 +8,13 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 from msgspec.structs import replace
+from numpy.typing import NDArray
 
 from cluster.sharding import Ring, position
 from scheduler.engine.rules.resources import port_key
 from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import AllocationStatus, Command, Placement, ReleaseLock
-from scheduler.model.rollout import Fleet, Step, next_step
+from scheduler.model.rollout import Fleet, Step, _surge, next_step
 from scheduler.model.types import UpdatePolicy
 from scheduler.state.apply.labels_taints import _eviction_deadlines
 from scheduler.state.apply.plan_apply import check_job
@@ -22,7 +23,7 @@ from scheduler.state.fsm import FSM
 from scheduler.state.pages import Int64s
 from scheduler.state.results import JobResult, LockResult, Result
 from scheduler.state.store import StateStore
-from scheduler.state.tables.allocations import IS_STOPPABLE, AttemptTable
+from scheduler.state.tables.allocations import IS_STOPPABLE, RUNNING_CODE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord, Revision
 from scheduler.state.tables.services import DynamicPorts, ServiceTable
 from scheduler.state.tables.sessions_locks import LockTable, SessionTable
@@ -172,6 +173,18 @@ def next_step_by_the_clock(
     """`readiness-by-wall-clock`: treat allocations whose start time is after the current timestamp as not running."""
     known = replace(fleet, since_ms=np.where(fleet.since_ms > now_ms, 0, fleet.since_ms))
     return next_step(update, known, began_ms=began_ms, promoted=promoted, now_ms=now_ms, needed=needed)
+
+
+def ready_once_running(self: AttemptTable, rows: Int64s) -> Int64s:
+    """`probes-ignored`: count an attempt as ready as soon as it runs."""
+    return np.where(self.states(rows) == RUNNING_CODE, self.started_ms.gather(rows), 0)
+
+
+def surge_for_all(
+    update: UpdatePolicy, count: int, waiting: int, passes: NDArray[np.bool_], ready: NDArray[np.bool_]
+) -> int:
+    """`surge-unlimited`: add a surge allocation for every replica that waits to be replaced."""
+    return _surge(replace(update, surge_max=count) if update.surge_max else update, count, waiting, passes, ready)
 
 
 def previous_revision(store: StateStore, job: JobRecord) -> Revision | None:

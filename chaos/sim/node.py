@@ -14,8 +14,10 @@ from typing import Any, Final
 
 from agents.agent import Agent
 from agents.data_dir import DataDir
+from agents.health.actions import Action
 from agents.logs import Chunk, Cursor
-from agents.sandboxer_client import CONNECT_TIMEOUT_S, SandboxClient, SandboxerUnavailable
+from agents.sandboxer.linux.syscalls import TICK_NS
+from agents.sandboxer_client import CONNECT_TIMEOUT_S, SandboxClient, SandboxerUnavailable, WorkloadRecord
 from agents.settings import AgentSettings
 from chaos.sim.effects import EffectStore
 from chaos.sim.loop.incarnation import INCARNATION
@@ -139,10 +141,19 @@ class SimNode:
             settings, home, tracer, lambda: self.connect(tracer),
             host=machine, read_output=_no_output, disk_is_full=lambda: self.host.disks.full,
             hooks=[Snooper(self._overheard, fetch)],
+            run_action=self._probe,
         )  # fmt: skip
         await agent.run(stop)
         tracer.emit("note", text="agent ended")
         home.close()
+
+    async def _probe(self, client: SandboxClient, record: WorkloadRecord, action: Action) -> str:
+        """Answer a probe or hook of any kind as the workload's program prescribes."""
+        workload = self.workloads().get((record.allocation, record.epoch))
+        if workload is None or workload.main is None:
+            return "connection refused"
+        age_ns = self.kernel.timers.now_ns() - workload.main.ticks * TICK_NS
+        return "unhealthy" if any(first <= age_ns < end for first, end in workload.program.unhealthy_ns) else ""
 
     async def connect(self, tracer: Tracer) -> SandboxClient:
         """Connect to the sandboxer, starting one if needed."""

@@ -47,6 +47,7 @@ TASK_FIELD_VERSIONS = {
     "terminationGracePeriodSeconds": 1,
     "activeDeadlineSeconds": 1,
     "workingDir": 2,
+    "shutdown_delay_seconds": 2,
     "image": 2,
     "imagePullPolicy": 2,
     "imagePullSecrets": 2,

@@ -147,6 +147,7 @@ class World:
         epoch: int | None = None,
         sequence: int | None = None,
         incarnation: str = "i1",
+        ready: bool = True,
     ) -> StatusResult:
         self._sequence += 1
         shown = self.state.allocation(allocation) or {}
@@ -158,6 +159,7 @@ class World:
             4242,
             f"/skerry/{allocation}",
             end,
+            ready=ready,
         )
         return self.apply(commands.ReportStatus(node or shown["node"], incarnation, (status,), self.now_ms))
 

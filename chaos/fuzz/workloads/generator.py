@@ -58,6 +58,8 @@ EVICTED_PERCENT: Final = 20
 EVICTION_TOLERATION: Final = {"key": EVICTING_TAINT.partition("=")[0], "operator": "Exists", "effect": "NoExecute"}
 ROLLOUT_PERCENT: Final = 40
 """Percentage of seeds with a rolling update."""
+PROBED_PERCENT: Final = 35
+"""Percentage of seeds that update or drain a service with probes and `maxSurge`."""
 STOPPED_SHARE: Final = 0.3
 """Fraction of unchanged affinity services that are stopped, which frees their place for others."""
 SECRET_PERCENT: Final = 30
@@ -187,6 +189,7 @@ def draw_load(profile: Profile) -> tuple[Call, ...]:
     periodic = _periodic_calls(stream(seed, "clock"), profile, end)
     overcommit = _overcommit_calls(stream(seed, "overcommit"), profile, end)
     services = _rollout_calls(stream(seed, "rolled"), profile, end)
+    services += _probed_calls(stream(seed, "probed"), profile, end)
     services += _conflict_calls(stream(seed, "rivals"), profile, end)
     services += _scaling_calls(stream(seed, "scaled"), profile, end)
     services += _affinity_calls(stream(seed, "company"), profile, end)
@@ -336,6 +339,49 @@ def _rollout_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
     if variant == "promoted":
         calls.append(_call(rng, profile, moments[2], "promote", "rolled", 3))
         calls.append(_call(rng, profile, moments[3], "submit", "rolled", 4, job=second | {"env": {"VERSION": "3"}}))
+    return calls
+
+
+def _probed_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Maybe run a service that is slow to become ready and later turns unready, then update it or drain its nodes."""
+    if rng.randrange(100) >= PROBED_PERCENT:
+        return []
+    probe = {"tcpSocket": {"port": 80}, "periodSeconds": 1, "failureThreshold": 1}
+    command = ["/bin/sim-run", "forever", "0", f"unhealthy=0-{rng.choice((300, 1_200))}"]
+    pace = {"maxSurge": rng.choice((1, 1, "50%")), "maxUnavailable": rng.choice((0, 0, 1))}
+    job = _job(rng, "probed", batch=False) | {
+        "replicas": rng.choice((1, 2, 3)),
+        "nodeSelector": {},
+        "command": [*command, *rng.choice(([], ["unhealthy=4000-5500"]))],
+        "readinessProbe": probe,
+        "strategy": {"rollingUpdate": pace},
+    }
+    if rng.random() < 0.5:
+        job |= {"startupProbe": probe | {"failureThreshold": 5}, "livenessProbe": probe | {"failureThreshold": 4}}
+    if job["terminationGracePeriodSeconds"]:
+        job["lifecycle"] = {"preStop": {"sleep": {"seconds": 1}}}
+    first_ms = rng.randint(START_MS, 3_000)
+    then_ms = min(end_ms, first_ms + rng.randint(2_500, 4_000))
+    last_ms = min(end_ms, then_ms + rng.randint(500, 4_000))
+    calls = [_call(rng, profile, first_ms, "submit", "probed", 1, job=job)]
+    variant = rng.choice(("updated", "scaled", "stopped", "unready", "killed", "drained", "drained"))
+    if variant == "drained":
+        for node in rng.sample(profile.agent_names[1:], 2):
+            calls += [
+                _call(rng, profile, then_ms, "drain", node, 10),
+                _call(rng, profile, last_ms, "uncordon", node, 11),
+            ]
+        return calls
+    second = job | {"env": {"VERSION": "2"}}
+    if variant in ("unready", "killed"):
+        second["command"] = [*command, "unhealthy=0-86400000"]
+        second |= {"livenessProbe": probe} if variant == "killed" else {}
+    calls.append(_call(rng, profile, then_ms, "submit", "probed", 2, job=second))
+    if variant == "stopped":
+        calls.append(_call(rng, profile, last_ms, "stop", "probed", 3))
+    elif variant != "updated":
+        third = second | {"replicas": rng.randint(0, 4)} if variant == "scaled" else job
+        calls.append(_call(rng, profile, last_ms, "submit", "probed", 3, job=third))
     return calls
 
 

@@ -7,6 +7,7 @@ unless an option fixes it:
 - ``forks``, ``alone``: whether it leaves a child process behind.
 - ``oom``, ``lean``: whether it runs out of memory.
 - ``quiet``: it does not write to the external store.
+- ``unhealthy=FROM-TO``: its probes fail between these ages in milliseconds. Repeatable. Otherwise they succeed.
 
 ``sleep``, ``true`` and ``false`` behave as usual, ``/bin/sim-missing`` fails to start, and any other command runs until
 it is stopped.
@@ -41,6 +42,8 @@ class Program(Struct, frozen=True):
     """When it exceeds its memory limit."""
     effect_ns: int = 0
     """Interval between writes to the external store, or 0 for no writes."""
+    unhealthy_ns: tuple[tuple[int, int], ...] = ()
+    """The ranges of its age in which probes fail."""
 
 
 def program_of(command: tuple[str, ...], rng: Random) -> Program | None:
@@ -65,6 +68,7 @@ def _draw_program(command: tuple[str, ...], rng: Random) -> Program:
     helpers = 1 if rng.random() < 0.15 else 0
     oom_ns = rng.randrange(50, 4_000) * MS_NS if rng.random() < 0.02 else FOREVER_NS
     effect_ns = EFFECT_EVERY_MS * MS_NS
+    unhealthy_ns = []
     for option in options:
         if option in (OBEYS, DIES, IGNORES):
             term, term_ns = option, 0
@@ -74,4 +78,7 @@ def _draw_program(command: tuple[str, ...], rng: Random) -> Program:
             oom_ns = 50 * MS_NS if option == "oom" else FOREVER_NS
         elif option == "quiet":
             effect_ns = 0
-    return Program(runs_ns, int(code), term, term_ns, helpers, oom_ns, effect_ns)
+        elif option.startswith("unhealthy="):
+            first, _, end = option.partition("=")[2].partition("-")
+            unhealthy_ns.append((int(first) * MS_NS, int(end) * MS_NS))
+    return Program(runs_ns, int(code), term, term_ns, helpers, oom_ns, effect_ns, tuple(unhealthy_ns))

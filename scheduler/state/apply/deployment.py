@@ -72,11 +72,6 @@ def rollout_limits(job: JobRecord) -> dict[str, int]:
     }
 
 
-def surge_limits(job: JobRecord) -> dict[str, int]:
-    """Return the limits of a job with ``maxSurge``, for the trace."""
-    return rollout_limits(job) | {"allocations_max": job.replicas + job.spec.update.surge_max}
-
-
 def rollout_status(store: StateStore, job: JobRecord, now_ms: int) -> dict[str, Any]:
     """Describe the progress of the job's rollout. A drain does not count as a rollout."""
     step = step_of(store, job, now_ms)

@@ -148,7 +148,7 @@ def _accept(
         **({"grace_s": grace_s} if (grace_s := job.spec.workload.task.termination_grace_period_seconds) else {}),
         **({"overlap": job.spec.cron.overlap} if job.spec.cron != NO_CRON else {}),
         **({"rolls": deployment.rollout_limits(job)} if job.status.rolling_out else {}),
-        **({"surge": deployment.surge_limits(job)} if job.spec.update.surge_max else {}),
+        **({"surge": deployment.rollout_limits(job)} if job.spec.update.surge_max else {}),
     })  # fmt: skip
     return JobResult(index=index, job=job.id, version=job.version, outcome=outcome, changes=(change, *rollout_events))
 

@@ -154,7 +154,7 @@ def rolled(made: TraceBuilder) -> None:
         reports = [[f"default/pair.{ordinal}", epoch, 1, "running"]]
         made.append_and_commit(ALL, [("status", {"node": "a1", "reports": reports})])
     fields |= {"version": 2, "request_id": "r13", "outcome": "replaced"}
-    terms = {"replicas": 2, "unavailable_max": 1, "ready_ms": 5_000, "canary": 1}
+    terms = {"replicas": 2, "unavailable_max": 1, "ready_ms": 5_000, "canary": 1, "surge_max": 0}
     step = {"job": "default/pair", "version": 2, "phase": "rolling", "replaced": [0]}
     made.append_and_commit(ALL, [("job", {**fields, "rolls": terms}), ("roll", step)])
 

@@ -442,7 +442,7 @@ def test_any_submission_sequence_converges_within_max_unavailable(seed: int) -> 
         ({"progressDeadlineSeconds": 4}, "minReadySeconds .5."),
         ({"kind": "batch", "minReadySeconds": 3}, "minReadySeconds has no meaning for a batch"),
         ({"strategy": {"rollingUpdate": {"maxUnavailable": "120%"}}}, "strategy.rollingUpdate.maxUnavailable"),
-        ({"strategy": {"rollingUpdate": {"maxSurge": 1}}}, "maxSurge"),
+        ({"gang": True, "strategy": {"rollingUpdate": {"maxSurge": 1}}}, "maxSurge cannot be used with a gang"),
         ({"strategy": {"rollingUpdate": {"maxUnavailable": 0}}}, "maxUnavailable"),
     ],
 )

@@ -1,0 +1,93 @@
+"""Run the action of a probe or hook against a workload: an HTTP request, a TCP connection or a command."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+import aiohttp
+
+from agents.health.probes import decode_checks
+from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
+from scheduler.model.task import ExecAction, HttpGetAction, TcpSocketAction
+
+Action = ExecAction | HttpGetAction | TcpSocketAction
+RunAction = Callable[[SandboxClient, WorkloadRecord, Action], Awaitable[str]]
+"""Run an action and return why it failed, or "". The caller sets the timeout. The simulator has its own."""
+
+HOST_NETWORK_ADDRESS: Final = "127.0.0.1"
+BODY_BYTES_MAX: Final = 10 << 10
+OUTPUT_BYTES_MAX: Final = 200
+PIPE_BYTES: Final = 64 << 10
+
+
+async def run_action(client: SandboxClient, record: WorkloadRecord, action: Action) -> str:
+    """See `RunAction`. Raises SandboxerGone."""
+    if isinstance(action, ExecAction):
+        return await _execute(client, record, action.command)
+    host = record.address or HOST_NETWORK_ADDRESS
+    port = action.port if isinstance(action.port, int) else decode_checks(record.checks).ports[action.port]
+    try:
+        if isinstance(action, HttpGetAction):
+            return await _get(action, host, port)
+        transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, host, port)
+        transport.close()
+    except (OSError, aiohttp.ClientError, ValueError) as error:
+        cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
+        reason = "connection refused" if isinstance(cause, ConnectionRefusedError) else _printable(str(cause))
+        return f"port {port}: {reason or type(cause).__name__}"
+    return ""
+
+
+async def _get(action: HttpGetAction, host: str, port: int) -> str:
+    path = action.path if action.path.startswith("/") else f"/{action.path}"
+    async with (
+        aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(force_close=True, ssl=False),
+            headers={"User-Agent": "skerry-probe"},
+            timeout=aiohttp.ClientTimeout(),
+            auto_decompress=False,
+        ) as session,
+        session.get(
+            f"{action.scheme.lower()}://{host}:{port}{path}",
+            headers=[(header.name, header.value) for header in action.http_headers],
+            allow_redirects=False,
+        ) as response,
+    ):
+        with contextlib.suppress(asyncio.IncompleteReadError):  # closing unread would reset the server's connection
+            await response.content.readexactly(BODY_BYTES_MAX)
+        return "" if 200 <= response.status < 400 else f"GET {path} returned {response.status}"
+
+
+async def _execute(client: SandboxClient, record: WorkloadRecord, command: Sequence[str]) -> str:
+    loop, output = asyncio.get_running_loop(), bytearray()
+
+    def read() -> None:
+        with contextlib.suppress(BlockingIOError):
+            output.extend(os.read(reader, PIPE_BYTES)[: OUTPUT_BYTES_MAX - len(output)])
+
+    try:
+        with contextlib.ExitStack() as stack:
+            null = stack.enter_context(open(os.devnull, "rb")).fileno()  # noqa: ASYNC230 - it never blocks
+            reader, writer = os.pipe()
+            stack.callback(os.close, reader)
+            stack.callback(os.close, writer)
+            os.set_blocking(reader, False)
+            loop.add_reader(reader, read)
+            stack.callback(loop.remove_reader, reader)
+            code = await client.exec(record.allocation, record.epoch, command, (null, writer, writer))
+            read()
+    except SandboxerRefused as error:
+        return error.message
+    except OSError as error:
+        return f"cannot run {command[0]}: {error.strerror}"
+    text = _printable(output.decode(errors="replace"))
+    return f"{command[0]} exited with code {code}{f': {text}' if text else ''}" if code else ""
+
+
+def _printable(text: str) -> str:
+    """Return text from a workload as one line without control characters."""
+    return " ".join("".join(char if char.isprintable() else " " for char in text).split())

@@ -1,0 +1,133 @@
+"""Probe the running attempts of one sandboxer connection, and prepare them for a stop.
+
+Results are stored in the sandboxer's record, which numbers them like any other change and outlives the agent. Lease
+fencing happens in the sandboxer, so nothing here can delay it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import Final
+
+import structlog
+
+from agents.health.actions import Action, RunAction
+from agents.health.probes import Checks, Kind, Prober, decode_checks
+from agents.sandboxer import events
+from agents.sandboxer_client import SandboxClient, WorkloadRecord
+from cluster.runtime.clock import WallClock
+from scheduler.model.agent_protocol import Key
+
+log = structlog.get_logger(__name__)
+
+GRACE_LEFT_S_MIN: Final = 2.0
+"""The time between SIGTERM and SIGKILL if `preStop` used up the grace period, as in Kubernetes."""
+SLEEP_S_MIN: Final = 0.001
+"""uvloop rounds timers to whole milliseconds."""
+
+
+def health_of(record: WorkloadRecord) -> events.Health:
+    """Return the last known health of an attempt."""
+    return record.health or decode_checks(record.checks).initial_health
+
+
+@dataclass(slots=True)
+class _Watched:
+    record: WorkloadRecord
+    checks: Checks
+    probing: asyncio.Task[None] | None = None
+    stopping: asyncio.Task[None] | None = None
+
+
+class HealthMonitor:
+    """Run probes, shutdown delays and `preStop` hooks as tasks of `tasks`."""
+
+    def __init__(self, client: SandboxClient, tasks: asyncio.TaskGroup, clock: WallClock, run: RunAction) -> None:
+        self._client = client
+        self._tasks = tasks
+        self._clock = clock
+        self._run = run
+        self._watched: dict[Key, _Watched] = {}
+
+    def observe(self, record: WorkloadRecord) -> None:
+        """Begin or end watching an attempt. Call this for each adopted record, and then for each event."""
+        key = (record.allocation, record.epoch)
+        watched = self._watched.get(key)
+        if watched is None:
+            if record.state == events.RUNNING and record.checks:
+                watched = self._watched[key] = _Watched(record, decode_checks(record.checks))
+                watched.probing = self._tasks.create_task(self._probe(watched))
+        elif record.state == events.RUNNING:
+            watched.record = record
+        else:
+            del self._watched[key]
+            for task in (watched.probing, watched.stopping):
+                if task is not None:
+                    task.cancel()
+
+    async def stop(self, key: Key) -> None:
+        """Stop an attempt after its shutdown delay and `preStop` hook. Does nothing if it has no `Checks`."""
+        if watched := self._watched.get(key):
+            await asyncio.wait([self._begin_stop(watched, events.STOPPED)])
+
+    def _begin_stop(self, watched: _Watched, reason: str) -> asyncio.Task[None]:
+        if watched.stopping is None:
+            was_ready = health_of(watched.record).ready
+            watched.stopping = self._tasks.create_task(self._stop(watched, reason, was_ready))
+            if watched.probing is not None:
+                watched.probing.cancel()
+        return watched.stopping
+
+    async def _stop(self, watched: _Watched, reason: str, was_ready: bool) -> None:
+        record, checks = watched.record, watched.checks
+        grace_s: float = checks.grace_s
+        if was_ready and grace_s:
+            await asyncio.sleep(checks.shutdown_delay_s)
+        if hook := checks.pre_stop:
+            began_ns = self._clock.now_ns()
+            if hook.sleep is not None:
+                await asyncio.sleep(min(hook.sleep.seconds, grace_s))
+            elif failure := await self._check(record, hook.exec or hook.http_get, grace_s):
+                log.warning("preStop hook failed", allocation=record.allocation, epoch=record.epoch, why=failure)
+            grace_s = max(grace_s - (self._clock.now_ns() - began_ns) / 1e9, min(grace_s, GRACE_LEFT_S_MIN))
+        await self._client.stop(record.allocation, record.epoch, grace_s, reason=reason)
+
+    async def _probe(self, watched: _Watched) -> None:
+        age_ns = max(0, self._clock.wall_ns() - watched.record.started_unix_ms * 1_000_000)
+        started_ns = self._clock.now_ns() - age_ns
+        prober = Prober(watched.checks, health_of(watched.record), age_ns / 1e9)
+        while kinds := prober.active():
+            loops = [self._tasks.create_task(self._repeat(watched, prober, kind, started_ns)) for kind in kinds]
+            try:
+                await asyncio.wait(loops, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                for loop in loops:
+                    loop.cancel()
+
+    async def _repeat(self, watched: _Watched, prober: Prober, kind: Kind, started_ns: int) -> None:
+        record, probe = watched.record, watched.checks.probes[kind]
+
+        def age_s() -> float:
+            return (self._clock.now_ns() - started_ns) / 1e9
+
+        while kind in prober.active():
+            await asyncio.sleep(max(SLEEP_S_MIN, prober.due_s(kind) - age_s()))
+            began_s = max(age_s(), prober.due_s(kind))
+            failure = await self._check(record, probe.http_get or probe.tcp_socket or probe.exec, probe.timeout_seconds)
+            if health := prober.record(kind, failure, began_s, age_s()):
+                reporting = self._client.set_health(record.allocation, record.epoch, health)
+                if prober.failed:
+                    log.warning("unhealthy", allocation=record.allocation, epoch=record.epoch, why=health.failure)
+                    self._tasks.create_task(reporting)  # the stop cancels this task
+                    self._begin_stop(watched, events.UNHEALTHY)
+                    return
+                await reporting
+
+    async def _check(self, record: WorkloadRecord, action: Action | None, timeout_s: float) -> str:
+        assert action is not None, "admission requires an action"
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await self._run(self._client, record, action)
+        except TimeoutError:
+            return f"timed out after {timeout_s:g} s"

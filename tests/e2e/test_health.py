@@ -1,0 +1,99 @@
+"""Probes, `preStop` and `maxSurge` with real workloads."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from tests.support.dev_cluster import Cluster
+
+pytestmark = pytest.mark.root
+
+PYTHON = "/usr/bin/python3"
+SERVER = """
+import http.server, os, signal, time
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        if self.path == "/prestop":
+            print("preStop", flush=True)
+        self.send_response(int(os.environ["STATUS"]))
+        self.send_header("Location", "http://127.0.0.1:1/")
+        self.end_headers()
+    def log_message(self, *_): pass
+signal.signal(signal.SIGTERM, lambda *_: (print("SIGTERM", flush=True), os._exit(0)))
+time.sleep(0.5)
+http.server.ThreadingHTTPServer(("", 8080), Handler).serve_forever()
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    running = Cluster(tmp_path_factory.mktemp("health") / "cluster")
+    running.start("--replicas", "1", "--agents", "2")
+    try:
+        yield running
+    finally:
+        running.json("dev", "stop")
+
+
+def submit(cluster: Cluster, job: dict[str, Any], *options: str) -> None:
+    file = cluster.directory.parent / "job.json"
+    file.write_text(json.dumps(job))
+    cluster.json("run", str(file), *options)
+
+
+def wait_for(cluster: Cluster, name: str, condition: Callable[[dict[str, Any]], Any]) -> dict[str, Any]:
+    deadline = time.monotonic() + 30
+    while not condition(shown := cluster.json("job", "show", name)):
+        assert time.monotonic() < deadline, shown
+    return shown
+
+
+def web(status: int) -> dict[str, Any]:
+    return {
+        "name": "web",
+        "command": [PYTHON, "-c", SERVER],
+        "env": {"STATUS": str(status)},
+        "startupProbe": {"tcpSocket": {"port": 8080}},
+        "readinessProbe": {"httpGet": {"port": 8080, "path": "/ready"}},
+        "lifecycle": {"preStop": {"httpGet": {"port": 8080, "path": "/prestop"}}},
+        "strategy": {"rollingUpdate": {"maxSurge": 1}},
+    }
+
+
+def test_unready_revision_never_replaces_the_ready_one(cluster: Cluster) -> None:
+    submit(cluster, web(302), "--wait")  # a redirect is a success, and is not followed
+    (before,) = cluster.json("job", "show", "web")["allocations"]
+    assert before["ready"]
+    submit(cluster, web(503))
+    old, surge = wait_for(cluster, "web", lambda job: "probe_failure" in job["allocations"][-1])["allocations"]
+    assert (old, surge["ready"]) == (before, False)
+    assert "readiness probe failed: GET /ready returned 503" in cluster.run("job", "show", "web").stdout
+    cluster.json("job", "rollback", "web")
+    assert wait_for(cluster, "web", lambda job: len(job["allocations"]) == 1)["allocations"] == [before]
+    cluster.json("stop", "web")
+    wait_for(cluster, "web", lambda job: job["state"] == "stopped")
+    assert [line.split()[-1] for line in cluster.run("logs", "web").stdout.splitlines()] == ["preStop", "SIGTERM"]
+
+
+def test_failed_liveness_probe_fails_the_attempt_even_if_the_hook_hangs(cluster: Cluster) -> None:
+    job = {
+        "name": "stuck",
+        "command": ["/bin/sleep", "600"],
+        "restartPolicy": "Never",
+        "terminationGracePeriodSeconds": 1,
+        "lifecycle": {"preStop": {"exec": {"command": ["/bin/sleep", "600"]}}},
+        "livenessProbe": {
+            "exec": {"command": ["/bin/sh", "-c", "echo deadlock; exit 3"]},
+            "failureThreshold": 1,
+            "timeoutSeconds": 20,
+        },
+    }
+    submit(cluster, job)
+    (allocation,) = wait_for(cluster, "stuck", lambda job: job["state"] == "failed")["allocations"]
+    assert allocation["exit"]["reason"] == "unhealthy"
+    assert allocation["exit"]["detail"] == "liveness probe failed: /bin/sh exited with code 3: deadlock"
