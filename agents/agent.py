@@ -386,7 +386,7 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
             connect = partial(connect_sandboxer, settings, tracer)
             images = ImageHook(data_dir.directory, settings.images)
             volumes = Volumes(data_dir.directory, settings.host_paths, settings.system_paths)
-            hooks: list[Hook] = [SecretFiles(data_dir.directory), images, volumes]
+            hooks: list[Hook] = [images, SecretFiles(data_dir.directory), volumes]
             collector = DiskCollector(data_dir.directory)
             await Agent(
                 settings,

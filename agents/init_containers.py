@@ -32,14 +32,18 @@ def split_name(name: str) -> tuple[str, str]:
 
 
 class InitFailed(Exception):
-    """An init container did not exit with status 0. The attempt ends with `reason` and this message."""
+    """An init container did not exit with status 0. The attempt ends with `reason` and this message.
 
-    def __init__(self, record: WorkloadRecord) -> None:
+    The message reaches the replicated state and the trace. With `confidential`, it does not quote the output.
+    """
+
+    def __init__(self, record: WorkloadRecord, *, confidential: bool = False) -> None:
         end = record.exit
         assert end is not None, "only an ended container can have failed"
         status = f"signal {end.signal}" if end.signal else f"code {end.code}"
         status = f"{end.reason} with {status}" if end.status_known else end.reason
-        parts = (f"init container {split_name(record.allocation)[1]}", status, end.detail, _last_output(record))
+        output = "see its logs, which may contain secrets" if confidential else _last_output(record)
+        parts = (f"init container {split_name(record.allocation)[1]}", status, end.detail, output)
         super().__init__(": ".join(filter(None, parts)))
         interrupted = end.reason in (ExitReason.STOPPED, ExitReason.LEASE, ExitReason.LOST)
         self.reason = ExitReason(end.reason) if interrupted else ExitReason.START_FAILED

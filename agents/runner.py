@@ -39,6 +39,7 @@ from agents.volumes import Volumes
 from cluster.runtime.clock import WallClock
 from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, PROGRESS_MAX, Assignment, Key
 from scheduler.model.commands import AllocationStatus
+from scheduler.model.secrets import sees_secrets
 from scheduler.model.task import Container, InitContainer
 from scheduler.model.types import ExitReason
 
@@ -263,7 +264,7 @@ class AllocRunner:
         self._progress[key] = f"init container {container.name}"
         record = await self._inits.wait(key, name)
         if record.exit is None or (record.exit.reason, record.exit.code) != (ExitReason.EXITED, 0):
-            raise InitFailed(record)
+            raise InitFailed(record, confidential=sees_secrets(assignment.workload.task))
         return True
 
     async def _prepare(self, assignment: Assignment, container: Container) -> Launch:

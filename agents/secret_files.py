@@ -1,6 +1,6 @@
 """The prestart hook that writes secret and config map volumes to a tmpfs.
 
-The files are in ``/dev/shm/skerry-NODE-RANDOM/ATTEMPT/CONTAINER/VOLUME``, because that needs no privileges. Only the
+The files are in ``/dev/shm/skerry-secrets-NODE-RANDOM/ATTEMPT/CONTAINER/VOLUME``, which needs no privileges. Only the
 agent's user can enter the top directory. A workload sees just its own volumes, as read-only bind mounts.
 """
 
@@ -34,7 +34,7 @@ class SecretFiles:
 
     def __init__(self, data_dir: Path, parent: Path = MEMORY_DIRECTORY) -> None:
         self._parent = parent
-        self._prefix = f"skerry-{hashlib.sha256(os.fsencode(data_dir.resolve())).hexdigest()[:16]}-"
+        self._prefix = f"skerry-secrets-{hashlib.sha256(os.fsencode(data_dir.resolve())).hexdigest()[:16]}-"
         self._roots = [path for path in sorted(parent.glob(f"{self._prefix}*")) if _is_private(path)]
 
     async def prestart(self, launch: Launch) -> None:

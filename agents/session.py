@@ -200,7 +200,8 @@ class Session:
         """Ask for the values of a secret or config map. Raises SessionLost if there is no response in time."""
         self._value_requests_sent += 1
         number = self._value_requests_sent
-        reply = self._value_requests[number] = asyncio.get_running_loop().create_future()
+        reply: asyncio.Future[ValuesReply] = asyncio.get_running_loop().create_future()
+        self._value_requests[number] = reply
         try:
             await self._send(replace(request, id=number))
             async with asyncio.timeout(VALUES_TIMEOUT_S):

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from chaos.checkers.base import Finding, Verdict
-from chaos.trace.events import Event
-from chaos.trace.reader import Trace
+from chaos.trace.events import Event, Trace
 
 
 def secrets_only_where_needed(trace: Trace) -> Finding:

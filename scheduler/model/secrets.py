@@ -12,6 +12,7 @@ from graphlib import TopologicalSorter
 from typing import Final, Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from scheduler.model.task import Container, EnvSource, Task, Volume
 
@@ -58,6 +59,11 @@ def needs_of(task: Task) -> dict[tuple[Kind, str], list[Need]]:
     for need in needs:
         grouped.setdefault((need.kind, need.name), []).append(need)
     return grouped
+
+
+def sees_secrets(task: Task) -> bool:
+    """Return whether any process of the task receives a secret. Only the agent sees `imagePullSecrets`."""
+    return any(kind == SECRET for kind, _ in needs_of(replace(task, image_pull_secrets=())))
 
 
 def _variable_needs(container: Container) -> Iterator[Need]:

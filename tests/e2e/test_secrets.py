@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import hashlib
 import json
@@ -18,11 +19,16 @@ import msgpack
 import pytest
 
 from agents.secret_files import MEMORY_DIRECTORY
-from tests.support.dev_cluster import COMMAND_S, Cluster
+from scheduler.model.agent_protocol import ValuesReply, ValuesRequest
+from tests.support import images
+from tests.support.dev_cluster import Cluster
+from tests.support.fake_agent import FakeAgent
 
 pytestmark = pytest.mark.root
 
 MARKER = f"marker-{os.urandom(12).hex()}".encode()
+KEY = b"\0\xff" + MARKER
+MOUNTS = [{"name": "tls", "mountPath": "/etc/tls"}, {"name": "app", "mountPath": "/etc/app"}]
 SCRIPT = """
 printf %s "$URL" | sha256sum; sha256sum </etc/tls/key; cat /etc/app/level; echo
 echo x >/etc/tls/key || echo read-only
@@ -37,7 +43,7 @@ JOB = {
         {"name": "tls", "secret": {"secretName": "db", "items": [{"key": "tls", "path": "key", "mode": 0o400}]}},
         {"name": "app", "configMap": {"name": "app"}},
     ],
-    "volumeMounts": [{"name": "tls", "mountPath": "/etc/tls"}, {"name": "app", "mountPath": "/etc/app"}],
+    "volumeMounts": MOUNTS,
     "terminationGracePeriodSeconds": 0,
 }
 
@@ -53,7 +59,7 @@ def small(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def eventually(probe: Callable[[], Any]) -> None:
-    deadline = time.monotonic() + COMMAND_S
+    deadline = time.monotonic() + 40
     while not probe():
         assert time.monotonic() < deadline
         time.sleep(0.2)
@@ -69,15 +75,21 @@ def files_with_marker(directory: Path, pattern: str = "**/*") -> list[Path]:
     found = []
     for path in directory.glob(pattern):
         try:
-            if path.is_file() and has_marker(path.read_bytes()):
+            if not path.is_symlink() and path.is_file() and has_marker(path.read_bytes()):
                 found.append(path)
         except FileNotFoundError:
             continue
     return found
 
 
+def leaks(cluster: Cluster) -> list[Path]:
+    """Return the cluster's files that have the marker, except the output of the job that prints it."""
+    files = files_with_marker(cluster.directory)
+    return [file for file in files if not file.parent.name.startswith("default_leak.0_leak@")]
+
+
 def in_memory() -> list[Path]:
-    return files_with_marker(MEMORY_DIRECTORY, "skerry-*/**/*")
+    return files_with_marker(MEMORY_DIRECTORY, "skerry-secrets-*/**/*")
 
 
 def inflated(backup: bytes) -> bytes:
@@ -91,10 +103,43 @@ def inflated(backup: bytes) -> bytes:
     return pages
 
 
+async def ask_as_another_node(cluster: Cluster, epoch: int) -> ValuesReply:
+    port = json.loads((cluster.directory / "plan.json").read_text())["replicas"][0]["links_port"]
+    stranger = FakeAgent("stranger", cpu=1)
+    try:
+        await stranger.connect(port, (cluster.directory / "link-token").read_text().strip())
+        await stranger.send(ValuesRequest("default/web.0", epoch, "secret", "db"))
+        await stranger.wait(lambda agent: agent.values)
+    finally:
+        await stranger.close()
+    return stranger.values[0]
+
+
+def run_from_private_registry(cluster: Cluster, directory: Path) -> None:
+    """Run the job as the image's user, after an init container that needs the same file."""
+    with images.Registry(directory, private=True) as registry:
+        image = registry.push(images.busybox(directory / "layout", User="1234"), "app")
+        put = ("secret", "put", "registry", "--registry", registry.address, "--username", images.USER)
+        assert cluster.run(*put, stdin=images.PASSWORD).returncode == 0
+        init = {"name": "check", "image": image, "command": ["md5sum", "/etc/tls/key"], "volumeMounts": MOUNTS}
+        fields = {"image": image, "imagePullSecrets": [{"name": "registry"}], "initContainers": [init]}
+        (directory / "image.json").write_text(json.dumps(JOB | fields | {"name": "image", "securityContext": {}}))
+        cluster.json("run", str(directory / "image.json"))
+        check_output(cluster, "image")
+
+
+def check_output(cluster: Cluster, job: str) -> None:
+    eventually(lambda: "read-only\n" in cluster.run("logs", job).stdout)
+    logs = cluster.run("logs", job).stdout
+    for content in (b"db://" + MARKER + b"@host", KEY):
+        assert hashlib.sha256(content).hexdigest() in logs
+    assert "visible-setting" in logs
+
+
 def test_secret_reaches_the_workload_and_no_file(small: Cluster, tmp_path: Path) -> None:
     job, key = tmp_path / "job.json", tmp_path / "tls"
     job.write_text(json.dumps(JOB))
-    key.write_bytes(b"\0\xff" + MARKER)
+    key.write_bytes(KEY)
     small.json("config-map", "put", "app", "level=visible-setting")
     assert "secret default/db does not exist" in small.json("job", "plan", str(job))["warnings"][0]
     assert "warning: secret default/db does not exist" in small.run("run", str(job)).stderr
@@ -102,14 +147,20 @@ def test_secret_reaches_the_workload_and_no_file(small: Cluster, tmp_path: Path)
 
     put = ("secret", "put", "db", f"password={MARKER.decode()}", "--from-file", str(key))
     assert [small.json(*put)["outcome"] for _ in range(2)] == ["created", "unchanged"]
-    eventually(lambda: "read-only\n" in small.run("logs", "web").stdout)
-    logs = small.run("logs", "web").stdout
-    for content in (b"db://" + MARKER + b"@host", key.read_bytes()):
-        assert hashlib.sha256(content).hexdigest() in logs
-    assert "visible-setting" in logs
+    check_output(small, "web")
+    run_from_private_registry(small, tmp_path)
+    [allocation] = small.json("job", "show", "web")["allocations"]
+    refused = asyncio.run(ask_as_another_node(small, allocation["epoch"]))
+    assert (refused.values, "no attempt that is assigned" in refused.error) == (None, True)
     assert small.run("secret", "show", "db", "--value", "password").stdout == MARKER.decode()
     assert "skerry job restart default/web" in small.run(*put, "more=1").stdout
     assert small.json("secret", "rm", "db", code=1)["error"]["code"] == "in-use"
+
+    init = {"name": "leak", "command": ["/bin/sh", "-c", "echo $PASSWORD; exit 1"], "env": JOB["env"]}
+    job.write_text(json.dumps({"name": "leak", "command": ["/bin/true"], "initContainers": [init]}))
+    small.json("run", str(job))
+    eventually(lambda: "init container leak: " in small.run("job", "show", "leak").stdout)
+    small.json("stop", "leak")
 
     outputs = [small.json("secret", "ls"), small.json("secret", "show", "db"), small.json("job", "show", "web")]
     outputs.append(small.json("secret", "put", "db", f"{MARKER.decode()}!=1", code=1))
@@ -120,8 +171,10 @@ def test_secret_reaches_the_workload_and_no_file(small: Cluster, tmp_path: Path)
     assert msgpack.packb(b"visible-setting") in state
     assert not has_marker(state)
     assert (small.directory / "secrets-key").read_bytes().strip() not in state
-    assert files_with_marker(small.directory) == []
-    assert len(in_memory()) == 1
+    assert leaks(small) == []
+    assert len(in_memory()) == 3
+    small.json("stop", "image")
+    eventually(lambda: len(in_memory()) == 1)
 
     (small.directory / "secrets-key").write_text("ab" * 32)
     assert "lacks key" in small.json("secret", "put", "other", "a=b", code=1)["error"]["message"]
@@ -130,5 +183,5 @@ def test_secret_reaches_the_workload_and_no_file(small: Cluster, tmp_path: Path)
     os.kill(int(pid), signal.SIGKILL)
     small.json("dev", "stop")
     assert in_memory() == []
-    assert files_with_marker(small.directory) == []
+    assert leaks(small) == []
     assert '"do":"send"' in "".join(path.read_text() for path in (small.directory / "trace").glob("*.jsonl"))

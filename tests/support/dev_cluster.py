@@ -21,11 +21,11 @@ class Cluster:
         clean = {k: v for k, v in os.environ.items() if not k.startswith("SKERRY_")}
         self.environment = clean | {"SKERRY_DIR": str(directory)}
 
-    def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+    def run(self, *arguments: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
         """Run one command to its end."""
         return subprocess.run(
             [sys.executable, "-m", "skerry", *arguments],
-            capture_output=True, text=True, timeout=COMMAND_S, env=self.environment,
+            capture_output=True, text=True, timeout=COMMAND_S, env=self.environment, input=stdin,
         )  # fmt: skip
 
     def json(self, *arguments: str, code: int = 0) -> dict[str, Any]:

@@ -26,6 +26,7 @@ from scheduler.model.agent_protocol import (
     Status,
     StatusCommitted,
     StopOrder,
+    ValuesReply,
     decode_frame,
     encode_frame,
 )
@@ -56,6 +57,7 @@ class FakeAgent:
         self.confirmed = 0
         self.committed = 0
         self.goodbye = ""
+        self.values: list[ValuesReply] = []
         self.lines: dict[str, list[str]] = {}
         self._sequence = 0
         self._number = 0
@@ -176,6 +178,8 @@ class FakeAgent:
                 self.committed = body.number
             case LogsRequest():
                 await self.send(self._output(body))
+            case ValuesReply():
+                self.values.append(body)
             case Goodbye():
                 self.goodbye = body.why
             case SessionRefused():
