@@ -20,13 +20,16 @@ from agents import fingerprint, lease
 from agents.data_dir import DataDir
 from agents.disk_pressure import DiskCollector, DiskPressure, is_full
 from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, SessionRejected, run_in_task, unwrap_group
+from agents.fingerprint import driver_labels
 from agents.health import actions
 from agents.hooks import Hook
 from agents.images.hook import ImageHook
+from agents.images.pull import missing_packages
 from agents.logs import LogFiles, LogService, ReadOutput
 from agents.reconcile import Reconciler
 from agents.reporter import Reporter, UsageTracker
 from agents.runner import AllocRunner
+from agents.sandboxer.spec import OCI
 from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerOptions, SandboxerUnavailable
 from agents.secret_files import SecretFiles
 from agents.secrets import SecretsHook
@@ -49,7 +52,7 @@ from scheduler.model.agent_protocol import (
     SessionAccepted,
     Status,
 )
-from scheduler.model.types import LEAVING, TAINTS_MAX, Taint, TaintEffect
+from scheduler.model.types import LABELS_MAX, LEAVING, TAINTS_MAX, Taint, TaintEffect
 
 log = structlog.get_logger(__name__)
 
@@ -244,10 +247,12 @@ class Agent:
         info = self._client.hello
         leaving = (Taint(LEAVING, "", TaintEffect.NO_SCHEDULE),) if self._shutting_down else ()
         pressure = self._pressure.taints(self.now_ns() / 1e9)
+        drivers = driver_labels(info.drivers[OCI], missing_packages()) if OCI in info.drivers else {}
+        labels = dict([*self._settings.labels.items(), *drivers.items()][:LABELS_MAX])
         return AgentHello(
             PROTOCOL_VERSION, self._settings.node, info.incarnation, info.boot_id, self._data_dir.cluster_id,
             self._capacity, info.isolation, info.isolation_why, self._settings.address,
-            labels=self._settings.labels, taints=(*leaving, *pressure, *self._settings.taints)[:TAINTS_MAX],
+            labels=labels, taints=(*leaving, *pressure, *self._settings.taints)[:TAINTS_MAX],
             installation=self._data_dir.installation, gpus=self._settings.gpus, pool=self._settings.pool,
         )  # fmt: skip
 

@@ -7,12 +7,13 @@ Configuration can override each value, for example to let several agents share o
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from agents.errors import BadAgentConfig
 from agents.sandboxer.cgroups.base import MEMORY_RESERVED_SHARE
-from scheduler.model.types import Capacity
+from agents.sandboxer.spec import RUNC_MISSING
+from scheduler.model.types import OCI_LABEL, Capacity
 
 PIDS_SHARE = 2
 """Workloads may use 1/N of the machine's PIDs."""
@@ -120,3 +121,11 @@ def _read_text(path: Path) -> str:
         return path.read_text(encoding="ascii").strip()
     except OSError:
         return ""
+
+
+def driver_labels(reason: str, missing_packages: Sequence[str]) -> dict[str, str]:
+    """Return the node's driver labels, from why the oci driver is unavailable and the missing image tools."""
+    if reason and RUNC_MISSING not in reason:
+        return {OCI_LABEL: "unavailable"}
+    packages = [*(["runc"] if reason else []), *missing_packages]
+    return {OCI_LABEL: "-".join(["install", *packages]) if packages else "true"}

@@ -3,18 +3,27 @@
 Two sandboxers, one without user namespaces, alternately start the same program in each network mode. Latency runs from
 the request to the response, which follows a successful exec. CPU time covers the sandboxer, the workload's init and the
 program until they exit.
+
+A second table compares the drivers with ``docker run -d``, each starting ``sleep`` on a bridge network. The image holds
+only BusyBox and is already unpacked. Supervision memory is the growth in PSS and page tables of the sandboxer and all
+its helper processes, per running workload.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
+import re
 import shutil
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 from agents.sandboxer.linux import uids
 from agents.sandboxer_client import SandboxerOptions, launch
@@ -28,9 +37,9 @@ STARTS = 10
 class Node:
     """One sandboxer."""
 
-    def __init__(self, numbers: str) -> None:
+    def __init__(self, numbers: str, suffix: str = "") -> None:
         self.directory = Path(tempfile.mkdtemp(prefix="skerry-bench-"))
-        name = f"bench{os.getpid()}{'u' if numbers else 'd'}"
+        name = f"bench{os.getpid()}{'u' if numbers else 'd'}{suffix}"
         options = SandboxerOptions(node=name, cluster="bench", users=numbers)
         failed = launch(self.directory, options)
         if failed:
@@ -54,6 +63,19 @@ class Node:
         fields = Path(f"/proc/{self.client.hello['pid']}/stat").read_text().rpartition(")")[2].split()
         return sum(int(ticks) for ticks in fields[11:15]) * 1000 / os.sysconf("SC_CLK_TCK")
 
+    def supervision_bytes(self) -> int:
+        """PSS and page tables of the sandboxer and its descendants, except for the workloads themselves."""
+        workloads = {record["pid"] for record in self.client.ask("list")["records"]}
+        total, pending = 0, [self.client.hello["pid"]]
+        while pending:
+            pid = pending.pop()
+            if pid not in workloads:
+                with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                    text = Path(f"/proc/{pid}/smaps_rollup").read_text() + Path(f"/proc/{pid}/status").read_text()
+                    total += sum(map(int, re.findall(r"^(?:Pss|VmPTE):\s+(\d+)", text, re.MULTILINE))) << 10
+                    pending += map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
+        return total
+
     def end(self) -> None:
         """Leave nothing."""
         self.client.ask("shutdown", stop_workloads=True)
@@ -61,9 +83,59 @@ class Node:
         shutil.rmtree(self.directory)
 
 
+def docker(*arguments: str, data: bytes | None = None) -> str:
+    return subprocess.run(["docker", *arguments], input=data, capture_output=True, check=True).stdout.decode().strip()
+
+
+@contextlib.contextmanager
+def busybox_image() -> Iterator[tuple[str, str]]:
+    """Yield the same image as a directory and as a Docker image."""
+    with tempfile.TemporaryDirectory(prefix="skerry-bench-") as directory:
+        shutil.copy("/bin/busybox", f"{directory}/sleep")
+        Path(directory).chmod(0o755)
+        image = docker("import", "-", data=subprocess.check_output(["tar", "-cC", directory, "."]))
+        try:
+            yield directory, image
+        finally:
+            if containers := docker("ps", "--all", "--quiet", "--filter", f"ancestor={image}").split():
+                docker("rm", "--force", *containers)
+            docker("rmi", image)
+
+
+def compare_drivers(count: int) -> None:
+    """Start `count` workloads with each driver and with Docker, in turns, and print the table."""
+    with contextlib.ExitStack() as stack:
+        rootfs, image = stack.enter_context(busybox_image())
+        nodes = {}
+        for driver in ("process", "oci"):
+            nodes[driver] = Node("", driver)
+            stack.callback(nodes[driver].end)
+        starts: dict[str, Callable[[str], dict[str, Any]]] = {
+            "process": lambda name: nodes["process"].client.start(name, "sleep", "3600"),
+            "oci": lambda name: nodes["oci"].client.start(name, "/sleep", "3600", driver="oci", rootfs=rootfs),
+            "docker run -d": lambda _: {"state": docker("run", "-d", image, "/sleep", "3600") and "running"},
+        }
+        taken: dict[str, list[float]] = {kind: [] for kind in starts}
+        for number in range(count + 1):
+            for kind, start in starts.items():
+                began = time.perf_counter_ns()
+                record = start(f"b/sleep.{number}")
+                taken[kind].append((time.perf_counter_ns() - began) / 1e6)
+                if record["state"] != "running":
+                    raise SystemExit(f"{kind}: {record}")
+            if not number:  # the first round loads code and makes the bridge
+                before = {kind: node.supervision_bytes() for kind, node in nodes.items()}
+        print("| start with | p50 ms | p95 ms | supervision MB per workload |")
+        for kind, (_, *values) in taken.items():
+            memory = f"{(nodes[kind].supervision_bytes() - before[kind]) / count / 1e6:.2f}" if kind in nodes else ""
+            p95 = statistics.quantiles(values, n=20, method="inclusive")[-1]
+            print(f"| {kind} | {statistics.median(values):.1f} | {p95:.1f} | {memory} |")
+
+
 def main(arguments: list[str]) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=20)
+    parser.add_argument("--workloads", type=int, default=30, help="per row of the second table; 0 omits it")
     options = parser.parse_args(arguments)
     nodes = {"without": Node(uids.OFF), "with": Node("")}
     keys = [(network, which) for network in NETWORKS for which in nodes]
@@ -85,6 +157,8 @@ def main(arguments: list[str]) -> None:
     for key, values in taken.items():
         p95 = statistics.quantiles(values, n=20)[-1]
         print(f"| {key[0]} | {key[1]} | {statistics.median(values):.2f} | {p95:.2f} | {used[key] / len(values):.2f} |")
+    if options.workloads:
+        compare_drivers(options.workloads)
 
 
 if __name__ == "__main__":

@@ -36,6 +36,7 @@ CAPABILITIES: Final = {
 """The capabilities that a workload may have in its user namespace, with their numbers. It is Docker's default set."""
 PROCESS: Final = "process"
 OCI: Final = "oci"
+RUNC_MISSING: Final = "install the package runc and restart the sandboxer"
 SIGTERM: Final = 15
 SIGNAL_MAX: Final = 64
 

@@ -33,7 +33,7 @@ from scheduler.explain.reasons import (
 )
 from scheduler.jobspec.affinity import RESERVED_PREFIX
 from scheduler.model.resources import RESOURCES, STORAGE, requests_of
-from scheduler.model.types import ALL_POOLS, NodeTerm, ResolvedJob, format_taint, job_id
+from scheduler.model.types import ALL_POOLS, OCI_LABEL, NodeTerm, ResolvedJob, format_taint, job_id
 from scheduler.model.units import format_cpu, format_memory
 from scheduler.planner import gang
 from scheduler.state import views
@@ -346,6 +346,13 @@ def _nearest(
     return {"node": view.names[slot], "change": "; ".join(changes)}
 
 
+def _enable_images(node: str, label: str) -> str:
+    """Say how a node with this value of `OCI_LABEL` becomes able to run images."""
+    if label.startswith("install-"):
+        return f"install {' and '.join(label.split('-')[1:])} on {node} and restart its sandboxer, to run images"
+    return f"enable images on {node}: its agent must run as root, and its sandboxer.log says what else is missing"
+
+
 def _gpus_enough(state: FSM, view: ClusterView, request: PlacementRequest) -> Mask:
     """Return a mask of the nodes whose GPUs would suffice if all were free."""
     unused = replace(view, gpus=state.store.nodes.gpus.total(len(view)))
@@ -400,6 +407,9 @@ def _changes(state: FSM, view: ClusterView, request: PlacementRequest, slot: int
         pool = filters.pool_of(view, slot)
         changes.append(f"add a node to pool {request.pool}, or move the job to pool {pool}, which contains {node}")
     for label in filters.labels_missing(view, request, slot):
+        if label[0] == OCI_LABEL:
+            changes.append(_enable_images(node, state.store.nodes.entries[slot].all_labels().get(OCI_LABEL, "")))
+            continue
         text = filters.format_labels([label])
         own = label[0].startswith(RESERVED_PREFIX)
         changes.append(f"remove the selector {text}, which cannot be set on {node}" if own else f"label {node} {text}")

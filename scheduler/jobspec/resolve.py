@@ -46,6 +46,7 @@ from scheduler.model.types import (
     EXTENDED_MAX,
     GANG_MAX,
     JOB_FILE_BYTES_MAX,
+    OCI_LABEL,
     RESOURCE_PATTERN,
     UNITS_MAX,
     Limits,
@@ -261,7 +262,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         policy,
         backoff,
         spec.priority,
-        tuple(sorted(spec.node_selector.items())),
+        _node_selector(spec.node_selector, workload.task),
         spec.tolerations,
         resolve_rules(spec),
         resolve_update(spec),
@@ -283,6 +284,12 @@ def resolve(spec: JobSpec) -> ResolvedJob:
             field="",
         )
     return job
+
+
+def _node_selector(given: dict[str, str], task: Task) -> tuple[tuple[str, str], ...]:
+    """Add the label of the driver that the task needs."""
+    has_image = any(container.image for container in (task, *task.init_containers))
+    return tuple(sorted((given | {OCI_LABEL: "true"} if has_image else given).items()))
 
 
 def _task(spec: JobSpec) -> Task:

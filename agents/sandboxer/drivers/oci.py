@@ -34,7 +34,7 @@ from agents.sandboxer.drivers.base import ExecConfig, SpawnConfig
 from agents.sandboxer.linux import identity, network, syscalls
 from agents.sandboxer.linux.namespaces import GO, SyncSocket
 from agents.sandboxer.linux.uids import BLOCK_SIZE
-from agents.sandboxer.spec import ROOT, Task
+from agents.sandboxer.spec import ROOT, RUNC_MISSING, Task
 
 RUNC_TIMEOUT_S: Final = 30
 SMOKE_TIMEOUT_S: Final = 10.0
@@ -273,7 +273,7 @@ def probe(runc: str, shared: process.SharedResources, uid_base: int, data_dir: s
     path = shutil.which(runc) or shutil.which(runc, path=process.DEFAULT_PATH)
     program = process.build_init_elf(platform.machine())
     if path is None:
-        return None, f"{runc} was not found; install the package runc and restart the sandboxer"
+        return None, f"{runc} was not found; {RUNC_MISSING}"
     if program is None:
         return None, f"the architecture {platform.machine()} is not supported"
     driver = OciDriver(path, shared)

@@ -17,6 +17,7 @@ import sys
 import tempfile
 import time
 import unittest
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -44,9 +45,9 @@ class Client:
         self.events: list[dict[str, Any]] = []
         self.hello = self.ask("hello", protocol=protocol.PROTOCOL_VERSION)
 
-    def ask(self, op: str, **fields: Any) -> dict[str, Any]:
+    def ask(self, op: str, fds: Sequence[int] = (), **fields: Any) -> dict[str, Any]:
         self.number += 1
-        protocol.send(self.sock, protocol.encode({"op": op, "id": self.number, **fields}))
+        protocol.send(self.sock, protocol.encode({"op": op, "id": self.number, **fields}), fds)
         while True:
             message = protocol.receive(self.sock)
             assert message is not None, "the sandboxer closed the connection"
@@ -270,6 +271,22 @@ class Conformance(unittest.TestCase):
                 bystander.wait()
                 with contextlib.suppress(OSError):
                     os.rmdir(other)
+
+    def test_an_image_runs_in_its_cgroup_is_adopted_and_can_be_entered(self) -> None:
+        assert self.client.hello["drivers"]["oci"] == "", self.client.hello
+        image = Path(tempfile.mkdtemp(dir=self.directory))
+        shutil.copy("/bin/busybox", image / "sh")
+        script = "echo up; mkfifo /go; read _ </go; x=.; while :; do x=$x$x; done"
+        record = self.client.start("d/image.0", "/sh", "-c", script, driver="oci", rootfs=str(image), network="none")
+        os.kill(self.client.hello["pid"], signal.SIGKILL)
+        wait(lambda: not alive(self.client.hello["pid"]), "the sandboxer died")
+        self.launch()
+        argv = ["/sh", "-c", "until [ -p /go ]; do sleep 0.05; done; echo >/go"]
+        with open(os.devnull, "rb+") as null:
+            answer = self.client.ask("exec", [null.fileno()] * 3, allocation="d/image.0", epoch=1, argv=argv)
+        assert answer["ok"], answer
+        assert self.client.exit_of("d/image.0")["reason"] == "oom"
+        assert Path(record["output"], "stdout").read_text() == "up\n"
 
 
 def main(arguments: list[str]) -> int:

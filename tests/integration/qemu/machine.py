@@ -27,6 +27,7 @@ KERNEL_PACKAGE = "linux-image-cloud-amd64"
 PYTHON = Path("/usr/bin/python3.11")
 STDLIB = Path("/usr/lib/python3.11")
 BUSYBOX = Path("/bin/busybox")
+RUNC = Path("/usr/sbin/runc")
 APPLETS = ("sh", "mount", "cat", "ls", "mkdir", "rmdir", "sleep", "poweroff", "echo", "grep", "true", "kill", "touch")
 LEFT_OUT = (
     *(
@@ -44,11 +45,15 @@ LEFT_OUT = (
     *("asyncio", "concurrent", "curses", "dbm", "distutils", "email", "html", "http", "msilib", "multiprocessing"),
     *("sqlite3", "venv", "wsgiref", "xml", "xmlrpc", "mailbox.py", "pdb.py", "pydoc.py", "doctest.py"),
 )
-RECIPE = 5
+RECIPE = 6
 """Raise when the base image is made differently."""
 
 INIT = """#!/bin/sh
 export PATH=/bin:/sbin:/usr/bin
+if [ ! -d /new ]; then  # pivot_root refuses to leave the initramfs itself
+  mkdir /new; mount --bind / /new; cd /new; mount --move . /; exec /bin/busybox chroot . /init
+fi
+/bin/busybox insmod /overlay.ko
 mount -t proc proc /proc; mount -t sysfs sys /sys; mount -t devtmpfs dev /dev; mount -t tmpfs tmp /tmp
 mount -t cgroup2 none /sys/fs/cgroup
 echo "BOOTED $(cat /proc/uptime)"
@@ -77,7 +82,7 @@ def run(command: list[str], **more: Any) -> str:
 def kernel() -> Path:
     """The kernel image of the newest Debian cloud kernel; fetched once."""
     kept = sorted(cache().glob("vmlinuz-*"), key=lambda path: path.stat().st_mtime)
-    if kept:
+    if kept and (cache() / "overlay.ko").exists():
         return kept[-1]
     depends = run(["apt-cache", "depends", KERNEL_PACKAGE])
     found = re.search(r"Depends: (linux-image-\S+)", depends)
@@ -88,6 +93,8 @@ def kernel() -> Path:
         [package] = Path(directory).glob("*.deb")
         run(["dpkg-deb", "-x", str(package), f"{directory}/tree"])
         [image] = Path(directory, "tree/boot").glob("vmlinuz-*")
+        [module] = Path(directory, "tree").rglob("overlay.ko*")
+        module.rename(cache() / "overlay.ko")
         target = cache() / image.name
         image.rename(target)
     return target
@@ -105,9 +112,9 @@ def archive(directory: Path, target: Path) -> None:
 
 
 def base_image() -> Path:
-    """Busybox, Python and its standard library; built once for each version of them."""
+    """Busybox, runc, Python and its standard library; built once for each version of them."""
     digest = hashlib.sha256(repr((RECIPE, INIT, APPLETS)).encode())
-    for file in (PYTHON, BUSYBOX):
+    for file in (PYTHON, BUSYBOX, RUNC, cache() / "overlay.ko"):
         digest.update(file.read_bytes())
     target = cache() / f"base-{digest.hexdigest()[:16]}.cpio.gz"
     if target.exists():
@@ -120,8 +127,10 @@ def base_image() -> Path:
         for applet in APPLETS:
             (root / "bin" / applet).symlink_to("busybox")
         shutil.copy(PYTHON, root / "usr/bin/python3.11")
+        shutil.copy(RUNC, root / "sbin")
+        shutil.copy(cache() / "overlay.ko", root)
         shutil.copytree(STDLIB, root / STDLIB.relative_to("/"), ignore=shutil.ignore_patterns(*LEFT_OUT))
-        for library in libraries([PYTHON, *sorted((STDLIB / "lib-dynload").glob("*.so"))]):
+        for library in libraries([PYTHON, RUNC, *sorted((STDLIB / "lib-dynload").glob("*.so"))]):
             place = root / library.relative_to("/")
             place.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(library, place)
@@ -209,7 +218,7 @@ def listen(machine: subprocess.Popen[bytes], deadline: float, say: Any) -> tuple
 
 def missing_tools() -> list[str]:
     """Packages to install first."""
-    programs = {"qemu-system-x86_64": PACKAGES[0], "cpio": PACKAGES[2]}
+    programs = {"qemu-system-x86_64": PACKAGES[0], "cpio": PACKAGES[2], str(RUNC): "runc"}
     missing = [package for program, package in programs.items() if shutil.which(program) is None]
     missing += [PACKAGES[1]] if not BUSYBOX.exists() else []
     missing += [PACKAGES[3]] if not PYTHON.exists() else []

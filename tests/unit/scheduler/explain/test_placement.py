@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 
+from agents.fingerprint import driver_labels
+from agents.sandboxer.spec import RUNC_MISSING
 from scheduler.explain.placement import check_feasible, explain, why_not_placed
 from scheduler.model.commands import SetNodeTaints
 from scheduler.model.types import Exit, ExitReason, Taint, TaintEffect
@@ -237,3 +239,24 @@ def test_huge_requests_do_not_overflow_the_distance() -> None:
     world = World("a1")
     world.register("a2", memory=1 << 60)
     assert check_feasible(world.state, job(memory_bytes=(1 << 60) + 1))["nearest"]["node"] == "a2"  # type: ignore[index]
+
+
+@pytest.mark.parametrize(
+    ("reason", "packages", "change"),
+    [
+        ("", ["umoci"], "install umoci on a1"),
+        (f"runc was not found; {RUNC_MISSING}", ["skopeo"], "install runc and skopeo on a1"),
+        ("it needs full isolation", [], "its agent must run as root"),
+    ],
+)
+@pytest.mark.parametrize("fields", ["image: redis", "command: [x]\ninitContainers: [{name: a, image: redis}]"])
+def test_image_is_placed_only_on_a_node_with_the_driver(
+    reason: str, packages: list[str], change: str, fields: str
+) -> None:
+    world = World()
+    world.register("a1", labels=driver_labels(reason, packages))
+    world.submit(job(node_selector=resolve(parse_job(f"name: web\n{fields}")).node_selector))
+    assert world.schedule().placed == ()
+    assert change in of(world)["nearest"]["change"]
+    world.register("a2", labels=driver_labels("", []))
+    assert len(world.schedule().placed) == 1
