@@ -5,8 +5,8 @@ the request to the response, which follows a successful exec. CPU time covers th
 program until they exit.
 
 A second table compares the drivers with ``docker run -d``, each starting ``sleep`` on a bridge network. The image holds
-only BusyBox and is already unpacked. Supervision memory is the growth in PSS and page tables of the sandboxer and all
-its helper processes, per running workload.
+only BusyBox and is already unpacked. Supervision memory is the growth in PSS (without mapped files) and page
+tables of the sandboxer and all its helper processes, per running workload.
 """
 
 from __future__ import annotations
@@ -72,7 +72,9 @@ class Node:
             if pid not in workloads:
                 with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                     text = Path(f"/proc/{pid}/smaps_rollup").read_text() + Path(f"/proc/{pid}/status").read_text()
-                    total += sum(map(int, re.findall(r"^(?:Pss|VmPTE):\s+(\d+)", text, re.MULTILINE))) << 10
+                    total += (
+                        sum(map(int, re.findall(r"^(?:Pss_Anon|Pss_Shmem|VmPTE):\s+(\d+)", text, re.MULTILINE))) << 10
+                    )
                     pending += map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
         return total
 
@@ -84,7 +86,7 @@ class Node:
 
 
 def docker(*arguments: str, data: bytes | None = None) -> str:
-    return subprocess.run(["docker", *arguments], input=data, capture_output=True, check=True).stdout.decode().strip()
+    return subprocess.check_output(["docker", *arguments], input=data or b"").decode().strip()  # noqa: S603, S607
 
 
 @contextlib.contextmanager
@@ -93,7 +95,7 @@ def busybox_image() -> Iterator[tuple[str, str]]:
     with tempfile.TemporaryDirectory(prefix="skerry-bench-") as directory:
         shutil.copy("/bin/busybox", f"{directory}/sleep")
         Path(directory).chmod(0o755)
-        image = docker("import", "-", data=subprocess.check_output(["tar", "-cC", directory, "."]))
+        image = docker("import", "-", data=subprocess.check_output(["tar", "-cC", directory, "."]))  # noqa: S603, S607
         try:
             yield directory, image
         finally:

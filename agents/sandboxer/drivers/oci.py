@@ -64,14 +64,17 @@ class Container:
         """Read the PIDs from the launcher, or raise its error as OSError."""
         created = os.read(self.creating, process.REPORT_BYTES_MAX)
         if not created:
-            with contextlib.suppress(BlockingIOError):
-                if reason := process.parse_exec_report(os.read(self.report, process.REPORT_BYTES_MAX)):
-                    raise OSError(reason)
-            raise OSError("the launcher of runc was killed")
+            raise OSError(self.failure() or "the launcher of runc was killed")
         self._close("creating")
         self.init_pid, self.pid = json.loads(created)
         self.init_pidfd = os.pidfd_open(self.init_pid)
         self.pidfd = os.pidfd_open(self.pid)
+
+    def failure(self) -> str | None:
+        """Consume the launcher's report, and return the error in it, if any."""
+        with contextlib.suppress(BlockingIOError):
+            return process.parse_exec_report(os.read(self.report, process.REPORT_BYTES_MAX))
+        return None
 
     def allow_exec(self) -> None:
         """Let the launcher start the container."""
@@ -307,7 +310,7 @@ def _smoke_run(container: Container) -> None:
         container.allow_exec()
         while (stat := syscalls.process_stat(container.pid)) is None or stat.zombie or stat.name != "smoke":
             if stat is None or stat.zombie or time.monotonic() > deadline:
-                raise OSError("its program did not start")
+                raise OSError(container.failure() or "its program did not start")
             time.sleep(SMOKE_POLL_S)
     finally:
         container.abort()

@@ -9,6 +9,7 @@ import pytest
 from agents.fingerprint import driver_labels
 from agents.sandboxer.spec import RUNC_MISSING
 from scheduler.explain.placement import check_feasible, explain, why_not_placed
+from scheduler.jobspec.resolve import load_job
 from scheduler.model.commands import SetNodeTaints
 from scheduler.model.types import Exit, ExitReason, Taint, TaintEffect
 from tests.support.scheduler_world import BAD, GIB, MIB, OK, STOPPED, World, job
@@ -255,7 +256,7 @@ def test_image_is_placed_only_on_a_node_with_the_driver(
 ) -> None:
     world = World()
     world.register("a1", labels=driver_labels(reason, packages))
-    world.submit(job(node_selector=resolve(parse_job(f"name: web\n{fields}")).node_selector))
+    world.submit(job(node_selector=load_job(f"name: web\n{fields}").node_selector))
     assert world.schedule().placed == ()
     assert change in of(world)["nearest"]["change"]
     world.register("a2", labels=driver_labels("", []))
