@@ -86,11 +86,12 @@ class World:
         storage: int = 0,
         extended: dict[str, int] | None = None,
         pool: str = "default",
+        labels: dict[str, str] | None = None,
     ) -> NodeResult:
         capacity = Capacity(cpu, memory, pids, storage, extended or {})
         command = commands.RegisterNode(
             node, incarnation, boot, capacity, "full", "", "10.0.0.1", self.now_ms,
-            installation=installation, gpus=gpus, pool=pool,
+            installation=installation, gpus=gpus, pool=pool, labels=labels or {},
         )  # fmt: skip
         return self.apply(command)
 

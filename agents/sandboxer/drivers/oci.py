@@ -302,12 +302,12 @@ def probe(runc: str, shared: process.SharedResources, uid_base: int, data_dir: s
 
 
 def _smoke_run(container: Container) -> None:
-    deadline = time.monotonic() + SMOKE_TIMEOUT_S
     try:
         if not select.select([container.creating], [], [], SMOKE_TIMEOUT_S)[0]:
             raise OSError("runc create timed out")
         container.finish_creation()
         container.allow_exec()
+        deadline = time.monotonic() + SMOKE_TIMEOUT_S
         while (stat := syscalls.process_stat(container.pid)) is None or stat.zombie or stat.name != "smoke":
             if stat is None or stat.zombie or time.monotonic() > deadline:
                 raise OSError(container.failure() or "its program did not start")
