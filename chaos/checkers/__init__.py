@@ -86,6 +86,7 @@ from chaos.checkers.scheduler_policies import (
     surge_limits,
 )
 from chaos.checkers.scheduler_shards import MinimalShardMovement, NoStaleOwner, OneOwnerPerShard
+from chaos.checkers.scheduler_volumes import local_volumes
 from chaos.checkers.secrets import secrets_only_where_needed
 
 _RULES = (
@@ -150,6 +151,7 @@ CHECKERS: dict[str, Checker] = {
     "capacity": capacity,
     "virtual-ips": virtual_ips,
     "quota": quota,
+    "local-volumes": local_volumes,
     "placeable": placeable,
     "capacity-on-nodes": capacity_on_nodes,
     "disruption-budget": disruption_budget,

@@ -165,6 +165,11 @@ ALL = (
         _REPLICA, "scheduler.state.apply.plan_apply", "check_quota", state.quota_unchecked, "quota",
     ),
     Mutation(
+        "volumes-not-rechecked",
+        "two jobs can both be planned while a volume is free, so its node and writer must be rechecked at commit",
+        _REPLICA, "scheduler.state.apply.plan_apply", "check_volumes", state.volumes_unchecked, "local-volumes",
+    ),
+    Mutation(
         "gang-not-rechecked",
         "a partly placed gang blocks other gangs; only the check at commit shows whether all members still fit",
         _REPLICA, "scheduler.state.apply.plan_apply", "check_gang", state.gang_unchecked, "gang-atomicity",

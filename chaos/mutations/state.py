@@ -72,6 +72,11 @@ def quota_unchecked(store: StateStore, job: JobRecord) -> Rejection | None:
     return None
 
 
+def volumes_unchecked(store: StateStore, job: JobRecord, ordinal: int, node: str) -> Rejection | None:
+    """`volumes-not-rechecked`: commit a placement without rechecking its local volumes."""
+    return None
+
+
 def gang_unchecked(store: StateStore, job: JobRecord, members: object, check: object) -> Rejection | None:
     """`gang-not-rechecked`: commit a gang without rechecking that all its members fit."""
     return None

@@ -24,7 +24,7 @@ import signal
 import struct
 import time
 import warnings  # noqa: F401 - os.execvpe imports it, when the standard library may be out of reach
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from stat import S_ISDIR
 from typing import Final, NoReturn
 
@@ -196,12 +196,10 @@ def run_main(
         syscalls.set_oom_score(oom_score(config.memory_request_bytes))
         if shared.features.namespaces:
             _enter_namespaces(config, progress)
-            defaults = {"HOME": filesystem.SCRATCH, "TMPDIR": "/tmp"}  # noqa: S108 - the workload's own
         else:
             progress.step = "setting up its file system"
             _check_needs_no_mounts(config)
             os.chdir(config.directory)
-            defaults = {"HOME": config.directory, "TMPDIR": f"{config.directory}/{TEMPORARY}"}
         progress.step = "setting limits"
         set_rlimits(shared, config.address_space_bytes)
         progress.step = "opening its files"
@@ -225,7 +223,7 @@ def run_main(
             progress.step = f"entering workingDir {config.task.working_dir[:200]!r}"
             os.chdir(config.task.working_dir)
         progress.step = f"executing {config.task.command[0]!r}"
-        os.execvpe(config.task.command[0], config.task.command, defaults | config.env)  # noqa: S606
+        os.execvpe(config.task.command[0], config.task.command, config.env)  # noqa: S606
     except BaseException as error:
         with contextlib.suppress(OSError):
             os.write(report, json.dumps({"why": progress.failure(error)}).encode()[:REPORT_BYTES_MAX])
@@ -419,6 +417,9 @@ class ProcessDriver:
         Raises:
             OSError: The namespaces or processes could not be created. Nothing is left behind.
         """
+        home = filesystem.SCRATCH if self._features.namespaces else config.directory
+        temporary = f"/{TEMPORARY}" if self._features.namespaces else f"{home}/{TEMPORARY}"
+        config = replace(config, env={"HOME": home, "TMPDIR": temporary, **config.env})
         gate_read, gate_write = os.pipe2(os.O_CLOEXEC)
         report_read, report_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         child = Child(0, -1, 0, -1, report_read, gate_write, context_of(config).encode())

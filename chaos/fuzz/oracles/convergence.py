@@ -17,12 +17,14 @@ from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, PASSWORD, Call, pla
 from chaos.sim.os.kernel import Workload
 from chaos.sim.profile import EVICTING_TAINT, SPECIAL_TAINT, NodeProfile
 from scheduler.model.resources import capacity_fields
+from scheduler.model.task import has_local_volumes
 from scheduler.model.types import OUT_OF_SERVICE, AllocationState, NodeState, format_taint
 from scheduler.state import FSM
 from scheduler.state.apply.preemption import valid_nominations_on
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import Registration
+from scheduler.state.tables.volumes import claims_of
 
 AttemptKey = tuple[str, int]
 """(allocation, epoch)."""
@@ -165,6 +167,11 @@ def _fits(state: FSM, record: JobRecord, entry: Registration, node: str) -> bool
     if not entry.is_schedulable:
         return False
     if record.spec.pool not in (entry.pool, "all"):
+        return False
+    if has_local_volumes(record.spec.workload.task) and all(
+        state.store.volumes.rule(claims_of(record.spec.workload, ordinal)).objection(node)
+        for ordinal in record.pending.ready()
+    ):
         return False
     labels = entry.all_labels()
     if any(labels.get(key) != value for key, value in record.spec.node_selector):

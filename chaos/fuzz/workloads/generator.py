@@ -66,6 +66,8 @@ SECRET_PERCENT: Final = 30
 """Percentage of seeds with a job that uses a secret."""
 PASSWORD: Final = "simulated-password"  # noqa: S105
 """The value that the job must receive."""
+VOLUME_PERCENT: Final = 25
+"""Percentage of seeds with jobs that compete for a local volume."""
 SCALED_PERCENT: Final = 25
 """Percentage of seeds in which several clients scale one service concurrently."""
 DEVICES: Final = (None, None, None, ("gpu", "0.5"), ("gpu", "1"), (FPGA, 1))
@@ -209,6 +211,7 @@ def draw_load(profile: Profile) -> tuple[Call, ...]:
     _choose_nodes(profile, calls)
     calls += _eviction_calls(stream(seed, "evicted"), profile, calls, end)
     calls += _defrag_calls(stream(seed, "cramped"), profile, end)
+    calls += _volume_calls(stream(seed, "volumes"), profile, end)
     calls += _secret_calls(stream(seed, "secret"), profile, end)
     calls = [_draw_replace(seed, call) for call in calls + preemption]
     return tuple(sorted(_assign_namespaces(profile, calls), key=lambda call: (call.at_ms, call.request)))
@@ -421,6 +424,24 @@ def _secret_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
         _call(rng, profile, put_ms, "put-secret", "login", 1),
         _call(rng, profile, submit_ms, "submit", "private", 1, job=job),
     ]
+
+
+def _volume_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Maybe submit two writers and a reader of one local volume at once, then update or stop the writers."""
+    if rng.randrange(100) >= VOLUME_PERCENT:
+        return []
+    at_ms, calls = rng.randint(START_MS, end_ms - 4_000), list[Call]()
+    for name in ("writer-a", "writer-b", "reader"):
+        job = _job(rng, name, batch=False) | {"replicas": 1, "nodeSelector": {}}
+        job["volumes"] = [{"name": "data", "local": {"name": "shared"}}]
+        job["volumeMounts"] = [{"name": "data", "mountPath": "/data", "readOnly": name == "reader"}]
+        calls.append(_call(rng, profile, at_ms, "submit", name, 1, job=job))
+        then_ms = rng.randint(at_ms + 1_000, end_ms)
+        if rng.random() < 0.5:
+            calls.append(_call(rng, profile, then_ms, "submit", name, 2, job=job | {"env": {"VERSION": "2"}}))
+        elif rng.random() < 0.5:
+            calls.append(_call(rng, profile, then_ms, "stop", name, 3))
+    return calls
 
 
 def _scaling_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:

@@ -28,7 +28,9 @@ def full_run() -> TraceBuilder:
     made.submit(ALL, "default/ring", "r7")
     refused = {"ring": 1, "ring_now": 1, "owner": "n1"}
     planned(made, "refuse", "default/ring.0", **refused)
-    planned(made, "bind", "default/ring.0", ring=1, ring_now=2, owner="n1", owner_then="n1")
+    planned(
+        made, "bind", "default/ring.0", ring=1, ring_now=2, owner="n1", owner_then="n1", volumes={"default/data": True}
+    )
     planned(made, "release", "default/ring.0")
     surplus_stopped(made)
     gang(made)

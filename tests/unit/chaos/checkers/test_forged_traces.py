@@ -303,6 +303,11 @@ def virtual_ips_overlap(made: TraceBuilder) -> None:
     first(made, "address", "n2")["count"] = 3
 
 
+def volume_removed_in_use(made: TraceBuilder) -> None:
+    bind = first(made, "place", "n2", do="bind", allocation="default/ring.0")
+    made.insert("n2", "volume", bind, do="remove", index=bind["index"], volume="default/data")
+
+
 def placed_after_the_jobs_stop(made: TraceBuilder) -> None:
     submitted = last(made, "job", "n2", do="submit", job="default/web")
     made.insert("n2", "job", submitted, do="stop", index=submitted["index"], job="default/web")
@@ -587,6 +592,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (holder_refused, "lock-exclusive"),
     (release_refused, "locks-linearizable"),
     (done_again, "session-request-once"),
+    (volume_removed_in_use, "local-volumes"),
     (both_displaced, "disruption-budget"),
     (all_replaced, "rollout-limits"),
     (canaries_passed_by, "rollout-limits"),
@@ -792,6 +798,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "capacity": lambda line: line["k"] == "place",
     "quota": lambda line: line["k"] == "namespace",
     "virtual-ips": lambda line: line["k"] == "address",
+    "local-volumes": lambda line: "volumes" in line,
     "placeable": lambda line: line["k"] == "place",
     "capacity-on-nodes": lambda line: line["k"] == "run",
     "disruption-budget": lambda line: line["k"] == "preempt",

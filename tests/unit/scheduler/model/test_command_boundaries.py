@@ -97,6 +97,7 @@ def cluster() -> tuple[World, list[commands.Command]]:
         commands.RemoveObject("config-map", "default", "web", False, 0),
         commands.SetPool("default", 200, 100, now),
         commands.RemovePool("default", now),
+        commands.RemoveVolume("default", "data"),
         commands.PutService(ServiceSpec(name="web", selector={"app": "web"}, ports=(ServicePort(port=80),))),
         commands.RemoveService("default", "web"),
         commands.StartRuns((commands.Run("default/cron", 1, now),), now),

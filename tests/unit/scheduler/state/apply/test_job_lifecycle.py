@@ -267,6 +267,7 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
         commands.EndSessions(("1-1",), "expired", 1),
         commands.Once("1-1", 1, commands.ReleaseLock("lock", 1)),
         commands.RemovePool("gone", 1),
+        commands.RemoveVolume("default", "gone"),
         commands.RemoveService("default", "gone"),
         commands.RemoveNode("a9", 1),
         commands.SetNamespace("gone", {}, ("cpu",), 0, 1),
