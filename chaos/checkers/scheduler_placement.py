@@ -18,7 +18,7 @@ from scheduler.model.catalog import DYNAMIC_PORTS
 
 Fields = dict[str, Any]
 
-APPLIED_KINDS = ("job", "status", "place", "node", "preempt", "roll", "pool", "namespace", "address")
+APPLIED_KINDS = ("job", "volume", "status", "place", "node", "preempt", "roll", "pool", "namespace", "address")
 """Event kinds that a replica traces when it applies an entry."""
 
 _QUOTAS = {"cpu_millicores": "cpu", "memory_bytes": "memory"}

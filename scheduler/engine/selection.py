@@ -88,7 +88,7 @@ class NodePicker:
         """Assumptions for capacity that is only nominated or reserved."""
         self._table = table
         self._within = within
-        """Additional filters. They apply only to requests with workload rules."""
+        """Additional filters."""
         self._job = job
         self._request = request
         rows_before = table.rows_built
@@ -97,7 +97,7 @@ class NodePicker:
         self._on_devices = request.gpu_thousandths > 0 and not self._entry.profile.scores_gpus
         """Whether the row must be adjusted for free GPUs."""
         self._preferred = self._entry.static.preferred
-        self._has_rules = table.has_workload_rules(request)
+        self._has_rules = bool(within) or table.has_workload_rules(request)
         self._count = len(table.view)
         self.setup_cost = _SETUP_COST + (
             _NEW_ROW_COST * (table.rows_built - rows_before) if self._count > _SMALL_CLUSTER_NODES else 0

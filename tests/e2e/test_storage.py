@@ -1,0 +1,75 @@
+"""Volumes and storage limits on a real cluster, with Debian's PostgreSQL and nginx."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.dev_cluster import COMMAND_S, EXAMPLES, Cluster
+
+pytestmark = pytest.mark.root
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    cluster = Cluster(tmp_path_factory.mktemp("storage") / "cluster")
+    try:
+        cluster.start("--replicas=1", "--agents=2", "--host-path=/etc/nginx", "--host-path=/var/www")
+        yield cluster
+    finally:
+        cluster.run("dev", "stop")
+
+
+def until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + COMMAND_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+
+
+def batch(cluster: Cluster, tmp_path: Path, name: str, script: str, code: int, **fields: Any) -> str:
+    """Run a batch job to its end, and return what the command printed."""
+    file = tmp_path / "job.json"
+    job = {"name": name, "kind": "batch", "backoffLimit": 0, "command": ["/bin/sh", "-ec", script], **fields}
+    file.write_text(json.dumps(job))
+    ran = cluster.run("run", str(file), "--wait")
+    assert ran.returncode == code, ran.stdout + ran.stderr + cluster.run("logs", name).stderr
+    return ran.stdout + ran.stderr
+
+
+def test_database_outlives_its_job_until_the_volume_is_removed(nodes: Cluster, tmp_path: Path) -> None:
+    nodes.json("run", str(EXAMPLES / "storage/postgres.yaml"))
+    until(lambda: "ready to accept connections" in nodes.run("logs", "postgres").stderr)
+    assert nodes.json("volume", "rm", "postgres", code=1)["error"]["code"] == "volume-in-use"
+    nodes.json("stop", "postgres")
+    volume = {
+        "volumes": [{"name": "data", "local": {"name": "postgres"}}],
+        "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+        "securityContext": {"runAsUser": 1000, "fsGroup": 2000},
+    }
+    batch(nodes, tmp_path, "next", "echo >> /data/PG_VERSION; [ $(stat -c %u:%g /data/base) = 999:2000 ]", 0, **volume)
+    [listed] = nodes.json("volume", "ls")["volumes"]
+    files = nodes.directory / listed["node"] / "volumes"
+    assert (files / "local/default/postgres/data/PG_VERSION").exists()
+    nodes.json("volume", "rm", "postgres")
+    until(lambda: not (files / "local/default/postgres").exists() and not (files / "trash").exists())
+
+
+def test_stock_nginx_gives_its_directories_to_its_worker_user(nodes: Cluster) -> None:
+    nodes.json("run", str(EXAMPLES / "storage/nginx.yaml"), "--wait")
+    until(lambda: list(nodes.directory.glob("a*/volumes/empty/*/state/lib/uwsgi")))
+    [body] = nodes.directory.glob("a*/volumes/empty/*/state/lib/body")
+    assert body.stat().st_uid % 65_536 == 33  # www-data
+    nodes.json("stop", "nginx")
+    until(lambda: not body.exists())
+
+
+def test_exceeding_ephemeral_storage_fails_the_attempt_with_the_reason(nodes: Cluster, tmp_path: Path) -> None:
+    limit = {"limits": {"ephemeral-storage": "1Mi"}}
+    said = batch(nodes, tmp_path, "big", "head -c 3M /dev/urandom > /var/tmp/big; sleep 600", 1, resources=limit)
+    assert "evicted: it exceeded its ephemeral-storage of 1Mi" in said

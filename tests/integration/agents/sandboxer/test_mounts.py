@@ -1,0 +1,70 @@
+"""What a workload sees of the file system, and who it is, under both drivers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agents.hooks import Launch
+from agents.sandboxer.spec import Mount
+from tests.integration.agents.sandboxer.test_isolation import said_by
+from tests.integration.sandbox_rig import Rig, assignment, both_drivers
+
+pytestmark = pytest.mark.root
+
+
+async def run(rig: Rig, script: str, *mounts: Mount, epoch: int = 1, **spec: Any) -> str:
+    """Return the script's output, or why it did not start."""
+    launch = Launch.of(assignment("m/w.0", "/bin/sh", "-c", script, epoch=epoch))
+    launch.mounts += mounts
+    launch.spec |= spec
+    await rig.client.start(launch.assignment, launch=launch)
+    record = await rig.exited("m/w.0", epoch)
+    assert record.exit is not None
+    return record.exit.detail or said_by(record)
+
+
+async def test_process_sees_only_system_directories_and_private_temporary_ones(rig: Rig, tmp_path: Path) -> None:
+    script = f"""for path in /root /var/log /etc/shadow {tmp_path} /proc/1/root/root; do [ -e $path ] && echo $path
+        done; for path in /tmp /var/tmp /run $HOME /usr /etc /; do mkdir $path/own 2>/dev/null && echo $path; done
+        id -un; getent hosts $(hostname) >/dev/null && echo resolves"""
+    for epoch in (1, 2):
+        said = await run(rig, script, epoch=epoch, user={"uid": 4321, "gid": 4321})
+        assert said.split() == ["/tmp", "/var/tmp", "/run", "/scratch", "skerry", "resolves"]
+
+
+@both_drivers
+async def test_root_can_chown_and_drop_privileges_unless_capabilities_are_dropped(rig: Rig, shared: Path) -> None:
+    script = "touch /v/f; chown 33:33 /v/f && setpriv --reuid 33 grep CapEff /proc/self/status"
+    assert (await run(rig, script, Mount(str(shared), "/v"))).split() == ["CapEff:", "0" * 16]
+    assert (shared / "f").stat().st_uid == rig.client.hello.uid_base + 33
+    assert "not permitted" in await run(rig, "chown 34 /v/f", Mount(str(shared), "/v"), epoch=2, capabilities=[])
+    said = await run(rig, "id -u; id -G", epoch=3, user={"uid": 7, "gid": 8, "groups": [9]})
+    assert said.split() == ["7", "8", "9"]
+
+
+@both_drivers
+async def test_nested_read_only_and_file_mounts(rig: Rig, shared: Path, tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("text")
+    mounts = (
+        Mount(str(shared), "/a/b", sub_path="new/inner"),
+        Mount(str(shared), "/a", read_only=True),
+        Mount(str(tmp_path), "/etc/app.conf", sub_path="file"),
+    )
+    (shared / "b").mkdir()
+    said = await run(rig, "cat /etc/app.conf; touch /a/b/written; touch /a/refused", *mounts)
+    assert said.startswith("text")
+    assert "Read-only file system" in said
+    assert (shared / "new/inner/written").exists()
+
+
+@both_drivers
+async def test_planted_symlinks_do_not_reach_the_node(rig: Rig, shared: Path, tmp_path: Path) -> None:
+    (shared / "out").symlink_to(tmp_path)
+    (shared / "magic").symlink_to(f"/proc/1/root{tmp_path}")
+    assert "out of the volume" in await run(rig, "true", Mount(str(shared), "/v", sub_path="out/made"))
+    for epoch, link in ((2, "out"), (3, "magic")):
+        await run(rig, "true", Mount(str(shared), "/v"), Mount(str(shared), f"/v/{link}/made"), epoch=epoch)
+    assert not (tmp_path / "made").exists()

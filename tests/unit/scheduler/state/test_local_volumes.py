@@ -1,0 +1,154 @@
+"""Local volumes: binding, pinning, the single writer, removal and validation."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from agents.sandboxer.spec import CAPABILITIES
+from scheduler.errors import JobFileError
+from scheduler.explain.placement import explain
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.jobspec.storage import DEFAULT_CAPABILITIES
+from scheduler.model import commands
+from scheduler.model.types import ResolvedJob
+from scheduler.sessions.desired_state import DesiredStateTracker
+from scheduler.state.apply import plan_apply
+from scheduler.state.fsm import FSM
+from tests.unit.chaos.checkers.test_against_fsm import Told
+
+REMOVE = commands.RemoveVolume("default", "data")
+
+
+def user(name: str, *, read_only: bool = False, each: bool = False, **more: Any) -> ResolvedJob:
+    volumes = [{"name": "v", "local": {"name": "data", "per_allocation": each}}]
+    mounts = [{"name": "v", "mountPath": "/data", "readOnly": read_only}]
+    return resolve_object({"name": name, "command": ["x"], "volumes": volumes, "volumeMounts": mounts, **more})
+
+
+def bound_to_a2() -> Told:
+    world = Told("a1", "a2", "a3")
+    world.submit(user("db"))
+    assert world.plan(world.at("default/db.0", "a2")).placed
+    world.runs("default/db.0")
+    return world
+
+
+def reason(world: Told, name: str) -> str:
+    return str((explain(world.state, f"default/{name}", world.now_ms) or {})["reason"])
+
+
+def test_second_writer_waits_for_the_first_and_then_runs_on_its_node() -> None:
+    world = bound_to_a2()
+    world.submit(user("other"))
+    assert not world.schedule().placed
+    assert "default/db.0 is writing to volume default/data" in reason(world, "other")
+    world.stop("db")
+    assert [each.code for each in world.plan(world.at("default/other.0", "a2")).refused] == ["volumes"]
+    world.ends("default/db.0")
+    assert [each.code for each in world.plan(world.at("default/other.0", "a1")).refused] == ["volumes"]
+    assert world.schedule().placed
+    assert world.formatted("default/other.0")["node"] == "a2"
+    assert world.finding("local-volumes").result == "holds"
+
+
+@pytest.mark.parametrize(("node", "read_only"), [("a2", False), ("a1", True)])
+def test_checker_finds_a_second_writer_or_node(monkeypatch: pytest.MonkeyPatch, node: str, read_only: bool) -> None:
+    monkeypatch.setattr(plan_apply, "check_volumes", lambda *_: None)
+    world = bound_to_a2()
+    world.submit(user("other", read_only=read_only))
+    world.plan(world.at("default/other.0", node))
+    assert world.finding("local-volumes").result == "violated"
+
+
+def test_readers_join_the_writer_on_its_node() -> None:
+    world = bound_to_a2()
+    world.submit(user("backup", read_only=True, replicas=2))
+    assert len(world.schedule().placed) == 2
+    assert {world.formatted(f"default/backup.{n}")["node"] for n in range(2)} == {"a2"}
+
+
+def test_allocation_is_not_replaced_elsewhere_and_keeps_its_volume_on_a_lost_node() -> None:
+    world = bound_to_a2()
+    world.lose("a2")
+    assert not world.schedule().placed
+    assert world.apply(REMOVE).code == "volume-in-use"
+
+
+def test_blocked_allocation_does_not_hold_up_the_others_of_its_job() -> None:
+    world = Told("a1", "a2")
+    world.submit(user("db", each=True, replicas=2))
+    world.plan(world.at("default/db.0", "a1"), world.at("default/db.1", "a2"))
+    world.cordon("a1")
+    world.ends("default/db.0")
+    world.ends("default/db.1")
+    world.now_ms += 60_000
+    assert [each[0] for each in world.schedule().placed] == ["default/db.1"]
+    assert "volume default/data-0 is on a1; uncordon a1" in reason(world, "db")
+    assert world.apply(commands.RemoveVolume("default", "data-0")).code == "volume-in-use"
+
+
+def test_pinned_allocation_preempts_only_on_its_node() -> None:
+    world = bound_to_a2()
+    world.stop("db")
+    world.ends("default/db.0")
+    whole = {"resources": {"requests": {"cpu": "4"}}}
+    world.submit(resolve_object({"name": "low", "command": ["x"], "replicas": 3, **whole}))
+    world.schedule()
+    world.submit(user("urgent", priority=10))
+    world.schedule()
+    assert [each.node for each in world.state.nominations().values()] == ["a2"]
+
+
+def test_volume_outlives_its_job_and_a_snapshot_until_it_is_removed() -> None:
+    world = bound_to_a2()
+    world.stop("db")
+    world.ends("default/db.0")
+    world.apply(commands.Collect(world.now_ms + 1, 0, 10, world.now_ms + 1))
+    assert world.state.job("default/db") is None
+    restored = FSM()
+    restored.restore(world.state.index, world.state.term, world.state.freeze().chunks())
+    world.state = restored
+    assert [(row.volume, row.node) for row in restored.store.volumes.named] == [("default/data", "a2")]
+
+    connected = DesiredStateTracker(restored, "a2", 1)
+    connected.next()
+    removal = (("default/data", world.apply(REMOVE).index),)
+    assert connected.has_changes()
+    for tracker in (connected, DesiredStateTracker(restored, "a2", 1)):
+        desired = tracker.next()
+        assert desired is not None
+        assert desired.removed_volumes == removal
+    assert world.apply(REMOVE).code == "no-such-volume"
+
+
+MOUNT = {"name": "v", "mountPath": "/data"}
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"replicas": 2}, "cannot all write"),
+        ({"gang": True}, "gang"),
+        ({"volumes": [{"name": "v"}]}, "exactly one source"),
+        ({"volumes": [{"name": "v", "emptyDir": {}}] * 2}, "another volume is called"),
+        ({"volumes": [{"name": "v", "emptyDir": {"sizeLimit": "big"}}]}, "sizeLimit"),
+        ({"volumes": [{"name": "v", "hostPath": {"path": "/srv/../etc"}}]}, "must not contain"),
+        ({"volumeMounts": [MOUNT | {"name": "w"}]}, "no volume w"),
+        ({"volumeMounts": [MOUNT, MOUNT | {"mountPath": "/data/"}]}, "another volume is mounted"),
+        ({"volumeMounts": [MOUNT | {"mountPath": "//proc/sys"}]}, "nothing can be mounted"),
+        ({"initContainers": [{"name": "i", "command": ["x"], "volumeMounts": [MOUNT | {"name": "w"}]}]}, "no volume"),
+        ({"securityContext": {"runAsNonRoot": True}}, "would run as root"),
+        ({"securityContext": {"capabilities": {"add": ["SYS_ADMIN"]}}}, "cannot have"),
+        ({"securityContext": {"capabilities": {"drop": ["CHWON"]}}}, "not a capability"),
+        ({"resources": {"requests": {"ephemeral-storage": "2Gi"}, "limits": {"ephemeral-storage": "1Gi"}}}, "1Gi"),
+    ],
+)
+def test_invalid_storage_or_security_context_is_rejected(fields: dict[str, Any], message: str) -> None:
+    with pytest.raises(JobFileError, match=message):
+        user("db", **fields)
+
+
+def test_validation_allows_the_capabilities_that_the_sandboxer_grants() -> None:
+    assert set(DEFAULT_CAPABILITIES) == set(CAPABILITIES)
