@@ -9,16 +9,16 @@
 
 x-common: &common
   image: ${SKERRY_IMAGE:-skerry:local}
-  pull_policy: never             # built once, by the proxy service, on which all others depend
+  pull_policy: never             # built once, by the credentials service, on which all others depend
   init: true                     # reaps what workloads leave behind, and passes signals on
   stop_grace_period: 20s
 
 x-environment: &environment
   SKERRY_CLUSTER_NAME: compose
-  SKERRY_SECURITY_LINK_TOKEN_FILE: /run/skerry/link-token
-  SKERRY_SECURITY_API_TOKEN_FILE: /run/skerry/token
+  SKERRY_SECURITY_TLS_DIR: /run/skerry     # a volume of its own for each container
   SKERRY_TRACE_DIR: /var/lib/skerry/trace
-  SUPERVISOR_LISTEN: 0.0.0.0:7300          # for kill and pause faults; needs the API token
+  SUPERVISOR_LISTEN: 0.0.0.0:7300          # for kill and pause faults
+  SUPERVISOR_TOKEN_FILE: /run/skerry/supervisor-token
   SKERRY_RAFT_ELECTION_TIMEOUT_MS: "300"   # containers share the machine with health checks
 
 x-check: &check                  # see docker/health.py for what each one means
@@ -41,7 +41,6 @@ x-replica: &replica
 x-replica-environment: &replica-environment
   <<: *environment
   SKERRY_REPLICA_DATA_DIR: /var/lib/skerry/data/replica
-  SKERRY_SECURITY_SECRETS_KEY_FILE: /run/skerry-keys/secrets-key   # on a volume that only replicas mount
   SKERRY_REPLICA_LISTEN_LINKS: 0.0.0.0:7100
   SKERRY_REPLICA_LISTEN_API: 0.0.0.0:7200
 
@@ -52,6 +51,9 @@ x-agent: &agent
   # Workloads get cgroups and namespaces of their own: the agent makes them, so it needs what `docker run` withholds.
   cap_add: [SYS_ADMIN, NET_ADMIN, SYS_PTRACE]
   security_opt: ["seccomp=unconfined", "apparmor=unconfined"]
+  healthcheck:
+    <<: *check
+    test: ["CMD", "health", "node", "n1:7100", "n2:7100", "n3:7100"]
 
 x-agent-environment: &agent-environment
   <<: *environment
@@ -69,7 +71,7 @@ services:
       SKERRY_REPLICA_ID: n1
       SKERRY_REPLICA_PEERS: n1=n1:7100,n2=proxy:7112,n3=proxy:7113
     ports: ["127.0.0.1:${SKERRY_PORT_N1-7201}:7200"]
-    volumes: ["credentials:/run/skerry", "trace:/var/lib/skerry/trace", "n1:/var/lib/skerry/data", "keys:/run/skerry-keys"]
+    volumes: ["n1-credentials:/run/skerry", "trace:/var/lib/skerry/trace", "n1:/var/lib/skerry/data"]
   n2:
     <<: *replica
     environment:
@@ -77,7 +79,7 @@ services:
       SKERRY_REPLICA_ID: n2
       SKERRY_REPLICA_PEERS: n1=proxy:7121,n2=n2:7100,n3=proxy:7123
     ports: ["127.0.0.1:${SKERRY_PORT_N2-7202}:7200"]
-    volumes: ["credentials:/run/skerry", "trace:/var/lib/skerry/trace", "n2:/var/lib/skerry/data", "keys:/run/skerry-keys"]
+    volumes: ["n2-credentials:/run/skerry", "trace:/var/lib/skerry/trace", "n2:/var/lib/skerry/data"]
   n3:
     <<: *replica
     environment:
@@ -85,7 +87,7 @@ services:
       SKERRY_REPLICA_ID: n3
       SKERRY_REPLICA_PEERS: n1=proxy:7131,n2=proxy:7132,n3=n3:7100
     ports: ["127.0.0.1:${SKERRY_PORT_N3-7203}:7200"]
-    volumes: ["credentials:/run/skerry", "trace:/var/lib/skerry/trace", "n3:/var/lib/skerry/data", "keys:/run/skerry-keys"]
+    volumes: ["n3-credentials:/run/skerry", "trace:/var/lib/skerry/trace", "n3:/var/lib/skerry/data"]
 
   a1:
     <<: *agent
@@ -94,10 +96,7 @@ services:
       SKERRY_AGENT_ID: a1
       SKERRY_AGENT_ADDRESS: a1
       SKERRY_AGENT_REPLICAS: proxy:7211,proxy:7212,proxy:7213
-    healthcheck:
-      <<: *check
-      test: ["CMD", "health", "node", "a1", "n1:7200", "n2:7200", "n3:7200"]
-    volumes: ["credentials:/run/skerry", "trace:/var/lib/skerry/trace", "a1:/var/lib/skerry/data"]
+    volumes: ["a1-credentials:/run/skerry", "trace:/var/lib/skerry/trace", "a1:/var/lib/skerry/data"]
   a2:
     <<: *agent
     environment:
@@ -105,10 +104,7 @@ services:
       SKERRY_AGENT_ID: a2
       SKERRY_AGENT_ADDRESS: a2
       SKERRY_AGENT_REPLICAS: proxy:7221,proxy:7222,proxy:7223
-    healthcheck:
-      <<: *check
-      test: ["CMD", "health", "node", "a2", "n1:7200", "n2:7200", "n3:7200"]
-    volumes: ["credentials:/run/skerry", "trace:/var/lib/skerry/trace", "a2:/var/lib/skerry/data"]
+    volumes: ["a2-credentials:/run/skerry", "trace:/var/lib/skerry/trace", "a2:/var/lib/skerry/data"]
   a3:
     <<: *agent
     environment:
@@ -116,10 +112,7 @@ services:
       SKERRY_AGENT_ID: a3
       SKERRY_AGENT_ADDRESS: a3
       SKERRY_AGENT_REPLICAS: proxy:7231,proxy:7232,proxy:7233
-    healthcheck:
-      <<: *check
-      test: ["CMD", "health", "node", "a3", "n1:7200", "n2:7200", "n3:7200"]
-    volumes: ["credentials:/run/skerry", "trace:/var/lib/skerry/trace", "a3:/var/lib/skerry/data"]
+    volumes: ["a3-credentials:/run/skerry", "trace:/var/lib/skerry/trace", "a3:/var/lib/skerry/data"]
   a4:
     <<: *agent
     environment:
@@ -127,10 +120,7 @@ services:
       SKERRY_AGENT_ID: a4
       SKERRY_AGENT_ADDRESS: a4
       SKERRY_AGENT_REPLICAS: proxy:7241,proxy:7242,proxy:7243
-    healthcheck:
-      <<: *check
-      test: ["CMD", "health", "node", "a4", "n1:7200", "n2:7200", "n3:7200"]
-    volumes: ["credentials:/run/skerry", "trace:/var/lib/skerry/trace", "a4:/var/lib/skerry/data"]
+    volumes: ["a4-credentials:/run/skerry", "trace:/var/lib/skerry/trace", "a4:/var/lib/skerry/data"]
 
   agent:                          # any number more: docker-compose up -d --scale agent=2
     <<: *agent
@@ -138,36 +128,63 @@ services:
     environment:
       <<: *agent-environment      # its name is its container's
       SKERRY_AGENT_REPLICAS: n1:7100,n2:7100,n3:7100
-    healthcheck:
-      <<: *check
-      test: ["CMD-SHELL", "health node $$HOSTNAME n1:7200 n2:7200 n3:7200"]
+      SKERRY_SECURITY_TLS_DIR: /var/lib/skerry/data/tls
+      JOIN_TOKEN_FILE: /run/skerry-join/token   # written by `cli`
+      SUPERVISOR_LISTEN: ""
     # Its data needs a volume too: image layers cannot be stacked on the container's own overlay file system.
-    volumes: ["credentials:/run/skerry", "trace:/var/lib/skerry/trace", "/var/lib/skerry/data"]
+    volumes: ["join:/run/skerry-join:ro", "trace:/var/lib/skerry/trace", "/var/lib/skerry/data"]
 
-  proxy:
+  credentials:                    # creates the CA, gives each container only its own credentials, and exits
     <<: *common
     build:
       context: .
       dockerfile: docker/Dockerfile
       args:
         BASE_IMAGE: ${BASE_IMAGE:-python:3.11-slim-bookworm}
-    command: skerry chaos proxy --listen 0.0.0.0:8474 --proxies /etc/skerry/proxies.json --trace /var/lib/skerry/trace
+    command: python -m skerry.dev.credentials /run/skerry compose n1,n2,n3 a1,a2,a3,a4
+    network_mode: none
+    cap_drop: [ALL]
+    read_only: true
+    volumes:
+      - ca:/run/skerry/ca
+      - client-credentials:/run/skerry/client
+      - proxy-credentials:/run/skerry/proxy
+      - n1-credentials:/run/skerry/n1
+      - n2-credentials:/run/skerry/n2
+      - n3-credentials:/run/skerry/n3
+      - a1-credentials:/run/skerry/a1
+      - a2-credentials:/run/skerry/a2
+      - a3-credentials:/run/skerry/a3
+      - a4-credentials:/run/skerry/a4
+
+  proxy:
+    <<: *common
+    command: >-
+      skerry chaos proxy --listen 0.0.0.0:8474 --allow-clear-text --token-file /run/skerry/chaos-token
+      --proxies /etc/skerry/proxies.json --trace /var/lib/skerry/trace
+    depends_on:
+      credentials: {condition: service_completed_successfully}
     cap_drop: [ALL]
     read_only: true
     security_opt: ["no-new-privileges:true"]
     healthcheck:
       <<: *check
       test: ["CMD", "health", "proxy"]
-    volumes: ["credentials:/run/skerry", "trace:/var/lib/skerry/trace"]
+    volumes: ["proxy-credentials:/run/skerry:ro", "trace:/var/lib/skerry/trace"]
 
   cli: &client
     <<: *common
-    command: sh -c "until skerry status; do sleep 1; done; cat /etc/skerry/ready.txt; exec sleep infinity"
+    command: >-
+      sh -c "until skerry status; do sleep 1; done; cd /run/skerry-join;
+      until [ -s token ]; do skerry tls token create --uses 1000 --ttl 8760h >new 2>/dev/null && mv new token; done;
+      cat /etc/skerry/ready.txt; exec sleep infinity"
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
     environment:
       SKERRY_ADDRESS: n1:7200,n2:7200,n3:7200
       SKERRY_TOKEN_FILE: /run/skerry/token
+      SKERRY_CA_FILE: /run/skerry/ca.pem
+      SKERRY_ALLOW_CLEAR_TEXT: "true"   # for the chaos proxy and the dashboard, which have tokens of their own
       SKERRY_CHAOS_API: http://proxy:8474
       SKERRY_SUPERVISORS: n1=n1:7300,n2=n2:7300,n3=n3:7300,a1=a1:7300,a2=a2:7300,a3=a3:7300,a4=a4:7300
     depends_on:                   # so that `up -d` returns when the cluster is ready
@@ -179,7 +196,7 @@ services:
       a3: {condition: service_healthy}
       a4: {condition: service_healthy}
     working_dir: /runs            # where `skerry chaos run` and `skerry trace fetch` leave their traces
-    volumes: ["credentials:/run/skerry", "runs:/runs"]
+    volumes: ["client-credentials:/run/skerry:ro", "runs:/runs", "join:/run/skerry-join"]
 
   ui:                             # the dashboard; to do without: docker-compose up --scale ui=0
     <<: *client
@@ -187,8 +204,17 @@ services:
     ports: ["127.0.0.1:${SKERRY_PORT_UI:-7200}:7200"]
 
 volumes:
-  keys:
-  credentials:
+  ca:
+  join:
+  client-credentials:
+  proxy-credentials:
+  n1-credentials:
+  n2-credentials:
+  n3-credentials:
+  a1-credentials:
+  a2-credentials:
+  a3-credentials:
+  a4-credentials:
   trace:
   runs:
   n1:

@@ -38,6 +38,8 @@ from agents.settings import AgentSettings, settings_from
 from agents.volumes import Volumes
 from cluster.config.loader import LoadedConfig
 from cluster.errors import ConfigError
+from cluster.identity.certificates import Credentials
+from cluster.identity.principal import Role
 from cluster.runtime.host import Host, SystemHost
 from cluster.telemetry.trace import Tracer, lease_sample
 from raft.errors import SkerryError
@@ -125,8 +127,8 @@ class Agent:
         self._shutting_down = False
         self._admitted = asyncio.Event()
 
-    async def run(self, stop: asyncio.Event) -> None:
-        """Run until `stop` is set.
+    async def run(self, stop: asyncio.Event, credentials: Credentials | None = None) -> None:
+        """Run until `stop` is set, renewing the certificate in `credentials` if there is one.
 
         Raises:
             SandboxerUnavailable: The sandboxer cannot be started.
@@ -135,12 +137,15 @@ class Agent:
         """
         work = asyncio.create_task(self._connect_loop(), name="agent-work")
         stopped = asyncio.create_task(stop.wait(), name="agent-stop")
+        renewing = asyncio.create_task(self._dialer.renew(credentials)) if credentials else None
         try:
             await asyncio.wait((work, stopped), return_when=asyncio.FIRST_COMPLETED)
             if not work.done() and self._settings.stop_workloads_on_exit:
                 await self._stop_workloads()
         finally:
             stopped.cancel()
+            if renewing is not None:
+                renewing.cancel()
             work.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await work
@@ -376,7 +381,10 @@ async def run_agent(loaded: LoadedConfig) -> int:
 
 
 async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
-    host = SystemHost(settings.routes)
+    credentials = Credentials(settings.tls_directory) if settings.tls_directory else None
+    if credentials is not None:
+        credentials.require(settings.cluster, Role.NODE, settings.node)
+    host = SystemHost(settings.routes, credentials.client if credentials else None)
     data_dir = DataDir.open(settings.directory, node=settings.node, cluster_name=settings.cluster, rng=host.rng)
     try:
         tracer = host.tracer(
@@ -403,7 +411,7 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
                 hooks=hooks,
                 volumes=volumes,
                 cached_images=images.store.names,
-            ).run(stop)
+            ).run(stop, credentials)
             tracer.emit("note", text="agent ended")
         finally:
             tracer.close()

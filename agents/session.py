@@ -16,6 +16,11 @@ from msgspec.structs import replace
 
 from agents import lease
 from agents.errors import BadFrame, NotAdmitted, SessionLost, SessionRejected, run_in_task, unwrap_group
+from cluster.http.problems import refusal_of
+from cluster.identity.certificates import Credentials
+from cluster.identity.enrolment import Renewer
+from cluster.identity.principal import authorization
+from cluster.identity.tls import expecting
 from cluster.net.interfaces import Channel, ChannelClosed, Client, DialRefused, Network
 from raft.errors import ProtocolViolation, SkerryError
 from raft.messages import DECODE_ERRORS
@@ -59,7 +64,9 @@ GOODBYE_TIMEOUT_S = 0.5
 CLOSE_TIMEOUT_S = 10.0
 """Timeout of the WebSocket closing handshake."""
 
-FATAL_REJECTIONS = frozenset({"bad-token", "wrong-cluster", "protocol-version"})
+FATAL_REJECTIONS = frozenset(
+    {"bad-token", "bad-certificate", "revoked", "wrong-role", "wrong-identity", "wrong-cluster", "protocol-version"}
+)
 """Rejection codes that retrying cannot fix."""
 TRANSIENT_REJECTIONS = frozenset(
     {"no-quorum", "not-leader", "outcome-unknown", "not-formed", "overloaded", "state-diverged"}
@@ -235,6 +242,8 @@ class Session:
                     await self._on_logs_request(message, tasks)
                 case CatalogUpdate():
                     pass
+                case SessionRefused():
+                    raise SessionLost(f"{self._replica} ended the session: {message.message}")
                 case Goodbye():
                     owner = message.why.removeprefix(REDIRECT_PREFIX) if message.why.startswith(REDIRECT_PREFIX) else ""
                     raise SessionLost(f"{self._replica} closed the session: {message.why}", owner=owner)
@@ -363,28 +372,30 @@ async def dial(
 
 
 async def _upgrade(client: Client, address: str, token: str) -> Channel:
-    headers = {"Authorization": f"Bearer {token}"}
+    headers = authorization(token)
     try:
         async with asyncio.timeout(DIAL_TIMEOUT_S):
-            return await client.dial(
-                address, SESSION_PATH, headers=headers, frame_bytes_max=FRAME_BYTES_MAX, close_s=CLOSE_TIMEOUT_S
-            )
+            with expecting():
+                return await client.dial(
+                    address, SESSION_PATH, headers=headers, frame_bytes_max=FRAME_BYTES_MAX, close_s=CLOSE_TIMEOUT_S
+                )
     except DialRefused as error:
-        raise _upgrade_error(address, error.status) from None
+        raise _upgrade_error(address, error) from None
     except TimeoutError:
         raise SessionLost(f"{address} did not answer within {DIAL_TIMEOUT_S} s") from None
     except ConnectionError as error:
         raise SessionLost(f"{address} cannot be reached: {error}") from None
 
 
-def _upgrade_error(address: str, status: int) -> SessionRejected | SessionLost:
-    if status in (401, 403):
+def _upgrade_error(address: str, error: DialRefused) -> SessionRejected | SessionLost:
+    if error.status in (401, 403):
+        code, message, hint = refusal_of(error)
         return SessionRejected(
-            f"{address} does not accept this agent's peer token",
-            hint="give the agent the cluster's token in security.link_token",
-            refusal="bad-token",
+            f"{address} does not accept this agent's credentials: {message}",
+            hint=hint or "check security.tls_dir or security.node_token",
+            refusal=code if code in FATAL_REJECTIONS else "bad-token",
         )
-    return SessionLost(f"{address} answered the session request with HTTP {status}")
+    return SessionLost(f"{address} answered the session request with HTTP {error.status}")
 
 
 async def _close_channel(channel: Channel) -> None:
@@ -417,6 +428,11 @@ class ReplicaRotation:
     def address(self) -> str:
         """The replica to dial now."""
         return self._replicas[self._index]
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """All replicas, starting with the one to dial now."""
+        return (*self._replicas[self._index :], *self._replicas[: self._index])
 
     @property
     def slack_s(self) -> float:
@@ -516,6 +532,10 @@ class Dialer:
             while True:
                 backoff_s = await run_in_task(self._run_session(client, heartbeat_s, confirm_timeout_s))
                 await asyncio.sleep(backoff_s)
+
+    async def renew(self, credentials: Credentials) -> None:
+        """Keep the node's certificate valid until cancelled."""
+        await Renewer(credentials, self._network, lambda: self._rotation.addresses).run()
 
     async def _run_session(self, client: Client, heartbeat_s: float, confirm_timeout_s: float) -> float:
         """Dial and run one session. Return the backoff in seconds before the next one."""

@@ -25,6 +25,8 @@ class AgentSettings(Struct, frozen=True, kw_only=True):
     replicas: tuple[str, ...]
     """Peer addresses of the replicas, as ``host:port``. The agent may connect to any of them."""
     token: str
+    """The node token in clear text, or "" with TLS."""
+    tls_directory: Path | None = None
     address: str = "127.0.0.1"
     pool: str = DEFAULT_POOL
     cpu_millicores: int = 0
@@ -57,8 +59,9 @@ class AgentSettings(Struct, frozen=True, kw_only=True):
 
 def settings_from(loaded: LoadedConfig) -> AgentSettings:
     """Build the agent's settings. Raises ConfigError for a missing or invalid value."""
-    loaded.require("agent.id", "agent.data_dir", "agent.replicas", "security.link_token")
+    loaded.require("agent.id", "agent.data_dir", "agent.replicas")
     config = loaded.config
+    loaded.require_credentials("security.node_token", (*config.agent.replicas, *config.links.routes.values()))
     agent, trace = config.agent, config.trace
     try:
         key = "agent.labels"
@@ -72,7 +75,8 @@ def settings_from(loaded: LoadedConfig) -> AgentSettings:
         directory=Path(agent.data_dir).absolute(),
         cluster=config.cluster.name,
         replicas=agent.replicas,
-        token=config.security.link_token,
+        token=config.security.node_token,
+        tls_directory=Path(config.security.tls_dir).absolute() if config.security.tls_dir else None,
         address=agent.address,
         pool=agent.pool,
         cpu_millicores=agent.cpu_millicores,

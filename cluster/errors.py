@@ -113,3 +113,59 @@ class TooManyRequests(SkerryError):
 
     code = "too-many-requests"
     retryable = True
+
+
+class BadToken(Unauthorized):
+    """A clear-text link has no valid link token or node token."""
+
+    code = "bad-token"
+
+
+class BadCertificate(Unauthorized):
+    """A certificate is missing, has expired or belongs to another cluster."""
+
+    code = "bad-certificate"
+
+
+class BadJoinToken(Unauthorized):
+    """The join token is malformed, unknown, revoked, expired or used up."""
+
+    code = "bad-join-token"
+
+
+class Revoked(Forbidden):
+    """The certificate's replica or node was removed, or its certificate was revoked."""
+
+    code = "revoked"
+
+
+class WrongRole(Forbidden):
+    """A node's credentials were used where a replica's are needed, or the reverse."""
+
+    code = "wrong-role"
+
+
+class WrongIdentity(Forbidden):
+    """The credentials do not allow this name or pool."""
+
+    code = "wrong-identity"
+
+
+class NotAMember(Forbidden):
+    """A replica that is not a member of the cluster sent a request. A new member succeeds on a retry."""
+
+    code = "not-a-member"
+    retryable = True
+
+
+class NoAuthority(SkerryError):
+    """This replica cannot sign certificates, because it does not have the CA's key."""
+
+    code = "no-ca-key"
+    retryable = True
+
+
+class ClearText(ConfigError):
+    """Credentials would cross the network unencrypted, and that was not explicitly allowed."""
+
+    code = "clear-text"

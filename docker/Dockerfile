@@ -24,7 +24,7 @@ RUN /opt/build/bin/hatchling build --target wheel && \
     install -D docker/entrypoint /app/usr/local/bin/entrypoint && \
     install -D docker/health.py /app/usr/local/bin/health && \
     install -D -m 644 -t /app/etc/skerry docker/proxies.json docker/ready.txt && \
-    mkdir -p /app/var/lib/skerry/data /app/run/skerry /app/run/skerry-keys && \
+    mkdir -p /app/var/lib/skerry/data /app/run/skerry && \
     cp -r examples /app/examples
 
 FROM ${BASE_IMAGE}

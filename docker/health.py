@@ -2,7 +2,7 @@
 """Container health checks. Exits 0 when healthy.
 
 - ``health replica``: the replica knows a leader and has applied all committed entries (GET /readyz).
-- ``health node ID ADDRESS…``: a replica at one of the addresses reports node ID as ready and connected.
+- ``health node ADDRESS…``: a replica at one of the link addresses holds this node's session.
 - ``health proxy``: the chaos proxy responds.
 
 This runs every few seconds in every container, so it does not import Skerry.
@@ -10,59 +10,50 @@ This runs every few seconds in every container, so it does not import Skerry.
 
 from __future__ import annotations
 
-import json
 import os
 import socket
+import ssl
 import sys
 
 TIMEOUT_S = 2.0
 API = "127.0.0.1:7200"
 CHAOS_API = "127.0.0.1:8474"
+CREDENTIALS = os.environ.get("SKERRY_SECURITY_TLS_DIR", "/run/skerry")
 
 
-def get(address: str, path: str) -> bytes | None:
-    """Return the body of a 200 response. Otherwise print the error and return None."""
+def get(address: str, path: str, *, token_file: str = "", tls: bool = True) -> bool:
+    """Return whether a GET request succeeds, and print the error if not."""
     host, _, port = address.rpartition(":")
-    with open(os.environ.get("SKERRY_CREDENTIALS", "/run/skerry") + "/token", encoding="ascii") as file:
-        token = file.read().strip()
-    head = f"GET {path} HTTP/1.0\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n\r\n"
-    response = b""
+    head = f"GET {path} HTTP/1.0\r\nHost: {host}\r\n"
     try:
-        with socket.create_connection((host, int(port)), TIMEOUT_S) as connection:
-            connection.sendall(head.encode())
-            while part := connection.recv(65536):
-                response += part
+        if token_file:
+            with open(f"{CREDENTIALS}/{token_file}", encoding="ascii") as file:
+                head += f"Authorization: Bearer {file.read().strip()}\r\n"
+        connection = socket.create_connection((host, int(port)), TIMEOUT_S)
+        if tls:
+            context = ssl.create_default_context(cafile=f"{CREDENTIALS}/ca.pem")
+            context.load_cert_chain(f"{CREDENTIALS}/cert.pem", f"{CREDENTIALS}/key.pem")
+            connection = context.wrap_socket(connection, server_hostname=host)
+        with connection:
+            connection.sendall(f"{head}\r\n".encode())
+            response = connection.makefile("rb").read(4096)
     except OSError as error:
         print(f"{address}: {error}")
-        return None
-    status, _, rest = response.partition(b"\r\n")
-    body = rest.partition(b"\r\n\r\n")[2]
-    if status.split()[1:2] != [b"200"]:
-        print(f"{address}: {status.decode()} {body[:300].decode()}")
-        return None
-    return body
-
-
-def node_is_healthy(node: str, addresses: list[str]) -> bool:
-    """Return whether any replica reports the node as ready and as having a session."""
-    for address in addresses:
-        if body := get(address, f"/v1/nodes/{node}?stale=true"):
-            found = json.loads(body)
-            print(address, found["state"], found["session"])
-            if found["state"] == "ready" and found["session"]:
-                return True
-    return False
+        return False
+    status, _, rest = response.decode(errors="replace").partition("\r\n")
+    print(address, status, rest.partition("\r\n\r\n")[2][:300])
+    return status.split()[1:2] == ["200"]
 
 
 def main(arguments: list[str]) -> int:
     """Run the check named by the first argument and return the exit code."""
     match arguments:
         case ["replica"]:
-            healthy = get(API, "/readyz") is not None
+            healthy = get(API, "/readyz", token_file="token")  # noqa: S106  a file name
         case ["proxy"]:
-            healthy = get(CHAOS_API, "/version") is not None
-        case ["node", node, *addresses]:
-            healthy = node_is_healthy(node, addresses)
+            healthy = get(CHAOS_API, "/version", token_file="chaos-token", tls=False)  # noqa: S106
+        case ["node", *addresses]:
+            healthy = any(get(address, "/v1/agents/health") for address in addresses)
         case _:
             print(__doc__)
             return 2

@@ -20,6 +20,7 @@ import uvloop
 
 from benchmarks.raft.api import BenchApi
 from benchmarks.raft.kv import Values, write
+from cluster.identity.principal import Gate
 from cluster.net.tcp import AiohttpNetwork
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.host import tune_gc
@@ -56,7 +57,7 @@ class BenchReplica:
         self.links = PeerTransport(
             identity=LinkIdentity(config["id"], store.store_id, CLUSTER, lambda: self.driver.status().cluster_id),
             peers=config["peers"],
-            token=config["token"],
+            gate=Gate("", config["token"]),
             tracer=file_tracer(config["id"], None, self.clock, incarnation=new_incarnation(rng)),
             clock=self.clock,
             rng=rng,

@@ -17,6 +17,7 @@ import uvloop
 
 from agents.reporter import Reporter
 from agents.session import Dialer
+from cluster.identity.principal import node_token
 from cluster.net.tcp import AiohttpNetwork
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.host import SystemHost
@@ -53,7 +54,9 @@ class Node:
         self._known_index = self._beats = 0
         self._cluster_id = ""
         self._next_report_s = 0.0
-        self._dialer = Dialer(tuple(config["replicas"]), config["token"], self, _NullTracer(), SystemRng(), network)
+        self._dialer = Dialer(
+            tuple(config["replicas"]), node_token(config["token"], name), self, _NullTracer(), SystemRng(), network
+        )
 
     async def run(self) -> None:
         """Keep a session until cancelled."""

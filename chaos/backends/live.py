@@ -25,6 +25,7 @@ from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario, ScheduledFault, Step
 from chaos.trace.events import FLUSH_MS
 from chaos.trace.reader import read_trace
+from cluster.identity.tls import api_client_context
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import file_tracer, new_incarnation
@@ -36,6 +37,8 @@ class Cluster(LiveProcesses, Protocol):
     apis: dict[str, str]
     """Replica id → base URL of its API."""
     token: str
+    ca_file: str | None
+    """The CA that signed the API's certificates, or None."""
     chaos_api: str
     """Base URL of the proxy's API."""
     chaos_token: str | None
@@ -196,7 +199,8 @@ async def hold_fault(cluster: Cluster, step: Step, duration_s: float, say: Progr
 
 def _session(cluster: Cluster) -> aiohttp.ClientSession:
     headers = {"Authorization": f"Bearer {cluster.token}"}
-    return aiohttp.ClientSession(headers=headers, connector=aiohttp.TCPConnector(limit=0))
+    tls = api_client_context(cluster.ca_file) if cluster.ca_file else True
+    return aiohttp.ClientSession(headers=headers, connector=aiohttp.TCPConnector(limit=0, ssl=tls))
 
 
 async def heal_everything(cluster: Cluster) -> list[str]:

@@ -21,6 +21,7 @@ from cluster.config.settings import (
     SecuritySection,
     TraceSection,
 )
+from cluster.identity.principal import node_token
 from scheduler.model.types import NO_GPUS, Gpus, parse_taint
 
 PEER_PORT: Final = 7100
@@ -87,7 +88,7 @@ def agent_settings(profile: Profile, name: str) -> AgentSettings:
         directory=Path(DATA),
         cluster="sim",
         replicas=tuple(peer_address(each) for each in order),
-        token=LINK_TOKEN,
+        token=node_token(LINK_TOKEN, name, (node.pool,)),
         address=f"machine{number // 2}",  # pairs of agents share an address, and so their dynamic ports
         pool=node.pool,
         cpu_millicores=node.cpu_millicores,
@@ -120,6 +121,7 @@ def override_agent(agent: AgentSettings, settings: Mapping[str, str]) -> AgentSe
     if not settings:
         return agent
     required = {"agent.id": agent.node, "agent.data_dir": DATA, "agent.replicas": agent.replicas}
-    required |= {"security.link_token": LINK_TOKEN}
+    required |= {"security.node_token": agent.token, "security.allow_clear_text": "true"}
     default, changed = (asdict(settings_from(load(None, {}, required | dict(each)))) for each in ({}, settings))
-    return replace(agent, **{name: value for name, value in changed.items() if value != default[name]})
+    agent = replace(agent, **{name: value for name, value in changed.items() if value != default[name]})
+    return replace(agent, token=node_token(LINK_TOKEN, agent.node, (agent.pool,)))

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import difflib
+import os
 import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, get_args, get_origin
 
@@ -14,7 +15,8 @@ from msgspec import Struct
 
 from cluster.config.quantities import CPU_FORM, SIZE_FORM, cpu_millicores, duration, size_bytes
 from cluster.config.settings import SECRET_KEYS, Config, Key, all_keys
-from cluster.errors import ConfigError
+from cluster.errors import ClearText, ConfigError
+from cluster.identity.tls import API_TOKEN, SECRETS_KEY, is_loopback
 
 CONFIG_FILE_BYTES_MAX = 1 << 20
 TOKEN_FILE_BYTES_MAX = 4096
@@ -70,6 +72,33 @@ class LoadedConfig(Struct, frozen=True):
                     f"as {key.environment}, or as a flag",
                     key=name,
                     origin=self.origin(name),
+                )
+
+    def require_credentials(self, token_key: str, addresses: Iterable[str]) -> None:
+        """Require either TLS or the clear-text token `token_key`.
+
+        Args:
+            addresses: Each ``host:port`` on which the process listens, or to which it would send the token.
+
+        Raises:
+            ConfigError: Neither or both are set.
+            ClearText: An address is not loopback, and `security.allow_clear_text` is not set.
+        """
+        security = self.config.security
+        if bool(security.tls_dir) == bool(self._value(all_keys()[token_key])):
+            raise ConfigError(
+                f"exactly one of security.tls_dir and {token_key} must be set",
+                hint=f"pass --tls-dir, with --join-token or a directory from `skerry tls init`; {token_key} is for "
+                "clusters without TLS",
+                key="security.tls_dir",
+                origin=self.origin("security.tls_dir"),
+            )
+        for address in () if security.tls_dir or security.allow_clear_text else addresses:
+            if not is_loopback(address.rpartition(":")[0]):
+                raise ClearText(
+                    f"{address} is not a loopback address, and TLS is not set up",
+                    hint="see `skerry tls init`; on a trusted network, pass --allow-clear-text",
+                    key="security.allow_clear_text",
                 )
 
     def _value(self, key: Key) -> Any:
@@ -217,7 +246,8 @@ def _expected_format(key: Key) -> str:
     if get_origin(kind) is dict:
         return key.form or "n1=host:port,n2=host:port (in the file: a table of names to addresses)"
     if get_origin(kind) is tuple:
-        return "host:port addresses, separated by commas (in the file: a list)"
+        what = "names or addresses" if key.field == "hosts" else "host:port addresses"
+        return f"{what}, separated by commas (in the file: a list)"
     if kind is int:
         return _integer_format(key)
     if kind is bool:
@@ -271,7 +301,11 @@ def _key_lines(text: str) -> dict[str, int]:
 
 def _read_token_files(sections: dict[str, dict[str, Any]], origins: dict[str, str], keys: Mapping[str, Key]) -> None:
     security = sections.get("security", {})
-    for field in ("link_token", "api_token"):
+    for field, name in (("api_token", API_TOKEN), ("secrets_key", SECRETS_KEY)) if security.get("tls_dir") else ():
+        default = os.path.join(security["tls_dir"], name)
+        if not security.keys() & {field, f"{field}_file"} and os.path.exists(default):
+            security[f"{field}_file"], origins[f"security.{field}_file"] = default, origins["security.tls_dir"]
+    for field in ("link_token", "node_token", "api_token"):
         path_text = security.get(f"{field}_file")
         if not path_text:
             continue

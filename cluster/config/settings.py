@@ -14,9 +14,10 @@ from msgspec import Meta, Struct, field
 
 from cluster.config.quantities import cpu_millicores, size_bytes
 
-SECRET_KEYS = frozenset({"security.link_token", "security.api_token"})
+SECRET_KEYS = frozenset({"security.link_token", "security.node_token", "security.api_token"})
 """Never shown, logged or traced."""
 
+CERTIFICATE_LIFETIME_S = 30 * 86_400
 TOKEN_PATTERN = r"^([\x21-\x7e]{8,512})?$"  # noqa: S105  a pattern, not a token
 ID_PATTERN = r"^([a-z][a-z0-9-]{0,30})?$"
 CLUSTER_PATTERN = r"^[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?$"
@@ -28,6 +29,7 @@ USERS_PATTERN = r"^(off|[0-9]{1,10}:[0-9]{1,10})?$"
 Id = Annotated[str, Meta(pattern=ID_PATTERN, extra={"form": "a letter, then up to 30 of a-z, 0-9 and -"})]
 Address = Annotated[str, Meta(pattern=ADDRESS_PATTERN, extra={"form": "host:port, such as 127.0.0.1:7101"})]
 Token = Annotated[str, Meta(pattern=TOKEN_PATTERN, extra={"form": "8 to 512 printable characters without spaces"})]
+HostName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9.:_-]{1,253}$(?!\n)")]
 GPUS_PATTERN = r"^([1-9][0-9]?:[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?)?$(?!\n)"
 Gpus = Annotated[str, Meta(pattern=GPUS_PATTERN, extra={"form": "COUNT:MODEL, such as 4:A100"})]
 POOL_PATTERN = r"^(?!all$)[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$(?!\n)"
@@ -265,12 +267,23 @@ class LeaseSection(_Section, frozen=True):
 class SecuritySection(_Section, frozen=True):
     """Credentials. Give each token either directly or as a file, not both."""
 
-    link_token: Annotated[Token, Meta(description="secret that authenticates replicas and agents")] = ""
+    tls_dir: Annotated[str, Meta(description="writable directory for this process's key and certificate")] = ""
+    hosts: Annotated[
+        tuple[HostName, ...],
+        Meta(description="further DNS names and IP addresses for a replica's certificate", max_length=16),
+    ] = ()
+    certificate_lifetime_s: Annotated[
+        int, Meta(ge=2, le=365 * 86_400, description="lifetime of issued certificates; they are renewed halfway")
+    ] = CERTIFICATE_LIFETIME_S
+    allow_clear_text: Annotated[bool, Meta(description="allow addresses other than loopback without TLS")] = False
+    node_token: Annotated[Token, Meta(description="without TLS: an agent's secret, from `skerry tls node-token`")] = ""
+    node_token_file: Annotated[str, Meta(description="file with the node token")] = ""
+    link_token: Annotated[Token, Meta(description="without TLS: the secret that replicas share")] = ""
     link_token_file: Annotated[str, Meta(description="file with the link token")] = ""
     api_token: Annotated[Token, Meta(description="bearer token required by the API")] = ""
-    api_token_file: Annotated[str, Meta(description="file with the API token")] = ""
+    api_token_file: Annotated[str, Meta(description="file with the API token; default: `token` in tls_dir")] = ""
     secrets_key_file: Annotated[
-        str, Meta(description="file with the keys that encrypt secrets; the same on all replicas, and on no agent")
+        str, Meta(description="file with the replicas' keys for secrets; default: `secrets-key` in tls_dir")
     ] = ""
 
     def __repr__(self) -> str:

@@ -4,21 +4,30 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
+from urllib.parse import quote, unquote
 
 import msgspec
 from msgspec import Struct
 
 from cluster.errors import PeerError
-from cluster.net.interfaces import Response
+from cluster.net.interfaces import DialRefused, Response
 from raft.errors import SkerryError
 
 PROBLEM_TYPE = "application/problem+json"
+REFUSED_HEADER, _DETAIL_HEADER, _HINT_HEADER = "Skerry-Refused", "Skerry-Detail", "Skerry-Hint"
+"""The code, message and hint of a rejected WebSocket upgrade. WebSocket clients do not read the response's body."""
 
 STATUSES: dict[str, int] = {
     "bad-request": 400,
     "bad-config": 500,
     "unauthorized": 401,
     "forbidden": 403,
+    "bad-token": 401,
+    "bad-certificate": 401,
+    "bad-join-token": 401,
+    "revoked": 403,
+    "wrong-role": 403,
+    "wrong-identity": 403,
     "not-found": 404,
     "method-not-allowed": 405,
     "request-timeout": 408,
@@ -91,3 +100,15 @@ def problem_of(error: SkerryError, leader: str | None, statuses: Mapping[str, in
 def problem_response(problem: Problem, headers: Mapping[str, str] | None = None) -> Response:
     """Encode a problem document as an HTTP response."""
     return Response(problem.status, msgspec.json.encode(problem, enc_hook=str), PROBLEM_TYPE, headers or {})
+
+
+def refusal_response(error: SkerryError) -> Response:
+    """Reject a WebSocket upgrade."""
+    headers = {REFUSED_HEADER: error.code, _DETAIL_HEADER: quote(error.message), _HINT_HEADER: quote(error.hint)}
+    return problem_response(problem_of(error, None), headers)
+
+
+def refusal_of(error: DialRefused) -> tuple[str, str, str]:
+    """Return the code, message and hint of a rejected upgrade."""
+    code = error.header(REFUSED_HEADER) or f"http-{error.status}"
+    return code, unquote(error.header(_DETAIL_HEADER)) or code, unquote(error.header(_HINT_HEADER))

@@ -5,6 +5,7 @@ No method has a timeout of its own. Callers set one with ``asyncio.timeout``.
 
 from __future__ import annotations
 
+import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol
@@ -171,6 +172,11 @@ class UpgradeRequest(Protocol):
         """The client's address, for logs."""
         ...
 
+    @property
+    def certificate_uri(self) -> str:
+        """The identity in the client's verified certificate, or "" if it presented none."""
+        ...
+
     def header(self, name: str) -> str:
         """Return a request header, or "" if it is absent."""
         ...
@@ -264,6 +270,7 @@ class Network(Protocol):
         sockets: Mapping[str, UpgradeHandler] | None = None,
         api: Application | None = None,
         limits: ListenLimits | None = None,
+        tls: ssl.SSLContext | None = None,
     ) -> Listening:
         """Listen on ``host:port``; port 0 picks a free port.
 
@@ -271,6 +278,7 @@ class Network(Protocol):
             key: Name of the setting that `address` came from, for error messages.
             sockets: WebSocket upgrade handlers by path.
             api: Handles all other requests.
+            tls: Serve TLS with this context.
 
         Raises:
             PortInUse, ListenFailed: The address cannot be bound.

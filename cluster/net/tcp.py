@@ -10,6 +10,7 @@ import asyncio
 import errno
 import os
 import socket
+import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from http import HTTPStatus
@@ -22,6 +23,7 @@ from yarl import URL
 
 from cluster.errors import BadRequest, ConfigError, ListenFailed, NotFound, PortInUse
 from cluster.http.problems import problem_of, problem_response
+from cluster.identity.tls import certificate_uri, describe_tls_error, handshake_failure
 from cluster.net.interfaces import (
     BROKEN,
     NORMAL,
@@ -213,12 +215,17 @@ class Listener:
         self._handler = handler
         self._web = web.Server(self._handle)
 
-    async def start(self, address: str, key: str) -> None:
+    async def start(self, address: str, key: str, tls: ssl.SSLContext | None = None) -> None:
         """Bind; raises PortInUse, ListenFailed or ConfigError."""
         host, port = split_address(address, key)
         loop = asyncio.get_running_loop()
+        options: dict[str, Any] = {}
+        if tls is not None:
+            options = {
+                "ssl": tls, "ssl_handshake_timeout": self._limits.header_timeout_s, "ssl_shutdown_timeout": SHUTDOWN_S
+            }  # fmt: skip
         try:
-            self._server = await loop.create_server(self._protocol, host or None, port, backlog=256)
+            self._server = await loop.create_server(self._protocol, host or None, port, backlog=256, **options)
         except OSError as error:
             raise _listen_error(error, address, key) from None
         self.port = self._server.sockets[0].getsockname()[1]
@@ -289,7 +296,9 @@ class Listener:
                     connection.cut()
 
 
-async def listen(handler: Handler, address: str, *, key: str, limits: ListenLimits | None = None) -> Listener:
+async def listen(
+    handler: Handler, address: str, *, key: str, limits: ListenLimits | None = None, tls: ssl.SSLContext | None = None
+) -> Listener:
     """Serve `handler` on ``host:port``; port 0 lets the kernel choose.
 
     Args:
@@ -300,7 +309,7 @@ async def listen(handler: Handler, address: str, *, key: str, limits: ListenLimi
         ListenFailed: The address is not local, or permission is denied.
     """
     listener = Listener(handler, limits or ListenLimits())
-    await listener.start(address, key)
+    await listener.start(address, key, tls)
     return listener
 
 
@@ -428,17 +437,23 @@ class AcceptedChannel(SocketChannel):
 class SocketClient:
     """Opens outgoing connections; implements `Client`."""
 
-    def __init__(self, session: aiohttp.ClientSession, routes: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self, session: aiohttp.ClientSession, routes: Mapping[str, str] | None = None, tls: ssl.SSLContext | None = None
+    ) -> None:
         self._session = session
+        self._tls = tls
         self._routes = routes or {}
 
     async def dial(
         self, address: str, path: str, *, headers: Mapping[str, str], frame_bytes_max: int, close_s: float
     ) -> SocketChannel:
-        """Open a WebSocket; raises DialRefused or DialFailed."""
+        """Open a WebSocket to ``host:port`` or a base URL; raises DialRefused or DialFailed."""
+        address = self._routes.get(address, address)
+        base = address if "://" in address else f"{'https' if self._tls else 'http'}://{address}"
         try:
             ws = await self._session.ws_connect(
-                f"http://{self._routes.get(address, address)}{path}",
+                base + path,
+                ssl=self._tls or True,
                 headers=headers,
                 max_msg_size=frame_bytes_max,
                 compress=0,
@@ -450,7 +465,7 @@ class SocketClient:
             raise
         except (aiohttp.ClientError, OSError, ValueError) as error:
             refused = isinstance(error, OSError) and error.errno == errno.ECONNREFUSED
-            raise DialFailed(describe_error(error), connection_refused=refused) from None
+            raise DialFailed(handshake_failure() or describe_error(error), connection_refused=refused) from None
         return SocketChannel(ws, lambda: _reset(ws))
 
     async def call(
@@ -483,6 +498,11 @@ class SocketUpgradeRequest:
         """The client's IP address."""
         return self._request.remote
 
+    @property
+    def certificate_uri(self) -> str:
+        """The identity in the client's verified certificate, or ""."""
+        return certificate_uri(self._request.get_extra_info("peercert"))
+
     def header(self, name: str) -> str:
         """Return a request header, or "" if it is absent."""
         return self._request.headers.get(name, "")
@@ -506,9 +526,11 @@ class AiohttpNetwork:
 
     Args:
         routes: Maps an address to the address to dial instead, such as a proxy's.
+        tls: The context for dialing WebSockets, or None for clear text.
     """
 
-    def __init__(self, routes: Mapping[str, str] | None = None) -> None:
+    def __init__(self, routes: Mapping[str, str] | None = None, tls: ssl.SSLContext | None = None) -> None:
+        self._tls = tls
         self._routes = routes
 
     @asynccontextmanager
@@ -519,7 +541,7 @@ class AiohttpNetwork:
             cookie_jar=aiohttp.DummyCookieJar(),
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=None),
         ) as session:
-            yield SocketClient(session, self._routes)
+            yield SocketClient(session, self._routes, self._tls)
 
     async def listen(
         self,
@@ -529,9 +551,10 @@ class AiohttpNetwork:
         sockets: Mapping[str, UpgradeHandler] | None = None,
         api: Application | None = None,
         limits: ListenLimits | None = None,
+        tls: ssl.SSLContext | None = None,
     ) -> Listener:
         """Listen on `address`; raises PortInUse or ListenFailed."""
-        return await listen(make_handler(sockets or {}, api), address, key=key, limits=limits)
+        return await listen(make_handler(sockets or {}, api), address, key=key, limits=limits, tls=tls)
 
 
 def make_handler(sockets: Mapping[str, UpgradeHandler], api: Application | None = None) -> Handler:
@@ -576,6 +599,8 @@ def _not_found(path: str, known: list[str]) -> Response:
 
 def describe_error(error: BaseException) -> str:
     """Describe an error briefly for logs and traces. The text never contains headers."""
+    if why := describe_tls_error(error):
+        return why
     if isinstance(error, aiohttp.ClientConnectorError | ConnectionRefusedError):
         cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
         return cause.strerror.lower() if cause.strerror and "[" not in cause.strerror else "connect failed"

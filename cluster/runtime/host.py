@@ -7,6 +7,7 @@ one.
 from __future__ import annotations
 
 import gc
+import ssl
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Protocol
@@ -80,13 +81,14 @@ class SystemHost:
 
     Args:
         routes: Maps a link address to the address to dial instead.
+        tls: The context for outgoing links, or None for clear text.
     """
 
-    def __init__(self, routes: Mapping[str, str] | None = None) -> None:
+    def __init__(self, routes: Mapping[str, str] | None = None, tls: ssl.SSLContext | None = None) -> None:
         self.clock: WallClock = SystemClock()
         self.rng: Rng = SystemRng()
         self.threads: Threads = SystemThreads()
-        self.network: Network = AiohttpNetwork(routes)
+        self.network: Network = AiohttpNetwork(routes, tls)
         self.version = build_version()
 
     def disk(self, directory: str) -> RealDisk:

@@ -26,7 +26,6 @@ from raft.messages import Message, decode_from_peer
 PROTOCOL_VERSION = 1
 LINK_PATH = "/v1/links"
 HELLO_HEADER = "Skerry-Hello"
-REFUSED_HEADER = "Skerry-Refused"
 
 FRAME_BYTES_MAX = 8 << 20
 """Maximum frame size. A frame that announces more closes the link before it is buffered."""
@@ -38,7 +37,6 @@ HELLO_BYTES_MAX = 2048
 
 WRONG_CLUSTER = "wrong-cluster"
 WRONG_GENERATION = "wrong-generation"
-BAD_TOKEN = "bad-token"  # noqa: S105  an error code
 PROTOCOL_VERSION_DIFFERS = "protocol-version"
 WRONG_NODE = "wrong-node"
 UNKNOWN_NODE = "unknown-node"

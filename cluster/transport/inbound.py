@@ -7,17 +7,15 @@ from typing import Any
 
 import msgspec
 
-from cluster.auth import bearer, tokens_equal
-from cluster.http.problems import PROBLEM_TYPE
+from cluster.http.problems import PROBLEM_TYPE, REFUSED_HEADER, STATUSES
+from cluster.identity.principal import Gate, Principal, Role
 from cluster.net.interfaces import Channel, ChannelClosed, NotAnUpgrade, Response, UpgradeRequest
 from cluster.telemetry.trace import Tracer
 from cluster.transport.framing import (
     BAD_HELLO,
-    BAD_TOKEN,
     FRAME_BYTES_MAX,
     HELLO_HEADER,
     PROTOCOL_VERSION,
-    REFUSED_HEADER,
     RETIRED_STORE,
     STOPPING,
     TOO_MANY_LINKS,
@@ -33,7 +31,7 @@ from cluster.transport.framing import (
     decode_item,
     encode_welcome,
 )
-from raft.errors import ProtocolViolation
+from raft.errors import ProtocolViolation, SkerryError
 from raft.protocols import Clock
 
 LIVE_NS = 1_500_000_000
@@ -49,9 +47,10 @@ _ONLY_REPLICAS = "this path is only for Skerry replicas"
 class InboundLink:
     """One accepted link from a peer."""
 
-    __slots__ = ("channel", "command_version", "heard_ns", "incarnation", "peer", "store_id")
+    __slots__ = ("channel", "command_version", "heard_ns", "incarnation", "peer", "principal", "store_id")
 
-    def __init__(self, hello: Hello, channel: Channel, now_ns: int) -> None:
+    def __init__(self, hello: Hello, principal: Principal, channel: Channel, now_ns: int) -> None:
+        self.principal = principal
         self.peer = hello.node
         self.store_id = hello.store_id
         self.incarnation = hello.incarnation
@@ -73,7 +72,7 @@ class LinkAcceptor:
     Args:
         identity: Returns the local replica's current identity.
         peers: A live view of the known replica IDs.
-        token: The link token.
+        gate: Authenticates the dialer.
         on_hello: Called with a peer's ID and advertised address, before any of its items.
         on_item: Called with the link, the decoded item and its size in bytes.
         on_silent: Called when the last link from a peer has closed.
@@ -84,7 +83,7 @@ class LinkAcceptor:
         *,
         identity: Callable[[], Identity],
         peers: Collection[str],
-        token: str,
+        gate: Gate,
         on_hello: Callable[[str, str], None],
         clock: Clock,
         tracer: Tracer,
@@ -94,7 +93,7 @@ class LinkAcceptor:
     ) -> None:
         self._identity = identity
         self._peers = peers
-        self._token = token
+        self._gate = gate
         self._on_hello = on_hello
         self._clock = clock
         self._tracer = tracer
@@ -124,7 +123,12 @@ class LinkAcceptor:
             hello = decode_hello(request.header(HELLO_HEADER))
         except ProtocolViolation as error:
             return self._reject("?", Rejection(BAD_HELLO, str(error), _ONLY_REPLICAS), request)
-        rejection = self._check(hello, request)
+        try:
+            principal = self._gate.admit(request, (Role.REPLICA,))
+            principal.check(hello.node)
+        except SkerryError as error:
+            return self._reject(hello.node, Rejection(error.code, error.message, error.hint), request)
+        rejection = self._check(hello)
         if rejection is not None:
             return self._reject(hello.node, rejection, request)
         try:
@@ -133,7 +137,7 @@ class LinkAcceptor:
             return self._reject(hello.node, Rejection(BAD_HELLO, str(error), _ONLY_REPLICAS), request)
         except ConnectionError:  # the dialer abandoned this attempt
             return Response(400)
-        link = InboundLink(hello, channel, self._clock.now_ns())
+        link = InboundLink(hello, principal, channel, self._clock.now_ns())
         self._on_hello(hello.node, hello.address)
         self._register(link)
         try:
@@ -146,7 +150,7 @@ class LinkAcceptor:
         return None
 
     def sweep(self) -> None:
-        """Close links that are silent or belong to a replaced store. Call this about once a second."""
+        """Close links that are silent, or whose store or certificate is retired. Call this about once a second."""
         now_ns, retired = self._clock.now_ns(), self._identity().retired
         for links in list(self._links.values()):
             for link in tuple(links):
@@ -158,6 +162,9 @@ class LinkAcceptor:
                         "closing the link of a removed or replaced store", peer=link.peer, code=RETIRED_STORE
                     )
                     link.cut()
+                elif self._gate.is_revoked(link.principal):
+                    self._log.info("closing the link of a revoked certificate", peer=link.peer)
+                    link.cut()
 
     def close(self) -> None:
         """Close all links and reject new ones."""
@@ -166,12 +173,7 @@ class LinkAcceptor:
             for link in tuple(links):
                 link.cut()
 
-    def _check(self, hello: Hello, request: UpgradeRequest) -> Rejection | None:
-        given = bearer(request.header("Authorization"))
-        if not tokens_equal(given or "", self._token):
-            return Rejection(
-                BAD_TOKEN, f"{hello.node} sent a wrong or no link token", "use the same link token everywhere"
-            )
+    def _check(self, hello: Hello) -> Rejection | None:
         if self._closing:
             return Rejection(STOPPING, f"{self._identity().node} is stopping", "no action needed: the peer reconnects")
         links = self._links.get(hello.node, ())
@@ -203,7 +205,7 @@ class LinkAcceptor:
                 ip=request.remote,
             )
             self._tracer.emit("conn", peer=node, what="refused", why=rejection.code, by=self._tracer.node)
-        status = 401 if rejection.code == BAD_TOKEN else 400 if rejection.code == BAD_HELLO else 409
+        status = STATUSES.get(rejection.code, 400 if rejection.code == BAD_HELLO else 409)
         document = {
             "type": f"urn:skerry:problem:{rejection.code}",
             "title": rejection.code,

@@ -17,6 +17,9 @@ from typing import Any
 
 import msgspec
 
+from cluster.http.problems import refusal_of
+from cluster.identity.principal import authorization
+from cluster.identity.tls import expecting
 from cluster.net.interfaces import BROKEN, GOING_AWAY, NORMAL, Channel, ChannelClosed, Client, DialFailed, DialRefused
 from cluster.runtime.clock import Wakeup
 from cluster.telemetry.trace import Tracer
@@ -27,7 +30,6 @@ from cluster.transport.framing import (
     HELLO_HEADER,
     LINK_PATH,
     PROTOCOL_VERSION,
-    REFUSED_HEADER,
     STOPPING,
     Call,
     Consensus,
@@ -95,7 +97,7 @@ async def dial(context: LinkContext, peer: str, address: str) -> tuple[Channel, 
     """Connect to `peer` and complete the handshake. The caller sets the timeout.
 
     Raises:
-        DialRefused: The peer rejected the handshake; the code is in `REFUSED_HEADER`.
+        DialRefused: The peer rejected the handshake; see `refusal_of`.
         ConnectionError: No connection could be established.
         ProtocolViolation: Something other than `peer` listens at the address.
     """
@@ -113,13 +115,11 @@ async def dial(context: LinkContext, peer: str, address: str) -> tuple[Channel, 
         me.address,
         me.command_version,
     )
-    channel = await context.client.dial(
-        address,
-        LINK_PATH,
-        headers={HELLO_HEADER: encode_hello(hello), "Authorization": f"Bearer {context.token}"},
-        frame_bytes_max=FRAME_BYTES_MAX,
-        close_s=CLOSE_S,
-    )
+    headers = {HELLO_HEADER: encode_hello(hello), **authorization(context.token)}
+    with expecting(peer):
+        channel = await context.client.dial(
+            address, LINK_PATH, headers=headers, frame_bytes_max=FRAME_BYTES_MAX, close_s=CLOSE_S
+        )
     try:
         return channel, await _read_welcome(channel, peer, address)
     except BaseException:
@@ -461,7 +461,7 @@ class PeerLink:
         self._changed.set()
 
     def _on_rejected(self, error: DialRefused) -> None:
-        code = error.header(REFUSED_HEADER) or f"http-{error.status}"
+        code, _, _ = refusal_of(error)
         if code not in (self._rejection_code, STOPPING):
             hint = f"the log of {self.peer} has the reason and a hint"
             self._log.error("link refused by the peer", code=code, status=error.status, hint=hint)

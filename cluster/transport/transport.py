@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 import structlog
 from msgspec import Struct
 
+from cluster.identity.principal import Gate
 from cluster.net.interfaces import Network, UpgradeHandler
 from cluster.runtime.clock import Wakeup
 from cluster.telemetry.trace import Tracer
@@ -63,7 +64,7 @@ class PeerTransport:
 
     Args:
         peers: Maps replica IDs to ``host:port``; see `set_peers`.
-        token: The link token that every dialer must present.
+        gate: Authenticates dialers. In clear text, this replica presents its link token.
         deliver: Called with (sender, Raft message, sender's store ID). Must not block.
         serve: Handles an RPC: (sender, method, body) -> body. A SkerryError reaches the caller as a PeerError.
         on_peer_down: Called when a peer's process appears to have exited: its links are closed and its port refuses
@@ -79,7 +80,7 @@ class PeerTransport:
         *,
         identity: LinkIdentity,
         peers: dict[str, str],
-        token: str,
+        gate: Gate,
         tracer: Tracer,
         clock: Clock,
         rng: Rng,
@@ -92,7 +93,6 @@ class PeerTransport:
         sampled_methods: Collection[str] = (),
         on_rejected: Callable[[str, str], None] = lambda peer, code: None,
     ) -> None:
-        assert token, "a link token is required"
         self._identity = identity
         self._addresses: dict[str, str] = {}
         self._tracer = tracer
@@ -101,7 +101,9 @@ class PeerTransport:
         self._deliver = deliver
         self._on_peer_down = on_peer_down
         self._log = structlog.get_logger("links").bind(node=identity.node)
-        self._context = LinkContext(self._current_identity, token, clock, rng, tracer, self._log, ping_ns, on_rejected)
+        self._context = LinkContext(
+            self._current_identity, gate.link_token, clock, rng, tracer, self._log, ping_ns, on_rejected
+        )
         self._links: dict[str, PeerLink] = {}
         self._rpc = Rpc(
             tracer, serve, self._links.get, clock=clock, requests_max=requests_max,
@@ -113,7 +115,7 @@ class PeerTransport:
         self._acceptor = LinkAcceptor(
             identity=self._current_identity,
             peers=self._addresses,
-            token=token,
+            gate=gate,
             on_hello=self._on_hello,
             clock=clock,
             tracer=tracer,

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from cluster.auth import Authorizer, Scope
 from cluster.config.settings import Config
-from cluster.errors import BadRequest
+from cluster.errors import BadRequest, NotFound
 from cluster.http.problems import STATUSES, problem_of, problem_response
 from cluster.http.server import Api, Call, HttpLimits, Route
 from cluster.http.streams import StreamLimits, StreamServer, stream_handler
@@ -21,6 +21,7 @@ from raft.errors import MembershipRefused, NoQuorum, OutcomeUnknown, SkerryError
 from scheduler.api.backup import BACKUP_MEDIA_TYPE, BackupHandler
 from scheduler.api.catalog import CatalogHandlers, CatalogQuery, ServicesQuery
 from scheduler.api.events import NDJSON, EventsQuery, EventStreamHandler
+from scheduler.api.identities import CreateJoinTokenRequest, IdentityHandlers, RevokeCertificateRequest
 from scheduler.api.jobs import (
     DryRunRequest,
     JobHandlers,
@@ -83,6 +84,8 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "no-free-address": 422,
     "no-such-volume": 404,
     "volume-in-use": 409,
+    "no-such-join-token": 404,
+    "too-many-join-tokens": 429,
     "no-such-allocation": 404,
     "no-such-trace": 404,
     "version-conflict": 409,
@@ -148,6 +151,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
     jobs, nodes, members = JobHandlers(services), NodeHandlers(services), MemberHandlers(services.members)
     namespaces, pools, profiles = NamespaceHandlers(services), PoolHandlers(services), ProfileHandlers(services)
     volumes = VolumeHandlers(services)
+    identities = IdentityHandlers(services)
     locks, status = LockHandlers(services), StatusHandler(services)
     job, node, member = "/v1/jobs/{namespace}/{name}", "/v1/nodes/{node}", "/v1/members/{member}"
     namespace, pool = "/v1/namespaces/{namespace}", "/v1/pools/{pool}"
@@ -255,6 +259,13 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             f"{lock}/acquire", locks.acquire, "Acquire a lock for a session, or queue for it.", body=AcquireRequest
         ),
         write_session(f"{lock}/release", locks.release, "Release a lock.", body=ReleaseRequest),
+        read("/v1/join-tokens", identities.ls, "List the join tokens.", scope=Scope.OPERATE),
+        write("/v1/join-tokens", identities.create, "Create a join token.", body=CreateJoinTokenRequest),
+        write("/v1/join-tokens/{id}/revoke", identities.revoke_token, "Revoke a join token."),
+        write(
+            "/v1/certificates/revoke", identities.revoke_certificate, "Revoke the certificate of a node or replica.",
+            body=RevokeCertificateRequest, errors=(*_WRITE, NotFound),
+        ),
         get("/v1/members", members.ls, "List the replicas; works without a quorum."),
         write_member(
             "/v1/members", members.add, "Add a replica; it votes once it has caught up.", body=AddMemberRequest

@@ -73,6 +73,7 @@ class Services(Struct, frozen=True, kw_only=True):
         check_usable: Raises StateDiverged while the local state must not be used.
         clients: Client sessions and locks.
         keyring: Encrypts and decrypts secrets.
+        ca_pem: The certificate of the CA, or "" without TLS.
         commit_quarantine: Commits the quarantine of a job.
         generation: Returns the cluster generation, which every restore increments.
     """
@@ -91,6 +92,7 @@ class Services(Struct, frozen=True, kw_only=True):
     check_usable: Callable[[], None]
     clients: ClientSessions
     keyring: Keyring
+    ca_pem: str = ""
     commit_quarantine: Callable[[JobError], Awaitable[None]]
     generation: Callable[[], int]
 

@@ -21,6 +21,8 @@ from scheduler.model.task import ObjectName
 from scheduler.model.types import DEFAULT_POOL, NO_GPUS, Capacity, Gpus, PoolName, PortMapping, Workload
 
 SESSION_PATH = "/v1/agents"
+NODE_HEALTH_PATH = "/v1/agents/health"
+"""A GET with a node's credentials returns 200 if this replica holds that node's session, and 503 otherwise."""
 FRAME_BYTES_MAX = 4 << 20
 PROTOCOL_VERSION = 2
 PROGRESS_MAX = 256

@@ -485,8 +485,61 @@ class StartRuns(Struct, frozen=True, gc=False, array_like=True, tag=46):
     time_ms: TimeMs
 
 
+class JoinToken(Struct, frozen=True, gc=False, array_like=True):
+    """A stored join token. `digest` is the SHA-256 of its secret in hex, and an empty `name` or `pools` allows any."""
+
+    digest: str
+    role: str
+    name: str
+    pools: tuple[str, ...]
+    uses: int
+    """How many more machines may enrol with it."""
+    expires_ms: TimeMs
+
+    @property
+    def id(self) -> str:
+        """The name under which it is listed and revoked."""
+        return self.digest[:12]
+
+
+class CreateJoinToken(Struct, frozen=True, gc=False, array_like=True, tag=105):
+    """Store a join token."""
+
+    token: JoinToken
+    time_ms: TimeMs
+
+
+class RevokeJoinToken(Struct, frozen=True, gc=False, array_like=True, tag=106):
+    """Delete a join token."""
+
+    id: str
+
+
+class Enrol(Struct, frozen=True, gc=False, array_like=True, tag=107):
+    """Use the join token with this `digest` to bind a name to a public key, given as its SHA-256."""
+
+    digest: str
+    role: str
+    name: str
+    pool: str
+    key: str
+    time_ms: TimeMs
+
+
+class RevokeIdentity(Struct, frozen=True, gc=False, array_like=True, tag=108):
+    """Revoke the certificates of a replica or node."""
+
+    role: str
+    name: str
+    time_ms: TimeMs
+
+
 Command = (
     RegisterNode
+    | CreateJoinToken
+    | RevokeJoinToken
+    | Enrol
+    | RevokeIdentity
     | SubmitJob
     | StopJob
     | QuarantineJob

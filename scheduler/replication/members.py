@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Annotated
 
 import msgspec
@@ -108,6 +108,7 @@ class Members:
         proposer: Forwards requests to the leader.
         address: Returns a replica's address as known locally.
         now_ns: The driver's clock.
+        on_removed: Called on the leader with the ID of a replica that it has removed.
     """
 
     def __init__(
@@ -118,12 +119,14 @@ class Members:
         proposer: Proposals,
         address: Callable[[str], str],
         now_ns: Callable[[], int],
+        on_removed: Callable[[str], Awaitable[None]] | None = None,
     ) -> None:
         self._node = node
         self._driver = driver
         self._proposer = proposer
         self._address = address
         self._now_ns = now_ns
+        self._on_removed = on_removed
 
     async def show(self) -> Membership:
         """List the members. Falls back to the local view if no leader responds."""
@@ -195,7 +198,10 @@ class Members:
                 return LeaderResponse(0, 0, (await self._transfer_leadership(operation.id)).encode(), None)
             case Remove():
                 await self._step_down_if_leaving(operation.id)
-        return LeaderResponse(await self._driver.change_members(_change(operation), timeout_s=timeout_s), 0, b"", None)
+        index = await self._driver.change_members(_change(operation), timeout_s=timeout_s)
+        if isinstance(operation, Remove) and self._on_removed is not None:
+            await self._on_removed(operation.id)
+        return LeaderResponse(index, 0, b"", None)
 
     async def _step_down_if_leaving(self, leaving: str) -> None:
         """Transfer leadership before the leader is removed, to avoid an election. The new leader then removes it."""

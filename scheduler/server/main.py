@@ -92,8 +92,10 @@ def _error_reporter(log: Logger, profile: str) -> plugins.ReportError:
 
 def check_config(loaded: LoadedConfig) -> None:
     """Raise ConfigError unless the configuration is complete enough to run a replica."""
-    loaded.require("replica.id", "replica.data_dir", "replica.peers", "security.link_token", "security.api_token")
+    loaded.require("replica.id", "replica.data_dir", "replica.peers", "security.api_token")
     settings = loaded.config.replica
+    addresses = (settings.listen_links, settings.listen_api, *settings.peers.values(), *settings.join)
+    loaded.require_credentials("security.link_token", (*addresses, *loaded.config.links.routes.values()))
     if settings.id not in settings.peers:
         raise ConfigError(
             f"replica.id = {settings.id} is not among replica.peers ({', '.join(sorted(settings.peers))})",

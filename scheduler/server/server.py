@@ -14,8 +14,10 @@ from typing import Any
 
 import structlog
 
-from cluster.auth import Authorizer, Scope
 from cluster.config.settings import Config
+from cluster.errors import NotAMember, Revoked
+from cluster.identity.enrolment import Renewer, certificate_hosts
+from cluster.identity.principal import Gate, Principal
 from cluster.net.interfaces import Listening, ListenLimits
 from cluster.runtime.host import Host, SystemHost
 from cluster.telemetry.metrics import Metrics
@@ -57,6 +59,7 @@ from scheduler.replication.members import Members
 from scheduler.replication.proposals import BadRpc, Proposals
 from scheduler.replication.state_machine import RaftStateMachine
 from scheduler.replication.versions import VersionGate
+from scheduler.server.identity import CertificateIssuer, LinkGuard, load_credentials
 from scheduler.server.metrics import add_metrics
 from scheduler.sessions import logs
 from scheduler.sessions.logs import LogReader
@@ -140,7 +143,8 @@ class Replica:
         read_keys: Callable[[], bytes] | None = None,
     ) -> None:
         settings = config.replica
-        self._host = host = host or SystemHost(config.links.routes)
+        self._credentials = credentials = load_credentials(config)
+        self._host = host = host or SystemHost(config.links.routes, credentials.client if credentials else None)
         self.config = config
         self.node = settings.id
         self._log = log
@@ -170,6 +174,7 @@ class Replica:
         self.state = FSM(profiles)
         self.event_broker = EventBroker()
         self.machine = RaftStateMachine(self.state, observer=self.tracer, event_broker=self.event_broker, log=log)
+        self._gate = Gate(config.cluster.name, config.security.link_token, self._is_revoked)
         self.links = PeerTransport(
             identity=LinkIdentity(
                 settings.id,
@@ -182,7 +187,7 @@ class Replica:
                 command_version=VERSION,
             ),
             peers=dict(settings.peers),
-            token=config.security.link_token,
+            gate=self._gate,
             tracer=self.tracer,
             clock=self._clock,
             rng=host.rng,
@@ -225,6 +230,7 @@ class Replica:
             on_sessions=lambda replica, nodes: self.scheduling.record_sessions(replica, nodes),
             slack_s=self._slack_s,
         )
+        self._add_certificates()
         self._add_leases()
         self._add_controllers()
         self._add_services()
@@ -254,6 +260,24 @@ class Replica:
             store=store.store_id,
         )
         self.tracer.emit("note", text=f"{text}; restarting empty as store {store.store_id}")
+
+    def _add_certificates(self) -> None:
+        """With TLS, create the components that issue certificates and renew this replica's."""
+        self._issuer: CertificateIssuer | None = None
+        self._renewer: Renewer | None = None
+        if self._credentials is None:
+            return
+        self._issuer = CertificateIssuer(
+            config=self.config, credentials=self._credentials, gate=self._gate, state=self.state,
+            proposer=self.proposals, members=self._replicas, wall_ms=self._wall_ms, log=self._log,
+        )  # fmt: skip
+        self._renewer = Renewer(
+            self._credentials,
+            self._host.network,
+            lambda: filter(None, map(self.links.address, self._peer_ids())),
+            hosts=certificate_hosts(self.config),
+            lifetime_s=self.config.security.certificate_lifetime_s,
+        )
 
     def _add_leases(self) -> None:
         """Create the lease managers, which run on the leader, and the forwarders that send renewals to them."""
@@ -335,14 +359,13 @@ class Replica:
     def _add_services(self) -> None:
         """Create the components that serve agents and API clients."""
         config, log = self.config, self._log
-        link_authority = Authorizer({config.security.link_token: Scope.OPERATE})
         self.sessions = SessionRegistry(
             replica=self.node,
             state=self.state,
             proposer=self.proposals,
             trace=self.tracer,
             log=log,
-            authorize=lambda authorization: link_authority.check(authorization, Scope.OPERATE),
+            gate=self._gate,
             error_response=lambda error: problem(error, self._leader()),
             cluster=lambda: (self._cluster_id(), self._generation()),
             leader=self._leader,
@@ -374,6 +397,7 @@ class Replica:
             proposer=self.proposals,
             address=lambda peer: config.replica.peers[peer] if peer == self.node else self.links.address(peer),
             now_ns=self._clock.now_ns,
+            on_removed=self._issuer.revoke_replica if self._issuer else None,
         )
         self.clients = ClientSessions(
             state=self.state, proposer=self.proposals, renewals=self.client_renewals, wall_ms=self._wall_ms
@@ -393,6 +417,7 @@ class Replica:
             check_usable=self.consistency_guard.check,
             clients=self.clients,
             keyring=self._keyring,
+            ca_pem=self._credentials.ca_pem if self._credentials else "",
             commit_quarantine=self.scheduling.quarantine,
             generation=self._generation,
         )
@@ -439,6 +464,8 @@ class Replica:
                         ("driver", self.driver.run()),
                     )
                 ]
+                if self._renewer is not None:
+                    tasks.append(group.create_task(self._renewer.run(), name="certificate"))
                 self._host.startup_complete()
                 await self._stop.wait()
                 await self._close()
@@ -456,21 +483,29 @@ class Replica:
         limits = ListenLimits(connections_max=self.config.links.connections_max)
         settings = self.config.replica
         sockets = {**self.links.sockets(), **self.sessions.sockets()}
-        network = self._host.network
+        network, credentials, issuer = self._host.network, self._credentials, self._issuer
+        guard = LinkGuard(self._gate, self._log, self._now_s)
         self._listeners.append(
-            await network.listen(settings.listen_links, sockets=sockets, key="replica.listen_links", limits=limits)
+            await network.listen(
+                settings.listen_links,
+                sockets=guard.protect(sockets | (issuer.sockets() if issuer else {})),
+                key="replica.listen_links",
+                limits=limits,
+                tls=credentials.links if credentials else None,
+            )
         )
         self._listeners.append(
             await network.listen(
                 settings.listen_api,
                 api=self.api,
-                sockets=self.streams.sockets(),
+                sockets=self.streams.sockets() | (issuer.public_sockets() if issuer else {}),
                 key="replica.listen_api",
                 limits=api_limits(self.config),
+                tls=credentials.api if credentials else None,
             )
         )
         links, api = (listener.address for listener in self._listeners)
-        self._log.info("listening", links=links, api=api)
+        self._log.info("listening", links=links, api=api, tls=credentials is not None)
 
     async def _close(self) -> None:
         """Shut down in order: transfer leadership, close clients, stop Raft, close peer links."""
@@ -503,11 +538,16 @@ class Replica:
         if isinstance(command, RegisterNode):
             self.node_leases.check_registration(command)
 
+    def _is_revoked(self, principal: Principal) -> bool:
+        return self.state.store.identities.is_revoked(principal.role, principal.name, principal.enrolled_ms)
+
     def _deliver(self, sender: str, message: Message, store: str) -> None:
         self.driver.receive(sender, message, store)
 
     async def _serve(self, sender: str, method: str, body: bytes) -> bytes:
-        """Dispatch an RPC from another replica."""
+        """Dispatch an RPC from another replica. Every method is only for members."""
+        if sender not in self._replicas():
+            raise NotAMember(f"{sender} is not a member of the cluster", hint="see `skerry member ls`")
         match method:
             case proposals.PROPOSE:
                 return await self.proposals.serve(method, body)
@@ -553,10 +593,11 @@ class Replica:
 
     def _link_rejected(self, peer: str, code: str) -> None:
         """Stop if a peer reports that this replica was removed from the cluster (Raft dissertation §4.2.3)."""
-        if code == RETIRED_STORE and self._removed is None:
+        if code in (RETIRED_STORE, Revoked.code) and self._removed is None:
             self._removed = Removed(
                 f"{peer} reports that this store of {self.node} was removed from the cluster",
-                hint="to rejoin, start with an empty directory; add --join unless the ID is still a member",
+                hint="to rejoin, start with an empty directory; unless the ID is still a member, add --join and, "
+                "with TLS, an empty --tls-dir and a --join-token",
             )
             self.stop(self._removed.message)
 
@@ -567,6 +608,7 @@ class Replica:
             self.node_leases.alert,
             *self.node_leases.duplicate_alerts(),
             self._disk_alert(),
+            self._renewer.alert if self._renewer else "",
         )
         return ReplicaStatus(
             status.id,

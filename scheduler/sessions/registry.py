@@ -12,11 +12,19 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 from itertools import islice
 
+from cluster.identity.principal import Gate, Principal, Role
 from cluster.net.interfaces import NotAnUpgrade, Response, UpgradeHandler, UpgradeRequest
 from cluster.telemetry.log import Logger
 from raft.errors import SkerryError
 from scheduler.leases.renewals import Renewer
-from scheduler.model.agent_protocol import FRAME_BYTES_MAX, PROTOCOL_VERSION, SESSION_PATH, AgentHello, SessionAccepted
+from scheduler.model.agent_protocol import (
+    FRAME_BYTES_MAX,
+    NODE_HEALTH_PATH,
+    PROTOCOL_VERSION,
+    SESSION_PATH,
+    AgentHello,
+    SessionAccepted,
+)
 from scheduler.model.commands import RegisterNode
 from scheduler.model.resources import vector
 from scheduler.model.types import NAME_PATTERN
@@ -58,7 +66,7 @@ class SessionRegistry:
         replica: This replica's ID.
         state: The replicated state, read-only here.
         proposer: Commits commands and runs read barriers.
-        authorize: Raises SkerryError unless the Authorization header carries the peer token.
+        gate: Authenticates agents.
         error_response: Converts an error to an HTTP response.
         cluster: Returns (cluster ID, generation). The ID is "" before bootstrap.
         leader: Returns the current leader, if known.
@@ -78,7 +86,7 @@ class SessionRegistry:
         proposer: Proposer,
         trace: Trace,
         log: Logger,
-        authorize: Callable[[str], object],
+        gate: Gate,
         error_response: Callable[[SkerryError], Response],
         cluster: Callable[[], tuple[str, int]],
         leader: Callable[[], str | None],
@@ -95,7 +103,7 @@ class SessionRegistry:
         self._proposer = proposer
         self._trace = trace
         self._log = log
-        self._authorize = authorize
+        self._gate = gate
         self._error_response = error_response
         self._cluster = cluster
         self._leader = leader
@@ -118,7 +126,7 @@ class SessionRegistry:
 
     def sockets(self) -> dict[str, UpgradeHandler]:
         """Return the WebSocket handlers for the peer listener."""
-        return {SESSION_PATH: self._handle}
+        return {SESSION_PATH: self._handle, NODE_HEALTH_PATH: self._health}
 
     def usage(self) -> dict[str, tuple[int, int]]:
         """Return each connected node's last reported (CPU nanoseconds, memory bytes)."""
@@ -177,16 +185,19 @@ class SessionRegistry:
 
     # --- one connection -------------------------------------------------------------------------
 
+    async def _health(self, request: UpgradeRequest) -> Response:
+        return Response(200 if self._gate.admit(request, (Role.NODE,)).name in self._by_node else 503)
+
     async def _handle(self, request: UpgradeRequest) -> Response | None:
         try:
-            self._authorize(request.header("Authorization"))
+            principal = self._gate.admit(request, (Role.NODE,))
             self._check_admission()
         except SkerryError as error:
             return self._error_response(error)
         self._open_connections += 1
         try:
             channel = await request.accept(frame_bytes_max=FRAME_BYTES_MAX, close_s=CLOSE_S)
-            await self._serve(SessionConnection(channel, self._trace))
+            await self._serve(SessionConnection(channel, self._trace), principal)
         except NotAnUpgrade:
             return self._error_response(
                 SessionDenied("bad-hello", "not a WebSocket upgrade", "this path is only for agents")
@@ -209,10 +220,11 @@ class SessionRegistry:
                 "overloaded", f"replica {self._replica} accepts no more agents", "connect to another replica"
             )
 
-    async def _serve(self, connection: SessionConnection) -> None:
+    async def _serve(self, connection: SessionConnection, principal: Principal) -> None:
         try:
             hello = await self._hello(connection)
-            await self._register(hello)
+            check_identity(principal, hello)
+            await self._register(hello, principal)
             self._check_admission()
         except SkerryError as error:
             self._log.warning("an agent was not admitted", node=connection.peer, code=error.code, why=error.message)
@@ -233,6 +245,7 @@ class SessionRegistry:
             values=self._values,
             report_throttle=self._report_throttle,
             catalog=self.catalog,
+            check_credentials=lambda: self._gate.check_revocation(principal),
         )
         previous = self._by_node.get(hello.node)
         self._by_node[hello.node] = session
@@ -293,9 +306,10 @@ class SessionRegistry:
             raise SessionDenied("not-formed", "the cluster is not formed yet", "try again shortly")
         return cluster_id
 
-    async def _register(self, hello: AgentHello) -> None:
+    async def _register(self, hello: AgentHello, principal: Principal) -> None:
         """Commit the hello's registration unless it is already stored."""
         await self._proposer.barrier(timeout_s=BARRIER_S)
+        self._gate.check_revocation(principal)  # now with the latest state
         registration = self._state.registration(hello.node)
         if registration is not None and not registration.lost_index and _matches(registration, hello):
             return
@@ -319,6 +333,14 @@ class SessionRegistry:
         if applied.result.code:
             raise SessionDenied(applied.result.code, applied.result.message, applied.result.hint)
         await self._wait_applied(applied.index, timeout_s=REGISTER_S)
+
+
+def check_identity(principal: Principal, hello: AgentHello) -> None:
+    """Raise WrongIdentity unless the credentials allow this node and pool.
+
+    Everything else in a session is attributed to the hello's node, so this check covers heartbeats, status and logs.
+    """
+    principal.check(hello.node, hello.pool)
 
 
 def _matches(registration: Registration, hello: AgentHello) -> bool:

@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 
+from cluster.errors import Revoked
 from cluster.net.interfaces import Channel, ChannelClosed
 from cluster.runtime.clock import Wakeup
 from cluster.telemetry.log import Logger
@@ -185,6 +186,7 @@ class AgentSession:
         joined_addresses: Returns the addresses of the replicas that joined after bootstrap.
         values: Answers requests for secrets and config maps.
         report_throttle: Throttles status commits across all sessions of this replica.
+        check_credentials: Raises Revoked once the node's certificate is revoked.
     """
 
     def __init__(
@@ -203,6 +205,7 @@ class AgentSession:
         values: ValueService,
         report_throttle: Throttle,
         catalog: CatalogFeed,
+        check_credentials: Callable[[], None] = lambda: None,
     ) -> None:
         self.node = hello.node
         self.hello = hello
@@ -228,6 +231,7 @@ class AgentSession:
         self._catalog_dirty = Wakeup()
         self._catalog_dirty.set()
         self._catalog_lock = asyncio.Lock()
+        self._check_credentials = check_credentials
         self._dirty = Wakeup()
         self._dirty.set()
         self._desired = DesiredStateTracker(state, hello.node, generation)
@@ -304,12 +308,16 @@ class AgentSession:
         try:
             async with asyncio.timeout(IDLE_S) as idle:
                 while (body := await self._connection.receive()) is not None:
+                    self._check_credentials()
                     if (ended := self._received(body)) is not None:
                         return ended
                     idle.reschedule(asyncio.get_running_loop().time() + IDLE_S)
         except TimeoutError:
             await self._connection.close("idle")
             return "idle"
+        except Revoked as error:
+            await self._connection.reject(error.code, error.message, error.hint)
+            return error.code
         except BadFrame as error:
             self._log.warning("an agent sent a malformed frame", node=self.node, why=str(error))
             await self._connection.reject(

@@ -36,7 +36,7 @@ from scheduler.state.evaluations import next_attempt
 from scheduler.state.results import Result
 from scheduler.state.snapshot import FrozenState, restore_store
 from scheduler.state.store import StateStore
-from scheduler.state.tables import namespaces, secrets, sessions_locks, shards
+from scheduler.state.tables import identities, namespaces, secrets, sessions_locks, shards
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import Registration, remove_pool, set_pool
 
@@ -115,6 +115,14 @@ class FSM:
                 return node_lifecycle.set_state(store, index, command)
             case commands.RemoveNode():
                 return node_lifecycle.remove(store, index, command)
+            case commands.CreateJoinToken():
+                return identities.create_token(store.identities, index, command)
+            case commands.RevokeJoinToken():
+                return identities.revoke_token(store.identities, index, command)
+            case commands.Enrol():
+                return identities.enrol(store.identities, index, command, in_use=command.name in store.nodes.slot_of)
+            case commands.RevokeIdentity():
+                return identities.revoke_identity(store.identities, index, command)
             case commands.SetNodeLabels():
                 return labels_taints.set_labels(store, index, command)
             case commands.SetNodeTaints():

@@ -172,6 +172,13 @@ class SessionResult(Result, frozen=True, gc=False, kw_only=True):
     ttl_ms: int = 0
 
 
+class EnrolResult(Result, frozen=True, gc=False, kw_only=True):
+    """The result of Enrol: what to write into the certificate."""
+
+    enrolled_ms: int = 0
+    pools: tuple[str, ...] = ()
+
+
 class LockResult(Result, frozen=True, gc=False, kw_only=True):
     """The result of AcquireLock or ReleaseLock.
 
@@ -185,6 +192,7 @@ class LockResult(Result, frozen=True, gc=False, kw_only=True):
 
 _RESULT_TYPES: tuple[type[Result], ...] = (
     Result,
+    EnrolResult,
     LossResult,
     NodeResult,
     JobResult,

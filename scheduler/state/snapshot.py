@@ -45,6 +45,7 @@ def rebuild(store: StateStore, index: int) -> None:
     store.attempts.table.finish_loading()
     store.nodes.table.finish_loading()
     store.pools.named.rebuild()
+    store.identities.rebuild()
     store.nodes.rebuild(index)
     store.services.rebuild()
     store.dynamic_ports.cursors.rebuild()

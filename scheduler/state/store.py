@@ -28,6 +28,7 @@ from scheduler.state.tables.allocations import (
     Failures,
 )
 from scheduler.state.tables.budgets import Budgets
+from scheduler.state.tables.identities import IdentityTable
 from scheduler.state.tables.jobs import JobRecord, JobTable, is_ordinal, resource_fields_of
 from scheduler.state.tables.namespaces import NamespaceTable, ProfileTable
 from scheduler.state.tables.nodes import NodeTable, PoolTable
@@ -54,6 +55,7 @@ class StateStore:
         self.attempts = AttemptTable()
         self.services = ServiceTable()
         self.dynamic_ports = DynamicPorts(self.nodes)
+        self.identities = IdentityTable()
         self.shards = ShardTable()
         self.nominations = Nominations()
         self.command_version = 0
@@ -309,7 +311,9 @@ class StateStore:
                  self.jobs, self.nodes, self.attempts, self.shards, self.clients, self.locks, self.nominations,
                  self.namespaces, self.profiles, self.reservations, self.pools, self.moves, self.failures)  # fmt: skip
         return {
-            name: section for part in (*parts, self.objects, self.volumes) for name, section in part.sections().items()
+            name: section
+            for part in (*parts, self.objects, self.volumes, self.identities)
+            for name, section in part.sections().items()
         }
 
     def update_pending(self, job: JobRecord, ordinal: int) -> None:

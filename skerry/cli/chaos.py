@@ -17,12 +17,14 @@ from chaos.faults.parameters import PARAMETERS, parse_seconds
 from chaos.faults.registry import BACKENDS, FAULTS, check_supported, find_fault
 from skerry.cli.common import (
     DEV_DIRECTORY,
+    check_listener,
     directory_option,
     output_option,
     print_findings,
     print_json,
     print_table,
     progress,
+    tls_options,
     token_from_environment,
     verbose_option,
 )
@@ -59,7 +61,7 @@ def remote_options(command: Callable[..., Any]) -> Callable[..., Any]:
         ),
     ):
         command = option(command)
-    return command
+    return tls_options(command)
 
 
 @click.group()
@@ -475,11 +477,11 @@ def heal(address: str | None, token: str | None, chaos_api: str | None, director
     cluster sets it.
     """
     from chaos.backends.live import heal_everything
-    from skerry.dev.control import DevCluster, RemoteCluster
+    from skerry.dev.control import DevCluster, RemoteCluster, chaos_token_for
 
     if chaos_api is not None:
         secret = token or token_from_environment()
-        chaos_token = os.environ.get("TOXIPROXY_AUTH_TOKEN") or secret
+        chaos_token = chaos_token_for(chaos_api, secret or "")
         remote = RemoteCluster({}, token=secret or "", chaos_api=chaos_api, chaos_token=chaos_token, trace=Path())
         healed = asyncio.run(heal_everything(remote))
     else:
@@ -511,6 +513,7 @@ def heal(address: str | None, token: str | None, chaos_api: str | None, director
 @click.option(
     "--token-file", type=click.File(encoding="utf-8", errors="replace"), help="File with the token; overrides --token."
 )
+@click.option("--allow-clear-text", is_flag=True, help="Allow --listen beyond loopback. The API has no TLS.")
 @die_with_option
 def proxy(
     listen: str,
@@ -519,6 +522,7 @@ def proxy(
     seed: int,
     token: str | None,
     token_file: TextIO | None,
+    allow_clear_text: bool,
     parent_pid: int | None,
 ) -> int:
     """Run the chaos proxy, which injects network faults.
@@ -532,6 +536,8 @@ def proxy(
 
     if token_file is not None:
         token = token_file.read(TOKEN_LENGTH_MAX).strip()
+    if token:  # without one, the proxy itself insists on loopback
+        check_listener(listen, allow_clear_text=allow_clear_text)
     die_with(parent_pid)
     configure()
     raise_open_file_limit()

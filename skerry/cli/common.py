@@ -16,7 +16,10 @@ from typing import Any, TypeVar
 import click
 from msgspec import Struct
 
+from cluster.errors import ClearText
+from cluster.identity.tls import is_loopback
 from skerry.client.client import Client
+from skerry.client.connection import CA_VARIABLE, CLEAR_TEXT_VARIABLE, Connection
 from skerry.dev.detached import read_cluster_info
 from skerry.errors import OK, UsageError
 
@@ -38,10 +41,15 @@ class Target(Struct, frozen=True):
     output: str
     timeout_s: float
     directory: Path | None
+    ca_file: str | None = None
+
+    def connection(self) -> Connection:
+        """Return the TLS settings for this cluster."""
+        return Connection(self.ca_file)
 
     def client(self) -> Client:
         """Create a client for this cluster."""
-        return Client(self.addresses, token=self.token, timeout_s=self.timeout_s)
+        return Client(self.addresses, token=self.token, ca_file=self.ca_file, timeout_s=self.timeout_s)
 
 
 def output_option(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -67,11 +75,42 @@ def directory_option(command: Callable[..., Any]) -> Callable[..., Any]:
     )(command)
 
 
+def tls_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add ``--ca-file`` and ``--allow-clear-text``.
+
+    They set their environment variables, which every client in this process and its children reads.
+    """
+
+    def export(context: click.Context, option: click.Parameter, value: str | bool | None) -> None:
+        if value:
+            os.environ[str(option.envvar)] = "true" if value is True else os.path.abspath(value)
+
+    ca_file = click.option(
+        "--ca-file", envvar=CA_VARIABLE, callback=export, expose_value=False, metavar="FILE",
+        help=f"The cluster's CA certificate.  [env: {CA_VARIABLE}]",
+    )  # fmt: skip
+    clear_text = click.option(
+        "--allow-clear-text", envvar=CLEAR_TEXT_VARIABLE, is_flag=True, callback=export, expose_value=False,
+        help=f"Allow tokens to cross the network without TLS.  [env: {CLEAR_TEXT_VARIABLE}]",
+    )  # fmt: skip
+    return ca_file(clear_text(command))
+
+
+def check_listener(address: str, *, allow_clear_text: bool) -> None:
+    """Raise ClearText if a server without TLS would listen beyond loopback without permission."""
+    if not allow_clear_text and not is_loopback(address.rpartition(":")[0]):
+        raise ClearText(
+            f"{address} is not a loopback address, and this server has no TLS",
+            hint="listen on 127.0.0.1; behind a TLS proxy or on a trusted network, pass --allow-clear-text",
+        )
+
+
 def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the connection options, and pass them to the command as `target`."""
 
     @output_option
     @directory_option
+    @tls_options
     @click.option(
         "--address", envvar="SKERRY_ADDRESS", help="Replica API addresses, comma-separated.  [env: SKERRY_ADDRESS]"
     )
@@ -117,7 +156,10 @@ def find_target(
         if dev_info is None:
             raise UsageError("no API token was given", hint="pass --token, or set SKERRY_TOKEN or SKERRY_TOKEN_FILE")
         token = Path(dev_info["token_file"]).read_text(encoding="utf-8").strip()
-    return Target(addresses, token, output, timeout_s, home if dev_info else None)
+    ca_file = os.environ.get(CA_VARIABLE) if address else None
+    if dev_info is not None and not ca_file:
+        ca_file = dev_info.get("ca_file")
+    return Target(addresses, token, output, timeout_s, home if dev_info else None, ca_file)
 
 
 def token_from_environment() -> str | None:

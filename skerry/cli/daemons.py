@@ -44,6 +44,38 @@ def break_option(command: Callable[..., Any]) -> Callable[..., Any]:
     )(command)
 
 
+def identity_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add ``--tls-dir``, ``--join-token`` and ``--allow-clear-text``."""
+    for option in (
+        click.option(
+            "--allow-clear-text",
+            is_flag=True,
+            help="Without TLS, allow addresses other than loopback.  [config: security.allow_clear_text]",
+        ),
+        click.option(
+            "--join-token",
+            envvar="SKERRY_JOIN_TOKEN",
+            help="Enrol with this token, unless --tls-dir holds a valid certificate.  [env: SKERRY_JOIN_TOKEN]",
+        ),
+        click.option("--tls-dir", help="Directory for the key and certificate.  [config: security.tls_dir]"),
+    ):
+        command = option(command)
+    return command
+
+
+def load_daemon_settings(
+    role: str, config: Path | None, settings: tuple[str, ...], named: dict[str, Any], identity: dict[str, Any]
+) -> LoadedConfig:
+    """Load the settings of a ``replica`` or ``node``, and enrol it if needed. `identity` holds `identity_options`."""
+    from cluster.identity.principal import Role
+    from skerry.cli.tls import with_identity
+
+    named["security.tls_dir"] = identity["tls_dir"]
+    named["security.allow_clear_text"] = identity["allow_clear_text"] or None
+    os.environ.pop("SKERRY_JOIN_TOKEN", None)  # child processes do not need it
+    return with_identity(lambda: load_settings(config, settings, named), Role(role), identity["join_token"])
+
+
 def configure_logging(loaded: LoadedConfig) -> None:
     """Configure logging from the settings."""
     from cluster.telemetry.log import configure
@@ -105,6 +137,7 @@ def mutations_by_role(breaks: tuple[str, ...]) -> dict[str, list[str]]:
 )
 @click.option("--listen-api", help="HOST:PORT for the HTTP API.  [config: replica.listen_api]")
 @click.option("--join", "join_", help="API addresses of a running cluster to join.  [config: replica.join]")
+@identity_options
 @die_with_option
 @break_option
 @settings_options
@@ -118,8 +151,14 @@ def replica(
     join_: str | None,
     parent_pid: int | None,
     breaks: tuple[str, ...],
+    **identity: Any,
 ) -> int:
-    """Run one scheduler replica until SIGTERM or Ctrl-C."""
+    """Run one scheduler replica until SIGTERM or Ctrl-C.
+
+    \b
+    skerry replica --id n4 --dir data --tls-dir tls --listen-links 10.0.0.4:7100 \\
+        --listen-api 10.0.0.4:7200 --join 10.0.0.1:7200 --join-token TOKEN
+    """
     die_with(parent_pid)
     named = {
         "replica.id": id_,
@@ -128,7 +167,7 @@ def replica(
         "replica.listen_api": listen_api,
         "replica.join": join_,
     }
-    loaded = load_settings(config, settings, named)
+    loaded = load_daemon_settings("replica", config, settings, named, identity)
     configure_logging(loaded)
     raise_open_file_limit()
     apply_mutations(breaks, "replica")
@@ -148,6 +187,8 @@ def replica(
 @click.option("--id", "id_", help="This node's ID, such as a1.  [config: agent.id]")
 @click.option("--pool", help="This node's pool.  [config: agent.pool; default: default]")
 @click.option("--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [config: agent.data_dir]")
+@click.option("--join", "replicas", help="Link addresses of the replicas, comma-separated.  [config: agent.replicas]")
+@identity_options
 @die_with_option
 @break_option
 @settings_options
@@ -157,12 +198,19 @@ def agent(
     id_: str | None,
     pool: str | None,
     directory: Path | None,
+    replicas: str | None,
     parent_pid: int | None,
     breaks: tuple[str, ...],
+    **identity: Any,
 ) -> int:
-    """Run one node agent until SIGTERM or Ctrl-C. By default, workloads keep running after it exits."""
+    """Run one node agent until SIGTERM or Ctrl-C. By default, workloads keep running after it exits.
+
+    \b
+    skerry agent --id a5 --dir data --tls-dir tls --join 10.0.0.1:7100,10.0.0.2:7100 --join-token TOKEN
+    """
     die_with(parent_pid)
-    loaded = load_settings(config, settings, {"agent.id": id_, "agent.pool": pool, "agent.data_dir": directory})
+    named = {"agent.id": id_, "agent.pool": pool, "agent.data_dir": directory, "agent.replicas": replicas}
+    loaded = load_daemon_settings("node", config, settings, named, identity)
     configure_logging(loaded)
     apply_mutations(breaks, "agent")
     from agents.agent import main_agent

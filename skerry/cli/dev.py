@@ -62,6 +62,7 @@ from skerry.errors import UsageError
     help="Show this directory read-only to all jobs without an image; repeatable.  [default: Skerry's own Python]",
 )
 @break_option
+@click.option("--tls/--no-tls", default=True, help="Encrypt all links and the API.  [default: on]")
 @click.option("--ui/--no-ui", default=True, help="Serve the dashboard on loopback.  [default: on]")
 @click.option(
     "--ui-port", type=click.IntRange(0, 65535), default=0, help="The dashboard's port.  [default: a free one]"
@@ -82,6 +83,7 @@ def dev(
     host_paths: tuple[str, ...],
     system_paths: tuple[str, ...],
     breaks: tuple[str, ...],
+    tls: bool,
     ui: bool,
     ui_port: int,
     detach: bool,
@@ -105,7 +107,7 @@ def dev(
     settings += tuple(f"{key}={','.join(values)}" for key, values in paths.items() if values)
     extra = _settings(settings)
     home = directory.absolute()
-    layout = _load_layout(home, replicas, agents, agent_cpu, agent_memory)
+    layout = replace(_load_layout(home, replicas, agents, agent_cpu, agent_memory), tls=tls)
     _check_names(extra, layout)
     if netns:
         from chaos.backends.netns.namespaces import node_addresses
@@ -117,6 +119,7 @@ def dev(
         arguments = [word for setting in settings for word in ("--set", setting)]
         arguments += [word for name in breaks for word in ("--break", name)]
         arguments += [f"--agent-cpu={layout.agent_cpu_millicores}m", f"--agent-memory={layout.agent_memory_bytes}"]
+        arguments += [] if tls else ["--no-tls"]
         arguments += ["--netns"] if netns else []
         arguments += [f"--ui-port={ui_port}" if ui else "--no-ui"]
         _announce(start_detached(home, arguments, progress), output)
@@ -185,7 +188,8 @@ def _announce(info: dict[str, Any], output: str) -> None:
     print(f"ready: {len(info['apis'])} replicas, cluster {info['cluster']} in {info['dir']}")
     for name, url in info["apis"].items():
         print(f"  {name}  {url}")
-    print(f"  chaos proxy  {info['chaos_api']}  (bearer token in {info['token_file']})")
+    print(f"  API token  {info['token_file']}" + (f"   CA  {info['ca_file']}" if info["ca_file"] else ""))
+    print(f"  chaos proxy  {info['chaos_api']}  (bearer token in {info['chaos_token_file']})")
     if info["ui_url"]:
         print(f"  dashboard  {info['ui_url']}")
     if Path(info["dir"]).resolve() != Path(DEV_DIRECTORY).resolve():

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from cluster.config.loader import LoadedConfig
 from cluster.errors import ConfigError
+from cluster.identity.tls import CA
 from cluster.runtime.rng import SystemRng
 from raft.errors import SkerryError
 from raft.storage.identity import IDENTITY_NAME
@@ -36,7 +37,13 @@ async def join(loaded: LoadedConfig, on_progress: Callable[[str], None]) -> Load
     section = loaded.config.replica
     address = advertised_address(loaded)
     has_identity = (Path(section.data_dir) / IDENTITY_NAME).exists()
-    async with Client(section.join, token=loaded.config.security.api_token) as client:
+    security = loaded.config.security
+    loaded.require_credentials("security.link_token", section.join)
+    ca_file = Path(security.tls_dir) / CA if security.tls_dir else None
+    addresses = [f"{'https' if ca_file else 'http'}://{each}" for each in section.join]
+    async with Client(
+        addresses, token=security.api_token, ca_file=ca_file, allow_clear_text=security.allow_clear_text
+    ) as client:
         try:
             members = await _ensure_member(
                 client, loaded, address, on_progress, timeout_s=0 if has_identity else JOIN_TIMEOUT_S

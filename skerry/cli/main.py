@@ -28,6 +28,7 @@ COMMANDS = {
     "pool": ("skerry.cli.policy", "pool", "Manage node pools and overcommit."),
     "scheduler": ("skerry.cli.policy", "scheduler", "Select the scheduling profile."),
     "member": ("skerry.cli.cluster_admin", "member", "Manage replicas and transfer leadership."),
+    "tls": ("skerry.cli.tls", "tls", "Create a CA, enrol machines and revoke certificates."),
     "backup": ("skerry.cli.cluster_admin", "backup", "Save the state of a running cluster to a file."),
     "restore": ("skerry.cli.cluster_admin", "restore", "Restore a cluster from a backup."),
     "recover": ("skerry.cli.cluster_admin", "recover", "Rebuild a cluster from one replica after losing quorum."),

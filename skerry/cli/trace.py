@@ -100,7 +100,7 @@ def fetch(target: Target, out: Path) -> int:
 
     from skerry.client.trace_fetch import fetch_trace
 
-    found = asyncio.run(fetch_trace(target.addresses, token=target.token, out=out))
+    found = asyncio.run(fetch_trace(target.addresses, token=target.token, out=out, connection=target.connection()))
     for url in found.unreachable:
         progress(f"{url} is unreachable; its files are missing unless another replica has them")
     if target.output == "json":

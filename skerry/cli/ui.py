@@ -13,8 +13,16 @@ from urllib.parse import urlsplit
 import click
 
 from skerry.cli.chaos import remote_options
-from skerry.cli.common import DEV_DIRECTORY, directory_option, output_option, print_json, token_from_environment
+from skerry.cli.common import (
+    DEV_DIRECTORY,
+    check_listener,
+    directory_option,
+    output_option,
+    print_json,
+    token_from_environment,
+)
 from skerry.cli.daemons import die_with, die_with_option
+from skerry.client.connection import clear_text_allowed
 from skerry.dev.detached import read_cluster_info
 from skerry.errors import OK, UsageError
 from skerry.ui.access import login_url
@@ -105,6 +113,7 @@ def _listen(address: str) -> socket.socket:
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or int(port) > 65535:
         raise UsageError(f"--listen {address} is not an address", hint="write HOST:PORT, such as 127.0.0.1:7200")
+    check_listener(address, allow_clear_text=clear_text_allowed())
     try:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         return socket.create_server((host.strip("[]"), int(port)), family=family)

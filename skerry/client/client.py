@@ -21,16 +21,19 @@ import aiohttp
 import msgspec
 from yarl import URL
 
+from cluster.identity.tls import describe_tls_error
 from cluster.net.tcp import SocketClient
 from cluster.runtime.clock import SystemClock
 from raft.errors import OutcomeUnknown, SkerryError
 from scheduler.errors import LockLost
 from scheduler.leases.lock_client import RELEASE_SERIAL, Lock, lock_path
+from skerry.client.connection import Connection
 from skerry.client.retry import EventCursor, WriteSession
 from skerry.client.stream import CONNECT_TIMEOUT_S, Stream, StreamPool
 from skerry.errors import ApiError, ClientMisused, Unreachable
 
 CHECK_HINT = "is the cluster running, and is the address right?"
+TLS_HINT = "pass the cluster's ca.pem as --ca-file (SKERRY_CA_FILE), and use a host name that is in security.hosts"
 
 LINE_BYTES_MAX = 1 << 20
 RETRY_PAUSE_S = 0.1
@@ -53,23 +56,34 @@ class Client:
     """An async client for a Skerry cluster.
 
     Args:
-        addresses: Base URLs of replica APIs, such as ``http://127.0.0.1:4001``, as a sequence or a comma-separated
+        addresses: Base URLs of replica APIs, such as ``https://10.0.0.1:7200``, as a sequence or a comma-separated
             string.
         token: The API token.
+        ca_file: The cluster's ``ca.pem``; defaults to SKERRY_CA_FILE.
+        allow_clear_text: Allow sending the token without TLS to addresses other than loopback.
         timeout_s: The timeout of one call, including retries but excluding time queued behind
             `CONCURRENT_CALLS_MAX` others.
 
     Example:
-        >>> async with Client(["http://127.0.0.1:4001"], token="…") as client:
+        >>> async with Client(["https://10.0.0.1:7200"], token="…", ca_file="ca.pem") as client:
         ...     await client.submit({"name": "hello", "kind": "batch", "command": ["/bin/echo", "hi"]})
     """
 
-    def __init__(self, addresses: Sequence[str], *, token: str, timeout_s: float = 10.0) -> None:
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        *,
+        token: str,
+        ca_file: str | os.PathLike[str] | None = None,
+        allow_clear_text: bool = False,
+        timeout_s: float = 10.0,
+    ) -> None:
         if isinstance(addresses, str):  # a str is also a sequence, of letters
             addresses = [address.strip() for address in addresses.split(",") if address.strip()]
         if not addresses:
             raise Unreachable("no address was given", hint="pass at least one replica's API address")
-        self._addresses = [base_url(address) for address in addresses]
+        self._connection = Connection(ca_file, allow_clear_text=allow_clear_text)
+        self._addresses = [self._connection.url(address) for address in addresses]
         self._token = (token or "").strip()  # a token read from a file ends with a newline
         if not self._token.isprintable():
             raise ClientMisused("the token contains control characters", hint="pass the token as a single line")
@@ -92,6 +106,7 @@ class Client:
             self._call, client=_client_name(), retry_window_s=2 * self._timeout_s, now_ns=SystemClock().now_ns
         )
         self._session = aiohttp.ClientSession(
+            connector=self._connection.connector(),
             headers={"Authorization": f"Bearer {self._token}"},
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S),
             read_bufsize=LINE_BYTES_MAX,
@@ -183,6 +198,25 @@ class Client:
     async def drain(self, node: str) -> dict[str, Any]:
         """Cordon a node and migrate its services, as fast as each job allows."""
         return await self._write(f"{_node_path(node)}/drain", {})
+
+    async def create_join_token(
+        self, role: str = "node", *, pools: Sequence[str] = (), name: str = "", uses: int = 1, ttl_s: int = 3600
+    ) -> dict[str, Any]:
+        """Create a token with which up to `uses` machines can enrol. The response's ``token`` is not stored."""
+        body = {"role": role, "pools": list(pools), "name": name, "uses": uses, "ttl_s": ttl_s}
+        return await self._call("POST", "/v1/join-tokens", body)
+
+    async def join_tokens(self) -> dict[str, Any]:
+        """List the join tokens."""
+        return await self._call("GET", "/v1/join-tokens")
+
+    async def revoke_join_token(self, id: str) -> dict[str, Any]:
+        """Revoke a join token."""
+        return await self._call("POST", f"/v1/join-tokens/{quote(id, safe='')}/revoke", {})
+
+    async def revoke_certificate(self, role: str, name: str) -> dict[str, Any]:
+        """Revoke the certificate of a ``node`` or ``replica``."""
+        return await self._call("POST", "/v1/certificates/revoke", {"role": role, "name": name})
 
     async def remove_node(self, node: str) -> dict[str, Any]:
         """Remove a lost node permanently and reschedule its allocations."""
@@ -625,10 +659,9 @@ class Client:
 
     async def _stream_to(self, address: str) -> Stream | None:
         """Return a stream to `address` if requests are concurrent, or None to use plain HTTP."""
-        scheme, _, host = address.partition("://")
-        if self._calls < 2 or scheme != "http" or "/" in host:
+        if self._calls < 2 or "/" in address.partition("://")[2]:
             return None
-        return await self._streams.get(host)
+        return await self._streams.get(address)
 
     def _prefer_leader(self, address: str, stream: Stream) -> None:
         """Move the leader's address to the front. If it is unknown, try an address that is not yet identified."""
@@ -651,19 +684,28 @@ class Client:
             url = base.with_path(base.raw_path.rstrip("/") + path, encoded=True)
             async with self._session.request(method, url, data=data or None, params=query, headers=headers) as response:
                 return response.status, await response.read()
+        except aiohttp.ClientSSLError as error:
+            raise Unreachable(f"cannot connect to {address}: {_cause(error)}", hint=TLS_HINT) from None
         except ValueError:  # also raised for an invalid host name, such as a..b
             raise Unreachable(
                 f"{address} is not a valid address", hint="write HOST:PORT, such as 192.0.2.1:7200"
             ) from None
         except (aiohttp.ClientError, ConnectionError) as error:
             reason = f"no response from {address}: {_cause(error)}"
+            hint = CHECK_HINT
+            if address.startswith("http:") and isinstance(
+                error, aiohttp.ServerDisconnectedError | aiohttp.ClientOSError
+            ):
+                hint += " If it uses TLS, pass --ca-file (SKERRY_CA_FILE)"
             if method == "GET" or isinstance(error, aiohttp.ClientConnectorError):
-                raise Unreachable(reason, hint=CHECK_HINT) from None
-            raise OutcomeUnknown(reason, hint=CHECK_HINT) from None  # the request may have been sent
+                raise Unreachable(reason, hint=hint) from None
+            raise OutcomeUnknown(reason, hint=hint) from None  # the request may have been sent
 
 
 def _cause(error: Exception) -> str:
     """Describe an error without aiohttp's wrapping."""
+    if why := describe_tls_error(error):
+        return why
     cause = error.os_error.strerror if isinstance(error, aiohttp.ClientConnectorError) else error
     return str(cause or "") or type(error).__name__
 
@@ -695,12 +737,6 @@ def _object_path(collection: str, namespace: str, name: str) -> str:
 def _job_path(job: str) -> str:
     namespace, name = split_job(job)
     return f"/v1/jobs/{namespace}/{name}"
-
-
-def base_url(address: str) -> str:
-    """Turn ``host:port`` or a URL into a URL without a trailing slash."""
-    url = address if "://" in address else f"http://{address}"
-    return url.rstrip("/")
 
 
 def _decode(raw: bytes, address: str) -> dict[str, Any]:

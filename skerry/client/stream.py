@@ -144,7 +144,7 @@ class StreamPool:
         self._opening: dict[str, asyncio.Task[Stream | None]] = {}
 
     async def get(self, address: str) -> Stream | None:
-        """Return the stream to ``host:port``, or None if the server rejects streams. Raises Unreachable."""
+        """Return the stream to a base URL, or None if the server rejects streams. Raises Unreachable."""
         opening = self._opening.get(address)
         if opening is None or (opening.done() and _is_dead(opening)):
             opening = asyncio.get_running_loop().create_task(self._open(address))

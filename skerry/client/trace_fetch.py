@@ -15,7 +15,7 @@ import aiohttp
 import msgspec
 from msgspec import Struct
 
-from skerry.client.client import base_url
+from skerry.client.connection import Connection
 from skerry.errors import ApiError, Unreachable
 
 FILE_NAME = re.compile(r"[a-z][a-z0-9-]{0,63}-[0-9a-z]{1,32}(\.[0-9]{1,6})?\.jsonl")
@@ -45,17 +45,21 @@ class _Listing(Struct, frozen=True):
     files: tuple[_File, ...]
 
 
-async def fetch_trace(addresses: Sequence[str], *, token: str, out: Path) -> FetchResult:
+async def fetch_trace(
+    addresses: Sequence[str], *, token: str, out: Path, connection: Connection | None = None
+) -> FetchResult:
     """Download every trace file from the replicas at `addresses` into `out`.
 
     Raises:
         Unreachable: No replica responded, or a download was interrupted. Retry to resume.
         ApiError: A replica rejected the request.
     """
-    urls = [base_url(address) for address in addresses]
+    connection = connection or Connection()
+    urls = [connection.url(address) for address in addresses]
     await asyncio.to_thread(out.mkdir, parents=True, exist_ok=True)
     limits = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S, sock_read=READ_TIMEOUT_S)
-    async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {token}"}, timeout=limits) as session:
+    headers = {"Authorization": f"Bearer {token}"}
+    async with aiohttp.ClientSession(headers=headers, timeout=limits, connector=connection.connector()) as session:
         listings = await asyncio.gather(*(_list_files(session, url) for url in urls))
         if all(listing is None for listing in listings):
             raise Unreachable(f"no replica responded at {', '.join(urls)}", hint="check the addresses")

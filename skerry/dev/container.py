@@ -1,6 +1,6 @@
 """The supervisor of one Compose container: ``python -m skerry.dev.container replica|agent [ARGUMENT…]``.
 
-It runs one replica or agent, and lets holders of the API token kill, start, pause and resume it. Faults therefore need
+It runs one replica or agent, and lets holders of its token kill, start, pause and resume it. Faults therefore need
 no access to Docker. If the process exits for any other reason, the supervisor exits with its code.
 """
 
@@ -68,11 +68,11 @@ def main(arguments: Sequence[str], environment: Mapping[str, str]) -> int | str:
         name = environment[f"SKERRY_{arguments[0].upper()}_ID"]
         host, _, port = environment["SUPERVISOR_LISTEN"].rpartition(":")
         listen = host, int(port)
-        token = Path(environment["SKERRY_SECURITY_API_TOKEN_FILE"]).read_text(encoding="utf-8").strip()
+        token = Path(environment["SUPERVISOR_TOKEN_FILE"]).read_text(encoding="utf-8").strip()
     except (LookupError, ValueError, OSError) as error:
-        return f"the supervisor needs a role, its ID, SUPERVISOR_LISTEN=HOST:PORT and an API token file: {error!r}"
+        return f"the supervisor needs a role, its ID, SUPERVISOR_LISTEN=HOST:PORT and SUPERVISOR_TOKEN_FILE: {error!r}"
     if not token:
-        return "the supervisor's API token is empty"
+        return "the supervisor's token is empty"
     trace = Path(directory) if (directory := environment.get("SKERRY_TRACE_DIR")) else None
     return asyncio.run(supervise(Child(name, arguments, None, dict(environment)), listen, token, trace))
 

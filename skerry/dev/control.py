@@ -18,9 +18,11 @@ from urllib.parse import urlsplit
 import msgspec
 
 from chaos.backends.leases import Lease
-from skerry.client.client import Client, base_url
+from skerry.client.client import Client
+from skerry.client.connection import CA_VARIABLE, Connection
 from skerry.dev.processes import LINE_BYTES_MAX, Handler, Request, serve_requests
 from skerry.errors import DevError, NoProcessControl, Unreachable, UsageError
+from skerry.ui.access import chaos_token, supervisor_token
 
 if TYPE_CHECKING:
     from chaos.backends.protocols import ProcessState
@@ -32,6 +34,12 @@ QUERY_TIMEOUT_S = 4.0
 SUPERVISORS_VARIABLE = "SKERRY_SUPERVISORS"
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+def chaos_token_for(chaos_api: str, api_token: str) -> str:
+    """Return TOXIPROXY_AUTH_TOKEN, or else the derived token. Raises ClearText if it may not be sent to `chaos_api`."""
+    Connection().url(chaos_api)
+    return os.environ.get("TOXIPROXY_AUTH_TOKEN") or chaos_token(api_token)
 
 
 def short_path(directory: Path, descriptor: int) -> str:
@@ -164,7 +172,8 @@ class DevCluster(DevControl):
         self.chaos_api: str = info["chaos_api"]
         self.trace = Path(info["trace"])
         self.token = Path(info["token_file"]).read_text(encoding="utf-8").strip()
-        self.chaos_token: str | None = self.token
+        self.ca_file: str | None = info.get("ca_file")
+        self.chaos_token: str | None = chaos_token(self.token)
         self.netns: dict[str, Any] | None = info.get("netns")
 
     async def collect_trace(self) -> None:
@@ -188,7 +197,7 @@ class RemoteCluster(ProcessControl):
 
     Args:
         apis: Base URLs by replica ID; see `find_apis`.
-        token: The API token, which the supervisors require too.
+        token: The API token, from which the supervisors' tokens are derived.
         chaos_api: The base URL of the chaos proxy.
         chaos_token: The chaos proxy's token, or None.
         trace: The local directory to download the trace into.
@@ -199,6 +208,7 @@ class RemoteCluster(ProcessControl):
     ) -> None:
         self.apis = apis
         self.token = token
+        self.ca_file = os.environ.get(CA_VARIABLE)
         self.chaos_api = chaos_api
         self.chaos_token = chaos_token
         self.trace = trace
@@ -209,7 +219,9 @@ class RemoteCluster(ProcessControl):
         """Download the trace through the API."""
         from skerry.client.trace_fetch import fetch_trace
 
-        await fetch_trace(list(self.apis.values()), token=self.token, out=self.trace)
+        await fetch_trace(
+            list(self.apis.values()), token=self.token, out=self.trace, connection=Connection(self.ca_file)
+        )
 
     async def request(self, op: str, name: str = "", lease: Lease | None = None) -> dict[str, Any]:
         """Send a request to the supervisor of `name`, or to all supervisors if there is no name.
@@ -218,7 +230,7 @@ class RemoteCluster(ProcessControl):
             NoProcessControl: The process has no supervisor.
             DevError: The supervisor is unreachable or rejected the request.
         """
-        request = Request(op, name, lease, self.token)
+        request = Request(op, name, lease)
         if not name:
             responses = await asyncio.gather(*(self._query(each, request) for each in self._supervisors))
             return {op: {key: value for response in responses for key, value in response.get(op, {}).items()}}
@@ -228,7 +240,7 @@ class RemoteCluster(ProcessControl):
                 hint=f"list its supervisor in {SUPERVISORS_VARIABLE}, or use a `skerry dev` cluster",
             )
         try:
-            return await _exchange(self._connect(name), request, RESPONSE_TIMEOUT_S)
+            return await self._send(name, request, RESPONSE_TIMEOUT_S)
         except (OSError, ValueError) as error:
             raise DevError(
                 f"cannot {op} {name}: its supervisor does not respond: {str(error) or 'timed out'}",
@@ -237,24 +249,24 @@ class RemoteCluster(ProcessControl):
 
     async def _query(self, name: str, request: Request) -> dict[str, Any]:
         try:
-            return await _exchange(self._connect(name), request, QUERY_TIMEOUT_S)
+            return await self._send(name, request, QUERY_TIMEOUT_S)
         except (OSError, ValueError):
             return {"states": {name: "stopped"}}  # a process ends with its container
 
-    async def _connect(self, name: str) -> Streams:
-        return await asyncio.open_connection(*self._supervisors[name], limit=LINE_BYTES_MAX)
+    async def _send(self, name: str, request: Request, timeout_s: float) -> dict[str, Any]:
+        request = msgspec.structs.replace(request, token=supervisor_token(self.token, name))
+        connecting = asyncio.open_connection(*self._supervisors[name], limit=LINE_BYTES_MAX)
+        return await _exchange(connecting, request, timeout_s)
 
 
 async def connect_remote(
     addresses: Sequence[str], *, token: str, chaos_api: str, trace: Path, degraded: bool = False
 ) -> RemoteCluster:
-    """Find the replicas of a remote cluster, such as the Compose cluster. See `find_apis` for `degraded` and errors.
-
-    The chaos proxy's token is TOXIPROXY_AUTH_TOKEN if that is set, and otherwise the API token.
-    """
+    """Find the replicas of a remote cluster, such as the Compose cluster. See `find_apis` for `degraded` and errors."""
     apis = await find_apis(addresses, token, degraded=degraded)
-    chaos_token = os.environ.get("TOXIPROXY_AUTH_TOKEN") or token  # ignored by a proxy that needs no token
-    return RemoteCluster(apis, token=token, chaos_api=chaos_api, chaos_token=chaos_token, trace=trace)
+    return RemoteCluster(
+        apis, token=token, chaos_api=chaos_api, chaos_token=chaos_token_for(chaos_api, token), trace=trace
+    )
 
 
 async def find_apis(addresses: Sequence[str], token: str, *, degraded: bool = False) -> dict[str, str]:
@@ -270,6 +282,8 @@ async def find_apis(addresses: Sequence[str], token: str, *, degraded: bool = Fa
         Unreachable: An address does not respond, and is not accepted.
         UsageError: A replica's address is missing from `addresses`.
     """
+
+    base_url = Connection().url
 
     async def identify(address: str) -> tuple[str, str, list[str]]:
         url = base_url(address)

@@ -3,7 +3,8 @@
 ```
 DIR/plan.json              names and ports; kept between runs
 DIR/dev.json               how to reach the cluster; exists only while it runs
-DIR/token, DIR/link-token  credentials, readable only by the owner
+DIR/token, DIR/chaos-token credentials, readable only by the owner; without TLS, also DIR/link-token
+DIR/ca.pem, DIR/ca-key.pem the CA; DIR/tls/n1/ … hold the key and certificate of each process
 DIR/secrets-key            the key that encrypts secrets; only replicas read it
 DIR/n1.toml … a1.toml, proxy.json
 DIR/n1/ … DIR/a1/          data directory of each process
@@ -28,7 +29,9 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.identity.principal import node_token
 from skerry.errors import DevError
+from skerry.ui.access import chaos_token
 
 HOST = "127.0.0.1"
 PORT_LOW, PORT_HIGH = 20_000, 31_000
@@ -77,6 +80,7 @@ class ClusterLayout(Struct, frozen=True):
     agent_cpu_millicores: int
     agent_memory_bytes: int
     addresses: dict[str, str] = {}
+    tls: bool = True
 
     def host_of(self, name: str) -> str:
         """Return the address on which a replica listens."""
@@ -98,7 +102,7 @@ class ClusterLayout(Struct, frozen=True):
 
     def apis(self) -> dict[str, str]:
         """Return the API base URLs by replica ID."""
-        return {r.id: f"http://{self.host_of(r.id)}:{r.api_port}" for r in self.replicas}
+        return {r.id: f"{'https' if self.tls else 'http'}://{self.host_of(r.id)}:{r.api_port}" for r in self.replicas}
 
     def process_names(self) -> list[str]:
         """Return the names of all supervised processes, in start order."""
@@ -215,6 +219,9 @@ def write_files(directory: Path, layout: ClusterLayout, extra: dict[str, str]) -
     for name in ("secrets-key", "token", "link-token"):
         if not (directory / name).exists():
             write_private(directory / name, secrets.token_hex(32) + "\n")
+    write_private(directory / "chaos-token", chaos_token(_read_token(directory / "token")) + "\n")
+    if layout.tls:
+        _write_certificates(directory, layout, extra)
     for sub in ("trace", "logs"):
         (directory / sub).mkdir(exist_ok=True)
     for member in layout.replicas:
@@ -234,24 +241,46 @@ def write_files(directory: Path, layout: ClusterLayout, extra: dict[str, str]) -
     write_private(directory / "proxy.json", json.dumps(proxies, indent=1))
 
 
+def _read_token(file: Path) -> str:
+    return file.read_text(encoding="utf-8").strip()
+
+
+def _write_certificates(directory: Path, layout: ClusterLayout, extra: dict[str, str]) -> None:
+    from cluster.config.loader import load
+    from skerry.dev.credentials import provision
+
+    key = "security.certificate_lifetime_s"
+    lifetime_s = load(None, {}, {key: extra.get(key)}).config.security.certificate_lifetime_s
+    hosts = {replica.id: (layout.host_of(replica.id),) for replica in layout.replicas}
+    provision(directory, directory / "tls", layout.cluster, hosts, layout.agents, lifetime_s)
+
+
+def _credentials(directory: Path, layout: ClusterLayout, name: str) -> dict[str, Any]:
+    if layout.tls:
+        return {"security.tls_dir": str(directory / "tls" / name)}
+    settings: dict[str, Any] = {"security.allow_clear_text": True}  # network namespaces have other addresses
+    if name in layout.agents:
+        return settings | {"security.node_token": node_token(_read_token(directory / "link-token"), name)}
+    return settings | {"security.link_token_file": str(directory / "link-token")}
+
+
 def _settings_for(extra: dict[str, str], process: str) -> dict[str, str]:
     """Select the extra settings for one process. Its own override those for all processes."""
     own = {key.partition(":")[2]: value for key, value in extra.items() if key.startswith(f"{process}:")}
     return {key: value for key, value in extra.items() if ":" not in key} | own
 
 
-def _common_settings(directory: Path, layout: ClusterLayout) -> dict[str, Any]:
-    return {
+def _common_settings(directory: Path, layout: ClusterLayout, name: str) -> dict[str, Any]:
+    return _credentials(directory, layout, name) | {
         "cluster.name": layout.cluster,
-        "security.link_token_file": str(directory / "link-token"),
-        "security.api_token_file": str(directory / "token"),
         "trace.dir": str(directory / "trace"),
     }
 
 
 def _replica_settings(directory: Path, layout: ClusterLayout, member: Replica) -> dict[str, Any]:
     host = layout.host_of(member.id)
-    return _common_settings(directory, layout) | {
+    return _common_settings(directory, layout, member.id) | {
+        "security.api_token_file": str(directory / "token"),
         "replica.id": member.id,
         "security.secrets_key_file": str(directory / "secrets-key"),
         "replica.data_dir": str(directory / member.id),
@@ -263,7 +292,7 @@ def _replica_settings(directory: Path, layout: ClusterLayout, member: Replica) -
 
 
 def _agent_settings(directory: Path, layout: ClusterLayout, agent: str) -> dict[str, Any]:
-    return _common_settings(directory, layout) | {
+    return _common_settings(directory, layout, agent) | {
         "agent.id": agent,
         "agent.data_dir": str(directory / agent),
         "agent.replicas": list(layout.links_of(agent).values()),

@@ -121,7 +121,7 @@ class Supervisor:
             arguments = [
                 "chaos", "proxy", "--listen", f"{HOST}:{self._layout.chaos_port}",
                 "--proxies", str(self._directory / "proxy.json"),
-                "--token-file", str(self._directory / "token"),
+                "--token-file", str(self._directory / "chaos-token"),
                 "--trace", str(self._directory / "trace"), *common,
             ]  # fmt: skip
         else:
@@ -254,15 +254,19 @@ class Supervisor:
         """Call the API, returning {} on failure."""
         token = (self._directory / "token").read_text(encoding="utf-8").strip()
         try:
-            async with Client(list(self._layout.apis().values()), token=token, timeout_s=2.0) as client:
+            apis, ca_file = list(self._layout.apis().values()), self._ca_file()
+            async with Client(apis, token=token, ca_file=ca_file, allow_clear_text=True, timeout_s=2.0) as client:
                 return await method(client)
         except (ApiError, Unreachable):
             return {}
 
+    def _ca_file(self) -> str | None:
+        return str(self._directory / "ca.pem") if self._layout.tls else None
+
     async def _report_non_members(self) -> None:
         """Report replicas that are not members, because they were removed or the cluster was restored without them."""
         members = (await self._query(Client.members)).get("members", ())
-        apis = {name: api.removeprefix("http://") for name, api in self._layout.apis().items()}
+        apis = {name: api.partition("://")[2] for name, api in self._layout.apis().items()}
         member_ids = [member["id"] for member in members if member["id"] in apis]
         for name in [name for name in apis if member_ids and name not in member_ids]:
             self._on_progress(
@@ -281,6 +285,8 @@ class Supervisor:
             "chaos_api": f"http://{HOST}:{self._layout.chaos_port}",
             "ui_url": login_url(self._ui.url, token) if self._ui else None,
             "token_file": str(self._directory / "token"),
+            "chaos_token_file": str(self._directory / "chaos-token"),
+            "ca_file": self._ca_file(),
             "trace": str(self._directory / "trace"),
             "control": str(self._directory / SOCKET),
             "pids": self._processes.pids(),

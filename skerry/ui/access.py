@@ -23,3 +23,13 @@ def login_token(api_token: str) -> str:
 def login_url(base_url: str, api_token: str) -> str:
     """Return the URL that logs a browser in."""
     return f"{base_url.rstrip('/')}/?token={login_token(api_token)}"
+
+
+def chaos_token(api_token: str) -> str:
+    """Derive the chaos proxy's token. The proxy has no TLS, and must not learn the API token."""
+    return sign(api_token, "chaos proxy")
+
+
+def supervisor_token(api_token: str, name: str) -> str:
+    """Derive the token of one container's supervisor, which is useless anywhere else."""
+    return sign(api_token, f"supervisor {name}")

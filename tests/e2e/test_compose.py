@@ -146,9 +146,10 @@ def test_chaos_scenario_passes_and_its_trace_is_downloaded(cluster: ComposeClust
     assert {row["ok"] for row in result["invariants"]} <= {True, None}
     addresses = ",".join(cluster.address(name) for name in ("n1", "n2", "n3"))
     token = cluster.command("docker", "exec", cluster.container("cli"), "cat", "/run/skerry/token").strip()
+    cluster.command("docker", "cp", f"{cluster.container('cli')}:/run/skerry/ca.pem", str(tmp_path))
     fetched = subprocess.run(
         [sys.executable, "-m", "skerry", "trace", "fetch", "--out", str(tmp_path), "-o", "json",
-         "--address", addresses, "--token", token],
+         "--address", addresses, "--token", token, "--ca-file", str(tmp_path / "ca.pem")],
         capture_output=True, text=True, timeout=COMMAND_S, env=cluster.environment,
     )  # fmt: skip
     assert fetched.returncode == 0, fetched.stderr

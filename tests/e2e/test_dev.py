@@ -204,12 +204,12 @@ def test_stop_reports_a_manually_started_agent(tmp_path):
     cluster.start("--replicas", "1", "--agents", "0")
     plan = msgspec.json.decode((cluster.directory / "plan.json").read_bytes(), type=ClusterLayout)
     settings = {
-        "cluster.name": plan.cluster,
         "agent.replicas": f"127.0.0.1:{plan.replicas[0].links_port}",
-        "security.link_token_file": cluster.directory / "link-token",
+        "security.tls_dir": tmp_path / "tls",
         "agent.stop_workloads_on_exit": "true",
     }
     words = [word for key, value in settings.items() for word in ("--set", f"{key}={value}")]
+    words += ["--join-token", cluster.json("tls", "token", "create")["token"]]
     agent = subprocess.Popen(
         [sys.executable, "-m", "skerry", "agent", "--id", "mine", "--dir", str(tmp_path / "mine"), *words],
         stderr=subprocess.DEVNULL, env=cluster.environment,

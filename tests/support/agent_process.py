@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 from agents.sandboxer_client import SandboxClient
+from cluster.identity.principal import node_token
 from tests.support.fake_replica import TOKEN
 
 START = """
@@ -39,7 +40,13 @@ class AgentProcess:
             "id": node, "data_dir": str(directory), "replicas": replicas, "cpu": "1000m", "memory": "1Gi", "pids": 200,
             "heartbeat_ms": 100, "confirm_timeout_ms": 1500, "usage_interval_ms": 100, **agent,
         }  # fmt: skip
-        lines = ["[cluster]", f'name = "{cluster}"', "[security]", f'link_token = "{token}"', "[agent]"]
+        lines = [
+            "[cluster]",
+            f'name = "{cluster}"',
+            "[security]",
+            f'node_token = "{node_token(token, node)}"',
+            "[agent]",
+        ]
         lines += [f"{key} = {_toml(value)}" for key, value in settings.items()]
         lines += ["[trace]", f'dir = "{directory.parent / "trace"}"']
         self._config.write_text("\n".join(lines) + "\n")

@@ -9,6 +9,7 @@ from typing import Any
 
 import aiohttp
 
+from cluster.identity.principal import node_token
 from scheduler.model.agent_protocol import (
     PROTOCOL_VERSION,
     AgentHello,
@@ -68,7 +69,8 @@ class FakeAgent:
         self._reader: asyncio.Task[None] | None = None
 
     async def connect(self, port: int, token: str, **changes: Any) -> SessionAccepted:
-        """Dial, say hello, wait to be accepted; raises Refused."""
+        """Dial, say hello, wait to be accepted; raises Refused. The node's token is derived from the link `token`."""
+        token = node_token(token, changes.get("node", self.node) if changes.get("node", "").isalnum() else self.node)
         self._http = self._http or aiohttp.ClientSession()
         self._ws = await self._http.ws_connect(
             f"http://127.0.0.1:{port}/v1/agents", headers={"Authorization": f"Bearer {token}"}, max_msg_size=8 << 20

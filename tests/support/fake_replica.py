@@ -9,6 +9,7 @@ from typing import Any
 
 from aiohttp import WSMsgType, web
 
+from cluster.identity.principal import node_token
 from scheduler.model.agent_protocol import (
     SESSION_PATH,
     AgentHello,
@@ -132,7 +133,8 @@ class FakeReplica:
         return states[-1] if states else None
 
     async def _serve(self, request: web.Request) -> web.StreamResponse:
-        if request.headers.get("Authorization") != f"Bearer {TOKEN}":
+        given = request.headers.get("Authorization", "").removeprefix("Bearer ")
+        if given != TOKEN and given != node_token(TOKEN, given.partition("?")[0].rpartition("/")[2]):
             return web.json_response({"code": "bad-token"}, status=401)
         socket = web.WebSocketResponse(max_msg_size=4 << 20)
         await socket.prepare(request)

@@ -10,6 +10,7 @@ from typing import Any
 
 from aiohttp import web
 
+from cluster.identity.principal import Gate
 from cluster.net.tcp import AiohttpNetwork, Listener, listen, make_handler
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.rng import SeededRng
@@ -82,7 +83,7 @@ class Member:
                 command_version=int(self.node[1:]),
             ),
             peers=addresses,
-            token=self.token,
+            gate=Gate("", self.token),
             tracer=self.tracer,
             clock=SystemClock(),
             rng=SeededRng(self.lives),

@@ -344,6 +344,7 @@ class DirectUpgradeRequest:
 
     def __init__(self, end: MessageEndpoint, wire_request: WireRequest) -> None:
         self.accepted = False
+        self.certificate_uri = ""
         self._end = end
         self._request = wire_request
 
@@ -579,8 +580,10 @@ class DirectNetwork:
         sockets: Mapping[str, UpgradeHandler] | None = None,
         api: Application | None = None,
         limits: ListenLimits | None = None,
+        tls: object = None,
     ) -> DirectServer:
         """Serve a port; raises PortInUse."""
+        assert tls is None, "the simulator has no TLS"
         host, port = split_address(address, key)
         listening = DirectServer(self._network, host, sockets or {}, api, limits or ListenLimits())
         try:

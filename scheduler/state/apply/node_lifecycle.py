@@ -231,6 +231,7 @@ def remove(store: StateStore, index: int, command: RemoveNode) -> NodeResult:
         )  # fmt: skip
     changes = _end_all_attempts(store, slot, index, command.time_ms, replace(LOST_EXIT, detail="the node was removed"))
     entry = store.nodes.remove(slot, index)
+    store.identities.revoke("node", command.node, command.time_ms)
     event = _node_event("removed", entry, index)
     return NodeResult(
         index=index, node=command.node, generation=entry.generation, outcome="removed", changes=(*changes, event)

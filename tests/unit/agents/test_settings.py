@@ -15,7 +15,7 @@ BASE = {
     "agent.id": "a1",
     "agent.data_dir": "a1",
     "agent.replicas": "127.0.0.1:7100",
-    "security.link_token": "t" * 32,
+    "security.node_token": "t" * 32,
 }
 
 

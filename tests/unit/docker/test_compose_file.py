@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from skerry.dev.credentials import provision_compose
+
 ROOT = Path(__file__).parents[3]
 SERVICES = yaml.safe_load((ROOT / "docker-compose.yml").read_text())["services"]
 AGENTS = [name for name, service in SERVICES.items() if service["command"] == "skerry agent"]
@@ -36,9 +38,27 @@ def test_build_context_has_every_package_and_needs_no_generated_file() -> None:
 
 
 def test_process_faults_use_supervisors_and_never_the_docker_socket() -> None:
-    supervised = [name for name, each in SERVICES.items() if "SUPERVISOR_LISTEN" in each.get("environment", {})]
-    expected = ",".join(f"{name}={name}:7300" for name in supervised if name != "agent")
+    supervised = [name for name, each in SERVICES.items() if each.get("environment", {}).get("SUPERVISOR_LISTEN")]
+    expected = ",".join(f"{name}={name}:7300" for name in supervised)
     clients = [each["environment"] for each in SERVICES.values() if "SKERRY_CHAOS_API" in each.get("environment", {})]
     assert {environment.get("SKERRY_SUPERVISORS") for environment in clients} == {expected}
     assert "docker.sock" not in str(SERVICES)
     assert not any("7300" in port for each in SERVICES.values() for port in each.get("ports", ()))
+
+
+def test_each_container_gets_only_its_own_credentials(tmp_path: Path) -> None:
+    _, _, _, _, cluster, replicas, agents = SERVICES["credentials"]["command"].split()
+    provision_compose(tmp_path, cluster, replicas.split(","), agents.split(","))
+    directories = dict(volume.split(":/run/skerry/") for volume in SERVICES["credentials"]["volumes"])
+    secrets = {name: (tmp_path / "ca" / name).read_text().strip() for name in ("ca-key.pem", "token", "secrets-key")}
+    secrets |= {f"key of {key.parent.name}": key.read_text() for key in tmp_path.glob("*/key.pem")}
+    for name, service in SERVICES.items():
+        mounted = [directories.get(volume.partition(":")[0]) for volume in service["volumes"]]
+        text = "".join(file.read_text() for each in filter(None, mounted) for file in (tmp_path / each).iterdir())
+        if name in replicas.split(","):
+            allowed = {"ca-key.pem", "token", "secrets-key", f"key of {name}"}
+        elif name in agents.split(","):
+            allowed = {f"key of {name}"}
+        else:
+            allowed = {"credentials": set(secrets), "cli": {"token"}, "ui": {"token"}}.get(name, set())
+        assert {what for what, secret in secrets.items() if secret in text} == allowed, name

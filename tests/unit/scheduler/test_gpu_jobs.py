@@ -23,7 +23,7 @@ from tests.support.state_views import whole
 
 A100 = Gpus(4, "A100")
 SELECTOR = ((GPU_LABEL, "A100"),)
-CONFIG = {"agent.id": "a1", "agent.data_dir": "a", "agent.replicas": "127.0.0.1:1", "security.link_token": "t" * 16}
+CONFIG = {"agent.id": "a1", "agent.data_dir": "a", "agent.replicas": "127.0.0.1:1", "security.node_token": "t" * 16}
 
 
 def cluster(**gpus: int) -> World:

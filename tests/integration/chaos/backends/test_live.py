@@ -150,13 +150,17 @@ async def test_stock_toxiproxy_server_gets_a_verdict(cluster: DevCluster, tmp_pa
                 file.unlink()
 
     async with stock_toxiproxy(cluster.chaos_api) as url:
-        remote = Untraced(cluster.apis, token=cluster.token, chaos_api=url, chaos_token=cluster.token, trace=tmp_path)
+        remote = Untraced(
+            cluster.apis, token=cluster.token, chaos_api=url, chaos_token=cluster.chaos_token, trace=tmp_path
+        )
+        remote.ca_file = cluster.ca_file
         result = await run_scenario(parse_scenario(EXTERNAL, "external.toml"), remote)
     assert (result.verdict, result.reasons) == ("pass", ())
 
 
 async def test_process_without_a_supervisor_is_rejected_before_any_fault(cluster: DevCluster, tmp_path: Path) -> None:
     remote = RemoteCluster(cluster.apis, token=cluster.token, chaos_api="", chaos_token=None, trace=tmp_path)
+    remote.ca_file = cluster.ca_file
     async with open_backend(remote) as backend:
         nemesis = Nemesis(backend, StatusReader(backend.api), Random(1), "r")
         with pytest.raises(SelectorUnresolved, match="no supervisor controls n2"):

@@ -17,6 +17,7 @@ from skerry.dev.control import RemoteCluster, supervisor_addresses
 from skerry.dev.layout import free_ports
 from skerry.dev.processes import Child
 from skerry.errors import DevError, UsageError
+from skerry.ui.access import supervisor_token
 
 
 def remote(token: str = "secret") -> RemoteCluster:
@@ -34,7 +35,7 @@ async def supervisor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
     port, unused = free_ports(2)
     monkeypatch.setenv("SKERRY_SUPERVISORS", f"n1=127.0.0.1:{port}, down=127.0.0.1:{unused}")
     child = Child("n1", [], None, dict(os.environ), launcher=["sh", "-c", "exec sleep 600"])
-    task = asyncio.create_task(supervise(child, ("127.0.0.1", port), "secret", tmp_path))
+    task = asyncio.create_task(supervise(child, ("127.0.0.1", port), supervisor_token("secret", "n1"), tmp_path))
     await until(remote().pids)
     yield task
     task.cancel()
@@ -79,9 +80,9 @@ async def test_expired_fault_is_undone_and_traced(supervisor: asyncio.Task[int],
 
 def test_supervisor_does_not_start_without_a_token(tmp_path: Path) -> None:
     environment = {"SKERRY_REPLICA_ID": "n1", "SUPERVISOR_LISTEN": "127.0.0.1:1"}
-    assert "token file" in str(main(["replica"], environment))
+    assert "SUPERVISOR_TOKEN_FILE" in str(main(["replica"], environment))
     (tmp_path / "token").write_text("\n")
-    assert "empty" in str(main(["replica"], environment | {"SKERRY_SECURITY_API_TOKEN_FILE": str(tmp_path / "token")}))
+    assert "empty" in str(main(["replica"], environment | {"SUPERVISOR_TOKEN_FILE": str(tmp_path / "token")}))
 
 
 @pytest.mark.parametrize("text", ["n1", "n1=host", "=host:1", "n1=host:99999"])

@@ -32,7 +32,7 @@ def test_queued_requests_neither_time_out_nor_repeat() -> None:
     async def burst() -> list[str]:
         async with SlowCluster() as client:
             answers = await asyncio.gather(*(client.submit({"name": "x"}) for _ in range(CALLS)))
-        assert {answer["address"] for answer in answers} == {"http://n1:1"}
+        assert {answer["address"] for answer in answers} == {"https://n1:1"}
         return client.asked
 
     assert len(run_virtually(burst())) == CALLS

@@ -66,7 +66,7 @@ async def test_replica_that_is_down_is_inferred_only_if_that_is_unambiguous(monk
     class OnlyFirstResponds(Client):
         def __init__(self, urls: list[str], **options: Any) -> None:
             super().__init__(urls, **options)
-            self.up = urls == ["http://up:1"]
+            self.up = urls == ["https://up:1"]
 
         async def status(self) -> dict[str, Any]:
             if not self.up:
@@ -75,7 +75,7 @@ async def test_replica_that_is_down_is_inferred_only_if_that_is_unambiguous(monk
 
     monkeypatch.setattr(control, "Client", OnlyFirstResponds)
     found = await find_apis(["other:1", "up:1", "n2:1"], "token", degraded=True)
-    assert found == {"n1": "http://up:1", "n2": "http://n2:1", "n3": "http://other:1"}
+    assert found == {"n1": "https://up:1", "n2": "https://n2:1", "n3": "https://other:1"}
     with pytest.raises(Unreachable, match="one:1 does not respond"):
         await find_apis(["up:1", "one:1", "two:1"], "token", degraded=True)
     with pytest.raises(Unreachable, match="n2:1 does not respond"):

@@ -1,0 +1,1 @@
+"""Identities of replicas and nodes: certificates, TLS, link authentication and enrolment."""

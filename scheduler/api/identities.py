@@ -1,0 +1,89 @@
+"""Endpoints for join tokens and for revoking certificates."""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from typing import Annotated, Any, Literal
+
+from msgspec import Meta, Struct
+
+from cluster.config.settings import Id, Pool
+from cluster.errors import BadRequest, NotFound
+from cluster.http.server import Call
+from cluster.identity.enrolment import join_token
+from scheduler.api.services import READ_S, WRITE_S, Services
+from scheduler.model.commands import Command, CreateJoinToken, JoinToken, RevokeIdentity, RevokeJoinToken
+
+
+class CreateJoinTokenRequest(Struct, forbid_unknown_fields=True):
+    """Request for a join token. An empty `name` or `pools` allows any."""
+
+    role: Literal["node", "replica"] = "node"
+    name: Id = ""
+    pools: Annotated[tuple[Pool, ...], Meta(max_length=16)] = ()
+    uses: Annotated[int, Meta(ge=1, le=100_000)] = 1
+    ttl_s: Annotated[int, Meta(ge=1, le=366 * 86_400)] = 3_600
+
+
+class RevokeCertificateRequest(Struct, forbid_unknown_fields=True):
+    """Request to revoke the certificate of a node, or of a replica that is not a member."""
+
+    role: Literal["node", "replica"]
+    name: Id
+
+
+class IdentityHandlers:
+    """Handlers for `/v1/join-tokens` and `/v1/certificates`."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+
+    async def create(self, call: Call) -> dict[str, Any]:
+        """Create a join token. Only this response contains it."""
+        body: CreateJoinTokenRequest = call.body
+        self._require_tls()
+        if body.pools and body.role != "node":
+            raise BadRequest("only nodes belong to pools", hint="leave out the pools")
+        secret, now_ms = secrets.token_hex(16), self._services.wall_ms()
+        digest = hashlib.sha256(secret.encode()).hexdigest()
+        token = JoinToken(digest, body.role, body.name, body.pools, body.uses, now_ms + body.ttl_s * 1000)
+        await self._commit(CreateJoinToken(token, now_ms))
+        return {"v": 1, "token": join_token(self._services.ca_pem, secret), **_describe(token)}
+
+    async def ls(self, call: Call) -> dict[str, Any]:
+        """List the join tokens that have not expired."""
+        await self._services.read_barrier(call.query)
+        now_ms, tokens = self._services.wall_ms(), self._services.state.store.identities.tokens
+        return {"v": 1, "tokens": [_describe(token) for token in tokens if token.expires_ms > now_ms]}
+
+    async def revoke_token(self, call: Call) -> dict[str, Any]:
+        """Revoke a join token."""
+        return {"v": 1, "id": call.path["id"], "index": await self._commit(RevokeJoinToken(call.path["id"][:64]))}
+
+    async def revoke_certificate(self, call: Call) -> dict[str, Any]:
+        """Revoke a certificate, which disconnects its holder."""
+        role, name, services = call.body.role, call.body.name, self._services
+        self._require_tls()
+        await services.proposer.barrier(timeout_s=READ_S)
+        store = services.state.store
+        if role == "replica" and name in [member.id for member in (await services.members.show()).members]:
+            raise BadRequest(f"{name} is a member", hint=f"`skerry member remove {name}` also revokes its certificate")
+        if role == "node" and name not in store.nodes.slot_of and f"node/{name}" not in store.identities.enrolments:
+            raise NotFound(f"there is no node {name}", hint="see `skerry node ls`")
+        index = await self._commit(RevokeIdentity(role, name, services.wall_ms()))
+        return {"v": 1, "role": role, "name": name, "index": index}
+
+    async def _commit(self, command: Command) -> int:
+        applied = await self._services.proposer.propose(command, timeout_s=WRITE_S)
+        applied.checked_result()
+        return applied.index
+
+    def _require_tls(self) -> None:
+        if not self._services.ca_pem:
+            raise BadRequest("this cluster does not use TLS", hint="for an agent, see `skerry tls node-token --help`")
+
+
+def _describe(token: JoinToken) -> dict[str, Any]:
+    fields = ("id", "role", "name", "pools", "uses", "expires_ms")
+    return {field: getattr(token, field) for field in fields}

@@ -1,0 +1,149 @@
+"""Join tokens, and which enrolment of each replica and node name is the valid one.
+
+Certificates are not stored. Each carries the time of its enrolment, and is valid unless its name has been revoked or
+enrolled again since. A replica that lags behind therefore never rejects a newer certificate.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from scheduler.model.commands import CreateJoinToken, Enrol, JoinToken, RevokeIdentity, RevokeJoinToken
+from scheduler.state.pages import NamedRows, Section
+from scheduler.state.results import EnrolResult, Result
+
+JOIN_TOKENS_MAX: Final = 1_000
+ENROLMENTS_MAX: Final = 100_000
+REVOCATION_MS: Final = 366 * 86_400_000
+"""How long a revocation is kept: longer than any certificate lasts."""
+
+
+class Enrolment(Struct, frozen=True, gc=False, array_like=True):
+    """The latest enrolment or revocation of a name.
+
+    Attributes:
+        subject: ``ROLE/NAME``.
+        since_ms: Certificates of earlier enrolments are revoked.
+        key: The SHA-256 of the enrolled public key, or "" after a revocation.
+        token: The ID of the join token that was used.
+        pools: The pools that the token allowed.
+    """
+
+    subject: str
+    since_ms: int
+    key: str = ""
+    token: str = ""
+    pools: tuple[str, ...] = ()
+
+
+class IdentityTable:
+    """Join tokens by ID, and enrolments by subject."""
+
+    def __init__(self) -> None:
+        self.tokens: NamedRows[JoinToken] = NamedRows(JoinToken, lambda row: row.id)
+        self.enrolments: NamedRows[Enrolment] = NamedRows(Enrolment, lambda row: row.subject)
+
+    def sections(self) -> dict[str, Section]:
+        """Return the replicated sections."""
+        return {"identities/tokens": self.tokens.rows, "identities/enrolments": self.enrolments.rows}
+
+    def rebuild(self) -> None:
+        """Rebuild the indexes after loading."""
+        self.tokens.rebuild()
+        self.enrolments.rebuild()
+
+    def is_revoked(self, role: str, name: str, enrolled_ms: int) -> bool:
+        """Return whether the certificates of this enrolment are revoked. Clear-text credentials (0) never are."""
+        row = self.enrolments.get(f"{role}/{name}")
+        return row is not None and 0 < enrolled_ms < row.since_ms
+
+    def revoke(self, role: str, name: str, time_ms: int) -> None:
+        """Revoke all current certificates of a name."""
+        self.put(Enrolment(f"{role}/{name}", time_ms))
+
+    def put(self, row: Enrolment) -> int:
+        """Store a row and return its time, which increases even if the proposer's clock is behind."""
+        old = self.enrolments.get(row.subject)
+        row = replace(row, since_ms=max(row.since_ms, old.since_ms + 1 if old else 1))
+        self.enrolments.put(row)
+        return row.since_ms
+
+
+def create_token(table: IdentityTable, index: int, command: CreateJoinToken) -> Result:
+    """Store a join token, and forget expired tokens and old revocations."""
+    for token in [token for token in table.tokens if token.expires_ms <= command.time_ms]:
+        table.tokens.remove(token.id)
+    for row in [row for row in table.enrolments if not row.key and row.since_ms + REVOCATION_MS < command.time_ms]:
+        table.enrolments.remove(row.subject)
+    if len(table.tokens) >= JOIN_TOKENS_MAX:
+        message = f"there are {JOIN_TOKENS_MAX} join tokens"
+        return Result(index=index, code="too-many-join-tokens", message=message, hint="revoke some, or share one")
+    if command.token.id not in table.tokens:  # a repeated proposal must not restore used-up uses
+        table.tokens.put(command.token)
+    return Result(index=index)
+
+
+def revoke_token(table: IdentityTable, index: int, command: RevokeJoinToken) -> Result:
+    """Delete a join token. Machines that enrolled with it are not affected."""
+    if command.id not in table.tokens:
+        message = f"there is no join token {command.id}"
+        return Result(index=index, code="no-such-join-token", message=message, hint="see `skerry tls token ls`")
+    table.tokens.remove(command.id)
+    return Result(index=index)
+
+
+def revoke_identity(table: IdentityTable, index: int, command: RevokeIdentity) -> Result:
+    """Revoke the certificates of a replica or node."""
+    table.revoke(command.role, command.name, command.time_ms)
+    return Result(index=index)
+
+
+def check_enrolment(table: IdentityTable, index: int, command: Enrol, *, in_use: bool) -> EnrolResult:
+    """Return the result of an enrolment without changing anything. `enrolled_ms` is set only if it is a repetition.
+
+    Args:
+        in_use: Whether a registered node or a member has the name. Only the holder of its key may then enrol.
+    """
+
+    def rejected(code: str, message: str, hint: str) -> EnrolResult:
+        return EnrolResult(index=index, code=code, message=message, hint=hint)
+
+    token, row = table.tokens.get(command.digest[:12]), table.enrolments.get(f"{command.role}/{command.name}")
+    create = "create another with `skerry tls token create`"
+    if token is None or token.digest != command.digest:
+        return rejected("bad-join-token", "the join token is unknown: it was revoked, or has expired", create)
+    if token.expires_ms <= command.time_ms:
+        return rejected("bad-join-token", "the join token has expired", create)
+    if token.role != command.role:
+        return rejected("wrong-role", f"the join token is for a {token.role}, not a {command.role}", create)
+    if token.name not in ("", command.name):
+        return rejected("wrong-identity", f"the join token is only for {token.name}", "use that ID")
+    if token.pools and command.pool not in token.pools:
+        message = f"the join token does not allow pool {command.pool}"
+        return rejected("wrong-identity", message, f"pass --pool with one of: {', '.join(token.pools)}")
+    same_key = row is not None and row.key == command.key
+    if row is not None and same_key and row.token == token.id:
+        return EnrolResult(index=index, enrolled_ms=row.since_ms, pools=row.pools)
+    if not token.uses:
+        return rejected("bad-join-token", "the join token is used up", create)
+    if not same_key and (in_use or (row is not None and row.key)):
+        remove = "member remove" if command.role == "replica" else "node remove"
+        hint = f"choose another ID, or free it with `skerry {remove}` (`skerry tls revoke` if it never connected)"
+        return rejected("name-taken", f"the name {command.name} belongs to another machine", hint)
+    if row is None and len(table.enrolments) >= ENROLMENTS_MAX:
+        return rejected("too-many-enrolments", f"{ENROLMENTS_MAX} names are enrolled or revoked", "reuse a name")
+    return EnrolResult(index=index, pools=token.pools)
+
+
+def enrol(table: IdentityTable, index: int, command: Enrol, *, in_use: bool) -> EnrolResult:
+    """Use a join token once, and bind the name to the key. See `check_enrolment`."""
+    result = check_enrolment(table, index, command, in_use=in_use)
+    token = table.tokens.get(command.digest[:12])
+    if token is None or result.code or result.enrolled_ms:
+        return result
+    table.tokens.put(replace(token, uses=token.uses - 1))
+    row = Enrolment(f"{command.role}/{command.name}", command.time_ms, command.key, token.id, token.pools)
+    return replace(result, enrolled_ms=table.put(row))

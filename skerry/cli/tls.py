@@ -1,0 +1,219 @@
+"""``skerry tls``: create a CA, manage join tokens and revoke certificates. Also the enrolment of a starting daemon."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import secrets
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TextIO
+
+import click
+import msgspec
+from msgspec.structs import replace
+
+from cluster.config.loader import DEFAULT_ORIGIN, LoadedConfig
+from cluster.config.quantities import duration
+from cluster.config.settings import CERTIFICATE_LIFETIME_S, CLUSTER_PATTERN, ID_PATTERN, POOL_PATTERN, HostName
+from cluster.identity.principal import Role, node_token
+from cluster.identity.tls import API_TOKEN, CA, CA_KEY, CERTIFICATE, SECRETS_KEY
+from skerry.cli.common import Target, call, print_list, print_result, progress, target_options
+from skerry.errors import OK, UsageError
+
+ENROL_TIMEOUT_S = 60.0
+ROLES = click.Choice(["node", "replica"])
+
+
+@click.group()
+def tls() -> None:
+    """Create a CA, enrol machines with join tokens, and revoke certificates."""
+
+
+@tls.command()
+@click.argument("replicas", nargs=-1, required=True, metavar="ID[=HOST,...]...")
+@click.option("--cluster", default="skerry", show_default=True, help="The cluster's name.")
+@click.option(
+    "--out", type=click.Path(path_type=Path, file_okay=False), default="skerry-tls", show_default=True,
+    help="The directory to create.",
+)  # fmt: skip
+def init(replicas: tuple[str, ...], cluster: str, out: Path) -> int:
+    """Create a CA, the API token and a credentials directory for each of the first replicas.
+
+    Each HOST is a DNS name or IP address under which clients reach that replica.
+
+    \b
+    skerry tls init --cluster prod n1=10.0.0.1,n1.example.com n2=10.0.0.2 n3=10.0.0.3
+    """
+    from cluster.identity.certificates import Authority, write_secret
+
+    _check(CLUSTER_PATTERN, cluster, "cluster name")
+    hosts = dict(map(_parse_replica, replicas))
+    if len(hosts) < len(replicas) or hosts.keys() & {API_TOKEN, SECRETS_KEY}:
+        raise UsageError("a replica ID is repeated or reserved", hint="use distinct IDs, such as n1 n2 n3")
+    try:
+        if out.exists() and any(out.iterdir()):
+            raise UsageError(f"{out} is not empty", hint="a CA is never overwritten; pass another --out")
+        authority = Authority.create(out, cluster)
+        shared = {name: secrets.token_hex(32) + "\n" for name in (API_TOKEN, SECRETS_KEY)}
+        for name in hosts:
+            authority.provision(out / name, Role.REPLICA, name, CERTIFICATE_LIFETIME_S, hosts=hosts[name])
+        for directory in (out, *(out / name for name in hosts)):
+            for name, text in shared.items():
+                write_secret(directory / name, text)
+    except OSError as error:
+        raise UsageError(f"cannot write to {out}: {error.strerror}", hint="pass another --out") from None
+    print(f"created the CA of cluster {cluster} in {out}; keep {CA_KEY}, {API_TOKEN} and {SECRETS_KEY} secret")
+    for name in hosts:
+        print(f"  copy {out / name} to replica {name}, and pass it as --tls-dir")
+    print(f"for clients: export SKERRY_CA_FILE={out.absolute() / CA} SKERRY_TOKEN_FILE={out.absolute() / API_TOKEN}")
+    return OK
+
+
+def _parse_replica(text: str) -> tuple[str, tuple[str, ...]]:
+    name, _, hosts = text.partition("=")
+    _check(ID_PATTERN, name, "replica ID")
+    try:
+        return name, msgspec.convert(hosts.split(",") if hosts else (), tuple[HostName, ...])
+    except msgspec.ValidationError:
+        raise UsageError(f"{hosts!r} is not a list of hosts", hint="write n1=10.0.0.1,n1.example.com") from None
+
+
+def _check(pattern: str, text: str, what: str) -> None:
+    if not text or not re.fullmatch(pattern, text):
+        raise UsageError(f"{text!r} is not a valid {what}", hint="use a short name of lowercase letters, digits and -")
+
+
+@tls.group()
+def token() -> None:
+    """Manage join tokens, with which new agents and replicas get their certificates."""
+
+
+@token.command()
+@click.option("--role", type=ROLES, default="node", show_default=True, help="What may enrol.")
+@click.option("--pool", "pools", multiple=True, help="A pool that the nodes may join; repeatable.  [default: any]")
+@click.option("--name", default="", help="The only ID that may enrol.  [default: any unused one]")
+@click.option("--uses", type=click.IntRange(1), default=1, show_default=True, help="How many machines may enrol.")
+@click.option("--ttl", default="1h", show_default=True, help="How long the token is valid.")
+@target_options
+def create(target: Target, role: str, pools: tuple[str, ...], name: str, uses: int, ttl: str) -> int:
+    """Create a join token and print it. It cannot be shown again.
+
+    \b
+    skerry tls token create --pool batch --uses 20 --ttl 2h
+    skerry tls token create --role replica --name n4
+    """
+    try:
+        ttl_s = duration(ttl, "s")
+    except ValueError as error:
+        raise UsageError(f"--ttl {ttl}: {error}", hint="write a duration such as 30m or 24h") from None
+    response = call(target, lambda c: c.create_join_token(role, pools=pools, name=name, uses=uses, ttl_s=ttl_s))
+    command = "agent --join LINK_ADDRESS" if role == "node" else "replica --join API_ADDRESS"
+    progress(f"on the new machine: skerry {command} --id {name or 'ID'} --dir DIR --tls-dir DIR --join-token TOKEN")
+    return print_result(target, response, response["token"])
+
+
+@token.command()
+@target_options
+def ls(target: Target) -> int:
+    """List the join tokens that have not expired.
+
+    \b
+    skerry tls token ls
+    """
+    response = call(target, lambda client: client.join_tokens())
+    rows = (
+        [row["id"], row["role"], row["name"] or "any", ",".join(row["pools"]) or "any", row["uses"],
+         time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(row["expires_ms"] / 1000))]
+        for row in response["tokens"]
+    )  # fmt: skip
+    return print_list(target, response, ("id", "role", "name", "pools", "uses left", "expires"), rows)
+
+
+@token.command("revoke")
+@click.argument("id_", metavar="ID")
+@target_options
+def revoke_token(target: Target, id_: str) -> int:
+    """Revoke a join token. Machines that have enrolled with it keep their certificates.
+
+    \b
+    skerry tls token revoke 3f9a1c0b7e52
+    """
+    return print_result(target, call(target, lambda client: client.revoke_join_token(id_)), f"revoked join token {id_}")
+
+
+@tls.command()
+@click.argument("role", type=ROLES)
+@click.argument("name")
+@target_options
+def revoke(target: Target, role: str, name: str) -> int:
+    """Revoke a certificate, so that its holder is disconnected and cannot renew it.
+
+    `skerry node remove` and `skerry member remove` do this too.
+
+    \b
+    skerry tls revoke node a7
+    """
+    response = call(target, lambda client: client.revoke_certificate(role, name))
+    return print_result(target, response, f"revoked the certificate of {role} {name}")
+
+
+@tls.command("node-token")
+@click.argument("node")
+@click.option("--pool", "pools", multiple=True, help="A pool that the node may join; repeatable.  [default: any]")
+@click.option("--link-token-file", type=click.File(errors="replace"), required=True, help="The replicas' link token.")
+def print_node_token(node: str, pools: tuple[str, ...], link_token_file: TextIO) -> int:
+    """Print an agent's security.node_token, for a cluster without TLS.
+
+    \b
+    skerry tls node-token a1 --link-token-file link-token > node-token
+    """
+    _check(ID_PATTERN, node, "node ID")
+    for pool in pools:
+        _check(POOL_PATTERN, pool, "pool")
+    print(node_token(link_token_file.read(4096).strip(), node, pools))
+    return OK
+
+
+def with_identity(load: Callable[[], LoadedConfig], role: Role, join_token: str | None) -> LoadedConfig:
+    """Load the settings, and enrol unless there is a valid certificate. The cluster name defaults to its cluster.
+
+    Raises:
+        SkerryError: A setting is missing, or the enrolment failed.
+    """
+    from cluster.identity.certificates import Credentials
+
+    loaded = load()
+    if join_token:
+        loaded.require("security.tls_dir")
+    config = loaded.config
+    if not config.security.tls_dir:
+        return loaded
+    directory = Path(config.security.tls_dir)
+    if join_token and (not (directory / CERTIFICATE).exists() or Credentials(directory).expires_s <= time.time()):
+        _enrol(loaded, role, join_token)
+        loaded = load()  # a replica has received files that settings default to
+        config = loaded.config
+    if loaded.origin("cluster.name") == DEFAULT_ORIGIN:
+        config = replace(config, cluster=replace(config.cluster, name=Credentials(directory).principal.cluster))
+    return replace(loaded, config=config)
+
+
+def _enrol(loaded: LoadedConfig, role: Role, join_token: str) -> None:
+    from cluster.identity.enrolment import CertificateRequest, certificate_hosts, enrol
+
+    config = loaded.config
+    addresses: Sequence[str]
+    if role is Role.NODE:
+        loaded.require("agent.id", "agent.data_dir", "agent.replicas")
+        addresses = config.agent.replicas
+        request = CertificateRequest("", role=role, name=config.agent.id, pool=config.agent.pool)
+    else:
+        loaded.require("replica.id", "replica.data_dir", "replica.join")
+        addresses = config.replica.join
+        request = CertificateRequest("", certificate_hosts(config), role=role, name=config.replica.id)
+    directory = Path(config.security.tls_dir)
+    progress(f"enrolling {role} {request.name} at {', '.join(addresses)}")
+    asyncio.run(enrol(directory, join_token, addresses, request, timeout_s=ENROL_TIMEOUT_S, routes=config.links.routes))
+    progress(f"enrolled; the certificate is in {directory}")

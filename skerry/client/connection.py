@@ -1,0 +1,60 @@
+"""How a client reaches the API: which CA it trusts, and when it may use clear text."""
+
+from __future__ import annotations
+
+import os
+import ssl
+
+import aiohttp
+
+from cluster.errors import ClearText
+from cluster.identity.tls import api_client_context, is_loopback
+
+CA_VARIABLE, CLEAR_TEXT_VARIABLE = "SKERRY_CA_FILE", "SKERRY_ALLOW_CLEAR_TEXT"
+
+
+def clear_text_allowed() -> bool:
+    """Return whether the environment allows clear text beyond loopback."""
+    return os.environ.get(CLEAR_TEXT_VARIABLE, "").lower() in ("1", "true")
+
+
+class Connection:
+    """The TLS settings of a client.
+
+    Args:
+        ca_file: The cluster's ``ca.pem``. Defaults to SKERRY_CA_FILE, and then to the system's CAs.
+        allow_clear_text: Allow ``http://`` beyond loopback. SKERRY_ALLOW_CLEAR_TEXT=true does the same.
+
+    Raises:
+        ConfigError: The CA file cannot be read.
+    """
+
+    def __init__(self, ca_file: str | os.PathLike[str] | None = None, *, allow_clear_text: bool = False) -> None:
+        ca_file = ca_file or os.environ.get(CA_VARIABLE)
+        self.tls: ssl.SSLContext | None = api_client_context(ca_file) if ca_file else None
+        self._allow_clear_text = allow_clear_text or clear_text_allowed()
+
+    def url(self, address: str) -> str:
+        """Turn ``host:port`` or a URL into a URL without a trailing slash.
+
+        ``host:port`` means HTTPS, unless there is no CA file and clear text is allowed for that host.
+
+        Raises:
+            ClearText: The URL would expose the token.
+        """
+        scheme, separator, rest = address.rstrip("/").rpartition("://")
+        authority = rest.partition("/")[0]
+        host = authority.partition("]")[0] if authority.startswith("[") else authority.partition(":")[0]
+        may_be_clear = self._allow_clear_text or ("@" not in authority and is_loopback(host))
+        if not separator:
+            return f"{'http' if may_be_clear and self.tls is None else 'https'}://{rest}"
+        if scheme.lower() != "https" and not may_be_clear:
+            raise ClearText(
+                f"{address} would send the token over the network in clear text",
+                hint=f"use https://; on a trusted network, pass --allow-clear-text or set {CLEAR_TEXT_VARIABLE}=true",
+            )
+        return f"{scheme}://{rest}"
+
+    def connector(self) -> aiohttp.TCPConnector:
+        """Create an aiohttp connector that trusts the CA."""
+        return aiohttp.TCPConnector(ssl=self.tls or True)
