@@ -103,7 +103,9 @@ class DiskCollector:
         if not self._attempts.is_dir() or not self._is_short(requested_bytes, HEADROOM_PERCENT):
             return
         active = {directory_name(*key) for key in requests}
-        names = [name for name in os.listdir(self._attempts) if name not in active and _epoch(name) is not None]
+        names = [
+            name for name in os.listdir(self._attempts) if _attempt(name) not in active and _epoch(name) is not None
+        ]
         ended = [self._attempts / name for name in sorted(names, key=lambda name: (_epoch(name), name))]
         self._visited &= {*ended, *(path / WORK for path in ended)}
         for path in ended:
@@ -132,6 +134,12 @@ class DiskCollector:
                 await _succeeds(*delete)
             log.info("deleted files of an ended attempt", path=str(path), complete=not _has_entries(path))
         self._visited.add(path)
+
+
+def _attempt(name: str) -> str:
+    """Return the directory name of the attempt that a directory, perhaps an init container's, belongs to."""
+    allocation, _, epoch = name.partition("@")
+    return f"{'_'.join(allocation.split('_')[:2])}@{epoch}"
 
 
 def _epoch(name: str) -> int | None:

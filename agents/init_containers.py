@@ -12,23 +12,13 @@ import os
 from contextlib import suppress
 
 from agents.sandboxer.output import STREAMS
+from agents.sandboxer.protocol import split_name
 from agents.sandboxer_client import WorkloadRecord
 from scheduler.model.agent_protocol import Key
 from scheduler.model.types import ExitReason
 
 OUTPUT_BYTES_SHOWN = 160
 """How much of each stream's end a failure quotes."""
-
-
-def init_name(allocation: str, container: str) -> str:
-    """Return the sandboxer's name for an init container, such as ``default/web.0/migrate``."""
-    return f"{allocation}/{container}"
-
-
-def split_name(name: str) -> tuple[str, str]:
-    """Return (allocation, init container) for a name in the sandboxer. The container is "" for the main process."""
-    allocation, _, container = name.rpartition("/")
-    return (allocation, container) if "/" in allocation else (name, "")
 
 
 class InitFailed(Exception):
@@ -94,9 +84,13 @@ class InitContainers:
         record = self._records.get(key, {}).get(name)
         return record is not None and record.state != "starting"  # a start that is not durable may be rolled back
 
+    def live_names(self, key: Key) -> list[str]:
+        """Return the names of the attempt's init containers that have started and not exited."""
+        return [name for name, record in self._records.get(key, {}).items() if record and record.exit is None]
+
     def running(self) -> dict[Key, bool]:
         """Return the attempts that have init containers, and for each whether one has not exited."""
-        return {key: any(r and r.exit is None for r in records.values()) for key, records in self._records.items()}
+        return {key: bool(self.live_names(key)) for key in self._records}
 
     async def wait(self, key: Key, name: str) -> WorkloadRecord:
         """Return a started container's record once it has exited."""

@@ -20,9 +20,8 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from agents.init_containers import split_name
 from agents.sandboxer.output import STREAMS
-from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name
+from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name, split_name
 from scheduler.model.agent_protocol import LogLine, LogsReply, LogsRequest
 
 LINE_BYTES_MAX = 16 << 10

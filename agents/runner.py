@@ -19,7 +19,7 @@ from agents.disk_pressure import DiskCollector
 from agents.health.actions import RunAction
 from agents.health.monitor import HealthMonitor, health_of
 from agents.hooks import Hook, Launch, PrestartFailed
-from agents.init_containers import InitContainers, InitFailed, init_name, split_name
+from agents.init_containers import InitContainers, InitFailed
 from agents.reconcile import (
     EXITED,
     RUNNING,
@@ -33,6 +33,7 @@ from agents.reconcile import (
 )
 from agents.reporter import Reporter, UsageTracker
 from agents.sandboxer import events
+from agents.sandboxer.protocol import init_name, split_name
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
 from agents.security_context import apply_security_context
 from agents.volumes import Volumes
@@ -100,6 +101,7 @@ class AllocRunner:
         self._preparing: dict[Key, asyncio.Task[Any]] = {}
         """The start tasks that are still running hooks or init containers."""
         self._inits = InitContainers()
+        self._initializing: dict[Key, Assignment] = {}
         self._progress: dict[Key, str] = {}
         self._collector = collector
         self._client = client
@@ -217,6 +219,7 @@ class AllocRunner:
             finally:
                 self._preparing.pop(key, None)
                 self._progress.pop(key, None)
+                self._initializing.pop(key, None)
             record = await self._request_start(order, launch)
         except SandboxerRefused as error:
             await self._start_rejected(assignment, error)
@@ -261,6 +264,7 @@ class AllocRunner:
             if started is None:
                 return False
             self._inits.observe(started)
+        self._initializing[key] = assignment
         self._progress[key] = f"init container {container.name}"
         record = await self._inits.wait(key, name)
         if record.exit is None or (record.exit.reason, record.exit.code) != (ExitReason.EXITED, 0):
@@ -358,10 +362,12 @@ class AllocRunner:
         loop = asyncio.get_running_loop()
         while True:
             began_s = loop.time()
-            for key, reason in (await volumes.over_limit(self._reconciler.running())).items():
+            assignments = (*self._reconciler.running(), *self._initializing.values())
+            for key, reason in (await volumes.over_limit(assignments)).items():
                 log.warning("storage limit exceeded", allocation=key[0], epoch=key[1], why=reason)
                 with suppress(SandboxerRefused):
-                    await self._client.stop(*key, grace_s=0, eviction=reason)
+                    for name in self._inits.live_names(key) if key in self._initializing else key[:1]:
+                        await self._client.stop(name, key[1], grace_s=0, eviction=reason)
             await asyncio.sleep(max(COLLECT_INTERVAL_S, STORAGE_IDLE_FACTOR * (loop.time() - began_s)))
 
     async def _collect_for(self, hook: Hook) -> None:

@@ -22,7 +22,7 @@ import structlog
 
 from agents.hooks import Launch, PrestartFailed
 from agents.sandboxer.linux import mounts, syscalls
-from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name
+from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name, init_name
 from agents.sandboxer.spec import Mount
 from agents.security_context import apply_security_context
 from scheduler.model.agent_protocol import Assignment, Key
@@ -188,7 +188,9 @@ class Volumes:
     def _limits(self, assignment: Assignment) -> list[tuple[str, int, list[Path]]]:
         """Return (description, bytes, directories that count) for each limit of an attempt."""
         found = []
-        on_disk = [self._directory / OUTPUT_DIRECTORY / directory_name(assignment.allocation, assignment.epoch)]
+        inits = (init_name(assignment.allocation, each.name) for each in assignment.workload.task.init_containers)
+        names = (directory_name(name, assignment.epoch) for name in (assignment.allocation, *inits))
+        on_disk = [self._directory / OUTPUT_DIRECTORY / name for name in names]
         for volume in assignment.workload.task.volumes:
             if volume.empty_dir is not None:
                 path = self._empty_dir(assignment, volume)

@@ -72,6 +72,17 @@ class ProtocolError(Exception):
     """The peer violated the protocol. Close the connection."""
 
 
+def init_name(allocation: str, container: str) -> str:
+    """Return the sandboxer's name for an init container, such as ``default/web.0/migrate``."""
+    return f"{allocation}/{container}"
+
+
+def split_name(name: str) -> tuple[str, str]:
+    """Return (allocation, init container) for a name in the sandboxer. The container is "" for the main process."""
+    allocation, _, container = name.rpartition("/")
+    return (allocation, container) if "/" in allocation else (name, "")
+
+
 def directory_name(allocation: str, epoch: int) -> str:
     """Name of an attempt's cgroups and output directory: ``default_web.0@17``."""
     return f"{allocation.replace('/', '_')}@{epoch}"

@@ -152,9 +152,10 @@ class Launcher:
         attachment: NetworkAttachment,
     ) -> SpawnConfig:
         work = self._outputs.work_dir(name)
+        allocation, _ = protocol.split_name(spec.meta.allocation)
         extra = {
             **self._environment,
-            "SKERRY_ALLOCATION": spec.meta.allocation,
+            "SKERRY_ALLOCATION": allocation,
             "SKERRY_EPOCH": str(spec.meta.epoch),
             "SKERRY_ATTEMPT": str(spec.meta.attempt),
             **attachment.environment,
@@ -166,7 +167,7 @@ class Launcher:
             stdout=output[0],
             stderr=output[1],
             cgroup_fds=cgroup_fds,
-            hostname=namespaces.hostname_of(spec.meta.allocation),
+            hostname=namespaces.hostname_of(allocation),
             own_network=attachment.own_namespace,
             veth=attachment.veth,
             die_with_parent=spec.meta.on_disconnect == "stop",
@@ -372,6 +373,10 @@ class Runtime:
         self._trace_run(RUN_EVENTS[effect.kind], effect.record, **ended, **health)
 
     def _trace_run(self, do: str, record: dict[str, Any], **more: Any) -> None:
+        allocation, container = protocol.split_name(record["allocation"])
+        if container:  # the cluster did not place it, so it is not a run
+            self._tracer.emit("note", text=f"init container {container} of {allocation}: {do}")
+            return
         described = self.describe(record)
         fields = {name: described[name] for name in RUN_FIELDS}
         self._tracer.emit("run", do=do, **fields, **more)

@@ -75,12 +75,19 @@ def test_init_container_survives_an_agent_restart_and_ends_with_a_stop(cluster: 
     assert output(cluster, "slow", "-c", "second").split()[1::2] == ["waiting", "cleaned"]
     assert output(cluster, "slow", "-c", "first").count("once") == 1
     assert "main" not in output(cluster, "slow")
+    assert "FAIL" not in cluster.run("trace", "check", str(cluster.directory / "trace")).stdout
 
 
-def test_main_process_runs_only_after_its_init_containers_succeed(cluster: Cluster) -> None:
+def test_init_container_fills_a_volume_for_the_main_process(cluster: Cluster) -> None:
+    shared = {"image": f"oci:{images.stock('busybox')}", "volumeMounts": [{"name": "data", "mountPath": "/data"}]}
+    init = {"name": "fill", "command": ["sh", "-c", "echo $(hostname) $SKERRY_ALLOCATION >/data/file"], **shared}
+    fields = {"volumes": [{"name": "data", "emptyDir": {}}], "initContainers": [init], **shared}
+    submit(cluster, "good", "--wait", kind="batch", restartPolicy="Never", args=["cat", "/data/file"], **fields)
+    assert "good-0 default/good.0" in output(cluster, "good")
+
+
+def test_failed_init_container_fails_the_attempt(cluster: Cluster) -> None:
     batch = {"kind": "batch", "restartPolicy": "Never", "command": ["echo", "main"]}
-    submit(cluster, "good", "--wait", **batch, initContainers=[{"name": "check", "command": ["true"]}])
-    assert "main" in output(cluster, "good")
     failing = {"name": "migrate", "command": ["sh", "-c", "echo no database >&2; exit 3"]}
     submit(cluster, "bad", "--wait", code=1, **batch, initContainers=[failing])
     end = cluster.json("job", "show", "bad")["allocations"][0]["exit"]
