@@ -26,10 +26,10 @@ from scheduler.engine.rules.domain_counts import DomainFilter, combined_mask
 from scheduler.engine.rules.selectors import Int64s, Mask, matches
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import FIT_THRESHOLD
-from scheduler.model.types import PRIORITY_MAX, GpuShare, Requirement
+from scheduler.model.types import JOB_LABEL, PRIORITY_MAX, GpuShare, Requirement
 from scheduler.state.fsm import FSM
 from scheduler.state.tables.budgets import ProtectedAttempts
-from scheduler.state.tables.jobs import JOB_LABEL, JobRecord, JobTable
+from scheduler.state.tables.jobs import JobRecord, JobTable
 
 PRIORITY_LOWEST: Final = -(1 << 31)
 

@@ -111,7 +111,7 @@ class CatalogFeed:
         addresses: dict[str, str | None] = dict.fromkeys(now.nodes) if gone_policies else {}
         if policies or len(now.policies) > len(gone_policies):
             listed = [store.nodes.names[slot] for slot in slots] if now.policies else store.nodes.slot_of
-            addresses = {name: (entry := store.nodes.entry(name)) and entry.address for name in listed}
+            addresses = {name: entry.address if (entry := store.nodes.entry(name)) else None for name in listed}
         nodes, gone_nodes = _compare(now.nodes, addresses)
         return CatalogUpdate(
             0, self._state.index, 0, tuple(services.values()), tuple(endpoints.values()), tuple(policies.values()),
