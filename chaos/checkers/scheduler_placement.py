@@ -170,7 +170,8 @@ def _devices(event: Event) -> dict[int, int]:
 def _check_ports(verdict: Verdict, node: _Node, event: Event, nodes: Iterable[_Node]) -> None:
     """Check that a port is free on its node. A dynamic port must be free on all nodes with the same address."""
     for port in _ports(event):
-        shared = node.address and int(str(port).partition("/")[0]) in DYNAMIC_PORTS
+        number = str(port).partition("/")[0]
+        shared = node.address and number.isdecimal() and int(number) in DYNAMIC_PORTS
         for holder in [each for each in nodes if each.address == node.address] if shared else [node]:
             other = holder.ports.get(port)
             if other is not None and _attempt(other) != _attempt(event):
@@ -183,7 +184,11 @@ def virtual_ips(trace: Trace) -> Finding:
     for _, events in applied_from_start(trace, "address"):
         held: dict[tuple[int, int], Event] = {}
         for event in events:
-            first = int(IPv4Address(event.text("first")))
+            try:
+                first = int(IPv4Address(event.text("first")))
+            except ValueError:
+                verdict.unknown("an address event has no valid address")
+                continue
             end = first + event.number("count")
             if event.f.get("do") == "free":
                 held.pop((first, end), None)

@@ -53,18 +53,18 @@ def fallback_unchecked(
     return next((other for other in others if capacity_unchecked(store, job, ordinal, other) is None), None)
 
 
-def ports_per_node(ports: DynamicPorts, slot: int, count: int, seed: int = 0) -> list[int]:
+def ports_per_node(self: DynamicPorts, slot: int, count: int, seed: int = 0) -> list[int]:
     """`dynamic-ports-per-node`: pick the lowest ports that are free on the node, whoever else has its address."""
-    holders = ports._nodes.port_holders
+    holders = self._nodes.port_holders
     free = (
         port for port in DYNAMIC_PORTS if all(slot not in holders.get(port_key(port, p), ()) for p in ("TCP", "UDP"))
     )
     return list(islice(free, count))
 
 
-def overlapping_block(table: ServiceTable, count: int) -> int | None:
+def overlapping_block(self: ServiceTable, count: int) -> int | None:
     """`virtual-ip-blocks-overlap`: continue after the first address of the last block, instead of after its end."""
-    return table._taken[-1][0] + 1 if table._taken else 1
+    return self._taken[-1][0] + 1 if self._taken else 1
 
 
 def quota_unchecked(store: StateStore, job: JobRecord) -> Rejection | None:

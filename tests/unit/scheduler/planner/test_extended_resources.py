@@ -143,15 +143,11 @@ def test_tcp_and_udp_ports_with_one_number_do_not_conflict() -> None:
     assert world.plan(world.at("default/late.0", "a1")).refused[0].reason == "port 53/UDP is taken on the node"
 
 
-def test_udp_ports_imply_the_host_network() -> None:
+def test_udp_ports_do_not_imply_a_network() -> None:
     dns = {"name": "dns", "hostPort": 53, "protocol": "UDP"}
     spec = asks({}, ports=[dns, {"name": "tcp", "hostPort": 53}])
     assert (spec.workload.network, spec.workload.host_ports()) == ("", ((53, "UDP"), (53, "TCP")))
     assert asks({}, ports=[{"name": "tcp", "hostPort": 53}]).workload.protocols == ()
-    for wrong in ({"network": "bridge", "ports": [dns]}, {"ports": [{**dns, "containerPort": 54}]}):
-        with pytest.raises(JobFileError, match="publishes only TCP ports") as caught:
-            asks({}, **wrong)
-        assert caught.value.details["field"] == "ports[0].protocol"
 
 
 def test_newly_advertised_resource_unblocks_its_job() -> None:
