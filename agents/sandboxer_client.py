@@ -272,6 +272,8 @@ class SandboxerHello(Struct, frozen=True):
     """For example ``cgroup-v2 + pid,mount,uts,ipc,user namespaces + seccomp + network bridge``, or ``degraded``."""
     isolation_why: str
     sequence: int
+    bridge_error: str = ""
+    """Why bridge networking is unavailable, or "" if it works."""
     uid_base: int = 0
     """The host UID and GID of a workload's root. 0 if workloads have no range of their own."""
     drivers: dict[str, str] = {}
@@ -359,7 +361,6 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         "memory_request_bytes": assignment.requests.memory_bytes,
         "on_disconnect": workload.on_disconnect,
         "network": workload.network,
-        "ports": [[port.host_port, port.container_port] for port in assignment.ports],
         "mounts": [dataclasses.asdict(mount) for mount in launch.mounts],
         **({"confidential": True} if launch.secret_variables else {}),
         "checks": encode_checks(workload) if launch.container is workload.task else "",

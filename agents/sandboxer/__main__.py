@@ -26,7 +26,6 @@ from agents.sandboxer.drivers.process import ProcessDriver
 from agents.sandboxer.journal import Journal
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.linux.network import Network
-from agents.sandboxer.linux.port_forward import PortPublisher
 from agents.sandboxer.linux.syscalls import LINUX
 from agents.sandboxer.loop import Loop
 from agents.sandboxer.output import Outputs
@@ -128,6 +127,7 @@ class Sandboxer:
             "cluster": options.cluster,
             "isolation": self._isolation.level,
             "isolation_why": self._isolation.reason,
+            "bridge_error": self._isolation.bridge_error,
             "uid_base": self._isolation.uid_base,
             "drivers": availability,
         }
@@ -135,7 +135,6 @@ class Sandboxer:
             options.cluster,
             options.node,
             options.bridge_subnet,
-            PortPublisher(self._loop),
             namespaces=self._isolation.features.namespaces,
             bridge_error=self._isolation.bridge_error,
         )
@@ -221,7 +220,7 @@ class Sandboxer:
             try:
                 self._network.close()
             except OSError as error:
-                _log(f"the bridge could not be removed: {error}")
+                _log(f"the network could not be removed: {error}")
                 self._status = 1
             if self._isolation.uid_claim is not None:
                 self._isolation.uid_claim.close()

@@ -112,7 +112,7 @@ class Launcher:
         self._backend.create(name, limits, adoption.encode_identity(spec.meta, self._boot_id, {}))
         opened: list[int] = []
         try:
-            attachment = self._network.connect(name, spec.network, spec.ports)
+            attachment = self._network.connect(name, spec.network, spec.address)
             opened += self._outputs.open(name, self._uid_base + spec.user.uid, self._uid_base + spec.user.gid)
             cgroup_fds = self._backend.join_fds(name)
             opened += cgroup_fds
@@ -327,7 +327,7 @@ class Runtime:
 
     def reap_orphans(self) -> None:
         """Reap orphaned descendants that were reparented to the sandboxer, which is a subreaper."""
-        known = {self._journal.pid, self._network.helper_pid}
+        known = {self._journal.pid}
         for handle in self._handles.values():
             known.update((handle.pid, handle.init_pid))
         with contextlib.suppress(OSError):

@@ -7,6 +7,7 @@ import json
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from ipaddress import IPv4Address
 from typing import Any, Final
 
 ALLOCATION_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9./-]{0,209}\Z")
@@ -25,7 +26,6 @@ STOP: Final = "stop"
 NETWORKS: Final = ("", "host", "none", "bridge")
 """Empty means bridge if the node supports it, and host otherwise."""
 CHECKS_CHARS_MAX: Final = 16 << 10
-PORTS_MAX: Final = 64
 MOUNTS_MAX: Final = 128
 USER_ID_MAX: Final = 65_535
 GROUPS_MAX: Final = 64
@@ -127,8 +127,8 @@ class Spec:
     memory_request_bytes: int = 0
     """The memory request, which sets its OOM priority. 0 means none."""
     network: str = ""
-    ports: tuple[tuple[int, int], ...] = ()
-    """(host port, workload port) pairs."""
+    address: str = ""
+    """The bridge address that the agent has chosen."""
     mounts: tuple[Mount, ...] = ()
     user: User = ROOT
     capabilities: tuple[str, ...] = tuple(CAPABILITIES)
@@ -179,7 +179,7 @@ def parse(fields: Any) -> Spec:
         cpu_request_millicores=_number({**defaults, **fields}, "cpu_request_millicores", 0, AMOUNT_MAX),
         memory_request_bytes=_number({**defaults, **fields}, "memory_request_bytes", 0, AMOUNT_MAX),
         network=_network(fields.get("network", "")),
-        ports=_ports(fields.get("ports", [])),
+        address=_address(fields.get("address", "")),
         mounts=_mounts(fields.get("mounts", [])),
         user=_user(fields.get("user", {})),
         capabilities=_capabilities(fields.get("capabilities", list(CAPABILITIES))),
@@ -321,13 +321,9 @@ def _network(value: Any) -> str:
     return str(value)
 
 
-def _ports(value: Any) -> tuple[tuple[int, int], ...]:
-    if not isinstance(value, list) or len(value) > PORTS_MAX:
-        raise BadSpec(f"ports is not a list of at most {PORTS_MAX} pairs")
-    ports = []
-    for pair in value:
-        numbers = pair if isinstance(pair, list) and len(pair) == 2 else [None]
-        if not all(type(number) is int and 1 <= number <= 65535 for number in numbers):
-            raise BadSpec(f"ports has {pair!r}, not a pair of numbers from 1 to 65535")
-        ports.append((pair[0], pair[1]))
-    return tuple(ports)
+def _address(value: Any) -> str:
+    text = _checked_string(value, "address")
+    try:
+        return text and str(IPv4Address(text))
+    except ValueError:
+        raise BadSpec(f"address is {value!r}, not an IPv4 address") from None

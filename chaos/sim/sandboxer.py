@@ -315,9 +315,7 @@ class NullOutputs:
 class HostNetwork:
     """A stub for workload networking: every workload uses the host's network."""
 
-    helper_pid = 0
-
-    def connect(self, name: str, mode: str, ports: tuple[tuple[int, int], ...]) -> NetworkAttachment:
+    def connect(self, name: str, mode: str, address: str) -> NetworkAttachment:
         """Return a connection to the host's network."""
         return NetworkAttachment(own_namespace=False)
 

@@ -1,0 +1,1 @@
+"""The network of a node: firewall rules, virtual IPs, published ports and DNS."""

@@ -1,0 +1,188 @@
+"""Serve DNS over UDP and TCP, and forward what the node cannot answer to the host's resolvers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections import Counter
+from collections.abc import Callable, Coroutine, Sequence
+from ipaddress import IPv4Address, IPv4Network
+from pathlib import Path
+from typing import Any, Final
+
+import dns.exception
+import dns.flags
+import dns.message
+import dns.opcode
+import dns.rcode
+
+from agents.network.names import parse_resolv_conf
+
+HOST_RESOLV_CONF: Final = Path("/etc/resolv.conf")
+TASKS_MAX, TASKS_PER_CLIENT_MAX = 512, 64
+"""Limits on open TCP connections plus forwarded UDP queries."""
+UPSTREAM_TIMEOUT_S: Final = 1.5
+"""Three servers can be tried within the 5 s that glibc waits."""
+IDLE_TIMEOUT_S: Final = 10.0
+QUERY_BYTES_MAX: Final = 4096
+UDP_BYTES_MIN, UDP_BYTES_MAX, MESSAGE_BYTES_MAX = 512, 1232, 65_535
+READS_PER_WAKE: Final = 32
+
+Resolve = Callable[[dns.message.Message, str], dns.message.Message | None]
+"""Takes a query and the client's address, and returns the response, or None to forward the query."""
+
+
+def host_resolvers() -> tuple[list[str], list[str]]:
+    """Return the host's current name servers and search list."""
+    try:
+        return parse_resolv_conf(HOST_RESOLV_CONF.read_text(errors="replace"))
+    except OSError:
+        return [], []
+
+
+class DnsServer:
+    """Listen on `address` for clients in `clients`. Raises OSError if the port is in use.
+
+    Args:
+        port: 0 picks a free one.
+        upstream: The name servers to forward to. Empty means the host's.
+    """
+
+    def __init__(
+        self, address: str, port: int, clients: IPv4Network, resolve: Resolve, upstream: Sequence[str] = ()
+    ) -> None:
+        self._clients, self._resolve, self._upstream = clients, resolve, upstream
+        self._loop = asyncio.get_running_loop()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._busy: Counter[str] = Counter()
+        with contextlib.ExitStack() as stack:
+            self._tcp = stack.enter_context(socket.create_server((address, port)))
+            self._udp = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+            self.port: int = self._tcp.getsockname()[1]
+            self._udp.bind((address, self.port))
+            stack.pop_all()
+        for listener, readable in ((self._tcp, self._accept), (self._udp, self._receive)):
+            listener.setblocking(False)
+            self._loop.add_reader(listener.fileno(), readable)
+
+    async def close(self) -> None:
+        """Stop listening, and abandon the open queries."""
+        for listener in (self._tcp, self._udp):
+            self._loop.remove_reader(listener.fileno())
+            listener.close()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _spawn(self, client: str, work: Coroutine[Any, Any, None]) -> bool:
+        if len(self._tasks) >= TASKS_MAX or self._busy[client] >= TASKS_PER_CLIENT_MAX:
+            work.close()
+            return False
+
+        def done(task: asyncio.Task[None]) -> None:
+            self._tasks.discard(task)
+            self._busy[client] -= 1
+
+        self._busy[client] += 1
+        self._tasks.add(task := self._loop.create_task(work))
+        task.add_done_callback(done)
+        return True
+
+    def _receive(self) -> None:
+        for _ in range(READS_PER_WAKE):
+            try:
+                wire, peer = self._udp.recvfrom(QUERY_BYTES_MAX)
+            except OSError:
+                return
+            if IPv4Address(peer[0]) not in self._clients or (query := _parse(wire)) is None:
+                continue
+            size = min(max(query.payload, UDP_BYTES_MIN), UDP_BYTES_MAX)
+            if response := self._answer(query, peer[0], size):
+                self._send(response, peer)
+            elif not self._spawn(peer[0], self._forward_udp(query, wire, peer)):
+                self._send(_error(query, dns.rcode.SERVFAIL), peer)
+
+    def _send(self, response: bytes, peer: tuple[str, int]) -> None:
+        with contextlib.suppress(OSError):
+            self._udp.sendto(response, peer)
+
+    async def _forward_udp(self, query: dns.message.Message, wire: bytes, peer: tuple[str, int]) -> None:
+        self._send(await self._forward(query, wire, _ask_udp), peer)
+
+    def _accept(self) -> None:
+        try:
+            connection, (client, _) = self._tcp.accept()
+        except OSError:
+            return
+        if IPv4Address(client) not in self._clients or not self._spawn(client, self._serve(connection, client)):
+            connection.close()
+
+    async def _serve(self, connection: socket.socket, client: str) -> None:
+        reader, writer = await asyncio.open_connection(sock=connection)
+        with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):
+            while True:
+                async with asyncio.timeout(IDLE_TIMEOUT_S):
+                    wire = await _read_message(reader)
+                    if len(wire) > QUERY_BYTES_MAX or (query := _parse(wire)) is None:
+                        return
+                    response = self._answer(query, client, MESSAGE_BYTES_MAX)
+                    writer.write(_framed(response or await self._forward(query, wire, _ask_tcp)))
+                    await writer.drain()
+                await asyncio.sleep(0)  # a client that pipelines queries must not starve the heartbeats
+
+    def _answer(self, query: dns.message.Message, client: str, size: int) -> bytes | None:
+        if query.opcode() != dns.opcode.QUERY or len(query.question) != 1:
+            return _error(query, dns.rcode.REFUSED)
+        response = self._resolve(query, client)
+        return None if response is None else response.to_wire(max_size=size, prefer_truncation=True)
+
+    async def _forward(
+        self, query: dns.message.Message, wire: bytes, ask: Callable[[str, bytes], Coroutine[Any, Any, bytes]]
+    ) -> bytes:
+        """Relay a query unchanged. The client retries a truncated response over TCP by itself."""
+        for server in self._upstream or host_resolvers()[0]:
+            with contextlib.suppress(OSError, EOFError):
+                async with asyncio.timeout(UPSTREAM_TIMEOUT_S):
+                    response = await ask(server, wire)
+                failed = len(response) < 12 or response[3] & 0xF in (dns.rcode.SERVFAIL, dns.rcode.REFUSED)
+                if response[:2] == wire[:2] and not failed:
+                    return response
+        return _error(query, dns.rcode.SERVFAIL)
+
+
+def _parse(wire: bytes) -> dns.message.Message | None:
+    try:
+        query = dns.message.from_wire(wire)
+    except (dns.exception.DNSException, ValueError):
+        return None
+    return None if query.flags & dns.flags.QR else query
+
+
+def _error(query: dns.message.Message, code: dns.rcode.Rcode) -> bytes:
+    response = dns.message.make_response(query, recursion_available=True)
+    response.set_rcode(code)
+    return response.to_wire(max_size=UDP_BYTES_MIN, prefer_truncation=True)
+
+
+def _framed(wire: bytes) -> bytes:
+    return len(wire).to_bytes(2) + wire
+
+
+async def _read_message(reader: asyncio.StreamReader) -> bytes:
+    return await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
+
+
+async def _ask_udp(server: str, wire: bytes) -> bytes:
+    with socket.socket(socket.AF_INET6 if ":" in server else socket.AF_INET, socket.SOCK_DGRAM) as link:
+        link.setblocking(False)
+        link.connect(socket.getaddrinfo(server, 53, flags=socket.AI_NUMERICHOST)[0][4])
+        link.send(wire)
+        return await asyncio.get_running_loop().sock_recv(link, MESSAGE_BYTES_MAX)
+
+
+async def _ask_tcp(server: str, wire: bytes) -> bytes:
+    reader, writer = await asyncio.open_connection(server, 53)
+    with contextlib.closing(writer):
+        writer.write(_framed(wire))
+        return await _read_message(reader)

@@ -1,0 +1,90 @@
+"""What a node's network changes outside its own interfaces, and how to undo it.
+
+The agent makes these changes (`agents.network`). They outlive it, as the workloads do, so the sandboxer undoes them
+when it has stopped the workloads for good.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from typing import Final
+
+STATE_DIRECTORY: Final = "/run/skerry/network"
+"""Holds ``BRIDGE.json``, the node's workloads, and ``BRIDGE.opened`` while it has rules in the host's own chains."""
+INTERFACE_SETTINGS: Final = "/proc/sys/net/ipv4/conf"
+ENABLED_BY_SKERRY: Final = "2"
+"""The kernel forwards if ``forwarding`` is not 0. This value tells every agent on the machine that the setting is ours
+to restore, until somebody else sets ``ip_forward`` and thereby overwrites it.
+"""
+TOOL_TIMEOUT_S: Final = 20.0
+
+
+def find_tool(name: str) -> str:
+    """Return the path of a system program, or "". An unprivileged PATH often lacks the sbin directories."""
+    paths = (os.path.join(directory, name) for directory in (*os.get_exec_path(), "/usr/sbin", "/sbin"))
+    return next((path for path in paths if os.access(path, os.X_OK)), "")
+
+
+def state_path(bridge: str, suffix: str = "json") -> str:
+    """Return the path of one of a node's files in `STATE_DIRECTORY`."""
+    return f"{STATE_DIRECTORY}/{bridge}.{suffix}"
+
+
+def has_state(bridge: str) -> bool:
+    """Return whether an agent has set up the network of `bridge` and nobody has removed it."""
+    return os.path.exists(state_path(bridge))
+
+
+def accept_rules(bridge: str) -> list[tuple[str, ...]]:
+    """Return the iptables rules, each starting with its chain, that let workload traffic pass the host's firewall."""
+    return [("FORWARD", direction, f"{bridge}+", "-j", "ACCEPT") for direction in ("-i", "-o")]
+
+
+def forwarding() -> dict[str, str]:
+    """Return the ``forwarding`` setting of every interface."""
+    found = {}
+    for name in sorted(set(os.listdir(INTERFACE_SETTINGS)) - {"all", "default"}):
+        with contextlib.suppress(OSError), open(f"{INTERFACE_SETTINGS}/{name}/forwarding") as file:
+            found[name] = file.read().strip()
+    return found
+
+
+def set_forwarding(interface: str, value: str) -> None:
+    """Set whether packets that arrive on `interface` are forwarded. Raises OSError."""
+    with open(f"{INTERFACE_SETTINGS}/{interface}/forwarding", "w") as file:
+        file.write(value)
+
+
+def restore_forwarding() -> None:
+    """Turn forwarding off wherever an agent has turned it on."""
+    for name, value in forwarding().items():
+        if value == ENABLED_BY_SKERRY:
+            set_forwarding(name, "0")
+
+
+def remove(bridge: str) -> None:
+    """Remove a node's nftables table, accept rules and state. Raises OSError."""
+    if not has_state(bridge):
+        return
+    if os.path.exists(state_path(bridge, "opened")):
+        for rule in accept_rules(bridge):
+            _run("iptables", "-w", "-D", *rule)  # fails if somebody has removed the rule already
+    if error := _run("nft", f"add table inet {bridge}; delete table inet {bridge}"):
+        raise OSError(f"cannot delete the nftables table {bridge}: {error}")
+    for suffix in ("opened", "json.new", "json"):
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(state_path(bridge, suffix))
+
+
+def _run(tool: str, *arguments: str) -> str:
+    """Run a program, and return an error message or ""."""
+    import subprocess  # only at shutdown, to keep the sandboxer small
+
+    try:
+        done = subprocess.run(  # noqa: S603 - a system tool with our own arguments
+            [find_tool(tool) or tool, *arguments], capture_output=True, text=True, timeout=TOOL_TIMEOUT_S, check=False
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return str(error)
+    return f"exit status {done.returncode}: {done.stderr.strip()}" if done.returncode else ""
