@@ -12,6 +12,7 @@ import contextlib
 import signal
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
 import structlog
 import uvloop
@@ -54,7 +55,11 @@ from scheduler.model.agent_protocol import (
     SessionAccepted,
     Status,
 )
+from scheduler.model.catalog import CatalogGap, CatalogUpdate
 from scheduler.model.types import LABELS_MAX, LEAVING, TAINTS_MAX, Taint, TaintEffect
+
+if TYPE_CHECKING:
+    from agents.network.manager import NodeNetwork
 
 log = structlog.get_logger(__name__)
 
@@ -85,6 +90,7 @@ class Agent:
         collector: DiskCollector | None = None,
         hooks: Sequence[Hook] = (),
         volumes: Volumes | None = None,
+        network: NodeNetwork | None = None,
         cached_images: Callable[[], tuple[str, ...]] = tuple,
         run_action: actions.RunAction = actions.run_action,
     ) -> None:
@@ -175,11 +181,14 @@ class Agent:
     async def _serve(self, client: SandboxClient) -> None:
         """Run with one sandboxer connection. Raises SandboxerGone when the connection ends."""
         runner = AllocRunner(
-            client, self._reconciler, self._reporter, self._usage, emit=self._tracer.emit, on_report=self.wakeup.set,
+            client, self._reconciler, self._reporter, self._usage, emit=self._tracer.emit, on_report=self._on_report,
             collector=self._collector, hooks=self._hooks, volumes=self._volumes,
             clock=self._clock, run_action=self._run_action,
         )  # fmt: skip
         await runner.adopt()
+        if self._network is not None:
+            self._network.retain(self._reconciler.live())
+            await self._network.attach(client.hello.bridge_error)
         if client.incarnation != self._sandboxer_incarnation:
             self._sandboxer_incarnation = client.incarnation
             self._reporter.sandboxer_changed()
@@ -188,6 +197,8 @@ class Agent:
         log.info("sandboxer connected", incarnation=client.incarnation, isolation=client.hello.isolation)
         try:
             async with asyncio.TaskGroup() as tasks:
+                if self._network is not None:
+                    tasks.create_task(self._network.run())
                 tasks.create_task(self._ignore_requested_exit(runner.run(settings.usage_s)))
                 tasks.create_task(
                     self._dialer.run(heartbeat_s=settings.heartbeat_s, confirm_timeout_s=settings.confirm_timeout_s)
@@ -196,6 +207,11 @@ class Agent:
             raise unwrap_group(group, NotAdmitted, ForeignDirectory, SandboxerGone, OSError) from None
         finally:
             self._client = self._runner = None
+
+    def _on_report(self) -> None:
+        if self._network is not None:  # before the scheduler can give the ports of an ended attempt to another
+            self._network.retain(self._reconciler.live())
+        self.wakeup.set()
 
     async def _ignore_requested_exit(self, work: Awaitable[None]) -> None:
         """Await `work`, treating the sandboxer's exit as success if the agent requested the shutdown."""
@@ -224,6 +240,8 @@ class Agent:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(LEAVING_TIMEOUT_S):
                     await self._admitted.wait()
+        if self._network is not None:
+            await self._network.freeze()
         log.info("stopping all workloads", live=len(self._reconciler.live()))
         try:
             await client.shutdown(stop_workloads=True)
@@ -252,11 +270,12 @@ class Agent:
         info = self._client.hello
         leaving = (Taint(LEAVING, "", TaintEffect.NO_SCHEDULE),) if self._shutting_down else ()
         pressure = self._pressure.taints(self.now_ns() / 1e9)
+        problems = "; ".join(filter(None, (info.isolation_why, *(self._network.problems if self._network else ()))))
         drivers = driver_labels(info.drivers[OCI], missing_packages()) if OCI in info.drivers else {}
         labels = dict([*self._settings.labels.items(), *drivers.items()][:LABELS_MAX])
         return AgentHello(
             PROTOCOL_VERSION, self._settings.node, info.incarnation, info.boot_id, self._data_dir.cluster_id,
-            self._capacity, info.isolation, info.isolation_why, self._settings.address,
+            self._capacity, info.isolation, problems, self._settings.address,
             labels=labels, taints=(*leaving, *pressure, *self._settings.taints)[:TAINTS_MAX],
             installation=self._data_dir.installation, gpus=self._settings.gpus, pool=self._settings.pool,
         )  # fmt: skip
@@ -315,6 +334,14 @@ class Agent:
         if self._runner is not None:
             self._runner.submit(self._reconciler.apply_desired(desired))
         self.wakeup.set()
+
+    def on_catalog(self, update: CatalogUpdate) -> None:
+        """Take a page of the service catalog. Raises BadFrame if it does not follow the previous one."""
+        try:
+            if self._network is not None:
+                self._network.on_catalog(update)
+        except CatalogGap as error:
+            raise BadFrame(str(error)) from None
 
     def next_status(self, now_s: float) -> Status | None:
         """Return the status message to send now, if any."""
@@ -381,6 +408,8 @@ async def run_agent(loaded: LoadedConfig) -> int:
 
 
 async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
+    from agents.network.manager import NodeNetwork  # the simulator imports this module, and needs no dnspython
+
     credentials = Credentials(settings.tls_directory) if settings.tls_directory else None
     if credentials is not None:
         credentials.require(settings.cluster, Role.NODE, settings.node)
@@ -401,17 +430,11 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
             volumes = Volumes(data_dir.directory, settings.host_paths, settings.system_paths)
             hooks: list[Hook] = [images, SecretFiles(data_dir.directory), volumes]
             collector = DiskCollector(data_dir.directory)
-            await Agent(
-                settings,
-                data_dir,
-                tracer,
-                connect,
-                host=host,
-                collector=collector,
-                hooks=hooks,
-                volumes=volumes,
-                cached_images=images.store.names,
-            ).run(stop, credentials)
+            async with contextlib.aclosing(NodeNetwork(settings)) as network:
+                await Agent(
+                    settings, data_dir, tracer, connect, host=host, collector=collector, hooks=[*hooks, network],
+                    volumes=volumes, network=network, cached_images=images.store.names,
+                ).run(stop, credentials)  # fmt: skip
             tracer.emit("note", text="agent ended")
         finally:
             tracer.close()

@@ -111,6 +111,10 @@ class SessionHandler(Protocol):
         """Handle a desired set: the allocations that this node should run or stop."""
         ...
 
+    def on_catalog(self, update: CatalogUpdate) -> None:
+        """Handle a page of the service catalog."""
+        ...
+
     def next_status(self, now_s: float) -> Status | None:
         """Return the status message to send now, if any."""
         ...
@@ -147,8 +151,8 @@ class Session:
         self._value_requests: dict[int, asyncio.Future[ValuesReply]] = {}
         self._value_requests_sent = 0
         self._replica = ""
-        self._taints: tuple[Taint, ...] = ()
-        """The taints sent in this session's hello."""
+        self._announced: tuple[tuple[Taint, ...], str] = (), ""
+        """The taints and problems sent in this session's hello."""
 
     @property
     def replica(self) -> str:
@@ -163,7 +167,7 @@ class Session:
             SessionLost: The replica disconnected or violated the protocol.
         """
         hello = self._handler.hello()
-        self._taints = hello.taints
+        self._announced = hello.taints, hello.isolation_why
         sent_ns = self._handler.now_ns()
         await self._send(hello)
         response = await self._receive()
@@ -241,7 +245,7 @@ class Session:
                 case LogsRequest():
                     await self._on_logs_request(message, tasks)
                 case CatalogUpdate():
-                    pass
+                    self._handler.on_catalog(message)
                 case SessionRefused():
                     raise SessionLost(f"{self._replica} ended the session: {message.message}")
                 case Goodbye():
@@ -278,9 +282,10 @@ class Session:
                 continue
 
     def _check_taints(self) -> None:
-        """Reconnect to the same replica if the node's taints changed, because only a hello carries taints."""
-        if self._handler.hello().taints != self._taints:
-            raise SessionLost("the taints of this node have changed", owner=self._replica)
+        """Reconnect to the same replica if the node's taints or problems changed, because only a hello carries them."""
+        hello = self._handler.hello()
+        if (hello.taints, hello.isolation_why) != self._announced:
+            raise SessionLost("the taints or problems of this node have changed", owner=self._replica)
 
     def _confirm(self, message: HeartbeatConfirmed) -> None:
         sent_ns = self._sent_ns.get(message.number)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Mapping
+from ipaddress import ip_address
 from pathlib import Path
 
 import msgspec
@@ -41,6 +43,8 @@ class AgentSettings(Struct, frozen=True, kw_only=True):
     cgroup_root: str = ""
     cgroups: str = "auto"
     bridge_subnet: str = ""
+    dns_servers: tuple[str, ...] = ()
+    open_firewall: bool = False
     workload_users: str = ""
     images: ImagesSection = ImagesSection()
     host_paths: tuple[str, ...] = ()
@@ -77,7 +81,7 @@ def settings_from(loaded: LoadedConfig) -> AgentSettings:
         replicas=agent.replicas,
         token=config.security.node_token,
         tls_directory=Path(config.security.tls_dir).absolute() if config.security.tls_dir else None,
-        address=agent.address,
+        address=_address(loaded),
         pool=agent.pool,
         cpu_millicores=agent.cpu_millicores,
         memory_bytes=agent.memory_bytes,
@@ -90,6 +94,8 @@ def settings_from(loaded: LoadedConfig) -> AgentSettings:
         cgroup_root=agent.sandbox_root,
         cgroups=agent.cgroups,
         bridge_subnet=agent.bridge_subnet,
+        dns_servers=_dns_servers(loaded),
+        open_firewall=agent.open_firewall,
         workload_users=agent.workload_users,
         images=config.images,
         host_paths=agent.host_paths,
@@ -103,6 +109,26 @@ def settings_from(loaded: LoadedConfig) -> AgentSettings:
         heartbeat_sample=trace.heartbeat_sample,
         routes=config.links.routes,
     )
+
+
+def _address(loaded: LoadedConfig) -> str:
+    """Resolve the node's address, because other nodes put it into their firewall rules."""
+    key, address = "agent.address", loaded.config.agent.address
+    try:
+        return socket.gethostbyname(address)
+    except (OSError, UnicodeError) as error:
+        raise ConfigError(
+            f"{key}: {address} has no IPv4 address: {error}", hint="write the address at which other nodes reach this one",
+            key=key, origin=loaded.origin(key),
+        ) from None  # fmt: skip
+
+
+def _dns_servers(loaded: LoadedConfig) -> tuple[str, ...]:
+    key = "agent.dns_servers"
+    try:
+        return tuple(str(ip_address(each)) for each in loaded.config.agent.dns_servers)
+    except ValueError as error:
+        raise ConfigError(f"{key}: {error}", hint="leave the port out", key=key, origin=loaded.origin(key)) from None
 
 
 def _extended(loaded: LoadedConfig) -> dict[str, int]:

@@ -79,6 +79,7 @@ class NodeNetwork:
         self._listing = ""
         """The table as nft listed it after the last update. "" until it has been listed."""
         self._generation = b""
+        self._uplinks: tuple[str, ...] = ()
         self._stale_flows: deque[tuple[str, ...]] = deque(maxlen=STALE_FLOWS_MAX)
         self._lock = asyncio.Lock()
         self._changed = asyncio.Event()
@@ -89,7 +90,7 @@ class NodeNetwork:
         """What does not work, each with its remedy, for the node's status. The sandboxer reports its own."""
         problems = [each for each in self._warnings.values() if each]
         if self._failure and self._applied is None:
-            problems.append(f"no bridge network ({self._failure}): jobs use the host network by default")
+            problems.append(f"no bridge network ({self._failure}): jobs use the host network, without service names")
         elif self._failure:
             problems.append(f"cannot update the network rules ({self._failure})")
         if self._applied is None and self.catalog.policies:
@@ -125,7 +126,7 @@ class NodeNetwork:
         async with self._lock:
             self._frozen = True
 
-    async def close(self) -> None:
+    async def aclose(self) -> None:
         """Stop serving DNS, and release the host ports."""
         if self._dns is not None:
             await self._dns.close()
@@ -246,10 +247,13 @@ class NodeNetwork:
             await self._listen(subnet)
         assert self._dns is not None
         self._save()
+        with contextlib.closing(Netlink()) as netlink:  # the node may have no default route
+            netlink.add_route(self._bridge.index, self.catalog.service_range)
+        self._uplinks = host.uplinks()
         node = ruleset.Node(
             name=settings.node, address=settings.address if ruleset.is_ipv4(settings.address) else "127.0.0.1",
             bridge=self._bridge.name, subnet=str(subnet), gateway=str(subnet[GATEWAY_OFFSET]), dns_port=self._dns.port,
-            workloads=tuple(self._workloads.values()), neighbours=self._neighbours(), uplinks=host.uplinks(),
+            workloads=tuple(self._workloads.values()), neighbours=self._neighbours(), uplinks=self._uplinks,
         )  # fmt: skip
         rules = ruleset.build(self.catalog, node)
         if self._applied is not None and rules.script == self._applied.script:
@@ -259,8 +263,6 @@ class NodeNetwork:
             self._stale_flows += host.stale_flows(self._applied.translations, rules.translations)
         self._applied, self._listing = rules, ""
         self._warn("forwarding", host.enable_forwarding(node.uplinks))
-        with contextlib.closing(Netlink()) as netlink:  # the node may have no default route
-            netlink.add_route(self._bridge.index, self.catalog.service_range)
 
     async def _listen(self, subnet: IPv4Network) -> None:
         if self._dns is not None:
@@ -308,8 +310,8 @@ class NodeNetwork:
         async with self._lock:
             if self._frozen:
                 return
-            settings = firewall.forwarding()
-            if self._failure or (not self._warnings.get("forwarding") and "0" in map(settings.get, host.uplinks())):
+            turned_off = "0" in map(firewall.forwarding().get, self._uplinks) and not self._warnings.get("forwarding")
+            if self._failure or turned_off or host.uplinks() != self._uplinks:
                 self._invalidate()
             try:
                 if self._applied is not None and (generation := host.generation()) != self._generation:

@@ -87,7 +87,7 @@ class AgentSection(_Section, frozen=True):
     replicas: Annotated[
         tuple[Address, ...], Meta(description="link addresses of the replicas to connect to", max_length=64)
     ] = ()
-    address: Annotated[str, Meta(description="address at which this node's workloads are reachable")] = "127.0.0.1"
+    address: Annotated[str, Meta(description="IPv4 address or name at which other nodes reach this one")] = "127.0.0.1"
     pool: Annotated[Pool, Meta(description="node pool; jobs run only in the pool that they name")] = "default"
     cpu: Annotated[str, Meta(description="CPU capacity, such as 4 or 3500m; empty = detect")] = ""
     memory: Annotated[str, Meta(description="memory capacity, such as 8Gi; empty = detect")] = ""
@@ -118,6 +118,13 @@ class AgentSection(_Section, frozen=True):
     bridge_subnet: Annotated[
         Subnet, Meta(description="subnet for workloads on the bridge network; empty = a free /22 of 10.192.0.0/10")
     ] = ""
+    dns_servers: Annotated[
+        tuple[str, ...],
+        Meta(description="name servers for names outside the cluster; empty = those of /etc/resolv.conf", max_length=3),
+    ] = ()
+    open_firewall: Annotated[
+        bool, Meta(description="accept workload traffic in the iptables FORWARD chain, which Docker sets to drop")
+    ] = False
     workload_users: Annotated[
         Users, Meta(description="host UID range for workloads when the agent runs as root; empty = an unused range")
     ] = ""

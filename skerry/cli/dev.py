@@ -68,6 +68,11 @@ from skerry.errors import UsageError
     "--ui-port", type=click.IntRange(0, 65535), default=0, help="The dashboard's port.  [default: a free one]"
 )
 @click.option("--detach", is_flag=True, help="Run in the background once ready; stop it with `skerry dev stop`.")
+@click.option(
+    "--node-namespaces",
+    is_flag=True,
+    help="Give each agent its own network namespace and address, like a separate machine. Needs root.",
+)
 @click.option("--netns", is_flag=True, hidden=True, help="Use network namespaces, for `chaos run --backend netns`.")
 @die_with_option
 @output_option
@@ -87,6 +92,7 @@ def dev(
     ui: bool,
     ui_port: int,
     detach: bool,
+    node_namespaces: bool,
     netns: bool,
     parent_pid: int | None,
     output: str,
@@ -115,16 +121,31 @@ def dev(
         layout = replace(layout, addresses=node_addresses([*layout.apis(), *layout.agents]))
     elif layout.addresses:
         raise UsageError(f"{home} holds the cluster of a run with --backend netns", hint="use another --dir")
+    layout = replace(layout, agent_subnet=_agent_subnet(layout) if node_namespaces and not netns else "")
     if detach:
         arguments = [word for setting in settings for word in ("--set", setting)]
         arguments += [word for name in breaks for word in ("--break", name)]
         arguments += [f"--agent-cpu={layout.agent_cpu_millicores}m", f"--agent-memory={layout.agent_memory_bytes}"]
         arguments += [] if tls else ["--no-tls"]
+        arguments += ["--node-namespaces"] if node_namespaces else []
         arguments += ["--netns"] if netns else []
         arguments += [f"--ui-port={ui_port}" if ui else "--no-ui"]
         _announce(start_detached(home, arguments, progress), output)
         return 0
     return _run(home, layout, extra, breaks, ui_port if ui else None, output)
+
+
+def _agent_subnet(layout: ClusterLayout) -> str:
+    from chaos.backends.netns.namespaces import check_requirements
+    from chaos.errors import NetnsUnavailable
+    from skerry.dev.network import free_subnet
+
+    try:
+        check_requirements()
+    except NetnsUnavailable as error:
+        reason = error.message.removeprefix("the netns backend ")
+        raise UsageError(f"--node-namespaces: {reason}", hint="it needs root, iproute2, nftables and nsenter") from None
+    return free_subnet(layout.cluster)
 
 
 def _settings(settings: tuple[str, ...]) -> dict[str, str]:
@@ -188,10 +209,14 @@ def _announce(info: dict[str, Any], output: str) -> None:
     print(f"ready: {len(info['apis'])} replicas, cluster {info['cluster']} in {info['dir']}")
     for name, url in info["apis"].items():
         print(f"  {name}  {url}")
+    for name, address in info["nodes"].items():
+        print(f"  {name}  {address}")
     print(f"  API token  {info['token_file']}" + (f"   CA  {info['ca_file']}" if info["ca_file"] else ""))
     print(f"  chaos proxy  {info['chaos_api']}  (bearer token in {info['chaos_token_file']})")
     if info["ui_url"]:
         print(f"  dashboard  {info['ui_url']}")
+    for warning in info["warnings"]:
+        print(f"  warning: {warning}")
     if Path(info["dir"]).resolve() != Path(DEV_DIRECTORY).resolve():
         print(f"for other commands to find it: export SKERRY_DIR={shlex.quote(info['dir'])}")
     print("try: skerry status    skerry run examples/service.toml --wait    skerry chaos run minority-leader")

@@ -16,8 +16,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from agents.sandboxer.linux.network import Bridge
 from agents.sandboxer_client import dial
 from skerry.dev.control import DevControl
+from skerry.dev.layout import UPLINK
 from skerry.errors import DevError
 
 LOCK = "dev.lock"
@@ -123,7 +125,7 @@ def stop_detached(directory: Path) -> list[str]:
     """
     info = read_cluster_info(directory)
     if info is None:
-        if asyncio.run(_stop_orphans(sorted(directory.glob("*/")))):
+        if any([asyncio.run(_stop_orphans(sorted(directory.glob("*/")))), remove_networks(directory)]):
             return []
         raise DevError(f"no cluster runs in {directory}", hint="it has stopped, or --dir names another directory")
     pid = info["supervisor"]
@@ -142,6 +144,23 @@ def stop_detached(directory: Path) -> list[str]:
             hint="is it stopped (SIGSTOP), or its disk stuck? Then stop the cluster again",
         )
     return others
+
+
+def remove_networks(directory: Path) -> bool:
+    """Remove the interfaces and firewall rules that no sandboxer is left to remove. Return whether there were any.
+
+    Raises:
+        DevError: They cannot be removed.
+    """
+    try:
+        plan = json.loads((directory / "plan.json").read_text(encoding="utf-8"))
+        nodes = [node for node in (*plan["agents"], UPLINK) if not _has_sandboxer(directory / node)]
+    except (OSError, ValueError, KeyError):
+        return False
+    try:
+        return any([Bridge(plan["cluster"], node).remove() for node in nodes])
+    except OSError as error:
+        raise DevError(f"cannot remove the cluster's network: {error}", hint="run `skerry dev stop` as root") from None
 
 
 def _has_sandboxer(directory: Path) -> bool:

@@ -34,6 +34,8 @@ from skerry.errors import DevError
 from skerry.ui.access import chaos_token
 
 HOST = "127.0.0.1"
+UPLINK = "uplink"
+"""Names this machine's link to the agents' network namespaces."""
 PORT_LOW, PORT_HIGH = 20_000, 31_000
 """Below the kernel's ephemeral range, so that a restarted process finds its port free."""
 PORT_TRIES = 200
@@ -70,6 +72,7 @@ class ClusterLayout(Struct, frozen=True):
 
     Attributes:
         addresses: The address of each replica and agent, if they run in network namespaces. There is then no proxy.
+        agent_subnet: The /24 of the agents, if only they run in network namespaces.
     """
 
     cluster: str
@@ -81,6 +84,21 @@ class ClusterLayout(Struct, frozen=True):
     agent_memory_bytes: int
     addresses: dict[str, str] = {}
     tls: bool = True
+    agent_subnet: str = ""
+
+    @property
+    def gateway(self) -> str:
+        """The address at which the agents reach this machine."""
+        return self.agent_subnet.replace(".0/24", ".254") or HOST
+
+    def agent_addresses(self) -> dict[str, str]:
+        """Return the address of each agent in `agent_subnet`, if there is one."""
+        numbered = enumerate(self.agents if self.agent_subnet else (), start=1)
+        return {agent: self.agent_subnet.replace(".0/24", f".{number}") for number, agent in numbered}
+
+    def listen_address(self, link: Link) -> str:
+        """Return the address on which the chaos proxy accepts a link."""
+        return f"{self.gateway if link.source in self.agents else HOST}:{link.port}"
 
     def host_of(self, name: str) -> str:
         """Return the address on which a replica listens."""
@@ -90,7 +108,7 @@ class ClusterLayout(Struct, frozen=True):
         """Return the addresses that `source` dials, by target replica: the proxy's, if there is one."""
         if self.addresses:
             return {r.id: f"{self.host_of(r.id)}:{r.links_port}" for r in self.replicas if r.id != source}
-        return {link.target: f"{HOST}:{link.port}" for link in self.links if link.source == source}
+        return {link.target: self.listen_address(link) for link in self.links if link.source == source}
 
     def routes_of(self, source: str) -> dict[str, str]:
         """Map each replica's real link address to the proxy address that `source` dials.
@@ -235,7 +253,7 @@ def write_files(directory: Path, layout: ClusterLayout, extra: dict[str, str]) -
         )
     links_ports = {r.id: r.links_port for r in layout.replicas}
     proxies = [
-        {"name": link.name, "listen": f"{HOST}:{link.port}", "upstream": f"{HOST}:{links_ports[link.target]}"}
+        {"name": link.name, "listen": layout.listen_address(link), "upstream": f"{HOST}:{links_ports[link.target]}"}
         for link in layout.links
     ]
     write_private(directory / "proxy.json", json.dumps(proxies, indent=1))
@@ -295,6 +313,8 @@ def _agent_settings(directory: Path, layout: ClusterLayout, agent: str) -> dict[
     return _common_settings(directory, layout, agent) | {
         "agent.id": agent,
         "agent.data_dir": str(directory / agent),
+        "agent.address": (layout.addresses or layout.agent_addresses()).get(agent, HOST),
+        "agent.dns_servers": [layout.gateway] if layout.agent_subnet else [],
         "agent.replicas": list(layout.links_of(agent).values()),
         "links.routes": layout.routes_of(agent),
         "agent.cpu": f"{layout.agent_cpu_millicores}m",

@@ -6,6 +6,7 @@ import asyncio
 import fcntl
 import json
 import os
+import re
 import signal
 import socket
 from collections.abc import Awaitable, Callable
@@ -17,8 +18,9 @@ from raft.errors import Removed
 from scheduler.replication.health import UNREACHABLE
 from skerry.client.client import Client
 from skerry.dev.control import SOCKET, ControlServer
-from skerry.dev.detached import LOCK, stop_sandboxer
+from skerry.dev.detached import LOCK, remove_networks, stop_sandboxer
 from skerry.dev.layout import HOST, ClusterLayout, taken_ports, write_files, write_private
+from skerry.dev.network import NodeNamespaces
 from skerry.dev.processes import Child, ProcessTable, Request
 from skerry.errors import ApiError, DevError, Unreachable
 from skerry.ui.access import login_url
@@ -110,6 +112,8 @@ class Supervisor:
         self._on_progress = on_progress
         self._breaks = breaks or {}
         self._network = PrivateNetwork(layout.addresses) if layout.addresses else None
+        self._nodes = NodeNamespaces(layout) if layout.agent_subnet else None
+        self._warnings: list[str] = []
         self._children = {name: self._child(name) for name in layout.process_names()}
         self._processes = ProcessTable(self._children, directory / "trace", self._on_change)
         self._control = ControlServer(directory, self._handle)
@@ -129,7 +133,8 @@ class Supervisor:
             arguments = [role, "--config", str(self._directory / f"{name}.toml"), *common]
             arguments += [word for each in self._breaks.get(role, ()) for word in ("--break", each)]
         environment = {k: v for k, v in os.environ.items() if not k.startswith("SKERRY_")}
-        launcher = self._network.nodes[name].launcher if self._network else ()
+        network = self._network or self._nodes
+        launcher = network.nodes[name].launcher if network and name in network.nodes else ()
         return Child(name, arguments, self._directory / "logs" / f"{name}.log", environment, launcher)
 
     async def run(self, ready: Callable[[dict[str, Any]], None]) -> None:
@@ -147,6 +152,9 @@ class Supervisor:
             if self._network:
                 await self._network.connect()
                 self._network.hub.enter()
+            if self._nodes:
+                await self._remove_nodes()  # those of a killed cluster are in namespaces that nobody reaches
+                await self._nodes.connect()
             if taken := taken_ports(self._layout):
                 raise DevError(
                     f"port {taken[0]} of this cluster is in use by another program",
@@ -202,6 +210,15 @@ class Supervisor:
             self._on_progress(f"{len(self._layout.agents)} agents started; waiting for them to register")
             await self._wait_for(self._nodes_ready, "not all nodes registered")
         await self._report_non_members()
+        await self._find_network_problems()
+
+    async def _find_network_problems(self) -> None:
+        nodes = (await self._status()).get("nodes", ())
+        reasons = (each for node in nodes for each in re.split(r"; (?![^()]*\))", node["isolation"]["why"]))
+        self._warnings = list(dict.fromkeys(each for each in reasons if re.search("bridge|forward|firewall", each)))
+        if self._nodes:
+            open_it = self._settings.get("agent.open_firewall", "").lower() == "true"
+            self._warnings += filter(None, [await self._nodes.check_firewall(open_it=open_it)])
 
     async def _wait_for_chaos_api(self) -> None:
         async def listens() -> bool:
@@ -291,6 +308,9 @@ class Supervisor:
             "control": str(self._directory / SOCKET),
             "pids": self._processes.pids(),
             "supervisor": os.getpid(),
+            "nodes": self._layout.agent_addresses(),
+            "gateway": self._layout.gateway,
+            "warnings": self._warnings,
         } | self._topology()
 
     def _topology(self) -> dict[str, Any]:
@@ -322,6 +342,11 @@ class Supervisor:
 
     # --- stopping -----------------------------------------------------------------------------
 
+    async def _remove_nodes(self) -> None:
+        for name in self._layout.agents:
+            await stop_sandboxer(self._directory / name)
+        remove_networks(self._directory)
+
     async def _stop_all(self) -> None:
         """Stop the agents first, so that they can still report their stopped workloads, then everything else."""
         self._on_progress("stopping: workloads and agents, then replicas")
@@ -332,8 +357,12 @@ class Supervisor:
         if self._network:
             await self._network.remove_faults()
         await asyncio.gather(*(children[name].terminate(AGENT_GRACE_S) for name in self._layout.agents))
-        for name in self._layout.agents:
-            await stop_sandboxer(self._directory / name)
+        if self._nodes:
+            await self._nodes.disconnect()
+        try:
+            await self._remove_nodes()
+        except DevError as error:
+            self._on_progress(error.message)
         await asyncio.gather(*(children[replica.id].terminate(GRACE_S) for replica in self._layout.replicas))
         if "proxy" in children:
             await children["proxy"].terminate(GRACE_S)

@@ -141,14 +141,14 @@ class Bridge:
                     with contextlib.suppress(OSError):  # the kernel may already be removing it
                         netlink.remove(item.index)
 
-    def remove(self) -> None:
-        """Remove the node's interfaces and firewall rules, if there are any. Raises OSError.
+    def remove(self) -> bool:
+        """Remove the node's interfaces and firewall rules, and return whether there were any. Raises OSError.
 
         The last node on a machine also turns forwarding off again.
         """
         found = self._find()
         if found is None and not firewall.has_state(self.name):
-            return
+            return False
         self.remove_veths(set())
         with contextlib.closing(Netlink()) as netlink:
             if found is not None:
@@ -156,6 +156,7 @@ class Bridge:
             if not any(item.alias.startswith(OWNER_PREFIX) for item in netlink.interfaces()):
                 firewall.restore_forwarding()
         firewall.remove(self.name)
+        return True
 
     def _choose_subnet(self, netlink: Netlink) -> IPv4Network:
         """Return the configured subnet, or the first one that overlaps no route, starting at a hash of the name."""

@@ -138,9 +138,11 @@ class PrivateNetwork:
 
     Args:
         addresses: The address of each node, from `node_addresses`.
+        hub_address: The hub's own address in the same /24, or "" for none.
     """
 
-    def __init__(self, addresses: Mapping[str, str]) -> None:
+    def __init__(self, addresses: Mapping[str, str], hub_address: str = HUB_ADDRESS) -> None:
+        self._hub_address = hub_address
         self._addresses = addresses
         self.hub = Namespace.create()
         self.nodes = {node: Namespace.create() for node in addresses}
@@ -148,7 +150,8 @@ class PrivateNetwork:
     async def connect(self) -> None:
         """Create the bridge and connect every node to it. Raise NetnsUnavailable if the kernel lacks a feature."""
         await self.hub.run("nft", "--check", "add table bridge probe")
-        hub = ["link set lo up", "link add hub up type bridge", f"address add {HUB_ADDRESS}/24 dev hub"]
+        hub = ["link set lo up", "link add hub up type bridge"]
+        hub += [f"address add {self._hub_address}/24 dev hub"] if self._hub_address else []
         for number, namespace in enumerate(self.nodes.values()):
             hub.append(f"link add port{number} up master hub type veth peer name eth0 netns {namespace.path}")
         await self.hub.run("ip", "-batch", "-", lines=hub)
