@@ -123,6 +123,7 @@ class Agent:
         self._dialer = Dialer(settings.replicas, settings.token, self, tracer, host.rng, host.network)
         self.fetch_values = self._dialer.values
         self._hooks = (SecretsHook(settings.node, settings.address, self.fetch_values, tracer.emit), *hooks)
+        self._network = network
         self._client: SandboxClient | None = None
         self._sandboxer_incarnation = ""
         """Incarnation of the current or most recent sandboxer."""

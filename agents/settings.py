@@ -118,7 +118,7 @@ def _address(loaded: LoadedConfig) -> str:
         return socket.gethostbyname(address)
     except (OSError, UnicodeError) as error:
         raise ConfigError(
-            f"{key}: {address} has no IPv4 address: {error}", hint="write the address at which other nodes reach this one",
+            f"{key}: {address} has no IPv4 address: {error}", hint="write the address at which others reach this node",
             key=key, origin=loaded.origin(key),
         ) from None  # fmt: skip
 

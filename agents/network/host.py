@@ -56,11 +56,13 @@ def generation() -> bytes:
 def uplinks() -> tuple[str, ...]:
     """Return the machine's own interfaces on which nobody but an agent has enabled forwarding."""
     ours = ("0", firewall.ENABLED_BY_SKERRY)
-    return tuple(name for name, value in firewall.forwarding().items() if value in ours and not _NOT_UPLINKS.match(name))
+    return tuple(
+        name for name, value in firewall.forwarding().items() if value in ours and not _NOT_UPLINKS.match(name)
+    )
 
 
 def enable_forwarding(interfaces: Iterable[str]) -> str:
-    """Enable forwarding on `interfaces`, whose guard rules must be in place. Return a problem with its remedy, or ""."""
+    """Enable forwarding on `interfaces`, whose guard rules must be in place. Return a problem and remedy, or ""."""
     for name in interfaces:
         try:
             firewall.set_forwarding(name, firewall.ENABLED_BY_SKERRY)

@@ -65,7 +65,9 @@ class NodeNetwork:
             self.catalog.merge(msgspec.msgpack.decode((self._directory / "catalog").read_bytes(), type=CatalogUpdate))
         self._saved_catalog = self.catalog.generation, self.catalog.index
         state = _read_state(self._state_file)
-        self._workloads: dict[Key, LocalWorkload] = {(w.allocation, w.epoch): w for w in state.workloads} if state else {}
+        self._workloads: dict[Key, LocalWorkload] = (
+            {(w.allocation, w.epoch): w for w in state.workloads} if state else {}
+        )
         self._saved_state = b""
         self._reserved: dict[Key, contextlib.ExitStack] = {}
         self._last_address = ""
@@ -198,12 +200,13 @@ class NodeNetwork:
             return
         with contextlib.ExitStack() as sockets:
             for port in ports:
-                udp = port.protocol == "UDP"
                 try:
-                    held = sockets.enter_context(socket.socket(type=socket.SOCK_DGRAM if udp else socket.SOCK_STREAM))
-                    held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, not udp)  # ignore TIME_WAIT
-                    held.bind(("", port.host_port))
-                    held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+                    if port.protocol == "UDP":
+                        sockets.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind(("", port.host_port))
+                    else:  # SO_REUSEADDR only gets past TIME_WAIT; the socket stays bound but refuses connections
+                        held = sockets.enter_context(socket.create_server(("", port.host_port)))
+                        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+                        held.shutdown(socket.SHUT_RD)
                 except OSError as error:
                     reason = "already in use" if error.errno == errno.EADDRINUSE else error.strerror
                     raise PrestartFailed(f"port {port.host_port} of this node: {reason}") from None

@@ -108,6 +108,11 @@ def uplink_guard(uplinks: Iterable[str]) -> list[str]:
     return [f'iifname "{name}" oifname != {ANY_NODE} ct status & dnat == 0 drop' for name in uplinks]
 
 
+def redirect_dns(address: str, port: int) -> str:
+    """Return a rule that sends DNS queries for `address` to another of its ports."""
+    return f"ip daddr {address} meta l4proto {{ tcp, udp }} th dport 53 dnat ip to {address}:{port}"
+
+
 @lru_cache(maxsize=1 << 16)
 def is_ipv4(text: str) -> bool:
     """Return whether `text` is an IPv4 address, and therefore safe to put into a script."""
@@ -268,7 +273,7 @@ class _Table:
         published = f"meta nfproto ipv4 fib daddr type local {_TO_PORT} vmap @published"
         yield chain(
             "virtual",
-            f"ip daddr {node.gateway} meta l4proto {{ tcp, udp }} th dport 53 dnat ip to {node.gateway}:{node.dns_port}",
+            redirect_dns(node.gateway, node.dns_port),
             f"{_TO_SOCKET} vmap @services",
         )
         yield chain("nat_in", f"iifname {ours} jump virtual", published, hook="nat hook prerouting priority -100")

@@ -158,7 +158,7 @@ def remove_networks(directory: Path) -> bool:
     except (OSError, ValueError, KeyError):
         return False
     try:
-        return any([Bridge(plan["cluster"], node).remove() for node in nodes])
+        return sum(Bridge(plan["cluster"], node).remove() for node in nodes) > 0
     except OSError as error:
         raise DevError(f"cannot remove the cluster's network: {error}", hint="run `skerry dev stop` as root") from None
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from agents.network import host
 from agents.network.dns_server import DnsServer
-from agents.network.ruleset import chain, replace_table, uplink_guard
+from agents.network.ruleset import chain, redirect_dns, replace_table, uplink_guard
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.linux.network import OWNER_PREFIX, bridge_name
@@ -70,11 +70,11 @@ class NodeNamespaces(PrivateNetwork):
         for namespace in self.nodes.values():
             await namespace.run("ip", "route", "add", "default", "via", gateway)
         self._dns = DnsServer(gateway, 0, IPv4Network(subnet), lambda *_: None)
-        to_dns = f"ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport 53 dnat ip to {gateway}:{self._dns.port}"
+        masquerade = f"ip saddr {subnet} oifname != {name} masquerade"
         uplinks = host.uplinks()
         chains = (
-            chain("nat_in", to_dns, hook="nat hook prerouting priority -100"),
-            chain("nat_source", f"ip saddr {subnet} oifname != {name} masquerade", hook="nat hook postrouting priority 100"),
+            chain("nat_in", redirect_dns(gateway, self._dns.port), hook="nat hook prerouting priority -100"),
+            chain("nat_source", masquerade, hook="nat hook postrouting priority 100"),
             chain(
                 "forward", *uplink_guard(uplinks), f"oifname {name} ct state != {{ established, related }} drop",
                 hook="filter hook forward priority 0",

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
-import signal
 import socket
 import subprocess
 from collections.abc import Callable, Iterator
@@ -16,7 +14,7 @@ import pytest
 from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.linux.network import bridge_name
 from agents.sandboxer_client import WorkloadRecord
-from tests.integration.sandbox_rig import CLUSTER, Rig, assignment, children, command_name, until
+from tests.integration.sandbox_rig import CLUSTER, Rig, assignment
 
 pytestmark = pytest.mark.root
 
