@@ -21,6 +21,7 @@ from skerry.errors import DevError
 
 SUBNETS: Final = tuple(IPv4Network("198.19.0.0/16").subnets(new_prefix=24))
 """From the range that RFC 2544 reserves for tests."""
+CHECK_INTERVAL_S: Final = 1.0
 
 
 def free_subnet(cluster: str) -> str:
@@ -45,6 +46,7 @@ class NodeNamespaces(PrivateNetwork):
         super().__init__(layout.agent_addresses(), hub_address="")
         self._layout = layout
         self._dns: DnsServer | None = None
+        self._watcher: asyncio.Task[None] | None = None
 
     async def connect(self) -> None:
         """Connect the agents to each other and to this machine. Raises NetnsUnavailable or DevError."""
@@ -70,10 +72,24 @@ class NodeNamespaces(PrivateNetwork):
         for namespace in self.nodes.values():
             await namespace.run("ip", "route", "add", "default", "via", gateway)
         self._dns = DnsServer(gateway, 0, IPv4Network(subnet), lambda *_: None)
+        firewall.set_forwarding(name, "1")
+        await self._route(name, self._dns.port, uplinks := host.uplinks())
+        self._watcher = asyncio.create_task(self._follow_uplinks(name, self._dns.port, uplinks))
+
+    async def _follow_uplinks(self, name: str, dns_port: int, uplinks: tuple[str, ...]) -> None:
+        """Also route through interfaces that appear later, such as a VPN's."""
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            if (current := host.uplinks()) != uplinks:
+                with contextlib.suppress(OSError):  # the next check tries again
+                    await self._route(name, dns_port, current)
+                    uplinks = current
+
+    async def _route(self, name: str, dns_port: int, uplinks: tuple[str, ...]) -> None:
+        gateway, subnet = self._layout.gateway, self._layout.agent_subnet
         masquerade = f"ip saddr {subnet} oifname != {name} masquerade"
-        uplinks = host.uplinks()
         chains = (
-            chain("nat_in", redirect_dns(gateway, self._dns.port), hook="nat hook prerouting priority -100"),
+            chain("nat_in", redirect_dns(gateway, dns_port), hook="nat hook prerouting priority -100"),
             chain("nat_source", masquerade, hook="nat hook postrouting priority 100"),
             chain(
                 "forward", *uplink_guard(uplinks), f"oifname {name} ct state != {{ established, related }} drop",
@@ -81,7 +97,6 @@ class NodeNamespaces(PrivateNetwork):
             ),
         )  # fmt: skip
         await host.run("nft", "-f", "-", script=replace_table(name, chains))
-        firewall.set_forwarding(name, "1")
         if problem := host.enable_forwarding(uplinks):
             raise OSError(problem)
 
@@ -100,6 +115,9 @@ class NodeNamespaces(PrivateNetwork):
         )
 
     async def disconnect(self) -> None:
-        """Stop serving DNS."""
+        """Stop serving DNS and changing the rules."""
+        if self._watcher is not None:
+            self._watcher.cancel()
+            await asyncio.gather(self._watcher, return_exceptions=True)
         if self._dns is not None:
             await self._dns.close()

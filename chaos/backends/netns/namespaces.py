@@ -98,12 +98,13 @@ class Namespace:
             NetnsUnavailable: The program failed or timed out.
         """
         pipe = asyncio.subprocess.PIPE
+        stdin = pipe if lines else asyncio.subprocess.DEVNULL
         process = await asyncio.create_subprocess_exec(
-            *self.launcher, *command, stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True
+            *self.launcher, *command, stdin=stdin, stdout=pipe, stderr=pipe, start_new_session=True
         )
         try:
             async with asyncio.timeout(COMMAND_TIMEOUT_S):
-                output, errors = await process.communicate("".join(f"{line}\n" for line in lines).encode())
+                output, errors = await process.communicate("".join(f"{line}\n" for line in lines).encode() or None)
         except TimeoutError:
             raise NetnsUnavailable(f"`{command[0]}` did not finish within {COMMAND_TIMEOUT_S:g} s") from None
         finally:
