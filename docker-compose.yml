@@ -51,6 +51,7 @@ x-agent: &agent
   # Workloads get cgroups and namespaces of their own: the agent makes them, so it needs what `docker run` withholds.
   cap_add: [SYS_ADMIN, NET_ADMIN, SYS_PTRACE]
   security_opt: ["seccomp=unconfined", "apparmor=unconfined"]
+  sysctls: {net.ipv4.ip_forward: 1}   # an agent routes its workloads' traffic, and cannot write /proc/sys
   healthcheck:
     <<: *check
     test: ["CMD", "health", "node", "n1:7100", "n2:7100", "n3:7100"]

@@ -57,7 +57,7 @@ SPEC_FIELDS: Final = (
     "memory_request_bytes",
     "on_disconnect",
     "network",
-    "ports",
+    "address",
     "mounts",
     "confidential",
     "driver",

@@ -33,6 +33,7 @@ from scheduler.model.agent_protocol import (
     SessionAccepted,
     Status,
 )
+from scheduler.model.catalog import CatalogUpdate
 from scheduler.model.commands import AllocationStatus
 from scheduler.model.types import Capacity
 
@@ -100,6 +101,9 @@ class Node:
                 self._running[key] = None
                 self._reporter.add(AllocationStatus(*key, len(self._running), "running", 1, "", None))
                 self.wakeup.set()
+
+    def on_catalog(self, update: CatalogUpdate) -> None:
+        """Ignore the catalog."""
 
     def next_status(self, now_s: float) -> Status | None:
         """Return the next batch of reports, if one is due."""

@@ -44,15 +44,12 @@ def assignment(
     on_disconnect: str = "keep",
     env: dict[str, str] | None = None,
     network: str = "",
-    ports: dict[int, int] | None = None,
     active_deadline_s: int = 0,
     working_dir: str | None = None,
     booked: Capacity = NO_CAPACITY,
 ) -> Assignment:
     namespace, _, name = allocation.partition("/")
     limits = Limits(cpu, memory, pids)
-    hosts = tuple((f"p{number}", number) for number in ports or {})
-    inner = tuple((ports or {}).values())
     task = Task(
         command=command,
         env=env or {},
@@ -66,10 +63,9 @@ def assignment(
         "service",
         task,
         limits,
-        hosts,
+        (),
         on_disconnect,
         network,
-        inner,
     )
     return Assignment(allocation, epoch, attempt, workload, requests=booked)
 

@@ -40,7 +40,7 @@ SPEC: dict[str, Any] = {
     "memory_request_bytes": 1 << 19,
     "on_disconnect": "keep",
     "network": "bridge",
-    "ports": [[8080, 80]],
+    "address": "10.192.0.2",
 }
 
 
