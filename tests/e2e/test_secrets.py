@@ -36,7 +36,7 @@ exec sleep 600
 """
 JOB = {
     "name": "web",
-    "command": ["/bin/sh", "-c", SCRIPT, "$(PASSWORD)"],
+    "command": ["/bin/sh", "-c", SCRIPT, "sh", "$(PASSWORD)"],
     "env": {"URL": "db://$(PASSWORD)@host", "PASSWORD": {"secretKeyRef": {"name": "db", "key": "password"}}},
     "securityContext": {"runAsUser": 1000},
     "volumes": [
