@@ -49,12 +49,14 @@ class Small:
 
 
 @pytest.fixture
-async def small(tmp_path: Path, other_cgroups: object) -> AsyncIterator[Small]:
+async def small(tmp_path: Path, shared: Path, other_cgroups: object) -> AsyncIterator[Small]:
     async with ReplicaCluster(tmp_path, 1) as cluster:
         await cluster.start()
         await cluster.formed()
         address = f"127.0.0.1:{cluster.link_ports['n1']}"
-        agent = AgentProcess(tmp_path / "a1", NODE, "test", [address], token=cluster.link_token)
+        agent = AgentProcess(
+            tmp_path / "a1", NODE, "test", [address], token=cluster.link_token, system_paths=[str(shared)]
+        )
         agent.start()
         try:
             yield Small(cluster, agent)

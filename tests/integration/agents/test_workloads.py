@@ -30,8 +30,10 @@ async def replica() -> AsyncIterator[FakeReplica]:
 
 
 @pytest.fixture
-async def node(tmp_path: Path, replica: FakeReplica, other_cgroups: object) -> AsyncIterator[AgentProcess]:
-    agent = AgentProcess(tmp_path / "a1", "a1", f"t{os.getpid()}", [replica.address])
+async def node(
+    tmp_path: Path, shared: Path, replica: FakeReplica, other_cgroups: object
+) -> AsyncIterator[AgentProcess]:
+    agent = AgentProcess(tmp_path / "a1", "a1", f"t{os.getpid()}", [replica.address], system_paths=[str(shared)])
     agent.start()
     yield agent
     await agent.clean_up()

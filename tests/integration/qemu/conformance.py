@@ -231,7 +231,8 @@ class Conformance(unittest.TestCase):
     def test_adoption_after_the_sandboxer_is_killed(self) -> None:
         go = self.shared / "go"
         script = f"while [ ! -e {go} ]; do sleep 0.05; done; exit 11"
-        keep = self.client.start("c7/keep.0", "/bin/sh", "-c", script)
+        mounts = [{"source": str(self.shared), "target": str(self.shared)}]
+        keep = self.client.start("c7/keep.0", "/bin/sh", "-c", script, mounts=mounts)
         deadline_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME) + 60_000_000_000
         assert self.client.ask("renew", deadline_ns=deadline_ns, registration=0)["ok"]
         strict = self.client.start("c7/strict.0", "sleep", "100", on_disconnect="stop")

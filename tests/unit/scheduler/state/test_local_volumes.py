@@ -50,7 +50,7 @@ def test_second_writer_waits_for_the_first_and_then_runs_on_its_node() -> None:
     assert [each.code for each in world.plan(world.at("default/other.0", "a1")).refused] == ["volumes"]
     assert world.schedule().placed
     assert world.formatted("default/other.0")["node"] == "a2"
-    assert world.finding("local-volumes").result == "holds"
+    assert world.finding("local-volumes").ok
 
 
 @pytest.mark.parametrize(("node", "read_only"), [("a2", False), ("a1", True)])
@@ -59,7 +59,7 @@ def test_checker_finds_a_second_writer_or_node(monkeypatch: pytest.MonkeyPatch, 
     world = bound_to_a2()
     world.submit(user("other", read_only=read_only))
     world.plan(world.at("default/other.0", node))
-    assert world.finding("local-volumes").result == "violated"
+    assert world.finding("local-volumes").ok is False
 
 
 def test_readers_join_the_writer_on_its_node() -> None:
