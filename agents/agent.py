@@ -279,6 +279,7 @@ class Agent:
             self._capacity, info.isolation, problems, self._settings.address,
             labels=labels, taints=(*leaving, *pressure, *self._settings.taints)[:TAINTS_MAX],
             installation=self._data_dir.installation, gpus=self._settings.gpus, pool=self._settings.pool,
+            bridge=self._network is None or self._network.has_bridge,
         )  # fmt: skip
 
     def on_accepted(self, response: SessionAccepted) -> None:

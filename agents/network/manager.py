@@ -88,6 +88,11 @@ class NodeNetwork:
         self._frozen = False
 
     @property
+    def has_bridge(self) -> bool:
+        """Whether workloads get the bridge network by default."""
+        return self._applied is not None
+
+    @property
     def problems(self) -> list[str]:
         """What does not work, each with its remedy, for the node's status. The sandboxer reports its own."""
         problems = [each for each in self._warnings.values() if each]
