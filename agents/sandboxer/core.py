@@ -102,6 +102,7 @@ def client_record(attempt: Attempt) -> dict[str, Any]:
         "oom_kills": attempt.oom_kills,
         "started_unix_ms": attempt.unix_ms,
         "checks": "" if attempt.state is AttemptState.EXITED else meta.checks,
+        "stop_reason": attempt.stop_reason,
         "health": attempt.health and asdict(attempt.health),
         "exit": exit_fields(attempt) if attempt.state is AttemptState.EXITED else None,
     }

@@ -370,7 +370,8 @@ class Runtime:
     def _trace(self, effect: events.Announce) -> None:
         ended = {"exit": effect.record["exit"]} if effect.kind == "exited" else {}
         health = {"ready": effect.record["health"]["ready"]} if effect.kind == "health" else {}
-        self._trace_run(RUN_EVENTS[effect.kind], effect.record, **ended, **health)
+        reason = {"reason": effect.record["stop_reason"]} if effect.kind == "stopping" else {}
+        self._trace_run(RUN_EVENTS[effect.kind], effect.record, **ended, **health, **reason)
 
     def _trace_run(self, do: str, record: dict[str, Any], **more: Any) -> None:
         allocation, container = protocol.split_name(record["allocation"])

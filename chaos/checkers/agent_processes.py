@@ -145,11 +145,12 @@ def _voiding_fault(trace: Trace, older: Attempt, newer: Attempt) -> FaultInterva
 
 
 def no_unrequested_stop(trace: Trace) -> Finding:
-    """Check that a node stops a workload only for a committed change, a deadline, lease expiry or shutdown."""
+    """Check that a node stops a workload only for a committed change, deadline, probe, lease expiry or shutdown."""
     verdict = Verdict("no-unrequested-stop")
     causes = _stop_causes(trace)
     expired: dict[str, Event] = {}
     timed_out: set[tuple[str, str, int]] = set()
+    unready: set[tuple[str, str, int]] = set()
     shutdowns = [event for event in trace.kind("note") if event.text("text") == SHUTDOWN_NOTE]
     reached = max((event.number("index") for event in trace.kind("apply")), default=0)
     for event in trace.kind("run", "lease"):
@@ -159,10 +160,14 @@ def no_unrequested_stop(trace: Trace) -> Finding:
         attempt = (event.n, event.text("allocation"), event.number("epoch"))
         if event.f.get("do") == "timeout":
             timed_out.add(attempt)
+        elif event.f.get("do") == "health" and not event.f.get("ready"):
+            unready.add(attempt)
         if event.f.get("do") not in ("stop", "fenced"):
             continue
         requested = event.f.get("do") == "stop" and (
-            _was_requested(event, causes) or _is_shutting_down(event, shutdowns)
+            _was_requested(event, causes)
+            or _is_shutting_down(event, shutdowns)
+            or (event.f.get("reason") == "unhealthy" and attempt in unready)
         )
         if requested or event.n in expired or attempt in timed_out:
             verdict.checked += 1

@@ -72,7 +72,9 @@ class MemoryClient:
     async def renew(self, deadline_ns: int, registration: int) -> None:
         self._sandboxer_incarnation.leases.append((deadline_ns, registration))
 
-    async def start(self, assignment: Assignment, *, generation: int = 0, registration: int = 0) -> WorkloadRecord:
+    async def start(
+        self, assignment: Assignment, *, generation: int = 0, registration: int = 0, launch: object = None
+    ) -> WorkloadRecord:
         box, key = self._sandboxer_incarnation, (assignment.allocation, assignment.epoch)
         if box.refuse is not None:
             raise box.refuse

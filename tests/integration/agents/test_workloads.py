@@ -8,10 +8,11 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from agents.sandboxer_client import SandboxClient
 from scheduler.model.agent_protocol import Assignment, StopOrder
-from scheduler.model.task import Task
+from scheduler.model.task import ExecAction, Probe, Task
 from scheduler.model.types import Limits, Workload
 from tests.support.agent_process import AgentProcess
 from tests.support.fake_replica import FakeReplica
@@ -237,3 +238,30 @@ async def test_a_killed_sandboxer_is_replaced_and_its_workloads_are_adopted(node
     assert how.status_known == (how.code is not None)
     sequences = [report.sequence for status in replica.statuses for report in status.reports]
     assert sequences == sorted(sequences), "a new sandboxer does not go back"
+
+
+async def test_probes_continue_after_the_agent_and_the_sandboxer_restart(node, replica, shared):
+    def exists(name: str) -> Probe:
+        return Probe(exec=ExecAction(command=("test", "-e", str(shared / name))), period_seconds=1, timeout_seconds=20)
+
+    plain = shell("sleep 600")
+    task = replace(plain.workload.task, startup_probe=exists("started"), readiness_probe=exists("ready"))
+    await order(replica, replace(plain, workload=replace(plain.workload, task=task)))
+    await replica.until(lambda: replica.state(ALLOCATION, 50) == "running")
+    assert not replica.reports(ALLOCATION)[-1].ready
+    for name in ("started", "ready"):
+        (shared / name).touch()
+    await replica.until(lambda: replica.reports(ALLOCATION)[-1].ready)
+
+    (shared / "started").unlink()
+    replica.assignments, seen = [], len(replica.reports(ALLOCATION))
+    client = await SandboxClient.connect(node.directory, start_if_absent=False)
+    await node.end(signal.SIGKILL)
+    os.kill(client.hello.pid, signal.SIGKILL)
+    await client.close()
+    node.start()
+    await replica.until(lambda: len(replica.hellos) >= 2 and len(replica.reports(ALLOCATION)) > seen)
+    assert all(report.ready for report in replica.reports(ALLOCATION)[seen:])
+    (shared / "ready").unlink()
+    await replica.until(lambda: not replica.reports(ALLOCATION)[-1].ready)
+    assert replica.reports(ALLOCATION)[-1].probe_failure.startswith("readiness probe failed")

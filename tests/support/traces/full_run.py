@@ -150,15 +150,15 @@ def displaced(made: TraceBuilder) -> None:
 def rolled(made: TraceBuilder) -> None:
     """Of two allocations one is replaced, as a canary."""
     fields = {"do": "submit", "job": "default/pair", "version": 1, "request_id": "r12", "outcome": "created"}
-    made.append_and_commit(ALL, [("job", fields)])
+    terms = {"replicas": 2, "unavailable_max": 1, "ready_ms": 5_000, "canary": 1, "surge_max": 1}
+    made.append_and_commit(ALL, [("job", {**fields, "surge": terms})])
     for ordinal in range(2):
         epoch = made.bind(ALL, f"default/pair.{ordinal}", "a1", 0)
         reports = [[f"default/pair.{ordinal}", epoch, 1, "running"]]
         made.append_and_commit(ALL, [("status", {"node": "a1", "reports": reports})])
     fields |= {"version": 2, "request_id": "r13", "outcome": "replaced"}
-    terms = {"replicas": 2, "unavailable_max": 1, "ready_ms": 5_000, "canary": 1, "surge_max": 0}
     step = {"job": "default/pair", "version": 2, "phase": "rolling", "replaced": [0]}
-    made.append_and_commit(ALL, [("job", {**fields, "rolls": terms}), ("roll", step)])
+    made.append_and_commit(ALL, [("job", {**fields, "rolls": terms, "surge": terms}), ("roll", step)])
 
 
 def timed_out(made: TraceBuilder) -> None:

@@ -460,6 +460,12 @@ def canaries_passed_by(made: TraceBuilder) -> None:
             line["rolls"] = line["rolls"] | {"unavailable_max": 2}
 
 
+def surge_exceeded(made: TraceBuilder) -> None:
+    for line in made.lines("job"):
+        if "surge" in line:
+            line["surge"] = line["surge"] | {"replicas": 0}
+
+
 def deadline_restarted(made: TraceBuilder) -> None:
     first(made, "run", "a1", do="timeout")["active_deadline_ms"] = 1_000
 
@@ -595,6 +601,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (volume_removed_in_use, "local-volumes"),
     (both_displaced, "disruption-budget"),
     (all_replaced, "rollout-limits"),
+    (surge_exceeded, "surge-limits"),
     (canaries_passed_by, "rollout-limits"),
     (deadline_restarted, "active-deadline"),
     (evicted_early, "toleration-seconds"),
@@ -802,6 +809,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "placeable": lambda line: line["k"] == "place",
     "capacity-on-nodes": lambda line: line["k"] == "run",
     "disruption-budget": lambda line: line["k"] == "preempt",
+    "surge-limits": lambda line: line["k"] == "job",
     "rollout-limits": lambda line: line["k"] == "roll",
     "active-deadline": lambda line: line["k"] == "run" and line["do"] == "timeout",
     "toleration-seconds": lambda line: line["k"] == "node",
