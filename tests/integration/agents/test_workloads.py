@@ -240,28 +240,32 @@ async def test_a_killed_sandboxer_is_replaced_and_its_workloads_are_adopted(node
     assert sequences == sorted(sequences), "a new sandboxer does not go back"
 
 
-async def test_probes_continue_after_the_agent_and_the_sandboxer_restart(node, replica, shared):
+async def test_probes_continue_after_the_agent_and_the_sandboxer_restart(node, replica):
+    async def inside(*command: str) -> int:
+        """Run a command in the workload, and return the sandboxer's PID."""
+        client = await SandboxClient.connect(node.directory, start_if_absent=False)
+        assert await client.exec(ALLOCATION, 50, command, (2, 2, 2)) == 0
+        await client.close()
+        return client.hello.pid
+
     def exists(name: str) -> Probe:
-        return Probe(exec=ExecAction(command=("test", "-e", str(shared / name))), period_seconds=1, timeout_seconds=20)
+        return Probe(exec=ExecAction(command=("test", "-e", name)), period_seconds=1, timeout_seconds=20)
 
     plain = shell("sleep 600")
     task = replace(plain.workload.task, startup_probe=exists("started"), readiness_probe=exists("ready"))
     await order(replica, replace(plain, workload=replace(plain.workload, task=task)))
     await replica.until(lambda: replica.state(ALLOCATION, 50) == "running")
     assert not replica.reports(ALLOCATION)[-1].ready
-    for name in ("started", "ready"):
-        (shared / name).touch()
+    await inside("touch", "started", "ready")
     await replica.until(lambda: replica.reports(ALLOCATION)[-1].ready)
 
-    (shared / "started").unlink()
+    sandboxer_pid = await inside("rm", "started")
     replica.assignments, seen = [], len(replica.reports(ALLOCATION))
-    client = await SandboxClient.connect(node.directory, start_if_absent=False)
     await node.end(signal.SIGKILL)
-    os.kill(client.hello.pid, signal.SIGKILL)
-    await client.close()
+    os.kill(sandboxer_pid, signal.SIGKILL)
     node.start()
     await replica.until(lambda: len(replica.hellos) >= 2 and len(replica.reports(ALLOCATION)) > seen)
     assert all(report.ready for report in replica.reports(ALLOCATION)[seen:])
-    (shared / "ready").unlink()
+    await inside("rm", "ready")
     await replica.until(lambda: not replica.reports(ALLOCATION)[-1].ready)
     assert replica.reports(ALLOCATION)[-1].probe_failure.startswith("readiness probe failed")
