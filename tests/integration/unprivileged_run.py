@@ -51,6 +51,8 @@ def main(directory: Path) -> None:
     wait(lambda: not alive(strict["pid"]) and not alive(hello["pid"]), "sandboxer and stop workload died")
     client = launch(directory)
     adopted = client.record("d/keep.0")
+    inside_keep = ["sh", "-c", '[ "$(hostname) $SKERRY_ALLOCATION" = "keep-0 d/keep.0" ] && exit 6']
+    executed = client.ask("exec", [0, 2, 2], allocation="d/keep.0", epoch=1, argv=inside_keep)
     client.ask("shutdown", stop_workloads=True)
     left = [pid for pid in (tree["pid"], keep["pid"]) if alive(pid)]
     print(
@@ -61,6 +63,7 @@ def main(directory: Path) -> None:
                 "inside": Path(inside["output"], "stdout").read_text(),
                 "bridge": bridge,
                 "adopted": adopted,
+                "executed": executed,
                 "left": left,
             }
         )

@@ -86,6 +86,8 @@ async def test_root_can_chown_and_drop_privileges_and_the_image_stays_unchanged(
         exec su app -c 'id -u >/private/id; cat /private/id >/dev/stdout; hostname >/dev/stdout; seq 50000'"""
     assert (await run(rig, image, script)).split() == ["first", "70", "web-0", *map(str, range(1, 50_001))]
     assert listing(image) == before
+    written = [path.name for path in listing(rig.directory / "allocations")]
+    assert "id" in written, "the agent measures ephemeral storage in the attempt's directory"
     await nothing_is_left(rig)
 
 

@@ -60,3 +60,4 @@ def test_workloads_run_unprivileged_and_the_level_is_degraded_with_every_reason(
     assert (exits["d/tree.0"]["signal"], exits["d/tree.0"]["reason"]) == (9, "stopped")
     assert (exits["d/hog.0"]["code"], exits["d/hog.0"]["reason"]) == (1, "exited"), "MemoryError: RLIMIT_AS holds"
     assert (told["adopted"]["state"], told["left"]) == ("running", [])
+    assert told["executed"].get("status") == 6, told["executed"]
