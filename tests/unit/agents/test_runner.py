@@ -1,0 +1,34 @@
+"""The runner's handling of hooks."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+from agents.reconcile import Reconciler
+from agents.reporter import Reporter, UsageTracker
+from agents.runner import AllocRunner
+from tests.unit.agents.test_reconcile import assignment, desired
+
+
+async def test_bug_in_a_hook_fails_only_its_attempt_and_is_not_quoted() -> None:
+    client, reconciler, reporter, reported = AsyncMock(), Reconciler(), Reporter(), asyncio.Event()
+    client.events = lambda: AsyncMock()  # an empty stream
+    client.usage.return_value.workloads = {}
+    hook = AsyncMock(prestart=AsyncMock(side_effect=KeyError("password")), collect=AsyncMock(side_effect=OSError))
+    runner = AllocRunner(
+        client, reconciler, reporter, UsageTracker(), emit=Mock(), on_report=reported.set, collector=None,
+        hooks=[hook], clock=Mock(), run_action=Mock(),
+    )  # fmt: skip
+    running = asyncio.create_task(runner.run(usage_s=1))
+    await asyncio.sleep(0)
+    runner.submit(reconciler.apply_desired(desired(20, assignment())))
+    await asyncio.wait_for(reported.wait(), 10)
+    (report,) = reporter.next(0, known_index=20, unknown=()).reports
+    assert (report.exit.reason, report.exit.detail) == (
+        "start-failed",
+        "AsyncMock failed: KeyError; see the agent's log",
+    )
+    assert not running.done()
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
