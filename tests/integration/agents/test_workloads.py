@@ -260,12 +260,13 @@ async def test_probes_continue_after_the_agent_and_the_sandboxer_restart(node, r
     await replica.until(lambda: replica.reports(ALLOCATION)[-1].ready)
 
     sandboxer_pid = await inside("rm", "started")
-    replica.assignments, seen = [], len(replica.reports(ALLOCATION))
+    replica.assignments = []
     await node.end(signal.SIGKILL)
     os.kill(sandboxer_pid, signal.SIGKILL)
+    replica.statuses.clear()
     node.start()
-    await replica.until(lambda: len(replica.hellos) >= 2 and len(replica.reports(ALLOCATION)) > seen)
-    assert all(report.ready for report in replica.reports(ALLOCATION)[seen:])
+    await replica.until(lambda: len(replica.hellos) >= 2 and bool(replica.reports(ALLOCATION)))
+    assert all(report.ready for report in replica.reports(ALLOCATION))
     await inside("rm", "ready")
     await replica.until(lambda: not replica.reports(ALLOCATION)[-1].ready)
     assert replica.reports(ALLOCATION)[-1].probe_failure.startswith("readiness probe failed")
