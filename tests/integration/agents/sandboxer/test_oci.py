@@ -152,14 +152,17 @@ async def test_failed_and_cancelled_starts_leave_nothing(rig: Rig, image: Path) 
 
 async def test_hanging_runc_blocks_nothing_and_a_stop_ends_it(make_rig: Callable[..., Rig], var_tmp: Path) -> None:
     hang, runc = var_tmp / "hang", var_tmp / "runc"
-    runc.write_text(f'#!/bin/sh\n[ -e {hang} ] && exec /bin/sleep 600\nexec {shutil.which("runc")} "$@"\n')
+    runc.write_text(
+        f'#!/bin/sh\n[ -e {hang} ] && /bin/rm {hang} && exec /bin/sleep 600\nexec {shutil.which("runc")} "$@"\n'
+    )
     runc.chmod(0o755)
     rig = make_rig()
     rig.options = msgspec.structs.replace(rig.options, runc=str(runc))
     await rig.connect()
+    await nothing_is_left(rig)
     hang.touch()
     starting = asyncio.create_task(rig.client.start(assignment(NAME, "true")))
-    await until(lambda: "skerry-runc" in map(command_name, children(rig.client.hello.pid)), "the launcher runs")
+    await until(lambda: not hang.exists(), "runc hangs")
     await rig.client.stop(NAME, 1, 60)
     ended = (await starting).exit
     assert ended is not None
