@@ -427,11 +427,11 @@ def _secret_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
 
 
 def _volume_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
-    """Maybe submit two writers and a reader of one local volume at once, then update or stop the writers."""
+    """Maybe submit three writers and a reader of one local volume, then update or stop each, so that they race."""
     if rng.randrange(100) >= VOLUME_PERCENT:
         return []
     at_ms, calls = rng.randint(START_MS, end_ms - 4_000), list[Call]()
-    for name in ("writer-a", "writer-b", "reader"):
+    for name in ("writer-a", "writer-b", "writer-c", "reader"):
         job = _job(rng, name, batch=False) | {"replicas": 1, "nodeSelector": {}}
         job["volumes"] = [{"name": "data", "local": {"name": "shared"}}]
         job["volumeMounts"] = [{"name": "data", "mountPath": "/data", "readOnly": name == "reader"}]
@@ -439,7 +439,7 @@ def _volume_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
         then_ms = rng.randint(at_ms + 1_000, end_ms)
         if rng.random() < 0.5:
             calls.append(_call(rng, profile, then_ms, "submit", name, 2, job=job | {"env": {"VERSION": "2"}}))
-        elif rng.random() < 0.5:
+        else:
             calls.append(_call(rng, profile, then_ms, "stop", name, 3))
     return calls
 
