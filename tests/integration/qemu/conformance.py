@@ -165,12 +165,12 @@ class Conformance(unittest.TestCase):
         why = self.client.hello["isolation_why"]
         assert (network, why) == ("bridge", "") or (network == "host" and why.startswith("no bridge network ("))
 
-    def test_a_workload_has_no_privilege_and_sees_only_itself(self) -> None:
+    def test_a_workload_has_only_default_capabilities_and_sees_only_itself(self) -> None:
         shows = "grep -E 'Cap|NoNewPrivs|Seccomp:' /proc/self/status; hostname; ls -d /proc/[0-9]*"
         self.client.start("c9/me.0", "/bin/sh", "-c", shows, network="none")
         self.client.exit_of("c9/me.0")
         said = (self.directory / "allocations" / protocol.directory_name("c9/me.0", 1) / "stdout").read_text().split()
-        assert [said[place] for place in range(1, 10, 2)] == ["0" * 16] * 5
+        assert [said[place] for place in range(1, 10, 2)] == ["0" * 16, *["00000000a80425fb"] * 3, "0" * 16]
         assert said[10:15] == ["NoNewPrivs:", "1", "Seccomp:", "2", "me-0"]
         assert said[15:17] == ["/proc/1", "/proc/2"]
         assert len(said) <= 18
