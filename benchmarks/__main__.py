@@ -229,9 +229,14 @@ def place(nodes: int, allocations: int, classes: int, runs: int, out: Path, docs
     show_default=True,
     help="Where the result goes.",
 )
+@click.option(
+    "--compare-tls", "tls_rounds", type=click.IntRange(0), default=0, metavar="ROUNDS",
+    help="Instead, compare the throughput with and without TLS, this many times each.",
+)  # fmt: skip
 @docs_option
 @output_option
 def submit(
+    tls_rounds: int,
     owners: str,
     seconds: float,
     rate: float,
@@ -246,18 +251,21 @@ def submit(
 
     A closed loop measures peak throughput and an open loop measures latency. Then the leader is killed.
     """
-    from benchmarks.submit.run import markdown_table, run_bench
+    from benchmarks.submit.run import compare_tls, markdown_table, run_bench, tls_table
 
     counts = _numbers("--owners", owners, 3)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
-    result = asyncio.run(
-        run_bench(owners=counts, seconds=seconds, per_s=rate, callers=callers, nodes=nodes, stuck=stuck, say=progress)
-    )
+    load: dict[str, Any] = {"seconds": seconds, "callers": callers, "nodes": nodes, "stuck": stuck, "say": progress}
+    if tls_rounds:
+        result = asyncio.run(compare_tls(owners=counts[-1], rounds=tls_rounds, **load))
+        name, table, out = "bench tls", tls_table(result), out.with_stem(f"{out.stem}-tls")
+    else:
+        result = asyncio.run(run_bench(owners=counts, per_s=rate, **load))
+        name, table = "bench submit", markdown_table(result)
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(json.dumps({"v": 1, **result}, indent=1) + "\n", encoding="utf-8")
-    table = markdown_table(result)
     if docs is not None:
-        rewrite_table(docs, "bench submit", table)
+        rewrite_table(docs, name, table)
     print_json(result) if output == "json" else print(table)
     return 0
 

@@ -19,7 +19,10 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks.machine import cpu_s
 from benchmarks.raft.cluster import free_addresses
+from benchmarks.submit.nodes import node_name
 from benchmarks.submit.replica import Reading
+from cluster.identity.tls import CA, api_client_context
+from skerry.dev.credentials import provision
 
 REPLICAS = ("n1", "n2", "n3")
 TIMEOUT_S = 60.0
@@ -35,9 +38,10 @@ class Cluster:
         owners: Number of replicas that place jobs.
         nodes: Number of nodes with a session.
         steps: Time each event loop callback, which slows the replicas slightly.
+        tls: Use TLS on all links and the API.
     """
 
-    def __init__(self, directory: Path, *, owners: int, nodes: int, steps: bool = False) -> None:
+    def __init__(self, directory: Path, *, owners: int, nodes: int, steps: bool = False, tls: bool = False) -> None:
         addresses = free_addresses(2 * len(REPLICAS))
         self._directory = directory
         self._owners = owners
@@ -46,9 +50,13 @@ class Cluster:
         self._links = dict(zip(REPLICAS, addresses, strict=False))
         self._token = secrets.token_hex(16)
         self._processes: dict[str, asyncio.subprocess.Process] = {}
-        self.apis = {name: f"http://{at}" for name, at in zip(REPLICAS, addresses[len(REPLICAS) :], strict=True)}
+        self._tls = directory / "tls" if tls else None
+        if self._tls:
+            provision(directory, self._tls, "bench", dict.fromkeys(REPLICAS, ()), [node_name(n) for n in range(nodes)])
+        scheme, trusted = ("https", api_client_context(directory / CA)) if tls else ("http", True)
+        self.apis = {name: f"{scheme}://{at}" for name, at in zip(REPLICAS, addresses[len(REPLICAS) :], strict=True)}
         self.http = aiohttp.ClientSession(
-            headers={"Authorization": f"Bearer {self._token}"}, connector=aiohttp.TCPConnector(limit=0)
+            headers={"Authorization": f"Bearer {self._token}"}, connector=aiohttp.TCPConnector(limit=0, ssl=trusted)
         )
 
     async def __aenter__(self) -> Self:
@@ -60,6 +68,7 @@ class Cluster:
                 )
             await self.until(self._all_joined)
             nodes = {"replicas": list(self._links.values()), "token": self._token, "nodes": self._nodes}
+            nodes["tls"] = str(self._tls or "")
             await self._start("nodes", "benchmarks.submit.nodes", json.dumps(nodes))
             async with asyncio.timeout(TIMEOUT_S):
                 stdout = self._processes["nodes"].stdout
@@ -137,9 +146,10 @@ class Cluster:
             "SKERRY_REPLICA_ID": name,
             "SKERRY_REPLICA_DATA_DIR": str(self._directory / name),
             "SKERRY_REPLICA_LISTEN_LINKS": self._links[name],
-            "SKERRY_REPLICA_LISTEN_API": self.apis[name].removeprefix("http://"),
+            "SKERRY_REPLICA_LISTEN_API": self.apis[name].partition("://")[2],
             "SKERRY_REPLICA_PEERS": ",".join(f"{peer}={at}" for peer, at in self._links.items()),
-            "SKERRY_SECURITY_LINK_TOKEN": self._token,
+            "SKERRY_SECURITY_LINK_TOKEN": "" if self._tls else self._token,
+            "SKERRY_SECURITY_TLS_DIR": str(self._tls / name) if self._tls else "",
             "SKERRY_SECURITY_API_TOKEN": self._token,
             "SKERRY_LOG_LEVEL": "warning",
         }

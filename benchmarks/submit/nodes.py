@@ -1,8 +1,8 @@
 """Run many fake nodes in one process, with real sessions, lease renewals and reports but no workloads.
 
-``python -m benchmarks.submit.nodes CONFIG`` takes a JSON object with ``replicas``, ``token`` and ``nodes``. It prints
-``ready`` once every node has a lease, and exits when standard input closes. Assigned allocations are reported as
-running, in batches every `REPORT_INTERVAL_S`.
+``python -m benchmarks.submit.nodes CONFIG`` takes a JSON object with ``replicas``, ``token``, ``nodes`` and ``tls``
+(the directory of their certificates, or ""). It prints ``ready`` once every node has a lease, and exits when standard
+input closes. Assigned allocations are reported as running, in batches every `REPORT_INTERVAL_S`.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
+from pathlib import Path
 from typing import Any
 
 import structlog
@@ -17,6 +18,7 @@ import uvloop
 
 from agents.reporter import Reporter
 from agents.session import Dialer
+from cluster.identity.certificates import Credentials
 from cluster.identity.principal import node_token
 from cluster.net.tcp import AiohttpNetwork
 from cluster.runtime.clock import SystemClock
@@ -42,10 +44,15 @@ REPORT_INTERVAL_S = 0.25
 HEARTBEAT_S = 1.0
 
 
+def node_name(number: int) -> str:
+    """Return the ID of a fake node."""
+    return f"node-{number}"
+
+
 class Node:
     """One fake node. Implements the agent side of a session."""
 
-    def __init__(self, name: str, config: dict[str, Any], network: AiohttpNetwork) -> None:
+    def __init__(self, name: str, config: dict[str, Any]) -> None:
         self.wakeup = asyncio.Event()
         self.leased = asyncio.Event()
         self._name = name
@@ -55,9 +62,9 @@ class Node:
         self._known_index = self._beats = 0
         self._cluster_id = ""
         self._next_report_s = 0.0
-        self._dialer = Dialer(
-            tuple(config["replicas"]), node_token(config["token"], name), self, _NullTracer(), SystemRng(), network
-        )
+        tls = Credentials(Path(config["tls"], name)).client if config["tls"] else None
+        token, network = "" if tls else node_token(config["token"], name), AiohttpNetwork(tls=tls)
+        self._dialer = Dialer(tuple(config["replicas"]), token, self, _NullTracer(), SystemRng(), network)
 
     async def run(self) -> None:
         """Keep a session until cancelled."""
@@ -150,8 +157,7 @@ class _NullTracer:
 
 async def run(config: dict[str, Any]) -> None:
     """Run all nodes until standard input closes."""
-    network = AiohttpNetwork()
-    nodes = [Node(f"node-{number}", config, network) for number in range(config["nodes"])]
+    nodes = [Node(node_name(number), config) for number in range(config["nodes"])]
     reader = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
     SystemHost().startup_complete()

@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
 from random import Random
+from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
@@ -216,10 +217,39 @@ async def run_bench(
     return {"environment": environment, "owners": shards, "leader_killed": killed, "steps_timed": timed}
 
 
+async def compare_tls(
+    *, owners: int, seconds: float, callers: int, nodes: int, stuck: int, rounds: int, say: Callable[[str], None]
+) -> dict[str, Any]:
+    """Measure the closed loop `rounds` times with and without TLS, alternating so that drift affects both alike."""
+    rates: dict[str, list[float]] = {"clear": [], "tls": []}
+    for number in range(rounds):
+        for mode in sorted(rates, reverse=number % 2 == 1):
+            async with _cluster(owners, nodes, stuck, tls=mode == "tls") as cluster:
+                found = await _measured(
+                    cluster, "closed", lambda driver: driver.closed_loop(callers, WARM_S + seconds), seconds
+                )
+            rates[mode].append(found["placements_per_s"])
+            say(f"round {number + 1}, {mode}: {found['placements_per_s']:,.0f} placements a second")
+    environment = {**machine(), "nodes": nodes, "stuck": stuck, "seconds": seconds, "callers": callers}
+    cost = 1 - median(rates["tls"]) / median(rates["clear"])
+    return {"environment": environment, "placements_per_s": rates, "cost_share": cost}
+
+
+def tls_table(result: dict[str, Any]) -> str:
+    """Format the result of `compare_tls`."""
+    lines = ["| links and API | placements a second, median | range |", "| --- | ---: | ---: |"]
+    for mode, words in (("clear", "clear text"), ("tls", "TLS")):
+        rates = result["placements_per_s"][mode]
+        lines.append(f"| {words} | {median(rates):,.0f} | {min(rates):,.0f} to {max(rates):,.0f} |")
+    return "\n".join([*lines, "", f"TLS costs {result['cost_share']:.1%} of the throughput."])
+
+
 @asynccontextmanager
-async def _cluster(owners: int, nodes: int, stuck: int, *, steps: bool = False) -> AsyncIterator[Cluster]:
+async def _cluster(
+    owners: int, nodes: int, stuck: int, *, steps: bool = False, tls: bool = False
+) -> AsyncIterator[Cluster]:
     with TemporaryDirectory(prefix="skerry-bench-") as place:
-        async with Cluster(Path(place), owners=owners, nodes=nodes, steps=steps) as cluster:
+        async with Cluster(Path(place), owners=owners, nodes=nodes, steps=steps, tls=tls) as cluster:
             await LoadGenerator(cluster, "stuck").submit_blockers(stuck)
             yield cluster
 

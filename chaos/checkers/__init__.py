@@ -28,6 +28,7 @@ from chaos.checkers.client_requests import (
     rejected_without_effect,
 )
 from chaos.checkers.harness import internal_assertions, link_cut_silent, trace_complete, weaknesses
+from chaos.checkers.identity import no_impersonation
 from chaos.checkers.node_leases import (
     Fencing,
     LeaseStartsAtSend,
@@ -164,6 +165,7 @@ CHECKERS: dict[str, Checker] = {
     "deterministic-apply": deterministic_apply,
     "start-requires-placement": start_requires_placement,
     "secrets-only-where-needed": secrets_only_where_needed,
+    "no-impersonation": no_impersonation,
     "at-most-one-process": at_most_one_process,
     "surplus-copy-stops": surplus_copy_stops,
     "no-unrequested-stop": no_unrequested_stop,

@@ -20,6 +20,7 @@ from chaos.fuzz.report import Failure, SeedResult
 from chaos.fuzz.workloads.admin import BackupWorkload, NodeLossWorkload, check_backup
 from chaos.fuzz.workloads.clients import Clients, FailoverWorkload
 from chaos.fuzz.workloads.generator import DEFRAG_BLOCKED_JOB, job_names
+from chaos.fuzz.workloads.impostor import Impostor
 from chaos.fuzz.workloads.locks import LockWorkload
 from chaos.fuzz.workloads.watch import EventRange, EventWatcher, OpenStream, check_watch
 from chaos.mutations import apply_mutations
@@ -146,6 +147,7 @@ def _simulate(world: World, plan: Plan) -> Observations:
             cluster.start()
             try:
                 await phases.run()
+                await Impostor(client, cluster, trace).run()
             finally:
                 watching.cancel()
                 event_ranges.extend(watcher.ranges)

@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from chaos.mutations import consensus, nodes, state
+from chaos.mutations import consensus, identity, nodes, state
 
 
 class Mutation(Struct, frozen=True):
@@ -295,6 +295,21 @@ ALL = (
         "stop-unlisted-allocations",
         "an allocation missing from the desired state must keep running until it is explicitly stopped",
         _AGENT, "agents.reconcile", "stops_of", nodes.stop_unlisted, "no-unrequested-stop",
+    ),
+    Mutation(
+        "hello-trusted",
+        "a node that may choose its name and pool can obtain the work and the secrets of any other",
+        _REPLICA, "scheduler.sessions.registry", "check_identity", identity.trust_hello, "no-impersonation",
+    ),
+    Mutation(
+        "role-not-checked",
+        "a node that may open a replica's link can send Raft messages",
+        _REPLICA, "cluster.identity.principal", "Gate.admit", identity.admit_any_role, "no-impersonation",
+    ),
+    Mutation(
+        "non-member-served",
+        "a replica's credentials must not be enough to commit commands before it joins or after it leaves",
+        _REPLICA, "scheduler.server.server", "Replica._require_member", identity.serve_anyone, "no-impersonation",
     ),
     Mutation(
         "late-start-past-deadline",

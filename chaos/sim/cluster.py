@@ -342,6 +342,7 @@ class RunningReplica:
         self.name = name
         self.leader = replica.driver.leader
         self.term = replica.driver.core.term
+        self.configuration = replica.driver.core.configuration
         self.applied_index = replica.driver.applied_index
         self.state = replica.state
         self.sessions = tuple(replica.sessions.usage())

@@ -538,6 +538,10 @@ class Replica:
         if isinstance(command, RegisterNode):
             self.node_leases.check_registration(command)
 
+    def _require_member(self, sender: str) -> None:
+        if sender not in self._replicas():
+            raise NotAMember(f"{sender} is not a member of the cluster", hint="see `skerry member ls`")
+
     def _is_revoked(self, principal: Principal) -> bool:
         return self.state.store.identities.is_revoked(principal.role, principal.name, principal.enrolled_ms)
 
@@ -546,8 +550,7 @@ class Replica:
 
     async def _serve(self, sender: str, method: str, body: bytes) -> bytes:
         """Dispatch an RPC from another replica. Every method is only for members."""
-        if sender not in self._replicas():
-            raise NotAMember(f"{sender} is not a member of the cluster", hint="see `skerry member ls`")
+        self._require_member(sender)
         match method:
             case proposals.PROPOSE:
                 return await self.proposals.serve(method, body)

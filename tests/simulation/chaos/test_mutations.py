@@ -25,6 +25,7 @@ QUICK = (
     "commit-earlier-term-by-count",
     "ack-before-sync",
     "apply-twice",
+    "non-member-served",
     "truncate-committed",
     "renewal-without-quorum-round",
 )

@@ -276,6 +276,7 @@ def delivered(made: TraceBuilder) -> None:
     made.emit(bound["node"], "secret", do="need", keys=[["db", "password"]], **attempt)
     sent = {"index": bound["index"], "node": bound["node"], "secret": "db", "keys": ["password"]}
     made.emit(made.leader, "secret", do="send", **sent, **attempt)
+    made.emit(made.leader, "impostor", replica=made.leader, attack="joined a forbidden pool", accepted=False)
 
 
 def begin(made: TraceBuilder, allocation: str, epoch: int) -> None:

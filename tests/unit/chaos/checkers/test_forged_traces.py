@@ -365,6 +365,10 @@ def secret_with_another_key(made: TraceBuilder) -> None:
     _delivery(made)["keys"] = ["password", "root"]
 
 
+def impostor_accepted(made: TraceBuilder) -> None:
+    made.lines("impostor")[0]["accepted"] = True
+
+
 def stranger_signalled(made: TraceBuilder) -> None:
     made.emit("a1", "run", do="harmed", pid=77, name="stranger", signal=9)
 
@@ -583,6 +587,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (secret_to_another_node, "secrets-only-where-needed"),
     (secret_after_the_end, "secrets-only-where-needed"),
     (secret_with_another_key, "secrets-only-where-needed"),
+    (impostor_accepted, "no-impersonation"),
     (stranger_signalled, "no-stray-signals"),
     (old_token_accepted, "at-most-one-effect"),
     (runs_on, "no-orphan"),
@@ -789,6 +794,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "exit-after-last-process": lambda line: line["k"] == "run" and line["do"] == "began",
     "no-stray-signals": lambda line: line["k"] == "run" and line["do"] == "ended",
     "secrets-only-where-needed": lambda line: line["k"] == "secret",
+    "no-impersonation": lambda line: line["k"] == "impostor",
     "at-most-one-effect": lambda line: line["k"] == "effect",
     "no-slot-leaked": lambda line: line["k"] == "job",
     "lock-exclusive": lambda line: line["k"] == "op",

@@ -247,7 +247,7 @@ def test_similar_command_name_is_suggested(capsys):
 @pytest.mark.parametrize("address", ["foo:bar", "a..b:1"])
 def test_invalid_address_is_reported(address, capsys):
     assert root.run(["status", "--address", address, "--token", "x", "--timeout", "0.1"]) == 4
-    assert f"http://{address} is not a valid address" in capsys.readouterr().err
+    assert f"https://{address} is not a valid address" in capsys.readouterr().err
 
 
 def test_unchecked_invariants_are_listed_in_one_paragraph(capsys):
