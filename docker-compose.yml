@@ -44,6 +44,8 @@ x-replica-environment: &replica-environment
   SKERRY_REPLICA_LISTEN_LINKS: 0.0.0.0:7100
   SKERRY_REPLICA_LISTEN_API: 0.0.0.0:7200
 
+x-uids: &uids uids:/run/skerry/users   # where agents claim distinct UID ranges
+
 x-agent: &agent
   <<: *common
   command: skerry agent
@@ -97,7 +99,7 @@ services:
       SKERRY_AGENT_ID: a1
       SKERRY_AGENT_ADDRESS: a1
       SKERRY_AGENT_REPLICAS: proxy:7211,proxy:7212,proxy:7213
-    volumes: ["a1-credentials:/run/skerry", "trace:/var/lib/skerry/trace", "a1:/var/lib/skerry/data"]
+    volumes: ["a1-credentials:/run/skerry", *uids, "trace:/var/lib/skerry/trace", "a1:/var/lib/skerry/data"]
   a2:
     <<: *agent
     environment:
@@ -105,7 +107,7 @@ services:
       SKERRY_AGENT_ID: a2
       SKERRY_AGENT_ADDRESS: a2
       SKERRY_AGENT_REPLICAS: proxy:7221,proxy:7222,proxy:7223
-    volumes: ["a2-credentials:/run/skerry", "trace:/var/lib/skerry/trace", "a2:/var/lib/skerry/data"]
+    volumes: ["a2-credentials:/run/skerry", *uids, "trace:/var/lib/skerry/trace", "a2:/var/lib/skerry/data"]
   a3:
     <<: *agent
     environment:
@@ -113,7 +115,7 @@ services:
       SKERRY_AGENT_ID: a3
       SKERRY_AGENT_ADDRESS: a3
       SKERRY_AGENT_REPLICAS: proxy:7231,proxy:7232,proxy:7233
-    volumes: ["a3-credentials:/run/skerry", "trace:/var/lib/skerry/trace", "a3:/var/lib/skerry/data"]
+    volumes: ["a3-credentials:/run/skerry", *uids, "trace:/var/lib/skerry/trace", "a3:/var/lib/skerry/data"]
   a4:
     <<: *agent
     environment:
@@ -121,7 +123,7 @@ services:
       SKERRY_AGENT_ID: a4
       SKERRY_AGENT_ADDRESS: a4
       SKERRY_AGENT_REPLICAS: proxy:7241,proxy:7242,proxy:7243
-    volumes: ["a4-credentials:/run/skerry", "trace:/var/lib/skerry/trace", "a4:/var/lib/skerry/data"]
+    volumes: ["a4-credentials:/run/skerry", *uids, "trace:/var/lib/skerry/trace", "a4:/var/lib/skerry/data"]
 
   agent:                          # any number more: docker-compose up -d --scale agent=2
     <<: *agent
@@ -133,7 +135,7 @@ services:
       JOIN_TOKEN_FILE: /run/skerry-join/token   # written by `cli`
       SUPERVISOR_LISTEN: ""
     # Its data needs a volume too: image layers cannot be stacked on the container's own overlay file system.
-    volumes: ["join:/run/skerry-join:ro", "trace:/var/lib/skerry/trace", "/var/lib/skerry/data"]
+    volumes: ["join:/run/skerry-join:ro", *uids, "trace:/var/lib/skerry/trace", "/var/lib/skerry/data"]
 
   credentials:                    # creates the CA, gives each container only its own credentials, and exits
     <<: *common
@@ -207,6 +209,7 @@ services:
 volumes:
   ca:
   join:
+  uids:
   client-credentials:
   proxy-credentials:
   n1-credentials:

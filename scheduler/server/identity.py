@@ -101,7 +101,7 @@ class CertificateIssuer:
     """Signs certificates for machines that enrol or renew.
 
     Args:
-        members: Returns the IDs of the current replicas.
+        members: Returns the IDs of the current replicas, without those that were added but have never connected.
         wall_ms: Returns Unix time in milliseconds.
     """
 

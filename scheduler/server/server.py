@@ -269,7 +269,7 @@ class Replica:
             return
         self._issuer = CertificateIssuer(
             config=self.config, credentials=self._credentials, gate=self._gate, state=self.state,
-            proposer=self.proposals, members=self._replicas, wall_ms=self._wall_ms, log=self._log,
+            proposer=self.proposals, members=self._joined_replicas, wall_ms=self._wall_ms, log=self._log,
         )  # fmt: skip
         self._renewer = Renewer(
             self._credentials,
@@ -586,6 +586,10 @@ class Replica:
             return configured
         known = {member: configured.get(member, "") for member in confchange.members(configuration)}
         return known | configuration.addresses
+
+    def _joined_replicas(self) -> dict[str, str]:
+        configuration = self.driver.core.configuration
+        return confchange.members(configuration) if configuration else self.config.replica.peers
 
     def _added_addresses(self) -> tuple[str, ...]:
         configuration = self.driver.core.committed_configuration

@@ -38,6 +38,7 @@ async def join(loaded: LoadedConfig, on_progress: Callable[[str], None]) -> Load
     address = advertised_address(loaded)
     has_identity = (Path(section.data_dir) / IDENTITY_NAME).exists()
     security = loaded.config.security
+    loaded.require_credentials("security.link_token", (*section.join, section.listen_links, section.listen_api))
     ca_file = Path(security.tls_dir) / CA if security.tls_dir else None
     addresses = [f"{'https' if ca_file else 'http'}://{each}" for each in section.join]
     async with Client(

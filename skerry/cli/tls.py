@@ -150,7 +150,7 @@ def revoke_token(target: Target, id_: str) -> int:
 def revoke(target: Target, role: str, name: str) -> int:
     """Revoke a certificate, so that its holder is disconnected and cannot renew it.
 
-    `skerry node remove` and `skerry member remove` do this too.
+    `skerry node rm` and `skerry member remove` do this too.
 
     \b
     skerry tls revoke node a7

@@ -47,7 +47,7 @@ class Captured(Cluster):
     @contextlib.contextmanager
     def running(self, *arguments: str) -> Iterator[Captured]:
         ports = f"tcp portrange {self.layout.replicas[0].links_port}-{self.layout.links[-1].port}"
-        command = ["tcpdump", "-i", "lo", "-U", "-B", "65536", "-w", "-", ports]
+        command = ["tcpdump", "-i", "any", "-U", "-B", "65536", "-w", "-", ports]
         with self.capture.open("wb") as file, subprocess.Popen(command, stdout=file, stderr=subprocess.PIPE) as tcpdump:
             try:
                 assert b"listening" in tcpdump.stderr.readline()
@@ -67,14 +67,14 @@ class Captured(Cluster):
 
     def leaks(self) -> set[str]:
         """Deliver a secret to a workload, and return the credentials that the capture contains."""
-        self.json("secret", "create", "db", "--from-literal", f"password={SECRET}")
+        self.json("secret", "put", "db", f"password={SECRET}")
         job = self.directory.parent / "job.toml"
         job.write_text(
             f'name = "reader"\nkind = "batch"\ncommand = ["/bin/sh", "-c", "test ${{#P}} = {len(SECRET)}"]\n'
             'env.P.secretKeyRef = {name = "db", key = "password"}\n'
         )
         self.json("run", str(job), "--wait")
-        with socket.create_connection(("127.0.0.1", self.layout.links[-1].port)) as connection:
+        with socket.create_connection(("127.0.0.1", self.layout.replicas[0].api_port)) as connection:
             connection.sendall(b"end of the capture")
         until(lambda: b"end of the capture" in self.capture.read_bytes())
         wanted = {"secret": SECRET, "API token": self.text("token"), "node token": "Bearer skerry://"}
@@ -200,7 +200,7 @@ async def test_replica_enrols_and_all_certificates_rotate_with_no_failed_write(
             async def write() -> None:
                 for number in itertools.count():
                     async with cluster.client() as client:  # a new handshake each time
-                        await client.set_namespace("load", weight=1 + number % 2)
+                        await client.set_namespace("load", {}, weight=1 + number % 2)
                     if all((each / "cert.pem").read_text() != old for each, old in before.items()):
                         return
                     assert time.monotonic() < deadline

@@ -122,7 +122,8 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
         if do == "removed":  # the node no longer belongs to any topology domain
             nodes.pop(node, None)
         elif do == "register":
-            nodes[node] = model.nodes[node]
+            if node in model.nodes:  # `no-impersonation` reports any other node
+                nodes[node] = model.nodes[node]
         elif do == "release":
             placed.pop((allocation, epoch), None)
         elif reason := AffinityModel(model.files, nodes).violation(job, node, list(placed.values())):

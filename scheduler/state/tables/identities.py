@@ -130,7 +130,7 @@ def check_enrolment(table: IdentityTable, index: int, command: Enrol, *, in_use:
     if not token.uses:
         return rejected("bad-join-token", "the join token is used up", create)
     if not same_key and (in_use or (row is not None and row.key)):
-        remove = "member remove" if command.role == "replica" else "node remove"
+        remove = "member remove" if command.role == "replica" else "node rm"
         hint = f"choose another ID, or free it with `skerry {remove}` (`skerry tls revoke` if it never connected)"
         return rejected("name-taken", f"the name {command.name} belongs to another machine", hint)
     if row is None and len(table.enrolments) >= ENROLMENTS_MAX:

@@ -38,6 +38,8 @@ async def test_waiting_for_the_cluster_is_reported_once(tmp_path: Path, monkeypa
         "replica.data_dir": str(tmp_path / "n4"),
         "replica.listen_links": "192.0.2.4:7100",
         "replica.join": "192.0.2.1:7200",
+        "security.link_token": "a-token-for-tests",
+        "security.allow_clear_text": "true",
         "security.api_token": "a-token-for-tests",
     }
     said: list[str] = []
