@@ -50,7 +50,7 @@ class Captured(Cluster):
         command = ["tcpdump", "-i", "any", "-U", "-B", "65536", "-w", "-", ports]
         with self.capture.open("wb") as file, subprocess.Popen(command, stdout=file, stderr=subprocess.PIPE) as tcpdump:
             try:
-                assert b"listening" in tcpdump.stderr.readline()
+                assert any(b"listening" in line for line in tcpdump.stderr)
                 self.start("--no-ui", *arguments)
                 yield self
             finally:
@@ -188,7 +188,7 @@ async def test_replica_enrols_and_all_certificates_rotate_with_no_failed_write(
         "--join", cluster.api, "--join-token", token,
     ]  # fmt: skip
     log = tmp_path / "n4.log"
-    with log.open("w") as file, subprocess.Popen(command, stderr=file, env=cluster.environment) as replica:
+    with log.open("w") as file, subprocess.Popen(command, stderr=file, env=cluster.environment) as replica:  # noqa: ASYNC220
         try:
             until(lambda: "listening" in log.read_text() or replica.poll() is not None)
             files = {file.name for file in (tmp_path / "tls").iterdir()}
