@@ -236,7 +236,7 @@ def _start_copier(file: int, owner: int) -> int:
         (os.POSIX_SPAWN_DUP2, file, 1),
         (os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0),
     ]
-    os.posix_spawn("/bin/sh", ["skerry-output", "-c", _COPY], {"PATH": process.DEFAULT_PATH}, file_actions=stdio)
+    os.posix_spawn("/bin/sh", ["sh", "-c", _COPY, "skerry-output"], {"PATH": process.DEFAULT_PATH}, file_actions=stdio)
     os.close(read)
     os.close(file)
     return write
