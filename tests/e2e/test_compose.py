@@ -102,6 +102,18 @@ def test_image_runs_inside_an_agents_container(cluster: ComposeCluster, tmp_path
     assert [line["text"] for line in cluster.json("logs", "hello")["lines"]] == ["hello from nginx"]
 
 
+def test_service_is_reached_by_name_from_another_node(cluster: ComposeCluster, tmp_path: Path) -> None:
+    serve = "import socket; s = socket.create_server(('', 7)); [s.accept()[0].sendall(b'hi') for _ in iter(int, 1)]"
+    call = "import socket; assert socket.create_connection(('greeter', 7), 10).recv(2) == b'hi'"
+    server = {"ports": [{"containerPort": 7}], "readinessProbe": {"tcpSocket": {"port": 7}}}
+    client = {"kind": "batch", "restartPolicy": "Never"}
+    for name, node, program, more in (("greeter", "a2", serve, server), ("caller", "a3", call, client)):
+        job = {"name": name, "command": ["python3", "-c", program], "nodeSelector": {"skerry/node": node}, **more}
+        (tmp_path / "job.json").write_text(json.dumps(job))
+        cluster.command("docker", "cp", str(tmp_path / "job.json"), f"{cluster.container('cli')}:/tmp/")
+        cluster.cli("run", "/tmp/job.json", "--wait")
+
+
 def test_workload_over_its_memory_limit_is_killed_and_reported(cluster: ComposeCluster) -> None:
     cluster.cli("run", "/examples/memory-hog.toml", "--wait", code=1)
     [hog] = cluster.json("job", "show", "memory-hog")["allocations"]

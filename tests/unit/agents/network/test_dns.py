@@ -1,0 +1,100 @@
+"""DNS answers from the catalog, and the server's limits."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from ipaddress import IPv4Network
+
+import dns.asyncquery
+import dns.flags
+import dns.message
+import dns.rcode
+import pytest
+
+from agents.network import dns_server, names
+from agents.network.dns_server import DnsServer
+from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, Service, ServicePort
+from scheduler.model.types import PortMapping
+
+SUBNET = IPv4Network("10.192.0.0/22")
+PORT = (ServicePort(name="main", port=80, target_port=6379),)
+MAPPING = (PortMapping("", "TCP", 6379, 61000),)
+CATALOG = Catalog()
+CATALOG.merge(
+    CatalogUpdate(
+        0,
+        1,
+        services=(
+            Service("shop", "redis", "242.64.0.1", PORT, ("shop/redis",)),
+            Service("shop", "peers", "", PORT, ("shop/redis",)),
+            Service("data", "many", "", (), ("data/many",)),
+        ),
+        endpoints=(
+            *(Endpoint(f"shop/redis.{n}", 1, f"242.64.1.{n}", "a", "", MAPPING, ready=n < 2) for n in range(3)),
+            *(Endpoint(f"data/many.{n}", 1, f"242.64.2.{n}", "a", "", MAPPING, ready=True) for n in range(100)),
+        ),
+    )
+)
+LONG = "shop.svc.cluster.local."
+
+
+def resolve(query: dns.message.Message, client: str = "") -> dns.message.Message | None:
+    return names.answer(query, CATALOG, "shop", SUBNET)
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "expected"),
+    [
+        *((name, "A", ["242.64.0.1"]) for name in ("redis", "ReDiS.shop", "redis.shop.svc", f"redis.{LONG}")),
+        ("redis-2.redis", "A", ["242.64.1.2"]),
+        (f"redis-0.peers.{LONG}", "A", ["242.64.1.0"]),
+        ("peers", "A", ["242.64.1.0", "242.64.1.1"]),
+        ("_main._tcp.redis", "SRV", [f"0 100 80 redis.{LONG}"]),
+        (f"_main._tcp.peers.{LONG}", "SRV", [f"0 100 6379 redis-{n}.peers.{LONG}" for n in (0, 1)]),
+        *((name, "AAAA", []) for name in ("redis", f"redis-0.redis.{LONG}", LONG, "cluster.local")),
+        *((name, "A", "NXDOMAIN") for name in ("many", f"redis-3.redis.{LONG}", f"x.org.{LONG}", "x.cluster.local")),
+        (f"_main._udp.redis.{LONG}", "SRV", "NXDOMAIN"),
+        *((f"{address}.in-addr.arpa", "PTR", "NXDOMAIN") for address in ("2.0.192.10", "1.0.64.242")),
+        *((name, "A", "forwarded") for name in ("example.org", "redis.data", "1.2.0.192.in-addr.arpa", ".")),
+    ],
+)
+def test_answers(name: str, kind: str, expected: list[str] | str) -> None:
+    response = resolve(dns.message.make_query(name, kind))
+    if response is None:
+        assert expected == "forwarded"
+    elif response.rcode():
+        assert expected == dns.rcode.to_text(response.rcode())
+    else:
+        assert expected == sorted(str(record) for rrset in response.answer for record in rrset)
+
+
+def test_resolv_conf_keeps_the_hosts_search_list() -> None:
+    servers, search = names.parse_resolv_conf("# nameserver x\nnameserver ::1 # y\nnameserver\ndomain a\nsearch b c\n")
+    assert servers == ["::1"]
+    assert "search shop.svc.cluster.local svc.cluster.local cluster.local b c\n" in names.resolv_conf(
+        "", "shop", search
+    )
+
+
+async def test_server_truncates_ignores_strangers_and_bounds_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dns_server, "TASKS_PER_CLIENT_MAX", 1)
+    server = DnsServer("127.0.0.1", 0, IPv4Network("127.0.0.1/32"), resolve, ["127.0.0.1"])
+    where, query = ("127.0.0.1", server.port), dns.message.make_query("many.data", "A")
+    with socket.socket(type=socket.SOCK_DGRAM) as stranger, socket.socket(type=socket.SOCK_DGRAM) as vandal:
+        stranger.bind(("127.0.0.2", 0))
+        stranger.sendto(query.to_wire(), where)
+        for size in range(len(query.to_wire())):
+            vandal.sendto(query.to_wire()[:size], where)
+        assert (await dns.asyncquery.udp(query, where[0], 5, server.port)).flags & dns.flags.TC
+        with pytest.raises(BlockingIOError):
+            stranger.recv(512, socket.MSG_DONTWAIT)
+    reader, writer = await asyncio.open_connection(*where)
+    excess, other = await asyncio.open_connection(*where)
+    with contextlib.closing(writer), contextlib.closing(other):
+        assert await excess.read() == b""
+        writer.write(query.to_wire(prepend_length=True))
+        wire = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
+        assert len(dns.message.from_wire(wire).answer[0]) == 100
+    await server.close()
