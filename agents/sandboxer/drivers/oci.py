@@ -33,6 +33,7 @@ from agents.sandboxer.drivers import bundle, enter, process
 from agents.sandboxer.drivers.base import ExecConfig, SpawnConfig
 from agents.sandboxer.linux import identity, network, syscalls
 from agents.sandboxer.linux.namespaces import GO, SyncSocket
+from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.linux.uids import BLOCK_SIZE
 from agents.sandboxer.spec import ROOT, RUNC_MISSING, Task
 
@@ -248,7 +249,7 @@ def _enter_namespaces(config: SpawnConfig) -> None:
     The network namespace belongs to the node's user namespace, so NET_RAW does not let a workload forge packets. The
     read-only /sys also keeps runc from creating cgroups.
     """
-    host_netlink = network.Netlink() if config.veth else None
+    host_netlink = Netlink() if config.veth else None
     syscalls.unshare(syscalls.CLONE_NEWNS | (syscalls.CLONE_NEWNET if config.own_network else 0))
     syscalls.mount("none", "/", None, syscalls.MS_REC | syscalls.MS_PRIVATE)
     # A user namespace may mount /proc only where one is fully visible, which it is not inside a container.

@@ -32,6 +32,7 @@ from agents.sandboxer.drivers import enter
 from agents.sandboxer.drivers.base import ExecConfig, SpawnConfig
 from agents.sandboxer.linux import etc, filesystem, identity, namespaces, network, seccomp, syscalls
 from agents.sandboxer.linux.namespaces import GO, SyncSocket
+from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.output import TEMPORARY
 from agents.sandboxer.spec import ROOT, User
 
@@ -269,7 +270,7 @@ class _SetupProgress:
 def _enter_namespaces(config: SpawnConfig, progress: _SetupProgress) -> None:
     """Unshare the host's namespaces, and set up the network and the file system."""
     progress.step = "opening netlink on the host"
-    host_netlink = network.Netlink() if config.veth else None
+    host_netlink = Netlink() if config.veth else None
     progress.step = "creating its namespaces"
     namespaces.enter(config.hostname, network=config.own_network)
     progress.step = "setting up its network"

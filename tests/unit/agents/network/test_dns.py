@@ -73,7 +73,8 @@ def test_answers(name: str, kind: str, expected: list[str] | str) -> None:
 def test_resolv_conf_keeps_the_hosts_search_list() -> None:
     servers, search = names.parse_resolv_conf("# nameserver x\nnameserver ::1 # y\nnameserver\ndomain a\nsearch b c\n")
     assert servers == ["::1"]
-    assert "search shop.svc.cluster.local svc.cluster.local cluster.local b c\n" in names.resolv_conf(
+    text = names.resolv_conf("", "shop", search)
+    assert "search shop.svc.cluster.local svc.cluster.local cluster.local b c\n" in text
         "", "shop", search
     )
 
