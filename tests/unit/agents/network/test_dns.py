@@ -75,8 +75,6 @@ def test_resolv_conf_keeps_the_hosts_search_list() -> None:
     assert servers == ["::1"]
     text = names.resolv_conf("", "shop", search)
     assert "search shop.svc.cluster.local svc.cluster.local cluster.local b c\n" in text
-        "", "shop", search
-    )
 
 
 async def test_server_truncates_ignores_strangers_and_bounds_connections(monkeypatch: pytest.MonkeyPatch) -> None:
