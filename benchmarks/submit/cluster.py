@@ -22,6 +22,7 @@ from benchmarks.raft.cluster import free_addresses
 from benchmarks.submit.nodes import node_name
 from benchmarks.submit.replica import Reading
 from cluster.identity.tls import CA, api_client_context
+from cluster.net.tcp import tcp_connector
 from skerry.dev.credentials import provision
 
 REPLICAS = ("n1", "n2", "n3")
@@ -56,7 +57,7 @@ class Cluster:
         scheme, trusted = ("https", api_client_context(directory / CA)) if tls else ("http", True)
         self.apis = {name: f"{scheme}://{at}" for name, at in zip(REPLICAS, addresses[len(REPLICAS) :], strict=True)}
         self.http = aiohttp.ClientSession(
-            headers={"Authorization": f"Bearer {self._token}"}, connector=aiohttp.TCPConnector(limit=0, ssl=trusted)
+            headers={"Authorization": f"Bearer {self._token}"}, connector=tcp_connector(limit=0, ssl=trusted)
         )
 
     async def __aenter__(self) -> Self:

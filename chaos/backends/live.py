@@ -26,6 +26,7 @@ from chaos.scenario.schema import Scenario, ScheduledFault, Step
 from chaos.trace.events import FLUSH_MS
 from chaos.trace.reader import read_trace
 from cluster.identity.tls import api_client_context
+from cluster.net.tcp import tcp_connector
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import file_tracer, new_incarnation
@@ -200,7 +201,7 @@ async def hold_fault(cluster: Cluster, step: Step, duration_s: float, say: Progr
 def _session(cluster: Cluster) -> aiohttp.ClientSession:
     headers = {"Authorization": f"Bearer {cluster.token}"}
     tls = api_client_context(cluster.ca_file) if cluster.ca_file else True
-    return aiohttp.ClientSession(headers=headers, connector=aiohttp.TCPConnector(limit=0, ssl=tls))
+    return aiohttp.ClientSession(headers=headers, connector=tcp_connector(limit=0, ssl=tls))
 
 
 async def heal_everything(cluster: Cluster) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from chaos.checkers.base import Finding, Verdict
-from chaos.trace.reader import Trace
+from chaos.trace.events import Trace
 
 
 def no_impersonation(trace: Trace) -> Finding:

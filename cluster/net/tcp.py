@@ -434,6 +434,22 @@ class AcceptedChannel(SocketChannel):
         return True
 
 
+class _TransportSocket(socket.socket):
+    """A socket that only its transport closes, never the garbage collector.
+
+    If a connection is reset while uvloop 0.23 is still setting it up, uvloop closes the descriptor without telling the
+    socket object. Collecting that object would close the number again, by then another connection's or a file's.
+    """
+
+    def __del__(self) -> None:
+        self.detach()
+
+
+def tcp_connector(**options: Any) -> aiohttp.TCPConnector:
+    """Create an aiohttp connector that is safe to use with TLS on uvloop."""
+    return aiohttp.TCPConnector(socket_factory=lambda address: _TransportSocket(*address[:3]), **options)
+
+
 class SocketClient:
     """Opens outgoing connections; implements `Client`."""
 
@@ -537,7 +553,7 @@ class AiohttpNetwork:
     async def client(self, *, connections_max: int = 0, reuse: bool = True) -> AsyncIterator[SocketClient]:
         """Create a client for outgoing connections."""
         async with aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=connections_max, ttl_dns_cache=DNS_CACHE_S, force_close=not reuse),
+            connector=tcp_connector(limit=connections_max, ttl_dns_cache=DNS_CACHE_S, force_close=not reuse),
             cookie_jar=aiohttp.DummyCookieJar(),
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=None),
         ) as session:

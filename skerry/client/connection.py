@@ -9,6 +9,7 @@ import aiohttp
 
 from cluster.errors import ClearText
 from cluster.identity.tls import api_client_context, is_loopback
+from cluster.net.tcp import tcp_connector
 
 CA_VARIABLE, CLEAR_TEXT_VARIABLE = "SKERRY_CA_FILE", "SKERRY_ALLOW_CLEAR_TEXT"
 
@@ -57,4 +58,4 @@ class Connection:
 
     def connector(self) -> aiohttp.TCPConnector:
         """Create an aiohttp connector that trusts the CA."""
-        return aiohttp.TCPConnector(ssl=self.tls or True)
+        return tcp_connector(ssl=self.tls or True)
