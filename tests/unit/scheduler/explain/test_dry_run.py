@@ -76,3 +76,9 @@ def test_dry_run_terminates_with_a_lost_node() -> None:
     cluster.lose("a1")
     told = plan(cluster, web("2"))
     assert told["steps"] < 10
+
+
+def test_dry_run_follows_a_surge_to_its_end() -> None:
+    told = plan(deployed(2), web("2", 2, unavailable_max=0, surge_max=1))
+    assert [each["allocation"] for each in told["places"]] == [f"{WEB}.0", f"{WEB}.1"]
+    assert told["waiting"] == 0
