@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import itertools
 import os
 import re
 import socket
@@ -35,6 +36,8 @@ from scheduler.model.types import PortMapping
 log = structlog.get_logger(__name__)
 
 CHECK_INTERVAL_S: Final = 1.0
+FIREWALL_CHECK_EVERY: Final = 5
+"""The host's own chains can be large, so only every fifth check lists them."""
 DNS_PORT: Final = 1023
 """Port 53 is translated to this one, so that a resolver on the host can keep listening on all addresses."""
 STALE_FLOWS_MAX: Final = 1024
@@ -81,6 +84,7 @@ class NodeNetwork:
         self._listing = ""
         """The table as nft listed it after the last update. "" until it has been listed."""
         self._generation = b""
+        self._firewall_changed = False
         self._uplinks: tuple[str, ...] = ()
         self._stale_flows: deque[tuple[str, ...]] = deque(maxlen=STALE_FLOWS_MAX)
         self._lock = asyncio.Lock()
@@ -116,6 +120,7 @@ class NodeNetwork:
         self._changed.set()
         await self._update()
         await self._check()
+        await self._check_firewall()
 
     async def run(self) -> None:
         """Apply changes, and repair the rules if somebody else changes them, until cancelled."""
@@ -309,9 +314,11 @@ class NodeNetwork:
     # Watching the kernel.
 
     async def _check_periodically(self) -> None:
-        while True:
+        for number in itertools.count(1):
             await asyncio.sleep(CHECK_INTERVAL_S)
             await self._check()
+            if number % FIREWALL_CHECK_EVERY == 0:
+                await self._check_firewall()
 
     async def _check(self) -> None:
         """Notice failed updates, new interfaces and other programs' changes to the packet filter."""
@@ -321,14 +328,11 @@ class NodeNetwork:
             turned_off = "0" in map(firewall.forwarding().get, self._uplinks) and not self._warnings.get("forwarding")
             if self._failure or turned_off or host.uplinks() != self._uplinks:
                 self._invalidate()
-            try:
+            with contextlib.suppress(OSError):  # the next check tries again
                 if self._applied is not None and (generation := host.generation()) != self._generation:
-                    self._generation = generation
+                    self._generation, self._firewall_changed = generation, True
                     self._changed.set()  # another node on this machine may have new workloads
                     await self._check_table()
-                    await self._check_firewall()
-            except (OSError, ValueError) as error:
-                self._warn("firewall", f"cannot check the host's firewall: {error}")
 
     def _invalidate(self) -> None:
         """Make the next update write the table even if its text is the same."""
@@ -347,9 +351,18 @@ class NodeNetwork:
         self._listing = listing
 
     async def _check_firewall(self) -> None:
-        if self._settings.open_firewall:
-            await host.open_firewall(self._bridge.name)
-        chain = await host.blocking_chain(self._bridge.name)
+        if not self._firewall_changed:
+            return
+        self._firewall_changed = False
+        try:
+            async with self._lock:
+                if self._settings.open_firewall and not self._frozen:
+                    await host.open_firewall(self._bridge.name)
+            chain = await host.blocking_chain(self._bridge.name)
+        except (OSError, ValueError) as error:
+            self._firewall_changed = True
+            self._warn("firewall", f"cannot check or open the host's firewall: {error}")
+            return
         remedy = "accept the interfaces sk* in it" if self._settings.open_firewall else "set agent.open_firewall=true"
         problem = (
             f"the host's firewall drops forwarded traffic (chain {chain}; Docker does this), so workloads cannot reach "

@@ -106,6 +106,14 @@ def serve_internet(sockets: list[socket.socket]) -> None:
         threading.Thread(target=target, daemon=True).start()
 
 
+def test_default_job_resolves_names_and_calls_out(tmp_path: Path, sockets: list[socket.socket]) -> None:
+    with isolated_cluster(tmp_path, "--set=agent.labels=at=a1", agents=1, node_namespaces=False) as cluster:
+        serve_internet(sockets)
+        assert ask(cluster, "lookup", "a1", "db.test") == {"db.test": "internet"}
+        cluster.json("dev", "stop")
+        assert (shell("nft list ruleset"), firewall.forwarding()) == ("", {"lo": "0", "eth0": "0"})
+
+
 def test_workloads_connect_by_name_across_nodes(tmp_path: Path, sockets: list[socket.socket]) -> None:
     labels = [f"--set={node}:agent.labels=at={node}" for node in ("a1", "a2", "a3")]
     with isolated_cluster(tmp_path, *labels) as cluster:
