@@ -288,7 +288,9 @@ class Conformance(unittest.TestCase):
         with open(os.devnull, "rb+") as null:
             answer = self.client.ask("exec", [null.fileno()] * 3, allocation="d/image.0", epoch=1, argv=argv)
         assert answer["ok"], (answer, self.client.record("d/image.0"), Path(record["output"], "stderr").read_text())
-        assert self.client.exit_of("d/image.0")["reason"] == "oom"
+        ended = self.client.exit_of("d/image.0")
+        assert self.client.record("d/image.0")["oom_kills"] >= 1, ended
+        assert ended["reason"] == ("oom" if ended["status_known"] else "lost"), ended  # unknown only before Linux 6.15
         assert Path(record["output"], "stdout").read_text() == "up\n"
 
 
