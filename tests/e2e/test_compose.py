@@ -238,6 +238,11 @@ def test_replica_that_lost_its_volume_restarts_empty_and_catches_up(cluster: Com
     until(whole, 30.0)
 
 
+def test_extra_agent_enrols_with_the_join_token(cluster: ComposeCluster) -> None:
+    cluster.command(*cluster.compose, "up", "-d", "--no-deps", "--scale", "agent=1", "agent")
+    until(lambda: len(cluster.json("node", "ls")["nodes"]) == 5)
+
+
 def test_an_agent_killed_outright_leaves_no_cgroup_behind(cluster: ComposeCluster) -> None:
     """Last of all: its workloads run when it dies, and then everything goes down with others running."""
     node = cluster.json("job", "show", "ticker")["allocations"][0]["node"]
