@@ -81,7 +81,7 @@ def restore(
     """
     from scheduler.replication import restore as recovery
 
-    loaded = load_settings(config, settings, {"replica.id": id_, "replica.data_dir": directory})
+    loaded = _replica_settings(config, settings, id_, directory)
     owner = _owner(loaded)
     result = recovery.restore(file, Path(loaded.config.replica.data_dir), owner, SystemRng(), _wall_us())
     return _print_restored(owner, result, output)
@@ -115,7 +115,7 @@ def recover(
     """
     from scheduler.replication import restore as recovery
 
-    loaded = load_settings(config, settings, {"replica.id": id_, "replica.data_dir": directory})
+    loaded = _replica_settings(config, settings, id_, directory)
     owner = _owner(loaded)
     store, previous = recovery.open_survivor(Path(loaded.config.replica.data_dir), owner, SystemRng(), until_index)
     try:
@@ -142,6 +142,17 @@ async def _download_backup(client: Client, temporary: Path) -> None:
             file.write(chunk)
         file.flush()
         os.fsync(file.fileno())
+
+
+def _replica_settings(
+    config: Path | None, settings: tuple[str, ...], id_: str | None, directory: Path | None
+) -> LoadedConfig:
+    """Load the settings as `skerry replica` does, so that the cluster name may come from the certificate."""
+    from cluster.identity.principal import Role
+    from skerry.cli.tls import with_identity
+
+    named = {"replica.id": id_, "replica.data_dir": directory}
+    return with_identity(lambda: load_settings(config, settings, named), Role.REPLICA, None)
 
 
 def _owner(loaded: LoadedConfig) -> DirectoryOwner:
