@@ -338,7 +338,6 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
     workload = assignment.workload
     token = f"{generation}:{assignment.epoch}"
     launch = launch or Launch.of(assignment)
-    listening = [port.host_port for port in assignment.ports] if launch.spec.get("network") == "host" else []
     # The program's name appears in error messages, so it cannot refer to a secret.
     public = {name: value for name, value in launch.env.items() if name not in launch.secret_variables}
     task = {
@@ -364,7 +363,7 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         "network": workload.network,
         "mounts": [dataclasses.asdict(mount) for mount in launch.mounts],
         **({"confidential": True} if launch.secret_variables else {}),
-        "checks": encode_checks(workload, listening) if launch.container is workload.task else "",
+        "checks": encode_checks(workload) if launch.container is workload.task else "",
         **launch.spec,
     }
 

@@ -10,7 +10,6 @@ The thresholds follow Kubernetes. There are two additions:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final, Literal
@@ -57,19 +56,15 @@ class Checks(Struct, frozen=True, omit_defaults=True):
         return Health(started, started and "readiness" not in self.probes)
 
 
-def encode_checks(workload: Workload, listening: Sequence[int] = ()) -> str:
-    """Return the workload's `Checks` as JSON, or "" if there is nothing to do.
-
-    Args:
-        listening: The ports that the workload listens on, if they are not its container ports.
-    """
+def encode_checks(workload: Workload) -> str:
+    """Return the workload's `Checks` as JSON, or "" if there is nothing to do."""
     task = workload.task
     probes: dict[Kind, Probe | None] = {
         "startup": task.startup_probe,
         "readiness": task.readiness_probe,
         "liveness": task.liveness_probe,
     }
-    numbers = listening or workload.container_ports or [number for _, number in workload.ports]
+    numbers = workload.container_ports or [number for _, number in workload.ports]
     checks = Checks(
         probes={kind: probe for kind, probe in probes.items() if probe is not None},
         pre_stop=task.lifecycle.pre_stop if task.lifecycle else None,

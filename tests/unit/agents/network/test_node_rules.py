@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from agents.health.probes import decode_checks
 from agents.hooks import Launch, PrestartFailed
 from agents.network import host
 from agents.network.manager import NodeNetwork
@@ -56,13 +55,12 @@ def test_only_flows_to_removed_endpoints_are_stale() -> None:
 async def test_node_without_a_bridge_uses_host_ports_and_refuses_policies(tmp_path: Path) -> None:
     network = NodeNetwork(AgentSettings(node="a", directory=tmp_path, cluster="unit", replicas=(), token=""))
     await network.attach("nft is missing")
-    task = Task(command=("serve", "$(SKERRY_PORT_WEB_UI)", "$(SKERRY_HOST_PORT_53)"), shutdown_delay_seconds=1)
+    task = Task(command=("serve", "$(SKERRY_PORT_WEB_UI)", "$(SKERRY_HOST_PORT_53)"))
     workload = Workload("web", "n", "service", task, Limits(1, 1, 1), (("web-ui", 0), ("", 0)), "keep", "", (80, 53))
     launch = Launch.of(Assignment("n/web.0", 1, 1, workload, ports=PORTS))
     await network.prestart(launch)
     spec = spec_of(launch.assignment, launch=launch)
     assert (spec["network"], spec["task"]["command"]) == ("host", ["serve", "61000", "61001"])
-    assert decode_checks(spec["checks"]).ports["web-ui"] == 61000
     network.on_catalog(CatalogUpdate(0, 1, policies=(Policy("n/web", ()),)))
     with pytest.raises(PrestartFailed, match=r"cannot enforce ingress rules.*nft is missing"):
         await network.prestart(launch)
