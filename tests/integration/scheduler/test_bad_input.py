@@ -111,7 +111,7 @@ async def test_all_endpoints_except_health_and_openapi_need_the_token(shared: Re
     assert "/v1/jobs/{namespace}/{name}" in description["paths"]
     schemas = description["components"]["schemas"]
     assert schemas["SubmitRequest"]["properties"]["job"]["$ref"] == "#/components/schemas/JobSpec"
-    assert schemas["JobSpec"]["required"] == ["command", "name"]
+    assert schemas["JobSpec"]["required"] == ["name"]
 
 
 @pytest.mark.asyncio(loop_scope="module")
