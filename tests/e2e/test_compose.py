@@ -158,10 +158,11 @@ def test_chaos_scenario_passes_and_its_trace_is_downloaded(cluster: ComposeClust
     assert {row["ok"] for row in result["invariants"]} <= {True, None}
     addresses = ",".join(cluster.address(name) for name in ("n1", "n2", "n3"))
     token = cluster.command("docker", "exec", cluster.container("cli"), "cat", "/run/skerry/token").strip()
-    cluster.command("docker", "cp", f"{cluster.container('cli')}:/run/skerry/ca.pem", str(tmp_path))
+    ca_file = f"{tmp_path}-ca.pem"  # not among the trace files
+    cluster.command("docker", "cp", f"{cluster.container('cli')}:/run/skerry/ca.pem", ca_file)
     fetched = subprocess.run(
         [sys.executable, "-m", "skerry", "trace", "fetch", "--out", str(tmp_path), "-o", "json",
-         "--address", addresses, "--token", token, "--ca-file", str(tmp_path / "ca.pem")],
+         "--address", addresses, "--token", token, "--ca-file", ca_file],
         capture_output=True, text=True, timeout=COMMAND_S, env=cluster.environment,
     )  # fmt: skip
     assert fetched.returncode == 0, fetched.stderr
