@@ -1,26 +1,204 @@
-"""Bearer tokens: parsing, constant-time comparison and scope checks."""
+"""Authentication and authorisation of API requests: bearer tokens, scopes, permissions and namespace limits.
+
+Every route declares an `Access`. `Authorizer.admit` checks it against the `Caller`, ends the request if the token stops
+being valid, and reports the request to the audit log.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import hmac
+import re
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import asynccontextmanager
 from enum import StrEnum
+from typing import Protocol
+from urllib.parse import unquote
 
-from cluster.errors import Forbidden, Unauthorized
+from msgspec import Struct
+
+from cluster.errors import Forbidden, TokenEnded, Unauthorized
+from raft.errors import SkerryError
 
 TOKEN_CHARACTERS_MAX = 512
+RECHECK_S = 1.0
+"""How often the token of a request in progress is checked again."""
+AUDIT_TEXT_MAX = 300
 _SCHEME = "bearer "
+_SECRET_LIKE = re.compile(r"[0-9a-fA-F]{32,}")
+_WHOAMI_HINT = "`skerry token whoami` shows what this token allows"
 
 
 class Scope(StrEnum):
-    """An access level. Each scope includes those listed before it."""
+    """An access level. Each scope includes those listed before it. Only the bootstrap token has ADMIN."""
 
     PUBLIC = "public"
     READ = "read"
     SUBMIT = "submit"
     OPERATE = "operate"
+    ADMIN = "admin"
 
 
-_RANK = {Scope.PUBLIC: 0, Scope.READ: 1, Scope.SUBMIT: 2, Scope.OPERATE: 3}
+_RANK = {scope: rank for rank, scope in enumerate(Scope)}
+
+
+class Permission(StrEnum):
+    """A right that must be granted in addition to a scope."""
+
+    EXEC = "exec"
+    HOST_NETWORK = "host-network"
+    HOST_PATHS = "host-paths"
+    SECRETS = "secrets"
+
+
+class Reach(StrEnum):
+    """How a route treats a token that is limited to some namespaces."""
+
+    CLUSTER = "cluster"
+    """It refuses the token."""
+    PATH = "path"
+    """The token must include the ``{namespace}`` of the path."""
+    HANDLER = "handler"
+    """The handler checks the namespace in the body, or filters its response."""
+    ANY = "any"
+    """The route reveals and changes nothing in any namespace."""
+
+
+class Access(Struct, frozen=True):
+    """What a route requires of its caller.
+
+    Attributes:
+        audited: The route changes something or reveals secrets. The token is then confirmed with a quorum first, and
+            the request is recorded in the audit log.
+    """
+
+    scope: Scope
+    reach: Reach = Reach.CLUSTER
+    permissions: tuple[Permission, ...] = ()
+    audited: bool = False
+
+
+class Caller(Struct, frozen=True, kw_only=True):
+    """The holder of a token."""
+
+    id: str = ""
+    """The token's ID. It is empty for a configured token, which can neither expire nor be revoked."""
+    name: str = ""
+    scope: Scope = Scope.PUBLIC
+    namespaces: tuple[str, ...] = ()
+    """Empty for all namespaces."""
+    permissions: tuple[Permission, ...] = ()
+    expires_ms: int | None = None
+    """Unix time in milliseconds, or None for never."""
+
+    def sees(self, namespace: str) -> bool:
+        """Return whether the token includes a namespace."""
+        return not self.namespaces or namespace in self.namespaces
+
+    def require(self, access: Access, namespace: str = "") -> None:
+        """Raise Forbidden unless the token satisfies `access`. `namespace` is that of the path."""
+        if _RANK[self.scope] < _RANK[access.scope]:
+            needed = "the bootstrap token" if access.scope is Scope.ADMIN else f"scope {access.scope}"
+            raise Forbidden(f"this request needs {needed}, but the token has scope {self.scope}", hint=_WHOAMI_HINT)
+        if self.namespaces and access.reach is Reach.CLUSTER:
+            raise Forbidden("this request needs a token that is not limited to namespaces", hint=_WHOAMI_HINT)
+        if access.reach is Reach.PATH:
+            self.require_namespace(namespace)
+        for permission in access.permissions:
+            self.require_permission(permission, "this request")
+
+    def require_namespace(self, namespace: str) -> None:
+        """Raise Forbidden unless the token includes a namespace."""
+        if not self.sees(namespace):
+            raise Forbidden(
+                f"the token does not include namespace {namespace[:64]}",
+                hint=f"it is limited to {', '.join(self.namespaces)}",
+            )
+
+    def require_permission(self, permission: Permission, what: str) -> None:
+        """Raise Forbidden unless the token has a permission. `what` names the thing that needs it."""
+        if permission not in self.permissions:
+            raise Forbidden(
+                f"{what} needs the permission {permission}",
+                hint=f"use a token that was created with --allow {permission}",
+                permission=permission.value,
+            )
+
+    def excess_of(self, other: Caller) -> str:
+        """Name something that `other` may do and this token may not, or return "". Expiry is not compared."""
+        if _RANK[other.scope] > _RANK[self.scope]:
+            return f"scope {other.scope}"
+        if self.namespaces and not other.namespaces:
+            return "all namespaces"
+        excess = [f"namespace {each}" for each in other.namespaces if not self.sees(each)]
+        excess += [f"the permission {each}" for each in other.permissions if each not in self.permissions]
+        return ", ".join(excess)
+
+    def limit_expiry(self, expires_ms: int) -> int:
+        """Return `expires_ms`, or this token's expiry if that is earlier."""
+        return min(expires_ms, self.expires_ms or expires_ms)
+
+
+ANONYMOUS = Caller()
+
+
+class AuditRecord(Struct, kw_only=True, omit_defaults=True):
+    """One line of the audit log. It never holds a token, a request body or a query."""
+
+    time_ms: int = 0
+    """Unix time in milliseconds, by the replica's clock."""
+    replica: str = ""
+    caller: str = ""
+    """The token's name, or "" if the caller is not known."""
+    token: str = ""
+    """The token's ID."""
+    address: str = ""
+    """The caller's IP address."""
+    action: str = ""
+    """The method and path."""
+    target: str = ""
+    """What the request was about, if the path does not say."""
+    result: str = ""
+    """``ok``, ``started`` (a download or session), ``interrupted`` or an error code."""
+    refused: bool = False
+    count: int = 1
+    """How many requests this line stands for."""
+
+
+class Admission(Struct):
+    """An authorised request. The handler may set `target` for the audit log."""
+
+    caller: Caller = ANONYMOUS
+    target: str = ""
+
+
+class Origin(Protocol):
+    """The part of an HTTP or upgrade request that identifies its sender."""
+
+    @property
+    def remote(self) -> str | None:
+        """The client's IP address."""
+        ...
+
+    def header(self, name: str) -> str:
+        """Return a header, or "" if it is absent."""
+        ...
+
+
+class IssuedTokens(Protocol):
+    """The tokens that were created through the API."""
+
+    async def find(self, token: str) -> Caller | None:
+        """Return the holder of a token, even if it has expired. Raises SkerryError if that cannot be decided now."""
+        ...
+
+    def check(self, caller: Caller) -> None:
+        """Raise Unauthorized if the token has expired or, as far as this replica knows, was revoked."""
+        ...
+
+    async def catch_up(self) -> None:
+        """Wait until every earlier revocation is known. Raises SkerryError without a quorum."""
+        ...
 
 
 def tokens_equal(given: str, expected: str) -> bool:
@@ -37,33 +215,126 @@ def bearer(authorization: str) -> str | None:
     return token
 
 
-class Authorizer:
-    """Maps API tokens to scopes and authorizes requests.
+def redact(text: str, tokens: Iterable[str] = ()) -> str:
+    """Shorten text for the audit log, and remove what looks like a token that was pasted in the wrong place."""
+    for token in tokens:
+        text = text.replace(token, "[redacted]")
+    return _SECRET_LIKE.sub("[redacted]", text)[:AUDIT_TEXT_MAX]
 
-    A cluster currently has a single token, with scope OPERATE.
+
+class Authorizer:
+    """Admits or refuses API requests.
+
+    Args:
+        configured: The scope of each configured token. They have every permission in every namespace.
+        issued: The tokens that were created through the API.
+        audit: Receives every refusal and every audited request.
     """
 
-    def __init__(self, tokens: dict[str, Scope]) -> None:
-        assert all(tokens), "tokens must not be empty"
-        self._tokens = [(token.encode(errors="replace"), scope) for token, scope in tokens.items()]
+    def __init__(
+        self,
+        configured: dict[str, Scope],
+        issued: IssuedTokens | None = None,
+        audit: Callable[[AuditRecord], None] | None = None,
+    ) -> None:
+        assert all(configured), "tokens must not be empty"
+        self._configured = {
+            token: Caller(name="bootstrap", scope=scope, permissions=tuple(Permission))
+            for token, scope in configured.items()
+        }
+        self._issued = issued
+        self._audit = audit
 
-    def check(self, authorization: str, needed: Scope) -> Scope:
-        """Return the caller's scope; raises Unauthorized or Forbidden.
+    @asynccontextmanager
+    async def admit(
+        self, origin: Origin, action: str, access: Access, namespace: str = "", *, lasting: bool = False
+    ) -> AsyncIterator[Admission]:
+        """Authorise a request, and cancel the block that serves it if its token expires or is revoked.
 
-        The token is compared with every known token, so that timing reveals nothing.
+        Args:
+            action: The method and path, for the audit log.
+            namespace: The namespace in the path, for `Reach.PATH`.
+            lasting: Also record the start of an audited request, because it may take long.
+
+        Raises:
+            Unauthorized, Forbidden: The request is refused, possibly after the block has begun.
+            SkerryError: The token could not be confirmed.
         """
-        if needed is Scope.PUBLIC:
-            return Scope.PUBLIC
-        given = bearer(authorization)
-        found, offered = None, (given or "").encode(errors="replace")
-        for token, scope in self._tokens:
-            if hmac.compare_digest(offered, token):
-                found = scope
+        admission, result, refused = Admission(), "interrupted", False
+        try:
+            if access.scope is not Scope.PUBLIC:
+                admission.caller = await self._identify(origin.header("Authorization"))
+            caller, issued = admission.caller, self._issued if admission.caller.id else None
+            if issued is not None:
+                issued.check(caller)
+            caller.require(access, namespace)
+            if issued is not None and access.audited:
+                await issued.catch_up()
+                issued.check(caller)
+            if lasting and access.audited:
+                self._record(origin, action, admission, "started", refused=False)
+            if issued is None:
+                yield admission
+            else:
+                async with _while_valid(issued, caller, access):
+                    yield admission
+            result = "ok"
+        except SkerryError as error:
+            result, refused = error.code, isinstance(error, Unauthorized | Forbidden)
+            raise
+        finally:
+            if refused or (access.audited and admission.caller is not ANONYMOUS):
+                self._record(origin, action, admission, result, refused=refused)
+
+    async def _identify(self, authorization: str) -> Caller:
+        given, found = bearer(authorization), None
+        for token, caller in self._configured.items():
+            if tokens_equal(given or "", token):
+                found = caller
+        if found is None and given is not None and self._issued is not None:
+            found = await self._issued.find(given)
         if found is None:
             raise Unauthorized(
-                "this request needs a token" if given is None else "the token is not valid",
+                "this request needs a token" if given is None else "the token is unknown, revoked or expired",
                 hint="send Authorization: Bearer TOKEN (SKERRY_TOKEN or --token on the command line)",
             )
-        if _RANK[found] < _RANK[needed]:
-            raise Forbidden(f"this request needs scope {needed}, but the token has {found}", hint="use another token")
         return found
+
+    def _record(self, origin: Origin, action: str, admission: Admission, result: str, *, refused: bool) -> None:
+        if self._audit is not None:
+            caller, action = admission.caller, redact(unquote(action), self._configured)
+            record = AuditRecord(
+                caller=caller.name, token=caller.id, address=origin.remote or "", action=action,
+                target=redact(admission.target, self._configured), result=result, refused=refused,
+            )  # fmt: skip
+            self._audit(record)
+
+
+@asynccontextmanager
+async def _while_valid(issued: IssuedTokens, caller: Caller, access: Access) -> AsyncIterator[None]:
+    """Cancel the block and raise Unauthorized when the token stops being valid."""
+    loop = asyncio.get_running_loop()
+    ended: Unauthorized | None = None
+
+    def recheck() -> None:
+        nonlocal ended, timer
+        try:
+            issued.check(caller)
+        except Unauthorized as error:
+            ended = error
+            deadline.reschedule(loop.time())
+        else:
+            timer = loop.call_later(RECHECK_S, recheck)
+
+    timer = loop.call_later(RECHECK_S, recheck)
+    try:
+        async with asyncio.timeout(None) as deadline:
+            yield
+    except TimeoutError:
+        if ended is None:
+            raise
+        raise (TokenEnded(ended.message, hint=ended.hint) if access.audited else ended) from None
+    finally:
+        timer.cancel()
+    if not access.audited:
+        issued.check(caller)  # the handler's read barrier may have brought a revocation

@@ -60,13 +60,19 @@ class PeerError(SkerryError):
 
 
 class Unauthorized(SkerryError):
-    """The token is missing or unknown."""
+    """The token is missing, unknown, revoked or expired."""
 
     code = "unauthorized"
 
 
+class TokenEnded(Unauthorized):
+    """The token expired or was revoked during a request, which may already have had its effect."""
+
+    outcome = "unknown"
+
+
 class Forbidden(SkerryError):
-    """The token is valid but lacks the required scope."""
+    """The token is valid but lacks the required scope, namespace or permission."""
 
     code = "forbidden"
 

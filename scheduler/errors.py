@@ -147,6 +147,12 @@ class NotReady(SkerryError):
     retryable = True
 
 
+class TokenNotFound(SkerryError):
+    """There is no API token with this ID, or it allows more than the caller's."""
+
+    code = "no-such-token"
+
+
 class TraceNotFound(SkerryError):
     """No trace file has this name."""
 

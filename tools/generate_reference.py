@@ -25,6 +25,7 @@ from chaos.checkers import CHECKERS
 from chaos.faults.parameters import PARAMETERS
 from chaos.faults.registry import BACKENDS, FAULTS
 from chaos.scenario.schema import ClusterSize, builtin_scenarios
+from cluster.auth import Access, Scope
 from cluster.config.settings import Config, all_keys
 from cluster.http.problems import STATUSES, Problem
 from cluster.telemetry.metrics import Metrics
@@ -205,6 +206,11 @@ def api_page() -> Iterator[str]:
         names = (f"**`{each.encode_name}`**" if each.required else f"`{each.encode_name}`" for each in fields)
         return f" {label}: {', '.join(names)}." if fields else ""
 
+    def needs(access: Access) -> str:
+        if access.scope is Scope.PUBLIC:
+            return "no token"
+        return f"{' + '.join((access.scope, *access.permissions))}; `{access.reach}`{'; audited' * access.audited}"
+
     yield "# HTTP API"
     yield (
         "Every replica serves the API and forwards writes to the leader. Send the API token as\n"
@@ -214,10 +220,15 @@ def api_page() -> Iterator[str]:
     yield "## Routes"
     rows = []
     for route in routes(MagicMock(), MagicMock(), Metrics(), MagicMock()):
-        public = " Needs no token." if route.scope.name == "PUBLIC" else ""
-        details = public + parameters("Query", route.query) + parameters("Body", route.body)
-        rows.append((f"`{route.method} {route.path}`", prose(route.summary) + details))
-    yield table(("Route", "Description"), rows)
+        details = parameters("Query", route.query) + parameters("Body", route.body)
+        rows.append((f"`{route.method} {route.path}`", needs(route.access), prose(route.summary) + details))
+    yield (
+        "*Needs* is the lowest scope, further permissions, and what the route does with a token that is limited to\n"
+        "namespaces: `cluster` refuses it, `path` checks the namespace in the path, `handler` checks the body or filters\n"
+        "the response, and `any` ignores the limit. A route that changes or enters a job also needs the\n"
+        "[permissions that the job uses](../guides/security.md#permissions)."
+    )
+    yield table(("Route", "Needs", "Description"), rows)
     yield "## Error responses"
     yield (
         "An error is an [RFC 9457](https://www.rfc-editor.org/rfc/rfc9457) problem document with the following fields\n"

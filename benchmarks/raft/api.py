@@ -11,7 +11,7 @@ from functools import cache
 from msgspec import Struct
 
 from benchmarks.raft.kv import Values, write
-from cluster.auth import Authorizer, Scope
+from cluster.auth import Access, Authorizer, Scope
 from cluster.errors import NotFound
 from cluster.http.server import Api, Call, Route
 from cluster.http.streams import StreamServer, stream_handler
@@ -42,10 +42,19 @@ class BenchApi:
         self._values = values
         path = f"{PREFIX}{{key}}"
         seconds = cache(Metrics().histogram("api_seconds", "API calls", ("method", "path", "status")).labels)
+        access = Access(Scope.OPERATE)
         self.http = Api(
             [
-                Route(method="PUT", path=path, handler=self._put, summary="Write.", body=Value, returns=Written),
-                Route(method="GET", path=path, handler=self._get, summary="Read.", returns=Value),
+                Route(
+                    method="PUT",
+                    path=path,
+                    handler=self._put,
+                    summary="Write.",
+                    access=access,
+                    body=Value,
+                    returns=Written,
+                ),
+                Route(method="GET", path=path, handler=self._get, summary="Read.", access=access, returns=Value),
             ],
             title="values",
             version="1",

@@ -71,7 +71,7 @@ def replica_config(profile: Profile, name: str) -> Config:
             digest_every=DIGEST_EVERY,
         ),
         lease=LeaseSection(duration_ms=lease.duration_ms, drift_ppm=lease.drift_ppm, fence_margin_ms=lease.delta_ms),
-        security=SecuritySection(link_token=LINK_TOKEN, api_token=API_TOKEN),
+        security=SecuritySection(link_token=LINK_TOKEN, api_token=API_TOKEN, audit_bytes_max=0),
         trace=TraceSection(dir=TRACE, heartbeat_sample=HEARTBEAT_SAMPLE),
         links=LinksSection(ping_ms=PING_MS),
     )

@@ -292,6 +292,9 @@ class SecuritySection(_Section, frozen=True):
     secrets_key_file: Annotated[
         str, Meta(description="file with the replicas' keys for secrets; default: `secrets-key` in tls_dir")
     ] = ""
+    audit_bytes_max: Annotated[
+        int, Meta(ge=0, le=1 << 30, description="size of the audit log in a replica's data directory; 0 = off")
+    ] = 128 << 20
 
     def __repr__(self) -> str:
         return "SecuritySection(***)"

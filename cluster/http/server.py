@@ -19,7 +19,7 @@ import msgspec
 import structlog
 from msgspec import Struct
 
-from cluster.auth import Authorizer, Scope
+from cluster.auth import Access, Admission, Authorizer, Caller, Scope
 from cluster.errors import (
     BadRequest,
     BodyTooLarge,
@@ -33,7 +33,7 @@ from cluster.errors import (
 )
 from cluster.http.problems import PROBLEM_TYPE, STATUSES, Problem, problem_of, problem_response
 from cluster.net.interfaces import Request, Response
-from raft.errors import SkerryError
+from raft.errors import NoQuorum, SkerryError
 
 JSON = "application/json"
 _PATHS_HINT = "GET /openapi.json lists the API's paths"
@@ -118,14 +118,19 @@ class Call(Struct):
         path: The percent-decoded path parameters.
         body: An instance of the route's `body` type, or None.
         query: An instance of the route's `query` type, or None.
-        scope: The scope of the caller's token.
+        admission: The caller, and what the audit log records.
     """
 
     request: Request
     path: dict[str, str]
     body: Any
     query: Any
-    scope: Scope
+    admission: Admission
+
+    @property
+    def caller(self) -> Caller:
+        """The holder of the request's token."""
+        return self.admission.caller
 
 
 Handler = Callable[[Call], Awaitable[Any]]
@@ -137,12 +142,12 @@ class Route(Struct, frozen=True, kw_only=True):
     Attributes:
         path: A template such as ``/v1/jobs/{namespace}/{name}``.
         summary: One line for the OpenAPI document.
+        access: What the caller's token must allow.
         body: The msgspec type of the JSON body; None if no body is read.
         schemas: Returns extra OpenAPI components that `body` refers to.
         query: A struct of scalar query parameters; None allows no parameters.
         returns: The msgspec type of the response; None if `media` is not JSON.
         errors: Errors to list in the OpenAPI document.
-        scope: The required token scope; PUBLIC needs no token.
         status: The HTTP status on success.
         media: The content type of a bytes, text or streamed response.
         stream: The response is streamed, and counts against `streams_max` instead of `requests_max`.
@@ -153,12 +158,12 @@ class Route(Struct, frozen=True, kw_only=True):
     path: str
     handler: Handler
     summary: str
+    access: Access
     body: Any = None
     schemas: Callable[[], dict[str, Any]] | None = None
     query: type[Struct] | None = None
     returns: Any = None
     errors: tuple[type[SkerryError], ...] = ()
-    scope: Scope = Scope.READ
     status: int = 200
     media: str = JSON
     stream: bool = False
@@ -205,7 +210,7 @@ class Api:
             path="/openapi.json",
             handler=self._openapi,
             summary="Get this OpenAPI document.",
-            scope=Scope.PUBLIC,
+            access=Access(Scope.PUBLIC),
         )
         self._router: Router[CompiledRoute] = Router()
         for route in (*routes, openapi_route):
@@ -231,19 +236,11 @@ class Api:
         try:
             compiled, parameters = _select_route(request, found)
             route = compiled.route
-            scope = self.authorizer.check(request.header("Authorization"), route.scope)
-            self._acquire_slot(route.stream)
-            try:
-                query, body = _query(request, route.query), None
-                if compiled.decoder is not None:
-                    data = self._buffered_body(route, request)
-                    body = _decode(
-                        compiled.decoder, data if data is not None else await self._read_body(route, request)
-                    )
-                result = await route.handler(Call(request, parameters, body, query, scope))
-                return None if route.stream else _encode_response(route, result)
-            finally:
-                self._release_slot(route.stream)
+            action, namespace = f"{request.method} {request.path}", parameters.get("namespace", "")
+            async with self.authorizer.admit(
+                request, action, route.access, namespace, lasting=route.stream
+            ) as admitted:
+                return await self._serve(compiled, request, parameters, admitted)
         except SkerryError as error:
             headers = (
                 {"Allow": ",".join(sorted(found.by_method))} if found and isinstance(error, MethodNotAllowed) else None
@@ -258,6 +255,22 @@ class Api:
                 hint="see its log; the change may have taken effect, so retry with the same request id",
             )
             return problem_response(msgspec.structs.replace(self._problem(failure), outcome="unknown"))
+
+    async def _serve(
+        self, compiled: CompiledRoute, request: Request, parameters: dict[str, str], admission: Admission
+    ) -> Response | None:
+        """Decode an authorised request and call its handler."""
+        route = compiled.route
+        self._acquire_slot(route.stream)
+        try:
+            query, body = _query(request, route.query), None
+            if compiled.decoder is not None:
+                data = self._buffered_body(route, request)
+                body = _decode(compiled.decoder, data if data is not None else await self._read_body(route, request))
+            result = await route.handler(Call(request, parameters, body, query, admission))
+            return None if route.stream else _encode_response(route, result)
+        finally:
+            self._release_slot(route.stream)
 
     def _acquire_slot(self, stream: bool) -> None:
         """Take a request or stream slot; raises TooManyRequests."""
@@ -431,7 +444,7 @@ def _operation(route: Route, schemas: Mapping[int, Any], statuses: Mapping[str, 
         "parameters": _path_parameters(route) + _query_parameters(route, schemas),
         "responses": _responses(route, schemas, statuses),
     }
-    if route.scope is Scope.PUBLIC:
+    if route.access.scope is Scope.PUBLIC:
         operation["security"] = []
     if route.body is not None:
         content = {"application/json": {"schema": schemas[id(route.body)]}}
@@ -482,8 +495,8 @@ def _responses(route: Route, schemas: Mapping[int, Any], statuses: Mapping[str, 
 def _errors(route: Route) -> list[type[SkerryError]]:
     """Return the route's declared errors plus those that the server itself can raise."""
     errors: list[type[SkerryError]] = [*route.errors, BadRequest, SkerryError, TooManyRequests]
-    if route.scope is not Scope.PUBLIC:
-        errors += [Unauthorized, Forbidden]
+    if route.access.scope is not Scope.PUBLIC:
+        errors += [Unauthorized, Forbidden, NoQuorum]  # a new token is looked up with a read barrier
     if route.body is not None:
         errors += [BodyTooLarge, UnsupportedMediaType, RequestTimeout]
     if _PARAMETER.search(route.path):

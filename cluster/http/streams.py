@@ -14,7 +14,7 @@ from urllib.parse import parse_qsl
 import structlog
 from msgspec import Struct
 
-from cluster.auth import Authorizer, Scope
+from cluster.auth import Access, Authorizer, Reach, Scope
 from cluster.errors import BadRequest, TooManyRequests
 from cluster.http.problems import STATUSES, problem_of, problem_response
 from cluster.http.stream_protocol import (
@@ -43,6 +43,8 @@ from raft.errors import ProtocolViolation, SkerryError
 CLOSE_S = 0.2
 BURST_S = 0.1
 """How far a client may burst ahead of its rate limit."""
+STREAM_ACCESS = Access(Scope.READ, Reach.ANY)
+"""Opening a stream needs any valid token. Each request on it is authorised like a plain HTTP request."""
 _TARGET_BYTES = 16 << 10
 
 
@@ -65,13 +67,20 @@ class Stream:
     """One client's stream.
 
     Attributes:
-        authorization: The client's Authorization header, which each route checks for its own scope.
+        authorization: The client's Authorization header, which each route checks.
+        remote: The client's address.
     """
 
     def __init__(
-        self, channel: Channel, authorization: str, limits: StreamLimits, serve: Serve, leader: Callable[[], str | None]
+        self,
+        channel: Channel,
+        upgrade: UpgradeRequest,
+        limits: StreamLimits,
+        serve: Serve,
+        leader: Callable[[], str | None],
     ) -> None:
-        self.authorization = authorization
+        self.authorization = upgrade.header("Authorization")
+        self.remote = upgrade.remote
         self._channel = channel
         self._limits = limits
         self._serve = serve
@@ -212,24 +221,29 @@ class StreamServer:
             stream.cut()
 
     async def handle(self, upgrade: UpgradeRequest) -> Response | None:
-        """Authenticate an upgrade request, then serve the stream until it closes."""
-        limits, authorization = self._limits, upgrade.header("Authorization")
+        """Authenticate an upgrade request, then serve the stream until it closes or its token stops being valid."""
+        limits, channel = self._limits, None
         try:
-            self._authorizer.check(authorization, Scope.READ)
-            if len(self._open) >= limits.streams_max:
-                raise TooManyRequests("too many open streams", hint="close some, or use another replica")
-            channel = await upgrade.accept(
-                frame_bytes_max=limits.body_bytes_max + FRAME_BYTES + _TARGET_BYTES, close_s=CLOSE_S
-            )
+            async with self._authorizer.admit(upgrade, f"GET {STREAM_PATH}", STREAM_ACCESS):
+                if len(self._open) >= limits.streams_max:
+                    raise TooManyRequests("too many open streams", hint="close some, or use another replica")
+                channel = await upgrade.accept(
+                    frame_bytes_max=limits.body_bytes_max + FRAME_BYTES + _TARGET_BYTES, close_s=CLOSE_S
+                )
+                await self._run(channel, upgrade)
         except NotAnUpgrade:
             return self._rejection(
                 BadRequest("a stream begins with a WebSocket upgrade", hint="see docs/guides/client.md")
             )
         except SkerryError as error:
-            return self._rejection(error)
+            return self._rejection(error) if channel is None else None
         except ConnectionError:  # the client disconnected
             return Response(400)
-        stream = Stream(channel, authorization, limits, self._serve, self._leader)
+        return None
+
+    async def _run(self, channel: Channel, upgrade: UpgradeRequest) -> None:
+        limits = self._limits
+        stream = Stream(channel, upgrade, limits, self._serve, self._leader)
         self._open[stream] = None
         try:
             leader = self._leader() or ""
@@ -244,7 +258,6 @@ class StreamServer:
         finally:
             del self._open[stream]
             await channel.hang_up()
-        return None
 
     def _rejection(self, error: SkerryError) -> Response:
         return problem_response(problem_of(error, self._leader(), self._statuses))
@@ -258,6 +271,7 @@ class BufferedRequest:
 
     def __init__(self, method: str, target: str, headers: Mapping[str, str], body: bytes) -> None:
         self.method = method
+        self.remote: str | None = None
         self.path, _, self._query = target.partition("?")
         self._headers = headers
         self._body = body
@@ -288,9 +302,10 @@ class BufferedRequest:
 class StreamRequestAdapter(BufferedRequest):
     """Adapts a `StreamRequest` to `Request`."""
 
-    def __init__(self, stream_request: StreamRequest, authorization: str) -> None:
-        headers = {"authorization": authorization, "content-type": "application/json"}
+    def __init__(self, stream_request: StreamRequest, stream: Stream) -> None:
+        headers = {"authorization": stream.authorization, "content-type": "application/json"}
         super().__init__(stream_request.method, stream_request.target, headers, stream_request.body)
+        self.remote = stream.remote
 
     async def begin(self, *, media: str, headers: Mapping[str, str], length: int | None = None) -> BodyWriter:
         """Raise BadRequest: an endless response would hold its credit forever."""
@@ -313,6 +328,6 @@ def stream_handler(api: Application) -> Serve:
         stream.respond(call_id, response.status, response.body)
 
     def serve(stream: Stream, stream_request: StreamRequest) -> None:
-        stream.start(handle(stream, stream_request.id, StreamRequestAdapter(stream_request, stream.authorization)))
+        stream.start(handle(stream, stream_request.id, StreamRequestAdapter(stream_request, stream)))
 
     return serve

@@ -127,6 +127,11 @@ class Request(Protocol):
         ...
 
     @property
+    def remote(self) -> str | None:
+        """The client's address, for logs."""
+        ...
+
+    @property
     def length(self) -> int | None:
         """The Content-Length, if given."""
         ...

@@ -89,6 +89,11 @@ class SocketRequest:
         return list(self._request.query.items()) if self._request.rel_url.raw_query_string else ()
 
     @property
+    def remote(self) -> str | None:
+        """The client's IP address."""
+        return self._request.remote
+
+    @property
     def length(self) -> int | None:
         """The Content-Length, if given."""
         return self._request.content_length

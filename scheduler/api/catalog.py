@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
+from cluster.auth import Permission
 from cluster.errors import BadRequest
 from cluster.http.server import Call
 from scheduler.api.services import ReadQuery, Services
@@ -44,7 +45,7 @@ class CatalogHandlers:
         await self._services.read_barrier(call.query)
         feed = self._services.catalog
         feed.refresh()
-        listed = [each for _, each in sorted(feed.catalog.services.items())]
+        listed = [each for _, each in sorted(feed.catalog.services.items()) if call.caller.sees(each.namespace)]
         summaries = [feed.summary(each) for each in listed if call.query.namespace in ("", each.namespace)]
         return {"v": 1, "index": self._services.state.index, "services": summaries}
 
@@ -66,6 +67,8 @@ class CatalogHandlers:
                 f"the body describes {spec.namespace}/{spec.name}, but the path names {job_id(*_path(call))}",
                 hint="use the same namespace and name in both",
             )
+        if spec.node_ports():
+            call.caller.require_permission(Permission.HOST_NETWORK, "a nodePort")
         return {"v": 1, "service": job_id(*_path(call)), **await self._services.write(PutService(spec))}
 
     async def remove(self, call: Call) -> dict[str, Any]:

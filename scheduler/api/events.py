@@ -2,7 +2,8 @@
 
 Each line has a kind ``k`` and an ``index``. Four kinds describe the stream itself: ``heartbeat`` (idle), ``gap``
 (earlier changes are no longer available), ``dropped`` (the client was too slow) and ``end`` (the replica is stopping).
-A client resumes by passing the last index it saw as ``?since=``.
+A client resumes by passing the last index it saw as ``?since=``. A token that is limited to namespaces gets only
+the changes of their jobs, allocations, services and volumes.
 """
 
 from __future__ import annotations
@@ -10,11 +11,14 @@ from __future__ import annotations
 import asyncio
 from typing import Annotated, Any
 
+import msgspec
 from msgspec import Meta, Struct
 
+from cluster.auth import ANONYMOUS, Caller
 from cluster.http.server import Call
 from cluster.net.interfaces import BodyWriter
 from raft.errors import Overloaded
+from scheduler.api.access import hide_others
 from scheduler.api.services import Services
 from scheduler.replication.events import encode_lines
 
@@ -25,6 +29,7 @@ SEND_TIMEOUT_S = 10.0
 LINES_MAX = 256
 NDJSON = "application/x-ndjson"
 INDEX_MAX = 1 << 62
+_SUBJECT_KEYS = ("alloc", "allocation", "job", "service", "volume")
 
 
 class EventsQuery(Struct, frozen=True):
@@ -59,15 +64,16 @@ class EventStreamHandler:
         self._open_streams += 1
         try:
             stream = await call.request.begin(media=NDJSON, headers={"Cache-Control": "no-store"})
-            await self._follow(stream, query.since)
+            await self._follow(stream, query.since, call.caller)
             await asyncio.wait_for(stream.end(), self._write_s)
         except (ConnectionError, TimeoutError):
             call.request.abort()  # the client disconnected or stopped reading
         finally:
             self._open_streams -= 1
 
-    async def _follow(self, stream: BodyWriter, since: int) -> None:
-        broker = self._services.event_broker
+    async def _follow(self, stream: BodyWriter, since: int, caller: Caller = ANONYMOUS) -> None:
+        broker, clock = self._services.event_broker, asyncio.get_running_loop().time
+        written_s = clock()
         position = min(since, broker.last_index)
         if since > broker.last_index:
             await self._write_control(stream, "gap", broker.last_index, why="ahead of this replica")
@@ -81,7 +87,10 @@ class EventStreamHandler:
                 return
             position, count, data = broker.after(position, LINES_MAX)
             if count:
-                await self._write(stream, data)
+                data = self._visible(caller, data) if caller.namespaces else data
+                if data or clock() >= written_s + self._heartbeat_s:
+                    await self._write(stream, data or encode_lines([(position, ("heartbeat", {}))]))
+                    written_s = clock()
                 if count >= LINES_MAX:
                     await asyncio.sleep(0)  # writes may not yield, and the backlog may be long
                 continue
@@ -89,6 +98,15 @@ class EventStreamHandler:
             if not await broker.wait(position, self._heartbeat_s):
                 await self._write_control(stream, "heartbeat", position)
         await self._write_control(stream, "end", position, why="the replica stops")
+
+    def _visible(self, caller: Caller, lines: bytes) -> bytes:
+        """Keep the lines about the caller's namespaces."""
+        kept = []
+        for event in map(msgspec.json.decode, lines.splitlines()):
+            subject = next((event[key] for key in _SUBJECT_KEYS if isinstance(event.get(key), str)), "")
+            if "/" in subject and caller.sees(subject.partition("/")[0]):
+                kept.append(hide_others(caller, self._services.state.store, event, prose=True))
+        return b"".join(msgspec.json.encode(event) + b"\n" for event in kept)
 
     async def _write_control(self, stream: BodyWriter, kind: str, index: int, **fields: Any) -> None:
         await self._write(stream, encode_lines([(index, (kind, fields))]))

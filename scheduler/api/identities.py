@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
+from cluster.auth import Access, Scope
 from cluster.config.settings import Id, Pool
 from cluster.errors import BadRequest, NotFound
 from cluster.http.server import Call
@@ -42,12 +43,16 @@ class IdentityHandlers:
     async def create(self, call: Call) -> dict[str, Any]:
         """Create a join token. Only this response contains it."""
         body: CreateJoinTokenRequest = call.body
+        if body.role == "replica":  # a replica receives the bootstrap token and the key for secrets
+            call.caller.require(Access(Scope.ADMIN))
         self._require_tls()
         if body.pools and body.role != "node":
             raise BadRequest("only nodes belong to pools", hint="leave out the pools")
         secret, now_ms = secrets.token_hex(16), self._services.wall_ms()
         digest = hashlib.sha256(secret.encode()).hexdigest()
-        token = JoinToken(digest, body.role, body.name, body.pools, body.uses, now_ms + body.ttl_s * 1000)
+        expires_ms = call.caller.limit_expiry(now_ms + body.ttl_s * 1000)
+        token = JoinToken(digest, body.role, body.name, body.pools, body.uses, expires_ms)
+        call.admission.target = f"{token.role} ({token.id})"
         await self._commit(CreateJoinToken(token, now_ms))
         return {"v": 1, "token": join_token(self._services.ca_pem, secret), **_describe(token)}
 
@@ -64,6 +69,7 @@ class IdentityHandlers:
     async def revoke_certificate(self, call: Call) -> dict[str, Any]:
         """Revoke a certificate, which disconnects its holder."""
         role, name, services = call.body.role, call.body.name, self._services
+        call.admission.target = f"{role} {name}"
         self._require_tls()
         await services.proposer.barrier(timeout_s=READ_S)
         store = services.state.store

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from cluster.http.server import Call
 from raft.errors import SkerryError
+from scheduler.api.access import HIDDEN, admitted_job, check_workload, hide_others
 from scheduler.api.profiles import check_profile
 from scheduler.api.secrets import missing_objects
 from scheduler.api.services import WRITE_S, ReadQuery, Services, encode_in_chunks
@@ -116,7 +117,7 @@ class JobHandlers:
     async def submit(self, call: Call) -> JobWriteResponse:
         """Create or replace a job."""
         body: SubmitRequest = call.body
-        job = resolve_object(body.job)
+        job = self._admit(call)
         check_fires(job.cron, self._services.wall_ms())
         check_profile(job, self._services.state.profiles)
         name = job_id(job.workload.namespace, job.workload.job)
@@ -134,7 +135,7 @@ class JobHandlers:
     async def plan(self, call: Call) -> dict[str, Any]:
         """Report what submitting a job would do, without changing anything."""
         services = self._services
-        job = resolve_object(call.body.job)
+        job = self._admit(call)
         check_fires(job.cron, services.wall_ms())
         check_profile(job, services.state.profiles)
         command = SubmitJob(job, "plan", ANY_VERSION, services.wall_ms())
@@ -142,7 +143,19 @@ class JobHandlers:
         disconnected = await services.disconnected_nodes()
         frozen = services.state.freeze()
         response = await asyncio.to_thread(dry_run, frozen, command, disconnected, services.state.profiles)
+        if "stops" in response:  # victims of preemption may be in any namespace
+            response["stops"] = [
+                stop if call.caller.sees(stop["allocation"].partition("/")[0]) else stop | {"allocation": HIDDEN}
+                for stop in response["stops"]
+            ]
+        response = hide_others(call.caller, services.state.store, response)
         return {"v": 1, "index": frozen.index, **response, "warnings": await missing_objects(services, job.workload)}
+
+    def _admit(self, call: Call) -> ResolvedJob:
+        """Resolve the job in the body, and check that the caller may run it."""
+        job = resolve_object(call.body.job)
+        call.admission.target = job_id(job.workload.namespace, job.workload.job)
+        return admitted_job(call.caller, self._services.state.store, job)
 
     async def stop(self, call: Call) -> JobWriteResponse:
         """Stop every allocation of a job."""
@@ -174,6 +187,7 @@ class JobHandlers:
             response = JobWriteResponse(1, key, done.version, done.index, state.job_state(key) or "", done.outcome)
         elif (earlier := state.revision(key, body.version)) is not None:
             spec = earlier
+            check_workload(call.caller, spec.workload)
             command = SubmitJob(spec, body.request_id, job.version, self._services.wall_ms())
             proposal = self._services.proposer.propose(command, timeout_s=WRITE_S)
             response = await self._traced_write("submit", key, body.request_id, proposal)
@@ -200,6 +214,8 @@ class JobHandlers:
         await self._services.read_barrier(query)
         index = self._services.state.index
         found = self._services.state.jobs(query.namespace)
+        if call.caller.namespaces:
+            found = (job for job in found if call.caller.sees(job["job"].partition("/")[0]))
         return {
             "v": 1,
             "index": index,
@@ -252,7 +268,7 @@ class JobHandlers:
             head |= job_summary(state.store, job)
         if found["counts"]["placed"] and _may_take_long(job.spec.workload.task):
             head["progress"] = await self._progress(key)
-        return {**head, "allocations": msgspec.Raw(allocations)}
+        return {**hide_others(call.caller, state.store, head), "allocations": msgspec.Raw(allocations)}
 
     async def _progress(self, key: str) -> dict[str, str]:
         """Return what the job's placed allocations are waiting for, from the replicas that hold their sessions."""
@@ -271,7 +287,7 @@ class JobHandlers:
             found = reason_only(state, *await self._services.quarantine(error, key))
         if found is None:
             raise self._services.job_not_found(key)
-        return {"v": 1, "index": state.index, **found}
+        return {"v": 1, "index": state.index, **hide_others(call.caller, state.store, found)}
 
     async def _reason(self, job: dict[str, Any]) -> str:
         """Explain in one line why allocations are pending or remain on a draining node. Return "" if none are."""

@@ -39,7 +39,8 @@ class NamespaceHandlers:
         """List the namespaces that have jobs, a quota or a weight."""
         await self._services.read_barrier(call.query)
         state = self._services.state
-        return {"v": 1, "index": state.index, "namespaces": namespaces(state.store)}
+        visible = [each for each in namespaces(state.store) if call.caller.sees(each["namespace"])]
+        return {"v": 1, "index": state.index, "namespaces": visible}
 
     async def show(self, call: Call) -> dict[str, Any]:
         """Show one namespace. Every valid name exists implicitly."""

@@ -9,15 +9,18 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.auth import Authorizer, Scope
+from cluster.auth import Access, Authorizer, Permission, Reach, Scope
 from cluster.config.settings import Config
 from cluster.errors import BadRequest, NotFound
 from cluster.http.problems import STATUSES, problem_of, problem_response
 from cluster.http.server import Api, Call, HttpLimits, Route
 from cluster.http.streams import StreamLimits, StreamServer, stream_handler
 from cluster.net.interfaces import ListenLimits, Response
+from cluster.telemetry.audit import AuditQuery
 from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
 from raft.errors import MembershipRefused, NoQuorum, OutcomeUnknown, SkerryError, SnapshotLate, StateDiverged
+from scheduler.api.access import acting_on_job, hide_others_in_error
+from scheduler.api.audit import AuditResponse
 from scheduler.api.backup import BACKUP_MEDIA_TYPE, BackupHandler
 from scheduler.api.catalog import CatalogHandlers, CatalogQuery, ServicesQuery
 from scheduler.api.events import NDJSON, EventsQuery, EventStreamHandler
@@ -42,6 +45,7 @@ from scheduler.api.profiles import ProfileHandlers, SetProfileRequest
 from scheduler.api.secrets import ObjectHandlers, ObjectsQuery, PutObjectRequest, RemoveObjectRequest
 from scheduler.api.services import IdempotencyQuery, ReadQuery, Services
 from scheduler.api.status import StatusHandler, StatusQuery
+from scheduler.api.tokens import CreateTokenRequest, StoredTokens, TokenHandlers
 from scheduler.api.trace import TRACE_MEDIA_TYPE, TraceHandlers, TraceQuery
 from scheduler.api.volumes import VolumeHandlers
 from scheduler.errors import (
@@ -57,6 +61,7 @@ from scheduler.errors import (
     SecretsKeyError,
     ServiceNotFound,
     SessionExpired,
+    TokenNotFound,
     TraceNotFound,
 )
 from scheduler.jobspec.schema import job_schemas
@@ -84,6 +89,8 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "no-free-address": 422,
     "no-such-volume": 404,
     "volume-in-use": 409,
+    "no-such-token": 404,
+    "too-many-tokens": 429,
     "no-such-join-token": 404,
     "too-many-join-tokens": 429,
     "no-such-allocation": 404,
@@ -120,7 +127,16 @@ SCHEDULER_STATUSES: dict[str, int] = {
 
 _READ = (NoQuorum,)
 _WRITE = (NoQuorum, OutcomeUnknown, BadRequest)
-_WITHOUT_STATE = ("/v1/status", "/v1/members", "/v1/trace", "/metrics", "/healthz", "/readyz")
+_WITHOUT_STATE = (
+    "/v1/status",
+    "/v1/members",
+    "/v1/trace",
+    "/v1/audit",
+    "/v1/whoami",
+    "/metrics",
+    "/healthz",
+    "/readyz",
+)
 _JSON_OBJECT = dict[str, Any]
 
 
@@ -132,17 +148,19 @@ def problem(error: SkerryError, leader: str | None = None) -> Response:
 def routes(services: Services, events: EventStreamHandler, metrics: Metrics, trace: TraceHandlers) -> list[Route]:
     """Return all routes. Those that use the replicated state fail while this replica's state has diverged."""
     table = _table(services, events, metrics, trace)
-    return [
-        route if route.path.startswith(_WITHOUT_STATE) else _guarded(route, services.check_usable) for route in table
-    ]
+    return [route if route.path.startswith(_WITHOUT_STATE) else _guarded(route, services) for route in table]
 
 
-def _guarded(route: Route, check_usable: Callable[[], None]) -> Route:
+def _guarded(route: Route, services: Services) -> Route:
     handler = route.handler
 
     async def guarded(call: Call) -> Any:
-        check_usable()
-        return await handler(call)
+        services.check_usable()
+        try:
+            return await handler(call)
+        except SkerryError as error:
+            hide_others_in_error(call.caller, services.state.store, error)
+            raise
 
     return replace(route, handler=guarded, errors=(*route.errors, StateDiverged))
 
@@ -151,42 +169,48 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
     jobs, nodes, members = JobHandlers(services), NodeHandlers(services), MemberHandlers(services.members)
     namespaces, pools, profiles = NamespaceHandlers(services), PoolHandlers(services), ProfileHandlers(services)
     volumes = VolumeHandlers(services)
-    identities = IdentityHandlers(services)
+    identities, tokens = IdentityHandlers(services), TokenHandlers(services)
     locks, status = LockHandlers(services), StatusHandler(services)
     job, node, member = "/v1/jobs/{namespace}/{name}", "/v1/nodes/{node}", "/v1/members/{member}"
     namespace, pool = "/v1/namespaces/{namespace}", "/v1/pools/{pool}"
     catalog, service = CatalogHandlers(services), "/v1/services/{namespace}/{name}"
     session, lock = "/v1/sessions/{session}", "/v1/locks/{lock}"
 
-    # Route templates. Each takes (path, handler, summary), and keywords that override its defaults.
-    get = partial(_route, method="GET", returns=_JSON_OBJECT)
+    # Route templates. Each takes (path, handler, summary), and keywords that override its defaults. See `_route`.
+    get = partial(_route, method="GET", scope=Scope.READ, returns=_JSON_OBJECT)
     download = partial(get, returns=None, stream=True)
     read = partial(get, query=ReadQuery, errors=_READ)
     read_job = partial(read, errors=(*_READ, JobNotFound))
-    write = partial(_route, method="POST", scope=Scope.OPERATE, returns=_JSON_OBJECT, errors=_WRITE)
-    write_job = partial(write, scope=Scope.SUBMIT, returns=JobWriteResponse, errors=(*_WRITE, JobNotFound))
+    write = partial(_route, method="POST", scope=Scope.OPERATE, audited=True, returns=_JSON_OBJECT, errors=_WRITE)
+    listing = partial(read, reach=Reach.HANDLER)
+    submit = partial(write, scope=Scope.SUBMIT, returns=JobWriteResponse, errors=(*_WRITE, JobNotFound))
     write_node = partial(write, query=IdempotencyQuery, errors=(*_WRITE, NodeNotFound, SessionExpired))
     write_session = partial(write, scope=Scope.SUBMIT, errors=(*_WRITE, SessionExpired))
     write_member = partial(write, errors=(*_WRITE, MembershipRefused))
+
+    def write_job(path: str, handler: Any, summary: str, **options: Any) -> Route:
+        """Declare a route that acts on an existing job, and therefore needs the permissions that the job uses."""
+        return submit(path, acting_on_job(handler, services.state), summary, **options)
 
     def object_routes(kind: Kind) -> list[Route]:
         objects, noun = ObjectHandlers(services, kind), kind.replace("-", " ")
         one = f"/v1/{kind}s/{{namespace}}/{{name}}"
         key_errors = (SecretsKeyError,) if kind == SECRET else ()
+        permissions = (Permission.SECRETS,) if kind == SECRET else ()
         return [
-            read(f"/v1/{kind}s", objects.ls, f"List {noun}s without their values.", query=ObjectsQuery),
+            listing(f"/v1/{kind}s", objects.ls, f"List {noun}s without their values.", query=ObjectsQuery),
             read(one, objects.show, f"Show a {noun} without its values.", errors=(*_READ, ObjectNotFound)),
             read(
                 f"{one}/values", objects.values, f"Read the values of a {noun}.",
-                scope=Scope.OPERATE if kind == SECRET else Scope.READ, errors=(*_READ, ObjectNotFound, *key_errors),
+                permissions=permissions, audited=kind == SECRET, errors=(*_READ, ObjectNotFound, *key_errors),
             ),
             write(
                 one, objects.put, f"Create a {noun}, or replace all its values.",
-                scope=Scope.SUBMIT, body=PutObjectRequest, errors=(*_WRITE, *key_errors),
+                scope=Scope.SUBMIT, permissions=permissions, body=PutObjectRequest, errors=(*_WRITE, *key_errors),
             ),
             write(
                 f"{one}/remove", objects.remove, f"Remove a {noun}.",
-                scope=Scope.SUBMIT, body=RemoveObjectRequest, errors=(*_WRITE, ObjectNotFound),
+                scope=Scope.SUBMIT, permissions=permissions, body=RemoveObjectRequest, errors=(*_WRITE, ObjectNotFound),
             ),
         ]  # fmt: skip
 
@@ -198,17 +222,17 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
 
     return [
         get("/v1/status", status.show, "Show cluster health; works without a quorum.", query=StatusQuery),
-        write_job(
+        submit(
             "/v1/jobs", jobs.submit, "Create or replace a job; acknowledged once durable on a majority.",
-            body=SubmitRequest, schemas=job_schemas, errors=(*_WRITE, JobFileError, NeverFits),
+            reach=Reach.HANDLER, body=SubmitRequest, schemas=job_schemas, errors=(*_WRITE, JobFileError, NeverFits),
         ),
         read(
             "/v1/plan", jobs.plan, "Dry-run a job submission.",
-            method="POST", body=DryRunRequest, errors=(*_READ, JobFileError),
+            method="POST", reach=Reach.HANDLER, body=DryRunRequest, errors=(*_READ, JobFileError),
         ),
-        read("/v1/jobs", jobs.ls, "List jobs.", query=JobsQuery),
+        listing("/v1/jobs", jobs.ls, "List jobs.", query=JobsQuery),
         read_job(job, jobs.show, "Show a job and its allocations."),
-        write_job(f"{job}/stop", jobs.stop, "Stop a job.", body=StopRequest),
+        submit(f"{job}/stop", jobs.stop, "Stop a job.", body=StopRequest),
         write_job(f"{job}/promote", jobs.promote, "Promote a rollout's canaries.", body=PromoteRequest),
         write_job(f"{job}/rollback", jobs.rollback, "Roll a job back to an earlier revision.", body=RollbackRequest),
         read_job(f"{job}/history", jobs.history, "List a job's revisions, newest first."),
@@ -217,7 +241,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             "/v1/logs/{namespace}/{name}", LogsHandler(services).show, "Read a job's or allocation's logs.",
             query=LogsQuery, errors=(*_READ, JobNotFound, AllocationNotFound, NodeUnreachable),
         ),
-        read("/v1/services", catalog.ls, "List services.", query=ServicesQuery),
+        listing("/v1/services", catalog.ls, "List services.", query=ServicesQuery),
         read(service, catalog.show, "Show a service and its endpoints.", errors=(*_READ, ServiceNotFound)),
         write(
             service, catalog.put, "Create or replace a selector service.",
@@ -233,10 +257,10 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         write_node(f"{node}/remove", nodes.remove, "Permanently remove a lost node and reschedule its allocations."),
         write_node(f"{node}/labels", nodes.label, "Set or remove a node's labels.", body=LabelRequest),
         write_node(f"{node}/taints", nodes.taint, "Add or remove a node's taints.", body=TaintRequest),
-        read("/v1/namespaces", namespaces.ls, "List namespaces with their quotas and usage."),
+        listing("/v1/namespaces", namespaces.ls, "List namespaces with their quotas and usage."),
         read(namespace, namespaces.show, "Show a namespace."),
-        write(namespace, namespaces.set, "Set quotas and weight.", body=SetNamespaceRequest),
-        write(f"{namespace}/remove", namespaces.remove, "Remove quotas and weight."),
+        write(namespace, namespaces.set, "Set quotas and weight.", reach=Reach.CLUSTER, body=SetNamespaceRequest),
+        write(f"{namespace}/remove", namespaces.remove, "Remove quotas and weight.", reach=Reach.CLUSTER),
         *object_routes(SECRET),
         *object_routes(CONFIG_MAP),
         read("/v1/volumes/{namespace}", volumes.ls, "List a namespace's local volumes."),
@@ -251,7 +275,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             body=SetProfileRequest,
         ),
         write_session("/v1/sessions", locks.open, "Open a client session.", body=OpenSessionRequest),
-        write_session(f"{session}/renew", locks.renew, "Renew a client session."),
+        write_session(f"{session}/renew", locks.renew, "Renew a client session.", audited=False),
         write_session(f"{session}/close", locks.close, "Close a session, freeing its locks."),
         read("/v1/locks", locks.ls, "List held locks."),
         read(lock, locks.show, "Show a lock's holder and queue."),
@@ -259,8 +283,22 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             f"{lock}/acquire", locks.acquire, "Acquire a lock for a session, or queue for it.", body=AcquireRequest
         ),
         write_session(f"{lock}/release", locks.release, "Release a lock.", body=ReleaseRequest),
+        get("/v1/whoami", tokens.whoami, "Show what the caller's token allows.", reach=Reach.ANY),
+        listing("/v1/tokens", tokens.ls, "List the API tokens.", scope=Scope.OPERATE),
+        write("/v1/tokens", tokens.create, "Create an API token.", reach=Reach.HANDLER, body=CreateTokenRequest),
+        write(
+            "/v1/tokens/{id}/revoke", tokens.revoke, "Revoke an API token and those created with it.",
+            reach=Reach.HANDLER, errors=(*_WRITE, TokenNotFound),
+        ),
+        get(
+            "/v1/audit", services.audit.show, "Read the audit logs of all replicas; works without a quorum.",
+            scope=Scope.OPERATE, query=AuditQuery, returns=AuditResponse,
+        ),
         read("/v1/join-tokens", identities.ls, "List the join tokens.", scope=Scope.OPERATE),
-        write("/v1/join-tokens", identities.create, "Create a join token.", body=CreateJoinTokenRequest),
+        write(
+            "/v1/join-tokens", identities.create, "Create a join token. One for a replica needs the bootstrap token.",
+            permissions=tuple(Permission), body=CreateJoinTokenRequest,  # a node controls the workloads that it gets
+        ),
         write("/v1/join-tokens/{id}/revoke", identities.revoke_token, "Revoke a join token."),
         write(
             "/v1/certificates/revoke", identities.revoke_certificate, "Revoke the certificate of a node or replica.",
@@ -268,17 +306,20 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         ),
         get("/v1/members", members.ls, "List the replicas; works without a quorum."),
         write_member(
-            "/v1/members", members.add, "Add a replica; it votes once it has caught up.", body=AddMemberRequest
+            "/v1/members", members.add, "Add a replica; it votes once it has caught up.",
+            scope=Scope.ADMIN, body=AddMemberRequest,
         ),
         write_member("/v1/members/transfer", members.transfer, "Transfer leadership.", body=TransferRequest),
         write_member(f"{member}/remove", members.remove, "Remove a replica."),
         write_member(f"{member}/promote", members.promote, "Promote a learner to voter."),
         download(
             "/v1/backup", BackupHandler(services).stream, "Download a backup for `skerry restore`.",
-            media=BACKUP_MEDIA_TYPE, scope=Scope.OPERATE, errors=(*_READ, SnapshotLate),
+            media=BACKUP_MEDIA_TYPE, scope=Scope.OPERATE, permissions=(Permission.SECRETS,), audited=True,
+            errors=(*_READ, SnapshotLate),
         ),
         download(
-            "/v1/events", events.stream, "Stream committed changes as JSON lines.", query=EventsQuery, media=NDJSON
+            "/v1/events", events.stream, "Stream committed changes as JSON lines.",
+            reach=Reach.HANDLER, query=EventsQuery, media=NDJSON,
         ),
         get("/v1/trace", trace.ls, "List the trace files on this replica."),
         download(
@@ -288,13 +329,27 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         get("/metrics", metrics_text, "Prometheus metrics.", returns=None, media=CONTENT_TYPE),
         get("/healthz", healthz, "Liveness check.", scope=Scope.PUBLIC),
         get(
-            "/readyz", status.ready, "Readiness check: the replica knows a leader and is caught up.", errors=(NotReady,)
+            "/readyz", status.ready, "Readiness check: the replica knows a leader and is caught up.",
+            reach=Reach.ANY, errors=(NotReady,),
         ),
     ]  # fmt: skip
 
 
-def _route(path: str, handler: Any, summary: str, **options: Any) -> Route:
-    return Route(path=path, handler=handler, summary=summary, **options)
+def _route(
+    path: str,
+    handler: Any,
+    summary: str,
+    *,
+    scope: Scope,
+    reach: Reach | None = None,
+    permissions: tuple[Permission, ...] = (),
+    audited: bool = False,
+    **options: Any,
+) -> Route:
+    """Build a route. By default, a token with a namespace limit may use it only if the path names its namespace."""
+    reach = reach or (Reach.PATH if "{namespace}" in path else Reach.CLUSTER)
+    access = Access(scope, reach, permissions, audited)
+    return Route(path=path, handler=handler, summary=summary, access=access, **options)
 
 
 def make_api(
@@ -311,7 +366,7 @@ def make_api(
         routes(services, events, metrics, TraceHandlers(Path(config.trace.dir) if config.trace.dir else None)),
         title="Skerry",
         version="1",
-        authorizer=Authorizer({config.security.api_token: Scope.OPERATE}),
+        authorizer=Authorizer({config.security.api_token: Scope.ADMIN}, StoredTokens(services), services.audit.log.add),
         leader=leader,
         statuses=SCHEDULER_STATUSES,
         limits=HttpLimits(

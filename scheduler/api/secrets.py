@@ -11,6 +11,7 @@ from msgspec import Meta, Struct
 from cluster.errors import BadRequest
 from cluster.http.server import Call
 from raft.errors import SkerryError
+from scheduler.api.access import check_existing_job
 from scheduler.api.services import READ_S, WRITE_S, ReadQuery, Services, encode_in_chunks
 from scheduler.encryption import key_id_of
 from scheduler.errors import ObjectNotFound
@@ -57,6 +58,7 @@ class ObjectHandlers:
         state, namespace = self._services.state, call.query.namespace
         index, used = state.index, users(state.store.jobs, namespace)
         rows = [row for row in state.store.objects.named if row.kind == self._kind and namespace in ("", row.namespace)]
+        rows = [row for row in rows if call.caller.sees(row.namespace)]
         return {"v": 1, "index": index, "items": await encode_in_chunks(_summary(row, used) for row in rows)}
 
     async def show(self, call: Call) -> dict[str, Any]:
@@ -77,6 +79,7 @@ class ObjectHandlers:
         The command is conditional on the version that was read, so a delayed duplicate cannot undo a later write.
         """
         services, key, data = self._services, self._key(call), _checked(call.body.data)
+        self._check_users(call, key)
         for remaining in reversed(range(PUT_ATTEMPTS)):
             await services.proposer.barrier(timeout_s=READ_S)
             table = services.state.store.objects
@@ -97,8 +100,15 @@ class ObjectHandlers:
     async def remove(self, call: Call) -> dict[str, Any]:
         """Remove an object. Running workloads keep their values."""
         key = self._key(call)
+        self._check_users(call, key)
         command = RemoveObject(*key, call.body.force, self._services.wall_ms())
         return {"v": 1, "namespace": key[1], "name": key[2], **await self._services.write(command)}
+
+    def _check_users(self, call: Call, key: tuple[Kind, str, str]) -> None:
+        """Require the permissions of the jobs that use the object, because its values may decide what they run."""
+        store = self._services.state.store
+        for job in users(store.jobs, key[1]).get(key, []):
+            check_existing_job(call.caller, store, job)
 
     def _written(self, key: tuple[Kind, str, str], version: int, index: int, outcome: str) -> dict[str, Any]:
         _, namespace, name = key

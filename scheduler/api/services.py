@@ -12,6 +12,7 @@ from msgspec import Meta, Struct
 
 from raft.messages import Snapshot
 from raft.protocols import File
+from scheduler.api.audit import AuditReader
 from scheduler.encryption import Keyring
 from scheduler.errors import JobError, JobNotFound
 from scheduler.explain.placement import quarantine_reason
@@ -73,6 +74,7 @@ class Services(Struct, frozen=True, kw_only=True):
         check_usable: Raises StateDiverged while the local state must not be used.
         clients: Client sessions and locks.
         keyring: Encrypts and decrypts secrets.
+        audit: The audit log.
         ca_pem: The certificate of the CA, or "" without TLS.
         commit_quarantine: Commits the quarantine of a job.
         generation: Returns the cluster generation, which every restore increments.
@@ -92,6 +94,7 @@ class Services(Struct, frozen=True, kw_only=True):
     check_usable: Callable[[], None]
     clients: ClientSessions
     keyring: Keyring
+    audit: AuditReader
     ca_pem: str = ""
     commit_quarantine: Callable[[JobError], Awaitable[None]]
     generation: Callable[[], int]

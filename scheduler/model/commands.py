@@ -534,8 +534,47 @@ class RevokeIdentity(Struct, frozen=True, gc=False, array_like=True, tag=108):
     time_ms: TimeMs
 
 
+class ApiToken(Struct, frozen=True, gc=False, array_like=True, kw_only=True):
+    """A stored API token. `digest` is the SHA-256 of its secret in hex, and empty `namespaces` allows all."""
+
+    digest: str
+    name: str
+    scope: str
+    namespaces: tuple[str, ...] = ()
+    permissions: tuple[str, ...] = ()
+    expires_ms: TimeMs | None = None
+    parent: str = ""
+    """The ID of the token that created it, or "" for the bootstrap token."""
+    index: Serial = 0
+    """The log index of its creation, which apply sets."""
+
+    @property
+    def id(self) -> str:
+        """The name under which it is listed and revoked."""
+        return self.digest[:12]
+
+    def has_expired(self, time_ms: int) -> bool:
+        """Return whether it is no longer valid at this time."""
+        return self.expires_ms is not None and self.expires_ms <= time_ms
+
+
+class CreateApiToken(Struct, frozen=True, gc=False, array_like=True, tag=110):
+    """Store an API token, unless its parent was revoked."""
+
+    token: ApiToken
+    time_ms: TimeMs
+
+
+class RevokeApiToken(Struct, frozen=True, gc=False, array_like=True, tag=111):
+    """Delete an API token and its descendants."""
+
+    id: str
+
+
 Command = (
     RegisterNode
+    | CreateApiToken
+    | RevokeApiToken
     | CreateJoinToken
     | RevokeJoinToken
     | Enrol

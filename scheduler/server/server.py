@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import structlog
@@ -20,6 +21,7 @@ from cluster.identity.enrolment import Renewer, certificate_hosts
 from cluster.identity.principal import Gate, Principal
 from cluster.net.interfaces import Listening, ListenLimits
 from cluster.runtime.host import Host, SystemHost
+from cluster.telemetry.audit import AuditLog
 from cluster.telemetry.metrics import Metrics
 from cluster.transport.framing import RETIRED_STORE
 from cluster.transport.transport import LinkIdentity, PeerTransport
@@ -31,6 +33,7 @@ from raft.messages import Message
 from raft.node.driver import Driver
 from raft.node.telemetry import describe_slow_disks
 from raft.storage.log_store import LogStore
+from scheduler.api import audit
 from scheduler.api.events import EventStreamHandler
 from scheduler.api.routes import api_limits, make_api, make_streams, problem
 from scheduler.api.services import Services
@@ -171,6 +174,8 @@ class Replica:
             meta={"nodes": sorted(settings.peers), "backend": "process", "role": "replica"},
         )
         self._report_retired_store(store)
+        audit_directory = Path(settings.data_dir, "audit")
+        self.audit_log = AuditLog(audit_directory, settings.id, config.security.audit_bytes_max, self._wall_ms)
         self.state = FSM(profiles)
         self.event_broker = EventBroker()
         self.machine = RaftStateMachine(self.state, observer=self.tracer, event_broker=self.event_broker, log=log)
@@ -417,6 +422,7 @@ class Replica:
             check_usable=self.consistency_guard.check,
             clients=self.clients,
             keyring=self._keyring,
+            audit=audit.AuditReader(self.node, self.audit_log, self._peer_ids, self.links),
             ca_pem=self._credentials.ca_pem if self._credentials else "",
             commit_quarantine=self.scheduling.quarantine,
             generation=self._generation,
@@ -464,6 +470,8 @@ class Replica:
                         ("driver", self.driver.run()),
                     )
                 ]
+                if self.config.security.audit_bytes_max:
+                    tasks.append(group.create_task(self.audit_log.run(), name="audit"))
                 if self._renewer is not None:
                     tasks.append(group.create_task(self._renewer.run(), name="certificate"))
                 self._host.startup_complete()
@@ -477,6 +485,7 @@ class Replica:
             for listener in self._listeners:
                 await listener.close()
             await self.driver.stop()
+            await self.audit_log.close()
             self.tracer.close()
 
     async def _listen(self) -> None:
@@ -562,6 +571,8 @@ class Replica:
                 return await self.health.serve(sender, body)
             case logs.SESSION_LOGS:
                 return await self.log_reader.serve(body)
+            case audit.AUDIT_RPC:
+                return await self.services.audit.serve(body)
             case members.MEMBERS:
                 return await self.members.serve(body)
         raise BadRpc(f"replica {sender} called unknown method {method!r}", hint="check the replicas' versions")
@@ -615,6 +626,7 @@ class Replica:
             self.node_leases.alert,
             *self.node_leases.duplicate_alerts(),
             self._disk_alert(),
+            self.audit_log.alert,
             self._renewer.alert if self._renewer else "",
         )
         return ReplicaStatus(

@@ -115,6 +115,10 @@ class FSM:
                 return node_lifecycle.set_state(store, index, command)
             case commands.RemoveNode():
                 return node_lifecycle.remove(store, index, command)
+            case commands.CreateApiToken():
+                return identities.create_api_token(store.identities, index, command)
+            case commands.RevokeApiToken():
+                return identities.revoke_api_token(store.identities, index, command)
             case commands.CreateJoinToken():
                 return identities.create_token(store.identities, index, command)
             case commands.RevokeJoinToken():

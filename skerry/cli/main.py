@@ -29,6 +29,8 @@ COMMANDS = {
     "scheduler": ("skerry.cli.policy", "scheduler", "Select the scheduling profile."),
     "member": ("skerry.cli.cluster_admin", "member", "Manage replicas and transfer leadership."),
     "tls": ("skerry.cli.tls", "tls", "Create a CA, enrol machines and revoke certificates."),
+    "token": ("skerry.cli.tls", "api_token", "Create, list and revoke API tokens."),
+    "audit": ("skerry.cli.tls", "audit", "Show who changed what, and which requests were refused."),
     "backup": ("skerry.cli.cluster_admin", "backup", "Save the state of a running cluster to a file."),
     "restore": ("skerry.cli.cluster_admin", "restore", "Restore a cluster from a backup."),
     "recover": ("skerry.cli.cluster_admin", "recover", "Rebuild a cluster from one replica after losing quorum."),

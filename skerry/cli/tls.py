@@ -1,4 +1,4 @@
-"""``skerry tls``: create a CA, manage join tokens and revoke certificates. Also the enrolment of a starting daemon."""
+"""``skerry tls``, ``skerry token`` and ``skerry audit``. Also the enrolment of a starting daemon."""
 
 from __future__ import annotations
 
@@ -8,21 +8,24 @@ import secrets
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TextIO
+from typing import Any, TextIO
 
 import click
 import msgspec
 from msgspec.structs import replace
 
+from cluster.auth import Permission
 from cluster.config.loader import DEFAULT_ORIGIN, LoadedConfig
 from cluster.config.quantities import duration
 from cluster.config.settings import CERTIFICATE_LIFETIME_S, CLUSTER_PATTERN, ID_PATTERN, POOL_PATTERN, HostName
 from cluster.identity.principal import Role, node_token
 from cluster.identity.tls import API_TOKEN, CA, CA_KEY, CERTIFICATE, SECRETS_KEY
+from scheduler.model.task import NAME_PATTERN
 from skerry.cli.common import Target, call, print_list, print_result, progress, target_options
 from skerry.errors import OK, UsageError
 
 ENROL_TIMEOUT_S = 60.0
+TOKEN_COLUMNS = ("id", "name", "scope", "namespaces", "permissions", "expires")
 ROLES = click.Choice(["node", "replica"])
 
 
@@ -104,10 +107,7 @@ def create(target: Target, role: str, pools: tuple[str, ...], name: str, uses: i
     skerry tls token create --pool batch --uses 20 --ttl 2h
     skerry tls token create --role replica --name n4
     """
-    try:
-        ttl_s = duration(ttl, "s")
-    except ValueError as error:
-        raise UsageError(f"--ttl {ttl}: {error}", hint="write a duration such as 30m or 24h") from None
+    ttl_s = _seconds("--ttl", ttl)
     response = call(target, lambda c: c.create_join_token(role, pools=pools, name=name, uses=uses, ttl_s=ttl_s))
     command = "agent --join LINK_ADDRESS" if role == "node" else "replica --join API_ADDRESS"
     progress(f"on the new machine: skerry {command} --id {name or 'ID'} --dir DIR --tls-dir DIR --join-token TOKEN")
@@ -125,7 +125,7 @@ def ls(target: Target) -> int:
     response = call(target, lambda client: client.join_tokens())
     rows = (
         [row["id"], row["role"], row["name"] or "any", ",".join(row["pools"]) or "any", row["uses"],
-         time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(row["expires_ms"] / 1000))]
+         _time(row["expires_ms"])]
         for row in response["tokens"]
     )  # fmt: skip
     return print_list(target, response, ("id", "role", "name", "pools", "uses left", "expires"), rows)
@@ -174,6 +174,132 @@ def print_node_token(node: str, pools: tuple[str, ...], link_token_file: TextIO)
         _check(POOL_PATTERN, pool, "pool")
     print(node_token(link_token_file.read(4096).strip(), node, pools))
     return OK
+
+
+@click.group("token")
+def api_token() -> None:
+    """Create, list and revoke API tokens. For the join tokens of machines, see `skerry tls token`.
+
+    \b
+    skerry token create ci --scope submit --namespace shop
+    """
+
+
+@api_token.command("create")
+@click.argument("name")
+@click.option(
+    "--scope", type=click.Choice(["read", "submit", "operate"]), default="read", show_default=True,
+    help="submit also changes jobs; operate also manages nodes, quotas and tokens.",
+)  # fmt: skip
+@click.option(
+    "-n", "--namespace", "namespaces", multiple=True, help="A namespace to allow; repeatable.  [default: all]"
+)
+@click.option(
+    "--allow", "permissions", type=click.Choice([each.value for each in Permission]), multiple=True,
+    help="A further permission; repeatable.",
+)  # fmt: skip
+@click.option("--ttl", default="30d", show_default=True, help="How long the token is valid, or `never` to expire.")
+@target_options
+def create_api_token(
+    target: Target, name: str, scope: str, namespaces: tuple[str, ...], permissions: tuple[str, ...], ttl: str
+) -> int:
+    """Create an API token and print it. It cannot be shown again. NAME identifies its holder in the audit log.
+
+    \b
+    skerry token create grafana --ttl never
+    skerry token create ci --scope submit --namespace shop --allow secrets --ttl 90d
+    """
+    for what, text in (("token name", name), *(("namespace", each) for each in namespaces)):
+        _check(NAME_PATTERN, text, what)
+    ttl_s = None if ttl == "never" else _seconds("--ttl", ttl)
+    made = call(
+        target, lambda c: c.create_token(name, scope, namespaces=namespaces, permissions=permissions, ttl_s=ttl_s)
+    )
+    progress(f"created token {name} with ID {made['id']}; expires: {_time(made['expires_ms'])}")
+    return print_result(target, made, made["token"])
+
+
+@api_token.command("ls")
+@target_options
+def list_api_tokens(target: Target) -> int:
+    """List the API tokens that have not expired and allow no more than yours.
+
+    \b
+    skerry token ls
+    """
+    response = call(target, lambda client: client.tokens())
+    return print_list(target, response, TOKEN_COLUMNS, map(_token_row, response["tokens"]))
+
+
+@api_token.command("revoke")
+@click.argument("id_", metavar="ID")
+@target_options
+def revoke_api_token(target: Target, id_: str) -> int:
+    """Revoke an API token and those that were created with it. Their open streams and sessions end.
+
+    \b
+    skerry token revoke 3f9a1c0b7e52
+    """
+    return print_result(target, call(target, lambda client: client.revoke_token(id_)), f"revoked token {id_}")
+
+
+@api_token.command()
+@target_options
+def whoami(target: Target) -> int:
+    """Show what the token in use allows.
+
+    \b
+    skerry token whoami
+    """
+    response = call(target, lambda client: client.whoami())
+    return print_list(target, response, TOKEN_COLUMNS, [_token_row(response)])
+
+
+@click.command()
+@click.option("--since", metavar="DURATION", help="Only records newer than this, such as 2h.")
+@click.option("--until", metavar="DURATION", help="Only records older than this.")
+@click.option("--caller", default="", help="Only records of the token with this name or ID.")
+@click.option("--refused", is_flag=True, help="Only refusals.")
+@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="The most records to show.")
+@target_options
+def audit(target: Target, since: str | None, until: str | None, caller: str, refused: bool, limit: int) -> int:
+    """Show the newest changes, backups, secret reads, exec sessions and refusals, from all replicas.
+
+    \b
+    skerry audit --since 2h --caller ci
+    skerry audit --refused
+    """
+    since_ms, until_ms = (
+        max(1, int((time.time() - _seconds(option, text)) * 1000)) if text else 0
+        for option, text in (("--since", since), ("--until", until))
+    )
+    response = call(
+        target, lambda c: c.audit(since_ms=since_ms, until_ms=until_ms, caller=caller, refused=refused, limit=limit)
+    )
+    for replica, why in response["missing"].items():
+        progress(f"warning: the records of {replica} are missing: {why}")
+    rows = (
+        [_time(row["time_ms"]), row["replica"], row.get("caller"), row.get("address"), row["action"], row.get("target"),
+         row["result"] + (f" ({row['count']} times)" if "count" in row else "")]
+        for row in response["records"]
+    )  # fmt: skip
+    return print_list(target, response, ("time", "replica", "caller", "address", "action", "target", "result"), rows)
+
+
+def _token_row(token: dict[str, Any]) -> list[str]:
+    namespaces, permissions = ",".join(token["namespaces"]) or "all", ",".join(token["permissions"])
+    return [token["id"], token["name"], token["scope"], namespaces, permissions, _time(token["expires_ms"])]
+
+
+def _time(unix_ms: int | None) -> str:
+    return "never" if unix_ms is None else time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(unix_ms / 1000))
+
+
+def _seconds(option: str, text: str) -> int:
+    try:
+        return duration(text, "s")
+    except ValueError as error:
+        raise UsageError(f"{option} {text}: {error}", hint="write a duration such as 30m or 24h") from None
 
 
 def with_identity(load: Callable[[], LoadedConfig], role: Role, join_token: str | None) -> LoadedConfig:

@@ -199,6 +199,43 @@ class Client:
         """Cordon a node and migrate its services, as fast as each job allows."""
         return await self._write(f"{_node_path(node)}/drain", {})
 
+    async def create_token(
+        self,
+        name: str,
+        scope: str = "read",
+        *,
+        namespaces: Sequence[str] = (),
+        permissions: Sequence[str] = (),
+        ttl_s: int | None = 30 * 86_400,
+    ) -> dict[str, Any]:
+        """Create an API token. No `namespaces` means all. The response's ``token`` is not stored."""
+        body = {"name": name, "scope": scope, "namespaces": namespaces, "permissions": permissions, "ttl_s": ttl_s}
+        return await self._call("POST", "/v1/tokens", body)
+
+    async def tokens(self) -> dict[str, Any]:
+        """List the API tokens that allow no more than this client's."""
+        return await self._call("GET", "/v1/tokens")
+
+    async def revoke_token(self, id: str) -> dict[str, Any]:
+        """Revoke an API token, and those that were created with it."""
+        try:
+            return await self._call("POST", f"/v1/tokens/{quote(id, safe='')}/revoke", {})
+        except ApiError as error:
+            if error.code == "no-such-token" and error.repeated:
+                return {"v": 1, "id": id, "index": 0}  # an earlier attempt succeeded, but its response was lost
+            raise
+
+    async def whoami(self) -> dict[str, Any]:
+        """Describe this client's token: ``{id, name, scope, namespaces, permissions, expires_ms}``."""
+        return await self._call("GET", "/v1/whoami")
+
+    async def audit(
+        self, *, since_ms: int = 0, until_ms: int = 0, caller: str = "", refused: bool = False, limit: int = 100
+    ) -> dict[str, Any]:
+        """Get the newest matching audit records of all replicas, oldest first: ``{records, missing}``."""
+        query = {"since_ms": since_ms, "until_ms": until_ms, "caller": caller, "refused": int(refused), "limit": limit}
+        return await self._call("GET", "/v1/audit", query={key: str(value) for key, value in query.items() if value})
+
     async def create_join_token(
         self, role: str = "node", *, pools: Sequence[str] = (), name: str = "", uses: int = 1, ttl_s: int = 3600
     ) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Join tokens, and which enrolment of each replica and node name is the valid one.
+"""API tokens, join tokens, and which enrolment of each replica and node name is the valid one.
 
 Certificates are not stored. Each carries the time of its enrolment, and is valid unless its name has been revoked or
 enrolled again since. A replica that lags behind therefore never rejects a newer certificate.
@@ -11,10 +11,20 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from scheduler.model.commands import CreateJoinToken, Enrol, JoinToken, RevokeIdentity, RevokeJoinToken
+from scheduler.model.commands import (
+    ApiToken,
+    CreateApiToken,
+    CreateJoinToken,
+    Enrol,
+    JoinToken,
+    RevokeApiToken,
+    RevokeIdentity,
+    RevokeJoinToken,
+)
 from scheduler.state.pages import NamedRows, Section
 from scheduler.state.results import EnrolResult, Result
 
+API_TOKENS_MAX: Final = 1_000
 JOIN_TOKENS_MAX: Final = 1_000
 ENROLMENTS_MAX: Final = 100_000
 REVOCATION_MS: Final = 366 * 86_400_000
@@ -40,18 +50,24 @@ class Enrolment(Struct, frozen=True, gc=False, array_like=True):
 
 
 class IdentityTable:
-    """Join tokens by ID, and enrolments by subject."""
+    """API tokens and join tokens by ID, and enrolments by subject."""
 
     def __init__(self) -> None:
+        self.api_tokens: NamedRows[ApiToken] = NamedRows(ApiToken, lambda row: row.id)
         self.tokens: NamedRows[JoinToken] = NamedRows(JoinToken, lambda row: row.id)
         self.enrolments: NamedRows[Enrolment] = NamedRows(Enrolment, lambda row: row.subject)
 
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections."""
-        return {"identities/tokens": self.tokens.rows, "identities/enrolments": self.enrolments.rows}
+        return {
+            "identities/api-tokens": self.api_tokens.rows,
+            "identities/tokens": self.tokens.rows,
+            "identities/enrolments": self.enrolments.rows,
+        }
 
     def rebuild(self) -> None:
         """Rebuild the indexes after loading."""
+        self.api_tokens.rebuild()
         self.tokens.rebuild()
         self.enrolments.rebuild()
 
@@ -70,6 +86,31 @@ class IdentityTable:
         row = replace(row, since_ms=max(row.since_ms, old.since_ms + 1 if old else 1))
         self.enrolments.put(row)
         return row.since_ms
+
+
+def create_api_token(table: IdentityTable, index: int, command: CreateApiToken) -> Result:
+    """Store an API token, and forget expired ones. The result has the index at which it was first stored."""
+    tokens, token = table.api_tokens, command.token
+    for expired in [each for each in tokens if each.has_expired(command.time_ms)]:
+        tokens.remove(expired.id)
+    if (stored := tokens.get(token.id)) is not None:
+        return Result(index=stored.index)
+    if token.parent and token.parent not in tokens:
+        return Result(index=index, code="unauthorized", message="the token was revoked", hint="use another token")
+    if len(tokens) >= API_TOKENS_MAX:
+        return Result(index=index, code="too-many-tokens", message=f"{API_TOKENS_MAX} tokens exist", hint="revoke some")
+    tokens.put(replace(token, index=index))
+    return Result(index=index)
+
+
+def revoke_api_token(table: IdentityTable, index: int, command: RevokeApiToken) -> Result:
+    """Delete an API token and its descendants, if they exist."""
+    revoked = {command.id: None}
+    for token in sorted(table.api_tokens, key=lambda token: token.index):  # parents come first
+        if token.id in revoked or (token.parent and token.parent in revoked):
+            revoked[token.id] = None
+            table.api_tokens.remove(token.id)
+    return Result(index=index)
 
 
 def create_token(table: IdentityTable, index: int, command: CreateJoinToken) -> Result:

@@ -8,8 +8,8 @@ import json
 import pytest
 import structlog
 
-from cluster.auth import Authorizer, Scope, bearer, tokens_equal
-from cluster.errors import ConfigError, Forbidden, PeerNotReached, Unauthorized
+from cluster.auth import bearer, tokens_equal
+from cluster.errors import ConfigError, PeerNotReached
 from cluster.http.problems import problem_of
 from cluster.net.tcp import join_address, split_address
 from cluster.runtime.clock import SystemClock
@@ -70,17 +70,6 @@ def test_tokens_are_compared_in_full_and_empty_never_matches():
 )
 def test_bearer_tokens_are_found_in_their_header(header, token):
     assert bearer(header) == token
-
-
-def test_scopes_include_the_smaller_ones():
-    authority = Authorizer({"reader-token": Scope.READ, "operator-token": Scope.OPERATE})
-    assert authority.check("Bearer operator-token", Scope.SUBMIT) is Scope.OPERATE
-    assert authority.check("", Scope.PUBLIC) is Scope.PUBLIC
-    with pytest.raises(Forbidden):
-        authority.check("Bearer reader-token", Scope.SUBMIT)
-    for header in ("", "Bearer reader-toke", "Bearer reader-tokenx"):
-        with pytest.raises(Unauthorized):
-            authority.check(header, Scope.READ)
 
 
 def append(size: int = 0) -> Append:

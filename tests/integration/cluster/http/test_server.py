@@ -13,7 +13,7 @@ import aiohttp
 import pytest
 from msgspec import Meta, Struct
 
-from cluster.auth import Authorizer, Scope
+from cluster.auth import Access, Authorizer, Scope
 from cluster.errors import NotFound, PeerError, PortInUse
 from cluster.http.server import Api, Call, HttpLimits, Route
 from cluster.net.interfaces import DialFailed
@@ -22,6 +22,7 @@ from raft.errors import NotLeader, OutcomeUnknown
 from tests.support.transport_cluster import until
 
 READ, SUBMIT = "token-that-reads", "token-that-submits"
+READER = Access(Scope.READ)
 
 
 class Thing(Struct, forbid_unknown_fields=True, omit_defaults=True):
@@ -81,23 +82,23 @@ class Things:
         return [
             Route(
                 method="POST", path="/v1/things", handler=self.put, summary="Store.", body=Thing, returns=Thing,
-                scope=Scope.SUBMIT, errors=(NotLeader,),
+                access=Access(Scope.SUBMIT), errors=(NotLeader,),
             ),
             Route(
-                method="GET", path="/v1/things/{name}", handler=self.show, summary="Show.", query=Window,
-                returns=dict[str, Any],
+                method="GET", path="/v1/things/{name}", handler=self.show, summary="Show.", access=READER,
+                query=Window, returns=dict[str, Any],
             ),
             Route(
                 method="DELETE", path="/v1/things/{name}", handler=self.empty_reason, summary="Drop.",
-                scope=Scope.OPERATE,
+                access=Access(Scope.OPERATE),
             ),
             Route(
-                method="GET", path="/healthz", handler=self.health, summary="Alive?", scope=Scope.PUBLIC,
+                method="GET", path="/healthz", handler=self.health, summary="Alive?", access=Access(Scope.PUBLIC),
                 media="text/plain",
             ),
             Route(
-                method="GET", path="/v1/events", handler=self.stream, summary="Follow.", media="application/jsonl",
-                stream=True,
+                method="GET", path="/v1/events", handler=self.stream, summary="Follow.", access=READER,
+                media="application/jsonl", stream=True,
             ),
         ]  # fmt: skip
 

@@ -11,7 +11,7 @@ import aiohttp
 import msgspec
 import pytest
 
-from cluster.auth import Authorizer, Scope
+from cluster.auth import Access, Authorizer, Scope
 from cluster.errors import BodyTooLarge, NotFound
 from cluster.http.server import Api, Call, Route
 from cluster.http.stream_protocol import STREAM_PATH, decode_responses, encode_requests, encode_responses
@@ -25,6 +25,7 @@ from tests.support.transport_cluster import until
 
 TOKEN = "token-that-reads"
 LIMITS = StreamLimits(calls_max=4, body_bytes_max=1000, write_s=0.2, streams_max=3)
+READER = Access(Scope.READ)
 
 
 class Bed:
@@ -57,10 +58,12 @@ class Bed:
 
     def api(self) -> Api:
         routes = [
-            Route(method="GET", path="/v1/nodes/{name}", handler=self.show, summary="Show."),
-            Route(method="GET", path="/large", handler=self.large, summary="A long answer."),
-            Route(method="GET", path="/follow", handler=self.follow, summary="A stream.", stream=True),
-            Route(method="GET", path="/operate", handler=self.large, summary="Not for all.", scope=Scope.OPERATE),
+            Route(method="GET", path="/v1/nodes/{name}", handler=self.show, summary="Show.", access=READER),
+            Route(method="GET", path="/large", handler=self.large, summary="A long answer.", access=READER),
+            Route(method="GET", path="/follow", handler=self.follow, summary="A stream.", access=READER, stream=True),
+            Route(
+                method="GET", path="/operate", handler=self.large, summary="Not for all.", access=Access(Scope.OPERATE)
+            ),
         ]
         authority = Authorizer({TOKEN: Scope.READ})
         return Api(routes, title="Things", version="1", authorizer=authority, observe=self.count)

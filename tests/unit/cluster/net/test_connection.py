@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 from msgspec import Struct
 
-from cluster.auth import Authorizer, Scope
+from cluster.auth import Access, Authorizer, Scope
 from cluster.http.server import Api, Call, Route
 from cluster.net.interfaces import ListenLimits
 from cluster.net.tcp import Listener, make_handler
@@ -85,7 +85,7 @@ class Served:
         self.entered = 0
         self.hold = asyncio.Event()
         self.hold.set()
-        row = {"summary": "x", "scope": Scope.PUBLIC}
+        row = {"summary": "x", "access": Access(Scope.PUBLIC)}
         routes = [
             Route(method="PUT", path="/echo", handler=self._echo, body=dict[str, str], returns=dict[str, str], **row),
             Route(method="GET", path="/count", handler=self._count, query=Window, returns=int, **row),

@@ -100,7 +100,13 @@ async def test_only_requests_that_use_the_state_are_rejected() -> None:
         raise StateDiverged("no", hint="ask another")
 
     services: Any = SimpleNamespace(
-        check_usable=refuse, state=FSM(), health=None, members=None, clients=None, node="n1"
+        check_usable=refuse,
+        state=FSM(),
+        health=None,
+        members=None,
+        clients=None,
+        node="n1",
+        audit=SimpleNamespace(show=None),
     )
     nothing: Any = SimpleNamespace(stream=None, ls=None, render=lambda: b"")
     served = []
@@ -115,7 +121,16 @@ async def test_only_requests_that_use_the_state_are_rejected() -> None:
             served.append(route.path)
     others = [path for path in served if not path.startswith("/v1/members")]
     assert len(served) - len(others) == 5, "a wrong state must not keep anybody from replacing a replica"
-    assert sorted(others) == ["/healthz", "/metrics", "/readyz", "/v1/status", "/v1/trace", "/v1/trace/{file}"]
+    assert sorted(others) == [
+        "/healthz",
+        "/metrics",
+        "/readyz",
+        "/v1/audit",
+        "/v1/status",
+        "/v1/trace",
+        "/v1/trace/{file}",
+        "/v1/whoami",
+    ]
 
 
 def rows(*standings: ConsistencyStatus) -> list[ReplicaStatus]:

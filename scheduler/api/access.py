@@ -1,0 +1,120 @@
+"""The access rules that depend on what a request contains: the permissions of jobs, and hiding other namespaces.
+
+The rules that depend only on the route are in the route table, and `cluster.auth` applies them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec.structs import replace
+
+from cluster.auth import Caller, Permission
+from cluster.http.server import Call, Handler
+from raft.errors import SkerryError
+from scheduler.errors import JobNotFound
+from scheduler.model.images import LAYOUT
+from scheduler.model.secrets import SECRET, needs_of
+from scheduler.model.types import ResolvedJob, Workload, job_id
+from scheduler.state import FSM
+from scheduler.state.store import StateStore
+
+HIDDEN = "(another namespace)"
+_WORKLOAD_PERMISSIONS = frozenset({Permission.HOST_NETWORK, Permission.HOST_PATHS, Permission.SECRETS})
+_PROSE_KEYS = frozenset({"reason", "why", "change", "hint"})
+_QUALIFIED_NAME = re.compile(r"(?<![\w./-])(([a-z0-9-]+)/[a-z0-9-]+)(\.\d+)?")
+
+
+def privileges(workload: Workload) -> Iterator[tuple[Permission, str]]:
+    """Yield each permission that a workload needs, with the field that needs it."""
+    task = workload.task
+    if workload.network == "host":
+        yield Permission.HOST_NETWORK, "network: host"
+    if workload.host_ports():
+        yield Permission.HOST_NETWORK, "a hostPort"
+    if any(volume.host_path is not None for volume in task.volumes):
+        yield Permission.HOST_PATHS, "a hostPath volume"
+    if any((container.image or "").startswith(f"{LAYOUT}/") for container in (task, *task.init_containers)):
+        yield Permission.HOST_PATHS, "an image in a directory of the node"
+    for kind, name in needs_of(task):
+        if kind == SECRET:
+            yield Permission.SECRETS, f"the secret {name}"
+
+
+def check_workload(caller: Caller, workload: Workload) -> None:
+    """Raise Forbidden unless the caller may run this workload."""
+    caller.require_namespace(workload.namespace)
+    if not _WORKLOAD_PERMISSIONS.issubset(caller.permissions):
+        for permission, field in privileges(workload):
+            caller.require_permission(permission, f"job {job_id(workload.namespace, workload.job)}, with {field},")
+
+
+def check_existing_job(caller: Caller, store: StateStore, key: str) -> None:
+    """Raise Forbidden unless the caller has every permission that the job uses, if it exists.
+
+    Earlier versions that still have a live attempt count too, because a rollout may not have finished.
+    """
+    if _WORKLOAD_PERMISSIONS.issubset(caller.permissions) or (job := store.jobs.get(key)) is None:
+        return
+    workloads = {job.version: job.spec.workload}
+    for slot in job.per_node:
+        node = store.nodes.entries[slot]
+        for row in store.nodes.rows[slot]:
+            if store.attempts.job[row] == job.number and not store.attempts.stop_index[row]:
+                version = store.attempts.version[row]
+                workload = workloads.setdefault(version, store.jobs.spec_of(job, version).workload)
+                if not workload.network and not node.bridge:
+                    caller.require_permission(Permission.HOST_NETWORK, f"job {key}, on the network of {node.node},")
+    for workload in workloads.values():
+        check_workload(caller, workload)
+
+
+def admitted_job(caller: Caller, store: StateStore, job: ResolvedJob) -> ResolvedJob:
+    """Check a job that is submitted or planned, and the one that it replaces. Return the job to commit.
+
+    By default, a job uses the host's network on a node without a bridge. Without `host-network`, that is ruled out.
+    """
+    workload = job.workload
+    check_workload(caller, workload)
+    check_existing_job(caller, store, job_id(workload.namespace, workload.job))
+    if workload.network or Permission.HOST_NETWORK in caller.permissions:
+        return job
+    return replace(job, workload=replace(workload, network="bridge"))
+
+
+def acting_on_job(handler: Handler, state: FSM) -> Handler:
+    """Wrap the handler of a ``{namespace}/{name}`` route, so that it needs the permissions that the job uses."""
+
+    async def checked(call: Call) -> Any:
+        check_existing_job(call.caller, state.store, job_id(call.path["namespace"], call.path["name"].split(".")[0]))
+        return await handler(call)
+
+    return checked
+
+
+def hide_others(caller: Caller, store: StateStore, value: Any, *, prose: bool = False) -> Any:
+    """Return a response without the names of other namespaces' jobs and services in its explanations.
+
+    With `prose`, every string counts as an explanation.
+    """
+
+    def hidden(found: re.Match[str]) -> str:
+        exists = found[1] in store.jobs.by_id or found[1] in store.services.specs
+        return HIDDEN if exists and not caller.sees(found[2]) else found[0]
+
+    if not caller.namespaces:
+        return value
+    if isinstance(value, dict):
+        return {key: hide_others(caller, store, each, prose=prose or key in _PROSE_KEYS) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [hide_others(caller, store, each, prose=prose) for each in value]
+    return _QUALIFIED_NAME.sub(hidden, value) if prose and isinstance(value, str) else value
+
+
+def hide_others_in_error(caller: Caller, store: StateStore, error: SkerryError) -> None:
+    """Remove the names of other namespaces from an error."""
+    if caller.namespaces:
+        hint = "see `skerry job ls`" if isinstance(error, JobNotFound) else error.hint
+        error.message, error.hint = hide_others(caller, store, (error.message, hint), prose=True)

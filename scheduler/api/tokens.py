@@ -1,0 +1,141 @@
+"""API tokens: their format, their lookup in the replicated state, and the endpoints that manage them.
+
+A token is ``skerry_INDEX_SECRET``. The state holds the SHA-256 of the secret. INDEX is the log index at which it was
+created, so a replica can tell a token that is too new for it from one that is not valid.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import secrets
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta, Struct
+
+from cluster.auth import Caller, Permission, Scope, tokens_equal
+from cluster.errors import Forbidden, TooManyRequests, Unauthorized
+from cluster.http.server import Call
+from scheduler.api.services import READ_S, WRITE_S, Services
+from scheduler.errors import TokenNotFound
+from scheduler.model.commands import ApiToken, CreateApiToken, RevokeApiToken
+from scheduler.model.types import Name
+
+NAMESPACES_MAX = 64
+LOOKUPS_MAX = 256
+"""How many requests may wait for this replica to learn their token. They need no valid token to do so."""
+_TOKEN = re.compile(r"skerry_([0-9]{1,19})_([0-9a-f]{48})")
+
+
+class CreateTokenRequest(Struct, forbid_unknown_fields=True):
+    """Request for an API token. Empty `namespaces` means all."""
+
+    name: Name
+    """Identifies the holder in the audit log."""
+    scope: Literal["read", "submit", "operate"] = "read"
+    namespaces: Annotated[tuple[Name, ...], Meta(max_length=NAMESPACES_MAX)] = ()
+    permissions: Annotated[tuple[Permission, ...], Meta(max_length=len(Permission))] = ()
+    ttl_s: Annotated[int, Meta(ge=1, le=3660 * 86_400)] | None = 30 * 86_400
+    """None for no expiry. A token never outlives the one that creates it."""
+
+
+class StoredTokens:
+    """Looks tokens up in this replica's state; implements `IssuedTokens`."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+        self._lookups = 0
+
+    async def find(self, token: str) -> Caller | None:
+        """Return the holder of a token. If it is newer than the local state, take a read barrier first."""
+        if (parts := _TOKEN.fullmatch(token)) is None:
+            return None
+        state, index, digest = self._services.state, int(parts[1]), _digest(parts[2])
+        if index > state.index:
+            if self._lookups >= LOOKUPS_MAX:
+                raise TooManyRequests("too many requests have a token that this replica does not know", hint="retry")
+            self._lookups += 1
+            try:
+                await self.catch_up()
+            finally:
+                self._lookups -= 1
+        row = state.store.identities.api_tokens.get(digest[:12])
+        return _holder(row) if row is not None and tokens_equal(digest, row.digest) and row.index == index else None
+
+    def check(self, caller: Caller) -> None:
+        """Raise Unauthorized if the token has expired or is no longer stored."""
+        hint = "ask for a new one, which `skerry token create` makes"
+        if caller.expires_ms is not None and caller.expires_ms <= self._services.wall_ms():
+            raise Unauthorized(f"the token {caller.name} has expired", hint=hint)
+        if caller.id not in self._services.state.store.identities.api_tokens:
+            raise Unauthorized(f"the token {caller.name} was revoked", hint=hint)
+
+    async def catch_up(self) -> None:
+        """Take a read barrier."""
+        await self._services.proposer.barrier(timeout_s=READ_S)
+
+
+class TokenHandlers:
+    """Handlers for `/v1/tokens` and `/v1/whoami`. A caller sees only tokens that allow no more than its own."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+
+    async def create(self, call: Call) -> dict[str, Any]:
+        """Create a token. Only this response contains it."""
+        body: CreateTokenRequest = call.body
+        caller, secret, now_ms = call.caller, secrets.token_hex(24), self._services.wall_ms()
+        token = ApiToken(
+            digest=_digest(secret),
+            name=body.name,
+            scope=body.scope,
+            namespaces=tuple(sorted(set(body.namespaces))),
+            permissions=tuple(sorted({each.value for each in body.permissions})),
+            expires_ms=caller.expires_ms if body.ttl_s is None else caller.limit_expiry(now_ms + body.ttl_s * 1000),
+            parent=caller.id,
+        )
+        if excess := caller.excess_of(_holder(token)):
+            raise Forbidden(
+                f"a token cannot create a more powerful one: this one lacks {excess}",
+                hint="`skerry token whoami` shows what this token allows",
+            )
+        call.admission.target = f"{token.name} ({token.id})"
+        applied = await self._services.proposer.propose(CreateApiToken(token, now_ms), timeout_s=WRITE_S)
+        return {"v": 1, "token": f"skerry_{applied.checked_result().index}_{secret}", **_describe(token)}
+
+    async def ls(self, call: Call) -> dict[str, Any]:
+        """List the tokens that have not expired."""
+        await self._services.read_barrier(call.query)
+        now_ms, tokens = self._services.wall_ms(), self._services.state.store.identities.api_tokens
+        shown = [each for each in tokens if not each.has_expired(now_ms) and not call.caller.excess_of(_holder(each))]
+        return {"v": 1, "tokens": [_describe(each) for each in sorted(shown, key=lambda each: each.name)]}
+
+    async def revoke(self, call: Call) -> dict[str, Any]:
+        """Revoke a token, and the tokens that were created with it."""
+        services = self._services
+        await services.proposer.barrier(timeout_s=READ_S)
+        token = services.state.store.identities.api_tokens.get(call.path["id"])
+        if token is None or call.caller.excess_of(_holder(token)):  # the input is not echoed: it may be a token
+            raise TokenNotFound("there is no token with this ID", hint="`skerry token ls` shows the IDs")
+        call.admission.target = token.name
+        return {"v": 1, "id": token.id, "name": token.name, **await services.write(RevokeApiToken(token.id))}
+
+    async def whoami(self, call: Call) -> dict[str, Any]:
+        """Describe the caller's own token."""
+        return {"v": 1, **msgspec.structs.asdict(call.caller)}
+
+
+def _digest(secret: str) -> str:
+    return hashlib.sha256(secret.encode()).hexdigest()
+
+
+def _holder(token: ApiToken) -> Caller:
+    return Caller(
+        id=token.id, name=token.name, scope=Scope(token.scope), namespaces=token.namespaces,
+        permissions=tuple(map(Permission, token.permissions)), expires_ms=token.expires_ms,
+    )  # fmt: skip
+
+
+def _describe(token: ApiToken) -> dict[str, Any]:
+    return {**msgspec.structs.asdict(_holder(token)), "parent": token.parent}
