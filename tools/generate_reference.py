@@ -224,8 +224,8 @@ def api_page() -> Iterator[str]:
         rows.append((f"`{route.method} {route.path}`", needs(route.access), prose(route.summary) + details))
     yield (
         "*Needs* is the lowest scope, further permissions, and what the route does with a token that is limited to\n"
-        "namespaces: `cluster` refuses it, `path` checks the namespace in the path, `handler` checks the body or filters\n"
-        "the response, and `any` ignores the limit. A route that changes or enters a job also needs the\n"
+        "namespaces: `cluster` refuses it, `path` checks the namespace in the path, `handler` checks the body or\n"
+        "filters the response, and `any` ignores the limit. A route that changes or enters a job also needs the\n"
         "[permissions that the job uses](../guides/security.md#permissions)."
     )
     yield table(("Route", "Needs", "Description"), rows)

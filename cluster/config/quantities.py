@@ -27,6 +27,7 @@ _QUANTITY: Final = re.compile(QUANTITY_PATTERN)
 _TEXT_MAX: Final = 32
 _EXPONENT_MAX: Final = 18
 _DURATION_NS = {"ns": 1, "us": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "min": 60 * 10**9, "h": 3600 * 10**9}
+_DURATION_NS["d"] = 24 * _DURATION_NS["h"]
 _SIZE_BYTES = {suffix + unit: scale for suffix, scale in SUFFIXES.items() if suffix != "m" for unit in ("", "B")}
 _CPU_MILLICORES = {"": Fraction(1000), "m": Fraction(1)}
 

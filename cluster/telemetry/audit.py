@@ -171,7 +171,8 @@ class AuditLog:
         for refused, kind in _KINDS.items():
             if refused or not query.refused:
                 found += islice(filter(query.matches, self._newest_first(kind)), query.limit)
-        return sorted(reversed(found), key=lambda record: record.time_ms)[-query.limit :]
+        found.reverse()  # keeps the order within a millisecond
+        return sorted(found, key=lambda record: record.time_ms)[-query.limit :]
 
     def _newest_first(self, kind: str) -> Iterator[AuditRecord]:
         seen = set()

@@ -119,7 +119,8 @@ class TokenHandlers:
         if token is None or call.caller.excess_of(_holder(token)):  # the input is not echoed: it may be a token
             raise TokenNotFound("there is no token with this ID", hint="`skerry token ls` shows the IDs")
         call.admission.target = token.name
-        return {"v": 1, "id": token.id, "name": token.name, **await services.write(RevokeApiToken(token.id))}
+        applied = await services.proposer.propose(RevokeApiToken(token.id), timeout_s=WRITE_S)
+        return {"v": 1, "id": token.id, "index": applied.checked_result().index}
 
     async def whoami(self, call: Call) -> dict[str, Any]:
         """Describe the caller's own token."""

@@ -14,7 +14,9 @@ from scheduler.errors import JobFileError, NeverFits
 from scheduler.model.commands import Command, Run, StartRuns
 from scheduler.model.types import CronSchedule, UpdatePolicy
 from scheduler.replication.proposals import Applied
+from scheduler.state import FSM
 from scheduler.state.results import JobResult
+from tests.support.api_calls import api_call
 from tests.support.scheduler_world import OK, STOPPED, World, job
 
 
@@ -40,7 +42,7 @@ def jobs(world: World, barrier: Callable[[], object] = lambda: None, outcome: st
 
 def submit(to: JobHandlers, **changes: Any) -> JobWriteResponse:
     body = SubmitRequest({"name": "web", "kind": "batch", "command": ["/bin/true"], **changes}, "again")
-    return asyncio.run(to.submit(SimpleNamespace(body=body)))  # type: ignore[arg-type]
+    return asyncio.run(to.submit(api_call(body=body)))
 
 
 @pytest.mark.parametrize(("schedule", "word"), [({}, "pending"), ({"schedule": "@daily"}, "scheduled")])
@@ -89,7 +91,7 @@ def test_rollback_stops_the_canaries_of_the_abandoned_revision() -> None:
         node="n1", state=world.state, wall_ms=lambda: world.now_ms,
         proposer=SimpleNamespace(propose=propose, barrier=confirm), trace=SimpleNamespace(emit=lambda *_, **__: None),
     )  # fmt: skip
-    call: Any = SimpleNamespace(path={"namespace": "default", "name": "web"}, body=RollbackRequest("back"))
+    call: Any = api_call(path={"namespace": "default", "name": "web"}, body=RollbackRequest("back"))
     told = asyncio.run(JobHandlers(services).rollback(call))
     assert (told.version, told.outcome) == (3, "replaced")
     assert [stop.allocation for stop in world.state.desired_for("a1")[1]] == [canary]
@@ -102,7 +104,7 @@ def test_a_job_that_is_being_stopped_has_no_next_run() -> None:
     world.apply(StartRuns((Run("default/web", 1, world.now_ms + 60_000),), 60_000))
     world.schedule()
     world.runs("default/web.0")
-    call: Any = SimpleNamespace(path={"namespace": "default", "name": "web"}, query=SimpleNamespace(stale=False))
+    call: Any = api_call(path={"namespace": "default", "name": "web"}, query=SimpleNamespace(stale=False))
     assert asyncio.run(jobs(world).show(call))["next_run_ms"] == 60_000
     world.stop()
     shown = asyncio.run(jobs(world).show(call))
@@ -112,6 +114,6 @@ def test_a_job_that_is_being_stopped_has_no_next_run() -> None:
 @pytest.mark.parametrize("endpoint", ["submit", "plan"])
 def test_schedule_that_fired_only_under_past_zone_rules_is_rejected(endpoint: str) -> None:
     spec = {"name": "a", "kind": "batch", "command": ["x"], "schedule": "* 2 * 3 0#2", "timeZone": "America/New_York"}
-    services: Any = SimpleNamespace(wall_ms=lambda: 1_800_000_000_000)
+    services: Any = SimpleNamespace(state=FSM(), wall_ms=lambda: 1_800_000_000_000)
     with pytest.raises(JobFileError, match="never fires"):
-        asyncio.run(getattr(JobHandlers(services), endpoint)(SimpleNamespace(body=SubmitRequest(spec, "r"))))
+        asyncio.run(getattr(JobHandlers(services), endpoint)(api_call(body=SubmitRequest(spec, "r"))))

@@ -17,6 +17,7 @@ from scheduler.api.status import StatusHandler, StatusQuery
 from scheduler.model.commands import StopJob
 from scheduler.model.lifecycle import JobState
 from scheduler.state import views
+from tests.support.api_calls import api_call
 from tests.support.scheduler_world import BAD, OK, World, job
 
 PARTS = 4
@@ -52,7 +53,7 @@ def test_listing_nodes_yields_to_other_tasks(ask: Callable[..., Any]) -> None:
     names = [f"a{number:04}" for number in range(PARTS * CHUNK_ITEMS)]
     turns: list[int] = []
     services = _services(World(*names))
-    answer = _asked(lambda: ask(services, SimpleNamespace(query=StatusQuery())), turns.append)
+    answer = _asked(lambda: ask(services, api_call(query=StatusQuery())), turns.append)
     assert [node["id"] for node in answer["nodes"]] == names
     assert len(turns) > PARTS
 
@@ -68,7 +69,7 @@ def test_job_removed_during_a_listing_is_omitted() -> None:
             world.state.store.jobs.remove(world.state.store.jobs.by_id[f"default/{names[-1]}"])
 
     jobs = JobHandlers(_services(world))
-    answer = _asked(lambda: jobs.ls(SimpleNamespace(query=JobsQuery())), between)  # type: ignore[arg-type]
+    answer = _asked(lambda: jobs.ls(api_call(query=JobsQuery())), between)
     assert [each["job"] for each in answer["jobs"]] == [f"default/{name}" for name in names[:-1]]
 
 
@@ -88,7 +89,7 @@ def test_job_list_can_be_filtered(query: JobsQuery, names: list[str]) -> None:
         namespace, _, of = name.partition("/")
         world.submit(job(of, namespace=namespace))
     world.apply(StopJob("b", "web", "r", 0))
-    answer = _asked(lambda: JobHandlers(_services(world)).ls(SimpleNamespace(query=query)), lambda _: None)  # type: ignore[arg-type]
+    answer = _asked(lambda: JobHandlers(_services(world)).ls(api_call(query=query)), lambda _: None)
     assert [each["job"] for each in answer["jobs"]] == names
 
 
