@@ -103,7 +103,7 @@ def stale_flows(old: Iterable[Translation], new: Iterable[Translation]) -> list[
     """Return conntrack filters for the flows that would otherwise keep going to the wrong place.
 
     These are UDP flows to a removed endpoint, UDP flows that reached a host port before it was published, and
-    unanswered TCP handshakes with a removed endpoint of another node. The next packet of each is translated anew.
+    unanswered TCP handshakes with a removed endpoint of another node. The next packet of each is translated again.
     """
     before, after = dict.fromkeys(old), dict.fromkeys(new)
     filters: list[tuple[str, ...]] = []

@@ -95,7 +95,7 @@ def until(condition: Callable[[], object]) -> None:
         time.sleep(0.05)
 
 
-async def knock(address: str, path: str, context: ssl.SSLContext, replica: str = "") -> str:
+async def try_link(address: str, path: str, context: ssl.SSLContext, replica: str = "") -> str:
     """Open a path, and return the refusal's code or reason, or "admitted" if the credentials were accepted."""
     async with asyncio.timeout(30), AiohttpNetwork(tls=context).client(reuse=False) as client:
         try:
@@ -136,7 +136,7 @@ async def test_every_link_admits_only_valid_certificates_of_its_roles(cluster: C
         await first.nodes()  # a read barrier: this replica has applied the revocations
 
     for path, roles in LINK_ROUTES.items():
-        anonymous = await knock(cluster.link, path, presenting(cluster, None))
+        anonymous = await try_link(cluster.link, path, presenting(cluster, None))
         assert anonymous == ("admitted" if roles == PUBLIC else "bad-certificate"), path
         for role in Role if roles != PUBLIC else ():
             expected = {
@@ -147,13 +147,13 @@ async def test_every_link_admits_only_valid_certificates_of_its_roles(cluster: C
                 "foreign": "the peer does not trust our certificate: it uses another cluster's CA",
             }
             found = {
-                kind: await knock(cluster.link, path, presenting(cluster, tmp_path / f"{kind}-{role}"))
+                kind: await try_link(cluster.link, path, presenting(cluster, tmp_path / f"{kind}-{role}"))
                 for kind in expected
             }
             assert found == expected, (path, role)
 
-    assert "replica n1" in await knock(cluster.link, "/v1/ca", presenting(cluster, None), replica="n2")
-    assert "another cluster" in await knock(cluster.link, "/v1/ca", Credentials(tmp_path / "foreign-node").client)
+    assert "replica n1" in await try_link(cluster.link, "/v1/ca", presenting(cluster, None), replica="n2")
+    assert "another cluster" in await try_link(cluster.link, "/v1/ca", Credentials(tmp_path / "foreign-node").client)
     for reason in ("peer's certificate has expired", "not signed by the trusted CA", "does not trust our", "revoked"):
         until(lambda reason=reason: reason in cluster.text("logs/n1.log"))
 
@@ -214,7 +214,7 @@ async def test_replica_enrols_and_all_certificates_rotate_with_no_failed_write(
             replica.kill()
     deadline = time.monotonic() + 10
     for path in ("/v1/links", "/v1/renew"):
-        while (found := await knock(cluster.link, path, presenting(cluster, tmp_path / "tls"))) != "revoked":
+        while (found := await try_link(cluster.link, path, presenting(cluster, tmp_path / "tls"))) != "revoked":
             assert time.monotonic() < deadline, found
 
 

@@ -186,7 +186,7 @@ def set_images(store: StateStore, index: int, command: SetNodeImages) -> Result:
     slot = store.nodes.slot_of.get(command.node)
     if slot is None:
         return no_such_node(index, command.node)
-    store.nodes.put(slot, replace(store.nodes.entries[slot], images=tuple(sorted(set(command.images)))))
+    store.nodes.put(slot, replace(store.nodes.entries[slot], images=tuple(sorted(dict.fromkeys(command.images)))))
     return Result(index=index)
 
 
