@@ -16,7 +16,8 @@ from typing import Any
 import click
 
 from skerry.cli import main as root
-from skerry.cli.common import output_option, print_json, print_table, progress, rewrite_table
+from skerry.cli.common import output_option, rewrite_table
+from skerry.cli.output import print_json, print_table, progress
 from skerry.errors import UsageError
 
 docs_option = click.option(

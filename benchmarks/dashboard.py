@@ -18,7 +18,7 @@ from typing import Any
 
 import aiohttp
 
-from skerry.cli.common import print_table, progress
+from skerry.cli.output import print_table, progress
 from skerry.client.client import Client
 from skerry.dev.detached import start_detached, stop_detached
 

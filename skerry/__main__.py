@@ -13,6 +13,7 @@ def main() -> None:
         if reason := startup.check_environment():
             print(f"skerry: {reason}", file=sys.stderr)
             sys.exit(70)
+        startup.block_rich()
         from skerry.cli.main import run
     except KeyboardInterrupt:  # imports can be slow on a busy machine
         print("interrupted", file=sys.stderr)

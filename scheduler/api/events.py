@@ -37,6 +37,8 @@ class EventsQuery(Struct, frozen=True):
 
     since: Annotated[int, Meta(ge=0, le=INDEX_MAX)] = 0
     """The last log index that the client has seen."""
+    follow: bool = True
+    """If false, the stream ends after the changes so far, with a heartbeat that has ``current``."""
 
 
 class EventStreamHandler:
@@ -64,14 +66,14 @@ class EventStreamHandler:
         self._open_streams += 1
         try:
             stream = await call.request.begin(media=NDJSON, headers={"Cache-Control": "no-store"})
-            await self._follow(stream, query.since, call.caller)
+            await self._follow(stream, query.since, call.caller, follow=query.follow)
             await asyncio.wait_for(stream.end(), self._write_s)
         except (ConnectionError, TimeoutError):
             call.request.abort()  # the client disconnected or stopped reading
         finally:
             self._open_streams -= 1
 
-    async def _follow(self, stream: BodyWriter, since: int, caller: Caller = ANONYMOUS) -> None:
+    async def _follow(self, stream: BodyWriter, since: int, caller: Caller = ANONYMOUS, *, follow: bool = True) -> None:
         broker, clock = self._services.event_broker, asyncio.get_running_loop().time
         written_s = clock()
         position = min(since, broker.last_index)
@@ -95,6 +97,9 @@ class EventStreamHandler:
                     await asyncio.sleep(0)  # writes may not yield, and the backlog may be long
                 continue
             position = broker.last_index
+            if not follow:
+                await self._write_control(stream, "heartbeat", position, current=True)
+                return
             if not await broker.wait(position, self._heartbeat_s):
                 await self._write_control(stream, "heartbeat", position)
         await self._write_control(stream, "end", position, why="the replica stops")

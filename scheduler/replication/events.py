@@ -23,9 +23,12 @@ CHANGES_MAX = 65_536
 _encoder = msgspec.json.Encoder()
 
 
-def encode_lines(changes: Iterable[tuple[int, Change]]) -> bytes:
-    """Encode (log index, change) pairs as JSON lines."""
-    return _encoder.encode_lines([{"v": 1, "k": kind, "index": index, **fields} for index, (kind, fields) in changes])
+def encode_lines(changes: Iterable[tuple[int, Change]], time_ms: int = 0) -> bytes:
+    """Encode (log index, change) pairs as JSON lines. `time_ms` is the Unix time of their command, or 0 if unknown."""
+    when = {"time_ms": time_ms} if time_ms else {}
+    return _encoder.encode_lines(
+        [{"v": 1, "k": kind, "index": index, **when, **fields} for index, (kind, fields) in changes]
+    )
 
 
 class EventBroker:
@@ -55,12 +58,12 @@ class EventBroker:
         """Changes up to and including this index are no longer available."""
         return self._dropped_index
 
-    def add(self, index: int, changes: Sequence[Change]) -> None:
+    def add(self, index: int, changes: Sequence[Change], time_ms: int = 0) -> None:
         """Append the changes made by the entry at `index`. Indexes must increase."""
         assert index > self._last, "changes arrive in log order"
         self._last = index
         if changes:
-            self._ring.append((index, len(changes), encode_lines((index, change) for change in changes)))
+            self._ring.append((index, len(changes), encode_lines(((index, change) for change in changes), time_ms)))
             self._count += len(changes)
         while self._count > self._changes_max and len(self._ring) > 1:
             self._dropped_index, dropped, _ = self._ring.popleft()

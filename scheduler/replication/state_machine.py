@@ -78,7 +78,7 @@ class RaftStateMachine:
         if not published:
             for kind, fields in (*result.changes, *result.traced):
                 self._observer.emit(kind, **fields)
-            self.event_broker.add(entry.index, result.changes)
+            self.event_broker.add(entry.index, result.changes, self.state.command_time_ms)
         return result
 
     def _apply_command(self, entry: Entry) -> Result:

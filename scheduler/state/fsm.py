@@ -53,6 +53,8 @@ class FSM:
         self.index = 0
         self.term = 0
         self.store = StateStore()
+        self.command_time_ms = 0
+        """The Unix time of the last applied command, or 0 if it has none. Only the event stream uses it."""
         self._digest: tuple[int, str] | None = None
 
     def apply(self, index: int, term: int, data: bytes) -> Result:
@@ -81,6 +83,7 @@ class FSM:
             )
         else:
             self.store.command_version = envelope.version
+            self.command_time_ms = getattr(envelope.command, "time_ms", 0)
             result = self._apply(index, envelope.command)
         self.advance(index, term)
         return result

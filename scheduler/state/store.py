@@ -144,6 +144,7 @@ class StateStore:
         same_run = job.is_current(attempts.version[before], attempts.epoch[before])
         if same_run and not attempts.stop_index[before]:
             attempts.streak[row], attempts.failures[row] = attempts.streak[before], attempts.failures[before]
+            attempts.restarts[row] = attempts.restarts[before] + 1
         if self.is_live(before):
             self._supersede(before, index)
 

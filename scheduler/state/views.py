@@ -192,6 +192,7 @@ def describe_attempts(
             "id": allocation_id(*job, ordinal), "node": names[slot], "epoch": epoch, "attempt": attempt,
             "state": STATES[code].value, "pid": pid or None, "cgroup": attempts.cgroups.get(row),
             "exit": None if end is None else msgspec.to_builtins(end), "ready": attempts.is_ready(row),
+            "restarts": attempts.restarts[row], "placed_ms": attempts.placed_ms[row],
         })  # fmt: skip
         if ports := attempts.mappings.get(row):
             found[-1]["ports"] = [msgspec.to_builtins(port) for port in ports]
@@ -219,7 +220,7 @@ def allocation(store: StateStore, allocation: str) -> dict[str, Any] | None:
 def _unplaced(allocation: str) -> dict[str, Any]:
     return {
         "id": allocation, "node": None, "epoch": 0, "attempt": 0, "state": "pending",
-        "pid": None, "cgroup": None, "exit": None, "ready": False,
+        "pid": None, "cgroup": None, "exit": None, "ready": False, "restarts": 0, "placed_ms": 0,
     }  # fmt: skip
 
 
@@ -311,13 +312,13 @@ def _exit_streak(store: StateStore, job: JobRecord, state_counts: Mapping[str, i
     return max((attempts.streak[row] for row in current), default=0)
 
 
-def _failures(store: StateStore, job: JobRecord) -> int:
-    """Count the failed attempts that count towards `backoffLimit`, over all allocations."""
-    rows, failures = job.newest[: job.replicas], store.attempts.failures
+def _total(store: StateStore, job: JobRecord, column: str) -> int:
+    """Sum a column of the attempt table over the newest attempt of each allocation."""
+    rows, values = job.newest[: job.replicas], store.attempts.table.columns[column]
     if len(rows) <= _FEW:
-        return sum(failures[row] for row in rows.tolist() if row != NONE)
+        return sum(values[row] for row in rows.tolist() if row != NONE)
     rows = rows[rows != NONE]
-    return int(failures.gather(rows).sum()) if len(rows) else 0
+    return int(values.gather(rows).sum()) if len(rows) else 0
 
 
 def count_unfinished(store: StateStore, job: JobRecord) -> int:
@@ -361,7 +362,9 @@ def job_summary(store: StateStore, job: JobRecord) -> dict[str, Any]:
         "priority": job.spec.priority,
         "pool": job.spec.pool,
         "counts": state_counts,
-        "failures": _failures(store, job),
+        "failures": _total(store, job, "failures"),
+        "restarts": _total(store, job, "restarts"),
+        "created_ms": job.status.created_ms,
         "index": job.submitted_index,
         **({"quarantine": job.quarantine} if job.quarantine else {}),
     }
@@ -468,10 +471,12 @@ def node(store: StateStore, slot: int) -> dict[str, Any]:
         "overallocated": store.nodes.overallocated(slot),
         **gpus(store, slot),
         "allocations": len(store.nodes.rows[slot]),
+        "ready": sum(map(store.attempts.is_ready, store.nodes.rows[slot])),
         "incarnation": entry.incarnation,
         "boot_id": entry.boot_id,
         "generation": entry.generation,
         "address": entry.address,
+        "created_ms": entry.created_ms,
     }
 
 

@@ -16,20 +16,16 @@ import msgspec
 from chaos.faults.parameters import PARAMETERS, parse_seconds
 from chaos.faults.registry import BACKENDS, FAULTS, check_supported, find_fault
 from skerry.cli.common import (
-    DEV_DIRECTORY,
     check_listener,
     directory_option,
     output_option,
     print_findings,
-    print_json,
-    print_table,
-    progress,
     tls_options,
-    token_from_environment,
     verbose_option,
 )
 from skerry.cli.daemons import break_option, die_with, die_with_option, raise_open_file_limit
-from skerry.dev.detached import read_cluster_info
+from skerry.cli.output import print_json, print_table, progress
+from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from_environment
 from skerry.errors import FAILED, OK, UNKNOWN, NoProcessControl, UsageError
 
 if TYPE_CHECKING:

@@ -14,18 +14,9 @@ import click
 from cluster.config.loader import LoadedConfig
 from cluster.config.settings import ADDRESS_PATTERN, ID_PATTERN
 from cluster.runtime.rng import SystemRng
-from skerry.cli.common import (
-    Target,
-    call,
-    escape_controls,
-    output_option,
-    print_json,
-    print_result,
-    print_table,
-    progress,
-    target_options,
-)
+from skerry.cli.common import Target, call, output_option, print_result, target_options
 from skerry.cli.config import load_settings, settings_options
+from skerry.cli.output import escape_controls, print_json, print_table, progress
 from skerry.client.client import Client
 from skerry.errors import FAILED, OK, UsageError
 

@@ -1,15 +1,12 @@
-"""Helpers shared by the commands: common options, cluster discovery and output formatting."""
+"""Helpers shared by the commands: common options, calls to the cluster and the formatting of API values."""
 
 from __future__ import annotations
 
 import asyncio
 import functools
-import json
 import os
-import re
-import sys
 import textwrap
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -18,19 +15,19 @@ from msgspec import Struct
 
 from cluster.errors import ClearText
 from cluster.identity.tls import is_loopback
+from skerry.cli.output import print_json, print_table, watch
 from skerry.client.client import Client
 from skerry.client.connection import CA_VARIABLE, CLEAR_TEXT_VARIABLE, Connection
-from skerry.dev.detached import read_cluster_info
+from skerry.client.discovery import DEV_DIRECTORY, discover
 from skerry.errors import OK, UsageError
 
-DEV_DIRECTORY = "skerry-dev"
 POLL_S = 0.2
 """The polling interval of commands that wait."""
 REFS_SHOWN = 6
 """How many event references to print for a violation."""
 WIDTH = 120
-_CONTROL_CHARACTERS = re.compile(r"(\x1b\[[0-9;]*m|\t)|[\x00-\x1f\x7f-\x9f]")
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Target(Struct, frozen=True):
@@ -47,20 +44,24 @@ class Target(Struct, frozen=True):
         """Return the TLS settings for this cluster."""
         return Connection(self.ca_file)
 
+    def unless_wide(self, *columns: str) -> tuple[str, ...]:
+        """Return the table columns to hide: these, or none with ``-o wide``."""
+        return () if self.output == "wide" else columns
+
     def client(self) -> Client:
         """Create a client for this cluster."""
         return Client(self.addresses, token=self.token, ca_file=self.ca_file, timeout_s=self.timeout_s)
 
 
 def output_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add ``-o table|json``."""
+    """Add ``-o table|wide|json``."""
     return click.option(
         "-o",
         "--output",
-        type=click.Choice(["table", "json"]),
+        type=click.Choice(["table", "wide", "json"]),
         default="table",
         show_default=True,
-        help="Output format.",
+        help="Output format; wide adds columns to some tables.",
     )(command)
 
 
@@ -141,42 +142,8 @@ def find_target(
     Raises:
         UsageError: No address or no token was found.
     """
-    home = directory or Path(DEV_DIRECTORY)
-    dev_info = read_cluster_info(home)
-    if address is None and dev_info is None:
-        raise UsageError(
-            "no cluster found",
-            hint="start one with `skerry dev`, or pass --dir (SKERRY_DIR) or --address (SKERRY_ADDRESS); "
-            f"none runs in {home}",
-        )
-    addresses = tuple(part.strip() for part in address.split(",")) if address else tuple(dev_info["apis"].values())  # type: ignore[index]
-    if token is None:
-        token = token_from_environment()
-    if token is None:
-        if dev_info is None:
-            raise UsageError("no API token was given", hint="pass --token, or set SKERRY_TOKEN or SKERRY_TOKEN_FILE")
-        token = Path(dev_info["token_file"]).read_text(encoding="utf-8").strip()
-    ca_file = os.environ.get(CA_VARIABLE) if address else None
-    if dev_info is not None and not ca_file:
-        ca_file = dev_info.get("ca_file")
-    return Target(addresses, token, output, timeout_s, home if dev_info else None, ca_file)
-
-
-def token_from_environment() -> str | None:
-    """Read the token from the file named by SKERRY_TOKEN_FILE; None if the variable is not set.
-
-    Raises:
-        UsageError: The file cannot be read.
-    """
-    file = os.environ.get("SKERRY_TOKEN_FILE")
-    if not file:
-        return None
-    try:
-        return Path(file).read_text(encoding="utf-8").strip()
-    except OSError as error:
-        raise UsageError(
-            f"the token file {file} cannot be read: {error.strerror}", hint="see SKERRY_TOKEN_FILE"
-        ) from None
+    found = discover(address, token, directory=directory)
+    return Target(found.addresses, found.token, output, timeout_s, found.directory, found.ca_file)
 
 
 def call(target: Target, action: Callable[[Client], Awaitable[T]]) -> T:
@@ -189,19 +156,6 @@ def call(target: Target, action: Callable[[Client], Awaitable[T]]) -> T:
     return asyncio.run(run_action())
 
 
-def print_json(value: dict[str, Any]) -> None:
-    """Print one JSON object, adding the output format version."""
-    print(json.dumps({"v": 1, **value}, ensure_ascii=False, default=str))
-
-
-def print_table(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
-    """Print aligned columns as plain text."""
-    cells = [[str(column).upper() for column in columns], *([_cell(value) for value in row] for row in rows)]
-    widths = [max(len(row[i]) for row in cells) for i in range(len(columns))]
-    for row in cells:
-        print("  ".join(value.ljust(width) for value, width in zip(row, widths, strict=True)).rstrip())
-
-
 def print_result(target: Target, response: dict[str, Any], text: str) -> int:
     """Print `response` as JSON if that was requested, or else `text`. Return the exit code for success."""
     if target.output == "json":
@@ -211,13 +165,61 @@ def print_result(target: Target, response: dict[str, Any], text: str) -> int:
     return OK
 
 
-def print_list(target: Target, response: dict[str, Any], columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> int:
-    """Print `response` as JSON if that was requested, or else a table. Return the exit code for success."""
+def print_list(
+    target: Target,
+    response: dict[str, Any],
+    columns: Sequence[str],
+    rows: Iterable[Sequence[Any]],
+    *,
+    wide: Collection[str] = (),
+) -> int:
+    """Print `response` as JSON if that was requested, or else a table. Return the exit code for success.
+
+    The columns named in `wide` are shown only with ``-o wide``.
+    """
     if target.output == "json":
         print_json(response)
     else:
-        print_table(columns, list(rows))
+        print_table(columns, list(rows), hide=target.unless_wide(*wide))
     return OK
+
+
+def watch_option(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add ``--watch`` to a read-only command. Put it below `target_options`."""
+
+    @click.option("-w", "--watch", "watching", is_flag=True, help="Refresh every second until interrupted.")
+    @functools.wraps(command)
+    def with_watch(*, target: Target, watching: bool, **rest: Any) -> Any:
+        show = functools.partial(command, target=target, **rest)
+        return watch(show, redraw=target.output != "json") if watching else show()
+
+    return with_watch
+
+
+def namespace_filter(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add ``-n`` to a listing of all namespaces."""
+    return click.option("-n", "--namespace", default="", metavar="NAME", help="Only show this namespace.")(command)
+
+
+def namespaced_argument(name: str, metavar: str, **attributes: Any) -> Callable[[F], F]:
+    """Return a decorator that adds an argument and ``-n``. The command gets ``namespace/name``, or a bare name."""
+
+    def remember(context: click.Context, option: click.Parameter, namespace: str | None) -> None:
+        context.meta["namespace"] = namespace
+
+    def qualify(context: click.Context, argument: click.Parameter, value: str | None) -> str | None:
+        namespace = context.meta.get("namespace")
+        if not namespace or not value or value.startswith(f"{namespace}/"):
+            return value
+        if "/" in value:
+            raise click.UsageError(f"{value} is not in the namespace {namespace}", context)
+        return f"{namespace}/{value}"
+
+    option = click.option(
+        "-n", "--namespace", metavar="NAME", is_eager=True, expose_value=False, callback=remember,
+        help="The namespace; or write NAMESPACE/NAME.  [default: default]",
+    )  # fmt: skip
+    return lambda command: click.argument(name, metavar=metavar, callback=qualify, **attributes)(option(command))
 
 
 def wait_options(help_text: str, default_s: float) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
@@ -263,23 +265,6 @@ def print_findings(findings: Sequence[Any], indent: str = "", *, verbose: bool =
                 break_on_hyphens=False,
             )
         )
-
-
-def _cell(value: Any) -> str:
-    return "-" if value is None or value == "" else escape_controls(str(value))
-
-
-def escape_controls(text: str) -> str:
-    """Escape terminal control characters in untrusted text, keeping colours and tabs.
-
-    A workload could otherwise write to the reader's clipboard or forge another workload's lines.
-    """
-    return _CONTROL_CHARACTERS.sub(lambda found: found[0] if found[1] else ascii(found[0])[1:-1], text)
-
-
-def progress(text: str) -> None:
-    """Print a progress message to standard error."""
-    print(text, file=sys.stderr, flush=True)
 
 
 def format_exit(exit_: dict[str, Any] | None) -> str:

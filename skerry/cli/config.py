@@ -10,7 +10,8 @@ from typing import Any
 import click
 
 from cluster.config.loader import LoadedConfig, load
-from skerry.cli.common import output_option, print_json, print_table
+from skerry.cli.common import output_option
+from skerry.cli.output import print_json, print_table
 from skerry.errors import UsageError
 
 

@@ -174,8 +174,8 @@ def replica(
     if loaded.config.replica.join:
         import asyncio
 
-        from skerry.cli.common import progress
         from skerry.cli.join import join
+        from skerry.cli.output import progress
 
         loaded = asyncio.run(join(loaded, progress))
     from scheduler.server.main import main_replica

@@ -10,8 +10,10 @@ from typing import Any
 import click
 from msgspec.structs import replace
 
-from skerry.cli.common import DEV_DIRECTORY, output_option, print_json, progress
+from skerry.cli.common import output_option
 from skerry.cli.daemons import break_option, die_with, die_with_option, mutations_by_role
+from skerry.cli.output import print_json, progress
+from skerry.client.discovery import DEV_DIRECTORY
 from skerry.dev.detached import start_detached, stop_detached
 from skerry.dev.layout import AGENTS_MAX, REPLICAS_MAX, ClusterLayout, load_or_make_layout
 from skerry.errors import UsageError

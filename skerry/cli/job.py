@@ -17,20 +17,9 @@ from scheduler.jobspec import resolve
 from scheduler.jobspec.schema import DEFAULT_MIN_READY_S, JobSpec
 from scheduler.model.lifecycle import JobState
 from scheduler.model.units import format_cpu, format_memory
-from skerry.cli.common import (
-    POLL_S,
-    Target,
-    call,
-    escape_controls,
-    format_exit,
-    print_json,
-    print_result,
-    print_table,
-    progress,
-    target_options,
-    wait_options,
-)
+from skerry.cli.common import POLL_S, Target, call, format_exit, print_result, target_options, wait_options
 from skerry.cli.manifests import files_argument, put_resource, read_bundle
+from skerry.cli.output import escape_controls, print_json, print_table, progress
 from skerry.client.client import Client, new_request_id
 from skerry.errors import JobFailed, NotComplete, NotPlaced, UsageError
 

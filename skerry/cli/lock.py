@@ -18,14 +18,8 @@ from scheduler.errors import LockLost
 from scheduler.leases.lock_client import Lock
 from scheduler.model.commands import TTL_MS_MAX, TTL_MS_MIN
 from skerry.cli import lock_supervisor
-from skerry.cli.common import (
-    Target,
-    call,
-    print_list,
-    print_result,
-    progress,
-    target_options,
-)
+from skerry.cli.common import Target, call, print_list, print_result, target_options
+from skerry.cli.output import progress
 from skerry.errors import UsageError
 
 STOP_SHARE: Final = 0.25

@@ -11,7 +11,8 @@ from typing import Any
 
 import click
 
-from skerry.cli.common import Target, call, escape_controls, print_json, progress, target_options
+from skerry.cli.common import Target, call, target_options
+from skerry.cli.output import escape_controls, print_json, progress
 from skerry.client.client import Client
 from skerry.errors import ApiError
 

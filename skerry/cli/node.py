@@ -17,13 +17,12 @@ from skerry.cli.common import (
     Target,
     call,
     format_resources,
-    print_json,
     print_list,
     print_result,
-    progress,
     target_options,
     wait_options,
 )
+from skerry.cli.output import print_json, progress
 from skerry.client.client import Client
 from skerry.errors import NotPlaced, UsageError
 

@@ -6,16 +6,8 @@ from typing import Any
 
 import click
 
-from skerry.cli.common import (
-    Target,
-    call,
-    format_resources,
-    print_json,
-    print_list,
-    print_result,
-    print_table,
-    target_options,
-)
+from skerry.cli.common import Target, call, format_resources, print_list, print_result, target_options
+from skerry.cli.output import print_json, print_table
 from skerry.errors import UsageError
 
 

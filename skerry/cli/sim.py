@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from skerry.cli.common import output_option, prepare_trace_dir, print_json, print_table, progress, rewrite_table
+from skerry.cli.common import output_option, prepare_trace_dir, rewrite_table
+from skerry.cli.output import print_json, print_table, progress
 from skerry.errors import FAILED, INTERRUPTED, OK, UNKNOWN, UsageError
 
 if TYPE_CHECKING:

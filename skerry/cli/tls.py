@@ -21,7 +21,8 @@ from cluster.config.settings import CERTIFICATE_LIFETIME_S, CLUSTER_PATTERN, ID_
 from cluster.identity.principal import Role, node_token
 from cluster.identity.tls import API_TOKEN, CA, CA_KEY, CERTIFICATE, SECRETS_KEY
 from scheduler.model.task import NAME_PATTERN
-from skerry.cli.common import Target, call, print_list, print_result, progress, target_options
+from skerry.cli.common import Target, call, print_list, print_result, target_options
+from skerry.cli.output import progress
 from skerry.errors import OK, UsageError
 
 ENROL_TIMEOUT_S = 60.0

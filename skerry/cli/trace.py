@@ -9,16 +9,8 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
-from skerry.cli.common import (
-    REFS_SHOWN,
-    Target,
-    output_option,
-    print_findings,
-    print_json,
-    progress,
-    target_options,
-    verbose_option,
-)
+from skerry.cli.common import REFS_SHOWN, Target, output_option, print_findings, target_options, verbose_option
+from skerry.cli.output import print_json, progress
 from skerry.errors import FAILED, OK, TraceTruncated, UsageError
 
 if TYPE_CHECKING:

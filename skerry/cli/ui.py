@@ -13,17 +13,11 @@ from urllib.parse import urlsplit
 import click
 
 from skerry.cli.chaos import remote_options
-from skerry.cli.common import (
-    DEV_DIRECTORY,
-    check_listener,
-    directory_option,
-    output_option,
-    print_json,
-    token_from_environment,
-)
+from skerry.cli.common import check_listener, directory_option, output_option
 from skerry.cli.daemons import die_with, die_with_option
+from skerry.cli.output import print_json
 from skerry.client.connection import clear_text_allowed
-from skerry.dev.detached import read_cluster_info
+from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from_environment
 from skerry.errors import OK, UsageError
 from skerry.ui.access import login_url
 

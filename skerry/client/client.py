@@ -13,29 +13,32 @@ import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import aclosing, nullcontext
 from types import TracebackType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 from urllib.parse import quote, urlencode
 from zlib import crc32
 
-import aiohttp
 import msgspec
-from yarl import URL
 
 from cluster.identity.tls import describe_tls_error
-from cluster.net.tcp import SocketClient
 from cluster.runtime.clock import SystemClock
 from raft.errors import OutcomeUnknown, SkerryError
 from scheduler.errors import LockLost
 from scheduler.leases.lock_client import RELEASE_SERIAL, Lock, lock_path
 from skerry.client.connection import Connection
+from skerry.client.discovery import discover, split_addresses
+from skerry.client.http import CONNECT_TIMEOUT_S, HttpPool, NotSent
 from skerry.client.retry import EventCursor, WriteSession
-from skerry.client.stream import CONNECT_TIMEOUT_S, Stream, StreamPool
 from skerry.errors import ApiError, ClientMisused, Unreachable
+
+if TYPE_CHECKING:
+    import aiohttp
+
+    from cluster.net.tcp import SocketClient
+    from skerry.client.stream import Stream, StreamPool
 
 CHECK_HINT = "is the cluster running, and is the address right?"
 TLS_HINT = "pass the cluster's ca.pem as --ca-file (SKERRY_CA_FILE), and use a host name that is in security.hosts"
 
-LINE_BYTES_MAX = 1 << 20
 RETRY_PAUSE_S = 0.1
 ATTEMPT_S_MIN = 0.5
 """The minimum timeout of one attempt. A request's timeout is divided among the replicas."""
@@ -55,11 +58,14 @@ UNREACHABLE_ROUNDS_MAX = 20
 class Client:
     """An async client for a Skerry cluster.
 
+    Without `addresses` or `token`, it finds the cluster as the command line does; see `skerry.client.discovery`.
+
     Args:
         addresses: Base URLs of replica APIs, such as ``https://10.0.0.1:7200``, as a sequence or a comma-separated
             string.
         token: The API token.
         ca_file: The cluster's ``ca.pem``; defaults to SKERRY_CA_FILE.
+        directory: The directory of a `skerry dev` cluster; defaults to SKERRY_DIR, and then to ``./skerry-dev``.
         allow_clear_text: Allow sending the token without TLS to addresses other than loopback.
         timeout_s: The timeout of one call, including retries but excluding time queued behind
             `CONCURRENT_CALLS_MAX` others.
@@ -71,20 +77,23 @@ class Client:
 
     def __init__(
         self,
-        addresses: Sequence[str],
+        addresses: Sequence[str] | None = None,
         *,
-        token: str,
+        token: str | None = None,
         ca_file: str | os.PathLike[str] | None = None,
+        directory: str | os.PathLike[str] | None = None,
         allow_clear_text: bool = False,
         timeout_s: float = 10.0,
     ) -> None:
-        if isinstance(addresses, str):  # a str is also a sequence, of letters
-            addresses = [address.strip() for address in addresses.split(",") if address.strip()]
+        if addresses is None or token is None:
+            found = discover(addresses, token, ca_file, directory)
+            addresses, token, ca_file = found.addresses, found.token, found.ca_file
+        addresses = split_addresses(addresses)
         if not addresses:
             raise Unreachable("no address was given", hint="pass at least one replica's API address")
         self._connection = Connection(ca_file, allow_clear_text=allow_clear_text)
         self._addresses = [self._connection.url(address) for address in addresses]
-        self._token = (token or "").strip()  # a token read from a file ends with a newline
+        self._token = token.strip()  # a token read from a file ends with a newline
         if not self._token.isprintable():
             raise ClientMisused("the token contains control characters", hint="pass the token as a single line")
         self._timeout_s = timeout_s
@@ -92,8 +101,9 @@ class Client:
         self._calls = 0
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop that the client and the attributes below belong to; None while it is closed."""
-        self._session: aiohttp.ClientSession
-        self._streams: StreamPool
+        self._http: HttpPool
+        self._session: aiohttp.ClientSession | None = None
+        self._streams: StreamPool | None = None
         self._slots: asyncio.Semaphore
         self._write_session: WriteSession
 
@@ -105,13 +115,7 @@ class Client:
         self._write_session = WriteSession(
             self._call, client=_client_name(), retry_window_s=2 * self._timeout_s, now_ns=SystemClock().now_ns
         )
-        self._session = aiohttp.ClientSession(
-            connector=self._connection.connector(),
-            headers={"Authorization": f"Bearer {self._token}"},
-            timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S),
-            read_bufsize=LINE_BYTES_MAX,
-        )
-        self._streams = StreamPool(SocketClient(self._session), self._token)
+        self._http = HttpPool(self._connection.tls, {"Authorization": f"Bearer {self._token}"})
         return self
 
     async def __aexit__(
@@ -121,8 +125,10 @@ class Client:
             return
         await self._write_session.close()
         self._loop = None
-        await self._streams.close()
-        await self._session.close()
+        streams, session, self._streams, self._session = self._streams, self._session, None, None
+        for opened in (streams, session, self._http):
+            if opened is not None:
+                await opened.close()
 
     # --- jobs -------------------------------------------------------------------------------
 
@@ -323,9 +329,9 @@ class Client:
         """Remove a pool's overcommit settings. Its nodes and jobs are kept."""
         return await self._call("POST", f"/v1/pools/{quote(pool, safe='')}/remove")
 
-    async def status(self) -> dict[str, Any]:
-        """Get the cluster's health. Works without a quorum."""
-        return await self._call("GET", "/v1/status")
+    async def status(self, *, digest: bool = True) -> dict[str, Any]:
+        """Get the cluster's health. Works without a quorum. With `digest`, each replica hashes its state."""
+        return await self._call("GET", "/v1/status", query=None if digest else {"digest": "false"})
 
     # --- services ---------------------------------------------------------------------------
 
@@ -479,16 +485,17 @@ class Client:
         # A backup has a long timeout. A cheap read first moves hung replicas to the back of the list, and fails quickly
         # if there is no quorum.
         await self.pools()
-        timeouts = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=BACKUP_READ_TIMEOUT_S)
         last: SkerryError | None = None
         api_error: ApiError | None = None  # more informative than a connection error
         for address in tuple(self._addresses):
             received = False
             try:
-                async with self._session.get(f"{address}/v1/backup", timeout=timeouts) as response:
+                async with self._http.request(
+                    "GET", address, "/v1/backup", read_timeout_s=BACKUP_READ_TIMEOUT_S
+                ) as response:
                     if response.status >= 400:
                         raise _to_api_error(response.status, await response.read(), address)
-                    async for chunk in response.content.iter_chunked(LINE_BYTES_MAX):
+                    async for chunk in response.chunks():
                         received = True
                         yield chunk
                     return
@@ -496,7 +503,7 @@ class Client:
                 if not error.retryable:
                     raise
                 api_error = error
-            except aiohttp.ClientError as error:
+            except (OSError, ValueError) as error:
                 if received:
                     raise Unreachable(
                         f"the backup of {address} was interrupted: {_cause(error)}", hint="retry"
@@ -519,11 +526,12 @@ class Client:
         path = "/v1/logs/" + quote(target if "/" in target else f"default/{target}", safe="/.")
         return await self._call("GET", path, query=query, extra_s=wait_ms / 1000)
 
-    async def events(self, *, since: int = 0) -> AsyncIterator[dict[str, Any]]:
+    async def events(self, *, since: int = 0, follow: bool = True) -> AsyncIterator[dict[str, Any]]:
         """Yield each committed change after log index `since` exactly once, failing over between replicas.
 
         The stream also carries ``heartbeat`` events while idle. A ``gap`` event means that changes up to its index are
-        no longer available, so the caller must read the current state again.
+        no longer available, so the caller must read the current state again. Without `follow`, the stream ends
+        with a ``heartbeat`` after the changes so far.
 
         Raises:
             ApiError: The request was rejected.
@@ -534,11 +542,13 @@ class Client:
         while untried:
             address, progressed = untried.pop(0), False
             try:
-                async with aclosing(self._events_of(address, cursor.resume())) as lines:
+                async with aclosing(self._events_of(address, cursor.resume(), follow)) as lines:
                     async for event in lines:
                         if cursor.accept(event):
                             progressed = True
                             yield event
+                        if not follow and event.get("current"):
+                            return
             except (ApiError, Unreachable) as error:
                 if not error.retryable:
                     raise
@@ -547,18 +557,17 @@ class Client:
                 untried = [*(each for each in self._addresses if each != address), address]
         raise last or Unreachable("every replica ended its event stream", hint="retry with since=")
 
-    async def _events_of(self, address: str, since: int) -> AsyncGenerator[dict[str, Any], None]:
+    async def _events_of(self, address: str, since: int, follow: bool) -> AsyncGenerator[dict[str, Any], None]:
         """Yield events from one replica until its stream ends or fails."""
         self._check_open()
-        url = f"{address}/v1/events"
-        timeouts = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=EVENTS_READ_TIMEOUT_S)
+        target = f"/v1/events?since={since}{'' if follow else '&follow=false'}"
         try:
-            async with self._session.get(url, params={"since": str(since)}, timeout=timeouts) as response:
+            async with self._http.request("GET", address, target, read_timeout_s=EVENTS_READ_TIMEOUT_S) as response:
                 if response.status >= 400:
-                    raise _to_api_error(response.status, await response.read(), url)
-                async for line in response.content:
+                    raise _to_api_error(response.status, await response.read(), address + target)
+                async for line in response.lines():
                     yield _decode(line, address)
-        except aiohttp.ClientError as error:
+        except (OSError, ValueError) as error:
             reason = f"the event stream of {address} failed: {_cause(error)}"
             raise Unreachable(reason, hint="retry with since=") from None
 
@@ -683,10 +692,10 @@ class Client:
             )
         data = b"" if body is None else msgspec.json.encode(body)
         stream = None if long_poll else await self._stream_to(address)  # a long poll would hold a credit
+        target = f"{path}?{urlencode(query)}" if query else path
         if stream is None:
-            status, raw = await self._request(method, address, path, data, query)
+            status, raw = await self._request(method, address, target, data)
         else:
-            target = f"{path}?{urlencode(query)}" if query else path
             response = await stream.call(method, target, data)
             status, raw = response.status, response.body
             self._prefer_leader(address, stream)
@@ -698,6 +707,10 @@ class Client:
         """Return a stream to `address` if requests are concurrent, or None to use plain HTTP."""
         if self._calls < 2 or "/" in address.partition("://")[2]:
             return None
+        if self._streams is None:
+            from skerry.client.stream import StreamPool
+
+            self._streams = StreamPool(self._sockets(), self._token)
         return await self._streams.get(address)
 
     def _prefer_leader(self, address: str, stream: Stream) -> None:
@@ -710,41 +723,46 @@ class Client:
         if wanted in names:
             self._addresses.insert(0, self._addresses.pop(names.index(wanted)))
 
-    async def _request(
-        self, method: str, address: str, path: str, data: bytes, query: Mapping[str, str]
-    ) -> tuple[int, bytes]:
+    async def _request(self, method: str, address: str, target: str, data: bytes) -> tuple[int, bytes]:
         """Send one HTTP request and return the status and body."""
-        headers = {"Content-Type": "application/json"} if data else None
         try:
-            base = URL(address)
-            # keep a job named ".." from changing the path
-            url = base.with_path(base.raw_path.rstrip("/") + path, encoded=True)
-            async with self._session.request(method, url, data=data or None, params=query, headers=headers) as response:
+            async with self._http.request(method, address, target, data) as response:
                 return response.status, await response.read()
-        except aiohttp.ClientSSLError as error:
-            raise Unreachable(f"cannot connect to {address}: {_cause(error)}", hint=TLS_HINT) from None
         except ValueError:  # also raised for an invalid host name, such as a..b
             raise Unreachable(
                 f"{address} is not a valid address", hint="write HOST:PORT, such as 192.0.2.1:7200"
             ) from None
-        except (aiohttp.ClientError, ConnectionError) as error:
-            reason = f"no response from {address}: {_cause(error)}"
-            hint = CHECK_HINT
-            if address.startswith("http:") and isinstance(
-                error, aiohttp.ServerDisconnectedError | aiohttp.ClientOSError
-            ):
+        except OSError as error:
+            if isinstance(error, NotSent) and describe_tls_error(error):
+                raise Unreachable(f"cannot connect to {address}: {_cause(error)}", hint=TLS_HINT) from None
+            reason, hint = f"no response from {address}: {_cause(error)}", CHECK_HINT
+            if address.startswith("http:") and not isinstance(error, NotSent):
                 hint += " If it uses TLS, pass --ca-file (SKERRY_CA_FILE)"
-            if method == "GET" or isinstance(error, aiohttp.ClientConnectorError):
+            if method == "GET" or isinstance(error, NotSent):
                 raise Unreachable(reason, hint=hint) from None
             raise OutcomeUnknown(reason, hint=hint) from None  # the request may have been sent
 
+    def _sockets(self) -> SocketClient:
+        """Return the opener of WebSockets. It is created on first use, because aiohttp is slow to import."""
+        import aiohttp
 
-def _cause(error: Exception) -> str:
-    """Describe an error without aiohttp's wrapping."""
+        from cluster.net.tcp import SocketClient
+
+        if self._session is None:
+            timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S)
+            self._session = aiohttp.ClientSession(connector=self._connection.connector(), timeout=timeout)
+        return SocketClient(self._session)
+
+
+def _cause(error: BaseException) -> str:
+    """Describe why a connection failed."""
     if why := describe_tls_error(error):
         return why
-    cause = error.os_error.strerror if isinstance(error, aiohttp.ClientConnectorError) else error
-    return str(cause or "") or type(error).__name__
+    if isinstance(error, NotSent) and error.__cause__:
+        error = error.__cause__
+    if isinstance(error, ConnectionError) and error.errno:
+        return os.strerror(error.errno)  # asyncio's message only repeats the address
+    return "timed out" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
 
 
 def _client_name() -> str:

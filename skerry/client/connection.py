@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import ssl
-
-import aiohttp
+from typing import TYPE_CHECKING
 
 from cluster.errors import ClearText
 from cluster.identity.tls import api_client_context, is_loopback
-from cluster.net.tcp import tcp_connector
+
+if TYPE_CHECKING:
+    import aiohttp
 
 CA_VARIABLE, CLEAR_TEXT_VARIABLE = "SKERRY_CA_FILE", "SKERRY_ALLOW_CLEAR_TEXT"
 
@@ -58,4 +59,6 @@ class Connection:
 
     def connector(self) -> aiohttp.TCPConnector:
         """Create an aiohttp connector that trusts the CA."""
+        from cluster.net.tcp import tcp_connector  # slow to import; see skerry.client.http
+
         return tcp_connector(ssl=self.tls or True)

@@ -21,11 +21,11 @@ from cluster.http.stream_protocol import (
 from cluster.net.interfaces import Channel, Client, DialRefused
 from cluster.runtime.clock import Wakeup
 from raft.errors import OutcomeUnknown, ProtocolViolation
+from skerry.client.http import CONNECT_TIMEOUT_S
 from skerry.errors import Unreachable
 
 RESPONSE_BYTES_MAX = 256 << 20
 CLOSE_S = 0.2
-CONNECT_TIMEOUT_S = 2.0
 
 
 class Stream:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import json
 import os
 import re
@@ -18,49 +17,16 @@ from typing import Any
 
 from agents.sandboxer.linux.network import Bridge
 from agents.sandboxer_client import dial
+from skerry.client.discovery import read_cluster_info
 from skerry.dev.control import DevControl
 from skerry.dev.layout import UPLINK
 from skerry.errors import DevError
 
-LOCK = "dev.lock"
 START_S = 120.0
 STOP_S = 60.0
 POLL_S = 0.1
 NON_PROGRESS_PREFIXES = ("ready:", "  ", "for other", "try:", "{", "error:", "hint:")
 """Prefixes of the supervisor's output lines that are not progress messages."""
-
-
-def read_cluster_info(directory: Path) -> dict[str, Any] | None:
-    """Return the content of ``dev.json`` if a cluster is running in `directory`, otherwise None.
-
-    A file left by a killed supervisor is ignored, because its lock is no longer held.
-
-    Raises:
-        DevError: The file is corrupt.
-    """
-    file = directory / "dev.json"
-    try:
-        info: dict[str, Any] = json.loads(file.read_text(encoding="utf-8"))
-    except (FileNotFoundError, NotADirectoryError):
-        return None
-    except (OSError, ValueError) as error:
-        raise DevError(f"{file} cannot be read: {error}", hint="is it a `skerry dev` directory?") from None
-    return info if lock_is_held(directory) else None
-
-
-def lock_is_held(directory: Path) -> bool:
-    """Return whether a supervisor is running in `directory`."""
-    try:
-        descriptor = os.open(directory / LOCK, os.O_RDONLY | os.O_CLOEXEC)
-    except OSError:
-        return False
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
-    finally:
-        os.close(descriptor)
-    return False
 
 
 def start_detached(directory: Path, arguments: Sequence[str], on_progress: Callable[[str], None]) -> dict[str, Any]:

@@ -17,8 +17,9 @@ from chaos.backends.netns.namespaces import PrivateNetwork
 from raft.errors import Removed
 from scheduler.replication.health import UNREACHABLE
 from skerry.client.client import Client
+from skerry.client.discovery import DEV_LOCK
 from skerry.dev.control import SOCKET, ControlServer
-from skerry.dev.detached import LOCK, remove_networks, stop_sandboxer
+from skerry.dev.detached import remove_networks, stop_sandboxer
 from skerry.dev.layout import HOST, ClusterLayout, taken_ports, write_files, write_private
 from skerry.dev.network import NodeNamespaces
 from skerry.dev.processes import Child, ProcessTable, Request
@@ -177,7 +178,7 @@ class Supervisor:
             os.close(lock)
 
     def _take_lock(self) -> int:
-        lock = os.open(self._directory / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        lock = os.open(self._directory / DEV_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

@@ -8,7 +8,8 @@ from pathlib import Path
 import click
 
 from skerry.cli import main as root
-from skerry.cli.common import output_option, print_json
+from skerry.cli.common import output_option
+from skerry.cli.output import print_json
 from skerry.errors import FAILED, OK, UsageError
 
 

@@ -319,6 +319,7 @@ def revise(
         recent_runs_ms=before.recent_runs_ms,
         stable=before.stable and not changed,
         surge=before.surge,
+        created_ms=time_ms if job.stopped else before.created_ms or time_ms,
     )
     job.stopped = False
     _adopt(store, job)

@@ -175,7 +175,7 @@ def register(store: StateStore, index: int, command: RegisterNode) -> NodeResult
     elif outcome == "replaced":
         for row in nodes.rows[slot]:
             store.attempts.sequence[row] = NONE
-    entry = _registration(command, old.state, old.generation + 1, index)
+    entry = _registration(command, old.state, old.generation + 1, index, old.created_ms)
     settled = is_settled(store, slot, old, outcome)
     entry = replace(entry, given_labels=old.given_labels, given_taints=old.given_taints, settled=settled)
     entry = with_taint_times(store, old, entry, command.time_ms)
@@ -249,7 +249,7 @@ def _join(store: StateStore, index: int, command: RegisterNode) -> NodeResult:
         )
     if (rejected := _too_many_resources(store, index, command)) is not None:
         return rejected
-    entry = _registration(command, NodeState.READY, 1, index)
+    entry = _registration(command, NodeState.READY, 1, index, command.time_ms)
     slot = store.nodes.add(entry)
     changes = [_node_event("register", entry, index)]
     if slot in store.nodes.evicting:
@@ -290,7 +290,9 @@ def _outcome(old: Registration, command: RegisterNode) -> str:
     return "unchanged" if same else "updated"
 
 
-def _registration(command: RegisterNode, state: NodeState, generation: int, index: int) -> Registration:
+def _registration(
+    command: RegisterNode, state: NodeState, generation: int, index: int, created_ms: int
+) -> Registration:
     return Registration(
         node=command.node,
         incarnation=command.incarnation,
@@ -308,6 +310,7 @@ def _registration(command: RegisterNode, state: NodeState, generation: int, inde
         gpus=command.gpus,
         pool=command.pool,
         bridge=command.bridge,
+        created_ms=created_ms,
     )
 
 

@@ -32,7 +32,7 @@ _NO_RESOURCES: Final[dict[str, int]] = {}
 _COLUMNS: Final = (
     "job", "ordinal", "attempt", "epoch", "node", "state", "version", "cpu", "memory", "pids", "storage",
     "pid", "sequence", "placed_ms", "started_ms", "ended_ms", "streak", "failures", "stop_index", "previous",
-    "fence", "lost_index", "priority", "replaceable", "ready_ms",
+    "fence", "lost_index", "priority", "replaceable", "ready_ms", "restarts",
 )  # fmt: skip
 
 _PLACED: Final = (
@@ -93,6 +93,8 @@ class AttemptTable:
         """1 if the attempt was placed with `on_disconnect: replace`, else 0."""
         self.ready_ms = c["ready_ms"]
         """Since when the node reports the attempt as ready, in Unix milliseconds, or 0. Use `is_ready`."""
+        self.restarts = c["restarts"]
+        """How many attempts in a row before this one ended or were lost without being stopped, in this revision."""
         self._placed = tuple(c[name] for name in _PLACED)
         self.ports: Objects[tuple[int, ...]] = Objects(tuple[int, ...])
         self.mappings: Objects[tuple[PortMapping, ...]] = Objects(tuple[PortMapping, ...])

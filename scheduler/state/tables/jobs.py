@@ -123,6 +123,8 @@ class JobStatus(Struct, frozen=True, gc=False, array_like=True):
     """The log index at which the gang was stopped because a member failed permanently, or 0."""
     surge: int = 0
     """How many allocations the job has in addition to its replicas, for a rollout or drain."""
+    created_ms: int = 0
+    """When the job was submitted for the first time, or again after it was stopped."""
 
 
 class JobRow(Struct, frozen=True, gc=False, array_like=True):

@@ -234,6 +234,8 @@ class Registration(Struct, frozen=True):
     """
     images: tuple[str, ...] = ()
     """The full names of the images that the node has cached, sorted."""
+    created_ms: int = 0
+    """When the node first registered, in Unix milliseconds."""
     bridge: bool = True
     """Whether the node has a bridge network. Without one, workloads use the host network by default."""
 

@@ -75,7 +75,7 @@ from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.schema import ScheduledFault, Step
 from skerry.dev.control import DevCluster
-from skerry.dev.detached import read_cluster_info
+from skerry.client.discovery import read_cluster_info
 
 async def main():
     async with open_backend(DevCluster(read_cluster_info(Path(sys.argv[1]))), lease_ms=3000) as backend:

@@ -19,9 +19,10 @@ from scheduler.errors import JobFileError
 from skerry import startup
 from skerry.__main__ import main
 from skerry.cli import main as root
-from skerry.cli.common import find_target, format_exit, print_findings, print_table
+from skerry.cli.common import find_target, format_exit, print_findings
 from skerry.cli.job import format_change, read_job_file, submit_and_wait
 from skerry.cli.logs import _print_line, _read
+from skerry.cli.output import print_table
 from skerry.errors import ApiError, DevError, JobFailed, NotComplete, NotPlaced, Unreachable, UsageError, exit_code
 
 

@@ -1,0 +1,216 @@
+"""What commands print: tables, JSON, live views and progress.
+
+Piped output is plain and complete. On a terminal, tables are coloured and fit the width. rich is imported only when a
+table has to be wrapped or a view is redrawn, because importing it would double the time of a simple command.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import os
+import re
+import sys
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextvars import ContextVar
+from typing import IO, TYPE_CHECKING, Any
+
+import click
+
+from raft.errors import SkerryError
+from skerry.startup import allow_rich
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+WATCH_INTERVAL_S = 1.0
+GAP = 2
+"""Spaces between columns."""
+
+_CONTROL_CHARACTERS = re.compile(r"(\x1b\[[0-9;]*m|\t)|[\x00-\x1f\x7f-\x9f]")
+_STATE_COLUMNS = ("STATE", "ROLE", "RESULT")
+_COLOURS = {
+    **dict.fromkeys(("running", "ready", "complete", "leader", "ok"), "green"),
+    **dict.fromkeys(("pending", "placed", "restarting", "stopping", "cordoned", "draining", "warning"), "yellow"),
+    **dict.fromkeys(
+        ("failed", "crash-looping", "quarantined", "lost", "unknown", "disconnected", "unreachable"), "red"
+    ),
+}
+_spinner_text: ContextVar[Callable[[str], None] | None] = ContextVar("spinner_text", default=None)
+
+
+def print_json(value: dict[str, Any]) -> None:
+    """Print one JSON object, adding the output format version."""
+    print(json.dumps({"v": 1, **value}, ensure_ascii=False, default=str))
+
+
+def escape_controls(text: str, *, keep_colours: bool = True) -> str:
+    """Escape terminal control characters in untrusted text. By default, colours and tabs are kept.
+
+    A workload could otherwise write to the reader's clipboard or forge another workload's lines.
+    """
+    return _CONTROL_CHARACTERS.sub(lambda found: found[0] if found[1] and keep_colours else ascii(found[0])[1:-1], text)
+
+
+def format_age(since_ms: int | None, now_ms: float | None = None) -> str | None:
+    """Format the time since a Unix time in its largest unit, such as ``45s``, ``7m``, ``3h`` or ``12d``."""
+    if not since_ms:
+        return None
+    seconds = max(0, int(((now_ms or time.time() * 1000) - since_ms) / 1000))
+    for unit, length_s in (("d", 86_400), ("h", 3_600), ("m", 60)):
+        if seconds >= 2 * length_s:
+            return f"{seconds // length_s}{unit}"
+    return f"{seconds}s"
+
+
+# --- Tables ---
+
+
+def print_table(columns: Sequence[str], rows: Sequence[Sequence[Any]], *, hide: Collection[str] = ()) -> None:
+    """Print aligned columns, except those named in `hide`. On a terminal, long cells wrap and are never cut off."""
+    shown = [number for number, column in enumerate(columns) if column not in hide]
+    header = [columns[number].upper() for number in shown]
+    cells = [[_cell(row[number]) for number in shown] for row in rows]
+    widths = [max(map(len, column)) for column in zip(header, *cells, strict=True)]
+    terminal = is_terminal(sys.stdout)
+    if terminal and (
+        sum(widths) + GAP * (len(widths) - 1) > _width() or not all(map(str.isascii, map("".join, cells)))
+    ):
+        _print_wrapped(header, cells)
+        return
+    styled = terminal and not os.environ.get("NO_COLOR")
+    for row in (header, *cells):
+        line = ""
+        for column, cell, width in zip(header, row, widths, strict=True):
+            colour = _colour(column, cell) if styled else None
+            line += (click.style(cell, fg=colour) if colour else cell) + " " * (width - len(cell) + GAP)
+        print(click.style(line.rstrip(), bold=True) if styled and row is header else line.rstrip())
+
+
+def _cell(value: Any) -> str:
+    return "-" if value is None or value == "" else escape_controls(str(value), keep_colours=False)
+
+
+def _colour(column: str, cell: str) -> str | None:
+    return _COLOURS.get(cell.partition(",")[0]) if column in _STATE_COLUMNS else None
+
+
+def _print_wrapped(header: list[str], cells: list[list[str]]) -> None:
+    console = _console(sys.stdout)
+    from rich.table import Table
+    from rich.text import Text  # unlike a str, it is never read as markup
+
+    table = Table(box=None, padding=(0, GAP, 0, 0), pad_edge=False, header_style="" if console.no_color else "bold")
+    for column in header:
+        table.add_column(Text(column), overflow="fold")
+    for row in cells:
+        table.add_row(*(Text(cell, _colour(column, cell) or "") for column, cell in zip(header, row, strict=True)))
+    console.print(table)
+
+
+def is_terminal(stream: IO[str]) -> bool:
+    """Return whether `stream` is a terminal that understands escape sequences."""
+    return stream.isatty() and os.environ.get("TERM") != "dumb"
+
+
+def _width() -> int:
+    import shutil
+
+    return shutil.get_terminal_size().columns
+
+
+def _console(stream: IO[str]) -> Console:
+    allow_rich()
+    from rich.console import Console
+
+    return Console(file=stream, force_terminal=True, markup=False, emoji=False, highlight=False)
+
+
+# --- Live views ---
+
+
+class _Frame(io.StringIO):
+    """Collects output that is formatted for the real standard output."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._terminal = sys.stdout.isatty()
+
+    def isatty(self) -> bool:
+        return self._terminal
+
+
+def watch(show: Callable[[], object], *, redraw: bool) -> None:
+    """Call `show` every second until interrupted. While it raises retryable errors, its last output stays.
+
+    With `redraw`, its output replaces the previous one on a terminal. Otherwise it is appended whenever it changes.
+    """
+    frames = _frames(show)
+    if not (redraw and is_terminal(sys.stdout)):
+        last_frame, last_problem = "", ""
+        for frame, problem in frames:
+            if problem and not last_problem:
+                progress(problem)
+            if frame != last_frame:
+                print("\n" * bool(last_frame and redraw) + frame, end="", flush=True)
+            last_frame, last_problem = frame, problem
+        return
+    console = _console(sys.stdout)
+    from rich.live import Live
+    from rich.text import Text
+
+    with Live(console=console, auto_refresh=False, redirect_stdout=False) as live:
+        for frame, problem in frames:
+            live.update(Text(problem and f"{problem}\n") + Text.from_ansi(frame.rstrip("\n")), refresh=True)
+
+
+def _frames(show: Callable[[], object]) -> Iterator[tuple[str, str]]:
+    """Yield the latest output of `show`, and why it is out of date or ""."""
+    frame = ""
+    while True:
+        problem = ""
+        try:
+            with contextlib.redirect_stdout(_Frame()) as collected:
+                show()
+            frame = collected.getvalue()
+        except SkerryError as error:
+            if not error.retryable:
+                raise
+            problem = f"out of date, retrying: {_cell(error.message)}"
+        yield frame, problem
+        time.sleep(WATCH_INTERVAL_S)
+
+
+# --- Progress ---
+
+
+def progress(text: str) -> None:
+    """Print a progress message to standard error."""
+    print(text, file=sys.stderr, flush=True)
+
+
+@contextlib.contextmanager
+def spinner(text: str) -> Iterator[None]:
+    """On a terminal, show `text` with a spinner and the elapsed time below the `progress` messages of the block."""
+    if not is_terminal(sys.stderr) or _spinner_text.get():
+        yield
+        return
+    console = _console(sys.stderr)
+    from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
+
+    columns = (SpinnerColumn(), TimeElapsedColumn(), TextColumn("{task.description}", markup=False))
+    with Progress(*columns, console=console, transient=True, redirect_stdout=False) as display:
+        task = display.add_task(_cell(text))
+        token = _spinner_text.set(lambda text: display.update(task, description=_cell(text)))
+        try:
+            yield
+        finally:
+            _spinner_text.reset(token)
+
+
+def update_spinner(text: str) -> None:
+    """Replace the text of the enclosing `spinner`, if it is shown."""
+    if update := _spinner_text.get():
+        update(text)
