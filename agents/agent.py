@@ -27,8 +27,9 @@ from agents.hooks import Hook
 from agents.images.hook import ImageHook
 from agents.images.pull import missing_packages
 from agents.logs import LogFiles, LogService, ReadOutput
+from agents.metrics import MetricsTracker, Operations
 from agents.reconcile import Reconciler
-from agents.reporter import Reporter, UsageTracker
+from agents.reporter import Reporter
 from agents.runner import AllocRunner
 from agents.sandboxer.spec import OCI
 from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerOptions, SandboxerUnavailable
@@ -93,6 +94,7 @@ class Agent:
         network: NodeNetwork | None = None,
         cached_images: Callable[[], tuple[str, ...]] = tuple,
         run_action: actions.RunAction = actions.run_action,
+        pulls: Operations | None = None,
     ) -> None:
         self._volumes = volumes
         self._cached_images = cached_images
@@ -115,7 +117,8 @@ class Agent:
         self._clock = host.clock
         self._reconciler = Reconciler()
         self._reporter = Reporter()
-        self._usage = UsageTracker()
+        self._metrics = MetricsTracker(self.now_ns, pulls)
+        self._credentials: Credentials | None = None
         self._lease_sampler = lease.LeaseTraceSampler(lease_sample(tracer.heartbeat_sample))
         self._pressure = DiskPressure(disk_is_full or partial(is_full, data_dir.directory))
         self._collector = collector
@@ -142,6 +145,7 @@ class Agent:
             SandboxerGone: The sandboxer is running but does not respond.
             NotAdmitted: The cluster permanently rejects this node.
         """
+        self._credentials = credentials
         work = asyncio.create_task(self._connect_loop(), name="agent-work")
         stopped = asyncio.create_task(stop.wait(), name="agent-stop")
         renewing = asyncio.create_task(self._dialer.renew(credentials)) if credentials else None
@@ -182,8 +186,8 @@ class Agent:
     async def _serve(self, client: SandboxClient) -> None:
         """Run with one sandboxer connection. Raises SandboxerGone when the connection ends."""
         runner = AllocRunner(
-            client, self._reconciler, self._reporter, self._usage, emit=self._tracer.emit, on_report=self._on_report,
-            collector=self._collector, hooks=self._hooks, volumes=self._volumes,
+            client, self._reconciler, self._reporter, self._metrics, emit=self._tracer.emit,
+            on_report=self._on_report, collector=self._collector, hooks=self._hooks, volumes=self._volumes,
             clock=self._clock, run_action=self._run_action,
         )  # fmt: skip
         await runner.adopt()
@@ -303,7 +307,8 @@ class Agent:
         self._heartbeat_number += 1
         before, self._images_sent = self._images_sent, self._cached_images()
         return Heartbeat(
-            self._heartbeat_number, self._usage.by_allocation(), self._usage.node(),
+            self._heartbeat_number, self._metrics.by_allocation(), self._metrics.node(),
+            metrics=self._metrics.report(int(self._credentials.expires_s) if self._credentials else 0),
             progress=self._runner.progress() if self._runner is not None else {},
             images=None if before == self._images_sent else self._images_sent,
         )  # fmt: skip
@@ -435,7 +440,7 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
             async with contextlib.aclosing(NodeNetwork(settings)) as network:
                 await Agent(
                     settings, data_dir, tracer, connect, host=host, collector=collector, hooks=[*hooks, network],
-                    volumes=volumes, network=network, cached_images=images.store.names,
+                    volumes=volumes, network=network, cached_images=images.store.names, pulls=images.store.pulls,
                 ).run(stop, credentials)  # fmt: skip
             tracer.emit("note", text="agent ended")
         finally:

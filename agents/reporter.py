@@ -1,4 +1,4 @@
-"""What the agent reports to the cluster: allocation status and resource usage. Does no I/O.
+"""The allocation status that the agent reports to the cluster. Does no I/O.
 
 Status reports are sent in order and resent until committed. Their sequence numbers come from the sandboxer, so a
 restarted agent repeats the same ones and the cluster ignores the duplicates. Status message *numbers* are local to one
@@ -8,7 +8,7 @@ agent process.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from scheduler.model.agent_protocol import Key, Status
 from scheduler.model.commands import AllocationStatus
@@ -17,9 +17,6 @@ REPORTS_MAX = 512
 """Maximum reports per status message. This keeps it far below the 1 MiB limit of a Raft command."""
 UNKNOWN_MAX = 1024
 RESEND_S = 5.0
-
-WORKLOADS_MAX = 4096
-"""Maximum workloads listed in one heartbeat. The node total includes all of them."""
 
 
 class Reporter:
@@ -97,34 +94,3 @@ class Reporter:
         self._unknown_reported_at = {key: at for key, at in self._unknown_reported_at.items() if key in unknown}
         self._unknown_reported_at.update(dict.fromkeys(unreported, known_index))
         self._in_flight = Status(self._number, known_index, reports, unreported)
-
-
-Usage = tuple[int, int, int]
-"""(cumulative CPU in ns, current memory in bytes, current number of PIDs)"""
-
-
-class UsageTracker:
-    """Track resource usage per allocation and per node, for heartbeats.
-
-    The node's CPU counter includes exited attempts, so that a rate derived from it is never negative.
-    """
-
-    def __init__(self) -> None:
-        self._last: dict[str, Usage] = {}
-        self._ended_cpu_ns = 0
-
-    def update(self, sample: Mapping[str, Usage]) -> None:
-        """Record a sample of all live workloads. A missing entry or a lower CPU counter means an attempt exited."""
-        for allocation, (cpu_ns, _, _) in self._last.items():
-            if allocation not in sample or sample[allocation][0] < cpu_ns:
-                self._ended_cpu_ns += cpu_ns
-        self._last = {allocation: sample[allocation] for allocation in sorted(sample)}
-
-    def by_allocation(self) -> dict[str, Usage]:
-        """Return the usage of the first `WORKLOADS_MAX` allocations, by name."""
-        return {name: self._last[name] for name in list(self._last)[:WORKLOADS_MAX]}
-
-    def node(self) -> tuple[int, int]:
-        """Return the node's total (cpu_ns, memory_bytes)."""
-        cpu_ns = self._ended_cpu_ns + sum(usage[0] for usage in self._last.values())
-        return cpu_ns, sum(usage[1] for usage in self._last.values())

@@ -20,6 +20,7 @@ from agents.health.actions import RunAction
 from agents.health.monitor import HealthMonitor, health_of
 from agents.hooks import Hook, Launch, PrestartFailed
 from agents.init_containers import InitContainers, InitFailed
+from agents.metrics import MetricsTracker
 from agents.reconcile import (
     EXITED,
     RUNNING,
@@ -31,7 +32,7 @@ from agents.reconcile import (
     StartWorkload,
     StopWorkload,
 )
-from agents.reporter import Reporter, UsageTracker
+from agents.reporter import Reporter
 from agents.sandboxer import events
 from agents.sandboxer.protocol import init_name, split_name
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
@@ -82,7 +83,7 @@ class AllocRunner:
         client: SandboxClient,
         reconciler: Reconciler,
         reporter: Reporter,
-        usage: UsageTracker,
+        metrics: MetricsTracker,
         *,
         emit: Callable[..., Any],
         on_report: Callable[[], None],
@@ -107,7 +108,7 @@ class AllocRunner:
         self._client = client
         self._reconciler = reconciler
         self._reporter = reporter
-        self._usage = usage
+        self._metrics = metrics
         self._emit = emit
         self._on_report = on_report
         self._pending: tuple[Action, ...] = ()
@@ -147,7 +148,7 @@ class AllocRunner:
         try:
             async with asyncio.TaskGroup() as tasks:
                 self._tasks = tasks
-                self._health = HealthMonitor(self._client, tasks, self._clock, self._run_action)
+                self._health = HealthMonitor(self._client, tasks, self._clock, self._run_action, self._metrics)
                 while self._adopted:
                     self._health.observe(self._adopted.pop())
                 self.submit(self._pending)
@@ -350,6 +351,8 @@ class AllocRunner:
             self._health.observe(event.record)
             if event.kind == "oom":
                 log.warning("out of memory", allocation=event.record.allocation, epoch=event.record.epoch)
+            if event.kind == "exited" and event.record.oom_kills:
+                self._metrics.oom_killed(split_name(event.record.allocation)[0])
             if not self._inits.observe(event.record):
                 self.submit(self._reconciler.observe(to_status(event.record)))
 
@@ -380,6 +383,9 @@ class AllocRunner:
 
     async def _sample_usage(self, usage_s: float) -> None:
         while True:
-            workloads = (await self._client.usage()).workloads
-            self._usage.update({split_name(name)[0]: usage for name, usage in workloads.items()})
+            sample = await self._client.usage()
+            self._metrics.update(
+                {split_name(name)[0]: usage for name, usage in sample.workloads.items()},
+                {split_name(name)[0]: periods for name, periods in sample.throttling.items()},
+            )
             await asyncio.sleep(usage_s)

@@ -319,6 +319,8 @@ class Usage(Struct, frozen=True):
 
     workloads: dict[str, tuple[int, int, int]]
     node: tuple[int, int]
+    throttling: dict[str, tuple[int, int]] = {}
+    """The cumulative (periods, throttled periods) of each allocation's CPU limit."""
 
 
 class TraceClocks(Protocol):
@@ -517,7 +519,7 @@ class SandboxClient:
     async def usage(self) -> Usage:
         """Return the current resource usage of the running workloads."""
         response = await self._request("usage")
-        return msgspec.convert({"workloads": response["workloads"], "node": response["node"]}, Usage)
+        return msgspec.convert(response, Usage)
 
     async def forget(self, allocation: str, epoch: int) -> None:
         """Delete an exited attempt's record and output, if any. Its epoch stays fenced.

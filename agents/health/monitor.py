@@ -14,6 +14,7 @@ import structlog
 
 from agents.health.actions import Action, RunAction
 from agents.health.probes import Checks, Kind, Prober, decode_checks
+from agents.metrics import MetricsTracker
 from agents.sandboxer import events
 from agents.sandboxer_client import SandboxClient, WorkloadRecord
 from cluster.runtime.clock import WallClock
@@ -43,7 +44,10 @@ class _Watched:
 class HealthMonitor:
     """Run probes, shutdown delays and `preStop` hooks as tasks of `tasks`."""
 
-    def __init__(self, client: SandboxClient, tasks: asyncio.TaskGroup, clock: WallClock, run: RunAction) -> None:
+    def __init__(
+        self, client: SandboxClient, tasks: asyncio.TaskGroup, clock: WallClock, run: RunAction, metrics: MetricsTracker
+    ) -> None:
+        self._metrics = metrics
         self._client = client
         self._tasks = tasks
         self._clock = clock
@@ -115,6 +119,8 @@ class HealthMonitor:
             await asyncio.sleep(max(SLEEP_S_MIN, prober.due_s(kind) - age_s()))
             began_s = max(age_s(), prober.due_s(kind))
             failure = await self._check(record, probe.http_get or probe.tcp_socket or probe.exec, probe.timeout_seconds)
+            if failure:
+                self._metrics.probe_failed(record.allocation, kind)
             if health := prober.record(kind, failure, began_s, age_s()):
                 reporting = self._client.set_health(record.allocation, record.epoch, health)
                 if prober.failed:

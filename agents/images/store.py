@@ -46,6 +46,7 @@ from agents.images.pull import (
     credentials_for,
     run_tool,
 )
+from agents.metrics import Operations
 from agents.sandboxer.protocol import directory_name
 from cluster.config.settings import ImagesSection
 from scheduler.model.agent_protocol import Key
@@ -105,6 +106,7 @@ class ImageStore:
         self._images = {path.name: _load(path) for path in paths}
         self._used_s = {path.name: path.stat().st_mtime for path in paths}
         self._staging: set[Path] = set()
+        self.pulls = Operations()
         self._pulls: dict[tuple[str, str, int], _Pull] = {}
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._slots = asyncio.Semaphore(CONCURRENT_PULLS_MAX)
@@ -178,17 +180,23 @@ class ImageStore:
         self._staging.add(staging)
         cached = self._find(pull.reference, pull.scope, pull.uid_base)
         pull.image_id = cached.id if cached else ""
+        began_ns = time.monotonic_ns()
         try:
             async with asyncio.timeout(self._settings.pull_timeout_s):
-                return await self._fetch(pull, staging, RECHECK_TIMEOUT_S if cached else RESOLVE_TIMEOUT_S)
+                image = await self._fetch(pull, staging, RECHECK_TIMEOUT_S if cached else RESOLVE_TIMEOUT_S)
         except TimeoutError:
+            self.pulls.failures += 1
             raise PullFailed(f"it took longer than images.pull_timeout_s ({self._settings.pull_timeout_s})") from None
-        except SourceUnavailable as error:
-            if cached is None or cached.id not in self._images:
+        except PullFailed as error:
+            self.pulls.failures += 1
+            if not isinstance(error, SourceUnavailable) or cached is None or cached.id not in self._images:
                 raise
             log.warning("registry unavailable, using the cached image", image=str(pull.reference), why=str(error))
             pull.image_id = cached.id
             return cached
+        else:
+            self.pulls.durations.observe(time.monotonic_ns() - began_ns)
+            return image
         finally:
             self._staging.discard(staging)  # `collect` deletes what is left
 

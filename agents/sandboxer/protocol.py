@@ -15,7 +15,7 @@ a message appear in its field ``fds``.
 | exec | allocation, epoch, argv, tty; three descriptors as stdio | status, when the command has exited |
 | cancel | request | empty; kills the command of that exec request, as disconnecting does |
 | list | | records |
-| usage | | workloads {allocation: [cpu_ns, memory_bytes, pids]}, node [cpu_ns, memory_bytes] |
+| usage | | workloads {allocation: [cpu_ns, memory_bytes, pids]}, node [cpu_ns, memory_bytes], throttling |
 | forget | allocation, epoch | empty; deletes an exited attempt's record and output |
 | shutdown | stop_workloads | empty, after the workloads have stopped if that was requested |
 """

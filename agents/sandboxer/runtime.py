@@ -294,13 +294,15 @@ class Runtime:
         paths = {"cgroup": self._backend.path(name), "output": self._outputs.path(name)}
         return {**record, **paths, "address": self._network.address(name)}
 
-    def usage(self) -> tuple[dict[str, tuple[int, int, int]], tuple[int, int]]:
-        """Return (usage per running allocation, node total)."""
-        used: dict[str, tuple[int, int, int]] = {}
-        for key, handle in self._handles.items():
-            if not handle.main_gone:
-                used[key[0]] = self._backend.usage(handle.name)
-        return used, (sum(item[0] for item in used.values()), sum(item[1] for item in used.values()))
+    def usage(self) -> dict[str, object]:
+        """Return the fields of the response to ``usage``."""
+        names = {key[0]: handle.name for key, handle in self._handles.items() if not handle.main_gone}
+        used = {allocation: self._backend.usage(name) for allocation, name in names.items()}
+        return {
+            "workloads": used,
+            "node": (sum(item[0] for item in used.values()), sum(item[1] for item in used.values())),
+            "throttling": {allocation: self._backend.throttling(name) for allocation, name in names.items()},
+        }
 
     def exec(self, caller: events.Caller, key: Key, argv: tuple[str, ...], stdio: Sequence[int], tty: bool) -> None:
         """Run a command inside a running attempt, and respond when it has exited. The caller closes `stdio`."""

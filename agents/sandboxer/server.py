@@ -173,8 +173,7 @@ class RequestHandler:
         self.respond(caller, {"records": [self._runtime.describe(record) for record in self._core.records()]})
 
     def _usage(self, caller: events.Caller, message: protocol.Json) -> None:
-        workloads, node = self._runtime.usage()
-        self.respond(caller, {"workloads": workloads, "node": node})
+        self.respond(caller, self._runtime.usage())
 
     def _shutdown(self, caller: events.Caller, message: protocol.Json) -> None:
         self._runtime.dispatch(events.ShutdownRequested(caller, message.get("stop_workloads") is not False))

@@ -47,6 +47,7 @@ from scheduler.api.services import IdempotencyQuery, ReadQuery, Services
 from scheduler.api.status import StatusHandler, StatusQuery
 from scheduler.api.tokens import CreateTokenRequest, StoredTokens, TokenHandlers
 from scheduler.api.trace import TRACE_MEDIA_TYPE, TraceHandlers, TraceQuery
+from scheduler.api.usage import UsageQuery
 from scheduler.api.volumes import VolumeHandlers
 from scheduler.errors import (
     AllocationNotFound,
@@ -249,6 +250,10 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         ),
         write(service, catalog.remove, "Remove a selector service.", method="DELETE", scope=Scope.SUBMIT),
         read("/v1/catalog", catalog.watch, "Get the service catalog, or wait for it to change.", query=CatalogQuery),
+        get(
+            "/v1/usage", services.usage.show, "Show the CPU and memory that nodes and allocations use now.",
+            reach=Reach.HANDLER, query=UsageQuery,
+        ),
         read("/v1/nodes", nodes.ls, "List nodes."),
         read(node, nodes.show, "Show a node.", errors=(NodeNotFound,)),
         write_node(f"{node}/cordon", nodes.cordon, "Mark a node unschedulable."),
@@ -327,6 +332,10 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             query=TraceQuery, media=TRACE_MEDIA_TYPE, errors=(TraceNotFound,),
         ),
         get("/metrics", metrics_text, "Prometheus metrics.", returns=None, media=CONTENT_TYPE),
+        get(
+            "/metrics/nodes", services.usage.metrics, "Prometheus metrics of the nodes connected to this replica.",
+            returns=None, media=CONTENT_TYPE,
+        ),
         get("/healthz", healthz, "Liveness check.", scope=Scope.PUBLIC),
         get(
             "/readyz", status.ready, "Readiness check: the replica knows a leader and is caught up.",

@@ -13,6 +13,7 @@ from msgspec import Meta, Struct
 from raft.messages import Snapshot
 from raft.protocols import File
 from scheduler.api.audit import AuditReader
+from scheduler.api.usage import UsageHandlers
 from scheduler.encryption import Keyring
 from scheduler.errors import JobError, JobNotFound
 from scheduler.explain.placement import quarantine_reason
@@ -86,6 +87,7 @@ class Services(Struct, frozen=True, kw_only=True):
     proposer: Proposer
     health: ClusterHealth
     log_reader: LogReader
+    usage: UsageHandlers
     members: Members
     snapshot: Snapshots
     event_broker: EventBroker

@@ -16,6 +16,7 @@ from msgspec import Meta, Struct
 from scheduler.model.catalog import CatalogUpdate
 from scheduler.model.commands import AllocationStatus, Epoch, Identity, Labels, Serial, ShortText, Taints
 from scheduler.model.images import ImageNames
+from scheduler.model.node_metrics import NodeMetrics, UsageByAllocation
 from scheduler.model.secrets import Kind
 from scheduler.model.task import ObjectName
 from scheduler.model.types import DEFAULT_POOL, NO_GPUS, Capacity, Gpus, PoolName, PortMapping, Workload
@@ -82,13 +83,10 @@ class SessionRefused(Struct, frozen=True, gc=False, array_like=True, tag=3):
 
 
 class Heartbeat(Struct, frozen=True, gc=False, array_like=True, tag=4):
-    """A lease renewal. `number` increases within one agent process.
-
-    `usage` maps each allocation to (cpu_ns, memory_bytes, pids).
-    """
+    """A lease renewal. `number` increases within one agent process."""
 
     number: Serial
-    usage: dict[str, tuple[int, int, int]]
+    usage: UsageByAllocation
     node_usage: tuple[int, int]
     """(cpu_ns, memory_bytes) of all workloads of the node."""
     progress: Annotated[
@@ -97,6 +95,7 @@ class Heartbeat(Struct, frozen=True, gc=False, array_like=True, tag=4):
     """What each allocation that is being prepared is waiting for. It never enters the Raft log."""
     images: ImageNames | None = None
     """The node's cached images, or None if they are unchanged in this session."""
+    metrics: NodeMetrics | None = None
 
 
 class HeartbeatConfirmed(Struct, frozen=True, gc=False, array_like=True, tag=5):

@@ -33,10 +33,11 @@ from raft.messages import Message
 from raft.node.driver import Driver
 from raft.node.telemetry import describe_slow_disks
 from raft.storage.log_store import LogStore
-from scheduler.api import audit
+from scheduler.api import audit, usage
 from scheduler.api.events import EventStreamHandler
 from scheduler.api.routes import api_limits, make_api, make_streams, problem
 from scheduler.api.services import Services
+from scheduler.api.usage import UsageHandlers
 from scheduler.controllers.deployment import DeploymentController
 from scheduler.controllers.eviction import EvictionController
 from scheduler.controllers.gc import GcController
@@ -414,6 +415,7 @@ class Replica:
             proposer=self.proposals,
             health=self.health,
             log_reader=self.log_reader,
+            usage=UsageHandlers(state=self.state, sessions=self.sessions, others=self._peer_ids, peers=self.links),
             members=self.members,
             snapshot=self.driver.snapshot,
             event_broker=self.event_broker,
@@ -573,6 +575,8 @@ class Replica:
                 return await self.log_reader.serve(body)
             case audit.AUDIT_RPC:
                 return await self.services.audit.serve(body)
+            case usage.USAGE_RPC:
+                return await self.services.usage.serve(body)
             case members.MEMBERS:
                 return await self.members.serve(body)
         raise BadRpc(f"replica {sender} called unknown method {method!r}", hint="check the replicas' versions")

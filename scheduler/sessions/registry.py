@@ -23,9 +23,11 @@ from scheduler.model.agent_protocol import (
     PROTOCOL_VERSION,
     SESSION_PATH,
     AgentHello,
+    Heartbeat,
     SessionAccepted,
 )
 from scheduler.model.commands import RegisterNode
+from scheduler.model.node_metrics import NodeMetrics
 from scheduler.model.resources import vector
 from scheduler.model.types import NAME_PATTERN
 from scheduler.protocols import Trace
@@ -131,6 +133,23 @@ class SessionRegistry:
     def usage(self) -> dict[str, tuple[int, int]]:
         """Return each connected node's last reported (CPU nanoseconds, memory bytes)."""
         return {node: session.node_usage for node, session in sorted(self._by_node.items())}
+
+    def heartbeats(self, *, settled: bool = False) -> dict[str, Heartbeat]:
+        """Return each node's last heartbeat if it is recent: at most a third of a lease old.
+
+        With `settled`, leave out sessions that are younger than that. An agent has one session at a time, so two
+        replicas then do not return the same node, even if one has not noticed that its session is dead.
+        """
+        since_s = asyncio.get_running_loop().time() - self._lease_ms / 3000
+        return {
+            node: each.last_heartbeat
+            for node, each in self._by_node.items()
+            if each.last_heartbeat is not None and each.heard_s > since_s and not (settled and each.opened_s > since_s)
+        }
+
+    def metrics(self) -> dict[str, NodeMetrics]:
+        """Return the metrics of the nodes that this replica exports."""
+        return {node: beat.metrics for node, beat in self.heartbeats(settled=True).items() if beat.metrics is not None}
 
     def progress(self) -> dict[str, str]:
         """Return what the allocations that connected nodes are preparing are waiting for."""

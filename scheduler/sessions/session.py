@@ -211,6 +211,8 @@ class AgentSession:
         self.hello = hello
         self.node_usage: tuple[int, int] = (0, 0)
         self.progress: dict[str, str] = {}
+        self.last_heartbeat: Heartbeat | None = None
+        self.opened_s = self.heard_s = asyncio.get_running_loop().time()
         self._images: tuple[str, ...] = ()
         self._images_changed = Wakeup()
         self._connection = connection
@@ -331,6 +333,7 @@ class AgentSession:
         match body:
             case Heartbeat():
                 self._heartbeat = body.number
+                self.last_heartbeat, self.heard_s = body, asyncio.get_running_loop().time()
                 self.node_usage = body.node_usage
                 self.progress = body.progress
                 if body.images is not None:

@@ -193,6 +193,25 @@ class Client:
         """List all nodes."""
         return await self._call("GET", "/v1/nodes")
 
+    async def usage(
+        self, *, namespace: str = "", job: str = "", node: str = "", sort: str = "cpu", limit: int = 1000
+    ) -> dict[str, Any]:
+        """Get the CPU and memory that nodes and allocations use now. Works without a quorum.
+
+        Args:
+            namespace, job, node: Filters for the allocations. `job` is a bare name. `node` also filters the nodes.
+            sort: ``cpu`` or ``memory``. Allocations that use most come first.
+            limit: How many allocations to list, at most 5,000.
+
+        Returns:
+            ``nodes``: ``{id, state, allocations, usage, requests, capacity}``; ``usage`` is None without a heartbeat.
+            ``allocations``: ``{id, job, node, usage, requests, limits}``; a limit that is not set is None.
+            Each amount is ``{cpu_millicores, memory_bytes}``. ``truncated`` says whether `limit` applied, and
+            ``unreachable`` lists the replicas whose nodes are missing.
+        """
+        query = {"namespace": namespace, "job": job, "node": node, "sort": sort, "limit": str(limit)}
+        return await self._call("GET", "/v1/usage", query={key: value for key, value in query.items() if value})
+
     async def node(self, node: str) -> dict[str, Any]:
         """Get one node."""
         return await self._call("GET", _node_path(node))

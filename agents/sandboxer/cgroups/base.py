@@ -113,6 +113,10 @@ class CgroupBackend(ABC):
     def usage(self, name: str) -> tuple[int, int, int]:
         """Return (cumulative cpu_ns, memory_bytes, pids)."""
 
+    def throttling(self, name: str) -> tuple[int, int]:
+        """Return the cumulative (periods of the CPU limit with runnable processes, periods that reached the limit)."""
+        return 0, 0
+
     @abstractmethod
     def oom_kills(self, name: str) -> int:
         """Return how many of the cgroup's processes the OOM killer has killed."""

@@ -108,6 +108,11 @@ class V1(CgroupBackend):
             base.read_number(f"{self._dir('pids', name)}/pids.current"),
         )
 
+    def throttling(self, name: str) -> tuple[int, int]:
+        """Return the cumulative (periods, throttled periods) of the CPU limit."""
+        stat = f"{self._dir('cpu', name)}/cpu.stat"
+        return base.read_number(stat, "nr_periods"), base.read_number(stat, "nr_throttled")
+
     def oom_kills(self, name: str) -> int:
         """Return how many of the cgroup's processes the OOM killer has killed."""
         return base.read_number(f"{self._dir('memory', name)}/memory.oom_control", "oom_kill")

@@ -106,6 +106,11 @@ class V2(CgroupBackend):
             base.read_number(f"{group}/pids.current"),
         )
 
+    def throttling(self, name: str) -> tuple[int, int]:
+        """Return the cumulative (periods, throttled periods) of the CPU limit."""
+        stat = f"{self.path(name)}/cpu.stat"
+        return base.read_number(stat, "nr_periods"), base.read_number(stat, "nr_throttled")
+
     def oom_kills(self, name: str) -> int:
         """Return how many of the cgroup's processes the OOM killer has killed."""
         return base.read_number(f"{self.path(name)}/memory.events", "oom_kill")

@@ -7,12 +7,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from agents import fingerprint
 from agents.errors import BadAgentConfig
-from agents.reporter import UsageTracker
 from scheduler.model.types import Capacity
 
 
@@ -66,29 +63,3 @@ def test_the_disk_that_workloads_write_to_is_offered_in_whole_gib_less_a_tenth(t
 def test_a_negative_number_is_refused():
     with pytest.raises(BadAgentConfig, match="memory_bytes"):
         fingerprint.capacity(memory_bytes=-1)
-
-
-def test_the_node_total_keeps_the_cpu_of_ended_workloads():
-    book = UsageTracker()
-    book.update({"default/a.0": (500, 10, 1), "default/b.0": (200, 20, 2)})
-    book.update({"default/b.0": (300, 25, 2)})
-    assert book.by_allocation() == {"default/b.0": (300, 25, 2)}
-    assert book.node() == (800, 25)
-
-
-def test_a_new_attempt_that_counts_from_zero_adds_to_the_total():
-    book = UsageTracker()
-    book.update({"default/a.0": (500, 10, 1)})
-    book.update({"default/a.0": (3, 10, 1)})
-    assert book.node() == (503, 10)
-
-
-@given(
-    st.lists(st.dictionaries(st.sampled_from(["a", "b", "c"]), st.tuples(st.integers(0, 99), st.just(1), st.just(1))))
-)
-def test_the_cpu_total_never_goes_down(readings):
-    book, before = UsageTracker(), 0
-    for reading in readings:
-        book.update(reading)
-        assert book.node()[0] >= before
-        before = book.node()[0]

@@ -6,7 +6,7 @@ import asyncio
 from unittest.mock import AsyncMock, Mock
 
 from agents.reconcile import Reconciler
-from agents.reporter import Reporter, UsageTracker
+from agents.reporter import Reporter
 from agents.runner import AllocRunner
 from tests.unit.agents.test_reconcile import assignment, desired
 
@@ -14,10 +14,10 @@ from tests.unit.agents.test_reconcile import assignment, desired
 async def test_bug_in_a_hook_fails_only_its_attempt_and_is_not_quoted() -> None:
     client, reconciler, reporter, reported = AsyncMock(), Reconciler(), Reporter(), asyncio.Event()
     client.events = lambda: AsyncMock()  # an empty stream
-    client.usage.return_value.workloads = {}
+    client.usage.return_value.workloads = client.usage.return_value.throttling = {}
     hook = AsyncMock(prestart=AsyncMock(side_effect=KeyError("password")), collect=AsyncMock(side_effect=OSError))
     runner = AllocRunner(
-        client, reconciler, reporter, UsageTracker(), emit=Mock(), on_report=reported.set, collector=None,
+        client, reconciler, reporter, Mock(), emit=Mock(), on_report=reported.set, collector=None,
         hooks=[hook], clock=Mock(), run_action=Mock(),
     )  # fmt: skip
     running = asyncio.create_task(runner.run(usage_s=1))

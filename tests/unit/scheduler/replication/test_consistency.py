@@ -106,6 +106,7 @@ async def test_only_requests_that_use_the_state_are_rejected() -> None:
         members=None,
         clients=None,
         node="n1",
+        usage=SimpleNamespace(show=None, metrics=None),
         audit=SimpleNamespace(show=None),
     )
     nothing: Any = SimpleNamespace(stream=None, ls=None, render=lambda: b"")
@@ -124,6 +125,7 @@ async def test_only_requests_that_use_the_state_are_rejected() -> None:
     assert sorted(others) == [
         "/healthz",
         "/metrics",
+        "/metrics/nodes",
         "/readyz",
         "/v1/audit",
         "/v1/status",

@@ -1,0 +1,61 @@
+"""The metrics that an agent sends with its heartbeats. Counters count from the start of the agent process."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from scheduler.model.task import Name
+
+ALLOCATIONS_MAX: Final = 4096
+"""Maximum allocations listed in one heartbeat."""
+JOBS_MAX: Final = 256
+"""Maximum jobs per node that have metrics of their own. The node's totals include all jobs."""
+BUCKETS_S: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0, 120.0, 600.0)
+PROBES: Final = ("startup", "readiness", "liveness")
+
+Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+AllocationUsage = tuple[Count, Count, Count]
+"""(CPU in millicores between the last two samples, memory in bytes, processes and threads)"""
+UsageByAllocation = Annotated[
+    dict[Annotated[str, Meta(max_length=253)], AllocationUsage], Meta(max_length=ALLOCATIONS_MAX)
+]
+
+
+class JobMetrics(Struct, gc=False, array_like=True):
+    """The sum over a job's attempts on one node. The counters include attempts that have ended."""
+
+    namespace: Name
+    name: Name
+    cpu_ns: Count = 0
+    periods: Count = 0
+    """The periods of the CPU limit in which it wanted to run."""
+    throttled_periods: Count = 0
+    memory_bytes: Count = 0
+    oom_kills: Count = 0
+    probe_failures: Count = 0
+
+
+class Timings(Struct, frozen=True, gc=False, array_like=True):
+    """A histogram. `counts` has one entry for each of `BUCKETS_S` and one for longer times, and is not cumulative."""
+
+    counts: Annotated[tuple[Count, ...], Meta(min_length=len(BUCKETS_S) + 1, max_length=len(BUCKETS_S) + 1)]
+    total_ns: Count
+
+
+class NodeMetrics(Struct, frozen=True, gc=False, array_like=True, kw_only=True):
+    """One node's metrics."""
+
+    jobs: Annotated[tuple[JobMetrics, ...], Meta(max_length=JOBS_MAX)]
+    cpu_ns: Count
+    memory_bytes: Count
+    oom_kills: Count
+    probe_failures: tuple[Count, Count, Count]
+    """In the order of `PROBES`."""
+    starts: Timings
+    start_failures: Count
+    pulls: Timings
+    pull_failures: Count
+    certificate_expires_s: Count
+    """In Unix seconds, or 0 without TLS."""
