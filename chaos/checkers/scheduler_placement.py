@@ -465,3 +465,22 @@ class NoSlotLeaked(Rule):
                 f"{event.n} keeps {rows} rows after {event.text('job')} was collected, but only {left} attempts remain",
                 event,
             )
+
+
+def one_copy_per_node(trace: Trace) -> Finding:
+    """Check that a system job never has two live attempts on one node."""
+    verdict = Verdict("one-copy-per-node")
+    for _, events in applied_from_start(trace, "job", "place"):
+        is_system: dict[str, bool] = {}
+        live: dict[tuple[str, str], Event] = {}
+        for event in events:
+            job, node, action = event.text("job"), event.text("node"), event.text("do")
+            if event.k == "job":
+                is_system[job] = bool(event.f.get("system"))
+            elif action == "release":
+                live.pop((job, node), None)
+            elif action == "bind" and is_system.get(job):
+                verdict.checked += 1
+                if (other := live.setdefault((job, node), event)) is not event:
+                    verdict.violated(f"the system job {job} has two live copies on {node}", other, event)
+    return verdict.finding("no system job was placed")

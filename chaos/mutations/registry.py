@@ -170,6 +170,11 @@ ALL = (
         _REPLICA, "scheduler.state.apply.plan_apply", "check_volumes", state.volumes_unchecked, "local-volumes",
     ),
     Mutation(
+        "stopping-copy-ignored",
+        "a node can become eligible for a system job again while its previous copy is still stopping",
+        _REPLICA, "scheduler.state.apply.system_jobs", "_ordinal_of_live_copy", state.no_live_copy, "one-copy-per-node",
+    ),
+    Mutation(
         "gang-not-rechecked",
         "a partly placed gang blocks other gangs; only the check at commit shows whether all members still fit",
         _REPLICA, "scheduler.state.apply.plan_apply", "check_gang", state.gang_unchecked, "gang-atomicity",

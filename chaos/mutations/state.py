@@ -77,6 +77,11 @@ def volumes_unchecked(store: StateStore, job: JobRecord, ordinal: int, node: str
     return None
 
 
+def no_live_copy(store: StateStore, job: JobRecord, slot: int) -> int:
+    """`stopping-copy-ignored`: give a node a new allocation of a system job although it still has a live one."""
+    return -1
+
+
 def gang_unchecked(store: StateStore, job: JobRecord, members: object, check: object) -> Rejection | None:
     """`gang-not-rechecked`: commit a gang without rechecking that all its members fit."""
     return None

@@ -1,4 +1,4 @@
-"""Job endpoints: submit, plan, stop, promote, roll back, list, show and explain.
+"""Job endpoints: submit, plan, scale, restart, stop, promote, roll back, list, show and explain.
 
 A write is acknowledged only after its command is committed and applied. Submits, stops and reads are traced as ``op``
 events with the outcome ``ok``, ``fail`` (definitely not applied) or ``info`` (unknown).
@@ -29,16 +29,17 @@ from scheduler.explain.placement import (
     check_feasible,
     explain,
     has_no_nodes_yet,
+    is_held_back,
     quarantine_reason,
     reason_only,
     why_not_placed,
 )
 from scheduler.jobspec.cron import check_fires
 from scheduler.jobspec.resolve import resolve_object
-from scheduler.model.commands import PromoteJob, StopJob, SubmitJob
+from scheduler.model.commands import PromoteJob, RestartJob, ScaleJob, StopJob, SubmitJob
 from scheduler.model.lifecycle import JobState
 from scheduler.model.task import Task
-from scheduler.model.types import NAME_PATTERN, NO_CRON, RequestId, ResolvedJob, job_id
+from scheduler.model.types import NAME_PATTERN, NO_CRON, REPLICAS_MAX, RequestId, ResolvedJob, job_id
 from scheduler.replication.proposals import Applied
 from scheduler.state.views import describe_drain, job_summary
 
@@ -77,6 +78,19 @@ class DryRunRequest(Struct, forbid_unknown_fields=True):
 
 class StopRequest(Struct, forbid_unknown_fields=True):
     """Request to stop a job. `request_id` makes retries safe."""
+
+    request_id: RequestId
+
+
+class ScaleRequest(Struct, forbid_unknown_fields=True):
+    """Request to change a job's number of replicas. `request_id` makes retries safe."""
+
+    replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)]
+    request_id: RequestId
+
+
+class RestartRequest(Struct, forbid_unknown_fields=True):
+    """Request to restart a job. `request_id` makes retries safe."""
 
     request_id: RequestId
 
@@ -164,6 +178,20 @@ class JobHandlers:
         command = StopJob(namespace, name, body.request_id, self._services.wall_ms())
         proposal = self._services.proposer.propose(command, timeout_s=WRITE_S)
         return await self._traced_write("stop", job_id(namespace, name), body.request_id, proposal, "stopped")
+
+    async def scale(self, call: Call) -> JobWriteResponse:
+        """Change a job's number of replicas without restarting any."""
+        return await self._change(
+            ScaleJob(*job_path(call), call.body.replicas, call.body.request_id, self._services.wall_ms())
+        )
+
+    async def restart(self, call: Call) -> JobWriteResponse:
+        """Replace a job's allocations according to its update strategy."""
+        return await self._change(RestartJob(*job_path(call), call.body.request_id, self._services.wall_ms()))
+
+    async def _change(self, command: ScaleJob | RestartJob) -> JobWriteResponse:
+        proposal = self._services.proposer.propose(command, timeout_s=WRITE_S)
+        return await self._traced_write("submit", job_id(command.namespace, command.name), command.request_id, proposal)
 
     async def promote(self, call: Call) -> JobWriteResponse:
         """Promote a rollout's canaries so that it continues."""
@@ -292,8 +320,9 @@ class JobHandlers:
     async def _reason(self, job: dict[str, Any]) -> str:
         """Explain in one line why allocations are pending or remain on a draining node. Return "" if none are."""
         state = self._services.state
-        if not job["counts"]["waiting"]:
-            return describe_drain(state.store, state.store.jobs.by_id[job["job"]])
+        record = state.store.jobs.by_id[job["job"]]
+        if not job["counts"]["waiting"] and not is_held_back(record):
+            return describe_drain(state.store, record)
         disconnected = await self._services.disconnected_nodes()
         return why_not_placed(state, job["job"], self._services.wall_ms(), disconnected)
 

@@ -31,7 +31,9 @@ from scheduler.api.jobs import (
     JobsQuery,
     JobWriteResponse,
     PromoteRequest,
+    RestartRequest,
     RollbackRequest,
+    ScaleRequest,
     StopRequest,
     SubmitRequest,
 )
@@ -72,6 +74,8 @@ from scheduler.model.secrets import CONFIG_MAP, SECRET, Kind
 SCHEDULER_STATUSES: dict[str, int] = {
     "bad-job": 422,
     "never-fits": 422,
+    "dependency-cycle": 422,
+    "bad-job-change": 409,
     "too-many-allocations": 422,
     "over-quota": 422,
     "bad-quota": 422,
@@ -234,6 +238,8 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         listing("/v1/jobs", jobs.ls, "List jobs.", query=JobsQuery),
         read_job(job, jobs.show, "Show a job and its allocations."),
         submit(f"{job}/stop", jobs.stop, "Stop a job.", body=StopRequest),
+        write_job(f"{job}/scale", jobs.scale, "Change a job's number of replicas.", body=ScaleRequest),
+        write_job(f"{job}/restart", jobs.restart, "Replace a job's allocations by its strategy.", body=RestartRequest),
         write_job(f"{job}/promote", jobs.promote, "Promote a rollout's canaries.", body=PromoteRequest),
         write_job(f"{job}/rollback", jobs.rollback, "Roll a job back to an earlier revision.", body=RollbackRequest),
         read_job(f"{job}/history", jobs.history, "List a job's revisions, newest first."),

@@ -37,6 +37,7 @@ from scheduler.model.types import ALL_POOLS, OCI_LABEL, NodeTerm, ResolvedJob, f
 from scheduler.model.units import format_cpu, format_memory
 from scheduler.planner import gang
 from scheduler.state import views
+from scheduler.state.apply.dependencies import describe_awaited
 from scheduler.state.apply.preemption import valid_nominations
 from scheduler.state.fsm import FSM
 from scheduler.state.tables.jobs import JobRecord
@@ -88,6 +89,8 @@ def explain(state: FSM, job: str, now_ms: int, absent: Sequence[str] = ()) -> di
     if record.quarantine:
         return reason_only(state, record, quarantine_reason(record))
     with state.store.jobs.guard(record, "explaining"):
+        if record.status.awaited:
+            return reason_only(state, record, describe_awaited(state.store, record))
         return _explain(state, record, now_ms, absent)
 
 
@@ -143,8 +146,15 @@ def _build_explanation(
 ) -> dict[str, Any]:
     row = -1 if ordinal is None else record.newest_row(ordinal)
     verdicts = filters.verdicts(view, request, view.used)
-    nearest = None if state.store.is_live(row) or (verdicts == FITS).any() else _nearest(state, view, request)
+    if record.is_system:
+        verdicts[list(record.per_node)] = FITS
+        slot = record.status.nodes[ordinal] if ordinal is not None and ordinal in record.pending else None
+        changes = [] if slot is None else _changes(state, view, request, slot, if_empty=False)
+        nearest = {"node": view.names[slot], "change": "; ".join(changes)} if slot is not None and changes else None
+    else:
+        nearest = None if state.store.is_live(row) or (verdicts == FITS).any() else _nearest(state, view, request)
     node_counts = _node_counts(state, verdicts, request)
+    penalties = state.store.failures.penalties(record, ordinal or 0)
     gang_size = record.pending.ready_count() if record.spec.gang else 0
     blocking_budgets = describe_blocking_budgets(state, record, view, request, verdicts) if nearest or gang_size else ""
     gang_capacity = (
@@ -165,15 +175,20 @@ def _build_explanation(
         "nearest": nearest,
         "quota": blocking_quota(state, record),
         "profile": profiles.profile_of(view, request).name,
-        "scores": _scores(view, request, verdicts, state.store.failures.penalties(record, ordinal or 0)),
+        "scores": [] if record.is_system else _scores(view, request, verdicts, penalties),
         "replaced": replacements(state.store, record),
     }
+
+
+def is_held_back(job: JobRecord) -> bool:
+    """Return whether the job has nothing to place because it waits for dependencies or has no eligible node."""
+    return bool(job.status.awaited) or (job.is_system and not job.desired and not job.stopped)
 
 
 def why_not_placed(state: FSM, job: str, now_ms: int, absent: Sequence[str] = ()) -> str:
     """Return a one-line reason why the job is not fully placed, or "" if it is."""
     record = state.store.jobs.get(job)
-    if record is None or not (len(record.pending) or describe_unknown(state, record)):
+    if record is None or not (len(record.pending) or is_held_back(record) or describe_unknown(state, record)):
         return ""
     explanation = explain(state, job, now_ms, absent)
     return "" if explanation is None else str(explanation["reason"])
@@ -238,6 +253,8 @@ def _ordinal_to_explain(job: JobRecord) -> int | None:
         return ordinal
     for ordinal in job.pending.in_backoff():
         return ordinal
+    if job.is_system:
+        return next(iter(job.ordinal_on.values()), None)
     return 0 if job.replicas and len(job.newest) else None
 
 

@@ -64,28 +64,34 @@ def reason(
         ) + surplus
     if job.gang_failed:
         return "a member of the gang failed and will not be retried, so the other members were stopped"
+    if job.is_system and not job.desired:
+        return f"no node is eligible: {describe_failures(nodes)}"
     if not len(job.pending):
         placed = "" if job.live == counts["running"] else f", {job.live} attempts are placed"
         unready = f", {counts['ready']} ready" if counts["ready"] < counts["running"] else ""
-        live = f"{counts['running']} of {job.replicas} allocations run{unready}{placed}{notes}"
+        live = f"{counts['running']} of {job.desired} allocations run{unready}{placed}{notes}"
         ended = ", ".join(
             f"{counts[name]} {name}" for name in ("complete", "failed", "lost", "stopped") if counts[name]
         )
         stopping = "; stopping allocations are placed again once their exit is reported" if counts["stopping"] else ""
         past = f"; ended: {ended}" if ended else ""
         return f"{_schedule_note(state, job)}{live}{past}{stopping}{_last_exit(state, row)}"
+    wanted = job.desired + job.status.surge
     if not job.pending.ready_count():
         wait_s = max(0, (job.pending.next_due_ms() or now_ms) - now_ms) / 1000
-        backoff_note = f"{counts['backing_off']} of {job.wanted} allocations back off, the next for {wait_s:.1f} s more"
+        backoff_note = f"{counts['backing_off']} of {wanted} allocations back off, the next for {wait_s:.1f} s more"
         return f"{backoff_note}{_last_exit(state, row)}"
     fitting = nodes["fit"]
     others = f"{_priority_note(state, job)}{_reservation_note(state, job)}{_held_for_gang(state, job)}{eviction_note}"
-    waiting = f"{job.pending.ready_count()} of {job.wanted} allocations wait{others}"
+    waiting = f"{job.pending.ready_count()} of {wanted} allocations wait{others}"
     held = f"; {blocking_budgets}" if blocking_budgets else ""
     if leaving := _preemption_note(state, job):
         return f"{waiting}; {leaving}"
     if reached := blocking_quota(state, job):
         return f"{waiting}; {reached['reason']}; {reached['change']}"
+    if job.is_system:
+        first = f"the first needs {nearest['node']}: {nearest['change']}" if nearest else "the next plan places one"
+        return f"{waiting}; {first}{held}"
     if job.spec.gang and store.has_stopping_member(job):
         return f"{waiting}, all or none; they are placed together with the members that are still stopping"
     if excluded := state.excluded_nodes(job):

@@ -71,7 +71,7 @@ def diff_jobs(before: ResolvedJob, after: ResolvedJob) -> list[dict[str, Any]]:
 
 
 def _diff(path: str, before: Any, after: Any) -> Iterator[dict[str, Any]]:
-    if before == after:
+    if before == after or path == "proportions.":  # the resulting counts are compared instead
         return
     if isinstance(before, Struct) and type(before) is type(after):
         for field, name in zip(before.__struct_fields__, before.__struct_encode_fields__, strict=True):

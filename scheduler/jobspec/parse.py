@@ -63,7 +63,7 @@ HINTS: Final = {
     "namespaces": "write a list of names of lowercase letters, digits and hyphens",
     "namespace": "use lowercase letters, digits and hyphens, 63 at most",
     "pool": "name a pool of nodes (`skerry pool ls`), or use all",
-    "kind": "use service (runs until stopped) or batch (runs until it has finished)",
+    "kind": "use service (runs until stopped), batch (runs until it has finished) or system (runs on every node)",
     "command": 'add the program and its arguments as a list, such as: command: ["/bin/sleep", "60"]',
     "replicas": "use a whole number from 0 to 100000",
     "env": 'write names with text values or sources, such as: env: {LEVEL: "3", P: {secretKeyRef: {name: a, key: b}}}',

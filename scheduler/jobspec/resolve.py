@@ -40,6 +40,7 @@ from scheduler.jobspec.schema import (
 )
 from scheduler.jobspec.storage import check_storage
 from scheduler.jobspec.variables import check_variables
+from scheduler.model.rollout import scaled
 from scheduler.model.task import Task, has_local_volumes
 from scheduler.model.types import (
     AT_ONCE,
@@ -50,11 +51,13 @@ from scheduler.model.types import (
     RESOURCE_PATTERN,
     UNITS_MAX,
     Limits,
+    Proportions,
     ResolvedJob,
     RestartPolicy,
     Toleration,
     UpdatePolicy,
     Workload,
+    job_id,
 )
 from scheduler.model.units import (
     format_cpu,
@@ -66,38 +69,31 @@ from scheduler.model.units import (
 )
 
 
-def resolve_budget(spec: JobSpec) -> int:
-    """Return how many allocations must stay available, or 0 without a disruption budget.
-
-    Percentages refer to the replica count and round up, as in a Kubernetes PodDisruptionBudget.
+def resolve_proportions(spec: JobSpec) -> Proportions:
+    """Return the limits that depend on the number of replicas.
 
     Raises:
-        JobFileError: The budget sets both or neither of its fields.
+        JobFileError: The disruption budget sets both or neither of its fields.
     """
-    budget = spec.disruption_budget
-    if budget is None:
-        return 0
-    min_available, max_unavailable = budget.min_available, budget.max_unavailable
-    if (min_available is None) is (max_unavailable is None):
-        fields = "neither minAvailable nor" if min_available is None else "both minAvailable and"
+    budget, strategy = spec.disruption_budget, spec.strategy or Strategy()
+    limits = (None, None) if budget is None else (budget.min_available, budget.max_unavailable)
+    if budget is not None and limits.count(None) != 1:
+        fields = "neither minAvailable nor" if budget.min_available is None else "both minAvailable and"
         raise JobFileError(
             f"disruptionBudget has {fields} maxUnavailable",
             hint="set one of them, such as minAvailable: 2 or maxUnavailable: 25%", field="disruptionBudget",
         )  # fmt: skip
-    if min_available is not None:
-        return _count_rounded_up(min_available, spec.replicas)
-    return max(0, spec.replicas - _count_rounded_up(max_unavailable or 0, spec.replicas))
-
-
-def _count_rounded_up(limit: int | str, replicas: int) -> int:
-    return limit if isinstance(limit, int) else -(-replicas * int(limit[:-1]) // 100)
+    if spec.kind == "batch" or strategy.type == "Recreate":
+        return Proportions(None, 0, 0, *limits)
+    pace = strategy.rolling_update
+    return Proportions(pace.max_unavailable, pace.max_surge, strategy.canary, *limits)
 
 
 DEFAULT_PROGRESS_DEADLINE_S: Final = 600
 
 
 def resolve_update(spec: JobSpec) -> UpdatePolicy:
-    """Resolve the update strategy's units, defaults and percentages.
+    """Resolve the update strategy's units and defaults. `scaled` adds the limits that depend on the replicas.
 
     Raises:
         JobFileError: A field would have no effect, or the progress deadline can never be met.
@@ -114,23 +110,8 @@ def resolve_update(spec: JobSpec) -> UpdatePolicy:
             hint="a rollout would always stall: allow for minReadySeconds plus the startup time",
             field="progressDeadlineSeconds",
         )  # fmt: skip
-    pace = strategy.rolling_update
-    surge_max = _count_rounded_up(pace.max_surge, spec.replicas)
-    _check_surge(spec, pace)
-    return UpdatePolicy(
-        # at least 1 without surge, so that a rollout can progress
-        unavailable_max=max(_count_rounded_down(pace.max_unavailable, spec.replicas), 0 if surge_max else 1),
-        surge_max=surge_max,
-        ready_ms=ready_s * 1000,
-        # otherwise promotion would have nothing left to replace
-        canary=min(strategy.canary, max(0, spec.replicas - 1)),
-        deadline_ms=deadline_s * 1000,
-        auto_rollback=strategy.auto_rollback,
-    )
-
-
-def _count_rounded_down(limit: int | str, replicas: int) -> int:
-    return limit if isinstance(limit, int) else replicas * int(limit[:-1]) // 100
+    _check_surge(spec, strategy.rolling_update)
+    return UpdatePolicy(ready_ms=ready_s * 1000, deadline_ms=deadline_s * 1000, auto_rollback=strategy.auto_rollback)
 
 
 def _check_surge(spec: JobSpec, pace: RollingUpdate) -> None:
@@ -185,7 +166,7 @@ DEFAULT_CPU_MILLICORES: Final = 100
 DEFAULT_MEMORY_BYTES: Final = 64 << 20
 DEFAULT_PIDS: Final = 64
 DEFAULT_PIDS_LIMIT: Final = 512
-DEFAULT_BACKOFF_LIMIT: Final = {"service": -1, "batch": 6}
+DEFAULT_BACKOFF_LIMIT: Final = {"service": -1, "system": -1, "batch": 6}
 TEXT_BYTES_MAX: Final = 128 << 10
 """Limit on command and environment together. It equals the kernel's limit for a single argument."""
 
@@ -234,6 +215,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         JobFileError: A rule is violated.
     """
     _check_command(spec)
+    _check_system(spec)
     check_images(spec)
     check_variables(spec)
     network = resolve_network(spec)
@@ -245,19 +227,20 @@ def resolve(spec: JobSpec) -> ResolvedJob:
     _check_policy(spec, policy)
     _check_gang(spec)
     _check_tolerations(spec.tolerations)
+    is_pinned = spec.kind == "system" or has_local_volumes(spec)
     workload = Workload(
         job=spec.name,
         namespace=spec.namespace,
         kind=spec.kind,
         task=_task(spec),
         limits=limits,
-        on_disconnect="keep" if spec.on_disconnect == "replace" and has_local_volumes(spec) else spec.on_disconnect,
+        on_disconnect="keep" if spec.on_disconnect == "replace" and is_pinned else spec.on_disconnect,
         **network,
     )
     backoff = DEFAULT_BACKOFF_LIMIT[spec.kind] if spec.backoff_limit is None else spec.backoff_limit
     job = ResolvedJob(
         workload,
-        spec.replicas,
+        spec.count,
         *requests,
         policy,
         backoff,
@@ -274,9 +257,11 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         dict(sorted(requested.extended.items())),
         spec.pool,
         spec.scheduler_name or "",
-        resolve_budget(spec),
+        proportions=resolve_proportions(spec),
+        depends_on=_dependencies(spec),
         ingress=resolve_ingress(spec),
     )
+    job = scaled(job, spec.count)
     if (size := len(msgspec.msgpack.encode(job))) > JOB_FILE_BYTES_MAX:
         raise JobFileError(
             f"the encoded job has {size} bytes, more than {JOB_FILE_BYTES_MAX}",
@@ -284,6 +269,34 @@ def resolve(spec: JobSpec) -> ResolvedJob:
             field="",
         )
     return job
+
+
+def _dependencies(spec: JobSpec) -> tuple[str, ...]:
+    return tuple(sorted({name if "/" in name else job_id(spec.namespace, name) for name in spec.depends_on}))
+
+
+def _check_system(spec: JobSpec) -> None:
+    if spec.kind != "system":
+        return
+    conflicts = {
+        "replicas": (spec.replicas is not None, "choose its nodes with nodeSelector"),
+        "gang": (spec.gang, "its allocations are placed independently"),
+        "topologySpreadConstraints": (spec.spread, "choose its nodes with nodeSelector"),
+        "disruptionBudget": (spec.disruption_budget, "give it a high priority to prevent preemption"),
+        "backoffLimit": (spec.backoff_limit is not None, "it is always restarted"),
+        "restartPolicy": (spec.restart_policy not in (None, RestartPolicy.ALWAYS), "it is always restarted"),
+    }
+    for name, (applies, hint) in conflicts.items():
+        if applies:
+            raise JobFileError(
+                f"{name} cannot be used with kind system, which keeps one copy running on every eligible node",
+                hint=f"leave it out; {hint}", field=name,
+            )  # fmt: skip
+    if has_local_volumes(spec):
+        raise JobFileError(
+            "a system job cannot use local volumes, because each belongs to a single node",
+            hint="use a hostPath or an emptyDir", field="volumes",
+        )  # fmt: skip
 
 
 def _node_selector(given: dict[str, str], task: Task) -> tuple[tuple[str, str], ...]:
@@ -452,11 +465,11 @@ def _parse_quantity(text: str | None, field: str, parse: Any) -> int:
 
 
 def _default_policy(kind: str) -> RestartPolicy:
-    return RestartPolicy.ALWAYS if kind == "service" else RestartPolicy.ON_FAILURE
+    return RestartPolicy.ON_FAILURE if kind == "batch" else RestartPolicy.ALWAYS
 
 
 def _check_gang(spec: JobSpec) -> None:
-    if spec.gang and spec.replicas > GANG_MAX:
+    if spec.gang and spec.count > GANG_MAX:
         raise JobFileError(
             f"a gang has at most {GANG_MAX} replicas, not {spec.replicas}",
             hint="leave gang out, or divide the job",

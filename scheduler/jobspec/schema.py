@@ -15,6 +15,7 @@ from scheduler.model.task import InitContainer, Quantity, Task
 from scheduler.model.types import (
     BACKOFF_LIMIT_MAX,
     DEFAULT_POOL,
+    DEPENDENCIES_MAX,
     EXTENDED_MAX,
     LABELS_MAX,
     MIN_READY_S_MAX,
@@ -31,6 +32,7 @@ from scheduler.model.types import (
     LabelValue,
     Name,
     NodeTerm,
+    Percentage,
     PodAffinityTerm,
     PortNumber,
     RestartPolicy,
@@ -138,8 +140,9 @@ class Resources(Struct, frozen=True, forbid_unknown_fields=True):
     """What the kernel enforces through the workload's cgroup."""
 
 
-Percentage = Annotated[
-    str, Meta(pattern=r"^(100|[1-9]?[0-9])%$(?!\n)", max_length=4, description="percentage, such as 25%")
+_LABEL: Final = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
+JobReference = Annotated[
+    str, Meta(pattern=rf"^({_LABEL}/)?{_LABEL}$(?!\n)", max_length=127, description="job name, or namespace/name")
 ]
 
 
@@ -183,10 +186,12 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     """The namespace whose quota and fair share the job uses."""
     pool: Name = DEFAULT_POOL
     """The node pool to run in, or `all` for every pool."""
-    kind: Literal["service", "batch"] = "service"
-    """A `service` runs until it is stopped. Each allocation of a `batch` job runs to completion once."""
-    replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 1
-    """The number of allocations."""
+    kind: Literal["service", "batch", "system"] = "service"
+    """A `service` runs until it is stopped, a `batch` job to completion, and a `system` job on every eligible node."""
+    replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | None = None
+    """The number of allocations. Default: 1. A system job cannot set it."""
+    depends_on: Annotated[tuple[JobReference, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
+    """Jobs that must be ready (service, system) or complete (batch) before this one starts."""
     resources: Resources = field(default_factory=Resources)
     """Resource requests and limits."""
     ports: Annotated[tuple[Port, ...], Meta(max_length=PORTS_MAX)] = ()
@@ -243,6 +248,11 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     """If the previous scheduled run is still active: `Forbid` (default) skips the new run, `Replace` stops the old."""
     scheduler_name: Name | None = field(default=None, name="schedulerName")
     """The scheduling profile, such as `binpack`. Default: that of the namespace or the cluster."""
+
+    @property
+    def count(self) -> int:
+        """The number of replicas with its default. It is 0 for a system job, which follows the nodes instead."""
+        return int(self.kind != "system") if self.replicas is None else self.replicas
 
 
 def default_min_ready_s(task: Task) -> int:

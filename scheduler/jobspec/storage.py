@@ -59,7 +59,7 @@ def _check_volume(spec: JobSpec, volume: Volume, field: str) -> None:
         return
     if spec.gang:
         _fail(f"{field}.local", "a gang cannot use local volumes", "use a hostPath or an emptyDir, or remove gang")
-    if spec.replicas > 1 and not volume.local.per_allocation and writes_volume(spec, volume.name):
+    if spec.count > 1 and not volume.local.per_allocation and writes_volume(spec, volume.name):
         _fail(
             f"{field}.local",
             f"{spec.replicas} replicas cannot all write to the local volume {volume.local.name}",

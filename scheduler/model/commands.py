@@ -22,6 +22,7 @@ from scheduler.model.types import (
     DEFAULT_POOL,
     LABELS_MAX,
     NO_GPUS,
+    REPLICAS_MAX,
     TAINTS_MAX,
     Capacity,
     Exit,
@@ -119,6 +120,25 @@ class SubmitJob(Struct, frozen=True, gc=False, array_like=True, tag=2):
 
 class StopJob(Struct, frozen=True, gc=False, array_like=True, tag=3):
     """Stop a job and all its live allocations."""
+
+    namespace: str
+    name: str
+    request_id: ShortText
+    time_ms: TimeMs
+
+
+class ScaleJob(Struct, frozen=True, gc=False, array_like=True, tag=98):
+    """Change a job's number of replicas without restarting any. Idempotent like `SubmitJob`."""
+
+    namespace: str
+    name: str
+    replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)]
+    request_id: ShortText
+    time_ms: TimeMs
+
+
+class RestartJob(Struct, frozen=True, gc=False, array_like=True, tag=99):
+    """Replace a job's allocations according to its update strategy. Idempotent like `SubmitJob`."""
 
     namespace: str
     name: str
@@ -581,6 +601,8 @@ Command = (
     | RevokeIdentity
     | SubmitJob
     | StopJob
+    | ScaleJob
+    | RestartJob
     | QuarantineJob
     | Plan
     | ReportStatus

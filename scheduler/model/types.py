@@ -59,6 +59,7 @@ BACKOFF_LIMIT_MAX = 1_000
 SPREAD_MAX = 1_000_000
 """Limit of maxSkew and minDomains. `TERMS_MAX` such skews in 32-bit fixed point fit in int64."""
 PORTS_MAX = 64
+DEPENDENCIES_MAX = 32
 JOB_FILE_BYTES_MAX = 256 << 10
 DEFAULT_POOL = "default"
 """The pool of nodes and jobs that do not name one."""
@@ -88,6 +89,13 @@ Amount = Annotated[int, Meta(ge=0, le=1 << 60)]
 """A resource amount. The sum of two fits in int64."""
 Extended = Annotated[dict[ResourceName, Annotated[int, Meta(ge=1, le=UNITS_MAX)]], Meta(max_length=EXTENDED_MAX)]
 """Extended resources: whole-number amounts by name."""
+
+
+Percentage = Annotated[
+    str, Meta(pattern=r"^(100|[1-9]?[0-9])%$(?!\n)", max_length=4, description="percentage, such as 25%")
+]
+Share = Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Percentage
+"""A number of allocations, or a percentage of a job's replicas."""
 
 
 class RestartPolicy(StrEnum):
@@ -333,6 +341,17 @@ class CronSchedule(Struct, frozen=True, gc=False, array_like=True):
 NO_CRON = CronSchedule()
 
 
+class Proportions(Struct, frozen=True, gc=False, array_like=True):
+    """The limits that depend on the number of replicas, as the job file gives them: counts or percentages."""
+
+    unavailable_max: Share | None = None
+    """None unless updates are rolling."""
+    surge_max: Share = 0
+    canary: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
+    budget_available_min: Share | None = None
+    budget_unavailable_max: Share | None = None
+
+
 class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     """A job with its defaults applied and units converted, as `SubmitJob` carries it."""
 
@@ -368,6 +387,10 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     """The disruption budget: how many allocations preemption and drains must leave available."""
     ingress: tuple[IngressRule, ...] | None = None
     """Who may connect, with every namespace filled in. None means everyone."""
+    proportions: Proportions = Proportions()
+    """What `rollout.scaled` computes `update` and `available_min` from."""
+    depends_on: Annotated[tuple[str, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
+    """The IDs of the jobs that must be ready or complete before this one starts, sorted."""
 
     @property
     def shortest_toleration_s(self) -> int:

@@ -25,7 +25,6 @@ from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.selection import NodePicker
 from scheduler.engine.usage import total_capacity
 from scheduler.model.commands import Placement
-from scheduler.model.task import has_local_volumes
 from scheduler.planner import gang
 from scheduler.planner.blocked import CAUSES, LONG_QUEUE_JOBS, BlockCause, BlockedEvals
 from scheduler.planner.drf import NamespaceShares, namespace_turns
@@ -136,7 +135,7 @@ class SchedulingCycle:
         has_plugin = profile_name(view.profile_names, spec.profile, job.namespace) not in BUILT_IN
         if (
             spec.gang
-            or has_local_volumes(spec.workload.task)
+            or job.is_pinned
             or cause == "foreign"
             or view.workloads is not None
             or has_plugin
@@ -252,8 +251,8 @@ class SchedulingCycle:
         else:
             limit = min(limit, self.budget if share_limit is None else self._shares.count_until(share_limit, job))
             limit = min(limit, self.budget if quota_left is None else min(quota_left, self.budget))
-            if has_local_volumes(job.spec.workload.task):
-                self._place_with_volumes(job, limit)
+            if job.is_pinned:
+                self._place_pinned(job, limit)
             else:
                 self._place_allocations(job, limit, movable=movable and quota_left is None)
         self._shares.charge(job, max(0, len(self.placements) - before - held))
@@ -321,11 +320,13 @@ class SchedulingCycle:
             if limit == 0 or self.budget <= 0:
                 return
 
-    def _place_with_volumes(self, job: JobRecord, limit: int) -> None:
+    def _place_pinned(self, job: JobRecord, limit: int) -> None:
         """Like `_place_allocations`, where each allocation may be pinned to another node and none holds up the rest."""
         store, request, placed, failed = self._state.store, self._request_for(job), 0, dict[str, None]()
         for key, ordinal in self._unplaced(job):
             rule = store.volumes.rule(claims_of(job.spec.workload, ordinal))
+            if job.is_system:
+                rule = replace(rule, node=store.nodes.names[job.status.nodes[ordinal]])
             if rule.conflict or rule.node in failed:
                 failed["*" if rule.conflict else rule.node] = None
                 continue
@@ -344,7 +345,9 @@ class SchedulingCycle:
             placed += 1
             if placed >= limit or self.budget <= 0:
                 return
-        if failed:
+        if failed and job.pending.backing_off():  # no event marks the end of a backoff, so keep trying
+            self.blocked[job.id] = None
+        elif failed:
             self._mark_unschedulable(job, request)
 
     def _place_gang(self, job: JobRecord) -> None:
@@ -519,7 +522,7 @@ class SchedulingCycle:
         """Return whether only freed capacity can help the job, whatever happens to affinity and spread."""
         if request.ports or request.gpu_thousandths or self._state.store.failures.repeated(job):
             return False
-        if has_local_volumes(job.spec.workload.task):
+        if job.is_pinned:
             return False
         return not self.table.has_workload_rules(request) or lacks_capacity(
             self._state, self.table, job.spec.priority, request

@@ -17,14 +17,18 @@ def due_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
 
     The first matching rule applies:
 
-    1. Never, if the job is stopped, quarantined, a failed gang or not yet due, or if the allocation is surplus.
+    1. Never, if the job is stopped, quarantined, a failed gang or not yet due, if it waits for dependencies, or if
+       the allocation is surplus.
     2. Now, if there is no attempt yet.
     3. Never, while an attempt is placed, running or stopping. Its exit comes first.
-    4. For an unknown attempt: now, if its node is lost and its policy is `replace` or `stop`. Otherwise never.
+    4. For an unknown attempt: now, if its node is lost and its policy is `replace` or `stop`, except in a system job.
+       Otherwise never.
     5. Now, if the attempt belongs to an earlier revision or run, or was stopped on purpose.
     6. Otherwise the restart policy decides, with a backoff from the committed exit time.
     """
-    if job.stopped or job.quarantine or ordinal >= job.wanted or job.awaits_first_run or job.gang_failed:
+    if job.stopped or job.quarantine or not job.wants(ordinal):
+        return None
+    if job.awaits_first_run or job.gang_failed or job.status.awaited:
         return None
     row = job.newest_row(ordinal)
     if row < 0:
@@ -34,7 +38,7 @@ def due_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
         return None
     superseded = not job.is_current(attempts.version[row], attempts.epoch[row]) or attempts.stop_index[row] > 0
     if state is AllocationState.UNKNOWN:
-        replaceable = attempts.is_abandoned(row)
+        replaceable = attempts.is_abandoned(row) and not job.is_system
         return 0 if replaceable and (superseded or job.policy is not RestartPolicy.NEVER) else None
     if superseded:
         return 0

@@ -19,6 +19,7 @@ from scheduler.model.commands import Command
 from scheduler.model.types import ResolvedJob
 from scheduler.state import views
 from scheduler.state.apply import (
+    dependencies,
     deployment,
     gc,
     job_lifecycle,
@@ -30,10 +31,11 @@ from scheduler.state.apply import (
     reservation,
     services,
     status_reports,
+    system_jobs,
 )
 from scheduler.state.apply.volumes import remove_volume
 from scheduler.state.evaluations import next_attempt
-from scheduler.state.results import Result
+from scheduler.state.results import JobResult, Result, StatusResult
 from scheduler.state.snapshot import FrozenState, restore_store
 from scheduler.state.store import StateStore
 from scheduler.state.tables import identities, namespaces, secrets, sessions_locks, shards
@@ -85,8 +87,24 @@ class FSM:
             self.store.command_version = envelope.version
             self.command_time_ms = getattr(envelope.command, "time_ms", 0)
             result = self._apply(index, envelope.command)
+            self._propagate(index, envelope.command, result)
         self.advance(index, term)
         return result
+
+    def _propagate(self, index: int, command: Command, result: Result) -> None:
+        """Let system jobs follow the nodes that a command changed, and start jobs whose dependencies it satisfied."""
+        jobs = self.store.jobs
+        if jobs.system:
+            attempts_only = isinstance(command, commands.Plan | commands.ReportStatus)
+            system_jobs.follow_changed_nodes(self.store, index, attempts_only=attempts_only)
+        if jobs.awaited_by:
+            changed = [jobs.by_number[number].id for number in jobs.system]
+            if isinstance(result, JobResult):
+                changed.append(result.job)
+            elif isinstance(result, StatusResult):
+                changed += [report[0].rpartition(".")[0] for report in result.taken]
+            timed = command.command if isinstance(command, commands.Once) else command
+            dependencies.release_dependents(self.store, changed, getattr(timed, "time_ms", 0))
 
     def advance(self, index: int, term: int) -> None:
         """Move past an entry without a command, such as a leader's no-op or a configuration change."""
@@ -108,6 +126,10 @@ class FSM:
                 return job_lifecycle.submit(store, index, command)
             case commands.StopJob():
                 return job_lifecycle.stop(store, index, command)
+            case commands.ScaleJob():
+                return job_lifecycle.scale(store, index, command)
+            case commands.RestartJob():
+                return job_lifecycle.restart(store, index, command)
             case commands.QuarantineJob():
                 return job_lifecycle.quarantine(store, index, command)
             case commands.StopUnknown():

@@ -53,7 +53,7 @@ class NodeResult(Result, frozen=True, gc=False, kw_only=True):
 class JobResult(Result, frozen=True, gc=False, kw_only=True):
     """The result of SubmitJob, StopJob, PromoteJob or QuarantineJob.
 
-    `outcome`: created | replaced | unchanged | stopped | promoted | quarantined.
+    `outcome`: created | replaced | scaled | restarted | unchanged | stopped | promoted | quarantined.
     A repeated request ID gets the first result again, with its `index` and with `repeated` set.
     """
 

@@ -122,10 +122,10 @@ def _count_holding(store: StateStore) -> dict[int, int]:
 
 def _rebuild_queue(store: StateStore, job: JobRecord) -> None:
     """Queue the pending allocations by ordinal. Their original order is not replicated."""
-    if job.stopped or job.quarantine or job.awaits_first_run:
+    if job.stopped or job.quarantine or job.awaits_first_run or job.status.awaited:
         return
     ordinals = store.idle_ordinals(job, 0, job.wanted)
-    if (job.newest[: job.wanted] == NONE).all():
+    if (job.newest[: job.wanted] == NONE).all() and not job.is_system:
         job.pending.add_range(0, job.wanted)
         store.jobs.update_queue(job)
         return

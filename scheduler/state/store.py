@@ -278,7 +278,7 @@ class StateStore:
         attempts.streak[row] = 1 if stable else attempts.streak[row] + 1
 
     def _after_end(self, job: JobRecord, ordinal: int, time_ms: int) -> None:
-        if ordinal >= job.wanted:
+        if not job.wants(ordinal):
             self.forget(job, ordinal)
         self.update_pending(job, ordinal)
         self.note_finished(job, time_ms)
@@ -292,8 +292,8 @@ class StateStore:
 
     def note_finished(self, job: JobRecord, time_ms: int) -> None:
         """Update `jobs.finished`. A job is finished if it has no live or pending allocations and will get none."""
-        is_idle = job.live == 0 and not len(job.pending) and not job.quarantine
-        ends = job.spec.cron == NO_CRON and (job.replicas > 0 or job.spec.workload.kind == "batch")
+        is_idle = job.live == 0 and not len(job.pending) and not job.quarantine and not job.status.awaited
+        ends = job.spec.cron == NO_CRON and (job.spec.replicas > 0 or job.spec.workload.kind == "batch")
         if is_idle and (job.stopped or ends):
             self.jobs.finished.setdefault(job.number, time_ms)
         else:

@@ -107,6 +107,8 @@ def _drain_reason(store: StateStore, job: JobRecord) -> str:
         return "the job is quarantined"
     if job.spec.workload.kind == "batch":
         return "batch jobs are allowed to finish"
+    if job.is_system:
+        return "system jobs stop after all other allocations"
     now, unavailable_max = store.budgets.status(job), job.spec.update.unavailable_max
     if job.status.surge:
         return "it moves once its surge allocations are ready"
@@ -131,6 +133,8 @@ class AllocationListing:
         self._names: Sequence[str] = store.nodes.names  # append-only
         self._job = (job.namespace, job.name)
         kept = np.flatnonzero((job.newest != NONE) | (np.arange(len(job.newest)) < job.wanted))
+        if job.is_system:
+            kept = kept[[job.wants(each) or job.newest_row(each) != NONE for each in kept.tolist()]]
         self._ordinals, self._rows = kept, job.newest[kept]
         waiting = np.zeros(len(job.newest) + 1, dtype=bool)
         waiting[list(job.pending.ready())] = True
@@ -206,7 +210,7 @@ def describe_attempts(
 def allocation(store: StateStore, allocation: str) -> dict[str, Any] | None:
     """Describe one allocation, or return None if it does not exist."""
     job, ordinal = store.locate(allocation)
-    if job is None or (ordinal >= job.wanted and job.newest_row(ordinal) == NONE):
+    if job is None or (not job.wants(ordinal) and job.newest_row(ordinal) == NONE):
         return None
     row = job.newest_row(ordinal)
     rows = store.attempts.chain(row)
@@ -265,7 +269,7 @@ def counts(store: StateStore, job: JobRecord) -> dict[str, int]:
         codes = states.gather(rows) if len(rows) else np.zeros(0, dtype=np.int64)
         by_code = np.bincount(codes, minlength=len(STATES)).tolist()
     found = dict(zip(_STATE_NAMES, by_code, strict=True)) | {"ready": _count_ready(store, job)}
-    return {"replicas": job.replicas, "waiting": len(job.pending), "backing_off": job.pending.backing_off(), **found}
+    return {"replicas": job.desired, "waiting": len(job.pending), "backing_off": job.pending.backing_off(), **found}
 
 
 def _count_ready(store: StateStore, job: JobRecord) -> int:
@@ -278,12 +282,14 @@ def state_of(store: StateStore, job: JobRecord, state_counts: Mapping[str, int])
     """Return the job's `JobState` value. `state_counts` is the result of `counts`."""
     if job.quarantine:
         return JobState.QUARANTINED.value
+    if job.status.awaited:
+        return JobState.PENDING.value
     complete, broken = _count_finished(store, job)
     if job.gang_failed and not state_counts[AllocationState.STOPPING]:
         broken = job.replicas - complete
     return job_state(
         stopped=job.stopped,
-        replicas=job.replicas,
+        replicas=job.desired,
         live=count_unfinished(store, job),
         running=state_counts[AllocationState.RUNNING],
         waiting=state_counts["waiting"],
@@ -358,7 +364,7 @@ def job_summary(store: StateStore, job: JobRecord) -> dict[str, Any]:
         "version": job.version,
         "kind": job.spec.workload.kind,
         "state": state_of(store, job, state_counts),
-        "replicas": job.replicas,
+        "replicas": job.desired,
         "priority": job.spec.priority,
         "pool": job.spec.pool,
         "counts": state_counts,
@@ -391,6 +397,10 @@ def job_head(store: StateStore, job: JobRecord) -> dict[str, Any]:
         ],
         **({} if job.spec.ingress is None else {"ingress": msgspec.to_builtins(job.spec.ingress)}),
         **({"address": address} if (address := _service_address(store, job)) else {}),
+        **({"depends_on": list(job.spec.depends_on)} if job.spec.depends_on else {}),
+        "rolling": job.spec.update.is_rolling,
+        "ready_ms": job.spec.update.ready_ms,
+        "auto_rollback": job.spec.update.auto_rollback,
         "restartPolicy": job.policy.value,
         "backoffLimit": job.spec.backoff_limit,
         **({"schedulerName": job.spec.profile} if job.spec.profile else {}),

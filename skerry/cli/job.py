@@ -1,10 +1,11 @@
-"""Job commands: ``skerry run``, ``stop``, ``explain`` and ``job ls|show|plan|update|history|promote|rollback``."""
+"""Job commands: ``skerry run``, ``stop``, ``explain`` and ``job``, with its subcommands."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import time
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from msgspec import Struct
 from scheduler.jobspec import resolve
 from scheduler.jobspec.schema import DEFAULT_MIN_READY_S, JobSpec
 from scheduler.model.lifecycle import JobState
+from scheduler.model.types import REPLICAS_MAX
 from scheduler.model.units import format_cpu, format_memory
 from skerry.cli.common import POLL_S, Target, call, format_exit, print_result, target_options, wait_options
 from skerry.cli.manifests import files_argument, put_resource, read_bundle
@@ -90,8 +92,11 @@ async def submit_and_wait(
         progress(
             f"job {response['job']} has ended and is unchanged: to run it again, `skerry stop {response['job']}` first"
         )
-    if not wait:
-        return response
+    return await _wait_for(client, response, body, wait_s) if wait else response
+
+
+async def _wait_for(client: Client, response: dict[str, Any], body: dict[str, Any], wait_s: float) -> dict[str, Any]:
+    """Poll until the change in `response` has taken effect. `body` is the job file. Raises like `submit_and_wait`."""
     progress(f"job {response['job']} accepted at index {response['index']}; waiting for it")
     last, since, reason_printed = "", time.monotonic(), False
     attempts: list[int | None] = []
@@ -133,6 +138,8 @@ async def submit_and_wait(
         raise JobFailed(
             f"job {response['job']} {what}: {', '.join(exits)}", hint=f"see `skerry logs {response['job']}`"
         )
+    if current["kind"] == "system" and not current["replicas"] and current.get("reason"):
+        progress(f"warning: {current['reason']}")
     if response["state"] == "stopped":
         raise JobFailed(f"job {response['job']} was stopped meanwhile", hint=f"see `skerry job show {response['job']}`")
     if current["version"] != response["version"]:
@@ -148,7 +155,7 @@ async def submit_and_wait(
 def _wait_is_over(current: dict[str, Any], body: dict[str, Any], *, unchanged_s: float) -> bool:
     if current["state"] in FINAL_STATES:
         return True
-    if body["kind"] != "service":
+    if body["kind"] == "batch" or (current["state"] == "pending" and not current["allocations"]):
         return False
     rollout, strategy = current["rollout"], body.get("strategy") or {}
     if current["state"] == "crash-looping":
@@ -288,7 +295,7 @@ def _quota_v2(file: Path) -> int | None:
 
 @click.group()
 def job() -> None:
-    """Inspect, update and roll back jobs. JOB is a name, or namespace/name."""
+    """Inspect, update, scale, restart and roll back jobs. JOB is a name, or namespace/name."""
 
 
 @job.command("ls")
@@ -450,6 +457,50 @@ def update_job(target: Target, file: Path, request_id: str | None, wait: bool, w
     return _print_job_result(target, {**call(target, update), "request_id": request})
 
 
+@job.command("scale")
+@click.argument("name", metavar="JOB")
+@click.argument("replicas", type=click.IntRange(0, REPLICAS_MAX))
+@click.option("--request-id", help="Idempotency key: retrying with the same ID scales the job only once.")
+@wait_options("Wait until all replicas are ready.", default_s=60.0)
+@target_options
+def scale_job(target: Target, name: str, replicas: int, request_id: str | None, wait: bool, wait_s: float) -> int:
+    """Change the number of replicas, without restarting any.
+
+    Scaling down stops the allocations with the highest indexes. Submitting the job file again restores its number.
+    """
+    request = request_id or new_request_id()
+    return _change_job(target, lambda client: client.scale(name, replicas, request_id=request), request, wait, wait_s)
+
+
+@job.command("restart")
+@click.argument("name", metavar="JOB")
+@click.option("--request-id", help="Idempotency key: retrying with the same ID restarts the job only once.")
+@wait_options("Wait for the rollout to finish.", default_s=600.0)
+@target_options
+def restart_job(target: Target, name: str, request_id: str | None, wait: bool, wait_s: float) -> int:
+    """Replace all allocations, following the job's update strategy.
+
+    The new allocations read the current secrets and config maps. A batch job runs again from the start.
+    """
+    request = request_id or new_request_id()
+    return _change_job(target, lambda client: client.restart(name, request_id=request), request, wait, wait_s)
+
+
+def _change_job(
+    target: Target, change: Callable[[Client], Awaitable[dict[str, Any]]], request_id: str, wait: bool, wait_s: float
+) -> int:
+    async def change_and_wait(client: Client) -> dict[str, Any]:
+        response = await change(client)
+        if not wait:
+            return response
+        body = await client.job(response["job"])
+        body["strategy"] = {"auto_rollback": body["auto_rollback"], "type": "" if body["rolling"] else "Recreate"}
+        body["minReadySeconds"] = body["ready_ms"] // 1000 if body["rolling"] else None
+        return await _wait_for(client, response, body, wait_s)
+
+    return _print_job_result(target, {**call(target, change_and_wait), "request_id": request_id})
+
+
 @job.command("history")
 @click.argument("name", metavar="JOB")
 @target_options
@@ -466,7 +517,7 @@ def job_history(target: Target, name: str) -> int:
     for revision in response["revisions"]:
         when = _format_time(revision["time_ms"])
         rollback = f"rolled back from {revision['rolled_back_from']}" if revision["rolled_back_from"] else ""
-        changed = [format_change(change) for change in revision["changes"]]
+        changed = ["restarted"] * revision["restarted"] + [format_change(change) for change in revision["changes"]]
         rows.append([revision["version"], when, "yes" if revision["stable"] else "", rollback or "; ".join(changed)])
     print_table(("version", "since", "stable", "change"), rows)
     return 0

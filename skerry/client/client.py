@@ -156,6 +156,15 @@ class Client:
         """Stop every allocation of a job."""
         return await self._call("POST", f"{_job_path(job)}/stop", {"request_id": request_id or new_request_id()})
 
+    async def scale(self, job: str, replicas: int, *, request_id: str | None = None) -> dict[str, Any]:
+        """Change a job's number of replicas. The remaining allocations keep running."""
+        body = {"replicas": replicas, "request_id": request_id or new_request_id()}
+        return await self._call("POST", f"{_job_path(job)}/scale", body)
+
+    async def restart(self, job: str, *, request_id: str | None = None) -> dict[str, Any]:
+        """Replace a job's allocations according to its update strategy."""
+        return await self._call("POST", f"{_job_path(job)}/restart", {"request_id": request_id or new_request_id()})
+
     async def plan(self, job: Mapping[str, Any]) -> dict[str, Any]:
         """Dry-run a submission: return what would change and where allocations would be placed."""
         return await self._call("POST", "/v1/plan", {"job": dict(job)})

@@ -168,6 +168,8 @@ def _fits(state: FSM, record: JobRecord, entry: Registration, node: str) -> bool
         return False
     if record.spec.pool not in (entry.pool, "all"):
         return False
+    if record.is_system and record.ordinal_on.get(state.store.nodes.slot_of[node]) not in record.pending.ready():
+        return False
     if has_local_volumes(record.spec.workload.task) and all(
         state.store.volumes.rule(claims_of(record.spec.workload, ordinal)).objection(node)
         for ordinal in record.pending.ready()
@@ -277,7 +279,11 @@ def check_out_of_service(state: FSM) -> str:
             continue
         for row in sorted(store.nodes.rows[slot]):
             record, ordinal = store.job_of(row), store.attempts.ordinal[row]
-            wanted = not record.stopped and ordinal < record.replicas and record.newest_row(ordinal) == row
+            wanted = (
+                not (record.stopped or record.is_system)
+                and ordinal < record.replicas
+                and record.newest_row(ordinal) == row
+            )
             tolerates = any(each.key in ("", OUT_OF_SERVICE) for each in record.spec.tolerations)
             if wanted and not tolerates and ordinal not in record.pending:
                 return f"{record.allocation(ordinal)} was not moved off {node}, which is out of service"
@@ -347,12 +353,12 @@ def check_job_specs(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Work
     """
     for name, wanted in files.items():
         record = state.store.jobs.get(qualified_name(name))
-        if record is not None and record.replicas != wanted["replicas"]:
+        if record is not None and record.spec.replicas != wanted.get("replicas", 0):
             return f"{record.id} has {record.replicas} allocations, but its job file specifies {wanted['replicas']}"
     for node, running in sorted(processes.items()):
         for key, program in sorted(running.items()):
             record, file = state.store.jobs.get(_job_of(key)), _file_of(key, files)
-            if file is not None and int(key[0].rpartition(".")[2]) >= file["replicas"]:
+            if file is not None and "replicas" in file and int(key[0].rpartition(".")[2]) >= file["replicas"]:
                 return f"{key[0]} of epoch {key[1]} runs on {node}, but its job file specifies {file['replicas']}"
             if (
                 record is None

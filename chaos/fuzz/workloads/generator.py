@@ -68,6 +68,8 @@ PASSWORD: Final = "simulated-password"  # noqa: S105
 """The value that the job must receive."""
 VOLUME_PERCENT: Final = 25
 """Percentage of seeds with jobs that compete for a local volume."""
+SYSTEM_PERCENT: Final = 30
+"""Percentage of seeds with a system job and a job that depends on it."""
 SCALED_PERCENT: Final = 25
 """Percentage of seeds in which several clients scale one service concurrently."""
 DEVICES: Final = (None, None, None, ("gpu", "0.5"), ("gpu", "1"), (FPGA, 1))
@@ -212,6 +214,7 @@ def draw_load(profile: Profile) -> tuple[Call, ...]:
     calls += _eviction_calls(stream(seed, "evicted"), profile, calls, end)
     calls += _defrag_calls(stream(seed, "cramped"), profile, end)
     calls += _volume_calls(stream(seed, "volumes"), profile, end)
+    calls += _system_calls(stream(seed, "system"), profile, end)
     calls += _secret_calls(stream(seed, "secret"), profile, end)
     calls = [_draw_replace(seed, call) for call in calls + preemption]
     return tuple(sorted(_assign_namespaces(profile, calls), key=lambda call: (call.at_ms, call.request)))
@@ -442,6 +445,24 @@ def _volume_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
         else:
             calls.append(_call(rng, profile, then_ms, "stop", name, 3))
     return calls
+
+
+def _system_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Maybe submit a system job and a dependent service. Then briefly deselect all nodes, or update the system job."""
+    if rng.randrange(100) >= SYSTEM_PERCENT:
+        return []
+    job = _job(rng, "daemon", batch=False) | {"kind": "system", "nodeSelector": {}}
+    job = {key: value for key, value in job.items() if key not in ("replicas", "restartPolicy", "backoffLimit")}
+    dependent = _job(rng, "dependent", batch=False) | {"replicas": 1, "depends_on": ["daemon"]}
+    at_ms = rng.randint(START_MS, end_ms - 4_000)
+    then_ms = rng.randint(at_ms + 1_000, end_ms - 200)
+    change = {"nodeSelector": {"zone": "nowhere"}} if rng.random() < 0.6 else {"env": {"VERSION": "2"}}
+    return [
+        _call(rng, profile, rng.randint(START_MS, end_ms), "submit", "dependent", 1, job=dependent),
+        _call(rng, profile, at_ms, "submit", "daemon", 1, job=job),
+        _call(rng, profile, then_ms, "submit", "daemon", 2, job=job | change),
+        _call(rng, profile, then_ms + rng.randint(1, 100), "submit", "daemon", 3, job=job | {"env": {"VERSION": "3"}}),
+    ]
 
 
 def _scaling_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:

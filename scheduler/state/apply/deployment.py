@@ -7,6 +7,7 @@ described by the revision that it was placed with, so attempts are stopped when 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import pairwise
 from typing import Any, Final
 
 import numpy as np
@@ -16,8 +17,9 @@ from scheduler.errors import JobError
 from scheduler.jobspec.diff import diff_jobs
 from scheduler.jobspec.schema import default_min_ready_s
 from scheduler.model.commands import PromoteJob, RollOut, RolloutTarget
-from scheduler.model.rollout import NO_STEP, Fleet, Phase, Step, next_step
-from scheduler.model.types import AT_ONCE, NO_CRON, ResolvedJob, job_id
+from scheduler.model.rollout import NO_STEP, Fleet, Phase, Step, next_step, scaled
+from scheduler.model.types import AT_ONCE, NO_CRON, Proportions, ResolvedJob, job_id
+from scheduler.state.apply.system_jobs import follow_nodes
 from scheduler.state.pages import Int64s
 from scheduler.state.results import Change, JobResult, Result
 from scheduler.state.store import StateStore
@@ -75,7 +77,7 @@ def rollout_limits(job: JobRecord) -> dict[str, int]:
 def rollout_status(store: StateStore, job: JobRecord, now_ms: int) -> dict[str, Any]:
     """Describe the progress of the job's rollout. A drain does not count as a rollout."""
     step = step_of(store, job, now_ms)
-    rolling_out = job.status.rolling_out and min(step.updated, step.ready) < job.replicas
+    rolling_out = job.status.rolling_out and min(step.updated, step.ready) < job.desired
     phase = step.phase if rolling_out else Phase.DONE
     revision = _all_revisions(store, job)[-1].version
     return {"phase": phase.value, "revision": revision, "updated": step.updated, "ready": step.ready}
@@ -93,7 +95,9 @@ def _all_revisions(store: StateStore, job: JobRecord) -> tuple[Revision, ...]:
     """Return the retained revisions, oldest first, followed by the current one."""
     before, status = store.jobs.revisions.get(job.number) or (), job.status
     first = max(job.revision_start, before[-1].last_version + 1 if before else 0)
-    return *before, Revision(first, job.version, job.spec, status.time_ms, status.rolled_back_from, status.stable)
+    return *before, Revision(
+        first, job.version, job.spec, status.time_ms, status.rolled_back_from, status.stable, status.restarted
+    )
 
 
 def archive_revision(store: StateStore, job: JobRecord, index: int) -> None:
@@ -122,7 +126,7 @@ def mark_stable(store: StateStore, job: JobRecord, index: int, time_ms: int) -> 
 
     Called when a rollout ends, and before a job is changed or stopped: a first revision has no rollout.
     """
-    if job.status.stable or job.stopped or job.spec.workload.kind != "service" or not 0 < job.replicas <= job.live:
+    if job.status.stable or job.stopped or job.spec.workload.kind == "batch" or not 0 < job.desired <= job.live:
         return []
     fleet, update = _fleet(store, job), job.spec.update
     ready_ms = update.ready_ms if update.is_rolling else default_min_ready_s(job.spec.workload.task) * 1000
@@ -139,20 +143,26 @@ def _describe_revision(revision: Revision, before: Revision | None) -> dict[str,
         "time_ms": revision.time_ms,
         "stable": revision.stable,
         "rolled_back_from": revision.rolled_back_from or None,
+        "restarted": revision.restarted,
         "changes": [] if before is None else diff_jobs(before.spec, revision.spec),
     }
 
 
 def step_of(store: StateStore, job: JobRecord, now_ms: int) -> Step:
     """Return the next step of the job's rollout, or of drains that affect it, at `now_ms`."""
-    if job.stopped or not job.replicas:
+    if job.stopped or not job.desired:
         return NO_STEP
     began_ms = max(1, job.status.time_ms) if job.status.rolling_out else 0
     with store.jobs.guard(job, "reconciling its deployment"):
-        return next_step(
-            job.spec.update, _fleet(store, job), began_ms=began_ms, promoted=job.status.promoted, now_ms=now_ms,
+        update = scaled(job.spec, job.desired).update if job.is_system else job.spec.update
+        step = next_step(
+            update, _fleet(store, job), began_ms=began_ms, promoted=job.status.promoted, now_ms=now_ms,
             needed=job.spec.available_min,
         )  # fmt: skip
+    if job.is_system and step.stop:  # its fleet leaves out the vacant ordinals
+        ordinals = list(job.ordinal_on.values())
+        return replace(step, stop=tuple(ordinals[position] for position in step.stop))
+    return step
 
 
 def rollout_due(
@@ -253,8 +263,10 @@ def reconcile(
     """
     changes: list[Change] = []
     old_replicas = 0 if before is None else before.replicas
-    was_service = before is not None and before.workload.kind == "service"
+    was_service = before is not None and before.workload.kind != "batch"
     is_periodic = job.spec.cron != NO_CRON or (before is not None and before.cron != NO_CRON)
+    if job.is_system:
+        follow_nodes(store, job, range(len(store.nodes)), index)
     if job.status.surge > (surge_max := min(job.spec.update.surge_max, job.replicas)):
         _set_surge(store, job, surge_max, index)
     store.order_stops(job, job.wanted, index)
@@ -268,7 +280,7 @@ def reconcile(
     for ordinal in store.idle_ordinals(job, job.wanted, len(job.newest)):
         store.forget(job, ordinal)
         job.pending.discard(ordinal)
-    if old_replicas == 0 and job.live == 0 and not job.awaits_first_run:
+    if old_replicas == 0 and job.live == 0 and not (job.awaits_first_run or job.is_system or job.status.awaited):
         job.pending.clear()
         job.pending.add_range(0, job.wanted)
     else:
@@ -290,19 +302,32 @@ def runtime_spec(spec: ResolvedJob) -> ResolvedJob:
         profile="",
         available_min=0,
         ingress=None,
+        proportions=Proportions(),
+        depends_on=(),
     )
 
 
+def still_awaited(job: JobRecord, spec: ResolvedJob) -> tuple[str, ...]:
+    """Return the dependencies that the job waits for once `spec` is its next version."""
+    if job.version == 0 or job.stopped:
+        return spec.depends_on
+    awaited = job.status.awaited
+    return tuple(name for name in spec.depends_on if awaited and (name in awaited or name not in job.spec.depends_on))
+
+
 def revise(
-    store: StateStore, job: JobRecord, spec: ResolvedJob, index: int, time_ms: int, *, rolled_back_from: int = 0
-) -> None:
+    store: StateStore, job: JobRecord, spec: ResolvedJob, index: int, time_ms: int, *, rolled_back_from: int = 0,
+    restarts: bool = False,
+) -> None:  # fmt: skip
     """Make `spec` the job's next version and current revision. The caller saves and reconciles the job.
 
-    The previous revision is archived, unless the job only restarts with the same specification.
+    The previous revision is archived, unless a stopped job returns with the same specification. With `restarts`,
+    running attempts are replaced even if they match `spec`.
     """
-    rolling_out = job.version > 0 and not job.stopped and spec.update.is_rolling
+    rolling_out = job.version > 0 and not job.stopped and spec.update.is_rolling and not job.status.awaited
+    awaited = still_awaited(job, spec)
     changed = job.version > 0 and (runtime_spec(job.spec) != runtime_spec(spec) or job.spec.cron != spec.cron)
-    if changed:
+    if changed or restarts:
         archive_revision(store, job, index)
     job.version += 1
     store.nominations.drop_all(job.number)
@@ -318,11 +343,15 @@ def revise(
         cursor_ms=0 if spec.cron == NO_CRON else max(before.cursor_ms, time_ms),
         recent_runs_ms=before.recent_runs_ms,
         stable=before.stable and not changed,
-        surge=before.surge,
         created_ms=time_ms if job.stopped else before.created_ms or time_ms,
+        surge=0 if job.is_system else before.surge,
+        nodes=before.nodes if job.is_system else (),
+        awaited=awaited,
+        restarted=restarts,
     )
     job.stopped = False
-    _adopt(store, job)
+    if not restarts:
+        _adopt(store, job)
 
 
 def _adopt(store: StateStore, job: JobRecord) -> None:
@@ -356,6 +385,9 @@ def _fleet(store: StateStore, job: JobRecord) -> Fleet:
         drained = np.zeros(len(store.nodes), dtype=bool)
         drained[list(store.nodes.draining)] = True
         leaving[tried] = wanted & drained[attempts.node.gather(rows)]
+    if job.is_system:
+        pinned = list(job.ordinal_on.values())
+        return Fleet(old[pinned], leaving[pinned], since_ms[pinned])
     return Fleet(old, leaving, since_ms, job.status.surge)
 
 
@@ -369,11 +401,12 @@ def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
 
     If no revision ever became stable, return the newest that is still ready: it has outlasted the stalled rollout.
     """
-    revisions = store.jobs.revisions.get(job.number) or ()
+    kept = store.jobs.revisions.get(job.number) or ()
+    revisions = [each for each in kept if (each.spec.workload.kind == "system") == job.is_system]
     usable = [each for each in revisions if each.stable] or [
         each
         for each in revisions
-        if each.spec.workload.kind == "service" and store.attempts.ready_since_ms(_rows_of(store, job, each)).any()
+        if each.spec.workload.kind != "batch" and store.attempts.ready_since_ms(_rows_of(store, job, each)).any()
     ]
     return next((each for each in reversed(usable) if runtime_spec(each.spec) != runtime_spec(job.spec)), None)
 
@@ -381,13 +414,17 @@ def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
 def rollback_spec(store: StateStore, job: JobRecord, version: int | None) -> ResolvedJob | None:
     """Return an earlier revision (by default the last) with the job's current replicas, priority and budget.
 
-    The current update strategy is kept too, because it was computed for the current replicas.
+    The current update strategy is kept too, and so are the dependencies. The default skips restarts.
     """
-    for revision in reversed(store.jobs.revisions.get(job.number) or ()):
-        if version is None or revision.version <= version <= revision.last_version:
-            now = job.spec
-            spec = replace(revision.spec, replicas=job.replicas, priority=now.priority, available_min=now.available_min)
-            return replace(spec, update=now.update) if spec.workload.kind == now.workload.kind else spec
+    revisions, now = _all_revisions(store, job), job.spec
+    for revision, following in reversed(list(pairwise(revisions))):
+        if not following.restarted if version is None else revision.version <= version <= revision.last_version:
+            spec = replace(revision.spec, priority=now.priority, depends_on=now.depends_on)
+            if "system" in (spec.workload.kind, now.workload.kind) and spec.workload.kind != now.workload.kind:
+                return spec
+            spec = replace(spec, replicas=now.replicas, available_min=now.available_min)
+            same_kind = spec.workload.kind == now.workload.kind
+            return replace(spec, update=now.update, proportions=now.proportions) if same_kind else spec
     return None
 
 

@@ -1,4 +1,4 @@
-"""Apply job commands: submit, stop, quarantine and start periodic runs.
+"""Apply job commands: submit, scale, restart, stop, quarantine and start periodic runs.
 
 Changes to `replicas`, `priority`, the disruption budget or the update strategy take effect in place. A new schedule
 creates a revision but stops nothing. Most other changes create a revision whose rollout replaces the live attempts
@@ -16,16 +16,19 @@ import msgspec
 from msgspec.structs import replace
 
 from scheduler.engine.usage import allocation_usage
-from scheduler.model.commands import QuarantineJob, Run, StartRuns, StopJob, SubmitJob
+from scheduler.model.commands import QuarantineJob, RestartJob, Run, ScaleJob, StartRuns, StopJob, SubmitJob
 from scheduler.model.lifecycle import BACKOFF_MAX_MS
 from scheduler.model.resources import requests_of
-from scheduler.model.types import NO_CRON, ResolvedJob, job_id
+from scheduler.model.rollout import scaled
+from scheduler.model.types import GANG_MAX, NO_CRON, ResolvedJob, job_id
 from scheduler.state.apply import deployment, services
+from scheduler.state.apply.dependencies import check_cycle
 from scheduler.state.evaluations import due_ms
 from scheduler.state.results import Change, JobResult, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import ALLOCATIONS_MAX, JOBS_MAX, AcceptedRequest, JobRecord
 from scheduler.state.tables.namespaces import format_amount
+from scheduler.state.tables.volumes import claims_of
 
 CLOCK_SKEW_MS: Final = 60_000
 """A schedule waits for a clock that is up to this far behind it. Beyond that, the schedule is rewound."""
@@ -41,24 +44,94 @@ def submit(store: StateStore, index: int, command: SubmitJob) -> JobResult:
     repeated = _repeated(job, name, command.request_id, digest, index)
     if repeated is not None:
         return repeated
-    rejected = _version_conflict(job, name, command.expected_version, index) or _too_many(
-        store, job, command.job, index
+    rejected = (
+        _version_conflict(job, name, command.expected_version, index)
+        or _kind_conflict(job, command.job, index)
+        or check_cycle(store, command.job, index)
     )
+    return rejected or _put(store, job, index, command, digest)
+
+
+def scale(store: StateStore, index: int, command: ScaleJob) -> JobResult:
+    """Change the number of replicas in place, and recompute the limits that depend on it."""
+    name = job_id(command.namespace, command.name)
+    job, digest = store.jobs.get(name), _digest("scale", [name, command.replicas])
+    if job is None:
+        return _no_such_job(name, index)
+    done = _repeated(job, name, command.request_id, digest, index) or _check_scale(job, command.replicas, index)
+    submission = SubmitJob(scaled(job.spec, command.replicas), command.request_id, -1, command.time_ms)
+    return done or _put(store, job, index, submission, digest, outcome="scaled")
+
+
+def restart(store: StateStore, index: int, command: RestartJob) -> JobResult:
+    """Roll out a new revision with the same specification. A batch job runs again from the start."""
+    name = job_id(command.namespace, command.name)
+    job, digest = store.jobs.get(name), _digest("restart", [name])
+    if job is None:
+        return _no_such_job(name, index)
+    if (done := _repeated(job, name, command.request_id, digest, index) or _check_not_stopped(job, index)) is not None:
+        return done
+    if job.spec.cron != NO_CRON:
+        return _unsupported(job, index, "is periodic", "each of its runs starts new allocations anyway")
+    submission = SubmitJob(job.spec, command.request_id, -1, command.time_ms)
+    return _put(store, job, index, submission, digest, outcome="restarted")
+
+
+def _no_such_job(name: str, index: int) -> JobResult:
+    return JobResult(
+        index=index, job=name, code="no-such-job", message=f"there is no job {name}", hint="see `skerry job ls`"
+    )
+
+
+def _unsupported(job: JobRecord, index: int, why: str, hint: str) -> JobResult:
+    return JobResult(index=index, job=job.id, code="bad-job-change", message=f"{job.id} {why}", hint=hint)
+
+
+def _check_not_stopped(job: JobRecord, index: int) -> JobResult | None:
+    return _unsupported(job, index, "is stopped", "submit it again with `skerry run`") if job.stopped else None
+
+
+def _check_scale(job: JobRecord, replicas: int, index: int) -> JobResult | None:
+    if job.is_system:
+        return _unsupported(job, index, "is a system job, with one copy per node", "change its nodeSelector instead")
+    if job.spec.gang and replicas > GANG_MAX:
+        return _unsupported(job, index, f"is a gang, which has at most {GANG_MAX} replicas", "divide the job")
+    first, second = claims_of(job.spec.workload, 0), claims_of(job.spec.workload, 1)
+    if replicas > 1 and (shared := [volume for volume, writes in first.items() if writes and volume in second]):
+        why = f"writes to the local volume {shared[0]}, which can have only one writer"
+        return _unsupported(job, index, why, "give each replica its own with per_allocation: true")
+    return _check_not_stopped(job, index)
+
+
+def _kind_conflict(job: JobRecord | None, spec: ResolvedJob, index: int) -> JobResult | None:
+    """Reject a change to or from kind system while attempts are live, because ordinals change their meaning."""
+    if job is None or not job.live or job.is_system == (spec.workload.kind == "system"):
+        return None
+    why = f"cannot change from kind {job.spec.workload.kind} to {spec.workload.kind} while it has live allocations"
+    return _unsupported(job, index, why, f"run `skerry stop {job.id}` and wait for it to exit, or use another name")
+
+
+def _put(
+    store: StateStore, job: JobRecord | None, index: int, command: SubmitJob, digest: bytes, outcome: str = "replaced"
+) -> JobResult:
+    """Create the job or its next version, within the limits of the cluster and the namespace."""
+    restarts = outcome == "restarted"
+    rejected = _too_many(store, job, command.job, index)
     if rejected is not None:
         return rejected
-    if job is not None and not job.stopped and not job.quarantine and job.spec == command.job:
+    if job is not None and not job.stopped and not job.quarantine and job.spec == command.job and not restarts:
         return _accept(store, job, index, command, digest, "unchanged")
     rejected = _over_quota(store, job, command.job, index) or services.check_job_ports(store, command.job, index)
     if rejected is not None:
         return rejected
-    outcome = "created" if job is None else "replaced"
+    outcome = "created" if job is None else outcome
     created, job = job is None, job or store.jobs.create(command.job)
     if job.quarantine:
         store.jobs.set_quarantine(job, "")
         for ordinal in store.idle_ordinals(job, 0, job.wanted):
             store.update_pending(job, ordinal)
     rollout_events = [] if created else deployment.mark_stable(store, job, index, command.time_ms)
-    rollout_events += _put_version(store, job, command, index, created=created)
+    rollout_events += _put_version(store, job, command, index, created=created, restarts=restarts)
     rollout_events += services.assign_addresses(store, job, job.replicas, index)
     return _accept(store, job, index, command, digest, outcome, rollout_events)
 
@@ -72,9 +145,7 @@ def stop(store: StateStore, index: int, command: StopJob) -> JobResult:
     if repeated is not None:
         return repeated
     if job is None:
-        return JobResult(
-            index=index, job=name, code="no-such-job", message=f"there is no job {name}", hint="see `skerry job ls`"
-        )
+        return _no_such_job(name, index)
     outcome = "unchanged" if job.stopped else "stopped"
     stable_events = deployment.mark_stable(store, job, index, command.time_ms)
     if not job.stopped:
@@ -83,7 +154,7 @@ def stop(store: StateStore, index: int, command: StopJob) -> JobResult:
             store.jobs.set_quarantine(job, "")
         store.nominations.drop_all(job.number)
         # otherwise the leader would propose rollout steps forever
-        job.status = replace(job.status, rolling_out=False, surge=0)
+        job.status = replace(job.status, rolling_out=False, surge=0, awaited=())
         job.pending.clear()
         store.jobs.update_queue(job)
         store.order_stops(job, 0, index)
@@ -109,12 +180,15 @@ def can_quarantine(store: StateStore, job: JobRecord) -> bool:
     return not (job.stopped or job.quarantine or job.number in store.jobs.finished)
 
 
-def _put_version(store: StateStore, job: JobRecord, command: SubmitJob, index: int, *, created: bool) -> list[Change]:
+def _put_version(
+    store: StateStore, job: JobRecord, command: SubmitJob, index: int, *, created: bool, restarts: bool
+) -> list[Change]:
     """Make the specification the job's next version, and return the trace events of its first rollout step."""
     spec, before = command.job, None if created else job.spec
     in_place = not created and not job.stopped and deployment.runtime_spec(job.spec) == deployment.runtime_spec(spec)
-    in_place = in_place and not job.gang_failed  # any change restarts a failed gang as a whole
+    in_place = in_place and not restarts and not job.gang_failed  # any change restarts a failed gang as a whole
     run_is_pending = before is not None and before.cron != NO_CRON and len(job.pending) == job.replicas > 0
+    was_waiting = bool(job.status.awaited)  # then all allocations need queueing, as for a new revision
     job.submitted_index, job.submitted_ms = index, command.time_ms
     store.jobs.replicas_total += spec.replicas - (0 if before is None else before.replicas)
     if in_place:
@@ -122,14 +196,18 @@ def _put_version(store: StateStore, job: JobRecord, command: SubmitJob, index: i
             deployment.archive_revision(store, job, index)
             cursor_ms = max(job.status.cursor_ms, command.time_ms)  # earlier times of a new schedule were not missed
             job.status = replace(job.status, time_ms=command.time_ms, cursor_ms=cursor_ms)
+        if job.status.awaited:
+            job.status = replace(job.status, awaited=deployment.still_awaited(job, spec))
         job.version += 1
         job.put(spec)
     else:
-        deployment.revise(store, job, spec, index, command.time_ms)
+        deployment.revise(store, job, spec, index, command.time_ms, restarts=restarts)
     # the pending run may need this very change, so restart it with the new specification
     if run_is_pending and spec.cron != NO_CRON:
         job.status = replace(job.status, run_index=index)
-    return deployment.reconcile(store, job, index, command.time_ms, before=before, in_place=in_place)
+    return deployment.reconcile(
+        store, job, index, command.time_ms, before=before, in_place=in_place and not was_waiting
+    )
 
 
 def _accept(
@@ -147,7 +225,8 @@ def _accept(
         **({"stays_s": job.spec.shortest_toleration_s} if job.spec.shortest_toleration_s else {}),
         **({"grace_s": grace_s} if (grace_s := job.spec.workload.task.termination_grace_period_seconds) else {}),
         **({"overlap": job.spec.cron.overlap} if job.spec.cron != NO_CRON else {}),
-        **({"rolls": deployment.rollout_limits(job)} if job.status.rolling_out else {}),
+        **({"rolls": deployment.rollout_limits(job)} if job.status.rolling_out and not job.is_system else {}),
+        **({"system": True} if job.is_system else {}),
         **({"surge": deployment.rollout_limits(job)} if job.spec.update.surge_max else {}),
     })  # fmt: skip
     return JobResult(index=index, job=job.id, version=job.version, outcome=outcome, changes=(change, *rollout_events))
@@ -183,7 +262,7 @@ def _version_conflict(job: JobRecord | None, name: str, expected: int, index: in
 
 
 def _too_many(store: StateStore, job: JobRecord | None, spec: ResolvedJob, index: int) -> JobResult | None:
-    total = store.jobs.replicas_total - (0 if job is None else job.replicas) + spec.replicas
+    total = store.jobs.replicas_total - (0 if job is None else job.spec.replicas) + spec.replicas
     if total <= ALLOCATIONS_MAX and (job is not None or len(store.jobs) < JOBS_MAX):
         return None
     return JobResult(

@@ -11,7 +11,6 @@ from typing import Final
 
 from scheduler.engine.profiles import FRAGMENTATION, profile_name
 from scheduler.model.commands import Move, Placement
-from scheduler.model.task import has_local_volumes
 from scheduler.model.types import RestartPolicy
 from scheduler.state.apply.plan_apply import check_constraints, check_job, check_node, check_quota
 from scheduler.state.apply.preemption import (
@@ -67,7 +66,7 @@ def may_move(store: StateStore, victim_job: JobRecord, job: JobRecord) -> bool:
 def _takes_part(store: StateStore, job: JobRecord) -> bool:
     """Return whether the job takes part in moves. A nomination cannot guarantee a gang, pod affinity or volumes."""
     profile = profile_name(store.profiles.selected, job.spec.profile, job.namespace)
-    if job.quarantine or has_local_volumes(job.spec.workload.task):
+    if job.quarantine or job.is_pinned:
         return False
     return profile == FRAGMENTATION.name and not job.spec.gang and job.number not in store.jobs.with_workload_rules
 

@@ -23,7 +23,6 @@ from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.engine.rules import gpus
 from scheduler.errors import JobError
 from scheduler.model.commands import Reserve
-from scheduler.model.task import has_local_volumes
 from scheduler.model.types import RestartPolicy
 from scheduler.state.apply import gang_lifecycle
 from scheduler.state.apply.preemption import valid_nominations, valid_nominations_on
@@ -95,7 +94,7 @@ def excluded_nodes(store: StateStore, job: JobRecord) -> list[int]:
     """
     if job.spec.gang or (job.spec.backoff_limit < 0 and job.policy is not RestartPolicy.NEVER):
         return []
-    slots = [] if has_local_volumes(job.spec.workload.task) else store.failures.repeated(job)
+    slots = [] if job.is_pinned else store.failures.repeated(job)
     return slots if slots and _choose_nodes(store, job, [0], slots) is not None else []
 
 
@@ -139,7 +138,7 @@ def starving(
         if (
             (began_ms := _began_ms(job)) <= since_ms
             and job.number not in jobs.with_workload_rules
-            and not has_local_volumes(job.spec.workload.task)
+            and not job.is_pinned
             and (only is None or only(job))
         ):
             overdue.append((-job.spec.priority, began_ms, job.number))
@@ -203,7 +202,7 @@ def _eventual_fit_count(store: StateStore, job: JobRecord, slot: int) -> int:
     devices = np.array(nodes.gpus.free_of(slot))
     for row in nodes.rows[slot]:
         owner = store.job_of(row)
-        stays = owner.spec.workload.kind == "service" or (owner is job and job.spec.gang)  # members wait for each other
+        stays = owner.spec.workload.kind != "batch" or (owner is job and job.spec.gang)  # members wait for each other
         if stays and not attempts.stop_index[row]:
             left -= nodes.vector(attempts.need(row))
             if any(port in job.ports for port in attempts.ports.get(row, ())):

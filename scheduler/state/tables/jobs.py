@@ -15,6 +15,7 @@ from scheduler.engine.rules.resources import Amounts, format_port, port_key
 from scheduler.engine.usage import allocation_usage
 from scheduler.errors import JobError
 from scheduler.model.resources import capacity_fields, requests_of
+from scheduler.model.task import has_local_volumes
 from scheduler.model.types import JOB_LABEL, NO_CRON, Capacity, ResolvedJob, RestartPolicy, allocation_id, job_id
 from scheduler.state.pages import Int64s, Objects, Section, Value
 from scheduler.state.tables.queue import JobQueue, PendingAllocations
@@ -94,6 +95,7 @@ class Revision(Struct, frozen=True, gc=False, array_like=True):
     time_ms: int
     rolled_back_from: int
     stable: bool = False
+    restarted: bool = False
 
 
 class JobStatus(Struct, frozen=True, gc=False, array_like=True):
@@ -125,6 +127,12 @@ class JobStatus(Struct, frozen=True, gc=False, array_like=True):
     """How many allocations the job has in addition to its replicas, for a rollout or drain."""
     created_ms: int = 0
     """When the job was submitted for the first time, or again after it was stopped."""
+    nodes: tuple[int, ...] = ()
+    """For a system job, the node slot of each ordinal, or -1 if the ordinal is vacant."""
+    awaited: tuple[str, ...] = ()
+    """The dependencies that the job waits for. Nothing is placed until this is empty."""
+    restarted: bool = False
+    """The revision was created by `RestartJob`, and equals the previous one."""
 
 
 class JobRow(Struct, frozen=True, gc=False, array_like=True):
@@ -173,6 +181,10 @@ class JobRecord(Struct, eq=False, gc=False):
     namespace: str = ""
     name: str = ""
     replicas: int = 0
+    """The number of ordinals before the surge allocations. Those of a system job may be vacant: see `desired`."""
+    is_system: bool = False
+    ordinal_on: dict[int, int] = {}
+    """For a system job, the ordinal by node slot."""
     need: Capacity = _NOTHING
     usage: Amounts = {}
     """What one allocation is charged to the namespace."""
@@ -196,7 +208,7 @@ class JobRecord(Struct, eq=False, gc=False):
 
     def _derive(self) -> None:
         spec = self.spec
-        self.replicas = spec.replicas
+        self.replicas, self.is_system = spec.replicas, spec.workload.kind == "system"
         self.need = requests_of(spec)
         self.usage = allocation_usage(self.need, spec.gpu_thousandths)
         self.ports = tuple(port_key(*port) for port in spec.workload.host_ports())
@@ -214,6 +226,9 @@ class JobRecord(Struct, eq=False, gc=False):
         if spec is not self.spec:  # a new job already has it
             self.spec = spec
             self._derive()
+        if self.is_system:
+            self.replicas = len(self.status.nodes)
+            self.ordinal_on = {slot: ordinal for ordinal, slot in enumerate(self.status.nodes) if slot != _NONE}
         missing = self.wanted - len(self.newest)
         if missing > 0:
             more = np.full(missing, _NONE, dtype=np.int64)
@@ -223,6 +238,20 @@ class JobRecord(Struct, eq=False, gc=False):
     def wanted(self) -> int:
         """The number of desired allocations: the replicas, followed by the surge allocations."""
         return self.replicas + self.status.surge
+
+    @property
+    def desired(self) -> int:
+        """The number of replicas, or for a system job the number of its nodes."""
+        return len(self.ordinal_on) if self.is_system else self.replicas
+
+    def wants(self, ordinal: int) -> bool:
+        """Return whether an allocation is desired, rather than surplus or vacant."""
+        return ordinal < self.wanted and not (self.is_system and self.status.nodes[ordinal] == _NONE)
+
+    @property
+    def is_pinned(self) -> bool:
+        """Whether each allocation may be bound to its own node, as a system job or by a local volume."""
+        return self.is_system or has_local_volumes(self.spec.workload.task)
 
     @property
     def awaits_first_run(self) -> bool:
@@ -302,6 +331,10 @@ class JobTable:
         """Reasons for quarantine, by job number."""
         self.gangs: dict[int, None] = {}
         """Numbers of the jobs that are gangs."""
+        self.system: dict[int, None] = {}
+        """Numbers of the system jobs that are not stopped."""
+        self.awaited_by: dict[str, dict[str, None]] = {}
+        """The IDs of the jobs that wait for a dependency, by its ID."""
         self.rolling: dict[int, None] = {}
         """Numbers of the jobs with a rollout in progress or with surge allocations."""
         self.periodic: dict[int, int] = {}
@@ -360,6 +393,11 @@ class JobTable:
 
     def save(self, record: JobRecord) -> None:
         """Write a record to its replicated row. Call this after changing any field of `JobRow`."""
+        before = self.rows.get(record.number)
+        for name in () if before is None else before.status.awaited:
+            del self.awaited_by[name][record.id]
+            if not self.awaited_by[name]:
+                del self.awaited_by[name]
         self.rows[record.number] = JobRow(
             record.spec,
             record.version,
@@ -377,6 +415,9 @@ class JobTable:
             self.networked[record.id] = self.networked_changed[record.id] = None
         self.gpu_demand.put(record.number, record.spec)
         set_member(self.gangs, record.number, record.spec.gang)
+        set_member(self.system, record.number, record.is_system and not record.stopped)
+        for name in record.status.awaited:
+            self.awaited_by.setdefault(name, {})[record.id] = None
         set_member(self.rolling, record.number, record.status.rolling_out or record.status.surge > 0)
         self.periodic.pop(record.number, None)
         if record.spec.cron != NO_CRON and not record.stopped and not record.quarantine:
@@ -421,7 +462,7 @@ class JobTable:
         del self.by_id[record.id]
         del self.by_number[record.number]
         self.rows.discard(record.number)
-        self.replicas_total -= record.replicas
+        self.replicas_total -= record.spec.replicas
         self.finished.pop(record.number, None)
         record.pending.clear()
         self.update_queue(record)
@@ -451,8 +492,10 @@ class JobTable:
         record.submitted_index, record.stopped = row.submitted_index, row.stopped
         record.quarantine = self.quarantined.get(number, "")
         record.requests, record.status = dict(row.requests), row.status
+        if record.is_system:
+            record.put(row.spec)
         self.by_id[record.id] = self.by_number[number] = record
-        self.replicas_total += record.replicas
+        self.replicas_total += record.spec.replicas
         self._update_indexes(record)
         return record
 

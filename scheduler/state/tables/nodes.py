@@ -543,11 +543,15 @@ class NodeTable:
 
     def changed_since(self, index: int) -> list[str]:
         """Return the nodes that changed after `index`, oldest change first, in O(result)."""
+        return [self.names[slot] for slot in self.slots_changed_since(index)]
+
+    def slots_changed_since(self, index: int) -> list[int]:
+        """Like `changed_since`, but return slots."""
         found = []
         for slot in reversed(self._changed):
             if self._changed[slot] <= index:
                 break
-            found.append(self.entries[slot].node)
+            found.append(slot)
         found.reverse()
         return found
 

@@ -1,0 +1,102 @@
+"""Hold back a job until the jobs in its `depends_on` are ready or complete.
+
+Dependencies gate only the start of a job that is new or was stopped. `JobStatus.awaited` lists those that it still
+waits for, and stays empty from then on. A completed batch job leaves the list at once, because it may be garbage
+collected before the others are ready.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from scheduler.model.types import AllocationState, ResolvedJob, job_id
+from scheduler.state import views
+from scheduler.state.results import JobResult
+from scheduler.state.store import StateStore
+from scheduler.state.tables.jobs import JobRecord
+
+
+def check_cycle(store: StateStore, spec: ResolvedJob, index: int) -> JobResult | None:
+    """Reject a job that would depend on itself. Stopped jobs do not count: they are checked when they return."""
+    name = job_id(spec.workload.namespace, spec.workload.job)
+    needed_by, queue = dict.fromkeys(spec.depends_on, name), deque(spec.depends_on)
+    while queue and name not in needed_by:
+        job = store.jobs.get(queue.popleft())
+        if job is not None and not job.stopped:
+            new = [each for each in job.spec.depends_on if each not in needed_by]
+            needed_by |= dict.fromkeys(new, job.id)
+            queue += new
+    if name not in needed_by:
+        return None
+    cycle = [name, needed_by[name]]
+    while cycle[-1] != name:
+        cycle.append(needed_by[cycle[-1]])
+    return JobResult(
+        index=index, job=name, code="dependency-cycle", message=f"dependency cycle: {' -> '.join(reversed(cycle))}",
+        hint="remove one of these jobs from another's depends_on",
+    )  # fmt: skip
+
+
+def release_dependents(store: StateStore, changed: Iterable[str], time_ms: int) -> None:
+    """Start the waiting jobs that are among the `changed` jobs or wait for one of them, if they may start now."""
+    queue = deque(sorted(dict.fromkeys(changed)))
+    while queue:
+        name = queue.popleft()
+        for waiting in (name, *sorted(store.jobs.awaited_by.get(name, ()))):
+            job = store.jobs.get(waiting)
+            if job is not None and job.status.awaited and _release(store, job, time_ms):
+                queue.append(job.id)  # a batch job without replicas is complete at once
+
+
+def _release(store: StateStore, job: JobRecord, time_ms: int) -> bool:
+    awaited = tuple(name for name in job.status.awaited if not _is_complete(store, store.jobs.get(name)))
+    if all(_is_ready(store, store.jobs.get(name)) for name in awaited):
+        awaited = ()
+    if awaited != job.status.awaited:
+        job.status = replace(job.status, awaited=awaited)
+        store.jobs.save(job)
+    if awaited:
+        return False
+    for ordinal in range(job.wanted):
+        store.update_pending(job, ordinal)
+    store.note_finished(job, time_ms)
+    return True
+
+
+def _is_complete(store: StateStore, job: JobRecord | None) -> bool:
+    """Return whether the job is a batch job whose latest run has succeeded."""
+    if job is None or job.spec.workload.kind != "batch" or job.stopped or job.status.awaited or len(job.pending):
+        return False
+    return not job.awaits_first_run and views.counts(store, job)[AllocationState.COMPLETE] == job.replicas
+
+
+def _is_ready(store: StateStore, job: JobRecord | None) -> bool:
+    """Return whether the job is a service or system job with at least one allocation, and all are ready."""
+    if job is None or job.spec.workload.kind == "batch" or not 0 < job.desired <= job.live:
+        return False
+    return store.budgets.status(job).available >= job.desired
+
+
+def describe_awaited(store: StateStore, job: JobRecord) -> str:
+    """Describe the dependencies that keep a job from starting, or return ""."""
+    unmet = [name for name in job.status.awaited if not _is_ready(store, store.jobs.get(name))]
+    return f"waiting for dependencies: {'; '.join(_describe(store, name) for name in unmet)}" if unmet else ""
+
+
+def _describe(store: StateStore, name: str) -> str:
+    job = store.jobs.get(name)
+    if job is None:
+        return f"{name} does not exist (submit it)"
+    counts = views.counts(store, job)
+    state = views.state_of(store, job, counts)
+    if job.stopped:
+        return f"{name} was stopped (submit it again)"
+    if state == "failed":
+        return f"{name} failed (see `skerry logs {name}`, then `skerry job restart {name}`)"
+    if job.status.awaited:
+        return f"{name} is waiting for its own dependencies"
+    goal = "complete" if job.spec.workload.kind == "batch" else "ready"
+    return f"{name} is {state}, {counts[goal]} of {job.desired} {goal}"

@@ -1,0 +1,93 @@
+"""Keep one allocation of each system job on every eligible node.
+
+Each allocation is pinned to a node (`JobStatus.nodes`). When a node loses its allocation, the ordinal becomes vacant,
+so the other nodes are not disturbed. A node that becomes eligible again while its copy is still live gets the same
+ordinal back. An allocation of a system job never has two live attempts, so a node never has two live copies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import numpy as np
+from msgspec.structs import replace
+
+from scheduler.engine.rules import selectors
+from scheduler.engine.rules.taints import untolerated
+from scheduler.model.types import ALL_POOLS
+from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import NONE
+from scheduler.state.tables.jobs import JobRecord
+
+
+def follow_changed_nodes(store: StateStore, index: int, *, attempts_only: bool) -> None:
+    """Update all system jobs for the nodes that the command at `index` changed.
+
+    Args:
+        store: The state.
+        index: The command's log index.
+        attempts_only: The command changed only attempts, which cannot affect a schedulable node without taints.
+    """
+    slots = sorted(store.nodes.slots_changed_since(index - 1))
+    if attempts_only:
+        entries = store.nodes.entries
+        slots = [slot for slot in slots if not entries[slot].is_schedulable or entries[slot].all_taints()]
+    for number in sorted(store.jobs.system) if slots else ():
+        follow_nodes(store, store.jobs.by_number[number], slots, index)
+
+
+def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index: int) -> None:
+    """Give the job an allocation on those of these nodes that should have one, and stop it on the others."""
+    nodes, terms, pins = store.nodes, job.spec.rules.node_terms, list(job.status.nodes)
+    affinity = selectors.required_node_affinity(terms, nodes.names, nodes.label_index.labels)
+    vacant = (each for each, slot in enumerate(job.status.nodes) if slot == NONE)
+    unused = (each for each in vacant if not store.is_live(job.newest_row(each)))
+    changed = []
+    for slot in slots:
+        wanted = bool(affinity[slot]) and _belongs_on(store, job, slot)
+        if wanted == (slot in job.ordinal_on):
+            continue
+        ordinal = _ordinal_of_live_copy(store, job, slot) if wanted else job.ordinal_on[slot]
+        if ordinal == NONE:
+            ordinal = next(unused, len(pins))
+        pins[ordinal : ordinal + 1] = [slot if wanted else NONE]
+        changed.append(ordinal)
+    if not changed:
+        return
+    job.status = replace(job.status, nodes=tuple(pins))
+    job.put(job.spec)
+    store.jobs.save(job)
+    store.jobs.unblock_events += 1
+    for ordinal in changed:
+        if store.is_live(row := job.newest_row(ordinal)):
+            store.attempts.note_cause([row], "its node was drained or no longer matched the job")
+            store.order_stop_rows(np.array([row]), index)
+        store.forget(job, ordinal)
+        store.nominations.drop(job.number, ordinal)
+        store.update_pending(job, ordinal)
+
+
+def _belongs_on(store: StateStore, job: JobRecord, slot: int) -> bool:
+    """Return whether the job should have a copy on the node, apart from node affinity.
+
+    An existing copy stays on a node that is cordoned, lost or tainted. NoExecute taints evict it like any other.
+    """
+    entry, spec = store.nodes.entries[slot], job.spec
+    labels = entry.all_labels()
+    if slot in store.nodes.removed or spec.pool not in (entry.pool, ALL_POOLS):
+        return False
+    if any(labels.get(key) != value for key, value in spec.node_selector):
+        return False
+    if entry.is_schedulable and not untolerated(spec.tolerations, entry.all_taints()):
+        return True
+    row = job.newest_row(job.ordinal_on.get(slot, NONE))
+    if not store.is_live(row) or store.attempts.stop_index[row]:
+        return False
+    # Log shippers and similar jobs serve the other workloads, so a drain stops them last.
+    return slot not in store.nodes.draining or any(not store.job_of(each).is_system for each in store.nodes.rows[slot])
+
+
+def _ordinal_of_live_copy(store: StateStore, job: JobRecord, slot: int) -> int:
+    """Return the ordinal of the job's live attempt on the node, or `NONE`."""
+    attempts = store.attempts
+    return next((attempts.ordinal[row] for row in store.nodes.rows[slot] if attempts.job[row] == job.number), NONE)

@@ -1,0 +1,199 @@
+"""System jobs, dependencies, scaling and restarts."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from chaos.mutations.state import no_live_copy
+from scheduler.errors import JobFileError
+from scheduler.explain.placement import why_not_placed
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model import commands
+from scheduler.model.types import ResolvedJob
+from scheduler.state.apply import system_jobs
+from scheduler.state.apply.deployment import rollout_due
+from scheduler.state.fsm import FSM
+from tests.support.scheduler_world import STOPPED
+from tests.unit.chaos.checkers.test_against_fsm import Told
+
+
+def spec(name: str, **more: Any) -> ResolvedJob:
+    ready = {} if more.get("kind") == "batch" else {"minReadySeconds": 0}
+    return resolve_object({"name": name, "command": ["x"], **ready, **more})
+
+
+def allocations(world: Told, name: str) -> list[dict[str, Any]]:
+    return list((world.state.job(f"default/{name}") or {})["allocations"])
+
+
+def settle(world: Told) -> None:
+    """Act as the nodes and controllers until nothing changes, then check that a snapshot gives the same jobs."""
+    for _ in range(8):
+        for each in [each for job in world.state.jobs() for each in allocations(world, job["job"].split("/")[1])]:
+            if each["state"] == "stopping":
+                world.ends(each["id"], STOPPED)
+            elif each["state"] == "placed":
+                world.runs(each["id"])
+        if (command := rollout_due(world.state.store, world.now_ms)[0]) is not None:
+            world.apply(command)
+        world.schedule()
+    restored = FSM()
+    restored.restore(world.state.index, world.state.term, world.state.freeze().chunks())
+    assert list(restored.jobs()) == list(world.state.jobs())
+    assert restored.store.jobs.awaited_by == world.state.store.jobs.awaited_by
+
+
+def running(world: Told, name: str) -> dict[str, int]:
+    """Return the epoch of the running copy, by node."""
+    return {each["node"]: each["epoch"] for each in allocations(world, name) if each["state"] == "running"}
+
+
+def reason(world: Told, name: str) -> str:
+    return why_not_placed(world.state, f"default/{name}", world.now_ms)
+
+
+def with_daemon(**more: Any) -> Told:
+    world = Told("a1", "a2", "a3")
+    world.submit(spec("daemon", kind="system", **more))
+    settle(world)
+    return world
+
+
+def test_system_job_follows_nodes_without_disturbing_other_copies() -> None:
+    world = with_daemon()
+    before = running(world, "daemon")
+    world.cordon("a1", "draining")
+    world.cordon("a2")
+    settle(world)
+    assert running(world, "daemon") == {"a2": before["a2"], "a3": before["a3"]}
+    assert (world.state.job_state("default/daemon"), len(allocations(world, "daemon"))) == ("running", 2)
+    world.register("a4")
+    world.lose("a3")
+    settle(world)
+    assert [(each["node"], each["state"]) for each in allocations(world, "daemon")] == [
+        ("a4", "running"), ("a2", "running"), ("a3", "unknown"),
+    ]  # fmt: skip
+    world.apply(commands.RemoveNode("a3", world.now_ms))
+    assert world.state.job_state("default/daemon") == "running"
+
+
+def test_drain_stops_system_job_last() -> None:
+    world = with_daemon()
+    world.submit(spec("work", kind="batch", nodeSelector={"skerry/node": "a1"}))
+    world.schedule()
+    world.cordon("a1", "draining")
+    assert "a1" in running(world, "daemon")
+    world.ends("default/work.0")
+    assert "a1" not in running(world, "daemon")
+
+
+def test_system_rollout_replaces_one_at_a_time_and_passes_a_lost_node() -> None:
+    world = with_daemon()
+    world.register("a4")
+    world.cordon("a1", "draining")
+    settle(world)
+    before = running(world, "daemon")
+    world.lose("a3")
+    world.submit(spec("daemon", kind="system", env={"V": "2"}))
+    world.apply(rollout_due(world.state.store, world.now_ms)[0] or pytest.fail("no step"))
+    assert list(running(world, "daemon")) == ["a4"]
+    settle(world)
+    assert {node: epoch > before[node] for node, epoch in running(world, "daemon").items()} == {"a2": True, "a4": True}
+    assert world.state.rollout("default/daemon", world.now_ms)["phase"] == "done"
+
+
+def test_system_job_explains_a_full_or_missing_node() -> None:
+    world = with_daemon(nodeSelector={"disk": "ssd"})
+    assert reason(world, "daemon") == "no node is eligible: 3 fail node-selector"
+    world.register("tiny", cpu=50, labels={"disk": "ssd"})
+    world.register("big", labels={"disk": "ssd"})
+    settle(world)
+    assert list(running(world, "daemon")) == ["big"]
+    assert "1 of 2 allocations wait; the first needs tiny: request at most 50m cpu" in reason(world, "daemon")
+    assert world.plan(world.at("default/daemon.0", "big")).refused[0].code == "other-node"
+    assert world.submit(spec("daemon")).code == "bad-job-change"
+
+
+@pytest.mark.parametrize("mutated", [False, True])
+def test_node_gets_no_second_copy_while_the_first_is_stopping(monkeypatch: pytest.MonkeyPatch, mutated: bool) -> None:
+    if mutated:
+        monkeypatch.setattr(system_jobs, "_ordinal_of_live_copy", no_live_copy)
+    world = with_daemon()
+    world.cordon("a1", "draining")
+    world.cordon("a1", "ready")
+    world.schedule()
+    settle(world)
+    assert sorted(running(world, "daemon")) == ["a1", "a2", "a3"]
+    assert world.finding("one-copy-per-node").ok is not mutated
+
+
+@pytest.mark.parametrize("field", [{"replicas": 1}, {"gang": True}, {"restartPolicy": "Never"}])
+def test_system_job_refuses_fields_without_meaning(field: dict[str, Any]) -> None:
+    with pytest.raises(JobFileError, match=f"{next(iter(field))} cannot be used with kind system"):
+        spec("daemon", kind="system", **field)
+
+
+def test_job_waits_for_dependencies_only_until_it_has_started() -> None:
+    world = Told("a1")
+    world.submit(spec("web", depends_on=["db", "default/migrate"]))
+    assert "default/db does not exist" in reason(world, "web")
+    world.submit(spec("migrate", kind="batch"))
+    settle(world)
+    assert "default/migrate is running, 0 of 1 complete" in reason(world, "web")
+    world.ends("default/migrate.0")
+    assert world.apply(commands.Collect(world.now_ms + 1, 0, 100, world.now_ms)).jobs == ("default/migrate",)
+    world.submit(spec("db"))
+    world.stop("db")
+    assert reason(world, "web") == "waiting for dependencies: default/db was stopped (submit it again)"
+    assert world.state.job_state("default/web") == "pending"
+    world.submit(spec("db"))
+    settle(world)
+    first = running(world, "web")["a1"]
+    world.stop("db")
+    world.submit(spec("web", depends_on=["db", "migrate"], env={"V": "2"}))
+    settle(world)
+    assert running(world, "web")["a1"] > first
+
+
+def test_removing_a_dependency_starts_the_job() -> None:
+    world = Told("a1")
+    world.submit(spec("web", depends_on=["db"]))
+    world.submit(spec("web"))
+    assert world.schedule().placed
+
+
+def test_cycle_is_refused_by_name() -> None:
+    world = Told("a1")
+    world.submit(spec("a", depends_on=["b"]))
+    world.submit(spec("b", depends_on=["c"]))
+    refused = world.submit(spec("c", depends_on=["a"]))
+    assert refused.message == "dependency cycle: default/c -> default/a -> default/b -> default/c"
+    assert world.submit(spec("d", depends_on=["d"])).message == "dependency cycle: default/d -> default/d"
+
+
+def test_scaling_keeps_allocations_and_recomputes_percentages() -> None:
+    world, limits = Told("a1"), {"disruptionBudget": {"minAvailable": "50%"}}
+    world.submit(spec("web", **limits))
+    settle(world)
+    first, command = allocations(world, "web")[0], commands.ScaleJob("default", "web", 8, "r", world.now_ms)
+    assert (world.apply(command).outcome, world.apply(command).repeated) == ("scaled", True)
+    settle(world)
+    assert (allocations(world, "web")[0], len(allocations(world, "web"))) == (first, 8)
+    scaled = world.state.store.jobs.by_id["default/web"].spec
+    assert (scaled.update.unavailable_max, scaled.available_min, scaled) == (2, 4, spec("web", replicas=8, **limits))
+
+
+def test_restart_rolls_once_and_is_skipped_by_a_rollback() -> None:
+    world = with_daemon()
+    world.submit(spec("daemon", kind="system", env={"V": "2"}))
+    settle(world)
+    before, command = running(world, "daemon"), commands.RestartJob("default", "daemon", "r", world.now_ms)
+    assert (world.apply(command).outcome, world.apply(command).repeated) == ("restarted", True)
+    assert len(running(world, "daemon")) == 2
+    settle(world)
+    assert all(running(world, "daemon")[node] > epoch for node, epoch in before.items())
+    assert [each["restarted"] for each in world.state.history("default/daemon") or ()] == [True, False, False]
+    assert world.state.revision("default/daemon", None) == spec("daemon", kind="system")
+    assert world.apply(commands.ScaleJob("default", "daemon", 2, "s", world.now_ms)).code == "bad-job-change"
