@@ -21,6 +21,7 @@ from agents import fingerprint, lease
 from agents.data_dir import DataDir
 from agents.disk_pressure import DiskCollector, DiskPressure, is_full
 from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, SessionRejected, run_in_task, unwrap_group
+from agents.exec import ExecService
 from agents.fingerprint import driver_labels
 from agents.health import actions
 from agents.hooks import Hook
@@ -49,6 +50,8 @@ from scheduler.model.agent_protocol import (
     PROTOCOL_VERSION,
     AgentHello,
     Desired,
+    ExecReply,
+    ExecRequest,
     Heartbeat,
     HeartbeatConfirmed,
     LogsReply,
@@ -123,6 +126,7 @@ class Agent:
         self._pressure = DiskPressure(disk_is_full or partial(is_full, data_dir.directory))
         self._collector = collector
         self._logs = LogService(read_output or LogFiles(data_dir.directory).read, self._reconciler.live_epochs)
+        self._execs = ExecService()
         self._dialer = Dialer(settings.replicas, settings.token, self, tracer, host.rng, host.network)
         self.fetch_values = self._dialer.values
         self._hooks = (SecretsHook(settings.node, settings.address, self.fetch_values, tracer.emit), *hooks)
@@ -369,6 +373,11 @@ class Agent:
     async def logs(self, request: LogsRequest) -> LogsReply:
         """Read workload output."""
         return await self._logs.handle(request)
+
+    async def exec(self, request: ExecRequest) -> ExecReply:
+        """Start or continue a command in a workload."""
+        assert self._client is not None, "sessions exist only with a sandboxer"
+        return await self._execs.handle(self._client, request)
 
 
 async def connect_sandboxer(settings: AgentSettings, tracer: Tracer) -> SandboxClient:

@@ -4,7 +4,8 @@ Output is in ``<data dir>/allocations/<attempt>/{stdout,stderr}``. A cursor hold
 offset per stream. Order is preserved within a stream, but only roughly between the two.
 
 The sandboxer bounds a file by punching a hole over its oldest part, so offsets stay valid. Reading resumes at the first
-whole line after a hole. A replaced or truncated file is read from the start.
+whole line after a hole. A replaced or truncated file is read from the start. A raw read returns every byte that is
+left, and the size of any hole before it.
 """
 
 from __future__ import annotations
@@ -104,8 +105,8 @@ def _utf8_safe_length(data: bytes, at: int, length: int) -> int:
     return length
 
 
-ReadOutput = Callable[[str, Cursor | None, int, tuple[int, ...]], Chunk | None]
-"""Blocking function (allocation, cursor, max lines, live epochs) -> chunk, or None if there is no output."""
+ReadOutput = Callable[[LogsRequest, Cursor | None, tuple[int, ...]], Chunk | None]
+"""Blocking function (request, cursor, live epochs) -> chunk, or None if there is no output."""
 
 
 class LogService:
@@ -133,7 +134,8 @@ class LogService:
         deadline = loop.time() + min(request.wait_ms, WAIT_MS_MAX) / 1000
         while True:
             live = self._live_epochs(split_name(request.allocation)[0])
-            found = await asyncio.to_thread(self._read, request.allocation, cursor, request.lines_max, live)
+            live = tuple(epoch for epoch in live if request.epoch in (0, epoch))
+            found = await asyncio.to_thread(self._read, request, cursor, live)
             if found is None and not live:
                 return LogsReply(request.id, (), request.cursor, True, "no-logs")
             text = encode_cursor(found.cursor) if found else request.cursor
@@ -151,18 +153,18 @@ class LogFiles:
     def __init__(self, directory: Path) -> None:
         self._directory = directory / OUTPUT_DIRECTORY
 
-    def read(self, allocation: str, cursor: Cursor | None, lines_max: int, live: tuple[int, ...]) -> Chunk | None:
+    def read(self, request: LogsRequest, cursor: Cursor | None, live: tuple[int, ...]) -> Chunk | None:
         """Read one chunk (blocking). Return None if the allocation has no output on this node.
 
         Without a cursor, start at the newest attempt. At the end of an older attempt, continue with the next one.
         """
-        attempts = self._attempts(allocation)
+        attempts = [epoch for epoch in self._attempts(request.allocation) if request.epoch in (0, epoch)]
         if not attempts:
             return None
         cursor = cursor or Cursor(attempts[-1])
         while True:
-            chunk = self._read_attempt(allocation, cursor, lines_max, final=cursor.epoch not in live)
-            later = [epoch for epoch in attempts if epoch > cursor.epoch]
+            chunk = self._read_attempt(request, cursor, final=cursor.epoch not in live)
+            later = [epoch for epoch in attempts if epoch > cursor.epoch and not request.epoch]
             if chunk.lines or not chunk.exhausted or not later or cursor.epoch in live:
                 done = chunk.exhausted and not later
                 return Chunk(chunk.lines, chunk.cursor, done)
@@ -174,8 +176,8 @@ class LogFiles:
         names = [entry.name for entry in _entries(self._directory) if entry.name.startswith(prefix)]
         return sorted(int(name.removeprefix(prefix)) for name in names if name.removeprefix(prefix).isdigit())
 
-    def _read_attempt(self, allocation: str, cursor: Cursor, lines_max: int, *, final: bool) -> Chunk:
-        directory = self._directory / directory_name(allocation, cursor.epoch)
+    def _read_attempt(self, request: LogsRequest, cursor: Cursor, *, final: bool) -> Chunk:
+        directory, lines_max = self._directory / directory_name(request.allocation, cursor.epoch), request.lines_max
         lines: list[LogLine] = []
         positions: list[StreamPosition] = []
         exhausted = True
@@ -183,7 +185,9 @@ class LogFiles:
             line_budget = lines_max - len(lines)
             if stream == STREAMS[0] and lines_max > 1 and self._has_unread(directory, STREAMS[1], cursor.positions[1]):
                 line_budget = lines_max - lines_max // 2
-            new_lines, position, at_end = _read_stream(directory, stream, position, line_budget, final=final)
+            new_lines, position, at_end = _read_stream(
+                directory, stream, position, line_budget, final=final, raw=request.raw
+            )
             lines.extend(new_lines)
             positions.append(position)
             exhausted = exhausted and at_end
@@ -195,7 +199,7 @@ class LogFiles:
 
 
 def _read_stream(
-    directory: Path, stream: str, position: StreamPosition, lines_max: int, *, final: bool
+    directory: Path, stream: str, position: StreamPosition, lines_max: int, *, final: bool, raw: bool = False
 ) -> tuple[list[LogLine], StreamPosition, bool]:
     """Return (lines from `position` on, new position, whether the end was reached)."""
     try:
@@ -209,14 +213,20 @@ def _read_stream(
         requested = position.offset if position.inode == info.st_ino and position.offset <= info.st_size else 0
         offset = _next_data(fd, requested, info.st_size)
         data = os.pread(fd, CHUNK_BYTES, offset)
+        if data and (kept := _next_data(fd, offset, info.st_size)) > offset:  # trimmed meanwhile, so it read as zeros
+            data, offset = data[kept - offset :], kept
     finally:
         os.close(fd)
+    t = min(time.time(), info.st_mtime)
+    if raw:
+        end = offset + len(data)
+        pieces = [LogLine(t, stream, "", data=data, skipped=offset - requested)] if end > requested else []
+        return pieces, StreamPosition(info.st_ino, end), end >= info.st_size
     if offset > requested:
         cut = _partial_line_length(data)
         offset, data = offset + cut, data[cut:]
     whole = offset + len(data) >= info.st_size
     texts, consumed = split_lines(data, final=final and whole, lines_max=lines_max)
-    t = min(time.time(), info.st_mtime)
     at_end = whole and (consumed == len(data) or (lines_max > len(texts) and not final))
     return [LogLine(t, stream, text) for text in texts], StreamPosition(info.st_ino, offset + consumed), at_end
 

@@ -31,6 +31,8 @@ from scheduler.model.agent_protocol import (
     SESSION_PATH,
     AgentHello,
     Desired,
+    ExecReply,
+    ExecRequest,
     Frame,
     Goodbye,
     Heartbeat,
@@ -53,6 +55,7 @@ from scheduler.protocols import Trace
 
 log = structlog.get_logger(__name__)
 
+EXEC_REQUESTS_MAX = 64
 LOG_REQUESTS_MAX = 32
 """Maximum concurrent log requests. Further ones get the error ``overloaded``."""
 SEND_TIMEOUT_S = 5.0
@@ -131,6 +134,10 @@ class SessionHandler(Protocol):
         """Answer a log request."""
         ...
 
+    async def exec(self, request: ExecRequest) -> ExecReply:
+        """Answer a request in an exec session."""
+        ...
+
 
 class Session:
     """One connection to a replica. Create it with `dial`, then call `run`."""
@@ -148,6 +155,7 @@ class Session:
         """Lease duration announced by the replica, or 0 if it announced none."""
         self._heartbeats_sent = 0
         self._open_log_requests = 0
+        self._open_exec_requests = 0
         self._value_requests: dict[int, asyncio.Future[ValuesReply]] = {}
         self._value_requests_sent = 0
         self._replica = ""
@@ -244,6 +252,8 @@ class Session:
                         reply.set_result(message)
                 case LogsRequest():
                     await self._on_logs_request(message, tasks)
+                case ExecRequest():
+                    self._on_exec_request(message, tasks)
                 case CatalogUpdate():
                     self._handler.on_catalog(message)
                 case SessionRefused():
@@ -309,6 +319,17 @@ class Session:
         finally:
             self._open_log_requests -= 1
 
+    def _on_exec_request(self, request: ExecRequest, tasks: asyncio.TaskGroup) -> None:
+        if self._open_exec_requests < EXEC_REQUESTS_MAX:  # otherwise it times out, and the client repeats it
+            self._open_exec_requests += 1
+            tasks.create_task(self._send_exec(request))
+
+    async def _send_exec(self, request: ExecRequest) -> None:
+        try:
+            await self._send(await self._handler.exec(request))
+        finally:
+            self._open_exec_requests -= 1
+
     async def _send(self, message: SessionMessage, timeout_s: float = SEND_TIMEOUT_S) -> None:
         m, lc, hlc = self._tracer.stamp_send()
         if not self._should_trace(message):
@@ -342,9 +363,9 @@ class Session:
         return frame.body
 
     def _should_trace(self, message: SessionMessage) -> bool:
-        """Return whether to trace `message`. Heartbeats are sampled; everything else is traced."""
+        """Return whether to trace `message`. Heartbeats are sampled, and exec sessions are never traced."""
         if not isinstance(message, Heartbeat):
-            return True
+            return not isinstance(message, ExecReply)
         self._heartbeats_sent += 1
         sample = self._tracer.heartbeat_sample
         return sample > 0 and self._heartbeats_sent % sample == 1 % sample

@@ -134,6 +134,12 @@ class ServiceNotFound(SkerryError):
     code = "no-such-service"
 
 
+class ExecFailed(SkerryError):
+    """A command could not be started in an allocation, or its session has ended."""
+
+    code = "exec-failed"
+
+
 class AllocationNotFound(SkerryError):
     """No allocation has this name, or it was never placed."""
 

@@ -67,6 +67,12 @@ class NotComplete(SkerryError):
     code = "not-complete"
 
 
+class NotRunning(SkerryError):
+    """The command needs a running allocation, and there is none."""
+
+    code = "not-running"
+
+
 class JobFailed(SkerryError):
     """The job ran and failed."""
 

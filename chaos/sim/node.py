@@ -27,7 +27,7 @@ from chaos.sim.sandboxer import SANDBOXER_DIRECTORY, SimSandboxer
 from chaos.sim.snooper import Snooper
 from chaos.sim.world import ProcessHost, SimHost, SimProcess
 from cluster.telemetry.trace import Tracer
-from scheduler.model.agent_protocol import ValuesReply, ValuesRequest
+from scheduler.model.agent_protocol import LogsRequest, ValuesReply, ValuesRequest
 
 AGENT_DIRECTORY: Final = "agent"
 RESTART_S: Final = 1.0
@@ -263,6 +263,6 @@ async def _forever(machine: ProcessHost) -> None:
     await asyncio.get_running_loop().create_future()
 
 
-def _no_output(allocation: str, cursor: Cursor | None, lines_max: int, live: tuple[int, ...]) -> Chunk | None:
+def _no_output(request: LogsRequest, cursor: Cursor | None, live: tuple[int, ...]) -> Chunk | None:
     """Return no logs: simulated workloads produce no output."""
     return None

@@ -36,6 +36,10 @@ class LogsQuery(ReadQuery, frozen=True):
     """How long to wait for new output (long polling)."""
     container: Name | None = None
     """Read the output of this init container instead of the main process."""
+    previous: bool = False
+    """Read the last attempt that was replaced, or that has exited and is waiting to be."""
+    raw: bool = False
+    """Return base64 `data` and the number of `skipped` (trimmed) bytes before it, instead of lines of text."""
 
 
 _cursor_decoder = msgspec.json.Decoder(dict[str, str])
@@ -63,9 +67,20 @@ class LogsHandler:
             )
         suffix = f"/{query.container}" if query.container else ""
         nodes = {entry["id"] + suffix: entry["node"] for entry in placed}
-        output = await self._services.log_reader.read(nodes, cursors, lines_max=query.lines_max, wait_ms=query.wait_ms)
+        epochs = None
+        if query.previous:
+            earlier = {entry["id"] + suffix: attempt for entry in placed if (attempt := _previous(entry))}
+            if not earlier:
+                raise AllocationNotFound(f"{call.path['name']} has no previous attempt", hint="it was never restarted")
+            nodes, epochs = ({name: each[key] for name, each in earlier.items()} for key in ("node", "epoch"))
+        if query.raw and len(allocations) > 1:
+            raise BadRequest("raw output needs a single allocation", hint=f"name one, such as {placed[0]['id']}")
+        output = await self._services.log_reader.read(
+            nodes, cursors, lines_max=query.lines_max, wait_ms=query.wait_ms, epochs=epochs, raw=query.raw
+        )
         # An agent knows only that its attempt has ended. The cluster state says whether another will follow.
         finished = not scheduled and not any(entry["waiting"] or entry["state"] in LIVE for entry in allocations)
+        finished = finished or query.previous
         if output.ended and not finished and not output.lines:
             await asyncio.sleep(min(query.wait_ms, RESTART_POLL_MS) / 1000)
         starting = {entry["id"] + suffix for entry in placed if entry["state"] == AllocationState.PLACED}
@@ -97,6 +112,11 @@ class LogsHandler:
         if all(entry["node"] is None for entry in job["allocations"]):
             raise AllocationNotFound(f"no allocation of {key} has been placed yet", hint=f"see `skerry explain {key}`")
         return list(job["allocations"])
+
+
+def _previous(allocation: dict[str, Any]) -> dict[str, Any] | None:
+    """Return the attempt that `LogsQuery.previous` selects, if any."""
+    return allocation if allocation["waiting"] else next(iter(allocation["previous"]), None)
 
 
 def encode_cursor(cursors: dict[str, str]) -> str:

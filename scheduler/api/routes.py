@@ -24,6 +24,7 @@ from scheduler.api.audit import AuditResponse
 from scheduler.api.backup import BACKUP_MEDIA_TYPE, BackupHandler
 from scheduler.api.catalog import CatalogHandlers, CatalogQuery, ServicesQuery
 from scheduler.api.events import NDJSON, EventsQuery, EventStreamHandler
+from scheduler.api.exec import ExecHandler
 from scheduler.api.identities import CreateJoinTokenRequest, IdentityHandlers, RevokeCertificateRequest
 from scheduler.api.jobs import (
     DryRunRequest,
@@ -53,6 +54,7 @@ from scheduler.api.usage import UsageQuery
 from scheduler.api.volumes import VolumeHandlers
 from scheduler.errors import (
     AllocationNotFound,
+    ExecFailed,
     JobFileError,
     JobNotFound,
     NeverFits,
@@ -68,6 +70,7 @@ from scheduler.errors import (
     TraceNotFound,
 )
 from scheduler.jobspec.schema import job_schemas
+from scheduler.model.agent_protocol import ExecStart, ExecStep
 from scheduler.model.catalog import ServiceSpec
 from scheduler.model.secrets import CONFIG_MAP, SECRET, Kind
 
@@ -99,6 +102,7 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "no-such-join-token": 404,
     "too-many-join-tokens": 429,
     "no-such-allocation": 404,
+    "exec-failed": 409,
     "no-such-trace": 404,
     "version-conflict": 409,
     "not-upgraded": 409,
@@ -179,6 +183,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
     job, node, member = "/v1/jobs/{namespace}/{name}", "/v1/nodes/{node}", "/v1/members/{member}"
     namespace, pool = "/v1/namespaces/{namespace}", "/v1/pools/{pool}"
     catalog, service = CatalogHandlers(services), "/v1/services/{namespace}/{name}"
+    exec_path = "/v1/exec/{namespace}/{name}/{session}"
     session, lock = "/v1/sessions/{session}", "/v1/locks/{lock}"
 
     # Route templates. Each takes (path, handler, summary), and keywords that override its defaults. See `_route`.
@@ -196,6 +201,11 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
     def write_job(path: str, handler: Any, summary: str, **options: Any) -> Route:
         """Declare a route that acts on an existing job, and therefore needs the permissions that the job uses."""
         return submit(path, acting_on_job(handler, services.state), summary, **options)
+
+    exec_route = partial(
+        write_job, handler=ExecHandler(services).relay, permissions=(Permission.EXEC,), returns=_JSON_OBJECT,
+        errors=(*_READ, AllocationNotFound, NodeUnreachable, ExecFailed),
+    )  # fmt: skip
 
     def object_routes(kind: Kind) -> list[Route]:
         objects, noun = ObjectHandlers(services, kind), kind.replace("-", " ")
@@ -248,6 +258,8 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             "/v1/logs/{namespace}/{name}", LogsHandler(services).show, "Read a job's or allocation's logs.",
             query=LogsQuery, errors=(*_READ, JobNotFound, AllocationNotFound, NodeUnreachable),
         ),
+        exec_route(exec_path, summary="Start a command in an allocation.", body=ExecStart),
+        exec_route(f"{exec_path}/io", summary="Exchange a command's input and output.", audited=False, body=ExecStep),
         listing("/v1/services", catalog.ls, "List services.", query=ServicesQuery),
         read(service, catalog.show, "Show a service and its endpoints.", errors=(*_READ, ServiceNotFound)),
         write(

@@ -25,6 +25,7 @@ from scheduler.replication.health import ClusterHealth, ReplicaStatus
 from scheduler.replication.members import Members
 from scheduler.replication.proposals import Applied, Proposer
 from scheduler.sessions.logs import LogReader
+from scheduler.sessions.relay import AgentRelay
 from scheduler.state import FSM
 from scheduler.state.apply.job_lifecycle import can_quarantine
 from scheduler.state.catalog import CatalogFeed
@@ -86,6 +87,7 @@ class Services(Struct, frozen=True, kw_only=True):
     catalog: CatalogFeed
     proposer: Proposer
     health: ClusterHealth
+    agents: AgentRelay
     log_reader: LogReader
     usage: UsageHandlers
     members: Members

@@ -194,6 +194,10 @@ class LogsRequest(Struct, frozen=True, gc=False, array_like=True, tag=9):
     lines_max: Annotated[int, Meta(ge=1, le=10_000)]
     wait_ms: int
     """How long to wait for new lines if there are none."""
+    epoch: Epoch = 0
+    """Read only this attempt. With 0, start at the newest and continue with later ones."""
+    raw: bool = False
+    """Return the bytes as they were written, instead of lines."""
 
 
 class LogLine(Struct, frozen=True, gc=False, array_like=True):
@@ -202,6 +206,10 @@ class LogLine(Struct, frozen=True, gc=False, array_like=True):
     t: float
     stream: str
     text: str
+    data: bytes = b""
+    """For a raw request, a piece of the stream instead of `text`."""
+    skipped: int = 0
+    """For a raw request, how many bytes before `data` were trimmed."""
 
 
 class LogsReply(Struct, frozen=True, gc=False, array_like=True, tag=10):
@@ -214,6 +222,84 @@ class LogsReply(Struct, frozen=True, gc=False, array_like=True, tag=10):
     error: str
     current: bool = False
     """Whether everything written so far has been read."""
+
+
+EXEC_CHUNK_BYTES = 64 << 10
+EXEC_IDLE_S = 15.0
+"""An agent kills the command of an exec session that has had no request for this long."""
+TerminalSize = tuple[Annotated[int, Meta(ge=0, le=65535)], Annotated[int, Meta(ge=0, le=65535)]]
+"""(rows, columns)."""
+
+
+class ExecStart(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
+    """Start a command in a running attempt. Repeating this for the same session has no effect."""
+
+    argv: Annotated[
+        tuple[Annotated[str, Meta(max_length=32 << 10, pattern=r"^[^\x00]*$")], ...],
+        Meta(min_length=1, max_length=1024),
+    ]
+    size: TerminalSize | None = None
+    """The size of the command's terminal, or None for pipes."""
+
+    def __post_init__(self) -> None:
+        """Raise ValueError if the command is too long. This also runs on decoding."""
+        if sum(len(part.encode()) for part in self.argv) > 32 << 10:
+            raise ValueError("the command is longer than 32 KiB")
+
+    def __repr__(self) -> str:
+        return "ExecStart(...)"
+
+
+class ExecStep(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
+    """Read the command's output, or else write its input. An empty step only keeps the session open."""
+
+    read: tuple[Serial, Serial] | None = None
+    """How many bytes of stdout and stderr the client has received. The response continues from there."""
+    stdin: Annotated[bytes, Meta(max_length=EXEC_CHUNK_BYTES)] = b""
+    offset: Serial = 0
+    """The position of `stdin` in the input. Repeat the step until the response's `written` is beyond it."""
+    eof: bool = False
+    size: TerminalSize | None = None
+    close: bool = False
+    """End the session, and kill the command if it still runs."""
+    wait_ms: Annotated[int, Meta(ge=0, le=5_000)] = 0
+    """How long to wait for output, or for the input to be accepted."""
+
+    def __repr__(self) -> str:
+        return "ExecStep(...)"
+
+
+class ExecRequest(Struct, frozen=True, gc=False, array_like=True, tag=30):
+    """A request in an exec session. Like its reply, it is never traced."""
+
+    id: int
+    allocation: Identity
+    epoch: Epoch
+    session: ShortText
+    action: ExecStart | ExecStep
+
+    @property
+    def wait_ms(self) -> int:
+        """How long the agent may hold the request."""
+        return self.action.wait_ms if isinstance(self.action, ExecStep) else 0
+
+
+class ExecReply(Struct, frozen=True, gc=False, array_like=True, tag=31):
+    """The response to an `ExecRequest`. `status` is set once the command has exited and this is its last output."""
+
+    id: int
+    written: int = 0
+    stdout: bytes = b""
+    stderr: bytes = b""
+    status: int | None = None
+    error: str = ""
+
+    def __repr__(self) -> str:
+        return f"ExecReply(id={self.id}, status={self.status}, error={self.error!r})"
+
+
+AgentRequest = LogsRequest | ExecRequest
+AgentReply = LogsReply | ExecReply
 
 
 class ValuesRequest(Struct, frozen=True, gc=False, array_like=True, tag=23):
@@ -259,6 +345,8 @@ SessionMessage = (
     | ValuesReply
     | LogsRequest
     | LogsReply
+    | ExecRequest
+    | ExecReply
     | Goodbye
 )
 

@@ -65,10 +65,11 @@ from scheduler.replication.state_machine import RaftStateMachine
 from scheduler.replication.versions import VersionGate
 from scheduler.server.identity import CertificateIssuer, LinkGuard, load_credentials
 from scheduler.server.metrics import add_metrics
-from scheduler.sessions import logs
+from scheduler.sessions import relay
 from scheduler.sessions.logs import LogReader
 from scheduler.sessions.redirect import Redirector
 from scheduler.sessions.registry import SessionRegistry
+from scheduler.sessions.relay import AgentRelay
 from scheduler.sessions.secrets import ValueService
 from scheduler.state import FSM
 from scheduler.state.results import decode_result, encode_result
@@ -396,7 +397,7 @@ class Replica:
             targets=self._redirect_targets,
             now_s=self._now_s,
         )
-        self.log_reader = LogReader(others=self._peer_ids, sessions=self.sessions, peers=self.links)
+        self.agents = AgentRelay(others=self._peer_ids, sessions=self.sessions, peers=self.links)
         self.members = Members(
             node=self.node,
             driver=self.driver,
@@ -414,8 +415,9 @@ class Replica:
             state=self.state,
             proposer=self.proposals,
             health=self.health,
-            log_reader=self.log_reader,
             usage=UsageHandlers(state=self.state, sessions=self.sessions, others=self._peer_ids, peers=self.links),
+            agents=self.agents,
+            log_reader=LogReader(self.agents),
             members=self.members,
             snapshot=self.driver.snapshot,
             event_broker=self.event_broker,
@@ -571,12 +573,12 @@ class Replica:
                 return await self.client_renewals.serve(body)
             case health.STATUS_RPC:
                 return await self.health.serve(sender, body)
-            case logs.SESSION_LOGS:
-                return await self.log_reader.serve(body)
             case audit.AUDIT_RPC:
                 return await self.services.audit.serve(body)
             case usage.USAGE_RPC:
                 return await self.services.usage.serve(body)
+            case relay.SESSION_REQUEST:
+                return await self.agents.serve(body)
             case members.MEMBERS:
                 return await self.members.serve(body)
         raise BadRpc(f"replica {sender} called unknown method {method!r}", hint="check the replicas' versions")

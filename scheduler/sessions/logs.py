@@ -1,25 +1,20 @@
-"""Read workload logs through whichever replica has the node's session, and merge them across allocations.
+"""Read workload logs from the agents, and merge them across allocations.
 
-If this replica does not have the session, it queries all others in parallel. Cursors are opaque strings issued by the
-agents, one per allocation.
+Cursors are opaque strings issued by the agents, one per allocation.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
-from typing import Protocol
+from collections.abc import Mapping, Sequence
 
-import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from raft.errors import Overloaded, SkerryError
-from scheduler.errors import NodeUnreachable
-from scheduler.model.agent_protocol import LogsReply
-from scheduler.replication.proposals import Failure, Peers, RemoteError, decode_rpc
+from scheduler.model.agent_protocol import LogsReply, LogsRequest
+from scheduler.sessions.relay import AgentRelay
 
-SESSION_LOGS = "session-logs"
-RESPONSE_S = 2.0
 WAIT_MS_MAX = 30_000
 LINES_MAX = 10_000
 READERS_MAX = 256
@@ -28,31 +23,15 @@ ALLOCATIONS_MAX = 64
 """Maximum number of allocations merged into one response."""
 
 
-class PeerLogsRequest(Struct, frozen=True, array_like=True):
-    """A request to read an allocation's logs, if the receiver has the session of `node`."""
-
-    node: str
-    allocation: str
-    cursor: str
-    lines_max: int
-    wait_ms: int
-
-
-class PeerLogsResponse(Struct, frozen=True, array_like=True):
-    """The response. `connected` says whether the replica has the session; if so, `reply` or `failure` is set."""
-
-    connected: bool
-    reply: LogsReply | None = None
-    failure: Failure | None = None
-
-
-class Line(Struct, frozen=True):
-    """One log line of an allocation. `t` is in Unix seconds."""
+class Line(Struct, frozen=True, omit_defaults=True):
+    """One log line of an allocation. `t` is in Unix seconds. See `LogLine` for `data` and `skipped`."""
 
     t: float
     allocation: str
     stream: str
     text: str
+    data: bytes = b""
+    skipped: int = 0
 
 
 class MergedLogs(Struct, frozen=True):
@@ -68,62 +47,20 @@ class MergedLogs(Struct, frozen=True):
     current: bool
 
 
-class Session(Protocol):
-    """An agent session that can serve logs."""
-
-    async def logs(self, allocation: str, cursor: str, lines_max: int, wait_ms: int, *, timeout_s: float) -> LogsReply:
-        """Request logs from the agent."""
-        ...
-
-
-class SessionLookup(Protocol):
-    """This replica's agent sessions."""
-
-    def get(self, node: str) -> Session | None:
-        """Return the session of `node`, if any."""
-        ...
-
-
-_request_decoder = msgspec.msgpack.Decoder(PeerLogsRequest)
-_response_decoder = msgspec.msgpack.Decoder(PeerLogsResponse)
-
-
 class LogReader:
-    """Read logs through the replica that has the node's session.
+    """Read and merge the logs of several allocations."""
 
-    Args:
-        others: Returns the IDs of the other replicas.
-        sessions: This replica's sessions.
-        peers: The transport to the other replicas.
-    """
-
-    def __init__(self, *, others: Callable[[], Sequence[str]], sessions: SessionLookup, peers: Peers) -> None:
-        self._others = others
-        self._sessions = sessions
-        self._peers = peers
+    def __init__(self, agents: AgentRelay) -> None:
+        self._agents = agents
         self._readers = 0
 
-    async def serve(self, body: bytes) -> bytes:
-        """Handle the ``session-logs`` RPC. Raises BadRpc."""
-        request = decode_rpc(_request_decoder.decode, body)
-        session = self._sessions.get(request.node)
-        if session is None:
-            return msgspec.msgpack.encode(PeerLogsResponse(False))
-        try:
-            reply = await session.logs(
-                request.allocation, request.cursor, request.lines_max, request.wait_ms, timeout_s=RESPONSE_S
-            )
-        except SkerryError as error:
-            failure = Failure(error.code, error.message, error.hint, error.retryable, error.outcome, {})
-            return msgspec.msgpack.encode(PeerLogsResponse(True, None, failure))
-        return msgspec.msgpack.encode(PeerLogsResponse(True, reply))
-
     async def read(
-        self, nodes: Mapping[str, str], cursors: Mapping[str, str], *, lines_max: int, wait_ms: int
-    ) -> MergedLogs:
+        self, nodes: Mapping[str, str], cursors: Mapping[str, str], *, lines_max: int, wait_ms: int,
+        epochs: Mapping[str, int] | None = None, raw: bool = False,
+    ) -> MergedLogs:  # fmt: skip
         """Read the logs of the allocations in `nodes` (allocation to node), merged by time.
 
-        If there are no new lines, wait up to `wait_ms` for some.
+        If there are no new lines, wait up to `wait_ms` for some. `epochs` selects single attempts, by allocation.
 
         Raises:
             NodeUnreachable: A single allocation was requested and its node does not respond.
@@ -131,24 +68,26 @@ class LogReader:
         """
         if self._readers >= READERS_MAX:
             raise Overloaded("too many concurrent log readers", hint="retry later")
+        lines_each, epochs = max(1, lines_max // max(1, len(nodes))), epochs or {}
+        requests = [
+            (node, LogsRequest(0, name, cursors.get(name, ""), lines_each, 0, epoch=epochs.get(name, 0), raw=raw))
+            for name, node in nodes.items()
+        ]
         self._readers += 1
         try:
-            output = await self._read_all(nodes, cursors, lines_max, 0)
+            output = await self._read_all(requests, 0, cursors)
             if not output.lines and not output.ended and wait_ms:
-                output = await self._read_all(nodes, cursors, lines_max, min(wait_ms, WAIT_MS_MAX))
+                output = await self._read_all(requests, min(wait_ms, WAIT_MS_MAX), cursors)
             return output
         finally:
             self._readers -= 1
 
     async def _read_all(
-        self, nodes: Mapping[str, str], cursors: Mapping[str, str], lines_max: int, wait_ms: int
+        self, requests: Sequence[tuple[str, LogsRequest]], wait_ms: int, cursors: Mapping[str, str]
     ) -> MergedLogs:
-        lines_each = max(1, lines_max // max(1, len(nodes)))
         tasks = {
-            allocation: asyncio.ensure_future(
-                self._read_one(PeerLogsRequest(node, allocation, cursors.get(allocation, ""), lines_each, wait_ms))
-            )
-            for allocation, node in nodes.items()
+            request.allocation: asyncio.ensure_future(self._read_one(node, replace(request, wait_ms=wait_ms)))
+            for node, request in requests
         }
         try:
             await _until_lines(list(tasks.values()))
@@ -157,36 +96,10 @@ class LogReader:
                 task.cancel()
         return _merged(tasks, cursors)
 
-    async def _read_one(self, request: PeerLogsRequest) -> LogsReply:
-        session = self._sessions.get(request.node)
-        if session is not None:
-            return await session.logs(
-                request.allocation, request.cursor, request.lines_max, request.wait_ms, timeout_s=RESPONSE_S
-            )
-        body = msgspec.msgpack.encode(request)
-        timeout_s = RESPONSE_S + request.wait_ms / 1000 + 0.5
-        tasks = [asyncio.ensure_future(self._query_peer(peer, body, timeout_s)) for peer in self._others()]
-        try:
-            for completed in asyncio.as_completed(tasks):
-                response = await completed
-                if response.failure is not None:
-                    raise RemoteError(response.failure)
-                if response.reply is not None:
-                    return response.reply
-        finally:
-            for task in tasks:
-                task.cancel()
-        raise NodeUnreachable(
-            f"no reachable replica has a session with node {request.node}",
-            hint="is its agent running?",
-            node=request.node,
-        )
-
-    async def _query_peer(self, peer: str, body: bytes, timeout_s: float) -> PeerLogsResponse:
-        try:
-            return _response_decoder.decode(await self._peers.request(peer, SESSION_LOGS, body, timeout_s=timeout_s))
-        except (SkerryError, msgspec.DecodeError, msgspec.ValidationError):
-            return PeerLogsResponse(False)
+    async def _read_one(self, node: str, request: LogsRequest) -> LogsReply:
+        reply = await self._agents.request(node, request)
+        assert isinstance(reply, LogsReply), "a session matches the type of each reply"
+        return reply
 
 
 async def _until_lines(tasks: Sequence[asyncio.Future[LogsReply]]) -> None:
@@ -217,7 +130,7 @@ def _merged(tasks: Mapping[str, asyncio.Future[LogsReply]], cursors: Mapping[str
             ended = False
             continue
         reply = task.result()
-        lines.extend(Line(line.t, allocation, line.stream, line.text) for line in reply.lines)
+        lines.extend(Line(line.t, allocation, line.stream, line.text, line.data, line.skipped) for line in reply.lines)
         next_cursors[allocation] = reply.cursor
         ended = ended and reply.ended
         current = current and (reply.current or reply.ended)

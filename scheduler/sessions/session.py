@@ -12,6 +12,8 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 
+from msgspec.structs import replace
+
 from cluster.errors import Revoked
 from cluster.net.interfaces import Channel, ChannelClosed
 from cluster.runtime.clock import Wakeup
@@ -22,6 +24,10 @@ from scheduler.errors import NodeUnreachable
 from scheduler.leases.renewals import GRANTED, REREGISTER_CODES, Renewal, Renewer
 from scheduler.model.agent_protocol import (
     AgentHello,
+    AgentReply,
+    AgentRequest,
+    ExecReply,
+    ExecRequest,
     Frame,
     Goodbye,
     Heartbeat,
@@ -61,7 +67,7 @@ STATUSES_MAX = 16
 VALUE_REQUESTS_MAX = 64
 REPORTS_MAX = 256
 """Maximum number of status reports per command."""
-LOGS_MAX = 64
+REQUESTS_MAX = 64
 """Maximum number of concurrent log requests per session."""
 
 
@@ -120,6 +126,7 @@ class SessionConnection:
         """Send one message; raises SessionLost."""
         message, lamport, hybrid = self._trace.stamp_send()
         traced = not isinstance(body, HeartbeatConfirmed) or body.number == self._traced_heartbeat
+        traced = traced and not isinstance(body, ExecRequest)
         data = encode_frame(Frame(message if traced else "", lamport, hybrid, body))
         if traced:
             self._trace.emit("send", m=message, to=self.peer, type=type(body).__name__, bytes=len(data))
@@ -241,8 +248,8 @@ class AgentSession:
         self._addresses_sent: tuple[str, ...] = ()
         self._heartbeat_received = Wakeup()
         self._statuses: asyncio.Queue[Status] = asyncio.Queue(STATUSES_MAX)
-        self._log_requests: dict[int, asyncio.Future[LogsReply]] = {}
-        self._log_request_number = 0
+        self._requests: dict[tuple[type[AgentReply], int], asyncio.Future[AgentReply]] = {}
+        self._request_number = 0
 
     def mark_dirty(self) -> None:
         """Signal that the node's desired state may have changed."""
@@ -271,7 +278,7 @@ class AgentSession:
             finally:
                 for loop in loops:
                     loop.cancel()
-                for future in self._log_requests.values():
+                for future in self._requests.values():
                     if not future.done():
                         future.set_exception(NodeUnreachable(f"the session of {self.node} ended", node=self.node))
 
@@ -279,29 +286,30 @@ class AgentSession:
         """Send `Goodbye` and close the connection, which makes `serve` return."""
         await self._connection.goodbye(reason)
 
-    async def logs(self, allocation: str, cursor: str, lines_max: int, wait_ms: int, *, timeout_s: float) -> LogsReply:
-        """Request an allocation's logs from the agent.
+    async def request(self, request: AgentRequest, *, timeout_s: float) -> AgentReply:
+        """Send a logs or exec request to the agent, and return its reply of the same kind.
 
         Raises:
             NodeUnreachable: The agent did not respond in time, or the session ended.
-            Overloaded: Too many requests are pending.
+            Overloaded: Too many requests of this kind are pending.
         """
-        if len(self._log_requests) >= LOGS_MAX:
-            raise Overloaded(f"node {self.node} already has {LOGS_MAX} pending log requests", hint="retry later")
-        self._log_request_number += 1
-        number = self._log_request_number
-        future: asyncio.Future[LogsReply] = asyncio.get_running_loop().create_future()
-        self._log_requests[number] = future
+        kind = LogsReply if isinstance(request, LogsRequest) else ExecReply
+        if sum(pending is kind for pending, _ in self._requests) >= REQUESTS_MAX:
+            raise Overloaded(f"node {self.node} already has {REQUESTS_MAX} pending requests", hint="retry later")
+        self._request_number += 1
+        number = self._request_number
+        future: asyncio.Future[AgentReply] = asyncio.get_running_loop().create_future()
+        self._requests[kind, number] = future
         try:
-            await self._connection.send(LogsRequest(number, allocation, cursor, lines_max, wait_ms))
-            async with asyncio.timeout(timeout_s + wait_ms / 1000):
+            await self._connection.send(replace(request, id=number))
+            async with asyncio.timeout(timeout_s + request.wait_ms / 1000):
                 return await future
         except (TimeoutError, SessionLost):
             raise NodeUnreachable(
                 f"node {self.node} did not answer in time", hint="is its agent running?", node=self.node
             ) from None
         finally:
-            self._log_requests.pop(number, None)
+            del self._requests[kind, number]
 
     # --- frames -------------------------------------------------------------------------------
 
@@ -346,8 +354,8 @@ class AgentSession:
             case ValuesRequest():
                 if not self._value_requests.full():  # otherwise the agent asks again
                     self._value_requests.put_nowait(body)
-            case LogsReply():
-                future = self._log_requests.get(body.id)
+            case LogsReply() | ExecReply():
+                future = self._requests.get((type(body), body.id))
                 if future is not None and not future.done():
                     future.set_result(body)
             case Goodbye():

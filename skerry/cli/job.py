@@ -138,7 +138,7 @@ async def _wait_for(client: Client, response: dict[str, Any], body: dict[str, An
         raise JobFailed(
             f"job {response['job']} {what}: {', '.join(exits)}", hint=f"see `skerry logs {response['job']}`"
         )
-    if current["kind"] == "system" and not current["replicas"] and current.get("reason"):
+    if body["kind"] == "system" and not current["replicas"] and current.get("reason"):
         progress(f"warning: {current['reason']}")
     if response["state"] == "stopped":
         raise JobFailed(f"job {response['job']} was stopped meanwhile", hint=f"see `skerry job show {response['job']}`")

@@ -36,6 +36,7 @@ COMMANDS = {
     "recover": ("skerry.cli.cluster_admin", "recover", "Rebuild a cluster from one replica after losing quorum."),
     "explain": ("skerry.cli.job", "explain", "Explain a job's placement, or why it is pending."),
     "logs": ("skerry.cli.logs", "logs", "Print the logs of a job or allocation."),
+    "exec": ("skerry.cli.logs", "exec_command", "Run a command in a running allocation."),
     "lock": ("skerry.cli.lock", "lock", "Use distributed locks, or run a command under one."),
     "chaos": ("skerry.cli.chaos", "chaos", "Inject faults into a cluster, and heal it."),
     "trace": ("skerry.cli.trace", "trace", "Check, explain and view a recorded run."),

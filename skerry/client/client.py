@@ -11,7 +11,7 @@ import os
 import secrets
 import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
-from contextlib import aclosing, nullcontext
+from contextlib import aclosing, asynccontextmanager, nullcontext
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 from urllib.parse import quote, urlencode
@@ -27,8 +27,9 @@ from scheduler.leases.lock_client import RELEASE_SERIAL, Lock, lock_path
 from skerry.client.connection import Connection
 from skerry.client.discovery import discover, split_addresses
 from skerry.client.http import CONNECT_TIMEOUT_S, HttpPool, NotSent
+from skerry.client.exec import ExecSession
 from skerry.client.retry import EventCursor, WriteSession
-from skerry.errors import ApiError, ClientMisused, Unreachable
+from skerry.errors import ApiError, ClientMisused, NotRunning, Unreachable
 
 if TYPE_CHECKING:
     import aiohttp
@@ -542,17 +543,44 @@ class Client:
     # --- streams ----------------------------------------------------------------------------
 
     async def logs(
-        self, target: str, *, cursor: str = "", lines_max: int = 1000, wait_ms: int = 0, container: str | None = None
-    ) -> dict[str, Any]:
+        self, target: str, *, cursor: str = "", lines_max: int = 1000, wait_ms: int = 0, container: str | None = None,
+        previous: bool = False, raw: bool = False,
+    ) -> dict[str, Any]:  # fmt: skip
         """Read the logs of an allocation or job: ``{lines[t, allocation, stream, text], cursor, ended, current}``.
 
         `ended` means that no more lines will come. `current` means that all lines written so far have been read.
-        `container` selects an init container.
+        `container` selects an init container, and `previous` the attempt before the last restart. With `raw`, each
+        line is a piece of a stream: base64 ``data``, and the number of trimmed bytes before it as ``skipped``.
         """
         query = {"cursor": cursor, "lines_max": str(lines_max), "wait_ms": str(wait_ms)}
         query |= {"container": container} if container else {}
+        query |= {name: "true" for name, is_set in (("previous", previous), ("raw", raw)) if is_set}
         path = "/v1/logs/" + quote(target if "/" in target else f"default/{target}", safe="/.")
         return await self._call("GET", path, query=query, extra_s=wait_ms / 1000)
+
+    @asynccontextmanager
+    async def exec(
+        self, target: str, argv: Sequence[str], *, size: tuple[int, int] | None = None
+    ) -> AsyncIterator[ExecSession]:
+        """Run a command in an allocation, or in a job's first ready one. Leaving the context kills the command.
+
+        With `size` (rows, columns), the command gets a terminal.
+
+        Raises:
+            NotRunning: No such allocation is running.
+            ApiError: With code ``exec-failed``, also from the session, if the command cannot be started.
+        """
+        job, dot, index = target.partition(".")
+        found = await self.job(job)
+        running = [each for each in found["allocations"] if each["state"] == "running"]
+        running = [each for each in running if not dot or each["id"] == f"{found['job']}.{index}"]
+        if not running:
+            what = f"{target} is not running" if dot else f"no allocation of {target} is running"
+            raise NotRunning(what, hint=f"see `skerry job show {job}`")
+        chosen = max(running, key=lambda each: each["ready"])
+        session = ExecSession(self._call, chosen["id"], chosen["epoch"])
+        async with session.running(argv, size):
+            yield session
 
     async def events(self, *, since: int = 0, follow: bool = True) -> AsyncIterator[dict[str, Any]]:
         """Yield each committed change after log index `since` exactly once, failing over between replicas.

@@ -23,7 +23,7 @@ from raft.storage import identity, segments
 from scheduler.leases import renewals
 from scheduler.model import agent_protocol, commands
 from scheduler.replication import health, members, proposals
-from scheduler.sessions import logs
+from scheduler.sessions import relay
 from scheduler.state import snapshot
 from scheduler.state.tables import jobs, namespaces, nodes, reservations, sessions_locks
 
@@ -44,7 +44,7 @@ ROOTS: dict[str, tuple[Any, ...]] = {
     "calls": (
         proposals.ProposeRequest, proposals.LeaderResponse, health.StatusRequest, health.ReplicaStatus,
         renewals.RenewRequest, renewals.RenewResponse,
-        members.MembersRequest, members.Membership, logs.PeerLogsRequest, logs.PeerLogsResponse,
+        members.MembersRequest, members.Membership, relay.PeerRequest, relay.PeerResponse,
     ),
     "agents": (agent_protocol.Frame,),
     "sandboxers": (sandboxer_client.SandboxerHello, sandboxer_client.WorkloadRecord, sandboxer_client.Usage),

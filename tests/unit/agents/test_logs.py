@@ -219,3 +219,19 @@ def test_reading_in_any_pieces_gives_the_same_lines_as_reading_at_once(data, siz
         got.extend(lines)
         at += used
     assert got == whole
+
+
+def test_raw_read_keeps_every_byte_and_reports_a_hole(node):
+    with node.file().open("wb") as out:
+        out.seek(1 << 20)
+        out.write(b"cut\r\n\xff")
+    (piece,) = asyncio.run(node.logs.handle(LogsRequest(1, ALLOCATION, "", 10, 0, raw=True))).lines
+    assert (piece.skipped, piece.data) == (1 << 20, b"cut\r\n\xff")
+
+
+def test_read_of_one_attempt_ends_although_a_later_one_runs(node):
+    node.write(b"old\n")
+    node.write(b"new\n", epoch=6)
+    node.live = (6,)
+    reply = asyncio.run(node.logs.handle(LogsRequest(1, ALLOCATION, "", 10, 0, epoch=5)))
+    assert (texts(reply), reply.ended) == (["old"], True)

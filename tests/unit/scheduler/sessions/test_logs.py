@@ -12,6 +12,7 @@ from raft.errors import SkerryError
 from scheduler.errors import NodeUnreachable
 from scheduler.model.agent_protocol import LogLine, LogsReply
 from scheduler.sessions.logs import LogReader
+from scheduler.sessions.relay import AgentRelay
 
 
 class Session:
@@ -22,7 +23,8 @@ class Session:
         self.arrived = asyncio.Event()
         self.waiting = asyncio.Event()
 
-    async def logs(self, allocation: str, cursor: str, lines_max: int, wait_ms: int, *, timeout_s: float) -> LogsReply:
+    async def request(self, request: Any, *, timeout_s: float) -> LogsReply:
+        cursor, lines_max, wait_ms = request.cursor, request.lines_max, request.wait_ms
         self.waits.append(wait_ms)
         if self.error is not None:
             raise self.error
@@ -45,7 +47,7 @@ class Held(dict[str, Session]):
 
 class Wire:
     def __init__(self) -> None:
-        self.readers: dict[str, LogReader] = {}
+        self.readers: dict[str, AgentRelay] = {}
 
     async def request(self, to: str, method: str, body: bytes, *, timeout_s: float) -> bytes:
         if to not in self.readers:
@@ -57,8 +59,8 @@ def replicas(**held: dict[str, Session]) -> tuple[dict[str, LogReader], Wire]:
     wire = Wire()
     for name, sessions in held.items():
         others = [other for other in held if other != name]
-        wire.readers[name] = LogReader(others=lambda others=others: others, sessions=Held(sessions), peers=wire)
-    return wire.readers, wire
+        wire.readers[name] = AgentRelay(others=lambda others=others: others, sessions=Held(sessions), peers=wire)
+    return {name: LogReader(relay) for name, relay in wire.readers.items()}, wire
 
 
 def line(t: float, text: str) -> LogLine:

@@ -1,0 +1,54 @@
+"""Exec endpoints: start a command in an allocation, and exchange its input and output.
+
+The session lives on the agent. Replicas only relay requests, so each may go to a different replica.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from cluster.errors import BadRequest
+from cluster.http.server import Call
+from scheduler.api.services import ReadQuery, Services
+from scheduler.errors import AllocationNotFound, ExecFailed
+from scheduler.model.agent_protocol import ExecReply, ExecRequest
+from scheduler.model.types import job_id
+from scheduler.state.tables.allocations import NONE
+
+_SESSION = re.compile(r"([0-9]{1,18})-[0-9a-f]{32}")
+
+
+class ExecHandler:
+    """Handler for `/v1/exec`. A session ID is the attempt's epoch, a dash, and 32 hex digits that the client draws."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+
+    async def relay(self, call: Call) -> dict[str, Any]:
+        """Pass an `ExecStart` or `ExecStep` to the agent of the attempt."""
+        allocation, session = job_id(call.path["namespace"], call.path["name"]), call.path["session"]
+        if (match := _SESSION.fullmatch(session)) is None:
+            raise BadRequest("the session ID is malformed", hint="use EPOCH-ID, where ID is 32 random hex digits")
+        epoch = int(match[1])
+        request = ExecRequest(0, allocation, epoch, session, call.body)
+        reply = await self._services.agents.request(await self._node_of(allocation, epoch), request)
+        assert isinstance(reply, ExecReply), "a session matches the type of each reply"
+        if reply.error:
+            raise ExecFailed(f"exec in {allocation} failed: {reply.error}")
+        return {
+            "v": 1,
+            "written": reply.written,
+            "stdout": reply.stdout,
+            "stderr": reply.stderr,
+            "status": reply.status,
+        }
+
+    async def _node_of(self, allocation: str, epoch: int) -> str:
+        """Return the node of an attempt. That never changes, so only an unknown attempt needs a read barrier."""
+        state = self._services.state
+        if state.store.find(allocation, epoch) == NONE:
+            await self._services.read_barrier(ReadQuery())
+        if (row := state.store.find(allocation, epoch)) == NONE:
+            raise AllocationNotFound(f"{allocation} has no attempt with epoch {epoch}", hint="see `skerry job show`")
+        return state.store.nodes.names[state.store.attempts.node[row]]

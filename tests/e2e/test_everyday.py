@@ -1,0 +1,121 @@
+"""System jobs, dependencies, scaling, restarts, exec and exact logs with real processes."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import select
+import signal
+import subprocess
+import sys
+import termios
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.support.dev_cluster import COMMAND_S, Cluster
+
+SKERRY = [sys.executable, "-m", "skerry"]
+IDLE = {"command": ["/bin/sleep", "600"], "minReadySeconds": 0}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    running = Cluster(tmp_path_factory.mktemp("everyday") / "dev")
+    try:
+        running.start("--replicas=3", "--agents=2", "--no-ui")
+        submit(running, {"name": "web", "depends_on": ["daemon"], **IDLE})
+        assert "default/daemon does not exist" in running.json("job", "show", "web")["reason"]
+        submit(running, {"name": "daemon", "kind": "system", **IDLE}, "--wait")
+        yield running
+    finally:
+        running.run("dev", "stop")
+
+
+def submit(cluster: Cluster, job: dict[str, Any], *options: str) -> None:
+    file = cluster.directory.parent / "job.json"
+    file.write_text(json.dumps(job))
+    cluster.json("run", str(file), *options)
+
+
+def run(cluster: Cluster, *arguments: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+    command = [*SKERRY, *arguments]
+    return subprocess.run(command, input=stdin, capture_output=True, timeout=COMMAND_S, env=cluster.environment)
+
+
+def attempts(cluster: Cluster, name: str) -> list[tuple[str, int]]:
+    return [(each["state"], each["attempt"]) for each in cluster.json("job", "show", name)["allocations"]]
+
+
+def test_scale_and_restart(cluster: Cluster) -> None:
+    cluster.json("job", "scale", "web", "2", "--wait")
+    assert attempts(cluster, "web") == [("running", 1)] * 2
+    cluster.json("job", "restart", "daemon", "--wait")
+    assert attempts(cluster, "daemon") == [("running", 2)] * 2
+    assert "restarted" in cluster.run("job", "history", "daemon").stdout
+
+
+def test_exec_passes_binary_streams_and_the_exit_code(cluster: Cluster) -> None:
+    data = b"PRIVATE-INPUT" + random.Random(0).randbytes(1 << 20)
+    for allocation in ("daemon.0", "daemon.1"):
+        ran = run(cluster, "exec", "-i", allocation, "--", "sh", "-c", "cat; printf oops >&2; exit 7", stdin=data)
+        assert (ran.returncode, ran.stderr, ran.stdout == data) == (7, b"oops", True)
+    missing = run(cluster, "exec", "daemon", "--", "no-such-program")
+    assert (missing.returncode, b"no-such-program" in missing.stderr) == (1, True)
+    files = [file for file in cluster.directory.rglob("*") if file.suffix in (".jsonl", ".log")]
+    assert files
+    assert not any(text in file.read_bytes() for file in files for text in (b"PRIVATE-INPUT", b"UFJJVkFURS1JTlBV"))
+
+
+def test_exec_with_a_terminal(cluster: Cluster) -> None:
+    master, slave = os.openpty()
+    termios.tcsetwinsize(slave, (30, 100))
+    modes = termios.tcgetattr(slave)
+
+    def expect(text: bytes) -> None:
+        seen = b""
+        while text not in seen:
+            assert select.select([master], [], [], COMMAND_S)[0], seen
+            seen += os.read(master, 4096)
+
+    script = "trap 'stty size' WINCH; trap 'exit 3' INT; stty size; read x; echo got-$x; while :; do sleep 0.1; done"
+    command = ["setsid", "--ctty", *SKERRY, "exec", "daemon", "--", "sh", "-c", script]
+    process = subprocess.Popen(command, stdin=slave, stdout=slave, stderr=slave, env=cluster.environment)
+    try:
+        expect(b"30 100")
+        os.write(master, b"key\r")
+        expect(b"got-key")
+        termios.tcsetwinsize(master, (40, 120))
+        expect(b"40 120")
+        os.write(master, b"\x03")
+        assert process.wait(COMMAND_S) == 3
+        assert termios.tcgetattr(slave) == modes
+    finally:
+        process.kill()
+        os.close(master)
+        os.close(slave)
+
+
+def test_command_is_killed_when_the_client_exits(cluster: Cluster) -> None:
+    command = [*SKERRY, "exec", "daemon.0", "--", "sh", "-c", "echo $$; exec sleep 601"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=cluster.environment) as process:
+        assert process.stdout is not None
+        pid = process.stdout.readline().decode().strip()
+        process.terminate()
+        assert process.wait(COMMAND_S) == 128 + signal.SIGTERM
+    deadline = time.monotonic() + COMMAND_S
+    while run(cluster, "exec", "daemon.0", "--", "sh", "-c", f"kill -0 {pid}").returncode == 0:
+        assert time.monotonic() < deadline
+
+
+def test_raw_and_previous_logs(cluster: Cluster) -> None:
+    script = r"printf 'a\r\n\377\000'; head -c 600000 /dev/zero; printf $V; printf 'e\r' >&2"
+    job = {"name": "bytes", "kind": "batch", "command": ["/bin/sh", "-c", script]}
+    for version in ("first", "second"):
+        submit(cluster, job | {"env": {"V": version}}, "--wait")
+    for options, end in (((), b"second"), (("--previous",), b"first")):
+        ran = run(cluster, "logs", "bytes", "--raw", *options)
+        assert (ran.stderr, ran.stdout == b"a\r\n\xff\0" + bytes(600000) + end) == (b"e\r", True)
