@@ -78,6 +78,8 @@ def admitted_job(caller: Caller, store: StateStore, job: ResolvedJob) -> Resolve
     """
     workload = job.workload
     check_workload(caller, workload)
+    for dependency in job.depends_on:  # a waiting job reveals the state of its dependencies
+        caller.require_namespace(dependency.partition("/")[0])
     check_existing_job(caller, store, job_id(workload.namespace, workload.job))
     if workload.network or Permission.HOST_NETWORK in caller.permissions:
         return job

@@ -279,7 +279,7 @@ def _check_system(spec: JobSpec) -> None:
     if spec.kind != "system":
         return
     conflicts = {
-        "replicas": (spec.replicas is not None, "choose its nodes with nodeSelector"),
+        "replicas": (spec.replicas is not UNSET, "choose its nodes with nodeSelector"),
         "gang": (spec.gang, "its allocations are placed independently"),
         "topologySpreadConstraints": (spec.spread, "choose its nodes with nodeSelector"),
         "disruptionBudget": (spec.disruption_budget, "give it a high priority to prevent preemption"),

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
-from msgspec import Meta, Struct, field
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from cluster.config.quantities import QUANTITY_PATTERN
 from scheduler.model.task import InitContainer, Quantity, Task
@@ -188,7 +188,7 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     """The node pool to run in, or `all` for every pool."""
     kind: Literal["service", "batch", "system"] = "service"
     """A `service` runs until it is stopped, a `batch` job to completion, and a `system` job on every eligible node."""
-    replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | None = None
+    replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | UnsetType = UNSET
     """The number of allocations. Default: 1. A system job cannot set it."""
     depends_on: Annotated[tuple[JobReference, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
     """Jobs that must be ready (service, system) or complete (batch) before this one starts."""
@@ -252,7 +252,7 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     @property
     def count(self) -> int:
         """The number of replicas with its default. It is 0 for a system job, which follows the nodes instead."""
-        return int(self.kind != "system") if self.replicas is None else self.replicas
+        return int(self.kind != "system") if self.replicas is UNSET else self.replicas
 
 
 def default_min_ready_s(task: Task) -> int:

@@ -26,8 +26,8 @@ from scheduler.errors import LockLost
 from scheduler.leases.lock_client import RELEASE_SERIAL, Lock, lock_path
 from skerry.client.connection import Connection
 from skerry.client.discovery import discover, split_addresses
-from skerry.client.http import CONNECT_TIMEOUT_S, HttpPool, NotSent
 from skerry.client.exec import ExecSession
+from skerry.client.http import CONNECT_TIMEOUT_S, HttpPool, NotSent
 from skerry.client.retry import EventCursor, WriteSession
 from skerry.errors import ApiError, ClientMisused, NotRunning, Unreachable
 

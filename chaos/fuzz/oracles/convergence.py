@@ -141,6 +141,10 @@ def check_placement(state: FSM, reachable: Collection[str], now_ms: int, affinit
         (store.job_of(row).id, node) for node, slot in store.nodes.slot_of.items() for row in store.nodes.rows[slot]
     ]
     for record in state.store.jobs:
+        for node in sorted(reachable) if record.is_system and not record.stopped else ():
+            entry = state.registration(node)
+            if entry and store.nodes.slot_of[node] not in record.ordinal_on and _fits(state, record, entry, node):
+                return f"the system job {record.id} has no allocation for {node}"
         if record.stopped or not len(record.pending):
             continue
         due = record.pending.next_due_ms()
@@ -168,7 +172,8 @@ def _fits(state: FSM, record: JobRecord, entry: Registration, node: str) -> bool
         return False
     if record.spec.pool not in (entry.pool, "all"):
         return False
-    if record.is_system and record.ordinal_on.get(state.store.nodes.slot_of[node]) not in record.pending.ready():
+    ordinal = record.ordinal_on.get(state.store.nodes.slot_of[node])
+    if ordinal is not None and ordinal not in record.pending.ready():
         return False
     if has_local_volumes(record.spec.workload.task) and all(
         state.store.volumes.rule(claims_of(record.spec.workload, ordinal)).objection(node)

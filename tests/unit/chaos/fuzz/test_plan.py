@@ -138,7 +138,8 @@ def test_every_generated_job_is_valid(plans):
             if call.kind == "submit":
                 job = resolve_object(call.job)
                 kinds.add((job.workload.kind, job.workload.on_disconnect))
-    assert kinds == {(kind, policy) for kind in ("batch", "service") for policy in ("replace", "keep", "stop")}
+    assert kinds >= {(kind, policy) for kind in ("batch", "service") for policy in ("replace", "keep", "stop")}
+    assert ("system", "keep") in kinds
 
 
 def test_changing_the_faults_does_not_change_the_load(plans):

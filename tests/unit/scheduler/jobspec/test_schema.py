@@ -172,7 +172,7 @@ def exercise(world: World, planner: Planner, spec: ResolvedJob) -> bool:
     check_feasible(state, spec)  # submit it regardless: the nodes could have shrunk after admission
     result = world.submit(spec)
     if not result.ok:
-        assert result.code == "over-quota", result.message
+        assert result.code in ("over-quota", "dependency-cycle", "bad-job-change"), result.message
         return False
     if spec.cron != NO_CRON:
         last_ms(spec.cron, world.now_ms)

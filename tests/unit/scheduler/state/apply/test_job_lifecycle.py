@@ -251,6 +251,8 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
     gone, end = "default/gone.0", commands.AllocationStatus("default/gone.0", 1, 1, "exited", 0, "", BAD)
     late: tuple[commands.Command, ...] = (
         commands.StopJob("default", "gone", "r", 1),
+        commands.ScaleJob("default", "gone", 2, "r", 1),
+        commands.RestartJob("default", "gone", "r", 1),
         commands.QuarantineJob("default/gone", 1, "error", 1),
         commands.PromoteJob("default", "gone", 1, 1),
         commands.RollOut((commands.RolloutTarget("default/gone", 1),), 1),
