@@ -198,8 +198,9 @@ class _Session:
     def close(self) -> None:
         """Kill the command if it still runs, and release the descriptors."""
         self._task.cancel()
-        for stream in (self._input, *self._outputs):
-            stream.close()
+        self._input.close()
+        for output in self._outputs:
+            output.close()
         if self._terminal is not None:
             os.close(self._terminal)
             self._terminal = None

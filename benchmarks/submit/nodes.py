@@ -28,6 +28,8 @@ from scheduler.model.agent_protocol import (
     PROTOCOL_VERSION,
     AgentHello,
     Desired,
+    ExecReply,
+    ExecRequest,
     Heartbeat,
     HeartbeatConfirmed,
     LogsReply,
@@ -131,6 +133,10 @@ class Node:
         """Record that a batch of reports was committed."""
         self._reporter.committed(number)
         self.wakeup.set()
+
+    async def exec(self, request: ExecRequest) -> ExecReply:
+        """Refuse: there are no processes."""
+        return ExecReply(request.id, error="this node only simulates workloads")
 
     async def logs(self, request: LogsRequest) -> LogsReply:
         """Return empty logs."""
