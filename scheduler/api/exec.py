@@ -12,7 +12,7 @@ from cluster.errors import BadRequest
 from cluster.http.server import Call
 from scheduler.api.services import ReadQuery, Services
 from scheduler.errors import AllocationNotFound, ExecFailed
-from scheduler.model.agent_protocol import ExecReply, ExecRequest
+from scheduler.model.agent_protocol import ExecReply, ExecRequest, ExecStart
 from scheduler.model.types import job_id
 from scheduler.state.tables.allocations import NONE
 
@@ -30,9 +30,8 @@ class ExecHandler:
         allocation, session = job_id(call.path["namespace"], call.path["name"]), call.path["session"]
         if (match := _SESSION.fullmatch(session)) is None:
             raise BadRequest("the session ID is malformed", hint="use EPOCH-ID, where ID is 32 random hex digits")
-        epoch = int(match[1])
-        request = ExecRequest(0, allocation, epoch, session, call.body)
-        reply = await self._services.agents.request(await self._node_of(allocation, epoch), request)
+        request = ExecRequest(0, allocation, int(match[1]), session, call.body)
+        reply = await self._services.agents.request(await self._node_of(request), request)
         assert isinstance(reply, ExecReply), "a session matches the type of each reply"
         if reply.error:
             raise ExecFailed(f"exec in {allocation} failed: {reply.error}")
@@ -44,11 +43,14 @@ class ExecHandler:
             "status": reply.status,
         }
 
-    async def _node_of(self, allocation: str, epoch: int) -> str:
-        """Return the node of an attempt. That never changes, so only an unknown attempt needs a read barrier."""
-        state = self._services.state
-        if state.store.find(allocation, epoch) == NONE:
+    async def _node_of(self, request: ExecRequest) -> str:
+        """Return the node of the attempt. That never changes, so only an unknown attempt needs a read barrier."""
+        state, allocation = self._services.state, request.allocation
+        if state.store.find(allocation, request.epoch) == NONE:
             await self._services.read_barrier(ReadQuery())
-        if (row := state.store.find(allocation, epoch)) == NONE:
-            raise AllocationNotFound(f"{allocation} has no attempt with epoch {epoch}", hint="see `skerry job show`")
+        if (row := state.store.find(allocation, request.epoch)) == NONE:
+            raise AllocationNotFound(f"{allocation} has no attempt of that epoch", hint="see `skerry job show`")
+        # The permissions that a stopping attempt uses are no longer required of callers.
+        if isinstance(request.action, ExecStart) and state.store.attempts.stop_index[row]:
+            raise ExecFailed(f"{allocation} is being stopped", hint="retry once its replacement is running")
         return state.store.nodes.names[state.store.attempts.node[row]]

@@ -59,6 +59,10 @@ GET    /v1/jobs                                      read                   any
 GET    /v1/jobs/{namespace}/{name}                   read                   own
 GET    /v1/jobs/{namespace}/{name}/history           read                   own
 POST   /v1/jobs/{namespace}/{name}/stop              submit                 own
+POST   /v1/jobs/{namespace}/{name}/scale             submit                 own
+POST   /v1/jobs/{namespace}/{name}/restart           submit                 own
+POST   /v1/exec/{namespace}/{name}/{session}         submit+exec            own
+POST   /v1/exec/{namespace}/{name}/{session}/io      submit+exec            own
 POST   /v1/jobs/{namespace}/{name}/promote           submit                 own
 POST   /v1/jobs/{namespace}/{name}/rollback          submit                 own
 GET    /v1/explain/{namespace}/{name}                read                   own
@@ -122,7 +126,7 @@ ROWS = {
     (method, path): (needs.split("+"), limited)
     for method, path, needs, limited in map(str.split, TABLE.strip().splitlines())
 }
-UNAUDITED_POSTS = {"/v1/plan", "/v1/sessions/{session}/renew"}
+UNAUDITED_POSTS = {"/v1/plan", "/v1/sessions/{session}/renew", "/v1/exec/{namespace}/{name}/{session}/io"}
 AUDITED_GETS = {"/v1/backup", "/v1/secrets/{namespace}/{name}/values"}
 
 JOB = {"name": "web", "namespace": "shop", "command": ["/bin/true"]}
@@ -262,6 +266,8 @@ async def test_a_privileged_job_cannot_be_run_or_changed_without_its_permission(
         await allowed.submit(job)
         assert permission in await refusal(denied.submit(plain))
         assert permission in await refusal(denied.promote(key, 1))
+        assert permission in await refusal(denied.scale(key, 2))
+        assert permission in await refusal(denied.restart(key))
         assert permission in await refusal(denied.put_config_map(name, "settings", {"LD_PRELOAD": b"x"}))
         await allowed.submit(plain)
         assert permission in await refusal(denied.rollback(key))
