@@ -6,6 +6,7 @@ STAMP := $(VENV)/.installed
 SEEDS := 10000
 SIM_SEEDS := 20000
 FUZZ_S := 600
+API_FUZZ_S := 300
 JOB_EXAMPLES := 10000
 COMMIT = $(shell git rev-parse --short HEAD 2>/dev/null || echo sim)
 PACKAGES := skerry raft cluster scheduler agents chaos
@@ -76,6 +77,7 @@ soak: $(STAMP)
 	@SKERRY_SEEDS=$(SEEDS) $(BIN)/python -m pytest tests/simulation -o timeout=0 $(PYTEST_FLAGS)
 	@SKERRY_JOB_EXAMPLES=$(JOB_EXAMPLES) $(BIN)/python -m pytest tests/unit/scheduler/jobspec/test_schema.py -o timeout=0 $(PYTEST_FLAGS)
 	@SKERRY_FUZZ_S=$(FUZZ_S) $(BIN)/python -m pytest tests/unit/test_decoders_fuzzed.py -o timeout=0 $(PYTEST_FLAGS)
+	@$(BIN)/python tools/fuzz_api.py out/soak/api $(API_FUZZ_S)
 	@$(MAKE) --no-print-directory catalogue
 
 # BASE_IMAGE=NAME selects the base image; see docs/guides/compose.md.

@@ -21,6 +21,8 @@ from cluster.errors import Forbidden, TokenEnded, Unauthorized
 from raft.errors import SkerryError
 
 TOKEN_CHARACTERS_MAX = 512
+ISSUED_PREFIX = "skerry_"
+"""The start of every token that was created through the API."""
 RECHECK_S = 1.0
 """How often the token of a request in progress is checked again."""
 AUDIT_TEXT_MAX = 300

@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta, Struct
 
-from cluster.auth import Caller, Permission, Scope, tokens_equal
+from cluster.auth import ISSUED_PREFIX, Caller, Permission, Scope, tokens_equal
 from cluster.errors import Forbidden, TooManyRequests, Unauthorized
 from cluster.http.server import Call
 from scheduler.api.services import READ_S, WRITE_S, Services
@@ -25,7 +25,7 @@ from scheduler.model.types import Name
 NAMESPACES_MAX = 64
 LOOKUPS_MAX = 256
 """How many requests may wait for this replica to learn their token. They need no valid token to do so."""
-_TOKEN = re.compile(r"skerry_([0-9]{1,19})_([0-9a-f]{48})")
+_TOKEN = re.compile(ISSUED_PREFIX + r"([0-9]{1,19})_([0-9a-f]{48})")
 
 
 class CreateTokenRequest(Struct, forbid_unknown_fields=True):
@@ -102,7 +102,7 @@ class TokenHandlers:
             )
         call.admission.target = f"{token.name} ({token.id})"
         applied = await self._services.proposer.propose(CreateApiToken(token, now_ms), timeout_s=WRITE_S)
-        return {"v": 1, "token": f"skerry_{applied.checked_result().index}_{secret}", **_describe(token)}
+        return {"v": 1, "token": f"{ISSUED_PREFIX}{applied.checked_result().index}_{secret}", **_describe(token)}
 
     async def ls(self, call: Call) -> dict[str, Any]:
         """List the tokens that have not expired."""

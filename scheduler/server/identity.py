@@ -16,6 +16,7 @@ from typing import Final
 
 import msgspec
 
+from cluster.auth import AuditRecord, redact
 from cluster.config.settings import Config
 from cluster.errors import BadRequest, NoAuthority, NotAMember
 from cluster.http.problems import problem_of, refusal_response
@@ -71,7 +72,10 @@ def load_credentials(config: Config) -> Credentials | None:
 class LinkGuard:
     """Applies `LINK_ROUTES` to the handlers of the link port, and logs refusals."""
 
-    def __init__(self, gate: Gate, log: Logger, now_s: Callable[[], float]) -> None:
+    def __init__(
+        self, gate: Gate, log: Logger, now_s: Callable[[], float], audit: Callable[[AuditRecord], None]
+    ) -> None:
+        self._audit = audit
         self._gate = gate
         self._log = log
         self._now_s = now_s
@@ -88,6 +92,9 @@ class LinkGuard:
             if roles != PUBLIC:
                 self._gate.admit(request, roles)
         except SkerryError as error:
+            self._audit(
+                AuditRecord(address=request.remote or "", action=f"link {path}", result=error.code, refused=True)
+            )
             if (now_s := self._now_s()) >= self._quiet_until_s.get((path, error.code), now_s):
                 self._quiet_until_s[path, error.code] = now_s + REFUSAL_LOG_INTERVAL_S
                 self._log.error(
@@ -116,7 +123,9 @@ class CertificateIssuer:
         members: Callable[[], Collection[str]],
         wall_ms: Callable[[], int],
         log: Logger,
+        audit: Callable[[AuditRecord], None],
     ) -> None:
+        self._audit = audit
         self._config = config
         self._credentials = credentials
         self._gate = gate
@@ -155,6 +164,8 @@ class CertificateIssuer:
                     response = await respond(request, channel)
                 except SkerryError as error:
                     self._log.warning("no certificate issued", code=error.code, why=error.message, ip=request.remote)
+                    address = request.remote or ""
+                    self._audit(AuditRecord(address=address, action="certificate", result=error.code, refused=True))
                     response = CertificateResponse(problem=problem_of(error, None))
                 await channel.send_bytes(msgspec.json.encode(response, enc_hook=str))
                 await channel.close()
@@ -180,6 +191,11 @@ class CertificateIssuer:
         result = (await self._proposer.propose(command, timeout_s=PROPOSE_S)).checked_result()
         principal = Principal(self._config.cluster.name, request.role, request.name, result.pools, result.enrolled_ms)
         self._log.info("enrolled", role=request.role.value, name=request.name, join=digest[:12], ip=upgrade.remote)
+        enrolled = AuditRecord(
+            caller="join token", token=digest[:12], address=upgrade.remote or "", action="enrol",
+            target=redact(f"{request.role} {request.name}"), result="ok",
+        )  # fmt: skip
+        self._audit(enrolled)
         files = self._shared_files() if request.role is Role.REPLICA else {}
         return CertificateResponse(self._sign(authority, request, principal), files)
 

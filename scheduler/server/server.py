@@ -277,6 +277,7 @@ class Replica:
         self._issuer = CertificateIssuer(
             config=self.config, credentials=self._credentials, gate=self._gate, state=self.state,
             proposer=self.proposals, members=self._joined_replicas, wall_ms=self._wall_ms, log=self._log,
+            audit=self.audit_log.add,
         )  # fmt: skip
         self._renewer = Renewer(
             self._credentials,
@@ -497,7 +498,7 @@ class Replica:
         settings = self.config.replica
         sockets = {**self.links.sockets(), **self.sessions.sockets()}
         network, credentials, issuer = self._host.network, self._credentials, self._issuer
-        guard = LinkGuard(self._gate, self._log, self._now_s)
+        guard = LinkGuard(self._gate, self._log, self._now_s, self.audit_log.add)
         self._listeners.append(
             await network.listen(
                 settings.listen_links,

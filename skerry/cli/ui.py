@@ -83,6 +83,11 @@ def ui(
         cluster: Any
         if info is not None:
             cluster = DevCluster(info)
+            if (token or token_from_environment()) not in (None, cluster.token):
+                raise UsageError(
+                    f"a dashboard for {home} would use its bootstrap token instead of the given one",
+                    hint="to use the given token, pass --address and --chaos-api",
+                )
         else:
             addresses = [part.strip() for part in (address or "").split(",") if part.strip()]
             cluster = await connect_remote(

@@ -26,6 +26,7 @@ from chaos.faults.parameters import PARAMETERS
 from chaos.faults.registry import FAULTS
 from chaos.scenario.schema import Step
 from chaos.trace.events import FLUSH_MS
+from cluster.auth import ISSUED_PREFIX
 from cluster.http.problems import PROBLEM_TYPE, problem_of
 from raft.errors import SkerryError
 from scheduler.jobspec.resolve import parse_job
@@ -181,6 +182,8 @@ class Dashboard:
                 return _refuse(403, "requests from other origins are not allowed", "open the printed URL")
             if not matches(request.headers.get("Authorization", ""), f"Bearer {self._token}"):
                 return _refuse(401, "the token is missing or wrong", "open the printed URL")
+            if self._cluster.token.startswith(ISSUED_PREFIX) and not _only_uses_the_api(request):
+                return _refuse(403, "faults and scenarios need the bootstrap token", "start `skerry ui` with it")
         try:
             return await handler(request)
         except ApiError as error:
@@ -356,6 +359,13 @@ def _convert(value: Any, kind: type[T]) -> T:
 def _problem(error: SkerryError, status: int) -> web.Response:
     body = msgspec.json.encode(problem_of(error, None, {error.code: status}), enc_hook=str)
     return web.Response(status=status, body=body, content_type=PROBLEM_TYPE)
+
+
+def _only_uses_the_api(request: web.Request) -> bool:
+    """Return whether the replicas decide on a request. Faults, the load and runs use this machine's own means."""
+    return request.path.startswith("/api/jobs") or (
+        request.method == "GET" and not request.path.startswith("/api/runs/")
+    )
 
 
 def _refuse(status: int, detail: str, hint: str) -> web.Response:

@@ -17,6 +17,7 @@ import pytest
 
 from cluster.errors import BadCertificate
 from cluster.http.problems import refusal_of
+from cluster.http.stream_protocol import STREAM_PATH
 from cluster.identity.certificates import Authority, Credentials
 from cluster.identity.enrolment import CertificateRequest, EnrolmentRefused, enrol, join_token
 from cluster.identity.principal import Role
@@ -156,6 +157,23 @@ async def test_every_link_admits_only_valid_certificates_of_its_roles(cluster: C
     assert "another cluster" in await try_link(cluster.link, "/v1/ca", Credentials(tmp_path / "foreign-node").client)
     for reason in ("peer's certificate has expired", "not signed by the trusted CA", "does not trust our", "revoked"):
         until(lambda reason=reason: reason in cluster.text("logs/n1.log"))
+    audited = {(record["action"], record["result"]) for record in cluster.json("audit")["records"]}
+    assert audited >= {("enrol", "ok"), (f"link {next(iter(LINK_ROUTES))}", "wrong-role")}
+
+
+async def test_an_api_token_opens_no_link_and_a_certificate_no_route(cluster: Captured) -> None:
+    made = cluster.json("token", "create", "ci", "--scope", "operate", "--allow", "secrets", "--ttl", "2d")
+    async with asyncio.timeout(30), AiohttpNetwork(tls=presenting(cluster, None)).client(reuse=False) as client:
+        for path, token in itertools.product(LINK_ROUTES, (made["token"], cluster.text("token"))):
+            if LINK_ROUTES[path] != PUBLIC:
+                headers = {"Authorization": f"Bearer {token}"}
+                with pytest.raises(DialRefused, match="401"):
+                    await client.dial(cluster.link, path, headers=headers, frame_bytes_max=4096, close_s=1)
+    replica = presenting(cluster, next(cluster.directory.rglob("n1/cert.pem")).parent)
+    assert await knock(cluster.api, STREAM_PATH, replica) == "http-401"
+    assert "secrets" in cluster.run("token", "whoami", "--token", made["token"]).stdout
+    cluster.json("token", "revoke", made["id"])
+    assert cluster.run("job", "ls", "--token", made["token"]).returncode == 5
 
 
 async def test_join_token_cannot_be_intercepted_or_take_over_a_name(cluster: Captured, tmp_path: Path) -> None:

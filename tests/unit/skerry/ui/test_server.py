@@ -79,6 +79,15 @@ async def test_no_route_acts_without_the_token_or_for_another_origin(client, clu
     assert (cluster.requests, cluster.impaired) == ([], {})
 
 
+async def test_a_dashboard_without_the_bootstrap_token_only_forwards_to_the_api(client, cluster):
+    cluster.token = "skerry_7_issued"
+    for path in ("/api/faults", "/api/heal", "/api/load", "/api/runs", "/api/scenarios", "/api/recording/trace"):
+        assert (await client.post(path, json=ISOLATE)).status == 403, path
+    assert (await client.get("/api/runs/x")).status == 403
+    assert (cluster.requests, cluster.impaired) == ([], {})
+    assert (await client.post("/api/jobs/default/web/stop")).status == 200
+
+
 async def test_page_has_a_strict_policy_sets_no_cookie_and_does_not_poll(client, cluster):
     response = await client.get(f"/?token={TOKEN}", headers={"Authorization": ""})
     policy = response.headers["Content-Security-Policy"]

@@ -1,0 +1,118 @@
+"""Tokens in the replicated state, their checks on a replica that lags, and the rules for existing jobs."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.auth import Access, Authorizer, Caller, Scope
+from cluster.errors import Forbidden, TooManyRequests, Unauthorized
+from scheduler.api import tokens
+from scheduler.api.access import HIDDEN, check_existing_job, hide_others
+from scheduler.api.tokens import CreateTokenRequest, StoredTokens, TokenHandlers
+from scheduler.model.commands import ApiToken, CreateApiToken, RevokeApiToken
+from scheduler.replication.proposals import Applied
+from scheduler.state import FSM
+from scheduler.state.tables import identities
+from tests.support.api_calls import api_call
+from tests.support.scheduler_world import World, job
+
+
+def stored(name: str, **fields: Any) -> CreateApiToken:
+    return CreateApiToken(ApiToken(digest=name, name=name, scope="read", **fields), 1_000)
+
+
+class LaggingReplica:
+    """A replica that applies the commands in `unapplied` only at a read barrier."""
+
+    def __init__(self) -> None:
+        self.world, self.unapplied = World(), list[Any]()
+        self.services: Any = SimpleNamespace(state=self.world.state, proposer=self, wall_ms=lambda: 1_000)
+        self.authorizer = Authorizer({}, StoredTokens(self.services))
+
+    async def barrier(self, *, timeout_s: float) -> None:
+        await asyncio.sleep(0)
+        while self.unapplied:
+            self.world.apply(self.unapplied.pop(0))
+
+    async def propose(self, command: Any, *, timeout_s: float) -> Applied:
+        self.unapplied.append(command)
+        index = self.world.state.index + len(self.unapplied)
+        return Applied(index, 1, SimpleNamespace(code="", index=index))
+
+    async def issue(self) -> dict[str, Any]:
+        return await TokenHandlers(self.services).create(api_call(body=CreateTokenRequest("ci", "submit")))
+
+    def admit(self, token: str, *, audited: bool = False) -> Any:
+        origin: Any = SimpleNamespace(remote=None, header=lambda _: f"Bearer {token}")
+        return self.authorizer.admit(origin, "test", Access(Scope.READ, audited=audited))
+
+
+@pytest.mark.parametrize("change", [True, False])
+async def test_a_lagging_replica_accepts_a_new_token_and_refuses_a_revoked_one(change: bool) -> None:
+    replica, served = LaggingReplica(), []
+
+    async def request(token: str) -> None:
+        async with replica.admit(token, audited=change):
+            served.append(token)
+            await replica.barrier(timeout_s=1)
+
+    made = await replica.issue()
+    await request(made["token"])
+    replica.unapplied.append(RevokeApiToken(made["id"]))
+    with pytest.raises(Unauthorized, match="revoked"):
+        await request(made["token"])
+    assert len(served) == (1 if change else 2), "a change is not begun, and a read's result is withheld"
+
+
+async def test_a_delayed_duplicate_does_not_revive_a_revoked_token() -> None:
+    replica = LaggingReplica()
+    made = await replica.issue()
+    replica.unapplied += [RevokeApiToken(made["id"]), replica.unapplied[0]]
+    assert await StoredTokens(replica.services).find(made["token"]) is None
+
+
+async def test_unknown_tokens_cannot_use_up_the_read_barriers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tokens, "LOOKUPS_MAX", 1)
+    lookup, token = StoredTokens(LaggingReplica().services), f"skerry_99_{'0' * 48}"
+    first, second = await asyncio.gather(lookup.find(token), lookup.find(token), return_exceptions=True)
+    assert (first, type(second), await lookup.find(token)) == (None, TooManyRequests, None)
+
+
+def test_tokens_are_bounded_and_survive_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(identities, "API_TOKENS_MAX", 3)
+    world = World()
+    for command in (stored("expired", expires_ms=1_000), stored("z"), stored("a", parent="z"), stored("other")):
+        assert not world.apply(command).code
+    assert world.apply(stored("more")).code == "too-many-tokens"
+    restored, frozen = FSM(), world.state.freeze()
+    restored.restore(frozen.index, frozen.term, frozen.chunks())
+    assert [token.name for token in restored.store.identities.api_tokens] == ["a", "other", "z"]
+    world.apply(RevokeApiToken("z"))
+    assert [token.name for token in world.state.store.identities.api_tokens] == ["other"]
+    assert world.apply(stored("late", parent="z")).code == "unauthorized"
+
+
+def test_a_job_stays_privileged_while_an_earlier_version_runs() -> None:
+    world, spec = World("a1"), job(replicas=2)
+    spec = replace(spec, update=replace(spec.update, canary=1))
+    world.submit(replace(spec, workload=replace(spec.workload, network="host")))
+    world.schedule()
+    for allocation in ("default/web.0", "default/web.1"):
+        world.runs(allocation)
+    world.submit(spec)
+    with pytest.raises(Forbidden, match="host-network"):
+        check_existing_job(Caller(scope=Scope.SUBMIT), world.state.store, "default/web")
+
+
+def test_explanations_do_not_name_jobs_of_other_namespaces() -> None:
+    world = World()
+    world.submit(job("web"))
+    document = {"replaced": [{"why": "preempted by default/web.3, not skerry/pool"}], "env": {"A": "default/web"}}
+    hidden = hide_others(Caller(namespaces=("shop",)), world.state.store, document)
+    assert hidden == document | {"replaced": [{"why": f"preempted by {HIDDEN}, not skerry/pool"}]}
+    assert hide_others(Caller(namespaces=("default",)), world.state.store, document) == document
