@@ -31,7 +31,7 @@ def skerry(*arguments: object) -> subprocess.CompletedProcess[str]:
     """Run a command of the CLI. ``SKERRY_*`` variables are dropped, because they could select another cluster."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("SKERRY_")}
     command = [sys.executable, "-m", "skerry", *map(str, arguments)]
-    return subprocess.run(  # noqa: S603
+    return subprocess.run(
         command, env=environment, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False
     )
 

@@ -148,6 +148,7 @@ class Route(Struct, frozen=True, kw_only=True):
         query: A struct of scalar query parameters; None allows no parameters.
         returns: The msgspec type of the response; None if `media` is not JSON.
         errors: Errors to list in the OpenAPI document.
+        codes: Further error codes to list, which have no class of their own.
         status: The HTTP status on success.
         media: The content type of a bytes, text or streamed response.
         stream: The response is streamed, and counts against `streams_max` instead of `requests_max`.
@@ -164,6 +165,7 @@ class Route(Struct, frozen=True, kw_only=True):
     query: type[Struct] | None = None
     returns: Any = None
     errors: tuple[type[SkerryError], ...] = ()
+    codes: tuple[str, ...] = ()
     status: int = 200
     media: str = JSON
     stream: bool = False
@@ -484,6 +486,8 @@ def _responses(route: Route, schemas: Mapping[int, Any], statuses: Mapping[str, 
     codes: dict[int, list[str]] = {}
     for error in _errors(route):
         codes.setdefault(statuses.get(error.code, 503 if error.retryable else 400), []).append(error.code)
+    for code in route.codes:
+        codes.setdefault(statuses[code], []).append(code)
     for status, names in sorted(codes.items()):
         responses[str(status)] = {
             "description": ", ".join(sorted(set(names))),

@@ -57,6 +57,7 @@ from scheduler.errors import (
     ExecFailed,
     JobFileError,
     JobNotFound,
+    LockNameError,
     NeverFits,
     NodeNotFound,
     NodeUnreachable,
@@ -134,6 +135,22 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "no-such-voter": 409,
 }
 
+_REJECTIONS = {
+    "/v1/": "not-upgraded log-full disk-full",
+    "/v1/jobs": "version-conflict request-id-reused port-taken over-quota too-many-allocations no-free-address",
+    "/v1/services": "port-taken no-free-address too-many-services",
+    "/v1/nodes": "bad-node-state bad-node-mark node-not-lost serial-reused answer-forgotten",
+    "/v1/namespaces": "bad-quota too-many-namespaces",
+    "/v1/secrets": "version-conflict in-use too-many-objects",
+    "/v1/config-maps": "version-conflict in-use too-many-objects",
+    "/v1/volumes": "no-such-volume volume-in-use",
+    "/v1/sessions": "too-many-sessions",
+    "/v1/locks": "bad-lock lock-held lock-not-held lock-asked-already serial-reused too-many-locks too-many-waiting",
+    "/v1/tokens": "too-many-tokens",
+    "/v1/join-tokens": "no-such-join-token too-many-join-tokens",
+    "/v1/members": "no-such-member no-such-voter member-exists last-voter quorum-at-risk too-many-members",
+}
+"""The codes with which Raft or the state machine can reject a write, by path prefix, for the OpenAPI document."""
 _READ = (NoQuorum,)
 _WRITE = (NoQuorum, OutcomeUnknown, BadRequest)
 _WITHOUT_STATE = (
@@ -301,7 +318,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         write_session(f"{session}/renew", locks.renew, "Renew a client session.", audited=False),
         write_session(f"{session}/close", locks.close, "Close a session, freeing its locks."),
         read("/v1/locks", locks.ls, "List held locks."),
-        read(lock, locks.show, "Show a lock's holder and queue."),
+        read(lock, locks.show, "Show a lock's holder and queue.", errors=(*_READ, LockNameError)),
         write_session(
             f"{lock}/acquire", locks.acquire, "Acquire a lock for a session, or queue for it.", body=AcquireRequest
         ),
@@ -376,7 +393,9 @@ def _route(
     """Build a route. By default, a token with a namespace limit may use it only if the path names its namespace."""
     reach = reach or (Reach.PATH if "{namespace}" in path else Reach.CLUSTER)
     access = Access(scope, reach, permissions, audited)
-    return Route(path=path, handler=handler, summary=summary, access=access, **options)
+    writes = OutcomeUnknown in options.get("errors", ())
+    codes = " ".join(each for prefix, each in _REJECTIONS.items() if writes and path.startswith(prefix))
+    return Route(path=path, handler=handler, summary=summary, access=access, codes=tuple(codes.split()), **options)
 
 
 def make_api(

@@ -99,7 +99,7 @@ def test_tokens_are_bounded_and_survive_a_snapshot(monkeypatch: pytest.MonkeyPat
 
 def test_a_job_stays_privileged_while_an_earlier_version_runs() -> None:
     world, spec = World("a1"), job(replicas=2)
-    spec = replace(spec, update=replace(spec.update, canary=1))
+    spec = replace(spec, update=replace(spec.update, unavailable_max=1, canary=1))
     world.submit(replace(spec, workload=replace(spec.workload, network="host")))
     world.schedule()
     for allocation in ("default/web.0", "default/web.1"):
