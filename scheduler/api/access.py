@@ -19,6 +19,7 @@ from scheduler.model.images import LAYOUT
 from scheduler.model.secrets import SECRET, needs_of
 from scheduler.model.types import ResolvedJob, Workload, job_id
 from scheduler.state import FSM
+from scheduler.state.apply.deployment import all_revisions, runtime_spec
 from scheduler.state.store import StateStore
 
 HIDDEN = "(another namespace)"
@@ -58,17 +59,16 @@ def check_existing_job(caller: Caller, store: StateStore, key: str) -> None:
     """
     if _WORKLOAD_PERMISSIONS.issubset(caller.permissions) or (job := store.jobs.get(key)) is None:
         return
-    workloads = {job.version: job.spec.workload}
+    check_workload(caller, job.spec.workload)
+    revisions, attempts = all_revisions(store, job), store.attempts
     for slot in job.per_node:
         node = store.nodes.entries[slot]
-        for row in store.nodes.rows[slot]:
-            if store.attempts.job[row] == job.number and not store.attempts.stop_index[row]:
-                version = store.attempts.version[row]
-                workload = workloads.setdefault(version, store.jobs.spec_of(job, version).workload)
-                if not workload.network and not node.bridge:
+        versions = {attempts.version[row] for row in store.nodes.rows[slot] if attempts.job[row] == job.number}
+        for revision in revisions:
+            if any(revision.version <= version <= revision.last_version for version in versions):
+                check_workload(caller, revision.spec.workload)
+                if not revision.spec.workload.network and not node.bridge:
                     caller.require_permission(Permission.HOST_NETWORK, f"job {key}, on the network of {node.node},")
-    for workload in workloads.values():
-        check_workload(caller, workload)
 
 
 def admitted_job(caller: Caller, store: StateStore, job: ResolvedJob) -> ResolvedJob:
@@ -76,14 +76,19 @@ def admitted_job(caller: Caller, store: StateStore, job: ResolvedJob) -> Resolve
 
     By default, a job uses the host's network on a node without a bridge. Without `host-network`, that is ruled out.
     """
-    workload = job.workload
+    workload, key = job.workload, job_id(job.workload.namespace, job.workload.job)
     check_workload(caller, workload)
     for dependency in job.depends_on:  # a waiting job reveals the state of its dependencies
         caller.require_namespace(dependency.partition("/")[0])
-    check_existing_job(caller, store, job_id(workload.namespace, workload.job))
-    if workload.network or Permission.HOST_NETWORK in caller.permissions:
-        return job
-    return replace(job, workload=replace(workload, network="bridge"))
+    check_existing_job(caller, store, key)
+    if not workload.network and Permission.HOST_NETWORK not in caller.permissions:
+        job = replace(job, workload=replace(workload, network="bridge"))
+    if job.update.auto_rollback and (existing := store.jobs.get(key)) is not None:
+        # A revision that fails on purpose must not bring back a privileged one.
+        stable = [each.spec for each in all_revisions(store, existing) if each.stable]
+        for target in [spec for spec in stable if runtime_spec(spec) != runtime_spec(job)][-1:]:
+            check_workload(caller, target.workload)
+    return job
 
 
 def acting_on_job(handler: Handler, state: FSM) -> Handler:

@@ -79,19 +79,19 @@ def rollout_status(store: StateStore, job: JobRecord, now_ms: int) -> dict[str, 
     step = step_of(store, job, now_ms)
     rolling_out = job.status.rolling_out and min(step.updated, step.ready) < job.desired
     phase = step.phase if rolling_out else Phase.DONE
-    revision = _all_revisions(store, job)[-1].version
+    revision = all_revisions(store, job)[-1].version
     return {"phase": phase.value, "revision": revision, "updated": step.updated, "ready": step.ready}
 
 
 def history(store: StateStore, job: JobRecord) -> list[dict[str, Any]]:
     """Describe the retained revisions, newest first."""
-    revisions = _all_revisions(store, job)
+    revisions = all_revisions(store, job)
     return [
         _describe_revision(*pair) for pair in zip(reversed(revisions), [*reversed(revisions[:-1]), None], strict=True)
     ]
 
 
-def _all_revisions(store: StateStore, job: JobRecord) -> tuple[Revision, ...]:
+def all_revisions(store: StateStore, job: JobRecord) -> tuple[Revision, ...]:
     """Return the retained revisions, oldest first, followed by the current one."""
     before, status = store.jobs.revisions.get(job.number) or (), job.status
     first = max(job.revision_start, before[-1].last_version + 1 if before else 0)
@@ -105,7 +105,7 @@ def archive_revision(store: StateStore, job: JobRecord, index: int) -> None:
 
     The newest stable revision never drops out.
     """
-    kept = list(_all_revisions(store, job))
+    kept = list(all_revisions(store, job))
     if len(kept) > REVISIONS_KEPT:
         pinned = kept[0].stable and not any(revision.stable for revision in kept[1:])
         dropped = kept.pop(1 if pinned else 0)

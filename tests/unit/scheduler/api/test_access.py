@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from cluster.auth import Access, Authorizer, Caller, Scope
 from cluster.errors import Forbidden, TooManyRequests, Unauthorized
 from scheduler.api import tokens
-from scheduler.api.access import HIDDEN, check_existing_job, hide_others
+from scheduler.api.access import HIDDEN, admitted_job, check_existing_job, hide_others
 from scheduler.api.tokens import CreateTokenRequest, StoredTokens, TokenHandlers
 from scheduler.model.commands import ApiToken, CreateApiToken, RevokeApiToken
 from scheduler.replication.proposals import Applied
@@ -107,6 +107,18 @@ def test_a_job_stays_privileged_while_an_earlier_version_runs() -> None:
     world.submit(spec)
     with pytest.raises(Forbidden, match="host-network"):
         check_existing_job(Caller(scope=Scope.SUBMIT), world.state.store, "default/web")
+
+
+def test_an_automatic_rollback_cannot_bring_back_a_privileged_revision() -> None:
+    world, plain, caller = World("a1"), job(replicas=1), Caller(scope=Scope.SUBMIT)
+    world.submit(replace(plain, workload=replace(plain.workload, network="host")))
+    world.schedule()
+    world.runs("default/web.0")
+    world.submit(job(replicas=1, kind="batch"))
+    world.ends("default/web.0")
+    admitted_job(caller, world.state.store, plain)
+    with pytest.raises(Forbidden, match="host-network"):
+        admitted_job(caller, world.state.store, replace(plain, update=replace(plain.update, auto_rollback=True)))
 
 
 def test_explanations_do_not_name_jobs_of_other_namespaces() -> None:
