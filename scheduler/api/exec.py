@@ -30,6 +30,8 @@ class ExecHandler:
         allocation, session = job_id(call.path["namespace"], call.path["name"]), call.path["session"]
         if (match := _SESSION.fullmatch(session)) is None:
             raise BadRequest("the session ID is malformed", hint="use EPOCH-ID, where ID is 32 random hex digits")
+        if isinstance(call.body, ExecStart):
+            call.admission.target = call.body.argv[0].partition(" ")[0]  # arguments may hold secrets
         request = ExecRequest(0, allocation, int(match[1]), session, call.body)
         reply = await self._services.agents.request(await self._node_of(request), request)
         assert isinstance(reply, ExecReply), "a session matches the type of each reply"
@@ -50,7 +52,7 @@ class ExecHandler:
             await self._services.read_barrier(ReadQuery())
         if (row := state.store.find(allocation, request.epoch)) == NONE:
             raise AllocationNotFound(f"{allocation} has no attempt of that epoch", hint="see `skerry job show`")
-        # The permissions that a stopping attempt uses are no longer required of callers.
+        # The revision of a stopping attempt may be gone, so the permissions that it uses may be unknown.
         if isinstance(request.action, ExecStart) and state.store.attempts.stop_index[row]:
             raise ExecFailed(f"{allocation} is being stopped", hint="retry once its replacement is running")
         return state.store.nodes.names[state.store.attempts.node[row]]

@@ -137,7 +137,8 @@ SCHEDULER_STATUSES: dict[str, int] = {
 
 _REJECTIONS = {
     "/v1/": "not-upgraded log-full disk-full",
-    "/v1/jobs": "version-conflict request-id-reused port-taken over-quota too-many-allocations no-free-address",
+    "/v1/jobs": "version-conflict request-id-reused port-taken over-quota too-many-allocations no-free-address "
+    "dependency-cycle bad-job-change",
     "/v1/services": "port-taken no-free-address too-many-services",
     "/v1/nodes": "bad-node-state bad-node-mark node-not-lost serial-reused answer-forgotten",
     "/v1/namespaces": "bad-quota too-many-namespaces",

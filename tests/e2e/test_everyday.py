@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import random
@@ -68,6 +69,29 @@ def test_exec_passes_binary_streams_and_the_exit_code(cluster: Cluster) -> None:
     files = [file for file in cluster.directory.rglob("*") if file.suffix in (".jsonl", ".log")]
     assert files
     assert not any(text in file.read_bytes() for file in files for text in (b"PRIVATE-INPUT", b"UFJJVkFURS1JTlBV"))
+
+
+def test_exec_and_followed_logs_are_audited_and_end_with_their_token(cluster: Cluster) -> None:
+    submit(cluster, {"name": "talker", "command": ["/bin/sh", "-c", "echo ready; sleep 600"]}, "--wait")
+    token = cluster.json(
+        "token", "create", "dev", "--scope=submit", "-n", "default", "--allow=exec", "--allow=host-network"
+    )
+    environment = cluster.environment | {"SKERRY_TOKEN": token["token"]}
+    commands = (["exec", "talker", "--", "sh", "-c", "echo ready; sleep 600 # PRIVATE"], ["logs", "-f", "talker"])
+    with contextlib.ExitStack() as stack:
+        clients = []
+        for arguments in commands:
+            process = subprocess.Popen(
+                [*SKERRY, *arguments], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, env=environment
+            )
+            clients.append(stack.enter_context(process))
+            stack.callback(process.kill)
+        assert all(b"ready" in client.stdout.readline() for client in clients)
+        cluster.json("token", "revoke", token["id"])
+        assert [client.wait(15) for client in clients] == [5, 5]
+    audit = cluster.run("audit", "--caller=dev", "-o", "json").stdout
+    assert ("sh", "ok") in [(row.get("target"), row["result"]) for row in json.loads(audit)["records"]]
+    assert "PRIVATE" not in audit
 
 
 def test_exec_with_a_terminal(cluster: Cluster) -> None:

@@ -416,7 +416,7 @@ def rollback_spec(store: StateStore, job: JobRecord, version: int | None) -> Res
 
     The current update strategy is kept too, and so are the dependencies. The default skips restarts.
     """
-    revisions, now = _all_revisions(store, job), job.spec
+    revisions, now = all_revisions(store, job), job.spec
     for revision, following in reversed(list(pairwise(revisions))):
         if not following.restarted if version is None else revision.version <= version <= revision.last_version:
             spec = replace(revision.spec, priority=now.priority, depends_on=now.depends_on)

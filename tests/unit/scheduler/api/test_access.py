@@ -114,6 +114,7 @@ def test_an_automatic_rollback_cannot_bring_back_a_privileged_revision() -> None
     world.submit(replace(plain, workload=replace(plain.workload, network="host")))
     world.schedule()
     world.runs("default/web.0")
+    world.now_ms += 60_000  # long enough to be stable
     world.submit(job(replicas=1, kind="batch"))
     world.ends("default/web.0")
     admitted_job(caller, world.state.store, plain)
