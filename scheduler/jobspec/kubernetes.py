@@ -7,6 +7,7 @@ or is refused by name. An unknown field is refused, so a manifest never runs wit
 from __future__ import annotations
 
 import base64
+import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
@@ -16,14 +17,18 @@ import msgspec
 from scheduler.errors import JobFileError
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.catalog import ServiceSpec
+from scheduler.model.secrets import VARIABLE_REFERENCE
 from scheduler.model.task import DataKey, Name, ObjectName
-from scheduler.model.types import BACKOFF_LIMIT_MAX
+from scheduler.model.types import BACKOFF_LIMIT_MAX, PRIORITY_MAX
 
 T = TypeVar("T")
 Json = dict[str, Any]
 
 WORKLOAD_KINDS: Final = ("Pod", "Deployment", "StatefulSet", "DaemonSet", "Job", "CronJob")
-KINDS: Final = (*WORKLOAD_KINDS, "Service", "ConfigMap", "Secret", "PersistentVolumeClaim", "Namespace")
+KINDS: Final = (
+    *WORKLOAD_KINDS, "Service", "ConfigMap", "Secret", "PersistentVolumeClaim", "PersistentVolume",
+    "PodDisruptionBudget", "Namespace",
+)  # fmt: skip
 DEFAULT_GRACE_S: Final = 30
 REFUSALS_SHOWN: Final = 20
 
@@ -46,6 +51,7 @@ _DEFAULTS: Final[Json] = {
     "procMount": "Default",
     "seccompProfile": {"type": "RuntimeDefault"},
     "persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Retain", "whenScaled": "Retain"},
+    "persistentVolumeReclaimPolicy": "Retain",
     "partition": 0,
     "hostUsers": False,
     "os": {"name": "linux"},
@@ -86,6 +92,7 @@ _ADVICE: Final = {
     "paused": "use `strategy.canary` to hold a rollout",
     "suspend": "use `skerry stop`",
     "externalName": "use the external name directly",
+    "projected": "use one secret or configMap volume for each source",
 }
 _POD_FIELDS: Final = ("nodeSelector", "tolerations", "affinity", "topologySpreadConstraints", "imagePullSecrets")
 _CONTAINER_FIELDS: Final = ("image", "imagePullPolicy", "command", "args", "workingDir", "envFrom")
@@ -94,7 +101,13 @@ _PROBES: Final = ("startupProbe", "readinessProbe", "livenessProbe")
 _PROBE_TIMING: Final = (
     "initialDelaySeconds", "periodSeconds", "timeoutSeconds", "successThreshold", "failureThreshold",
 )  # fmt: skip
-_NODE_LABELS: Final = {"kubernetes.io/hostname": "skerry/node"}
+_NODE_LABELS: Final = {
+    "kubernetes.io/hostname": "skerry/node",
+    "beta.kubernetes.io/os": "kubernetes.io/os",
+    "beta.kubernetes.io/arch": "kubernetes.io/arch",
+}
+_PRIORITY_CLASSES: Final = {"system-node-critical": PRIORITY_MAX, "system-cluster-critical": PRIORITY_MAX - 1}
+"""The classes that every Kubernetes cluster has."""
 _TYPE_NAMES: Final = {dict: "a mapping", list: "a list", str: "a string", int: "an integer", bool: "true or false"}
 
 
@@ -181,6 +194,19 @@ class _Fields:
             child.finish()
 
 
+@dataclass(slots=True)
+class _Links:
+    """The specs of manifests that affect other manifests. They are translated once all documents are read."""
+
+    roots: list[_Fields] = field(default_factory=list)
+    budgets: list[tuple[str, _Fields]] = field(default_factory=list)
+    """(namespace, spec)."""
+    claims: list[tuple[str, str, _Fields]] = field(default_factory=list)
+    """(namespace, name, spec)."""
+    volumes: list[tuple[str, _Fields]] = field(default_factory=list)
+    """(name, spec)."""
+
+
 def convert(documents: Iterable[Json]) -> Bundle:
     """Translate Kubernetes manifests. Documents without ``apiVersion`` are Skerry jobs, and are only validated.
 
@@ -190,12 +216,19 @@ def convert(documents: Iterable[Json]) -> Bundle:
     """
     bundle = Bundle()
     owners: list[str] = []
+    links = _Links()
     for document in _flatten(documents):
         if "apiVersion" not in document or "command" in document:
             bundle.jobs.append(document)
             owners.append("")
         else:
-            owners += _convert_manifest(document, bundle)
+            owners += _convert_manifest(document, bundle, links)
+    converted = [job for job, owner in zip(bundle.jobs, owners, strict=True) if owner]
+    _bind_volumes(links, converted)
+    for namespace, budget in links.budgets:
+        _apply_budget(budget, namespace, converted)
+    for root in links.roots:
+        root.finish()
     if refusals := bundle.refusals:
         more = [f"and {len(refusals) - REFUSALS_SHOWN} more"] if len(refusals) > REFUSALS_SHOWN else []
         raise JobFileError(
@@ -254,7 +287,7 @@ def _check_unique(bundle: Bundle) -> None:
         seen.add(key)
 
 
-def _convert_manifest(document: Json, bundle: Bundle) -> list[str]:
+def _convert_manifest(document: Json, bundle: Bundle, links: _Links) -> list[str]:
     """Add one manifest to `bundle`. Return its ``Kind/name`` in a list if it became a job."""
     kind, metadata = str(document.get("kind"))[:63], document.get("metadata")
     owner = f"{kind}/{str(metadata.get('name'))[:63]}" if isinstance(metadata, dict) else kind
@@ -278,10 +311,14 @@ def _convert_manifest(document: Json, bundle: Bundle) -> list[str]:
     elif kind == "Service":
         bundle.resources.append(Resource(kind, namespace, name, _service(root.child("spec")), document))
     elif kind == "PersistentVolumeClaim":
-        _claim(root.child("spec"))  # the local volume is created when a job first uses it
+        links.claims.append((namespace, name, root.child("spec")))
+    elif kind == "PersistentVolume":
+        links.volumes.append((name, root.child("spec")))
+    elif kind == "PodDisruptionBudget":
+        links.budgets.append((namespace, root.child("spec")))
     elif kind != "Namespace":  # namespaces need no creation
         bundle.resources.append(Resource(kind, namespace, name, _data(root, secret=kind == "Secret"), document))
-    root.finish()
+    links.roots.append(root)
     return [owner] if kind in WORKLOAD_KINDS else []
 
 
@@ -330,8 +367,9 @@ def _batch(spec: _Fields, job: Json) -> None:
     completions = spec.get("completions", int, parallelism)
     if completions > parallelism:
         spec.refuse("completions", "more completions than parallelism are not supported; all copies run at once")
-    job |= {"kind": "batch", "replicas": completions} | spec.take("backoffLimit", "activeDeadlineSeconds")
-    if "activeDeadlineSeconds" in job:
+    job |= {"kind": "batch", "replicas": completions} | spec.take("backoffLimit")
+    if deadline_s := spec.get("activeDeadlineSeconds", int, 0):
+        job["activeDeadlineSeconds"] = deadline_s
         spec.warn("activeDeadlineSeconds", "applies to each attempt, not to the whole job")
 
 
@@ -367,7 +405,7 @@ def _strategy(kind: str, spec: _Fields, job: Json) -> None:
     elif any("local" in volume for volume in job.get("volumes", ())):
         job["strategy"] = {"type": "Recreate"}
         pace.take("maxUnavailable", "maxSurge")
-        strategy.warn("type", "becomes Recreate, because two copies cannot share a local volume")
+        strategy.warn("type", "becomes Recreate, because two copies cannot share a claim")
     else:
         defaults = {"maxUnavailable": "25%", "maxSurge": "25%"}
         job["strategy"] = {"rollingUpdate": defaults | pace.take("maxUnavailable", "maxSurge")}
@@ -387,7 +425,14 @@ def _pod(pod: _Fields, job: Json) -> None:
     if volumes := [_volume(volume) for volume in pod.children("volumes")]:
         job["volumes"] = volumes
     job["terminationGracePeriodSeconds"] = pod.get("terminationGracePeriodSeconds", int, DEFAULT_GRACE_S)
-    job |= pod.take("activeDeadlineSeconds", "priority", "preemptionPolicy")
+    if deadline_s := pod.get("activeDeadlineSeconds", int, 0):  # a Job may have a deadline too
+        job["activeDeadlineSeconds"] = min(deadline_s, job.get("activeDeadlineSeconds", deadline_s))
+    if str(pod.value.get("priorityClassName")) in _PRIORITY_CLASSES:
+        pod.take("priority")  # the class's value, in the output of `kubectl get`
+        job["priority"] = _PRIORITY_CLASSES[pod.get("priorityClassName", str, "")]
+    else:
+        job |= pod.take("priority")
+    job |= pod.take("preemptionPolicy")
     job |= _rename_node_labels({key: value for key, value in pod.take(*_POD_FIELDS).items() if value})
     if node := pod.get("nodeName", str, ""):
         job["nodeSelector"] = _rename_node_labels(pod.get("nodeSelector", dict, {})) | {"skerry/node": node}
@@ -412,9 +457,31 @@ def _container(container: _Fields, pod_context: Json) -> Json:
         container.refuse("image", "is missing")
     own = container.child("securityContext").take(*_USER_FIELDS, "readOnlyRootFilesystem", "capabilities")
     mounts = [mount.take("name", "mountPath", "subPath", "readOnly") for mount in container.children("volumeMounts")]
-    env = {variable.get("name", str, ""): _variable(variable) for variable in container.children("env")}
-    optional = {"env": env, "securityContext": pod_context | own, "volumeMounts": mounts}
+    optional = {"env": _environment(container), "securityContext": pod_context | own, "volumeMounts": mounts}
     return container.take(*_CONTAINER_FIELDS) | {key: value for key, value in optional.items() if value}
+
+
+def _environment(container: _Fields) -> Json:
+    """Translate ``env``. In Kubernetes ``$(NAME)`` sees only earlier entries, but in a job file it sees all."""
+    entries = [(variable.get("name", str, ""), variable) for variable in container.children("env")]
+    last = {name: position for position, (name, _) in enumerate(entries)}
+    env: Json = {}
+    for position, (name, variable) in enumerate(entries):
+
+        def keep_meaning(match: re.Match[str], position: int = position, variable: _Fields = variable) -> str:
+            escaped, other = match.groups()
+            if escaped or last.get(other, -1) < position:
+                return match[0]
+            if other in env or (last[other] > position and container.value.get("envFrom")):
+                variable.refuse("value", f"$({other[:60]}) is redefined here or later; give each value its own name")
+            elif last[other] > position:
+                variable.warn("value", f"$({other[:60]}) is not expanded, because it is defined later")
+                return f"${match[0]}"
+            return match[0]
+
+        value = _variable(variable)
+        env[name] = VARIABLE_REFERENCE.sub(keep_meaning, value) if isinstance(value, str) else value
+    return env
 
 
 def _variable(variable: _Fields) -> str | Json:
@@ -455,9 +522,83 @@ def _volume(volume: _Fields) -> Json:
     translated = volume.take("name", "emptyDir", "hostPath", "configMap", "secret")
     if (claim := volume.child("persistentVolumeClaim")).value:
         translated["local"] = {"name": claim.get("claimName", str, "")}
+    match volume.value.get("projected"):
+        case {"sources": [{"secret": _} | {"configMap": _}]}:
+            translated |= _projection(volume.child("projected"))
     if volume.value.keys() <= {"name", "emptyDir"}:  # the default source
         translated.setdefault("emptyDir", {})
     return translated
+
+
+def _projection(projected: _Fields) -> Json:
+    """Translate a projected volume whose only source is a secret or a config map."""
+    (source,) = projected.children("sources")
+    kind, name_key = ("secret", "secretName") if "secret" in source.value else ("configMap", "name")
+    files = source.child(kind)
+    return {
+        kind: {name_key: files.get("name", str, "")} | files.take("items", "optional") | projected.take("defaultMode")
+    }
+
+
+def _bind_volumes(links: _Links, jobs: list[Json]) -> None:
+    """Replace claims on hostPath PersistentVolumes by the path. Every other claim stays a local volume."""
+    unbound = list(links.claims)
+    for name, spec in links.volumes:
+        spec.take("capacity", "accessModes", "storageClassName")  # they only serve to match claims
+        path = spec.take("hostPath")
+        claims = [claim for claim in unbound if claim[2].value.get("volumeName") == name]
+        rivals = [each for _, each in links.volumes if _same_class(each, spec)]
+        if not claims and len(rivals) == 1:
+            claims = [
+                claim for claim in unbound if _same_class(claim[2], spec) and not claim[2].value.get("volumeName")
+            ]
+        if not path:
+            spec.refuse("hostPath", "is missing; no other kind of PersistentVolume is supported")
+            continue
+        if len(claims) != 1:
+            spec.refuse("hostPath", "cannot tell which claim uses it; pass one claim with this volumeName")
+            continue
+        unbound.remove(claims[0])
+        namespace, claim_name, claim = claims[0]
+        claim.take("volumeName", "storageClassName", "accessModes", "resources")
+        volumes = [each for job in _select(jobs, namespace, {}) for each in job.get("volumes", ())]
+        users = [volume for volume in volumes if volume.get("local") == {"name": claim_name}]
+        for volume in users:
+            del volume["local"]
+            volume |= path
+        if users:
+            spec.warn("hostPath", f"replaces the claim {claim_name[:63]} only in workloads that are passed with it")
+        else:
+            spec.refuse("hostPath", "no workload uses it; pass the workload's manifest to the same command")
+    for _, _, claim in unbound:
+        _claim(claim)  # the local volume is created when a job first uses it
+
+
+def _same_class(one: _Fields, other: _Fields) -> bool:
+    """Compare explicit storage classes. A claim without one gets the cluster's default, which is unknown."""
+    storage_class = one.value.get("storageClassName")
+    return storage_class is not None and storage_class == other.value.get("storageClassName")
+
+
+def _select(jobs: list[Json], namespace: str, selector: Json) -> list[Json]:
+    return [
+        job
+        for job in jobs
+        if job.get("namespace", "default") == namespace
+        and isinstance(labels := job.get("labels", {}), dict)
+        and selector.items() <= labels.items()
+    ]
+
+
+def _apply_budget(spec: _Fields, namespace: str, jobs: list[Json]) -> None:
+    budget = spec.take("minAvailable", "maxUnavailable")
+    selected = _select(jobs, namespace, spec.child("selector").get("matchLabels", dict, {}))
+    if spec.value.get("selector") is None or len(selected) != 1:
+        spec.refuse("selector", "must select exactly one of the workloads passed to the same command")
+    elif "disruptionBudget" in selected[0]:
+        spec.refuse("selector", "selects a workload that already has a budget")
+    else:
+        selected[0]["disruptionBudget"] = budget
 
 
 def _claim(spec: _Fields) -> None:
@@ -497,9 +638,7 @@ def _declare_target_ports(job: Json, resources: list[Resource]) -> bool:
     """Add the ports that a service targets. Kubernetes does not need them declared. Return whether any was added."""
     added = False
     for service in resources:
-        if service.kind != "Service" or service.namespace != job.get("namespace", "default"):
-            continue
-        if any(job.get("labels", {}).get(key) != value for key, value in service.body["selector"].items()):
+        if service.kind != "Service" or not _select([job], service.namespace, service.body["selector"]):
             continue
         for port in service.body["ports"]:
             target = port["targetPort"], port.get("protocol", "TCP")

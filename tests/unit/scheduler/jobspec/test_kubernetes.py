@@ -32,6 +32,16 @@ def other(kind: str, **fields: Any) -> dict[str, Any]:
     return {"apiVersion": "v1", "kind": kind, "metadata": {"name": "web"}, **fields}
 
 
+def variables(*entries: str, **container: Any) -> dict[str, Any]:
+    env = [dict(zip(("name", "value"), entry.split("="), strict=True)) for entry in entries]
+    return manifest("Pod", container={"env": env, **container})
+
+
+SECRET = {"secret": {"name": "db"}}
+BUDGET = other("PodDisruptionBudget", spec={"minAvailable": 2, "selector": {"matchLabels": {"app": "web"}}})
+HOST_VOLUME = other("PersistentVolume", spec={"storageClassName": "disk", "hostPath": {"path": "/srv/web"}})
+HOST_CLAIM = other("PersistentVolumeClaim", spec=CLAIM | {"storageClassName": "disk"})
+CLAIMANT = manifest("Deployment", pod={"volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "web"}}]})
 RICH = manifest(
     "StatefulSet",
     {"replicas": 3, "serviceName": "web", "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": CLAIM}]},
@@ -111,6 +121,16 @@ def test_stateful_set_keeps_its_meaning() -> None:
             manifest("Job", {"parallelism": 3, "backoffLimit": 2}, {"restartPolicy": "Never"}),
             {"kind": "batch", "replicas": 3, "backoffLimit": 2},
         ),
+        (manifest("Pod", {"priorityClassName": "system-node-critical"}), {"priority": 1_000_000_000}),
+        (
+            manifest("Pod", {"nodeSelector": {"beta.kubernetes.io/os": "linux"}}),
+            {"nodeSelector": {"kubernetes.io/os": "linux"}},
+        ),
+        (manifest("Job", {"activeDeadlineSeconds": 5}, {"activeDeadlineSeconds": 9}), {"activeDeadlineSeconds": 5}),
+        (
+            manifest("Pod", {"volumes": [{"name": "a", "projected": {"defaultMode": 0o400, "sources": [SECRET]}}]}),
+            {"volumes": [{"name": "a", "secret": {"secretName": "db", "defaultMode": 0o400}}]},
+        ),
         (manifest("CronJob", {"timeZone": "UTC"}), {"kind": "batch", "schedule": "*/5 * * * *", "timeZone": "UTC"}),
     ],
 )
@@ -137,6 +157,13 @@ def test_each_workload_kind_becomes_a_job(document: dict[str, Any], expected: di
         (manifest("Job", {"completions": 5}), "spec.completions"),
         (manifest("CronJob", {"concurrencyPolicy": "Allow"}), "concurrencyPolicy"),
         (manifest("StatefulSet", {"updateStrategy": {"rollingUpdate": {"partition": 2}}}), "partition"),
+        (manifest("Pod", {"priorityClassName": "gold"}), "priorityClassName"),
+        (manifest("Pod", {"volumes": [{"name": "a", "projected": {"sources": [SECRET, SECRET]}}]}), "projected"),
+        (variables("A=1", "B=$(A)", "A=2"), "env[1].value"),
+        (variables("A=1", "A=$(A)2"), "env[1].value"),
+        (variables("B=$(A)", "A=2", envFrom=[{"secretRef": {"name": "db"}}]), "env[0].value"),
+        (other("PersistentVolume", spec={"nfs": {"path": "/"}}), "spec.nfs"),
+        (BUDGET, "spec.selector"),
         (other("Ingress"), "kind"),
         (other("ConfigMap", data={"../a": "b"}), "keys[0]"),
         (other("Service", spec={"selector": {"a": "b"}, "ports": [{"port": 0}]}), "ports[0].port"),
@@ -156,6 +183,29 @@ def test_harmless_field_warns_and_default_value_does_not() -> None:
     pod = {"dnsPolicy": "ClusterFirst", "hostPID": False, "serviceAccountName": "web"}
     (warning,) = convert([manifest("Deployment", pod=pod) | {"status": {"replicas": 1}}]).warnings
     assert "spec.template.spec.serviceAccountName: ignored" in warning
+
+
+def test_variable_sees_only_earlier_variables() -> None:
+    (job,) = convert([variables("A=$(B) $$(B) $(OTHER)", "B=$(A)")]).jobs
+    assert job["env"] == {"A": "$$(B) $$(B) $(OTHER)", "B": "$(A)"}
+
+
+def test_disruption_budget_needs_exactly_one_workload() -> None:
+    assert convert([BUDGET, manifest("Deployment")]).jobs[0]["disruptionBudget"] == {"minAvailable": 2}
+    with pytest.raises(JobFileError, match="exactly one"):
+        convert([BUDGET, manifest("Deployment"), manifest("Deployment") | {"metadata": {"name": "second"}}])
+    with pytest.raises(JobFileError, match="already has a budget"):
+        convert([BUDGET, BUDGET, manifest("Deployment")])
+
+
+def test_claim_on_host_path_volume_becomes_the_path() -> None:
+    for claim in (HOST_CLAIM, other("PersistentVolumeClaim", spec={"volumeName": "web"})):
+        (job,) = convert([CLAIMANT, claim, HOST_VOLUME]).jobs
+        assert job["volumes"] == [{"name": "d", "hostPath": {"path": "/srv/web"}}]
+    with pytest.raises(JobFileError, match="which claim"):
+        convert([CLAIMANT, other("PersistentVolumeClaim", spec=CLAIM), HOST_VOLUME])
+    with pytest.raises(JobFileError, match="no workload uses it"):
+        convert([HOST_CLAIM, HOST_VOLUME])
 
 
 def test_secret_is_decoded_and_never_quoted() -> None:
@@ -187,7 +237,12 @@ def mutations(value: Any) -> Iterator[Any]:
 
 def test_malformed_manifest_raises_only_job_file_errors() -> None:
     rejected = 0
-    for documents in mutations([RICH, manifest("CronJob"), *parse_documents(EXAMPLE.read_text())]):
+    projected = manifest("Pod", {"volumes": [{"name": "a", "projected": {"sources": [SECRET]}}]})
+    for documents in (
+        *mutations([RICH, manifest("CronJob"), *parse_documents(EXAMPLE.read_text())]),
+        *mutations([CLAIMANT, HOST_CLAIM, HOST_VOLUME, BUDGET]),
+        *mutations([projected]),
+    ):
         try:
             convert(
                 parse_documents(json.dumps({"apiVersion": "v1", "kind": "List", "items": documents}), format="json")
