@@ -10,19 +10,17 @@ import base64
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from scheduler.errors import JobFileError
+from scheduler.jobspec.manifest import NO_API, Bundle, Fields, Json, Resource
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.catalog import ServiceSpec
 from scheduler.model.secrets import VARIABLE_REFERENCE
 from scheduler.model.task import DataKey, Name, ObjectName
 from scheduler.model.types import BACKOFF_LIMIT_MAX, PRIORITY_MAX
-
-T = TypeVar("T")
-Json = dict[str, Any]
 
 WORKLOAD_KINDS: Final = ("Pod", "Deployment", "StatefulSet", "DaemonSet", "Job", "CronJob")
 KINDS: Final = (
@@ -32,68 +30,6 @@ KINDS: Final = (
 DEFAULT_GRACE_S: Final = 30
 REFUSALS_SHOWN: Final = 20
 
-_BOOKKEEPING: Final = ("status", "creationTimestamp", "resourceVersion", "uid", "generation", "managedFields")
-"""Written by the API server, so present in the output of ``kubectl get``."""
-_DEFAULTS: Final[Json] = {
-    "dnsPolicy": "ClusterFirst",
-    "schedulerName": "default-scheduler",
-    "terminationMessagePath": "/dev/termination-log",
-    "terminationMessagePolicy": "File",
-    "completionMode": "NonIndexed",
-    "podManagementPolicy": "Parallel",
-    "sessionAffinity": "None",
-    "internalTrafficPolicy": "Cluster",
-    "externalTrafficPolicy": "Cluster",
-    "ipFamilyPolicy": "SingleStack",
-    "ipFamilies": ["IPv4"],
-    "volumeMode": "Filesystem",
-    "mountPropagation": "None",
-    "procMount": "Default",
-    "seccompProfile": {"type": "RuntimeDefault"},
-    "persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Retain", "whenScaled": "Retain"},
-    "persistentVolumeReclaimPolicy": "Retain",
-    "partition": 0,
-    "hostUsers": False,
-    "os": {"name": "linux"},
-}
-"""Values that describe what Skerry does anyway. So do null, false and empty values."""
-_NO_API: Final = "there is no Kubernetes API to authenticate to"
-_HARMLESS: Final = {
-    "annotations": "Skerry has no annotations",
-    "finalizers": "Skerry has no finalizers",
-    "serviceAccount": _NO_API,
-    "serviceAccountName": _NO_API,
-    "automountServiceAccountToken": _NO_API,
-    "enableServiceLinks": "services are found through DNS",
-    "revisionHistoryLimit": "Skerry keeps a fixed number of revisions",
-    "successfulJobsHistoryLimit": "runs do not create separate jobs",
-    "failedJobsHistoryLimit": "runs do not create separate jobs",
-    "ttlSecondsAfterFinished": "finished jobs are garbage-collected on the cluster's schedule",
-    "startingDeadlineSeconds": "a missed run is started once, as soon as possible",
-    "terminationMessagePath": "use `skerry logs`",
-    "terminationMessagePolicy": "use `skerry logs`",
-    "stdin": "use `skerry exec`",
-    "stdinOnce": "use `skerry exec`",
-    "tty": "use `skerry exec`",
-    "storageClassName": "every claim becomes a local volume",
-    "fsGroupChangePolicy": "it only affects the speed of mounting",
-    "appProtocol": "traffic is balanced per connection",
-    "clusterIPs": "Skerry assigns virtual IPs",
-    "immutable": "running workloads keep their values anyway",
-    "resizePolicy": "changing resources starts a rollout",
-}
-_ADVICE: Final = {
-    "priorityClassName": "Skerry has no priority classes; convert the file and set `priority`",
-    "privileged": "workloads never get privileges on the node",
-    "allowPrivilegeEscalation": "workloads run with no_new_privs",
-    "postStart": "use an init container or the command",
-    "grpc": "use tcpSocket or exec",
-    "podManagementPolicy": "allocations start in parallel",
-    "paused": "use `strategy.canary` to hold a rollout",
-    "suspend": "use `skerry stop`",
-    "externalName": "use the external name directly",
-    "projected": "use one secret or configMap volume for each source",
-}
 _POD_FIELDS: Final = ("nodeSelector", "tolerations", "affinity", "topologySpreadConstraints", "imagePullSecrets")
 _CONTAINER_FIELDS: Final = ("image", "imagePullPolicy", "command", "args", "workingDir", "envFrom")
 _USER_FIELDS: Final = ("runAsUser", "runAsGroup", "runAsNonRoot")
@@ -108,31 +44,6 @@ _NODE_LABELS: Final = {
 }
 _PRIORITY_CLASSES: Final = {"system-node-critical": PRIORITY_MAX, "system-cluster-critical": PRIORITY_MAX - 1}
 """The classes that every Kubernetes cluster has."""
-_TYPE_NAMES: Final = {dict: "a mapping", list: "a list", str: "a string", int: "an integer", bool: "true or false"}
-
-
-@dataclass(frozen=True, slots=True)
-class Resource:
-    """A Service, Secret or ConfigMap."""
-
-    kind: str
-    namespace: str
-    name: str
-    body: Json
-    """The spec of a service, or bytes by key."""
-    manifest: Json
-    """The document that it came from."""
-
-
-@dataclass(slots=True)
-class Bundle:
-    """What a set of documents asks for."""
-
-    jobs: list[Json] = field(default_factory=list)
-    """Valid job files."""
-    resources: list[Resource] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
-    refusals: list[str] = field(default_factory=list)
 
 
 class _DataNames(msgspec.Struct, frozen=True):
@@ -141,69 +52,16 @@ class _DataNames(msgspec.Struct, frozen=True):
     keys: list[DataKey]
 
 
-class _Fields:
-    """A mapping in a manifest. It remembers which keys were read, so that `finish` can report the others."""
-
-    def __init__(self, value: Json, owner: str, path: str, bundle: Bundle) -> None:
-        self.value, self.owner, self._path, self._bundle = value, owner, path, bundle
-        self._unread = dict(value)
-        self._children: list[_Fields] = []
-
-    def get(self, key: str, kind: type[T], default: T) -> T:
-        self._unread.pop(key, None)
-        value = self.value.get(key)
-        if value is not None and not isinstance(value, kind):
-            self.refuse(key, f"expected {_TYPE_NAMES[kind]}")
-        return value if isinstance(value, kind) else default
-
-    def take(self, *keys: str) -> Json:
-        """Return those of `keys` that are set, unchanged. Job validation checks their contents."""
-        return {key: value for key in keys if (value := self.get(key, object, None)) is not None}
-
-    def child(self, key: str) -> _Fields:
-        return self._adopt(self.get(key, dict, {}), key)
-
-    def children(self, key: str) -> Iterator[_Fields]:
-        for position, item in enumerate(self.get(key, list, [])):
-            if isinstance(item, dict):
-                yield self._adopt(item, f"{key}[{position}]")
-            else:
-                self.refuse(f"{key}[{position}]", "expected a mapping")
-
-    def _adopt(self, value: Json, key: str) -> _Fields:
-        self._children.append(_Fields(value, self.owner, f"{self._path}{key}.", self._bundle))
-        return self._children[-1]
-
-    def warn(self, key: str, text: str) -> None:
-        self._unread.pop(key, None)
-        self._bundle.warnings.append(f"{self.owner}: {self._path}{key[:80]}: {text}")
-
-    def refuse(self, key: str, text: str) -> None:
-        self._unread.pop(key, None)
-        self._bundle.refusals.append(f"{self.owner}: {self._path}{key[:80]}: {text}")
-
-    def finish(self) -> None:
-        for key, value in list(self._unread.items()):
-            if key in _BOOKKEEPING or value is None or value is False or value in ("", [], {}, _DEFAULTS.get(key)):
-                continue
-            if key in _HARMLESS:
-                self.warn(key, f"ignored; {_HARMLESS[key]}")
-            else:
-                self.refuse(key, f"not supported; {_ADVICE[key]}" if key in _ADVICE else "not supported")
-        for child in self._children:
-            child.finish()
-
-
 @dataclass(slots=True)
 class _Links:
     """The specs of manifests that affect other manifests. They are translated once all documents are read."""
 
-    roots: list[_Fields] = field(default_factory=list)
-    budgets: list[tuple[str, _Fields]] = field(default_factory=list)
+    roots: list[Fields] = field(default_factory=list)
+    budgets: list[tuple[str, Fields]] = field(default_factory=list)
     """(namespace, spec)."""
-    claims: list[tuple[str, str, _Fields]] = field(default_factory=list)
+    claims: list[tuple[str, str, Fields]] = field(default_factory=list)
     """(namespace, name, spec)."""
-    volumes: list[tuple[str, _Fields]] = field(default_factory=list)
+    volumes: list[tuple[str, Fields]] = field(default_factory=list)
     """(name, spec)."""
 
 
@@ -291,10 +149,10 @@ def _convert_manifest(document: Json, bundle: Bundle, links: _Links) -> list[str
     """Add one manifest to `bundle`. Return its ``Kind/name`` in a list if it became a job."""
     kind, metadata = str(document.get("kind"))[:63], document.get("metadata")
     owner = f"{kind}/{str(metadata.get('name'))[:63]}" if isinstance(metadata, dict) else kind
-    root = _Fields(document, owner, "", bundle)
+    root = Fields(document, owner, "", bundle)
     root.take("apiVersion", "kind")
     if kind == "ServiceAccount":
-        root.warn("kind", f"ignored; {_NO_API}")
+        root.warn("kind", f"ignored; {NO_API}")
         return []
     if kind not in KINDS:
         root.refuse("kind", f"not supported; Skerry reads {', '.join(KINDS)}")
@@ -322,7 +180,7 @@ def _convert_manifest(document: Json, bundle: Bundle, links: _Links) -> list[str
     return [owner] if kind in WORKLOAD_KINDS else []
 
 
-def _workload(kind: str, spec: _Fields, job: Json, labels: Json) -> None:
+def _workload(kind: str, spec: Fields, job: Json, labels: Json) -> None:
     if kind == "Pod":
         policy = spec.get("restartPolicy", str, "Always")
         if policy != "Always":
@@ -362,7 +220,7 @@ def _workload(kind: str, spec: _Fields, job: Json, labels: Json) -> None:
         _strategy(kind, spec, job)
 
 
-def _batch(spec: _Fields, job: Json) -> None:
+def _batch(spec: Fields, job: Json) -> None:
     parallelism = spec.get("parallelism", int, 1)
     completions = spec.get("completions", int, parallelism)
     if completions > parallelism:
@@ -373,7 +231,7 @@ def _batch(spec: _Fields, job: Json) -> None:
         spec.warn("activeDeadlineSeconds", "applies to each attempt, not to the whole job")
 
 
-def _stateful(spec: _Fields, job: Json) -> None:
+def _stateful(spec: Fields, job: Json) -> None:
     job["on_disconnect"] = "keep"
     spec.take("serviceName")  # every service that selects the job gives its allocations names
     if spec.value.get("podManagementPolicy", "OrderedReady") == "OrderedReady":
@@ -390,7 +248,7 @@ def _stateful(spec: _Fields, job: Json) -> None:
         job["volumes"] = [*others, {"name": name, "local": {"name": f"{name}-{job['name']}", "per_allocation": True}}]
 
 
-def _strategy(kind: str, spec: _Fields, job: Json) -> None:
+def _strategy(kind: str, spec: Fields, job: Json) -> None:
     job |= spec.take("minReadySeconds", "progressDeadlineSeconds")
     strategy = spec.child("strategy" if kind == "Deployment" else "updateStrategy")
     chosen = strategy.get("type", str, "RollingUpdate")
@@ -411,7 +269,7 @@ def _strategy(kind: str, spec: _Fields, job: Json) -> None:
         job["strategy"] = {"rollingUpdate": defaults | pace.take("maxUnavailable", "maxSurge")}
 
 
-def _pod(pod: _Fields, job: Json) -> None:
+def _pod(pod: Fields, job: Json) -> None:
     context = pod.child("securityContext").take(*_USER_FIELDS, "fsGroup")
     containers = list(pod.children("containers"))
     if len(containers) != 1:
@@ -450,7 +308,7 @@ def _rename_node_labels(value: Any) -> Any:
     return _NODE_LABELS.get(value, value) if isinstance(value, str) else value
 
 
-def _container(container: _Fields, pod_context: Json) -> Json:
+def _container(container: Fields, pod_context: Json) -> Json:
     """Translate the fields that init containers also have."""
     container.take("name")
     if not container.value.get("image"):
@@ -461,14 +319,14 @@ def _container(container: _Fields, pod_context: Json) -> Json:
     return container.take(*_CONTAINER_FIELDS) | {key: value for key, value in optional.items() if value}
 
 
-def _environment(container: _Fields) -> Json:
+def _environment(container: Fields) -> Json:
     """Translate ``env``. In Kubernetes ``$(NAME)`` sees only earlier entries, but in a job file it sees all."""
     entries = [(variable.get("name", str, ""), variable) for variable in container.children("env")]
     last = {name: position for position, (name, _) in enumerate(entries)}
     env: Json = {}
     for position, (name, variable) in enumerate(entries):
 
-        def keep_meaning(match: re.Match[str], position: int = position, variable: _Fields = variable) -> str:
+        def keep_meaning(match: re.Match[str], position: int = position, variable: Fields = variable) -> str:
             escaped, other = match.groups()
             if escaped or last.get(other, -1) < position:
                 return match[0]
@@ -484,7 +342,7 @@ def _environment(container: _Fields) -> Json:
     return env
 
 
-def _variable(variable: _Fields) -> str | Json:
+def _variable(variable: Fields) -> str | Json:
     source = variable.child("valueFrom")
     if not source.value:
         return variable.get("value", str, "")
@@ -494,7 +352,7 @@ def _variable(variable: _Fields) -> str | Json:
     return source.take("secretKeyRef", "configMapKeyRef") | downward
 
 
-def _main_container(container: _Fields) -> Json:
+def _main_container(container: Fields) -> Json:
     fields: Json = {
         "ports": [port.take("name", "containerPort", "hostPort", "protocol") for port in container.children("ports")],
         "resources": _resources(container.child("resources")),
@@ -509,8 +367,10 @@ def _main_container(container: _Fields) -> Json:
     return {key: value for key, value in fields.items() if value}
 
 
-def _resources(resources: _Fields) -> Json:
+def _resources(resources: Fields) -> Json:
     requests, limits = dict(resources.get("requests", dict, {})), dict(resources.get("limits", dict, {}))
+    if "ephemeral-storage" in requests and "ephemeral-storage" not in limits:
+        resources.warn("requests", "ephemeral-storage is also the limit; set a higher one under limits")
     for name in [name for name in limits if "/" in name]:  # devices are requested, and never overcommitted
         requests[name] = limits.pop(name)
     if "nvidia.com/gpu" in requests:
@@ -518,7 +378,7 @@ def _resources(resources: _Fields) -> Json:
     return {key: value for key, value in (("requests", requests), ("limits", limits)) if value}
 
 
-def _volume(volume: _Fields) -> Json:
+def _volume(volume: Fields) -> Json:
     translated = volume.take("name", "emptyDir", "hostPath", "configMap", "secret")
     if (claim := volume.child("persistentVolumeClaim")).value:
         translated["local"] = {"name": claim.get("claimName", str, "")}
@@ -527,10 +387,11 @@ def _volume(volume: _Fields) -> Json:
             translated |= _projection(volume.child("projected"))
     if volume.value.keys() <= {"name", "emptyDir"}:  # the default source
         translated.setdefault("emptyDir", {})
+        volume.warn("emptyDir", "is emptied whenever the container restarts")
     return translated
 
 
-def _projection(projected: _Fields) -> Json:
+def _projection(projected: Fields) -> Json:
     """Translate a projected volume whose only source is a secret or a config map."""
     (source,) = projected.children("sources")
     kind, name_key = ("secret", "secretName") if "secret" in source.value else ("configMap", "name")
@@ -574,7 +435,7 @@ def _bind_volumes(links: _Links, jobs: list[Json]) -> None:
         _claim(claim)  # the local volume is created when a job first uses it
 
 
-def _same_class(one: _Fields, other: _Fields) -> bool:
+def _same_class(one: Fields, other: Fields) -> bool:
     """Compare explicit storage classes. A claim without one gets the cluster's default, which is unknown."""
     storage_class = one.value.get("storageClassName")
     return storage_class is not None and storage_class == other.value.get("storageClassName")
@@ -590,7 +451,7 @@ def _select(jobs: list[Json], namespace: str, selector: Json) -> list[Json]:
     ]
 
 
-def _apply_budget(spec: _Fields, namespace: str, jobs: list[Json]) -> None:
+def _apply_budget(spec: Fields, namespace: str, jobs: list[Json]) -> None:
     budget = spec.take("minAvailable", "maxUnavailable")
     selected = _select(jobs, namespace, spec.child("selector").get("matchLabels", dict, {}))
     if spec.value.get("selector") is None or len(selected) != 1:
@@ -601,14 +462,14 @@ def _apply_budget(spec: _Fields, namespace: str, jobs: list[Json]) -> None:
         selected[0]["disruptionBudget"] = budget
 
 
-def _claim(spec: _Fields) -> None:
+def _claim(spec: Fields) -> None:
     if any(mode not in ("ReadWriteOnce", "ReadWriteOncePod") for mode in spec.get("accessModes", list, [])):
         spec.refuse("accessModes", "a local volume is on one node; use ReadWriteOnce")
     if spec.take("resources"):
         spec.warn("resources", "ignored; local volumes share their node's disk and have no size limit")
 
 
-def _service(spec: _Fields) -> Json:
+def _service(spec: Fields) -> Json:
     kind = spec.get("type", str, "ClusterIP")
     if kind not in ("ClusterIP", "NodePort", "LoadBalancer"):
         spec.refuse("type", f"{kind[:40]} is not supported")
@@ -649,7 +510,7 @@ def _declare_target_ports(job: Json, resources: list[Resource]) -> bool:
     return added
 
 
-def _data(root: _Fields, *, secret: bool) -> Json:
+def _data(root: Fields, *, secret: bool) -> Json:
     """Return the values of a Secret or ConfigMap as bytes. Errors never quote a value."""
     root.take("type")
     data = {}

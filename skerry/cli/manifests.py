@@ -11,7 +11,8 @@ import click
 import yaml
 
 from scheduler.errors import JobFileError
-from scheduler.jobspec.kubernetes import Bundle, Resource, convert
+from scheduler.jobspec.kubernetes import convert
+from scheduler.jobspec.manifest import Bundle, Resource
 from scheduler.jobspec.parse import parse_documents
 from scheduler.model.types import JOB_FILE_BYTES_MAX
 from skerry.cli.output import escape_controls, print_json, progress

@@ -185,6 +185,13 @@ def test_harmless_field_warns_and_default_value_does_not() -> None:
     assert "spec.template.spec.serviceAccountName: ignored" in warning
 
 
+def test_storage_that_behaves_differently_warns() -> None:
+    container = {"resources": {"requests": {"ephemeral-storage": "1Gi"}}}
+    limit, restart = convert([manifest("Pod", {"volumes": [{"name": "a"}]}, container=container)]).warnings
+    assert "also the limit" in limit
+    assert "volumes[0].emptyDir" in restart
+
+
 def test_variable_sees_only_earlier_variables() -> None:
     (job,) = convert([variables("A=$(B) $$(B) $(OTHER)", "B=$(A)")]).jobs
     assert job["env"] == {"A": "$$(B) $$(B) $(OTHER)", "B": "$(A)"}
