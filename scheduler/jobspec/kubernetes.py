@@ -30,6 +30,7 @@ KINDS: Final = (
 DEFAULT_GRACE_S: Final = 30
 REFUSALS_SHOWN: Final = 20
 
+_IGNORED_KINDS: Final = {"ServiceAccount": NO_API, "StorageClass": "claims become local volumes"}
 _POD_FIELDS: Final = ("nodeSelector", "tolerations", "affinity", "topologySpreadConstraints", "imagePullSecrets")
 _CONTAINER_FIELDS: Final = ("image", "imagePullPolicy", "command", "args", "workingDir", "envFrom")
 _USER_FIELDS: Final = ("runAsUser", "runAsGroup", "runAsNonRoot")
@@ -151,8 +152,8 @@ def _convert_manifest(document: Json, bundle: Bundle, links: _Links) -> list[str
     owner = f"{kind}/{str(metadata.get('name'))[:63]}" if isinstance(metadata, dict) else kind
     root = Fields(document, owner, "", bundle)
     root.take("apiVersion", "kind")
-    if kind == "ServiceAccount":
-        root.warn("kind", f"ignored; {NO_API}")
+    if kind in _IGNORED_KINDS:
+        root.warn("kind", f"ignored; {_IGNORED_KINDS[kind]}")
         return []
     if kind not in KINDS:
         root.refuse("kind", f"not supported; Skerry reads {', '.join(KINDS)}")

@@ -190,6 +190,7 @@ def test_storage_that_behaves_differently_warns() -> None:
     limit, restart = convert([manifest("Pod", {"volumes": [{"name": "a"}]}, container=container)]).warnings
     assert "also the limit" in limit
     assert "volumes[0].emptyDir" in restart
+    assert "ignored" in convert([other("StorageClass", provisioner="example.com/disk")]).warnings[0]
 
 
 def test_variable_sees_only_earlier_variables() -> None:
