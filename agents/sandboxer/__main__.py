@@ -14,6 +14,8 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from agents.sandboxer import adoption, events, isolation, journal, protocol
@@ -35,6 +37,7 @@ from agents.sandboxer.spec import OCI, PROCESS
 from agents.sandboxer.trace import Tracer, meta_fields
 
 REMOVE_S_MAX: Final = 10.0
+OCI_RETRY_S_MIN, OCI_RETRY_S_MAX = 1.0, 300.0
 READY: Final = b"ready"
 
 
@@ -104,9 +107,12 @@ class Sandboxer:
         syscalls.prctl(syscalls.PR_SET_CHILD_SUBREAPER, 1)
         recovery = adoption.recover(self._isolation.backend, contents.records, LINUX)
         _compact(journal_path, recovery, keep_corrupt=bool(contents.corrupt))
-        drivers, availability = self._probe_drivers(options.runc)
-        incarnation = os.urandom(8).hex()
         self._loop = Loop()
+        self._drivers: dict[str, Driver] = {}
+        self._availability = {PROCESS: ""}
+        """For every driver, "" or why it does not work on this node."""
+        self._probe_drivers(options.runc)
+        incarnation = os.urandom(8).hex()
         trace_path = _trace_path(options.trace_dir, options.node, incarnation[:8])
         self._journal = Journal(
             self._loop,
@@ -129,7 +135,7 @@ class Sandboxer:
             "isolation_why": self._isolation.reason,
             "bridge_error": self._isolation.bridge_error,
             "uid_base": self._isolation.uid_base,
-            "drivers": availability,
+            "drivers": self._availability,
         }
         self._network = Network(
             options.cluster,
@@ -149,7 +155,7 @@ class Sandboxer:
             tracer=self._tracer,
             network=self._network,
             kernel=LINUX,
-            drivers=drivers,
+            drivers=self._drivers,
             environment={"SKERRY_NODE": options.node, "SKERRY_CLUSTER": options.cluster},
             uid_base=self._isolation.uid_base,
             recovery=recovery,
@@ -158,19 +164,51 @@ class Sandboxer:
         self._tracer.emit("meta", **meta_fields(options.node, options.revision))
         self._status = 0
 
-    def _probe_drivers(self, runc: str) -> tuple[dict[str, Driver], dict[str, str]]:
-        """Return the drivers that work on this node, and for every driver "" or why it does not."""
+    def _probe_drivers(self, runc: str) -> None:
+        """Fill in `_drivers` and `_availability`. The first probe blocks, because the hello reports its result."""
         found = self._isolation
-        process = ProcessDriver(found.features)
+        process = self._drivers[PROCESS] = ProcessDriver(found.features)
         if not runc:
-            images, reason = None, "it is turned off"
+            self._set_oci(None, "it is turned off")
         elif os.geteuid() or found.level == isolation.DEGRADED:
-            images, reason = None, f"it needs full isolation; run the agent as root ({found.reason})"
+            self._set_oci(None, f"it needs full isolation; run the agent as root ({found.reason})")
         else:
-            images, reason = oci.probe(runc, process.shared, found.uid_base, self._directory)
-        if reason:
+            probe = partial(oci.probe, runc, process.shared, found.uid_base, self._directory)
+            probing = probe()
+            while not self._advance(probing):
+                time.sleep(oci.SMOKE_POLL_S)
+            self._retry_oci(probe, OCI_RETRY_S_MIN)
+
+    def _advance(self, probing: oci.Probing) -> bool:
+        """Resume a probe of the oci driver, and return whether it has ended."""
+        try:
+            next(probing)
+        except StopIteration as end:
+            self._set_oci(*end.value)
+            return True
+        return False
+
+    def _set_oci(self, driver: Driver | None, reason: str) -> None:
+        if driver is not None:
+            self._drivers[OCI] = driver
+        elif reason != self._availability.get(OCI):
             _log(f"the oci driver is unavailable: {reason}")
-        return {PROCESS: process, **({OCI: images} if images else {})}, {PROCESS: "", OCI: reason}
+        self._availability[OCI] = reason
+
+    def _retry_oci(self, probe: Callable[[], oci.Probing], delay_s: float) -> None:
+        """Repeat a failed probe with backoff, without blocking. The node may have been busy, or get runc later."""
+
+        def step(probing: oci.Probing) -> None:
+            if not self._advance(probing):
+                self._loop.call_later(oci.SMOKE_POLL_S, lambda: step(probing))
+            elif OCI in self._drivers:
+                _log("the oci driver is now available; disconnecting the agent, so that it gets a new hello")
+                self._server.close()
+            else:
+                self._retry_oci(probe, min(2 * delay_s, OCI_RETRY_S_MAX))
+
+        if OCI not in self._drivers:
+            self._loop.call_later(delay_s, lambda: step(probe()))
 
     def run(self, ready: int) -> int:
         """Serve until shutdown and return the exit status. `ready` is the pipe from `_detach`, or -1."""

@@ -26,6 +26,7 @@ import shutil
 import signal
 import subprocess
 import time
+from collections.abc import Generator, Iterator
 from dataclasses import dataclass, replace
 from typing import Final, NoReturn
 
@@ -272,8 +273,14 @@ def _home_directory(uid: int) -> str:
     return "/"
 
 
-def probe(runc: str, shared: process.SharedResources, uid_base: int, data_dir: str) -> tuple[OciDriver | None, str]:
-    """Run a tiny container. Return (the driver, "") if that works, or else (None, the reason and the remedy)."""
+Probing = Generator[None, None, tuple[OciDriver | None, str]]
+
+
+def probe(runc: str, shared: process.SharedResources, uid_base: int, data_dir: str) -> Probing:
+    """Run a tiny container. Return (the driver, "") if that works, or else (None, the reason and the remedy).
+
+    It yields instead of waiting, so that a running sandboxer can repeat it. Resume it every `SMOKE_POLL_S`.
+    """
     path = shutil.which(runc) or shutil.which(runc, path=process.DEFAULT_PATH)
     program = process.build_init_elf(platform.machine())
     if path is None:
@@ -292,9 +299,11 @@ def probe(runc: str, shared: process.SharedResources, uid_base: int, data_dir: s
             stdout, stderr = output.fileno(), os.dup(output.fileno())
             config = SpawnConfig(Task(("/smoke",)), {}, directory, stdout, stderr, (), die_with_parent=True)
             try:
-                _smoke_run(driver.spawn(replace(config, uid_base=uid_base, rootfs=f"{directory}/image")))
+                yield from _smoke_run(driver.spawn(replace(config, uid_base=uid_base, rootfs=f"{directory}/image")))
             finally:
                 os.close(stderr)
+    except TimeoutError:
+        return None, f"a test container did not start within {SMOKE_TIMEOUT_S:.0f} s; the node may be overloaded"
     except OSError as error:
         return None, f"a test container failed: {error}; it needs runc 1.1 and a data directory that supports overlayfs"
     finally:
@@ -302,16 +311,24 @@ def probe(runc: str, shared: process.SharedResources, uid_base: int, data_dir: s
     return driver, ""
 
 
-def _smoke_run(container: Container) -> None:
+def _smoke_run(container: Container) -> Iterator[None]:
+    deadline = time.monotonic() + SMOKE_TIMEOUT_S
+
+    def wait() -> Iterator[None]:
+        if time.monotonic() > deadline:
+            raise TimeoutError
+        yield
+
     try:
-        if not select.select([container.creating], [], [], SMOKE_TIMEOUT_S)[0]:
-            raise OSError("runc create timed out")
+        created = select.poll()
+        created.register(container.creating, select.POLLIN)
+        while not created.poll(0):
+            yield from wait()
         container.finish_creation()
         container.allow_exec()
-        deadline = time.monotonic() + SMOKE_TIMEOUT_S
         while (stat := syscalls.process_stat(container.pid)) is None or stat.zombie or stat.name != "smoke":
-            if stat is None or stat.zombie or time.monotonic() > deadline:
+            if stat is None or stat.zombie:
                 raise OSError(container.failure() or "its program did not start")
-            time.sleep(SMOKE_POLL_S)
+            yield from wait()
     finally:
         container.abort()

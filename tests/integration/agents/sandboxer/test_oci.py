@@ -16,7 +16,7 @@ import pytest
 
 from agents.hooks import Launch
 from agents.sandboxer.spec import Mount
-from agents.sandboxer_client import WorkloadRecord
+from agents.sandboxer_client import SandboxerGone, WorkloadRecord
 from tests.integration.sandbox_rig import Rig, assignment, children, command_name, until
 
 pytestmark = pytest.mark.root
@@ -168,6 +168,25 @@ async def test_hanging_runc_blocks_nothing_and_a_stop_ends_it(make_rig: Callable
     assert ended is not None
     assert (ended.reason, ended.status_known) == ("stopped", False)
     await nothing_is_left(rig)
+
+
+async def test_failed_smoke_run_is_repeated(make_rig: Callable[..., Rig], var_tmp: Path) -> None:
+    works, runc = var_tmp / "works", var_tmp / "runc"
+    runc.write_text(f'#!/bin/sh\n[ -e {works} ] && exec {shutil.which("runc")} "$@"\n')
+    runc.chmod(0o755)
+    rig = make_rig()
+    rig.options = msgspec.structs.replace(rig.options, runc=str(runc))
+    await rig.connect()
+    before = rig.client.hello
+    assert "test container" in before.drivers["oci"]
+    works.touch()
+    with pytest.raises(SandboxerGone):
+        async with asyncio.timeout(60):
+            await anext(rig.client.events())
+    await rig.connect()
+    assert (rig.client.hello.incarnation, rig.client.hello.drivers["oci"]) == (before.incarnation, "")
+    await nothing_is_left(rig)
+    assert (await rig.client.start(assignment(NAME, "sleep 600"))).state == "running"
 
 
 @pytest.mark.parametrize(("runc", "reason"), [("no-runc", "install the package runc"), ("true", "test container")])
