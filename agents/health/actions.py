@@ -26,10 +26,11 @@ PIPE_BYTES: Final = 64 << 10
 
 async def run_action(client: SandboxClient, record: WorkloadRecord, action: Action) -> str:
     """See `RunAction`. Raises SandboxerGone."""
+    checks = decode_checks(record.checks)
     if isinstance(action, ExecAction):
-        return await _execute(client, record, action.command)
+        return await _execute(client, record, action.command, checks.confidential)
     host = record.address or HOST_NETWORK_ADDRESS
-    port = action.port if isinstance(action.port, int) else decode_checks(record.checks).ports[action.port]
+    port = action.port if isinstance(action.port, int) else checks.ports[action.port]
     try:
         if isinstance(action, HttpGetAction):
             return await _get(action, host, port)
@@ -38,6 +39,8 @@ async def run_action(client: SandboxClient, record: WorkloadRecord, action: Acti
     except (OSError, aiohttp.ClientError, ValueError) as error:
         cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
         reason = "connection refused" if isinstance(cause, ConnectionRefusedError) else _printable(str(cause))
+        if checks.confidential and not isinstance(cause, OSError):
+            reason = ""  # it can quote a malformed response
         return f"port {port}: {reason or type(cause).__name__}"
     return ""
 
@@ -62,7 +65,7 @@ async def _get(action: HttpGetAction, host: str, port: int) -> str:
         return "" if 200 <= response.status < 400 else f"GET {path} returned {response.status}"
 
 
-async def _execute(client: SandboxClient, record: WorkloadRecord, command: Sequence[str]) -> str:
+async def _execute(client: SandboxClient, record: WorkloadRecord, command: Sequence[str], confidential: bool) -> str:
     loop, output = asyncio.get_running_loop(), bytearray()
 
     def read() -> None:
@@ -85,6 +88,8 @@ async def _execute(client: SandboxClient, record: WorkloadRecord, command: Seque
     except OSError as error:
         return f"cannot run {command[0]}: {error.strerror}"
     text = _printable(output.decode(errors="replace"))
+    if text and confidential:
+        text = "output withheld, because the job uses secrets"
     return f"{command[0]} exited with code {code}{f': {text}' if text else ''}" if code else ""
 
 

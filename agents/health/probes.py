@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from agents.sandboxer.events import Health
+from scheduler.model.secrets import sees_secrets
 from scheduler.model.task import LifecycleHandler, Probe
 from scheduler.model.types import Workload
 
@@ -48,6 +49,8 @@ class Checks(Struct, frozen=True, omit_defaults=True):
     """The ports that the workload listens on, by name."""
     shutdown_delay_s: int = 0
     grace_s: int = 0
+    confidential: bool = False
+    """The task uses secrets, so a failure must not quote what the workload printed or sent."""
 
     @property
     def initial_health(self) -> Health:
@@ -71,6 +74,7 @@ def encode_checks(workload: Workload) -> str:
         ports={name: number for (name, _), number in zip(workload.ports, numbers, strict=True)},
         shutdown_delay_s=task.shutdown_delay_seconds if workload.ports else 0,
         grace_s=task.termination_grace_period_seconds,
+        confidential=sees_secrets(task),
     )
     return msgspec.json.encode(checks).decode() if checks.probes or checks.pre_stop or checks.shutdown_delay_s else ""
 
