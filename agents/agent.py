@@ -280,8 +280,9 @@ class Agent:
         leaving = (Taint(LEAVING, "", TaintEffect.NO_SCHEDULE),) if self._shutting_down else ()
         pressure = self._pressure.taints(self.now_ns() / 1e9)
         problems = "; ".join(filter(None, (info.isolation_why, *(self._network.problems if self._network else ()))))
-        drivers = driver_labels(info.drivers[OCI], missing_packages()) if OCI in info.drivers else {}
-        labels = dict([*self._settings.labels.items(), *drivers.items()][:LABELS_MAX])
+        is_real = OCI in info.drivers  # a simulated node must not depend on the machine that simulates it
+        detected = driver_labels(info.drivers[OCI], missing_packages()) | fingerprint.PLATFORM_LABELS if is_real else {}
+        labels = dict([*self._settings.labels.items(), *detected.items()][:LABELS_MAX])
         return AgentHello(
             PROTOCOL_VERSION, self._settings.node, info.incarnation, info.boot_id, self._data_dir.cluster_id,
             self._capacity, info.isolation, problems, self._settings.address,

@@ -1,4 +1,4 @@
-"""Detect the machine's capacity: CPU, memory, PIDs and disk.
+"""Detect the machine's capacity (CPU, memory, PIDs and disk) and its labels.
 
 The agent's own cgroup limits count too, so an agent in a container offers only what the container may use.
 Configuration can override each value, for example to let several agents share one machine.
@@ -7,6 +7,7 @@ Configuration can override each value, for example to let several agents share o
 from __future__ import annotations
 
 import os
+import platform
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -15,6 +16,9 @@ from agents.sandboxer.cgroups.base import MEMORY_RESERVED_SHARE
 from agents.sandboxer.spec import RUNC_MISSING
 from scheduler.model.types import OCI_LABEL, Capacity
 
+ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
+"""The machine's architecture, as images and Kubernetes name it."""
+PLATFORM_LABELS = {"kubernetes.io/arch": ARCHITECTURE, "kubernetes.io/os": "linux"}
 PIDS_SHARE = 2
 """Workloads may use 1/N of the machine's PIDs."""
 PIDS_OFFERED_MAX = 4_194_304

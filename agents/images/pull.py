@@ -7,7 +7,6 @@ import base64
 import hashlib
 import json
 import os
-import platform
 import re
 import shutil
 import subprocess
@@ -19,6 +18,7 @@ from typing import Annotated, Any, BinaryIO, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
+from agents.fingerprint import ARCHITECTURE
 from agents.hooks import PrestartFailed
 from agents.sandboxer.spec import USER_ID_MAX
 from cluster.config.settings import ImagesSection
@@ -31,7 +31,6 @@ BLOBS = f"{LAYOUT}/blobs/sha256"
 DOCUMENT_BYTES_MAX = 4 << 20
 LAYERS_MAX = 256
 SIGNATURE_POLICY = "/etc/containers/policy.json"
-ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
 _INHERITED = ("PATH", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR")
 _LOOPBACK = re.compile(r"(localhost|127(\.\d{1,3}){3}|\[::1\])(:\d+)?")
 _REFUSALS = {
