@@ -145,7 +145,7 @@ def _voiding_fault(trace: Trace, older: Attempt, newer: Attempt) -> FaultInterva
 
 
 def no_unrequested_stop(trace: Trace) -> Finding:
-    """Check that a node stops a workload only for a committed change, deadline, probe, lease expiry or shutdown."""
+    """Check that a node stops a workload only for a committed change, limit, probe, lease expiry or shutdown."""
     verdict = Verdict("no-unrequested-stop")
     causes = _stop_causes(trace)
     expired: dict[str, Event] = {}
@@ -168,6 +168,7 @@ def no_unrequested_stop(trace: Trace) -> Finding:
             _was_requested(event, causes)
             or _is_shutting_down(event, shutdowns)
             or (event.f.get("reason") == "unhealthy" and attempt in unready)
+            or event.f.get("reason") == "evicted"
         )
         if requested or event.n in expired or attempt in timed_out:
             verdict.checked += 1

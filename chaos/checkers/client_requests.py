@@ -30,10 +30,10 @@ SEARCH_GAVE_UP = "gave up after"
 
 def acknowledged_writes(trace: Trace) -> list[Event]:
     """Return the first `ok` event of every write request, in order."""
-    found: dict[str, Event] = {}
+    found: dict[tuple[str, str], Event] = {}
     for event in trace.kind("op"):
         if event.f.get("ph") == "ok" and event.f.get("op") in WRITES and acknowledged_index(event) > 0:
-            found.setdefault(event.text("id"), event)
+            found.setdefault((event.text("key"), event.text("id")), event)
     return list(found.values())
 
 

@@ -20,7 +20,7 @@ def secrets_only_where_needed(trace: Trace) -> Finding:
     for event in trace.kind("secret"):
         if event.text("do") != "send":
             continue
-        attempt, name = (event.text("allocation"), event.number("epoch")), event.text("secret")
+        attempt, name = (event.text("allocation"), event.number("epoch")), event.text("name")
         bind, release = places.get(("bind", *attempt)), places.get(("release", *attempt))
         sent = f"{event.n} sent secret {name} to {event.text('node')} for {attempt[0]}"
         if bind is None:

@@ -76,23 +76,22 @@ def job_history(trace: Trace) -> list[Operation]:
     excluded = {event.text("job") for event in trace.kind("job") if event.f.get("do") == "collect"}
     excluded |= {event.text("job") for event in trace.kind("roll") if "back_to" in event.f}
     created = _created_jobs(trace)
-    calls: dict[tuple[str, str], _Request] = {}
-    in_flight: dict[tuple[str, str], int] = {}
+    calls: dict[tuple[str, str, str], _Request] = {}
+    in_flight: dict[tuple[str, str, str], int] = {}
     for event in trace.kind("op"):
         name = str(event.f.get("op"))
         if name not in JOB_OPERATIONS or event.f.get("stale") is True or event.text("key") in excluded:
             continue
         if created is not None and event.text("key") not in created:
             continue
-        key = (name, event.text("id"))
+        key = (name, event.text("key"), event.text("id"))  # `skerry run` uses one request ID for all its jobs
         call = calls.get(key)
         if call is None:
             call = calls[key] = _Request(event)
         in_flight[key] = in_flight.get(key, 0) + (1 if event.f.get("ph") == "invoke" else -1)
         call.add(event)
-    return [
-        operation for (name, _), call in calls.items() if (operation := _operation(name, call, in_flight)) is not None
-    ]
+    operations = (_operation(key[0], call, in_flight[key]) for key, call in calls.items())
+    return [operation for operation in operations if operation is not None]
 
 
 def _created_jobs(trace: Trace) -> set[str] | None:
@@ -102,13 +101,13 @@ def _created_jobs(trace: Trace) -> set[str] | None:
     return {event.text("job") for event in trace.kind("job") if event.number("version") == 1}
 
 
-def _operation(name: str, call: _Request, in_flight: dict[tuple[str, str], int]) -> Operation | None:
+def _operation(name: str, call: _Request, in_flight: int) -> Operation | None:
     first, response = call.first, call.response
     key, ref = first.text("key"), (response or first).ref
     expected = first.mapping("value").get("expected")
     call_input = (name, expected) if isinstance(expected, int) else name
     if response is None:
-        if name != "submit" or (call.rejected and in_flight[name, first.text("id")] <= 0):
+        if name != "submit" or (call.rejected and in_flight <= 0):
             return None  # it failed, or has no observable effect
         return Operation(key, first.t, NEVER, call_input, UNKNOWN, ref)
     value = response.mapping("value")

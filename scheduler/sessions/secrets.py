@@ -61,5 +61,5 @@ class ValueService:
         if request.kind == SECRET:
             self._trace.emit(
                 "secret", do=action, index=self._state.index, node=node, allocation=request.allocation,
-                epoch=request.epoch, secret=request.name, keys=keys,
+                epoch=request.epoch, name=request.name, keys=keys,
             )  # fmt: skip

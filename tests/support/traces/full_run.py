@@ -274,7 +274,7 @@ def delivered(made: TraceBuilder) -> None:
     bound = next(line for line in made.lines("place", made.leader) if line["do"] == "bind")
     attempt = {"allocation": bound["allocation"], "epoch": bound["epoch"]}
     made.emit(bound["node"], "secret", do="need", keys=[["db", "password"]], **attempt)
-    sent = {"index": bound["index"], "node": bound["node"], "secret": "db", "keys": ["password"]}
+    sent = {"index": bound["index"], "node": bound["node"], "name": "db", "keys": ["password"]}
     made.emit(made.leader, "secret", do="send", **sent, **attempt)
     made.emit(made.leader, "impostor", replica=made.leader, attack="joined a forbidden pool", accepted=False)
 

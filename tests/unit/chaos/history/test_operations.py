@@ -92,3 +92,8 @@ def test_read_without_an_index_must_still_return_the_current_version() -> None:
         history = job_history(told(*write, *read))
         assert len(history) == 2
         assert check_key(history, Job()).ok is fine
+
+
+def test_one_request_id_for_two_jobs_is_two_operations() -> None:
+    calls = [("c", 1.0 + n, "r", phase, {"key": key} | OK) for key in "ab" for n, phase in enumerate(("invoke", "ok"))]
+    assert sorted(call.key for call in job_history(told(*calls))) == ["a", "b"]
