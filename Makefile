@@ -68,7 +68,7 @@ catalogue: $(STAMP)
 	@$(BIN)/python tools/run_catalogue.py $(SCENARIOS)
 
 # Takes hours: SIM_SEEDS whole-cluster seeds, the Raft model checker, SEEDS Raft schedules, JOB_EXAMPLES generated jobs,
-# FUZZ_S seconds of fuzzing per decoder, and the live catalogue.
+# FUZZ_S seconds of fuzzing per decoder, the Dask example, and the live catalogue.
 # An interrupted run resumes; the results are in out/soak/COMMIT/report.txt.
 soak: $(STAMP)
 	@mkdir -p out/soak
@@ -78,6 +78,7 @@ soak: $(STAMP)
 	@SKERRY_JOB_EXAMPLES=$(JOB_EXAMPLES) $(BIN)/python -m pytest tests/unit/scheduler/jobspec/test_schema.py -o timeout=0 $(PYTEST_FLAGS)
 	@SKERRY_FUZZ_S=$(FUZZ_S) $(BIN)/python -m pytest tests/unit/test_decoders_fuzzed.py -o timeout=0 $(PYTEST_FLAGS)
 	@$(BIN)/python tools/fuzz_api.py out/soak/api $(API_FUZZ_S)
+	@$(BIN)/python -m pytest tests/e2e/soak_dask.py -o timeout=900 $(PYTEST_FLAGS)
 	@$(MAKE) --no-print-directory catalogue
 
 # BASE_IMAGE=NAME selects the base image; see docs/guides/compose.md.

@@ -19,7 +19,7 @@ spec:
     spec:
       containers:
         - name: nginx
-          image: nginx:1.27
+          image: nginx:1
           readinessProbe:
             httpGet: {path: /, port: 80}
           volumeMounts:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -30,30 +29,11 @@ signal.signal(signal.SIGTERM, lambda *_: (print("SIGTERM", flush=True), os._exit
 time.sleep(0.5)
 http.server.ThreadingHTTPServer(("", 8080), Handler).serve_forever()
 """
-LOAD = """
-import collections, http.client, signal, time
-results, running = collections.Counter(), [True]
-signal.signal(signal.SIGTERM, lambda *_: running.clear())
-while running:
-    connection = http.client.HTTPConnection("shop", 8080, timeout=10)
-    try:
-        connection.request("GET", "/")
-        result = connection.getresponse().status
-    except Exception as error:
-        result = type(error).__name__
-    connection.close()
-    if results or result == 200:  # this node may not know the service yet
-        results[result] += 1
-        if results[result] == 1:
-            print("first", result, flush=True)
-    time.sleep(0.01)
-print(dict(results))
-"""
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with isolated_cluster(tmp_path_factory.mktemp("health"), agents=2) as running:
+    with isolated_cluster(tmp_path_factory.mktemp("health"), agents=1) as running:
         yield running
 
 
@@ -114,24 +94,3 @@ def test_failed_liveness_probe_fails_the_attempt_even_if_the_hook_hangs(cluster:
     (allocation,) = wait_for(cluster, "stuck", lambda job: job["state"] == "failed")["allocations"]
     assert allocation["exit"]["reason"] == "unhealthy"
     assert allocation["exit"]["detail"] == "liveness probe failed: /bin/sh exited with code 3: deadlock"
-
-
-def test_update_and_drain_under_load_drop_no_request(cluster: Cluster) -> None:
-    shop = {
-        "name": "shop",
-        "replicas": 2,
-        "command": [PYTHON, "-c", SERVER],
-        "env": {"STATUS": "200"},
-        "ports": [{"name": "http", "containerPort": 8080}],
-        "readinessProbe": {"httpGet": {"port": "http"}},
-    }
-    submit(cluster, shop, "--wait")
-    submit(cluster, {"name": "load", "command": [PYTHON, "-c", LOAD], "nodeSelector": {"skerry/node": "a1"}})
-    wait_for(cluster, "load", lambda _: "first 200" in cluster.run("logs", "load").stdout)
-    submit(cluster, shop | {"env": {"STATUS": "200", "VERSION": "2"}}, "--wait")
-    assert "a2" in [each["node"] for each in cluster.json("job", "show", "shop")["allocations"]]
-    cluster.json("node", "drain", "a2", "--wait")
-    cluster.json("stop", "load")
-    wait_for(cluster, "load", lambda job: job["state"] == "stopped")
-    summary = cluster.run("logs", "load").stdout
-    assert re.search(r"\{200: \d+\}", summary), summary

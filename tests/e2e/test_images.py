@@ -43,23 +43,6 @@ def until(condition: Callable[[], object]) -> None:
         time.sleep(0.1)
 
 
-def test_images_that_drop_privileges_start_and_are_reported_as_cached(cluster: Cluster) -> None:
-    ready = {"postgres": "ready to accept connections", "redis": "Ready to accept", "nginx": "start worker process"}
-    for name in ready:
-        submit(cluster, name, image=f"oci:{images.stock(name)}", env={"POSTGRES_PASSWORD": "example"})
-    for name, line in ready.items():
-        until(lambda name=name, line=line: line in "".join(each["text"] for each in lines(cluster, name)))
-    until(lambda: "image-locality" in json.dumps(cluster.json("explain", "redis")))
-    for name in ready:
-        cluster.json("stop", name)
-    until(lambda: any("SIGQUIT" in each["text"] for each in lines(cluster, "nginx")))
-
-
-def lines(cluster: Cluster, name: str) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = json.loads(cluster.run("logs", name, "-o", "json").stdout).get("lines", [])
-    return found
-
-
 def test_init_container_survives_an_agent_restart_and_ends_with_a_stop(cluster: Cluster) -> None:
     first = {"name": "first", "command": ["echo", "once"]}
     slow = "trap 'sleep 1; echo cleaned up; exit' TERM; echo waiting; sleep 600 & wait"

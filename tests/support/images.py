@@ -41,6 +41,7 @@ _PASSWORD_HASH = "$2b$04$xtRhVnAntF0nt6ub3EzOCeiRSjftfw60l9Y/krTKeBJNQc63IU69e"
 ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
 PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 MEDIA_TYPE = "application/vnd.oci.image."
+PYTHON = "/usr/bin/python3"
 START_TIMEOUT_S = 30.0
 _ACCOUNTS = {"root": 0, "www-data": 33, "nginx": 101, "redis": 998, "postgres": 999, "nobody": 65534}
 
@@ -163,7 +164,7 @@ def _output(*command: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=60).stdout
 
 
-def _installed(*paths: str | Path) -> dict[str, Path]:
+def installed(*paths: str | Path) -> dict[str, Path]:
     """Return the files at and below `paths`, and the shared libraries that they need."""
     files = [file for path in map(Path, paths) for file in (path.rglob("*") if path.is_dir() else [path])]
     unwanted = re.compile(r"/(test|config-3[^/]*|bitcode|man|ensurepip|lib2to3|right|posix)/|llvmjit|\.a$")
@@ -223,7 +224,7 @@ exec "$@"
 
 def _nginx(layout: Path) -> None:
     files: Files = {
-        **_installed("/usr/sbin/nginx"),
+        **installed("/usr/sbin/nginx"),
         "/docker-entrypoint.sh": script('exec "$@"\n'),
         "/etc/nginx/nginx.conf": _NGINX_CONF,
         "/etc/nginx/conf.d/default.conf": "server { listen 80; root /usr/share/nginx/html; }\n",
@@ -239,7 +240,7 @@ def _nginx(layout: Path) -> None:
 
 def _redis(layout: Path) -> None:
     files: Files = {
-        **_installed("/usr/bin/redis-server", "/usr/bin/redis-cli", "/usr/bin/setpriv"),
+        **installed("/usr/bin/redis-server", "/usr/bin/redis-cli", "/usr/bin/setpriv"),
         "/usr/local/bin/docker-entrypoint.sh": script(_REDIS_ENTRYPOINT),
         "/data": directory(owner=_ACCOUNTS["redis"]),
     }
@@ -252,7 +253,7 @@ def _postgres(layout: Path) -> None:
     modules = (home / "lib" / f"{name}.so" for name in ("plpgsql", "dict_snowball"))
     shared = (f"/usr/share/postgresql/{home.name}", "/usr/share/zoneinfo/UTC", "/usr/bin/setpriv")
     files: Files = {
-        **_installed(*(home / "bin" / name for name in names), *modules, *shared),
+        **installed(*(home / "bin" / name for name in names), *modules, *shared),
         **{f"/usr/local/bin/{name}": symlink(str(home / "bin" / name)) for name in names},
         "/usr/local/bin/docker-entrypoint.sh": script(_POSTGRES_ENTRYPOINT),
         "/var/lib/postgresql/data": directory(0o1777, _ACCOUNTS["postgres"]),
@@ -262,10 +263,15 @@ def _postgres(layout: Path) -> None:
     busybox(layout, files, Entrypoint=["docker-entrypoint.sh"], Cmd=["postgres"], Env=environment, StopSignal="SIGINT")
 
 
-def _python(layout: Path) -> None:
-    program = Path("/usr/bin/python3").resolve()
+def python_files() -> Files:
+    """Return the system's Python as a layer."""
+    program = Path(PYTHON).resolve()
     links = {f"/usr/local/bin/{name}": symlink(str(program)) for name in ("python", "python3")}
-    busybox(layout, {**_installed(program, f"/usr/lib/{program.name}"), **links}, Cmd=["python3"])
+    return {**installed(program, f"/usr/lib/{program.name}"), **links}
+
+
+def _python(layout: Path) -> None:
+    busybox(layout, python_files(), Cmd=["python3"])
 
 
 STOCK: dict[str, Callable[[Path], object]] = {

@@ -18,13 +18,15 @@ import contextlib
 import json
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from chaos.backends.netns.namespaces import Namespace
 from tests.support.dev_cluster import COMMAND_S, Cluster
+from tests.support.images import Registry
 
+MIRROR = "203.0.113.1"
 RESOLVER = "127.0.0.53"
 """The name server in the cluster's ``/etc/resolv.conf``. Nothing listens there unless the test does."""
 
@@ -86,3 +88,16 @@ def isolated_cluster(
             yield cluster
         finally:
             cluster.run("dev", "stop")
+
+
+@contextlib.contextmanager
+def cluster_with_images(directory: Path, layouts: Mapping[str, Path], replicas: int = 1) -> Iterator[IsolatedCluster]:
+    """Run three nodes with a local mirror of Docker Hub. `layouts` has keys such as ``library/redis:7``."""
+    address = f"{MIRROR}:5000"
+    settings = (f"--set=images.mirrors=docker.io={address}", f"--set=images.insecure_registries={address}")
+    with isolated_cluster(directory, *settings, replicas=replicas) as cluster:
+        subprocess.run(["ip", "address", "add", f"{MIRROR}/32", "dev", "lo"], check=True)
+        with Registry(directory, address) as registry:
+            for name, layout in layouts.items():
+                registry.push(layout, name)
+            yield cluster

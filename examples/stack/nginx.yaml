@@ -1,0 +1,19 @@
+# nginx in front of the web app, on port 8080 of its node. See docs/guides/stack.md.
+name: nginx
+image: nginx:1
+depends_on: [web]  # nginx exits if it cannot resolve the name
+ports: [{containerPort: 80, hostPort: 8080}]
+volumes: [{name: config, configMap: {name: nginx}}]
+volumeMounts: [{name: config, mountPath: /etc/nginx/conf.d}]
+readinessProbe:
+  tcpSocket: {port: 80}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: nginx}
+data:
+  default.conf: |
+    server {
+        listen 80;
+        location / { proxy_pass http://web:8000; }
+    }

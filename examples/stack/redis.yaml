@@ -1,0 +1,11 @@
+# Redis, with its data on a local volume. See docs/guides/stack.md.
+name: redis
+image: redis:7
+args: [--appendonly, "yes"]
+ports: [{containerPort: 6379}]
+ingress: [{labels: {app: web}}]
+volumes: [{name: data, local: {name: redis}}]
+volumeMounts: [{name: data, mountPath: /data}]
+readinessProbe:
+  exec: {command: [sh, -c, "redis-cli ping | grep PONG"]}
+  timeoutSeconds: 5
