@@ -186,7 +186,7 @@ async def test_failed_smoke_run_is_repeated(make_rig: Callable[..., Rig], var_tm
     await rig.connect()
     assert (rig.client.hello.incarnation, rig.client.hello.drivers["oci"]) == (before.incarnation, "")
     await nothing_is_left(rig)
-    assert (await rig.client.start(assignment(NAME, "sleep 600"))).state == "running"
+    assert (await rig.client.start(assignment(NAME, "sleep", "600"))).state == "running"
 
 
 @pytest.mark.parametrize(("runc", "reason"), [("no-runc", "install the package runc"), ("true", "test container")])
