@@ -7,6 +7,7 @@ SEEDS := 10000
 SIM_SEEDS := 20000
 FUZZ_S := 600
 API_FUZZ_S := 300
+SOAK_MINUTES := 30
 JOB_EXAMPLES := 10000
 COMMIT = $(shell git rev-parse --short HEAD 2>/dev/null || echo sim)
 PACKAGES := skerry raft cluster scheduler agents chaos
@@ -68,7 +69,7 @@ catalogue: $(STAMP)
 	@$(BIN)/python tools/run_catalogue.py $(SCENARIOS)
 
 # Takes hours: SIM_SEEDS whole-cluster seeds, the Raft model checker, SEEDS Raft schedules, JOB_EXAMPLES generated jobs,
-# FUZZ_S seconds of fuzzing per decoder, the Dask example, and the live catalogue.
+# FUZZ_S seconds of fuzzing per decoder, the Dask example, the live catalogue, and SOAK_MINUTES of live job churn.
 # An interrupted run resumes; the results are in out/soak/COMMIT/report.txt.
 soak: $(STAMP)
 	@mkdir -p out/soak
@@ -80,6 +81,7 @@ soak: $(STAMP)
 	@$(BIN)/python tools/fuzz_api.py out/soak/api $(API_FUZZ_S)
 	@$(BIN)/python -m pytest tests/e2e/soak_dask.py -o timeout=900 $(PYTEST_FLAGS)
 	@$(MAKE) --no-print-directory catalogue
+	@$(BIN)/python -m benchmarks soak --minutes $(SOAK_MINUTES)
 
 # BASE_IMAGE=NAME selects the base image; see docs/guides/compose.md.
 IMAGE ?= skerry:local

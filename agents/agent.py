@@ -118,7 +118,7 @@ class Agent:
         )
         host = host or SystemHost()
         self._clock = host.clock
-        self._reconciler = Reconciler()
+        self._reconciler = Reconciler(settings.exited_retained)
         self._reporter = Reporter()
         self._metrics = MetricsTracker(self.now_ns, pulls)
         self._credentials: Credentials | None = None
@@ -395,6 +395,7 @@ async def connect_sandboxer(settings: AgentSettings, tracer: Tracer) -> SandboxC
         bridge_subnet=settings.bridge_subnet,
         users=settings.workload_users,
         trace_dir=str(settings.trace_directory.absolute()) if settings.trace_directory else None,
+        trace_roll_bytes=settings.trace_roll_bytes,
     )
     return await SandboxClient.connect(settings.directory, start_if_absent=True, options=options, clocks=tracer)
 

@@ -26,7 +26,7 @@ RUNNING = "running"
 EXITED = "exited"
 
 EXITED_RETAINED_MAX = 256
-"""Number of exited attempts whose logs are retained after their exit is committed."""
+"""Default number of exited attempts whose logs are retained after their exit is committed."""
 
 NOT_FOUND = "the sandboxer no longer finds it"
 NEVER_STARTED = "never started"
@@ -88,7 +88,8 @@ class Reconciler:
     - `_sequence` is at least every sequence the sandboxer issued, so reports made up here never look stale.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, retained_max: int = EXITED_RETAINED_MAX) -> None:
+        self._retained_max = retained_max
         self._seen: tuple[int, int] = (-1, -1)
         self._partial = False
         self._assignments: dict[Key, Assignment] = {}
@@ -250,7 +251,7 @@ class Reconciler:
             self._records.pop(key, None)
             self._exit_committed[key] = index
             self._retained[key] = status
-        while len(self._retained) > EXITED_RETAINED_MAX:
+        while len(self._retained) > self._retained_max:
             oldest = next(iter(self._retained))
             del self._retained[oldest]
             actions.append(ForgetWorkload(*oldest))

@@ -151,6 +151,7 @@ class SandboxerOptions(Struct, frozen=True, kw_only=True):
     runc: str = "runc"
     """The runtime of the ``oci`` driver. Empty turns the driver off."""
     trace_dir: str | None = None
+    trace_roll_bytes: int = 64 << 20
     output_bytes_max: int = 8 << 20
     """Disk space per output stream, above which the oldest output is dropped."""
     revision: str = ""
@@ -211,6 +212,7 @@ def launch(directory: Path, options: SandboxerOptions) -> str:
         command += ["--users", options.users]
     if options.trace_dir:
         command += ["--trace-dir", str(Path(options.trace_dir).resolve())]
+        command += ["--trace-roll-bytes", str(options.trace_roll_bytes)]
     if options.revision:
         command += ["--revision", options.revision]
     environment = {"PATH": os.environ.get("PATH", os.defpath), "PYTHONPATH": str(root), "LANG": "C.UTF-8"}

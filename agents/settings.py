@@ -54,6 +54,7 @@ class AgentSettings(Struct, frozen=True, kw_only=True):
     confirm_timeout_s: float = 0.0
     """0 means a third of the lease."""
     usage_s: float = 1.0
+    exited_retained: int = 256
     trace_directory: Path | None = None
     trace_roll_bytes: int = 64 << 20
     heartbeat_sample: int = 50
@@ -104,6 +105,7 @@ def settings_from(loaded: LoadedConfig) -> AgentSettings:
         heartbeat_s=agent.heartbeat_ms / 1000,
         confirm_timeout_s=agent.confirm_timeout_ms / 1000,
         usage_s=agent.usage_interval_ms / 1000,
+        exited_retained=config.retention.exited_attempts,
         trace_directory=Path(trace.dir) if trace.dir else None,
         trace_roll_bytes=trace.roll_bytes,
         heartbeat_sample=trace.heartbeat_sample,

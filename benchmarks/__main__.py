@@ -1,4 +1,4 @@
-"""Run a benchmark: ``python -m benchmarks raft|state|place|submit|openb``.
+"""Run a benchmark: ``python -m benchmarks raft|state|place|submit|openb|soak``.
 
 Results go to ``out/bench/*.json`` and, with ``--docs``, into the generated tables of ``docs/benchmarks.md``.
 """
@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import signal
 import sys
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, mkdtemp
 from typing import Any
 
 import click
@@ -269,6 +270,45 @@ def submit(
         rewrite_table(docs, name, table)
     print_json(result) if output == "json" else print(table)
     return 0
+
+
+@bench.command()
+@click.option("--minutes", type=click.FloatRange(1, 1440), default=30, show_default=True, help="Length of the run.")
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path),
+    default=Path("out/bench/soak.json"),
+    show_default=True,
+    help="Where the result goes.",
+)
+@docs_option
+@output_option
+def soak(minutes: float, out: Path, docs: Path | None, output: str) -> int:
+    """Run a live cluster with job churn and faults. Exit with 1 if memory, descriptors, disk use or latency grow.
+
+    The first third is warm-up, so a run of a few minutes may fail. A failed run keeps the cluster's directory.
+    """
+    from benchmarks.soak.run import run_soak
+
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
+    directory = Path(mkdtemp(prefix="skerry-soak-"))
+    progress(f"the cluster's directory is {directory / 'dev'}")
+    result = run_soak(directory / "dev", 60 * minutes, progress)
+    out.parent.mkdir(parents=True, exist_ok=True)
+    out.write_text(json.dumps({"v": 1, **result}, indent=1) + "\n", encoding="utf-8")
+    rows = [("Metric", "Of", "First third", "Middle third", "Last third", "Verdict"), ("---",) * 6]
+    rows += [tuple(map(str, figure.values())) for figure in result["figures"]]
+    errors = ", ".join(f"{count} {code}" for code, count in result["errors"].items()) or "none"
+    table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
+    table += f"\n{minutes:g} minutes, {result['jobs']} jobs and {result['faults']} faults. Client errors: {errors}."
+    if docs is not None:
+        rewrite_table(docs, "bench soak", table)
+    print_json(result) if output == "json" else print(table)
+    for problem in result["problems"]:
+        progress(f"FAILED: {problem}")
+    if not result["problems"]:
+        shutil.rmtree(directory)
+    return 1 if result["problems"] else 0
 
 
 def main(arguments: list[str]) -> int:

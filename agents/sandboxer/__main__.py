@@ -34,7 +34,7 @@ from agents.sandboxer.output import Outputs
 from agents.sandboxer.runtime import Runtime
 from agents.sandboxer.server import RequestHandler, Server
 from agents.sandboxer.spec import OCI, PROCESS
-from agents.sandboxer.trace import Tracer, meta_fields
+from agents.sandboxer.trace import ROLL_BYTES, TraceFiles, Tracer, meta_fields
 
 REMOVE_S_MAX: Final = 10.0
 OCI_RETRY_S_MIN, OCI_RETRY_S_MAX = 1.0, 300.0
@@ -59,6 +59,7 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     )
     parser.add_argument("--runc", default="runc", help="the runtime of the oci driver; empty turns the driver off")
     parser.add_argument("--trace-dir", default="")
+    parser.add_argument("--trace-roll-bytes", type=int, default=ROLL_BYTES)
     parser.add_argument("--output-bytes-max", type=int, default=8 << 20)
     parser.add_argument("--revision", default="")
     parser.add_argument("--detach", action="store_true", help="daemonize, and return once the socket is listening")
@@ -113,16 +114,16 @@ class Sandboxer:
         """For every driver, "" or why it does not work on this node."""
         self._probe_drivers(options.runc)
         incarnation = os.urandom(8).hex()
-        trace_path = _trace_path(options.trace_dir, options.node, incarnation[:8])
+        trace_files = _trace_files(options, incarnation[:8])
         self._journal = Journal(
             self._loop,
             journal_path,
-            trace_path,
+            trace_files,
             durable=lambda sequence: self._runtime.dispatch(events.Journaled(sequence)),
             failed=self._journal_failed,
             recovered=lambda: self._runtime.dispatch(events.JournalRecovered()),
         )
-        self._tracer = Tracer(options.node, incarnation[:8], self._journal.trace if trace_path else None)
+        self._tracer = Tracer(options.node, incarnation[:8], self._journal.trace if trace_files else None)
         core = SandboxCore(recovery.state, self._loop.now_ns())
         hello = {
             "protocol": protocol.PROTOCOL_VERSION,
@@ -302,11 +303,11 @@ def _compact(path: str, recovery: adoption.Recovery, *, keep_corrupt: bool) -> N
         _log(f"cannot compact the journal: {error}")
 
 
-def _trace_path(directory: str, node: str, incarnation: str) -> str | None:
-    if not directory:
+def _trace_files(options: argparse.Namespace, incarnation: str) -> TraceFiles | None:
+    if not options.trace_dir:
         return None
-    os.makedirs(directory, exist_ok=True)
-    return os.path.join(directory, f"{node}-{incarnation}.jsonl")
+    os.makedirs(options.trace_dir, exist_ok=True)
+    return TraceFiles(os.path.join(options.trace_dir, f"{options.node}-{incarnation}"), options.trace_roll_bytes)
 
 
 def _log(text: str) -> None:

@@ -26,6 +26,7 @@ from typing import Any, Final, NoReturn
 from agents.sandboxer import adoption
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.loop import Loop
+from agents.sandboxer.trace import TraceFiles
 
 LOCK_WAIT_S: Final = 10.0
 
@@ -164,10 +165,10 @@ def lock(fd: int, path: str) -> None:
 class JournalWriter:
     """The child process that appends to, syncs and compacts the journal, and writes the trace."""
 
-    def __init__(self, sock: socket.socket, path: str, trace_path: str | None) -> None:
+    def __init__(self, sock: socket.socket, path: str, trace_files: TraceFiles | None) -> None:
         self._sock = sock
         self._path = path
-        self._trace_path = trace_path
+        self._trace_files = trace_files
         self._compact_above = COMPACT_BYTES
 
     def run(self) -> NoReturn:
@@ -175,7 +176,7 @@ class JournalWriter:
         status = 1
         try:
             self._detach()
-            self._serve(*self._open())
+            self._serve(self._open())
             status = 0
         except (OSError, JournalError) as error:
             with contextlib.suppress(OSError):
@@ -191,28 +192,24 @@ class JournalWriter:
         syscalls.close_all_but(self._sock.fileno())
         syscalls.set_name("skerry-journal")
 
-    def _open(self) -> tuple[int, int]:
+    def _open(self) -> int:
         journal = os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
         lock(journal, self._path)
         size = os.fstat(journal).st_size
         tail = os.pread(journal, min(size, MESSAGE_BYTES_MAX), max(0, size - MESSAGE_BYTES_MAX))
         if torn := torn_bytes(tail):
             os.ftruncate(journal, size - torn)
-        trace = -1
-        if self._trace_path is not None:
-            trace = os.open(self._trace_path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o640)
-        return journal, trace
+        return journal
 
-    def _serve(self, journal: int, trace: int) -> None:
+    def _serve(self, journal: int) -> None:
         self._sock.send(READY)
         poll = select.poll()
         poll.register(self._sock, select.POLLIN)
         while True:
             poll.poll()
             lines, traced, last, ended = self._receive_batch()
-            if traced and trace >= 0:
-                with contextlib.suppress(OSError):  # a failed trace write must not affect workloads
-                    os.write(trace, b"".join(traced))
+            if traced and self._trace_files is not None:
+                self._trace_files.write(b"".join(traced))
             if lines:
                 write_all(journal, b"".join(lines))
                 os.fdatasync(journal)
@@ -262,7 +259,7 @@ class Journal:
         self,
         loop: Loop,
         path: str,
-        trace_path: str | None,
+        trace_files: TraceFiles | None,
         *,
         durable: Callable[[int], None],
         failed: Callable[[str], None],
@@ -270,7 +267,7 @@ class Journal:
     ) -> None:
         self._loop = loop
         self._path = path
-        self._trace_path = trace_path
+        self._trace_files = trace_files
         self._on_durable, self._on_failed, self._on_recovered = durable, failed, recovered
         self._unsent: deque[tuple[int, bytes]] = deque()
         self._unacknowledged: deque[tuple[int, bytes]] = deque()
@@ -304,7 +301,7 @@ class Journal:
         self._pid = os.fork()
         if self._pid == 0:
             ours.close()
-            JournalWriter(theirs, self._path, self._trace_path).run()
+            JournalWriter(theirs, self._path, self._trace_files).run()
         theirs.close()
         ours.setblocking(False)
         self._sock = ours

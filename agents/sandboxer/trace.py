@@ -5,12 +5,16 @@ Lines are written by the journal's writer process, so the sandboxer never blocks
 
 from __future__ import annotations
 
+import contextlib
 import json
+import os
 import time
 from collections.abc import Callable
 from typing import Any, Final
 
 VERSION: Final = 1
+ROLL_BYTES: Final = 64 << 20
+FILES_MAX: Final = 16
 _CLOCK_SKEW_MS_MAX: Final = 60_000
 _HLC_COUNTER_BITS: Final = 16
 
@@ -59,6 +63,30 @@ class Tracer:
         if lamport <= limit_ms * 1000 and hlc <= limit_ms << _HLC_COUNTER_BITS:
             self._lamport = max(self._lamport, lamport)
             self._hlc = max(self._hlc, hlc)
+
+
+class TraceFiles:
+    """Append to ``STEM.jsonl``, then to ``STEM.1.jsonl`` and so on, and keep the newest `FILES_MAX` files."""
+
+    def __init__(self, stem: str, roll_bytes: int) -> None:
+        self._stem = stem
+        self._roll_bytes = roll_bytes
+        self._number = 0
+
+    def write(self, lines: bytes) -> None:
+        """Append whole lines. Errors are ignored, because a failed trace must not affect workloads."""
+        with contextlib.suppress(OSError):
+            # The file is opened each time, because the agent may have deleted it as the node's oldest.
+            with open(self._path(self._number), "ab", opener=lambda path, flags: os.open(path, flags, 0o640)) as file:
+                file.write(lines)
+                if file.tell() < self._roll_bytes:
+                    return
+            self._number += 1
+            if self._number >= FILES_MAX:
+                os.unlink(self._path(self._number - FILES_MAX))
+
+    def _path(self, number: int) -> str:
+        return f"{self._stem}.{number}.jsonl" if number else f"{self._stem}.jsonl"
 
 
 def meta_fields(node: str, revision: str) -> dict[str, Any]:

@@ -18,11 +18,13 @@ from cluster.config.settings import (
     LinksSection,
     RaftSection,
     ReplicaSection,
+    RetentionSection,
     SecuritySection,
     TraceSection,
 )
 from cluster.identity.principal import node_token
 from scheduler.model.types import NO_GPUS, Gpus, parse_taint
+from scheduler.state.apply import gc
 
 PEER_PORT: Final = 7100
 API_PORT: Final = 7200
@@ -72,6 +74,7 @@ def replica_config(profile: Profile, name: str) -> Config:
         ),
         lease=LeaseSection(duration_ms=lease.duration_ms, drift_ppm=lease.drift_ppm, fence_margin_ms=lease.delta_ms),
         security=SecuritySection(link_token=LINK_TOKEN, api_token=API_TOKEN, audit_bytes_max=0),
+        retention=RetentionSection(finished_jobs_s=gc.FINISHED_KEPT_MS // 1000),  # a knob may have changed it
         trace=TraceSection(dir=TRACE, heartbeat_sample=HEARTBEAT_SAMPLE),
         links=LinksSection(ping_ms=PING_MS),
     )

@@ -300,13 +300,32 @@ class SecuritySection(_Section, frozen=True):
         return "SecuritySection(***)"
 
 
+class RetentionSection(_Section, frozen=True):
+    """How much history is kept."""
+
+    finished_jobs_s: Annotated[
+        int, Meta(ge=1, le=365 * 86_400, description="replicas: time until a finished job is garbage collected")
+    ] = 3600
+    events: Annotated[
+        int, Meta(ge=256, le=1 << 24, description="replicas: recent changes from which an event stream can resume")
+    ] = 65_536
+    exited_attempts: Annotated[
+        int, Meta(ge=1, le=1024, description="agents: exited attempts whose logs and files are kept")
+    ] = 256
+
+
 class TraceSection(_Section, frozen=True):
     """The event trace of this process."""
 
     dir: Annotated[str, Meta(description="directory for trace files; empty = off")] = ""
     heartbeat_sample: Annotated[int, Meta(ge=0, le=1_000_000, description="trace one in N heartbeats; 0 = none")] = 50
     roll_bytes: Annotated[
-        int, Meta(ge=1 << 12, le=1 << 34, description="size at which trace files rotate; 16 are kept")
+        int,
+        Meta(
+            ge=1 << 12,
+            le=1 << 34,
+            description="size at which trace files rotate; 16 are kept, and as much from earlier runs",
+        ),
     ] = 64 << 20
 
 
@@ -353,6 +372,7 @@ class Config(_Section, frozen=True):
     raft: RaftSection = field(default_factory=RaftSection)
     lease: LeaseSection = field(default_factory=LeaseSection)
     security: SecuritySection = field(default_factory=SecuritySection)
+    retention: RetentionSection = field(default_factory=RetentionSection)
     trace: TraceSection = field(default_factory=TraceSection)
     http: HttpSection = field(default_factory=HttpSection)
     links: LinksSection = field(default_factory=LinksSection)

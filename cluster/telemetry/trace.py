@@ -11,7 +11,9 @@ failing disk never stops the process: events are dropped, and a note in the trac
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
+import re
 import threading
 from collections import deque
 from pathlib import Path
@@ -42,6 +44,8 @@ Record = tuple[int, int, int, int, str, dict[str, Any]]
 ROLL_BYTES_DEFAULT = 64 << 20
 FILES_MAX = 16
 """Files kept per process, so that the trace cannot fill a disk shared with the Raft log."""
+OTHER_FILES_MAX = 1024
+"""Files kept from other processes with the same node ID, so that a crash loop cannot fill the directory."""
 BUFFER_EVENTS_MAX = 65_536
 """Events buffered for the writer thread. More are dropped and counted."""
 FLUSH_INTERVAL_S = 0.05
@@ -285,6 +289,7 @@ class TraceWriter:
     ) -> None:
         self._directory = directory
         self._name = f"{node}-{incarnation}"
+        self._other_file = re.compile(rf"{re.escape(node)}-(?!{re.escape(incarnation)}\.)[0-9a-f]{{8}}(\.\d+)?\.jsonl")
         self._roll_bytes = roll_bytes
         self._encoder = LineEncoder(node, incarnation)
         self._started_wall_ns = started_wall_ns
@@ -396,6 +401,7 @@ class TraceWriter:
         """Start a new file whose first event is `begin`, deleting the oldest file if needed."""
         self._close_file()
         self._directory.mkdir(parents=True, exist_ok=True)
+        self._prune_other_files()
         line = self._first_line
         if len(self._first_indexes) == FILES_MAX:
             self._path(self._file_number - FILES_MAX).unlink(missing_ok=True)
@@ -408,6 +414,21 @@ class TraceWriter:
         self._fd, self._size = fd, len(line)
         self._file_number += 1
         self._first_indexes.append(begin)
+
+    def _prune_other_files(self) -> None:
+        """Delete the oldest files of this node's earlier runs and its sandboxer, beyond the space of one process."""
+        found = []
+        for path in self._directory.iterdir():
+            if self._other_file.fullmatch(path.name):
+                with contextlib.suppress(OSError):
+                    status = path.stat()
+                    found.append((status.st_mtime_ns, status.st_size, path))
+        newer_bytes = 0
+        for newer, (_, size, path) in enumerate(sorted(found, reverse=True)):
+            if newer_bytes >= FILES_MAX * self._roll_bytes or newer >= OTHER_FILES_MAX:
+                with contextlib.suppress(OSError):
+                    path.unlink()
+            newer_bytes += size
 
     def _path(self, number: int) -> Path:
         return self._directory / f"{self._name}{f'.{number}' if number else ''}.jsonl"

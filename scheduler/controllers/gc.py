@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from scheduler.controllers.leader import Controller
-from scheduler.state.apply.gc import gc_due
+from scheduler.state.apply.gc import FINISHED_KEPT_MS, gc_due
 from scheduler.state.results import CollectResult
 
 POLL_S = 60.0
@@ -16,17 +16,19 @@ class GcController(Controller):
     """Periodically propose the removal of finished jobs.
 
     Args:
-        poll_s: Seconds between checks. Defaults to `POLL_S`.
+        kept_ms: How long a finished job is kept.
+        poll_s: Seconds between checks. Defaults to `POLL_S`, or to `kept_ms` if that is shorter.
     """
 
-    def __init__(self, *, poll_s: float | None = None, **kwargs: Any) -> None:
+    def __init__(self, *, kept_ms: int = FINISHED_KEPT_MS, poll_s: float | None = None, **kwargs: Any) -> None:
         super().__init__(**kwargs)
-        self._poll_s = POLL_S if poll_s is None else poll_s
+        self._kept_ms = kept_ms
+        self._poll_s = min(POLL_S, kept_ms / 1000) if poll_s is None else poll_s
 
     async def run(self) -> None:
         """Collect while this replica leads, until cancelled."""
         while True:
-            while (command := gc_due(self._state.store, self._wall_ms())) is not None:
+            while (command := gc_due(self._state.store, self._wall_ms(), self._kept_ms)) is not None:
                 committed = await self._propose(command, "finished jobs were not collected")
                 if committed is None:
                     break

@@ -179,7 +179,7 @@ class Replica:
         audit_directory = Path(settings.data_dir, "audit")
         self.audit_log = AuditLog(audit_directory, settings.id, config.security.audit_bytes_max, self._wall_ms)
         self.state = FSM(profiles)
-        self.event_broker = EventBroker()
+        self.event_broker = EventBroker(changes_max=config.retention.events)
         self.machine = RaftStateMachine(self.state, observer=self.tracer, event_broker=self.event_broker, log=log)
         self._gate = Gate(config.cluster.name, config.security.link_token, self._is_revoked)
         self.links = PeerTransport(
@@ -343,7 +343,7 @@ class Replica:
             "wall_ms": self._wall_ms,
             "log": self._log,
         }
-        self.gc_controller = GcController(**shared)
+        self.gc_controller = GcController(kept_ms=1000 * self.config.retention.finished_jobs_s, **shared)
         self.deployment_controller = DeploymentController(**shared)
         self.periodic_controller = PeriodicController(**shared)
         self.eviction_controller = EvictionController(**shared)

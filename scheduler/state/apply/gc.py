@@ -16,9 +16,9 @@ COLLECTED_AT_ONCE: Final = 2_048
 """The most allocations that one command collects, unless a single job has more."""
 
 
-def gc_due(store: StateStore, now_ms: int) -> Collect | None:
+def gc_due(store: StateStore, now_ms: int, kept_ms: int = FINISHED_KEPT_MS) -> Collect | None:
     """Return the Collect command to propose at `now_ms` (Unix milliseconds), or None if there is no garbage."""
-    command = Collect(max(0, now_ms - FINISHED_KEPT_MS), FINISHED_KEPT, COLLECTED_AT_ONCE, now_ms)
+    command = Collect(max(0, now_ms - kept_ms), FINISHED_KEPT, COLLECTED_AT_ONCE, now_ms)
     return command if _garbage(store, command) else None
 
 

@@ -237,3 +237,14 @@ def test_an_event_costs_the_caller_at_most_five_microseconds(tmp_path, clock):
 def test_incarnation_is_eight_random_hex_digits():
     assert new_incarnation(SeededRng(1)) == new_incarnation(SeededRng(1))
     assert len(new_incarnation(SeededRng(2))) == 8
+
+
+def test_restarts_do_not_grow_the_trace_without_limit(tmp_path, clock):
+    other_node = tmp_path / "n1-b-00000000.jsonl"
+    other_node.write_text("")
+    for run in range(40):
+        tracer = file_tracer("n1", tmp_path, clock, incarnation=f"{run:08x}", roll_bytes=4096)
+        tracer.emit("note", text="x" * 4096)
+        tracer.close()
+    assert FILES_MAX <= len(list(tmp_path.glob("n1-0*"))) <= FILES_MAX + 1
+    assert other_node.exists()
