@@ -185,7 +185,7 @@ def _priority_note(state: FSM, job: JobRecord) -> str:
 def describe_unknown(state: FSM, job: JobRecord) -> str:
     """Describe the allocations on lost nodes that are not replaced, or return "" if there are none."""
     attempts = state.store.attempts
-    rows = job.newest[: job.replicas]
+    rows = job.replica_rows
     rows = rows[rows != NONE]
     unknown_rows = rows[attempts.states(rows) == UNKNOWN_CODE].tolist()
     kept = [row for row in unknown_rows if not attempts.fence[row] and not attempts.replaceable[row]]
@@ -242,7 +242,7 @@ def replacements(store: StateStore, job: JobRecord) -> list[dict[str, Any]]:
     Each item has the keys allocation, from, to (None until it is placed again) and why. Stop causes are not part of
     snapshots, so a replica that learned of a stop from a snapshot reports its log index instead.
     """
-    attempts, rows = store.attempts, job.newest[: job.replicas]
+    attempts, rows = store.attempts, job.replica_rows
     rows = rows[rows != NONE]
     if job.stopped or not len(rows):
         return []

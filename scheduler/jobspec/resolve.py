@@ -272,7 +272,9 @@ def resolve(spec: JobSpec) -> ResolvedJob:
 
 
 def _dependencies(spec: JobSpec) -> tuple[str, ...]:
-    return tuple(sorted({name if "/" in name else job_id(spec.namespace, name) for name in spec.depends_on}))
+    return tuple(
+        sorted(dict.fromkeys(name if "/" in name else job_id(spec.namespace, name) for name in spec.depends_on))
+    )
 
 
 def _check_system(spec: JobSpec) -> None:

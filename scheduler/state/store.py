@@ -278,7 +278,7 @@ class StateStore:
         attempts.streak[row] = 1 if stable else attempts.streak[row] + 1
 
     def _after_end(self, job: JobRecord, ordinal: int, time_ms: int) -> None:
-        if not job.wants(ordinal):
+        if ordinal >= job.wanted:
             self.forget(job, ordinal)
         self.update_pending(job, ordinal)
         self.note_finished(job, time_ms)

@@ -134,7 +134,7 @@ class AllocationListing:
         self._job = (job.namespace, job.name)
         kept = np.flatnonzero((job.newest != NONE) | (np.arange(len(job.newest)) < job.wanted))
         if job.is_system:
-            kept = kept[[job.wants(each) or job.newest_row(each) != NONE for each in kept.tolist()]]
+            kept = kept[[job.wants(each) or store.is_live(job.newest_row(each)) for each in kept.tolist()]]
         self._ordinals, self._rows = kept, job.newest[kept]
         waiting = np.zeros(len(job.newest) + 1, dtype=bool)
         waiting[list(job.pending.ready())] = True
@@ -258,7 +258,7 @@ def cluster_view(store: StateStore, absent: Sequence[str], owner: str = "") -> C
 
 def counts(store: StateStore, job: JobRecord) -> dict[str, int]:
     """Count a job's allocations by state. `replicas` is the desired number. `ready` includes surge allocations."""
-    rows, states = job.newest[: job.replicas], store.attempts.table.columns["state"]
+    rows, states = job.replica_rows, store.attempts.table.columns["state"]
     if len(rows) <= _FEW:
         by_code = [0] * len(STATES)
         for row in rows.tolist():
@@ -320,7 +320,7 @@ def _exit_streak(store: StateStore, job: JobRecord, state_counts: Mapping[str, i
 
 def _total(store: StateStore, job: JobRecord, column: str) -> int:
     """Sum a column of the attempt table over the newest attempt of each allocation."""
-    rows, values = job.newest[: job.replicas], store.attempts.table.columns[column]
+    rows, values = job.replica_rows, store.attempts.table.columns[column]
     if len(rows) <= _FEW:
         return sum(values[row] for row in rows.tolist() if row != NONE)
     rows = rows[rows != NONE]
@@ -336,6 +336,8 @@ def count_unfinished(store: StateStore, job: JobRecord) -> int:
 
 def _count_finished(store: StateStore, job: JobRecord) -> tuple[int, int]:
     """Return (complete, failed) for the allocations that have ended and will not be retried."""
+    if job.is_system:
+        return 0, 0
     states = store.attempts.table.columns["state"]
     if job.replicas <= _FEW:
         newest = enumerate(job.newest[: job.replicas].tolist())

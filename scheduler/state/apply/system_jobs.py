@@ -3,6 +3,7 @@
 Each allocation is pinned to a node (`JobStatus.nodes`). When a node loses its allocation, the ordinal becomes vacant,
 so the other nodes are not disturbed. A node that becomes eligible again while its copy is still live gets the same
 ordinal back. An allocation of a system job never has two live attempts, so a node never has two live copies.
+Vacant ordinals keep their ended attempts, so that attempt numbers are not reused.
 """
 
 from __future__ import annotations
@@ -62,7 +63,6 @@ def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index:
         if store.is_live(row := job.newest_row(ordinal)):
             store.attempts.note_cause([row], "its node was drained or no longer matched the job")
             store.order_stop_rows(np.array([row]), index)
-        store.forget(job, ordinal)
         store.nominations.drop(job.number, ordinal)
         store.update_pending(job, ordinal)
 

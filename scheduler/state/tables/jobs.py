@@ -244,6 +244,11 @@ class JobRecord(Struct, eq=False, gc=False):
         """The number of replicas, or for a system job the number of its nodes."""
         return len(self.ordinal_on) if self.is_system else self.replicas
 
+    @property
+    def replica_rows(self) -> Int64s:
+        """The row of the newest attempt, or -1, for each of the `desired` allocations."""
+        return self.newest[list(self.ordinal_on.values())] if self.is_system else self.newest[: self.replicas]
+
     def wants(self, ordinal: int) -> bool:
         """Return whether an allocation is desired, rather than surplus or vacant."""
         return ordinal < self.wanted and not (self.is_system and self.status.nodes[ordinal] == _NONE)

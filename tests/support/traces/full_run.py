@@ -34,6 +34,7 @@ def full_run() -> TraceBuilder:
     planned(made, "release", "default/ring.0")
     surplus_stopped(made)
     gang(made)
+    system_job(made)
     displaced(made)
     rolled(made)
     timed_out(made)
@@ -133,6 +134,14 @@ def gang(made: TraceBuilder) -> None:
         ("place", bind | {"allocation": f"default/gang.{number}", "by": made.leader, "why": ""}) for number in (0, 1)
     ]
     made.append_and_commit(ALL, both)
+
+
+def system_job(made: TraceBuilder) -> None:
+    """One copy of a system job."""
+    fields = {"do": "submit", "job": "default/daemon", "version": 1, "request_id": "r-daemon", "outcome": "created"}
+    made.append_and_commit(ALL, [("job", {**fields, "system": True})])
+    planned(made, "bind", "default/daemon.0")
+    planned(made, "release", "default/daemon.0")
 
 
 def displaced(made: TraceBuilder) -> None:

@@ -518,6 +518,11 @@ def ran_again(made: TraceBuilder) -> None:
             line["due_ms"] = 1_000
 
 
+def second_copy(made: TraceBuilder) -> None:
+    planned(made, "bind", "default/daemon.1")
+    planned(made, "bind", "default/daemon.2")
+
+
 def half_a_gang(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "place" and line["allocation"] == "default/gang.1")
 
@@ -612,6 +617,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (evicted_early, "toleration-seconds"),
     (renewal_forgotten, "lease-survives-restart"),
     (overtaken, "lock-fifo"),
+    (second_copy, "one-copy-per-node"),
     (half_a_gang, "gang-atomicity"),
     (voted_without_its_log, "promoted-learner-caught-up"),
     (killed_early, "termination-grace-period"),
@@ -811,6 +817,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "capacity": lambda line: line["k"] == "place",
     "quota": lambda line: line["k"] == "namespace",
     "virtual-ips": lambda line: line["k"] == "address",
+    "one-copy-per-node": lambda line: "system" in line,
     "local-volumes": lambda line: "volumes" in line,
     "placeable": lambda line: line["k"] == "place",
     "capacity-on-nodes": lambda line: line["k"] == "run",

@@ -75,6 +75,8 @@ def cluster() -> tuple[World, list[commands.Command]]:
         commands.StopUnknown("a1", (("default/other.0", 3),), now),
         commands.SubmitJob(update, "r", -1, now),
         commands.StopJob("default", "web", "r", now),
+        commands.ScaleJob("default", "web", 3, "scale", now),
+        commands.RestartJob("default", "web", "restart", now),
         commands.Plan((world.at("default/web.1", "a2", spares=(("a1", 1),)), preemption), "n1", "", now),
         commands.Move(preemption, world.at("default/web.0", "a2"), now),
         commands.NodesLost((commands.Loss("a1", "i1", 1, 5),), "n1", now),

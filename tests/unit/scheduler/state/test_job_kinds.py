@@ -75,6 +75,7 @@ def test_system_job_follows_nodes_without_disturbing_other_copies() -> None:
     assert [(each["node"], each["state"]) for each in allocations(world, "daemon")] == [
         ("a4", "running"), ("a2", "running"), ("a3", "unknown"),
     ]  # fmt: skip
+    assert allocations(world, "daemon")[0]["attempt"] == 2
     world.apply(commands.RemoveNode("a3", world.now_ms))
     assert world.state.job_state("default/daemon") == "running"
 
