@@ -1,4 +1,4 @@
-"""Run a benchmark: ``python -m benchmarks raft|state|place|submit|openb|soak``.
+"""Run a benchmark: ``python -m benchmarks raft|state|place|submit|openb|cli|soak``.
 
 Results go to ``out/bench/*.json`` and, with ``--docs``, into the generated tables of ``docs/benchmarks.md``.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import shutil
 import signal
 import sys
@@ -309,6 +310,26 @@ def soak(minutes: float, out: Path, docs: Path | None, output: str) -> int:
     if not result["problems"]:
         shutil.rmtree(directory)
     return 1 if result["problems"] else 0
+
+
+@bench.command()
+@click.option("--nomad", default="nomad", show_default=True, help="Nomad's executable.")
+@click.option("--runs", type=click.IntRange(1, 1000), default=30, show_default=True, help="Runs; the median counts.")
+@docs_option
+@output_option
+def cli(nomad: str, runs: int, docs: Path | None, output: str) -> int:
+    """Measure how long `skerry status` takes, next to `nomad status`."""
+    from benchmarks.cli import markdown_table, run_bench
+
+    if (path := shutil.which(nomad)) is None:
+        raise UsageError(f"{nomad} was not found", hint="install Nomad, or pass its path as --nomad")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
+    result = run_bench(path, runs)
+    table = markdown_table(result)
+    if docs is not None:
+        rewrite_table(docs, "bench cli", table)
+    print_json(result) if output == "json" else print(table)
+    return 0
 
 
 def main(arguments: list[str]) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 
 
@@ -18,7 +19,9 @@ def main() -> None:
     except KeyboardInterrupt:  # imports can be slow on a busy machine
         print("interrupted", file=sys.stderr)
         sys.exit(130)
-    sys.exit(run(sys.argv[1:]))
+    code = run(sys.argv[1:])
+    gc.freeze()  # the collections at exit would take a tenth of a short command's time
+    sys.exit(code)
 
 
 if __name__ == "__main__":

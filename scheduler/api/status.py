@@ -68,6 +68,7 @@ class StatusHandler:
             "why": found.why,
             "leader": found.leader,
             "term": found.term,
+            "time_ms": self._services.wall_ms(),
             "answered_by": self._services.node,
             "shard_owners": self._services.state.store.shards.owners,
             "alerts": alerts,

@@ -1,4 +1,4 @@
-"""Cluster administration commands: ``skerry status``, ``member``, ``backup``, ``restore`` and ``recover``."""
+"""Cluster administration commands: ``skerry member``, ``backup``, ``restore`` and ``recover``."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ import click
 from cluster.config.loader import LoadedConfig
 from cluster.config.settings import ADDRESS_PATTERN, ID_PATTERN
 from cluster.runtime.rng import SystemRng
-from skerry.cli.common import Target, call, output_option, print_result, target_options
+from skerry.cli.common import Target, call, output_option, print_result, target_options, watch_option
 from skerry.cli.config import load_settings, settings_options
-from skerry.cli.output import escape_controls, print_json, print_table, progress
+from skerry.cli.output import print_json, print_table, progress, spinner, update_spinner
 from skerry.client.client import Client
-from skerry.errors import FAILED, OK, UsageError
+from skerry.errors import UsageError
 
-if TYPE_CHECKING:  # imported lazily, to keep `skerry status` fast
+if TYPE_CHECKING:  # imported lazily, to keep `skerry member` fast
     from scheduler.replication.restore import DirectoryOwner, RestoreResult
 
 
@@ -48,8 +48,10 @@ def backup(target: Target, out: Path) -> int:
         raise UsageError(f"{out} exists", hint="choose another file; backups are never overwritten")
     temporary = out.with_name(f"{out.name}.{os.getpid()}.part")  # unique, in case the command runs twice at once
     try:
-        call(target, lambda client: _download_backup(client, temporary))
-        snapshot, _ = inspect(temporary)
+        with spinner("waiting for a snapshot"):
+            call(target, lambda client: _download_backup(client, temporary))
+            update_spinner("verifying the backup")
+            snapshot, _ = inspect(temporary)
         os.rename(temporary, out)
     except OSError as error:
         raise UsageError(f"{out} cannot be written: {error.strerror}", hint="pass another --out") from None
@@ -131,6 +133,7 @@ async def _download_backup(client: Client, temporary: Path) -> None:
     with os.fdopen(private, "wb") as file:
         async for chunk in client.backup():
             file.write(chunk)
+            update_spinner(f"downloaded {file.tell() / (1 << 20):.1f} MiB")
         file.flush()
         os.fsync(file.fileno())
 
@@ -181,6 +184,7 @@ def member() -> None:
 
 @member.command("ls")
 @target_options
+@watch_option
 def list_members(target: Target) -> int:
     """List replicas with their role, address and lag."""
     response = call(target, lambda client: client.members())
@@ -258,54 +262,3 @@ def transfer(target: Target, successor: str) -> int:
     """Transfer leadership to another voter."""
     response = call(target, lambda client: client.transfer(successor))
     return print_result(target, response, f"{response['leader']} is the leader")
-
-
-@click.command()
-@target_options
-def status(target: Target) -> int:
-    """Show the health of the cluster, its replicas and its nodes.
-
-    The cluster is healthy, degraded (it accepts writes but has alerts, such as a replica or node that is down) or
-    unavailable (it accepts no writes). Exits 1 when it is unavailable.
-    """
-    response = call(target, lambda client: client.status())
-    if target.output == "json":
-        print_json(response)
-    else:
-        print(response["summary"])
-        for alert in response["alerts"]:
-            print(f"alert: {escape_controls(alert)}")
-        for warning in response.get("warnings", ()):
-            print(f"warning: {escape_controls(warning)}")
-        print()
-        columns = (
-            "id", "role", "term", "commit_index", "applied_index", "digest", "state", "election_timeout_ms", "program",
-        )  # fmt: skip
-        print_table(
-            ("replica", *columns[1:-1], "version"),
-            [[row.get(c) for c in columns] for row in map(_replica_row, response["replicas"])],
-        )
-        print()
-        print_table(
-            ("node", "state", "owner", "session", "isolation"),
-            [
-                [n["id"], _node_state(n), n.get("owner"), n.get("session"), _isolation(n.get("isolation") or {})]
-                for n in response["nodes"]
-            ],
-        )
-    return OK if response["available"] else FAILED
-
-
-def _replica_row(row: dict[str, Any]) -> dict[str, Any]:
-    """Return a replica's row, reduced to ID and role if the replica is unreachable."""
-    return {"id": row["id"], "role": row["role"]} if row["role"] == "unreachable" else row
-
-
-def _node_state(node: dict[str, Any]) -> str:
-    state: str = node["state"]
-    return state if node["connected"] or state == "lost" else "disconnected"
-
-
-def _isolation(isolation: dict[str, str]) -> str:
-    level, why = isolation.get("level", ""), isolation.get("why", "")
-    return f"{level} ({why})" if why else level

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from cluster.errors import ClearText
 from cluster.identity.tls import is_loopback
-from skerry.cli.output import print_json, print_table, watch
+from skerry.cli.output import format_age, print_json, print_table, watch
 from skerry.client.client import Client
 from skerry.client.connection import CA_VARIABLE, CLEAR_TEXT_VARIABLE, Connection
 from skerry.client.discovery import DEV_DIRECTORY, discover
@@ -106,25 +106,23 @@ def check_listener(address: str, *, allow_clear_text: bool) -> None:
         )
 
 
+def connection_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options that `find_target` takes."""
+    address = click.option(
+        "--address", envvar="SKERRY_ADDRESS", help="Replica API addresses, comma-separated.  [env: SKERRY_ADDRESS]"
+    )
+    token = click.option("--token", envvar="SKERRY_TOKEN", help="API token.  [env: SKERRY_TOKEN, or SKERRY_TOKEN_FILE]")
+    timeout = click.option(
+        "--timeout", "timeout_s", type=click.FloatRange(0.1, 3600), default=10.0, show_default=True, metavar="SECONDS",
+        help="Timeout of each request.",
+    )  # fmt: skip
+    return output_option(directory_option(tls_options(address(token(timeout(command))))))
+
+
 def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the connection options, and pass them to the command as `target`."""
 
-    @output_option
-    @directory_option
-    @tls_options
-    @click.option(
-        "--address", envvar="SKERRY_ADDRESS", help="Replica API addresses, comma-separated.  [env: SKERRY_ADDRESS]"
-    )
-    @click.option("--token", envvar="SKERRY_TOKEN", help="API token.  [env: SKERRY_TOKEN, or SKERRY_TOKEN_FILE]")
-    @click.option(
-        "--timeout",
-        "timeout_s",
-        type=click.FloatRange(0.1, 3600),
-        default=10.0,
-        show_default=True,
-        metavar="SECONDS",
-        help="Timeout of each request.",
-    )
+    @connection_options
     @functools.wraps(command)
     def with_target(
         *, address: str | None, token: str | None, output: str, timeout_s: float, directory: Path | None, **rest: Any
@@ -278,6 +276,29 @@ def format_exit(exit_: dict[str, Any] | None) -> str:
     what = f"signal {exit_['signal']}" if exit_.get("signal") else f"code {exit_.get('code')}"
     reason = exit_.get("reason")
     return what if reason in ("exited", "signaled") else f"{what} ({reason})"
+
+
+def last_exit(allocation: dict[str, Any]) -> str:
+    """Describe the allocation's most recent exit, even if it has been restarted since."""
+    attempts = (allocation, *allocation.get("previous", ()))
+    return format_exit(next((attempt["exit"] for attempt in attempts if attempt.get("exit")), None))
+
+
+def _format_port(port: dict[str, Any]) -> str:
+    return f"{port['hostPort']}->{port['containerPort']}/{port['protocol']}"
+
+
+def print_allocations(target: Target, allocations: Sequence[dict[str, Any]], hide: Collection[str] = ()) -> None:
+    """Print a table of the allocations' latest attempts. The age is that of the attempt."""
+    wide = ("attempt", "epoch", "pid")
+    columns = ("allocation", "node", "state", "ready", "restarts", "age", "last exit", "host ports", *wide)
+    rows = [
+        [a["id"], a["node"], a["state"], "yes" if a["ready"] else "no", a["restarts"], format_age(a["placed_ms"]),
+         last_exit(a), ", ".join(map(_format_port, a.get("ports", ()))), a["attempt"], a["epoch"], a["pid"]]
+        for a in allocations
+    ]  # fmt: skip
+    unused = () if any(a.get("ports") for a in allocations) else ("host ports",)
+    print_table(columns, rows, hide=(*hide, *unused, *target.unless_wide(*wide)))
 
 
 def format_resources(resources: dict[str, Any]) -> str:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from skerry.cli.common import output_option
 from skerry.cli.daemons import break_option, die_with, die_with_option, mutations_by_role
-from skerry.cli.output import print_json, progress
+from skerry.cli.output import print_json, progress, spinner
 from skerry.client.discovery import DEV_DIRECTORY
 from skerry.dev.detached import start_detached, stop_detached
 from skerry.dev.layout import AGENTS_MAX, REPLICAS_MAX, ClusterLayout, load_or_make_layout
@@ -132,7 +132,9 @@ def dev(
         arguments += ["--node-namespaces"] if node_namespaces else []
         arguments += ["--netns"] if netns else []
         arguments += [f"--ui-port={ui_port}" if ui else "--no-ui"]
-        _announce(start_detached(home, arguments, progress), output)
+        with spinner("starting the cluster"):
+            info = start_detached(home, arguments, progress)
+        _announce(info, output)
         return 0
     return _run(home, layout, extra, breaks, ui_port if ui else None, output)
 
@@ -238,7 +240,8 @@ def _announce(info: dict[str, Any], output: str) -> None:
 def stop(group_directory: Path, directory: Path | None, output: str) -> int:
     """Stop the cluster and all its workloads. The data stays in the directory."""
     home = (directory or group_directory).absolute()
-    others = stop_detached(home)
+    with spinner("stopping the cluster"):
+        others = stop_detached(home)
     if output == "json":
         print_json({"ok": True, "dir": str(home), "others": others})
         return 0

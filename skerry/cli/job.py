@@ -19,9 +19,21 @@ from scheduler.jobspec.schema import DEFAULT_MIN_READY_S, JobSpec
 from scheduler.model.lifecycle import JobState
 from scheduler.model.types import REPLICAS_MAX
 from scheduler.model.units import format_cpu, format_memory
-from skerry.cli.common import POLL_S, Target, call, format_exit, print_result, target_options, wait_options
+from skerry.cli.common import (
+    POLL_S,
+    Target,
+    call,
+    last_exit,
+    namespace_filter,
+    print_allocations,
+    print_result,
+    target_options,
+    wait_options,
+    watch_option,
+)
+from skerry.cli.completion import job_argument
 from skerry.cli.manifests import files_argument, put_resource, read_bundle
-from skerry.cli.output import escape_controls, print_json, print_table, progress
+from skerry.cli.output import escape_controls, format_age, print_json, print_note, print_table, progress, spinner
 from skerry.client.client import Client, new_request_id
 from skerry.errors import JobFailed, NotComplete, NotPlaced, UsageError
 
@@ -70,7 +82,8 @@ def run_job(target: Target, files: tuple[Path, ...], request_id: str | None, wai
                 await client.submit(body, request_id=request)
         return [await submit_and_wait(client, body, request, wait, wait_s) for body in bodies]
 
-    responses = call(target, submit_all)
+    with spinner("waiting", shown=wait):
+        responses = call(target, submit_all)
     lines = [f"job {r['job']} version {r['version']} committed at index {r['index']}: {r['state']}" for r in responses]
     result = responses[0] if len(responses) == 1 else {"jobs": responses}
     return print_result(target, result | {"request_id": request}, "\n".join(lines) or "no jobs to submit")
@@ -177,12 +190,6 @@ def _follows_an_exit(allocation: dict[str, Any]) -> bool:
     return any(attempt["state"] in ENDED_STATES for attempt in allocation.get("previous", ())[:1])
 
 
-def last_exit(allocation: dict[str, Any]) -> str:
-    """Describe the allocation's most recent exit, even if it has been restarted since."""
-    attempts = (allocation, *allocation.get("previous", ()))
-    return format_exit(next((attempt["exit"] for attempt in attempts if attempt.get("exit")), None))
-
-
 def _format_progress(current: dict[str, Any]) -> str:
     counts: dict[str, int] = {}
     for allocation in current["allocations"]:
@@ -221,12 +228,12 @@ def read_job_file(file: Path) -> JobSpec:
 
 
 @click.command("stop")
-@click.argument("job")
+@job_argument
 @click.option("--request-id", help="Idempotency key: retrying with the same ID stops the job only once.")
 @target_options
-def stop_job(target: Target, job: str, request_id: str | None) -> int:
+def stop_job(target: Target, name: str, request_id: str | None) -> int:
     """Stop every allocation of JOB (name, or namespace/name)."""
-    response = call(target, lambda client: client.stop(job, request_id=request_id))
+    response = call(target, lambda client: client.stop(name, request_id=request_id))
     return print_result(target, response, f"job {response['job']}: stop committed at index {response['index']}")
 
 
@@ -299,28 +306,44 @@ def job() -> None:
 
 
 @job.command("ls")
-@click.option("--namespace", "-n", default="", help="Only list jobs in this namespace.")
+@namespace_filter
 @click.option("--state", type=click.Choice([state.value for state in JobState]), help="Only list jobs in this state.")
 @target_options
+@watch_option
 def list_jobs(target: Target, namespace: str, state: str | None) -> int:
-    """List jobs."""
+    """List jobs.
+
+    READY counts ready allocations; for a batch job, it counts those that are done. RESTARTS counts the attempts that
+    were replaced after they exited or were lost, since the job last changed.
+    """
     response = call(target, lambda client: client.jobs(namespace=namespace, state=state or ""))
     if target.output == "json":
         print_json(response)
     else:
-        columns = ("job", "kind", "version", "replicas", "ready", "state", "failures")
-        rows = [row | {"ready": row["counts"]["ready"]} for row in response["jobs"]]
-        print_table(columns, [[row.get(c) for c in columns] for row in rows])
+        wide = ("version", "failures", "pool", "priority")
+        rows = [
+            [row["job"], row["kind"], row["state"], _format_ready(row), row["restarts"], format_age(row["created_ms"]),
+             *(row[key] for key in wide)]
+            for row in response["jobs"]
+        ]  # fmt: skip
+        print_table(("job", "kind", "state", "ready", "restarts", "age", *wide), rows, hide=target.unless_wide(*wide))
         for row in response["jobs"]:
             if "quarantine" in row:
                 print(f"{row['job']} is quarantined: {row['quarantine']}")
     return 0
 
 
+def _format_ready(row: dict[str, Any]) -> str:
+    if row["kind"] == "batch":
+        return f"{row['counts']['complete']}/{row['replicas']} done"
+    return f"{row['counts']['ready']}/{row['replicas']}"
+
+
 @job.command("show")
-@click.argument("name", metavar="JOB")
+@job_argument
 @click.option("--limits", is_flag=True, help="Show each process's cgroup limits (only on the same machine).")
 @target_options
+@watch_option
 def show_job(target: Target, name: str, limits: bool) -> int:
     """Show a job and the latest attempt of each of its allocations.
 
@@ -341,31 +364,17 @@ def show_job(target: Target, name: str, limits: bool) -> int:
     if response.get("address"):
         print(f"service address: {response['address']} (see `skerry service show {name}`)")
     if response.get("reason"):
-        print(response["reason"])
+        print_note(response["reason"])
     for text in _format_waiting(response):
         print(text)
     print()
-    columns = ["allocation", "attempt", "node", "epoch", "state", "ready", "pid", "last exit"]
-    rows = [
-        [a["id"], a["attempt"], a["node"], a["epoch"], a["state"], "yes" if a["ready"] else "no", a.get("pid") or None,
-         last_exit(a)]
-        for a in response["allocations"]
-    ]  # fmt: skip
-    if response.get("ports"):
-        columns.append("host ports")
-        for row, allocation in zip(rows, response["allocations"], strict=True):
-            row.append(", ".join(map(_format_port, allocation.get("ports", ()))) or None)
-    print_table(columns, rows)
+    print_allocations(target, response["allocations"])
     for allocation in response["allocations"]:
         if failure := allocation.get("probe_failure"):
-            print(f"last probe failure of {allocation['id']}: {failure}")
+            print_note(f"last probe failure of {allocation['id']}: {failure}")
     if limits:
         _print_limits(response)
     return int(bool(mismatched))
-
-
-def _format_port(port: dict[str, Any]) -> str:
-    return f"{port['hostPort']}->{port['containerPort']}/{port['protocol']}"
 
 
 def _format_schedule(response: dict[str, Any]) -> str:
@@ -454,11 +463,13 @@ def update_job(target: Target, file: Path, request_id: str | None, wait: bool, w
         current = await client.job(f"{body['namespace']}/{body['name']}")
         return await submit_and_wait(client, body, request, wait, wait_s, expected_version=current["version"])
 
-    return _print_job_result(target, {**call(target, update), "request_id": request})
+    with spinner("waiting", shown=wait):
+        response = call(target, update)
+    return _print_job_result(target, {**response, "request_id": request})
 
 
 @job.command("scale")
-@click.argument("name", metavar="JOB")
+@job_argument
 @click.argument("replicas", type=click.IntRange(0, REPLICAS_MAX))
 @click.option("--request-id", help="Idempotency key: retrying with the same ID scales the job only once.")
 @wait_options("Wait until all replicas are ready.", default_s=60.0)
@@ -473,7 +484,7 @@ def scale_job(target: Target, name: str, replicas: int, request_id: str | None, 
 
 
 @job.command("restart")
-@click.argument("name", metavar="JOB")
+@job_argument
 @click.option("--request-id", help="Idempotency key: retrying with the same ID restarts the job only once.")
 @wait_options("Wait for the rollout to finish.", default_s=600.0)
 @target_options
@@ -498,11 +509,13 @@ def _change_job(
         body["minReadySeconds"] = body["ready_ms"] // 1000 if body["rolling"] else None
         return await _wait_for(client, response, body, wait_s)
 
-    return _print_job_result(target, {**call(target, change_and_wait), "request_id": request_id})
+    with spinner("waiting", shown=wait):
+        response = call(target, change_and_wait)
+    return _print_job_result(target, {**response, "request_id": request_id})
 
 
 @job.command("history")
-@click.argument("name", metavar="JOB")
+@job_argument
 @target_options
 def job_history(target: Target, name: str) -> int:
     """List a job's revisions, newest first.
@@ -524,7 +537,7 @@ def job_history(target: Target, name: str) -> int:
 
 
 @job.command("promote")
-@click.argument("name", metavar="JOB")
+@job_argument
 @click.option("--version", type=click.IntRange(1), help="The version to promote.  [default: the current one]")
 @target_options
 def promote_job(target: Target, name: str, version: int | None) -> int:
@@ -537,7 +550,7 @@ def promote_job(target: Target, name: str, version: int | None) -> int:
 
 
 @job.command("rollback")
-@click.argument("name", metavar="JOB")
+@job_argument
 @click.option(
     "--to", "version", type=click.IntRange(1), help="A version from `skerry job history`.  [default: the previous]"
 )
@@ -586,18 +599,18 @@ def _print_limits(response: dict[str, Any]) -> None:
 
 
 @click.command()
-@click.argument("job")
+@job_argument
 @target_options
-def explain(target: Target, job: str) -> int:
+def explain(target: Target, name: str) -> int:
     """Explain why JOB was placed where it is, why it moved, or why it is pending.
 
     Shows the result for each node, and the node that came closest to fitting.
     """
-    response = call(target, lambda client: client.explain(job))
+    response = call(target, lambda client: client.explain(name))
     if target.output == "json":
         print_json(response)
         return 0
-    print(response["reason"])
+    print_note(response["reason"])
     if response["state"] in TERMINAL_STATES or response["allocation"] is None:
         return 0
     if (nearest := response["nearest"]) and nearest["change"] not in response["reason"]:

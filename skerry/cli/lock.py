@@ -18,7 +18,14 @@ from scheduler.errors import LockLost
 from scheduler.leases.lock_client import Lock
 from scheduler.model.commands import TTL_MS_MAX, TTL_MS_MIN
 from skerry.cli import lock_supervisor
-from skerry.cli.common import Target, call, print_list, print_result, target_options
+from skerry.cli.common import (
+    Target,
+    call,
+    print_list,
+    print_result,
+    target_options,
+    watch_option,
+)
 from skerry.cli.output import progress
 from skerry.errors import UsageError
 
@@ -105,6 +112,7 @@ def release_lock(target: Target, name: str, session: str) -> int:
 
 @lock.command("ls")
 @target_options
+@watch_option
 def list_locks(target: Target) -> int:
     """List held locks with their holders and waiters."""
     response = call(target, lambda client: client.locks())

@@ -19,7 +19,8 @@ from typing import Any, TypeVar
 
 import click
 
-from skerry.cli.common import Target, call, target_options
+from skerry.cli.common import Target, call, namespaced_argument, target_options
+from skerry.cli.completion import complete_jobs
 from skerry.cli.output import escape_controls, print_json, progress
 from skerry.client.client import Client
 from skerry.client.exec import CHUNK_BYTES, ExecSession
@@ -36,7 +37,7 @@ T = TypeVar("T")
 
 
 @click.command()
-@click.argument("target_name", metavar="ALLOCATION|JOB")
+@namespaced_argument("target_name", "ALLOCATION|JOB", shell_complete=complete_jobs)
 @click.option("-f", "--follow", is_flag=True, help="Keep printing, across restarts, until the job ends or is stopped.")
 @click.option("--tail", type=click.IntRange(min=0), help="Start with this many of each allocation's last lines.")
 @click.option("--times", is_flag=True, help="Print the time of each line.")

@@ -4,45 +4,69 @@ from __future__ import annotations
 
 import importlib
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
-# Command name -> (module, attribute, one-line help). Loading lazily keeps `--help` fast.
-COMMANDS = {
-    "dev": ("skerry.cli.dev", "dev", "Run a local development cluster."),
-    "ui": ("skerry.cli.ui", "ui", "Serve the dashboard."),
-    "replica": ("skerry.cli.daemons", "replica", "Run one scheduler replica."),
-    "agent": ("skerry.cli.daemons", "agent", "Run one node agent."),
-    "run": ("skerry.cli.job", "run_job", "Submit job files or Kubernetes manifests."),
-    "convert": ("skerry.cli.manifests", "convert_files", "Translate Kubernetes manifests to job files."),
-    "stop": ("skerry.cli.job", "stop_job", "Stop a job."),
-    "status": ("skerry.cli.cluster_admin", "status", "Show the cluster's health."),
-    "job": ("skerry.cli.job", "job", "Inspect, update and roll back jobs."),
-    "secret": ("skerry.cli.secrets", "secret", "Manage passwords, keys and registry credentials for jobs."),
-    "config-map": ("skerry.cli.secrets", "config_map", "Manage settings and configuration files for jobs."),
-    "service": ("skerry.cli.service", "service", "Inspect and remove services."),
-    "node": ("skerry.cli.node", "node", "Inspect, cordon, drain, label and taint nodes."),
-    "namespace": ("skerry.cli.policy", "namespace", "Manage namespace quotas and weights."),
-    "volume": ("skerry.cli.volume", "volume", "List and remove local volumes."),
-    "pool": ("skerry.cli.policy", "pool", "Manage node pools and overcommit."),
-    "scheduler": ("skerry.cli.policy", "scheduler", "Select the scheduling profile."),
-    "member": ("skerry.cli.cluster_admin", "member", "Manage replicas and transfer leadership."),
-    "tls": ("skerry.cli.tls", "tls", "Create a CA, enrol machines and revoke certificates."),
-    "token": ("skerry.cli.tls", "api_token", "Create, list and revoke API tokens."),
-    "audit": ("skerry.cli.tls", "audit", "Show who changed what, and which requests were refused."),
-    "backup": ("skerry.cli.cluster_admin", "backup", "Save the state of a running cluster to a file."),
-    "restore": ("skerry.cli.cluster_admin", "restore", "Restore a cluster from a backup."),
-    "recover": ("skerry.cli.cluster_admin", "recover", "Rebuild a cluster from one replica after losing quorum."),
-    "explain": ("skerry.cli.job", "explain", "Explain a job's placement, or why it is pending."),
-    "logs": ("skerry.cli.logs", "logs", "Print the logs of a job or allocation."),
-    "exec": ("skerry.cli.logs", "exec_command", "Run a command in a running allocation."),
-    "lock": ("skerry.cli.lock", "lock", "Use distributed locks, or run a command under one."),
-    "chaos": ("skerry.cli.chaos", "chaos", "Inject faults into a cluster, and heal it."),
-    "trace": ("skerry.cli.trace", "trace", "Check, explain and view a recorded run."),
-    "sim": ("skerry.cli.sim", "sim", "Fuzz simulated clusters with random faults."),
-    "config": ("skerry.cli.config", "config", "Show the configuration and where each value came from."),
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
+
+# Topic -> command name -> (module, attribute, one-line help). Loading lazily keeps `--help` fast.
+TOPICS = {
+    "Get started": {
+        "dev": ("skerry.cli.dev", "dev", "Run a local development cluster."),
+        "doctor": ("skerry.cli.doctor", "doctor", "Check this machine and the cluster for problems."),
+        "ui": ("skerry.cli.ui", "ui", "Serve the dashboard."),
+        "completion": ("skerry.cli.completion", "completion", "Print a shell completion script."),
+    },
+    "Run jobs": {
+        "run": ("skerry.cli.job", "run_job", "Submit job files or Kubernetes manifests."),
+        "stop": ("skerry.cli.job", "stop_job", "Stop a job."),
+        "job": ("skerry.cli.job", "job", "Inspect, update and roll back jobs."),
+        "logs": ("skerry.cli.logs", "logs", "Print the logs of a job or allocation."),
+        "exec": ("skerry.cli.logs", "exec_command", "Run a command in a running allocation."),
+        "explain": ("skerry.cli.job", "explain", "Explain a job's placement, or why it is pending."),
+        "convert": ("skerry.cli.manifests", "convert_files", "Translate Kubernetes manifests to job files."),
+    },
+    "Resources for jobs": {
+        "service": ("skerry.cli.service", "service", "Inspect and remove services."),
+        "secret": ("skerry.cli.secrets", "secret", "Manage passwords, keys and registry credentials for jobs."),
+        "config-map": ("skerry.cli.secrets", "config_map", "Manage settings and configuration files for jobs."),
+        "volume": ("skerry.cli.volume", "volume", "List and remove local volumes."),
+        "lock": ("skerry.cli.lock", "lock", "Use distributed locks, or run a command under one."),
+    },
+    "Watch the cluster": {
+        "status": ("skerry.cli.monitor", "status", "Show the cluster's health."),
+        "events": ("skerry.cli.monitor", "events", "Print what happened to jobs and nodes."),
+        "top": ("skerry.cli.monitor", "top", "Show the CPU and memory that nodes and allocations use."),
+    },
+    "Manage capacity": {
+        "node": ("skerry.cli.node", "node", "Inspect, cordon, drain, label and taint nodes."),
+        "pool": ("skerry.cli.policy", "pool", "Manage node pools and overcommit."),
+        "namespace": ("skerry.cli.policy", "namespace", "Manage namespace quotas and weights."),
+        "scheduler": ("skerry.cli.policy", "scheduler", "Select the scheduling profile."),
+    },
+    "Operate the cluster": {
+        "replica": ("skerry.cli.daemons", "replica", "Run one scheduler replica."),
+        "agent": ("skerry.cli.daemons", "agent", "Run one node agent."),
+        "member": ("skerry.cli.cluster_admin", "member", "Manage replicas and transfer leadership."),
+        "config": ("skerry.cli.config", "config", "Show the configuration and where each value came from."),
+        "backup": ("skerry.cli.cluster_admin", "backup", "Save the state of a running cluster to a file."),
+        "restore": ("skerry.cli.cluster_admin", "restore", "Restore a cluster from a backup."),
+        "recover": ("skerry.cli.cluster_admin", "recover", "Rebuild a cluster from one replica after losing quorum."),
+    },
+    "Security": {
+        "tls": ("skerry.cli.tls", "tls", "Create a CA, enrol machines and revoke certificates."),
+        "token": ("skerry.cli.tls", "api_token", "Create, list and revoke API tokens."),
+        "audit": ("skerry.cli.tls", "audit", "Show who changed what, and which requests were refused."),
+    },
+    "Test with faults": {
+        "chaos": ("skerry.cli.chaos", "chaos", "Inject faults into a cluster, and heal it."),
+        "trace": ("skerry.cli.trace", "trace", "Check, explain and view a recorded run."),
+        "sim": ("skerry.cli.sim", "sim", "Fuzz simulated clusters with random faults."),
+    },
 }
+COMMANDS = {name: row for commands in TOPICS.values() for name, row in commands.items()}
 
 
 class LazyGroup(click.Group):
@@ -61,9 +85,18 @@ class LazyGroup(click.Group):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the commands without importing them."""
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, row[2]) for name, row in COMMANDS.items()])
+        """List the commands by topic, without importing them."""
+        width = max(map(len, COMMANDS))
+        for topic, commands in TOPICS.items():
+            with formatter.section(topic):
+                formatter.write_dl([(name.ljust(width), row[2]) for name, row in commands.items()])
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        """Complete command names without importing the commands."""
+        from click.shell_completion import CompletionItem
+
+        names = [CompletionItem(name, help=row[2]) for name, row in COMMANDS.items() if name.startswith(incomplete)]
+        return names + click.Command.shell_complete(self, ctx, incomplete)
 
 
 @click.group(

@@ -17,12 +17,16 @@ from skerry.cli.common import (
     Target,
     call,
     format_resources,
+    print_allocations,
     print_list,
     print_result,
     target_options,
     wait_options,
+    watch_option,
 )
-from skerry.cli.output import print_json, progress
+from skerry.cli.completion import node_argument
+from skerry.cli.monitor import format_isolation, node_state
+from skerry.cli.output import format_age, print_json, print_note, progress, spinner
 from skerry.client.client import Client
 from skerry.errors import NotPlaced, UsageError
 
@@ -37,22 +41,26 @@ def node() -> None:
 
 @node.command("ls")
 @target_options
+@watch_option
 def list_nodes(target: Target) -> int:
-    """List nodes with their offered and allocated resources."""
+    """List nodes with their ready allocations, and the share of their CPU and memory that is allocated."""
     response = call(target, lambda client: client.nodes())
     rows = (
         [
-            n["id"],
-            n["pool"],
-            n["state"] + _drain_summary(n),
-            format_resources(n["offered"]),
-            format_resources(n["allocated"]) + " (over)" * bool(n["overallocated"]),
-            ", ".join(n["taints"]),
-            n["isolation"]["level"],
+            n["id"], n["pool"], node_state(n) + _drain_summary(n), f"{n['ready']}/{n['allocations']}",
+            _share(n, "cpu_millicores"), _share(n, "memory_bytes"), format_age(n["created_ms"]), ", ".join(n["taints"]),
+            n["address"], format_resources(n["offered"]),
+            format_resources(n["allocated"]) + " (over)" * bool(n["overallocated"]), format_isolation(n, target),
         ]
         for n in response["nodes"]
-    )
-    return print_list(target, response, ("node", "pool", "state", "offered", "allocated", "taints", "isolation"), rows)
+    )  # fmt: skip
+    wide = ("address", "offered", "allocated", "isolation")
+    columns = ("node", "pool", "state", "ready", "cpu", "memory", "age", "taints", *wide)
+    return print_list(target, response, columns, rows, wide=wide)
+
+
+def _share(node: dict[str, Any], resource: str) -> str:
+    return f"{node['allocated'][resource] / max(1, node['offered'][resource]):.0%}"
 
 
 def _drain_summary(node: dict[str, Any]) -> str:
@@ -62,10 +70,11 @@ def _drain_summary(node: dict[str, Any]) -> str:
 
 
 @node.command("show")
-@click.argument("name")
+@node_argument
 @target_options
+@watch_option
 def show_node(target: Target, name: str) -> int:
-    """Show a node's capacity, allocated resources and usage. With -o json, also lists its allocations."""
+    """Show a node's capacity, usage and allocations."""
     response = call(target, lambda client: client.node(name))
     if target.output == "json":
         print_json(response)
@@ -74,7 +83,7 @@ def show_node(target: Target, name: str) -> int:
     for line in _drain_details(response):
         print(f"  {line}")
     if response["isolation"].get("why"):
-        print(f"  {response['isolation']['why']}")
+        print_note(f"  {response['isolation']['why']}")
     print(f"pool       {response['pool']}")
     print(f"capacity   {format_resources(response['capacity'])}")
     if response["offered"] != response["capacity"]:
@@ -89,11 +98,14 @@ def show_node(target: Target, name: str) -> int:
     print(f"taints     {', '.join(response['taints']) or 'none'}")
     used = response.get("used")
     print(f"used       {format_resources(used) if used else 'not reported yet'}")
+    if response["allocations"]:
+        print()
+        print_allocations(target, response["allocations"], hide=("node", "last exit"))
     return 0
 
 
 @node.command("cordon")
-@click.argument("name")
+@node_argument
 @target_options
 def cordon_node(target: Target, name: str) -> int:
     """Mark the node as unschedulable. Running allocations are not affected."""
@@ -101,7 +113,7 @@ def cordon_node(target: Target, name: str) -> int:
 
 
 @node.command("drain")
-@click.argument("name")
+@node_argument
 @wait_options("Wait until the node is empty and its services run elsewhere.", default_s=600.0)
 @target_options
 def drain_node(target: Target, name: str, wait: bool, wait_s: float) -> int:
@@ -113,7 +125,8 @@ def drain_node(target: Target, name: str, wait: bool, wait_s: float) -> int:
     A service is stopped even if no other node has capacity, unless its disruption budget forbids that. --wait names
     such services, and exits 3 if the node is not empty or they are not ready by the timeout.
     """
-    response = call(target, lambda client: _drain(client, name, wait_s if wait else 0.0))
+    with spinner(f"draining {name}", shown=wait):
+        response = call(target, lambda client: _drain(client, name, wait_s if wait else 0.0))
     if target.output == "json":
         print_json(response)
     else:
@@ -184,7 +197,7 @@ def _drain_details(node: dict[str, Any]) -> list[str]:
 
 
 @node.command("uncordon")
-@click.argument("name")
+@node_argument
 @target_options
 def uncordon_node(target: Target, name: str) -> int:
     """Make the node schedulable again."""
@@ -192,7 +205,7 @@ def uncordon_node(target: Target, name: str) -> int:
 
 
 @node.command("rm")
-@click.argument("name")
+@node_argument
 @target_options
 def remove_node(target: Target, name: str) -> int:
     """Remove a lost node permanently.
@@ -203,7 +216,7 @@ def remove_node(target: Target, name: str) -> int:
 
 
 @node.command("label")
-@click.argument("name")
+@node_argument
 @click.argument("labels", nargs=-1, required=True, metavar="KEY=VALUE|KEY-...")
 @target_options
 def label_node(target: Target, name: str, labels: tuple[str, ...]) -> int:
@@ -215,7 +228,7 @@ def label_node(target: Target, name: str, labels: tuple[str, ...]) -> int:
 
 
 @node.command("taint")
-@click.argument("name")
+@node_argument
 @click.argument("taints", nargs=-1, required=True, metavar="KEY[=VALUE]:EFFECT...")
 @target_options
 def taint_node(target: Target, name: str, taints: tuple[str, ...]) -> int:
@@ -232,7 +245,7 @@ def taint_node(target: Target, name: str, taints: tuple[str, ...]) -> int:
 
 
 @node.command("untaint")
-@click.argument("name")
+@node_argument
 @click.argument("taints", nargs=-1, required=True, metavar="KEY[:EFFECT]...")
 @target_options
 def untaint_node(target: Target, name: str, taints: tuple[str, ...]) -> int:

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 WATCH_INTERVAL_S = 1.0
 GAP = 2
 """Spaces between columns."""
+WORD_WIDTH_MAX = 24
+"""Only words longer than this may be split to fit a table to the terminal."""
 
 _CONTROL_CHARACTERS = re.compile(r"(\x1b\[[0-9;]*m|\t)|[\x00-\x1f\x7f-\x9f]")
 _STATE_COLUMNS = ("STATE", "ROLE", "RESULT")
@@ -75,18 +77,24 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[Any]], *, hide: 
     cells = [[_cell(row[number]) for number in shown] for row in rows]
     widths = [max(map(len, column)) for column in zip(header, *cells, strict=True)]
     terminal = is_terminal(sys.stdout)
-    if terminal and (
-        sum(widths) + GAP * (len(widths) - 1) > _width() or not all(map(str.isascii, map("".join, cells)))
-    ):
+    if terminal and (_total_width(widths) > _width() or not all(map(str.isascii, map("".join, cells)))):
         _print_wrapped(header, cells)
         return
-    styled = terminal and not os.environ.get("NO_COLOR")
     for row in (header, *cells):
         line = ""
         for column, cell, width in zip(header, row, widths, strict=True):
-            colour = _colour(column, cell) if styled else None
-            line += (click.style(cell, fg=colour) if colour else cell) + " " * (width - len(cell) + GAP)
-        print(click.style(line.rstrip(), bold=True) if styled and row is header else line.rstrip())
+            line += (styled_state(cell) if column in _STATE_COLUMNS else cell) + " " * (width - len(cell) + GAP)
+        print(click.style(line.rstrip(), bold=True) if row is header and _use_colour() else line.rstrip())
+
+
+def styled_state(state: str) -> str:
+    """Colour a state such as ``running`` or ``failed``, if standard output is a terminal and NO_COLOR is not set."""
+    colour = _colour("STATE", state)
+    return click.style(state, fg=colour) if colour and _use_colour() else state
+
+
+def _use_colour() -> bool:
+    return is_terminal(sys.stdout) and not os.environ.get("NO_COLOR")
 
 
 def _cell(value: Any) -> str:
@@ -98,16 +106,43 @@ def _colour(column: str, cell: str) -> str | None:
 
 
 def _print_wrapped(header: list[str], cells: list[list[str]]) -> None:
+    """Print a table whose widest columns wrap. If even that does not fit, print each row as a block of fields."""
     console = _console(sys.stdout)
-    from rich.table import Table
+    from rich.cells import cell_len
+    from rich.table import Column, Table
     from rich.text import Text  # unlike a str, it is never read as markup
 
-    table = Table(box=None, padding=(0, GAP, 0, 0), pad_edge=False, header_style="" if console.no_color else "bold")
-    for column in header:
-        table.add_column(Text(column), overflow="fold")
-    for row in cells:
-        table.add_row(*(Text(cell, _colour(column, cell) or "") for column, cell in zip(header, row, strict=True)))
+    columns = list(zip(header, *cells, strict=True))
+    full = [max(map(cell_len, column)) for column in columns]
+    least = [min(WORD_WIDTH_MAX, max(map(cell_len, " ".join(column).split()), default=0)) for column in columns]
+    heading = "" if console.no_color else "bold"
+    rows = [[Text(cell, _colour(name, cell) or "") for name, cell in zip(header, row, strict=True)] for row in cells]
+    for cap in range(console.width, 0, -1):
+        widths = [max(low, min(high, cap)) for low, high in zip(least, full, strict=True)]
+        if _total_width(widths) <= console.width:
+            specs = (Column(Text(name), width=n, overflow="fold") for name, n in zip(header, widths, strict=True))
+            table = Table(*specs, box=None, padding=(0, GAP, 0, 0), pad_edge=False, header_style=heading)
+            for row in rows:
+                table.add_row(*row)
+            break
+    else:
+        table = Table.grid(Column(style=heading, no_wrap=True), Column(overflow="fold"), padding=(0, GAP, 0, 0))
+        for row in rows:
+            if table.rows:
+                table.add_row()
+            for name, cell in zip(header, row, strict=True):
+                table.add_row(Text(name), cell)
     console.print(table)
+
+
+def _total_width(widths: Sequence[int]) -> int:
+    return sum(widths) + GAP * (len(widths) - 1)
+
+
+def print_note(text: str) -> None:
+    """Print one paragraph of untrusted text. On a terminal, it wraps between words."""
+    text = _cell(text)
+    print(click.wrap_text(text, _width(), subsequent_indent="  ") if is_terminal(sys.stdout) else text)
 
 
 def is_terminal(stream: IO[str]) -> bool:
@@ -192,9 +227,9 @@ def progress(text: str) -> None:
 
 
 @contextlib.contextmanager
-def spinner(text: str) -> Iterator[None]:
+def spinner(text: str, *, shown: bool = True) -> Iterator[None]:
     """On a terminal, show `text` with a spinner and the elapsed time below the `progress` messages of the block."""
-    if not is_terminal(sys.stderr) or _spinner_text.get():
+    if not (shown and is_terminal(sys.stderr)):
         yield
         return
     console = _console(sys.stderr)

@@ -6,7 +6,15 @@ from typing import Any
 
 import click
 
-from skerry.cli.common import Target, call, format_resources, print_list, print_result, target_options
+from skerry.cli.common import (
+    Target,
+    call,
+    format_resources,
+    print_list,
+    print_result,
+    target_options,
+    watch_option,
+)
 from skerry.cli.output import print_json, print_table
 from skerry.errors import UsageError
 
@@ -18,6 +26,7 @@ def namespace() -> None:
 
 @namespace.command("ls")
 @target_options
+@watch_option
 def list_namespaces(target: Target) -> int:
     """List namespaces with their quotas and usage."""
     response = call(target, lambda client: client.namespaces())
@@ -97,6 +106,7 @@ def pool() -> None:
 
 @pool.command("ls")
 @target_options
+@watch_option
 def list_pools(target: Target) -> int:
     """List pools with their offered and allocated resources."""
     response = call(target, lambda client: client.pools())
@@ -155,7 +165,9 @@ def _format_factors(row: dict[str, Any]) -> str:
     return ", ".join(f"{resource} {factor}" for resource, factor in row["overcommit"].items())
 
 
-_namespace_option = click.option("--namespace", metavar="NAME", help="Apply to this namespace.  [default: the cluster]")
+_namespace_option = click.option(
+    "-n", "--namespace", metavar="NAME", help="Apply to this namespace.  [default: the cluster]"
+)
 
 
 @click.group()

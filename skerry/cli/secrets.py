@@ -15,7 +15,16 @@ import click
 
 from scheduler.encryption import KEY_BYTES
 from scheduler.model.secrets import CONFIG_MAP, OBJECT_BYTES_MAX, REGISTRY_AUTH_KEY, SECRET, Kind, Values, describe
-from skerry.cli.common import Target, call, print_list, print_result, target_options
+from skerry.cli.common import (
+    Target,
+    call,
+    namespace_filter,
+    namespaced_argument,
+    print_list,
+    print_result,
+    target_options,
+    watch_option,
+)
 from skerry.client.client import Client
 from skerry.errors import OK, UsageError
 
@@ -45,7 +54,7 @@ def _put_options(command: Callable[..., Any]) -> Callable[..., Any]:
         help="A file, or each file of a directory. The default key is the file's name. Repeatable.",
     )(command)
     command = click.argument("literals", nargs=-1, metavar="[KEY=VALUE]...")(command)
-    return click.argument("name", metavar=_NAME)(command)
+    return namespaced_argument("name", _NAME)(command)
 
 
 @secret.command("put")
@@ -97,8 +106,9 @@ def _add_commands(group: click.Group, kind: Kind) -> None:
     )
 
     @group.command("ls", help=f"List {noun}s, without their values.")
-    @click.option("--namespace", default="", help="List only this namespace.")
+    @namespace_filter
     @target_options
+    @watch_option
     def list_objects(target: Target, namespace: str) -> int:
         response = call(target, lambda client: list_all(client, namespace))
         rows = (
@@ -108,7 +118,7 @@ def _add_commands(group: click.Group, kind: Kind) -> None:
         return print_list(target, response, (noun, "version", "keys", "updated", "used by"), rows)
 
     @group.command("show", help=f"Show the keys of a {noun} and the jobs that use it.")
-    @click.argument("name", metavar=_NAME)
+    @namespaced_argument("name", _NAME)
     @click.option("--value", "key", metavar="KEY", help="Print only the value of this key, byte for byte.")
     @target_options
     def show_object(target: Target, name: str, key: str | None) -> int:
@@ -128,7 +138,7 @@ def _add_commands(group: click.Group, kind: Kind) -> None:
         return print_result(target, found, "\n".join(lines))
 
     @group.command("rm", help=f"Remove a {noun}. Running workloads keep their values.")
-    @click.argument("name", metavar=_NAME)
+    @namespaced_argument("name", _NAME)
     @click.option("--force", is_flag=True, help="Remove it even if a live job uses it.")
     @target_options
     def remove_object(target: Target, name: str, force: bool) -> int:

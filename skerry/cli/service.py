@@ -6,7 +6,16 @@ from typing import Any
 
 import click
 
-from skerry.cli.common import Target, call, print_list, print_result, target_options
+from skerry.cli.common import (
+    Target,
+    call,
+    namespace_filter,
+    namespaced_argument,
+    print_list,
+    print_result,
+    target_options,
+    watch_option,
+)
 from skerry.cli.output import print_json, print_table
 from skerry.client.client import Client
 from skerry.errors import UsageError
@@ -18,8 +27,9 @@ def service() -> None:
 
 
 @service.command("ls")
-@click.option("--namespace", default="", metavar="NAME", help="List only this namespace.")
+@namespace_filter
 @target_options
+@watch_option
 def list_services(target: Target, namespace: str) -> int:
     """List services with their virtual IPs, ports and ready endpoints."""
     response = call(target, lambda client: client.services(namespace))
@@ -31,8 +41,9 @@ def list_services(target: Target, namespace: str) -> int:
 
 
 @service.command("show")
-@click.argument("name", metavar="SERVICE")
+@namespaced_argument("name", "SERVICE")
 @target_options
+@watch_option
 def show_service(target: Target, name: str) -> int:
     """Show SERVICE (name, or namespace/name) and where its endpoints listen."""
     response = call(target, lambda client: client.service(*_split(name)))
@@ -61,7 +72,7 @@ def show_service(target: Target, name: str) -> int:
 
 
 @service.command("rm")
-@click.argument("name", metavar="SERVICE")
+@namespaced_argument("name", "SERVICE")
 @target_options
 def remove_service(target: Target, name: str) -> int:
     """Remove a service that has a selector. The jobs that it selects keep running."""

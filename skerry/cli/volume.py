@@ -6,7 +6,14 @@ from typing import Any
 
 import click
 
-from skerry.cli.common import Target, call, print_list, print_result, target_options
+from skerry.cli.common import (
+    Target,
+    call,
+    print_list,
+    print_result,
+    target_options,
+    watch_option,
+)
 
 _namespace_option = click.option("--namespace", "-n", default="default", show_default=True, help="The namespace.")
 
@@ -19,6 +26,7 @@ def volume() -> None:
 @volume.command("ls")
 @_namespace_option
 @target_options
+@watch_option
 def list_volumes(target: Target, namespace: str) -> int:
     """List local volumes with their nodes and the allocations that use them."""
     response = call(target, lambda client: client.volumes(namespace=namespace))

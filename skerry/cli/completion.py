@@ -1,0 +1,63 @@
+"""``skerry completion``, and the arguments whose values the shell completes from the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import click
+
+from raft.errors import SkerryError
+from skerry.cli.common import call, find_target, namespaced_argument
+from skerry.client.client import Client
+
+TIMEOUT_S = 1.5
+"""The shell is blocked for this long if the cluster does not respond."""
+
+
+@click.command()
+@click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
+@click.pass_context
+def completion(context: click.Context, shell: str) -> None:
+    """Print a script that completes commands, options, and the names of jobs and nodes.
+
+    Add the line for your shell to ~/.bashrc, ~/.zshrc (after compinit) or ~/.config/fish/config.fish.
+
+    \b
+    Examples:
+      eval "$(skerry completion bash)"
+      eval "$(skerry completion zsh)"
+      skerry completion fish | source
+    """
+    from click.shell_completion import get_completion_class
+
+    script = get_completion_class(shell)
+    assert script is not None, "click supports all three"
+    print(script(context.find_root().command, {}, "skerry", "_SKERRY_COMPLETE").source())
+
+
+def complete_jobs(context: click.Context, parameter: click.Parameter, prefix: str) -> list[str]:
+    """Complete job names. Jobs of the selected namespace are offered without it."""
+    namespace = context.meta.get("namespace") or context.params.get("namespace") or ""
+    jobs = _fetch(context, lambda client: client.jobs(namespace=namespace)).get("jobs", ())
+    short = "" if "/" in prefix else f"{namespace or 'default'}/"
+    return [name for job in jobs if (name := job["job"].removeprefix(short)).startswith(prefix)]
+
+
+def complete_nodes(context: click.Context, parameter: click.Parameter, prefix: str) -> list[str]:
+    """Complete node names."""
+    return [node["id"] for node in _fetch(context, Client.nodes).get("nodes", ()) if node["id"].startswith(prefix)]
+
+
+def _fetch(context: click.Context, request: Callable[[Client], Awaitable[dict[str, Any]]]) -> dict[str, Any]:
+    """Call the cluster named on the unfinished command line. An error would garble that line, so it gives {}."""
+    given = context.params
+    try:
+        target = find_target(given.get("address"), given.get("token"), "json", TIMEOUT_S, given.get("directory"))
+        return call(target, request)
+    except SkerryError:
+        return {}
+
+
+job_argument = namespaced_argument("name", "JOB", shell_complete=complete_jobs)
+node_argument = click.argument("name", metavar="NODE", shell_complete=complete_nodes)

@@ -1,0 +1,298 @@
+"""Commands that show what a cluster is doing: ``skerry status``, ``events`` and ``top``."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from raft.errors import SkerryError
+from skerry.cli.common import Target, call, namespace_filter, target_options, watch_option
+from skerry.cli.completion import complete_jobs, complete_nodes
+from skerry.cli.output import WATCH_INTERVAL_S, escape_controls, print_json, print_note, print_table, progress
+from skerry.client.client import Client
+from skerry.errors import FAILED, OK
+
+Event = dict[str, Any]
+NAMES_SHOWN = 3
+
+job_filter = click.option("--job", metavar="JOB", default="", shell_complete=complete_jobs, help="Only show this job.")
+node_filter = click.option(
+    "--node", metavar="NODE", default="", shell_complete=complete_nodes, help="Only show this node."
+)
+
+
+def _split_job(namespace: str, job: str) -> tuple[str, str]:
+    """Return the (namespace, job name) that ``-n`` and ``--job`` select; "" selects all."""
+    named, _, name = job.rpartition("/")
+    if named and namespace not in ("", named):
+        raise click.UsageError(f"{job} is not in the namespace {namespace}")
+    return named or namespace or ("default" if name else ""), name
+
+
+# --- status ---
+
+
+@click.command()
+@target_options
+@watch_option
+def status(target: Target) -> int:
+    """Show the health of the cluster, its replicas and its nodes.
+
+    The cluster is healthy, degraded (it accepts writes but has alerts, such as a replica or node that is down) or
+    unavailable (it accepts no writes). Exits 1 when it is unavailable.
+    """
+    response = call(target, lambda client: client.status(digest=target.output != "table"))
+    if target.output == "json":
+        print_json(response)
+        return OK if response["available"] else FAILED
+    print(response["summary"])
+    for alert in response["alerts"]:
+        print_note(f"alert: {alert}")
+    for warning in response.get("warnings", ()):
+        print_note(f"warning: {warning}")
+    print()
+    keys = ("term", "commit_index", "applied_index", "state", "program", "election_timeout_ms", "digest")
+    print_table(
+        ("replica", "role", "term", "committed", "applied", "state", "version", "election timeout ms", "digest"),
+        [
+            [row["id"], row["role"], *(None if row["role"] == "unreachable" else row.get(key) for key in keys)]
+            for row in response["replicas"]
+        ],
+        hide=target.unless_wide("election timeout ms", "digest"),
+    )
+    print()
+    print_table(
+        ("node", "state", "ready", "owner", "session", "isolation"),
+        [
+            [n["id"], node_state(n), f"{n['ready']}/{n['allocations']}", n.get("owner"), n.get("session"),
+             format_isolation(n, target)]
+            for n in response["nodes"]
+        ],
+    )  # fmt: skip
+    for why, names in isolation_problems(response["nodes"]).items():
+        print_note(f"note: {names}: {why}")
+    return OK if response["available"] else FAILED
+
+
+def node_state(node: dict[str, Any]) -> str:
+    """Return a node's state, or ``disconnected`` if it has no session and is not lost yet."""
+    state: str = node["state"]
+    return state if node["connected"] or state == "lost" else "disconnected"
+
+
+def format_isolation(node: dict[str, Any], target: Target) -> str:
+    """Return ``full`` or ``degraded``; with ``-o wide``, the features in use."""
+    level: str = node["isolation"]["level"]
+    return "full" if level.startswith("cgroup") and target.output != "wide" else level
+
+
+def isolation_problems(nodes: list[dict[str, Any]]) -> dict[str, str]:
+    """Map each problem that nodes report about their isolation or network to a short list of those nodes."""
+    affected: dict[str, list[str]] = {}
+    for node in nodes:
+        if why := node["isolation"].get("why"):
+            affected.setdefault(why, []).append(node["id"])
+    return {why: _some(names) for why, names in affected.items()}
+
+
+def _some(names: list[Any]) -> str:
+    more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN + 1 else ""
+    return ", ".join(map(str, names[:NAMES_SHOWN] if more else names)) + more
+
+
+# --- events ---
+
+
+@click.command()
+@job_filter
+@node_filter
+@namespace_filter
+@click.option(
+    "--tail", type=click.IntRange(0), default=50, show_default=True, help="How many of the latest events to print."
+)
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new events, also across a change of leader.")
+@target_options
+def events(target: Target, job: str, node: str, namespace: str, tail: int, follow: bool) -> int:
+    """Print what happened in the cluster, oldest first: submissions, placements, exits, rollouts and node changes.
+
+    Replicas keep recent events in memory only. With -o wide, each line has its log index, and internal events such as
+    client sessions are included. With -o json, prints one object per line.
+    """
+    namespace, job = _split_job(namespace, job)
+
+    def wanted(event: Event) -> bool:
+        if event["k"] in ("heartbeat", "gap") or (event["k"] in _INTERNAL and target.output == "table"):
+            return False
+        return matches(event, namespace, job, node)
+
+    def show(event: Event) -> None:
+        print_json(event) if target.output == "json" else print(format_event(event, wide=target.output == "wide"))
+        sys.stdout.flush()
+
+    call(target, lambda client: read_events(client, wanted, show, tail, follow=follow))
+    return OK
+
+
+async def read_events(
+    client: Client, wanted: Callable[[Event], bool], show: Callable[[Event], None], tail: int, *, follow: bool
+) -> None:
+    """Show the last `tail` wanted events and, with `follow`, all later ones, retrying while the cluster is down."""
+    latest: deque[Event] = deque(maxlen=tail)
+    index = found = 0
+    async for event in client.events(follow=False):
+        index = event["index"]
+        if wanted(event):
+            latest.append(event)
+            found += 1
+    if found > tail > 0:
+        progress(f"{found - tail} earlier events are not shown; raise --tail to see them")
+    elif not found and not follow:
+        progress("no events found")
+    for event in latest:
+        show(event)
+    connected = True
+    while follow:
+        try:
+            async for event in client.events(since=index):
+                index, connected = max(index, event["index"]), True
+                if wanted(event):
+                    show(event)
+                elif event["k"] == "gap" and "since" in event:
+                    progress(f"some events up to index {index} are no longer available")
+        except SkerryError as error:
+            if not error.retryable:
+                raise
+            if connected:
+                progress(f"retrying: {error.message}")
+            connected = False
+        await asyncio.sleep(WATCH_INTERVAL_S)
+
+
+_INTERNAL = ("session", "address", "shard", "reserve")
+_SUBJECTS = ("allocation", "job", "service", "object", "volume", "lock", "node", "pool", "namespace", "session")
+"""The fields that can name what an event is about, most specific first."""
+_MESSAGES = {
+    ("job", "submit"): "version {version} submitted: {outcome}",
+    ("job", "stop"): "stop requested",
+    ("job", "collect"): "garbage collected",
+    ("place", "bind"): "attempt {attempt} placed on {node}",
+    ("place", "release"): "attempt {attempt} ended on {node} ({why})",
+    ("place", "refuse"): "placement on {node} rejected ({why})",
+    ("roll", None): "version {version}: {phase}",
+    ("preempt", None): "preempts {victims}",
+    ("quarantine", None): "quarantined: {why}",
+    ("node", "register"): "registered in pool {pool}",
+    ("node", "lost"): "lost after {silent_ms} ms without a heartbeat; {unknown} allocation(s) unknown",
+    ("node", "marks"): "labels or taints changed; taints: {taints}",
+}
+_ENVELOPE = ("v", "k", "do", "index", "time_ms")
+
+
+def matches(event: Event, namespace: str, job: str, node: str) -> bool:
+    """Return whether an event concerns the namespace, job name and node; "" matches all. Victims count as well."""
+    if node and node != event.get("node"):
+        return False
+    names = [event[key] for key in ("job", "service", "object", "volume") if key in event and (not job or key == "job")]
+    names += [str(each).rpartition(".")[0] for key in ("victims", "evicted") for each in event.get(key, ())]
+    return not namespace or any(
+        name == f"{namespace}/{job}" if job else name.startswith(f"{namespace}/") for name in names
+    )
+
+
+def format_event(event: Event, *, wide: bool = False) -> str:
+    """Format an event as its local time, its subject and a message. Unknown kinds list their fields."""
+    key = next((key for key in _SUBJECTS if event.get(key)), "")
+    subject = f"{event.get('type', key)} {event[key]}" if key else event["k"]
+    fields = {name: _format_field(value) for name, value in event.items()}
+    try:
+        message = _MESSAGES[event["k"], event.get("do")].format_map(fields)
+    except KeyError:
+        if event["k"] == "node" and "state" in event:
+            message = f"{event.get('do')}: now {event['state']}"
+        else:
+            rest = (f"{name}={value}" for name, value in fields.items() if name not in (*_ENVELOPE, key, "type"))
+            message = " ".join((event.get("do") or event["k"], *rest))
+    when = time.strftime("%b %d %H:%M:%S", time.localtime(event["time_ms"] / 1000)) if "time_ms" in event else "-"
+    index = f"{event['index']:>7}  " if wide else ""
+    return escape_controls(f"{when:<15}  {index}{subject:<27}  {message}", keep_colours=False)
+
+
+def _format_field(value: Any) -> str:
+    if isinstance(value, list):
+        return _some(value) or "none"
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+
+# --- top ---
+
+
+@click.command()
+@click.argument("what", type=click.Choice(["nodes", "allocations"]), required=False)
+@job_filter
+@node_filter
+@namespace_filter
+@click.option("--sort", type=click.Choice(["cpu", "memory"]), default="cpu", show_default=True, help="Largest first.")
+@click.option(
+    "--limit", type=click.IntRange(1, 5000), default=20, show_default=True, help="How many allocations to list."
+)
+@target_options
+@watch_option
+def top(target: Target, what: str | None, job: str, node: str, namespace: str, sort: str, limit: int) -> int:
+    """Show the CPU and memory that nodes and allocations use now, next to what they requested.
+
+    A node's percentages are shares of its capacity.
+    """
+    namespace, job = _split_job(namespace, job)
+    response = call(
+        target, lambda client: client.usage(namespace=namespace, job=job, node=node, sort=sort, limit=limit)
+    )
+    if target.output == "json":
+        print_json(response)
+        return OK
+    what = what or ("allocations" if namespace else None)
+    if what != "allocations":
+        key = _CPU if sort == "cpu" else _MEMORY
+        nodes = sorted(response["nodes"], key=lambda each: -(each["usage"] or {}).get(key, 0))
+        columns = ("node", "state", "allocations", "cpu", "requested", "memory", "requested")
+        print_table(columns, [_node_usage(each) for each in nodes])
+    if what is None:
+        print()
+    if what != "nodes":
+        print_table(
+            ("allocation", "node", "cpu", "request", "limit", "memory", "request", "limit"),
+            [
+                [each["id"], each["node"]]
+                + [_amount(each[part], key) for key in (_CPU, _MEMORY) for part in ("usage", "requests", "limits")]
+                for each in response["allocations"]
+            ],
+        )
+        if response["truncated"]:
+            print(f"only the top {limit} are listed; raise --limit to see more")
+    if response["unreachable"]:
+        print(f"warning: no usage from the nodes of {', '.join(response['unreachable'])}: unreachable")
+    return OK
+
+
+_CPU, _MEMORY = "cpu_millicores", "memory_bytes"
+
+
+def _node_usage(node: dict[str, Any]) -> list[Any]:
+    row = [node["id"], node["state"], node["allocations"]]
+    for key in (_CPU, _MEMORY):
+        for amounts in (node["usage"], node["requests"]):
+            row.append(amounts and f"{_amount(amounts, key)} {amounts[key] / max(1, node['capacity'][key]):.0%}")
+    return row
+
+
+def _amount(amounts: dict[str, int | None] | None, key: str) -> str | None:
+    amount = (amounts or {}).get(key)
+    if amount is None:
+        return None
+    return f"{amount}m" if key == _CPU else f"{amount / (1 << 20):.0f}Mi"
