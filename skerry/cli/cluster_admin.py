@@ -41,6 +41,10 @@ def backup(target: Target, out: Path) -> int:
 
     The backup contains every write acknowledged before it started. It is verified before it is moved into place.
     Secrets in it are encrypted: restoring them needs the replicas' key file, which is not part of the backup.
+
+    \b
+    Examples:
+      skerry backup --out cluster.backup
     """
     from scheduler.replication.restore import inspect
 
@@ -71,6 +75,10 @@ def restore(
     """Restore a backup into an empty data directory, as a one-replica cluster.
 
     Then start the replica and let others join it. The old replicas are rejected; agents and their workloads are kept.
+
+    \b
+    Examples:
+      skerry restore cluster.backup --id n1 --dir /var/lib/skerry
     """
     from scheduler.replication import restore as recovery
 
@@ -105,6 +113,10 @@ def recover(
     are rejected afterwards: empty their data directories and let them join again.
 
     If a log entry crashes every replica, pass the index before it as --until-index.
+
+    \b
+    Examples:
+      skerry recover --id n1 --dir /var/lib/skerry
     """
     from scheduler.replication import restore as recovery
 
@@ -179,14 +191,24 @@ def _print_restored(owner: DirectoryOwner, result: RestoreResult, output: str) -
 
 @click.group()
 def member() -> None:
-    """Manage replicas and transfer leadership."""
+    """Manage replicas and transfer leadership.
+
+    \b
+    Examples:
+      skerry member ls
+    """
 
 
 @member.command("ls")
 @target_options
 @watch_option
 def list_members(target: Target) -> int:
-    """List replicas with their role, address and lag."""
+    """List replicas with their role, address and lag.
+
+    \b
+    Examples:
+      skerry member ls
+    """
     response = call(target, lambda client: client.members())
     if target.output == "json":
         print_json(response)
@@ -222,6 +244,10 @@ def add_member(target: Target, name: str, links_address: str, *, learner: bool) 
     HOST:PORT is the address at which the other replicas reach it (see `skerry replica --listen-links`).
 
     `skerry replica --join` does this automatically. The ID of a dead replica can be reused on another machine.
+
+    \b
+    Examples:
+      skerry member add n4 10.0.0.4:7100 --learner
     """
     if not re.fullmatch(ID_PATTERN, name):
         raise UsageError(f"{name!r} is not a valid replica ID", hint="a letter, then up to 30 of a-z, 0-9 and -")
@@ -240,6 +266,10 @@ def remove_member(target: Target, name: str) -> int:
     """Remove a replica, whether or not it is running.
 
     Its data directory cannot be used again.
+
+    \b
+    Examples:
+      skerry member remove n2
     """
     return print_result(target, call(target, lambda client: client.remove_member(name)), f"{name} is removed")
 
@@ -248,7 +278,12 @@ def remove_member(target: Target, name: str) -> int:
 @click.argument("name", metavar="ID")
 @target_options
 def promote_member(target: Target, name: str) -> int:
-    """Promote a learner to voter once it has caught up."""
+    """Promote a learner to voter once it has caught up.
+
+    \b
+    Examples:
+      skerry member promote n4
+    """
     response = call(target, lambda client: client.promote_member(name))
     return print_result(target, response, f"{name} becomes a voter once it has caught up")
 
@@ -259,6 +294,11 @@ def promote_member(target: Target, name: str) -> int:
 )
 @target_options
 def transfer(target: Target, successor: str) -> int:
-    """Transfer leadership to another voter."""
+    """Transfer leadership to another voter.
+
+    \b
+    Examples:
+      skerry member transfer --to n2
+    """
     response = call(target, lambda client: client.transfer(successor))
     return print_result(target, response, f"{response['leader']} is the leader")

@@ -46,7 +46,12 @@ def load_settings(file: Path | None, settings: tuple[str, ...], named: Mapping[s
 
 @click.group()
 def config() -> None:
-    """Inspect the configuration. Precedence: defaults < file < environment < flags."""
+    """Inspect the configuration. Precedence: defaults < file < environment < flags.
+
+    \b
+    Examples:
+      skerry config show
+    """
 
 
 @config.command()
@@ -54,7 +59,12 @@ def config() -> None:
 @settings_options
 @output_option
 def show(config: Path | None, settings: tuple[str, ...], origin: bool, output: str) -> int:
-    """Print the effective value of every setting. Secrets are masked."""
+    """Print the effective value of every setting. Secrets are masked.
+
+    \b
+    Examples:
+      skerry config show --config replica.toml
+    """
     rows = load_settings(config, settings, {}).show()
     if output == "json":
         print_json({"settings": [{"key": row.key, "value": row.value, "origin": row.origin} for row in rows]})

@@ -156,8 +156,9 @@ def replica(
     """Run one scheduler replica until SIGTERM or Ctrl-C.
 
     \b
-    skerry replica --id n4 --dir data --tls-dir tls --listen-links 10.0.0.4:7100 \\
-        --listen-api 10.0.0.4:7200 --join 10.0.0.1:7200 --join-token TOKEN
+    Examples:
+      skerry replica --id n4 --dir data --tls-dir tls --listen-links 10.0.0.4:7100 \\
+          --listen-api 10.0.0.4:7200 --join 10.0.0.1:7200 --join-token TOKEN
     """
     die_with(parent_pid)
     named = {
@@ -206,7 +207,8 @@ def agent(
     """Run one node agent until SIGTERM or Ctrl-C. By default, workloads keep running after it exits.
 
     \b
-    skerry agent --id a5 --dir data --tls-dir tls --join 10.0.0.1:7100,10.0.0.2:7100 --join-token TOKEN
+    Examples:
+      skerry agent --id a5 --dir data --tls-dir tls --join 10.0.0.1:7100,10.0.0.2:7100 --join-token TOKEN
     """
     die_with(parent_pid)
     named = {"agent.id": id_, "agent.pool": pool, "agent.data_dir": directory, "agent.replicas": replicas}

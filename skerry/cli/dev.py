@@ -102,6 +102,11 @@ def dev(
     """Run a local cluster of real processes: replicas, agents and a chaos proxy. Docker is not needed.
 
     Ctrl-C stops all workloads and removes every cgroup, namespace and socket that the cluster created.
+
+    \b
+    Examples:
+      skerry dev
+      skerry dev --replicas 5 --agents 2 --detach
     """
     if ctx.invoked_subcommand is not None:
         ctx.obj = directory
@@ -238,7 +243,12 @@ def _announce(info: dict[str, Any], output: str) -> None:
 @output_option
 @click.pass_obj
 def stop(group_directory: Path, directory: Path | None, output: str) -> int:
-    """Stop the cluster and all its workloads. The data stays in the directory."""
+    """Stop the cluster and all its workloads. The data stays in the directory.
+
+    \b
+    Examples:
+      skerry dev stop
+    """
     home = (directory or group_directory).absolute()
     with spinner("stopping the cluster"):
         others = stop_detached(home)

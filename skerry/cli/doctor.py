@@ -76,6 +76,11 @@ def doctor(data_dir: Path, strict: bool, **connection: Any) -> int:
 
     A warning means that a feature is unavailable or needs attention soon. Exits 1 if a check failed. Run it as the user
     that runs the agent. Like the agent, it enables cgroup controllers, and creates and removes a test cgroup.
+
+    \b
+    Examples:
+      skerry doctor
+      skerry doctor --strict --data-dir /var/lib/skerry
     """
     sections = {"machine": list(check_machine(data_dir))}  # the probes fork, so they run before the spinner's thread
     with spinner("checking the cluster"):

@@ -69,6 +69,11 @@ def run_job(target: Target, files: tuple[Path, ...], request_id: str | None, wai
       3  accepted, but not ready or complete in time
       4  no leader is reachable
       6  unknown outcome: retry with the same --request-id
+
+    \b
+    Examples:
+      skerry run examples/service.toml --wait
+      skerry run database.yaml web.yaml
     """
     bundle = read_bundle(files)
     request = request_id or new_request_id()
@@ -232,7 +237,13 @@ def read_job_file(file: Path) -> JobSpec:
 @click.option("--request-id", help="Idempotency key: retrying with the same ID stops the job only once.")
 @target_options
 def stop_job(target: Target, name: str, request_id: str | None) -> int:
-    """Stop every allocation of JOB (name, or namespace/name)."""
+    """Stop every allocation of JOB (name, or namespace/name).
+
+    \b
+    Examples:
+      skerry stop web
+      skerry stop -n shop web
+    """
     response = call(target, lambda client: client.stop(name, request_id=request_id))
     return print_result(target, response, f"job {response['job']}: stop committed at index {response['index']}")
 
@@ -302,7 +313,13 @@ def _quota_v2(file: Path) -> int | None:
 
 @click.group()
 def job() -> None:
-    """Inspect, update, scale, restart and roll back jobs. JOB is a name, or namespace/name."""
+    """Inspect, update, scale, restart and roll back jobs. JOB is a name, or namespace/name.
+
+    \b
+    Examples:
+      skerry job ls
+      skerry job show web
+    """
 
 
 @job.command("ls")
@@ -315,6 +332,11 @@ def list_jobs(target: Target, namespace: str, state: str | None) -> int:
 
     READY counts ready allocations; for a batch job, it counts those that are done. RESTARTS counts the attempts that
     were replaced after they exited or were lost, since the job last changed.
+
+    \b
+    Examples:
+      skerry job ls --watch
+      skerry job ls -n shop --state running -o wide
     """
     response = call(target, lambda client: client.jobs(namespace=namespace, state=state or ""))
     if target.output == "json":
@@ -348,6 +370,11 @@ def show_job(target: Target, name: str, limits: bool) -> int:
     """Show a job and the latest attempt of each of its allocations.
 
     With --limits, exits 1 if a process's cgroup limits differ from the job's.
+
+    \b
+    Examples:
+      skerry job show web --watch
+      skerry job show shop/web -o wide
     """
     response = call(target, lambda client: client.job(name))
     mismatched = _add_kernel_limits(response) if limits else []
@@ -398,6 +425,10 @@ def plan_job(target: Target, file: Path) -> int:
     Shows what would change and where allocations would be placed.
 
     Exits 1 if the job would be rejected, and 3 if some allocations would stay pending.
+
+    \b
+    Examples:
+      skerry job plan web.yaml
     """
     response = call(target, lambda client: client.plan(msgspec.to_builtins(read_job_file(file))))
     if target.output == "json":
@@ -455,6 +486,10 @@ def update_job(target: Target, file: Path, request_id: str | None, wait: bool, w
     """Update an existing job from FILE.
 
     Unlike `skerry run`, this never creates a job and never overwrites a concurrent change.
+
+    \b
+    Examples:
+      skerry job update web.yaml --wait
     """
     body: dict[str, Any] = msgspec.to_builtins(read_job_file(file))
     request = request_id or new_request_id()
@@ -478,6 +513,10 @@ def scale_job(target: Target, name: str, replicas: int, request_id: str | None, 
     """Change the number of replicas, without restarting any.
 
     Scaling down stops the allocations with the highest indexes. Submitting the job file again restores its number.
+
+    \b
+    Examples:
+      skerry job scale web 5 --wait
     """
     request = request_id or new_request_id()
     return _change_job(target, lambda client: client.scale(name, replicas, request_id=request), request, wait, wait_s)
@@ -492,6 +531,10 @@ def restart_job(target: Target, name: str, request_id: str | None, wait: bool, w
     """Replace all allocations, following the job's update strategy.
 
     The new allocations read the current secrets and config maps. A batch job runs again from the start.
+
+    \b
+    Examples:
+      skerry job restart web --wait
     """
     request = request_id or new_request_id()
     return _change_job(target, lambda client: client.restart(name, request_id=request), request, wait, wait_s)
@@ -521,6 +564,10 @@ def job_history(target: Target, name: str) -> int:
     """List a job's revisions, newest first.
 
     Only retained revisions are listed, each with what it changed.
+
+    \b
+    Examples:
+      skerry job history web
     """
     response = call(target, lambda client: client.history(name))
     if target.output == "json":
@@ -541,7 +588,12 @@ def job_history(target: Target, name: str) -> int:
 @click.option("--version", type=click.IntRange(1), help="The version to promote.  [default: the current one]")
 @target_options
 def promote_job(target: Target, name: str, version: int | None) -> int:
-    """Promote the canaries, so that the rollout continues."""
+    """Promote the canaries, so that the rollout continues.
+
+    \b
+    Examples:
+      skerry job promote web
+    """
 
     async def promote(client: Client) -> dict[str, Any]:
         return await client.promote(name, version or (await client.job(name))["version"])
@@ -557,7 +609,13 @@ def promote_job(target: Target, name: str, version: int | None) -> int:
 @click.option("--request-id", help="Idempotency key: retrying with the same ID rolls back only once.")
 @target_options
 def rollback_job(target: Target, name: str, version: int | None, request_id: str | None) -> int:
-    """Roll back to an earlier revision. This creates a new version and keeps the current replica count."""
+    """Roll back to an earlier revision. This creates a new version and keeps the current replica count.
+
+    \b
+    Examples:
+      skerry job rollback web
+      skerry job rollback web --to 3
+    """
     return _print_job_result(target, call(target, lambda client: client.rollback(name, version, request_id=request_id)))
 
 
@@ -605,6 +663,10 @@ def explain(target: Target, name: str) -> int:
     """Explain why JOB was placed where it is, why it moved, or why it is pending.
 
     Shows the result for each node, and the node that came closest to fitting.
+
+    \b
+    Examples:
+      skerry explain web
     """
     response = call(target, lambda client: client.explain(name))
     if target.output == "json":

@@ -59,7 +59,12 @@ def session_option(command: Callable[..., Any]) -> Callable[..., Any]:
 
 @click.group()
 def lock() -> None:
-    """Acquire, renew, release and list distributed locks."""
+    """Acquire, renew, release and list distributed locks.
+
+    \b
+    Examples:
+      skerry lock acquire backup -- ./backup.sh
+    """
 
 
 @lock.command("acquire")
@@ -75,6 +80,10 @@ def acquire_lock(target: Target, name: str, command: tuple[str, ...], ttl_s: flo
     The command gets the fencing token in SKERRY_LOCK_TOKEN, and is stopped if the lock is lost.
 
     Without a COMMAND, print the fencing token and the session ID needed by `renew` and `release`.
+
+    \b
+    Examples:
+      skerry lock acquire backup -- ./backup.sh
     """
     if not TTL_MS_MIN <= ttl_s * 1000 <= TTL_MS_MAX:
         raise UsageError(f"--ttl {ttl_s:g}s is out of range", hint="use a TTL between 1s and 1h")
@@ -93,7 +102,12 @@ def acquire_lock(target: Target, name: str, command: tuple[str, ...], ttl_s: flo
 @session_option
 @target_options
 def renew_lock(target: Target, name: str, session: str) -> int:
-    """Extend the lock NAME by another TTL."""
+    """Extend the lock NAME by another TTL.
+
+    \b
+    Examples:
+      skerry lock renew deploy --session "$SESSION"
+    """
     response = call(target, lambda client: client.renew_lock(name, session))
     return print_result(
         target, response, f"lock {name} is held for {response['ttl_ms'] / 1000:g} s, token {response['token']}"
@@ -105,7 +119,12 @@ def renew_lock(target: Target, name: str, session: str) -> int:
 @session_option
 @target_options
 def release_lock(target: Target, name: str, session: str) -> int:
-    """Release the lock NAME."""
+    """Release the lock NAME.
+
+    \b
+    Examples:
+      skerry lock release deploy --session "$SESSION"
+    """
     response = call(target, lambda client: client.release_lock(name, session))
     return print_result(target, response, f"lock {name}: {response['state']}")
 
@@ -114,7 +133,12 @@ def release_lock(target: Target, name: str, session: str) -> int:
 @target_options
 @watch_option
 def list_locks(target: Target) -> int:
-    """List held locks with their holders and waiters."""
+    """List held locks with their holders and waiters.
+
+    \b
+    Examples:
+      skerry lock ls
+    """
     response = call(target, lambda client: client.locks())
     rows = ([row["lock"], row["client"], row["token"], row["waiting"], row["session"]] for row in response["locks"])
     return print_list(target, response, ("lock", "holder", "token", "waiting", "session"), rows)

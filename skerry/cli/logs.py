@@ -52,6 +52,11 @@ def logs(
     """Print the logs of one allocation, or of all allocations of a job.
 
     With -o json, prints one object, or one object per line when following.
+
+    \b
+    Examples:
+      skerry logs web --follow --tail 20
+      skerry logs web.0 --previous
     """
     as_json = target.output == "json"
     if raw and (as_json or times or tail is not None):
@@ -151,7 +156,7 @@ def _write_raw(pieces: list[dict[str, Any]]) -> None:
 
 
 @click.command("exec")
-@click.argument("target_name", metavar="ALLOCATION|JOB")
+@namespaced_argument("target_name", "ALLOCATION|JOB", shell_complete=complete_jobs)
 @click.argument("command", metavar="-- COMMAND...", nargs=-1, required=True)
 @click.option("-i", "--stdin", "has_input", is_flag=True, help="Pass standard input.  [default: with a terminal]")
 @click.option(
@@ -166,6 +171,11 @@ def exec_command(
 
     The command has the workload's files, network, user, environment and resource limits. It is killed when this client
     exits. The exit code is that of the command, or 128 plus the number of the signal that killed it.
+
+    \b
+    Examples:
+      skerry exec web -- cat /etc/hosts
+      skerry exec -it web.0 -- sh
     """
     has_tty = os.isatty(STDIN) and os.isatty(STDOUT) if has_tty is None else has_tty
     is_interactive = has_tty and os.isatty(STDIN)

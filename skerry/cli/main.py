@@ -16,7 +16,7 @@ TOPICS = {
     "Get started": {
         "dev": ("skerry.cli.dev", "dev", "Run a local development cluster."),
         "doctor": ("skerry.cli.doctor", "doctor", "Check this machine and the cluster for problems."),
-        "ui": ("skerry.cli.ui", "ui", "Serve the dashboard."),
+        "ui": ("skerry.cli.testing.ui", "ui", "Serve the dashboard."),
         "completion": ("skerry.cli.completion", "completion", "Print a shell completion script."),
     },
     "Run jobs": {
@@ -61,9 +61,9 @@ TOPICS = {
         "audit": ("skerry.cli.tls", "audit", "Show who changed what, and which requests were refused."),
     },
     "Test with faults": {
-        "chaos": ("skerry.cli.chaos", "chaos", "Inject faults into a cluster, and heal it."),
-        "trace": ("skerry.cli.trace", "trace", "Check, explain and view a recorded run."),
-        "sim": ("skerry.cli.sim", "sim", "Fuzz simulated clusters with random faults."),
+        "chaos": ("skerry.cli.testing.chaos", "chaos", "Inject faults into a cluster, and heal it."),
+        "trace": ("skerry.cli.testing.trace", "trace", "Check, explain and view a recorded run."),
+        "sim": ("skerry.cli.testing.sim", "sim", "Fuzz simulated clusters with random faults."),
     },
 }
 COMMANDS = {name: row for commands in TOPICS.values() for name, row in commands.items()}
@@ -106,7 +106,14 @@ class LazyGroup(click.Group):
 )
 @click.version_option(package_name="skerry", prog_name="skerry")
 def root() -> None:
-    """Skerry: a distributed scheduler that keeps working through network partitions, with built-in chaos testing."""
+    """Skerry: a distributed scheduler that keeps working through network partitions, with built-in chaos testing.
+
+    \b
+    Examples:
+      skerry dev --detach
+      skerry run examples/service.toml --wait
+      skerry job ls
+    """
 
 
 def run(arguments: list[str], command: click.Command = root, name: str = "skerry") -> int:

@@ -74,7 +74,7 @@ def convert_files(files: tuple[Path, ...], output: str) -> int:
     warning on standard error. Fields that Skerry cannot honour are refused by name.
 
     \b
-    Example:
+    Examples:
       skerry convert deployment.yaml > web.yaml
     """
     bundle = read_bundle(files)

@@ -47,6 +47,11 @@ def status(target: Target) -> int:
 
     The cluster is healthy, degraded (it accepts writes but has alerts, such as a replica or node that is down) or
     unavailable (it accepts no writes). Exits 1 when it is unavailable.
+
+    \b
+    Examples:
+      skerry status
+      skerry status --watch -o wide
     """
     response = call(target, lambda client: client.status(digest=target.output != "table"))
     if target.output == "json":
@@ -124,6 +129,11 @@ def events(target: Target, job: str, node: str, namespace: str, tail: int, follo
 
     Replicas keep recent events in memory only. With -o wide, each line has its log index, and internal events such as
     client sessions are included. With -o json, prints one object per line.
+
+    \b
+    Examples:
+      skerry events --job web --follow
+      skerry events --node a1 --tail 200
     """
     namespace, job = _split_job(namespace, job)
 
@@ -248,6 +258,11 @@ def top(target: Target, what: str | None, job: str, node: str, namespace: str, s
     """Show the CPU and memory that nodes and allocations use now, next to what they requested.
 
     A node's percentages are shares of its capacity.
+
+    \b
+    Examples:
+      skerry top --watch
+      skerry top allocations -n shop --sort memory
     """
     namespace, job = _split_job(namespace, job)
     response = call(

@@ -36,19 +36,31 @@ JOBS_NAMED = 3
 
 @click.group()
 def node() -> None:
-    """Inspect, cordon, drain, remove, label and taint nodes."""
+    """Inspect, cordon, drain, remove, label and taint nodes.
+
+    \b
+    Examples:
+      skerry node ls
+      skerry node drain a1 --wait
+    """
 
 
 @node.command("ls")
 @target_options
 @watch_option
 def list_nodes(target: Target) -> int:
-    """List nodes with their ready allocations, and the share of their CPU and memory that is allocated."""
+    """List nodes with their ready allocations, and the share of their CPU and memory that is allocated.
+
+    \b
+    Examples:
+      skerry node ls
+      skerry node ls -o wide
+    """
     response = call(target, lambda client: client.nodes())
     rows = (
         [
             n["id"], n["pool"], node_state(n) + _drain_summary(n), f"{n['ready']}/{n['allocations']}",
-            _share(n, "cpu_millicores"), _share(n, "memory_bytes"), format_age(n["created_ms"]), ", ".join(n["taints"]),
+            _share(n, "cpu"), _share(n, "memory"), format_age(n["created_ms"]), ", ".join(n["taints"]),
             n["address"], format_resources(n["offered"]),
             format_resources(n["allocated"]) + " (over)" * bool(n["overallocated"]), format_isolation(n, target),
         ]
@@ -60,7 +72,10 @@ def list_nodes(target: Target) -> int:
 
 
 def _share(node: dict[str, Any], resource: str) -> str:
-    return f"{node['allocated'][resource] / max(1, node['offered'][resource]):.0%}"
+    key = {"cpu": "cpu_millicores", "memory": "memory_bytes"}[resource]
+    return f"{node['allocated'][key] / max(1, node['offered'][key]):.0%}" + " (over)" * (
+        resource in node["overallocated"]
+    )
 
 
 def _drain_summary(node: dict[str, Any]) -> str:
@@ -74,7 +89,12 @@ def _drain_summary(node: dict[str, Any]) -> str:
 @target_options
 @watch_option
 def show_node(target: Target, name: str) -> int:
-    """Show a node's capacity, usage and allocations."""
+    """Show a node's capacity, usage and allocations.
+
+    \b
+    Examples:
+      skerry node show a1
+    """
     response = call(target, lambda client: client.node(name))
     if target.output == "json":
         print_json(response)
@@ -108,7 +128,12 @@ def show_node(target: Target, name: str) -> int:
 @node_argument
 @target_options
 def cordon_node(target: Target, name: str) -> int:
-    """Mark the node as unschedulable. Running allocations are not affected."""
+    """Mark the node as unschedulable. Running allocations are not affected.
+
+    \b
+    Examples:
+      skerry node cordon a1
+    """
     return _set_cordon(target, name, on=True)
 
 
@@ -124,6 +149,10 @@ def drain_node(target: Target, name: str, wait: bool, wait_s: float) -> int:
 
     A service is stopped even if no other node has capacity, unless its disruption budget forbids that. --wait names
     such services, and exits 3 if the node is not empty or they are not ready by the timeout.
+
+    \b
+    Examples:
+      skerry node drain a1 --wait
     """
     with spinner(f"draining {name}", shown=wait):
         response = call(target, lambda client: _drain(client, name, wait_s if wait else 0.0))
@@ -200,7 +229,12 @@ def _drain_details(node: dict[str, Any]) -> list[str]:
 @node_argument
 @target_options
 def uncordon_node(target: Target, name: str) -> int:
-    """Make the node schedulable again."""
+    """Make the node schedulable again.
+
+    \b
+    Examples:
+      skerry node uncordon a1
+    """
     return _set_cordon(target, name, on=False)
 
 
@@ -211,6 +245,10 @@ def remove_node(target: Target, name: str) -> int:
     """Remove a lost node permanently.
 
     Its allocations are rescheduled. Make sure that the machine is off, or they may run twice.
+
+    \b
+    Examples:
+      skerry node rm a7
     """
     return _print_node_result(target, name, call(target, lambda client: client.remove_node(name)))
 
@@ -220,7 +258,12 @@ def remove_node(target: Target, name: str) -> int:
 @click.argument("labels", nargs=-1, required=True, metavar="KEY=VALUE|KEY-...")
 @target_options
 def label_node(target: Target, name: str, labels: tuple[str, ...]) -> int:
-    """Add labels to the node (KEY=VALUE), or remove them (KEY-)."""
+    """Add labels to the node (KEY=VALUE), or remove them (KEY-).
+
+    \b
+    Examples:
+      skerry node label a1 zone=west disk-
+    """
     put = dict(_parse_argument(parse_label, text) for text in labels if not text.endswith("-"))
     remove = [text[:-1] for text in labels if text.endswith("-")]
     response = call(target, lambda client: client.label(name, put=put, remove=remove))
@@ -237,6 +280,10 @@ def taint_node(target: Target, name: str, taints: tuple[str, ...]) -> int:
     Jobs that do not tolerate a taint are kept away.
 
     EFFECT is NoSchedule, PreferNoSchedule or NoExecute. NoExecute also evicts running allocations.
+
+    \b
+    Examples:
+      skerry node taint a1 dedicated=batch:NoSchedule
     """
     parsed = [_parse_argument(parse_taint, text) for text in taints]
     put = [{"key": taint.key, "value": taint.value, "effect": taint.effect.value} for taint in parsed]
@@ -249,7 +296,12 @@ def taint_node(target: Target, name: str, taints: tuple[str, ...]) -> int:
 @click.argument("taints", nargs=-1, required=True, metavar="KEY[:EFFECT]...")
 @target_options
 def untaint_node(target: Target, name: str, taints: tuple[str, ...]) -> int:
-    """Remove taints. Without EFFECT, removes every taint with that key."""
+    """Remove taints. Without EFFECT, removes every taint with that key.
+
+    \b
+    Examples:
+      skerry node untaint a1 dedicated
+    """
     remove = []
     for text in taints:
         key, _, effect = text.partition(":")

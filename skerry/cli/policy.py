@@ -21,14 +21,24 @@ from skerry.errors import UsageError
 
 @click.group()
 def namespace() -> None:
-    """Manage namespace quotas and weights."""
+    """Manage namespace quotas and weights.
+
+    \b
+    Examples:
+      skerry namespace ls
+    """
 
 
 @namespace.command("ls")
 @target_options
 @watch_option
 def list_namespaces(target: Target) -> int:
-    """List namespaces with their quotas and usage."""
+    """List namespaces with their quotas and usage.
+
+    \b
+    Examples:
+      skerry namespace ls
+    """
     response = call(target, lambda client: client.namespaces())
     rows = ([n["namespace"], n["weight"], f"{n['share_percent']}%", _format_usage(n)] for n in response["namespaces"])
     return print_list(target, response, ("namespace", "weight", "share", "used / quota"), rows)
@@ -38,7 +48,12 @@ def list_namespaces(target: Target) -> int:
 @click.argument("name")
 @target_options
 def show_namespace(target: Target, name: str) -> int:
-    """Show a namespace's weight, share, quotas and usage."""
+    """Show a namespace's weight, share, quotas and usage.
+
+    \b
+    Examples:
+      skerry namespace show shop
+    """
     response = call(target, lambda client: client.namespace(name))
     if target.output == "json":
         print_json(response)
@@ -63,6 +78,10 @@ def set_namespace(target: Target, name: str, quotas: tuple[str, ...], weight: in
 
     RESOURCE is cpu, memory, pids, ephemeral-storage, gpu, allocations, or an extended resource such as
     example.com/fpga. Lowering a quota does not stop running allocations; new ones stay pending.
+
+    \b
+    Examples:
+      skerry namespace set shop cpu=8 memory=16Gi --weight 2
     """
     if not quotas and weight is None:
         raise UsageError("nothing to set", hint="pass RESOURCE=AMOUNT, RESOURCE- or --weight")
@@ -79,7 +98,12 @@ def set_namespace(target: Target, name: str, quotas: tuple[str, ...], weight: in
 @click.argument("name")
 @target_options
 def remove_namespace(target: Target, name: str) -> int:
-    """Remove all quotas and the weight of a namespace. Its jobs are kept."""
+    """Remove all quotas and the weight of a namespace. Its jobs are kept.
+
+    \b
+    Examples:
+      skerry namespace rm shop
+    """
     response = call(target, lambda client: client.remove_namespace(name))
     return print_result(target, response, f"namespace {name}: has no quota and weight 1")
 
@@ -101,14 +125,24 @@ def _format_usage(row: dict[str, Any]) -> str:
 
 @click.group()
 def pool() -> None:
-    """Manage node pools and overcommit."""
+    """Manage node pools and overcommit.
+
+    \b
+    Examples:
+      skerry pool ls
+    """
 
 
 @pool.command("ls")
 @target_options
 @watch_option
 def list_pools(target: Target) -> int:
-    """List pools with their offered and allocated resources."""
+    """List pools with their offered and allocated resources.
+
+    \b
+    Examples:
+      skerry pool ls
+    """
     response = call(target, lambda client: client.pools())
     rows = (
         [p["pool"], p["nodes"], _format_factors(p), format_resources(p["offered"]), format_resources(p["allocated"])]
@@ -121,7 +155,12 @@ def list_pools(target: Target) -> int:
 @click.argument("name")
 @target_options
 def show_pool(target: Target, name: str) -> int:
-    """Show a pool, and any nodes allocated beyond their capacity."""
+    """Show a pool, and any nodes allocated beyond their capacity.
+
+    \b
+    Examples:
+      skerry pool show batch
+    """
     response = call(target, lambda client: client.pool(name))
     if target.output == "json":
         print_json(response)
@@ -145,6 +184,10 @@ def set_pool(target: Target, name: str, cpu: str | None, memory: str | None) -> 
 
     Overcommit affects placement only; limits are still enforced. Lowering a factor does not stop running allocations,
     but an overallocated node accepts no new requests for that resource until enough is freed.
+
+    \b
+    Examples:
+      skerry pool set batch --overcommit-cpu 1.5
     """
     factors = {resource: text for resource, text in (("cpu", cpu), ("memory", memory)) if text is not None}
     response = call(target, lambda client: client.set_pool(name, factors))
@@ -155,7 +198,12 @@ def set_pool(target: Target, name: str, cpu: str | None, memory: str | None) -> 
 @click.argument("name")
 @target_options
 def remove_pool(target: Target, name: str) -> int:
-    """Remove a pool's overcommit settings. Its nodes and jobs are kept."""
+    """Remove a pool's overcommit settings. Its nodes and jobs are kept.
+
+    \b
+    Examples:
+      skerry pool rm batch
+    """
     response = call(target, lambda client: client.remove_pool(name))
     return print_result(target, response, f"pool {name}: {response['outcome']}")
 
@@ -172,13 +220,23 @@ _namespace_option = click.option(
 
 @click.group()
 def scheduler() -> None:
-    """Select the scheduling profile: spread, binpack, balanced or fragmentation."""
+    """Select the scheduling profile: spread, binpack, balanced or fragmentation.
+
+    \b
+    Examples:
+      skerry scheduler set binpack
+    """
 
 
 @scheduler.command("show")
 @target_options
 def show_scheduler(target: Target) -> int:
-    """Show the selected and the available profiles."""
+    """Show the selected and the available profiles.
+
+    \b
+    Examples:
+      skerry scheduler show
+    """
     response = call(target, lambda client: client.scheduler())
     if target.output == "json":
         print_json(response)
@@ -197,7 +255,13 @@ def show_scheduler(target: Target) -> int:
 @_namespace_option
 @target_options
 def set_profile(target: Target, profile: str, namespace: str | None) -> int:
-    """Use PROFILE for new placements. A job's schedulerName overrides it. Running allocations are not moved."""
+    """Use PROFILE for new placements. A job's schedulerName overrides it. Running allocations are not moved.
+
+    \b
+    Examples:
+      skerry scheduler set binpack
+      skerry scheduler set spread -n shop
+    """
     return _apply_profile(target, profile, namespace)
 
 
@@ -208,6 +272,10 @@ def remove_profile(target: Target, namespace: str | None) -> int:
     """Reset the profile to its default.
 
     A namespace falls back to the cluster's profile, and the cluster to spread.
+
+    \b
+    Examples:
+      skerry scheduler rm -n training
     """
     return _apply_profile(target, None, namespace)
 

@@ -34,12 +34,24 @@ _NAME = "[NAMESPACE/]NAME"
 
 @click.group()
 def secret() -> None:
-    """Manage secrets: encrypted values that jobs receive as variables or files."""
+    """Manage secrets: encrypted values that jobs receive as variables or files.
+
+    \b
+    Examples:
+      skerry secret put db password=s3cret
+      skerry secret ls
+    """
 
 
 @click.group("config-map")
 def config_map() -> None:
-    """Manage config maps: settings that jobs receive as variables or files."""
+    """Manage config maps: settings that jobs receive as variables or files.
+
+    \b
+    Examples:
+      skerry config-map put web LEVEL=debug
+      skerry config-map ls
+    """
 
 
 def _put_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -67,6 +79,11 @@ def put_secret(target: Target, name: str, registry: str | None, username: str | 
 
     The PATH - means standard input. Prefer it to KEY=VALUE, which ends up in the shell's history.
     Running workloads keep their values until `skerry job restart`.
+
+    \b
+    Examples:
+      skerry secret put db --from-env-file db.env
+      skerry secret put registry --registry registry.example.com --username ci
     """
     if bool(registry) != bool(username):
         raise UsageError("--registry and --username go together", hint="pass both, and the password on standard input")
@@ -82,6 +99,10 @@ def put_config_map(target: Target, name: str, **sources: Any) -> int:
     """Create a config map, or replace all its values.
 
     The PATH - means standard input. Running workloads keep their values until `skerry job restart`.
+
+    \b
+    Examples:
+      skerry config-map put web LEVEL=debug --from-file nginx.conf
     """
     key, values = _split(name), gather_values(**sources, extra={})
     return _print_put(target, CONFIG_MAP, call(target, lambda client: client.put_config_map(*key, values)))
@@ -105,7 +126,10 @@ def _add_commands(group: click.Group, kind: Kind) -> None:
         else (Client.config_maps, Client.config_map, Client.config_map_values, Client.remove_config_map)
     )
 
-    @group.command("ls", help=f"List {noun}s, without their values.")
+    def described(text: str, example: str) -> str:
+        return f"{text}\n\n\b\nExamples:\n  skerry {group.name} {example}"
+
+    @group.command("ls", help=described(f"List {noun}s, without their values.", "ls -n shop"))
     @namespace_filter
     @target_options
     @watch_option
@@ -117,7 +141,7 @@ def _add_commands(group: click.Group, kind: Kind) -> None:
         )
         return print_list(target, response, (noun, "version", "keys", "updated", "used by"), rows)
 
-    @group.command("show", help=f"Show the keys of a {noun} and the jobs that use it.")
+    @group.command("show", help=described(f"Show the keys of a {noun} and the jobs that use it.", "show db"))
     @namespaced_argument("name", _NAME)
     @click.option("--value", "key", metavar="KEY", help="Print only the value of this key, byte for byte.")
     @target_options
@@ -137,7 +161,7 @@ def _add_commands(group: click.Group, kind: Kind) -> None:
         lines += [f"encrypted with key: {found['key_id']}"] if kind == SECRET else []
         return print_result(target, found, "\n".join(lines))
 
-    @group.command("rm", help=f"Remove a {noun}. Running workloads keep their values.")
+    @group.command("rm", help=described(f"Remove a {noun}. Running workloads keep their values.", "rm db"))
     @namespaced_argument("name", _NAME)
     @click.option("--force", is_flag=True, help="Remove it even if a live job uses it.")
     @target_options
@@ -156,6 +180,10 @@ def generate_key(file: Path) -> int:
     """Create a key file for security.secrets_key_file.
 
     Copy it to every replica, and keep a copy apart from your backups. Without it, secrets cannot be restored.
+
+    \b
+    Examples:
+      skerry secret keygen /etc/skerry/secrets-key
     """
     try:
         with open(file, "x", encoding="ascii", opener=lambda path, flags: os.open(path, flags, 0o600)) as stream:

@@ -23,7 +23,12 @@ from skerry.errors import UsageError
 
 @click.group()
 def service() -> None:
-    """Inspect and remove services. Every job that declares ports is a service under its own name."""
+    """Inspect and remove services. Every job that declares ports is a service under its own name.
+
+    \b
+    Examples:
+      skerry service ls
+    """
 
 
 @service.command("ls")
@@ -31,7 +36,12 @@ def service() -> None:
 @target_options
 @watch_option
 def list_services(target: Target, namespace: str) -> int:
-    """List services with their virtual IPs, ports and ready endpoints."""
+    """List services with their virtual IPs, ports and ready endpoints.
+
+    \b
+    Examples:
+      skerry service ls -n shop
+    """
     response = call(target, lambda client: client.services(namespace))
     rows = (
         [s["service"], s["address"] or "headless", _format_ports(s), f"{s['ready']}/{s['total']}", _format_selector(s)]
@@ -45,7 +55,12 @@ def list_services(target: Target, namespace: str) -> int:
 @target_options
 @watch_option
 def show_service(target: Target, name: str) -> int:
-    """Show SERVICE (name, or namespace/name) and where its endpoints listen."""
+    """Show SERVICE (name, or namespace/name) and where its endpoints listen.
+
+    \b
+    Examples:
+      skerry service show web
+    """
     response = call(target, lambda client: client.service(*_split(name)))
     if target.output == "json":
         print_json(response)
@@ -75,7 +90,12 @@ def show_service(target: Target, name: str) -> int:
 @namespaced_argument("name", "SERVICE")
 @target_options
 def remove_service(target: Target, name: str) -> int:
-    """Remove a service that has a selector. The jobs that it selects keep running."""
+    """Remove a service that has a selector. The jobs that it selects keep running.
+
+    \b
+    Examples:
+      skerry service rm frontend
+    """
 
     async def remove(client: Client) -> dict[str, Any]:
         current = await client.service(*_split(name))

@@ -21,7 +21,7 @@ from cluster.config.settings import CERTIFICATE_LIFETIME_S, CLUSTER_PATTERN, ID_
 from cluster.identity.principal import Role, node_token
 from cluster.identity.tls import API_TOKEN, CA, CA_KEY, CERTIFICATE, SECRETS_KEY
 from scheduler.model.task import NAME_PATTERN
-from skerry.cli.common import Target, call, print_list, print_result, target_options
+from skerry.cli.common import Target, call, print_list, print_result, target_options, watch_option
 from skerry.cli.output import progress
 from skerry.errors import OK, UsageError
 
@@ -32,7 +32,12 @@ ROLES = click.Choice(["node", "replica"])
 
 @click.group()
 def tls() -> None:
-    """Create a CA, enrol machines with join tokens, and revoke certificates."""
+    """Create a CA, enrol machines with join tokens, and revoke certificates.
+
+    \b
+    Examples:
+      skerry tls init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3
+    """
 
 
 @tls.command()
@@ -48,7 +53,8 @@ def init(replicas: tuple[str, ...], cluster: str, out: Path) -> int:
     Each HOST is a DNS name or IP address under which clients reach that replica.
 
     \b
-    skerry tls init --cluster prod n1=10.0.0.1,n1.example.com n2=10.0.0.2 n3=10.0.0.3
+    Examples:
+      skerry tls init --cluster prod n1=10.0.0.1,n1.example.com n2=10.0.0.2 n3=10.0.0.3
     """
     from cluster.identity.certificates import Authority, write_secret
 
@@ -91,7 +97,12 @@ def _check(pattern: str, text: str, what: str) -> None:
 
 @tls.group()
 def token() -> None:
-    """Manage join tokens, with which new agents and replicas get their certificates."""
+    """Manage join tokens, with which new agents and replicas get their certificates.
+
+    \b
+    Examples:
+      skerry tls token create --uses 5
+    """
 
 
 @token.command()
@@ -105,8 +116,9 @@ def create(target: Target, role: str, pools: tuple[str, ...], name: str, uses: i
     """Create a join token and print it. It cannot be shown again.
 
     \b
-    skerry tls token create --pool batch --uses 20 --ttl 2h
-    skerry tls token create --role replica --name n4
+    Examples:
+      skerry tls token create --pool batch --uses 20 --ttl 2h
+      skerry tls token create --role replica --name n4
     """
     ttl_s = _seconds("--ttl", ttl)
     response = call(target, lambda c: c.create_join_token(role, pools=pools, name=name, uses=uses, ttl_s=ttl_s))
@@ -117,11 +129,13 @@ def create(target: Target, role: str, pools: tuple[str, ...], name: str, uses: i
 
 @token.command()
 @target_options
+@watch_option
 def ls(target: Target) -> int:
     """List the join tokens that have not expired.
 
     \b
-    skerry tls token ls
+    Examples:
+      skerry tls token ls
     """
     response = call(target, lambda client: client.join_tokens())
     rows = (
@@ -139,7 +153,8 @@ def revoke_token(target: Target, id_: str) -> int:
     """Revoke a join token. Machines that have enrolled with it keep their certificates.
 
     \b
-    skerry tls token revoke 3f9a1c0b7e52
+    Examples:
+      skerry tls token revoke 3f9a1c0b7e52
     """
     return print_result(target, call(target, lambda client: client.revoke_join_token(id_)), f"revoked join token {id_}")
 
@@ -154,7 +169,8 @@ def revoke(target: Target, role: str, name: str) -> int:
     `skerry node rm` and `skerry member remove` do this too.
 
     \b
-    skerry tls revoke node a7
+    Examples:
+      skerry tls revoke node a7
     """
     response = call(target, lambda client: client.revoke_certificate(role, name))
     return print_result(target, response, f"revoked the certificate of {role} {name}")
@@ -168,7 +184,8 @@ def print_node_token(node: str, pools: tuple[str, ...], link_token_file: TextIO)
     """Print an agent's security.node_token, for a cluster without TLS.
 
     \b
-    skerry tls node-token a1 --link-token-file link-token > node-token
+    Examples:
+      skerry tls node-token a1 --link-token-file link-token > node-token
     """
     _check(ID_PATTERN, node, "node ID")
     for pool in pools:
@@ -182,7 +199,8 @@ def api_token() -> None:
     """Create, list and revoke API tokens. For the join tokens of machines, see `skerry tls token`.
 
     \b
-    skerry token create ci --scope submit --namespace shop
+    Examples:
+      skerry token create ci --scope submit --namespace shop
     """
 
 
@@ -207,8 +225,9 @@ def create_api_token(
     """Create an API token and print it. It cannot be shown again. NAME identifies its holder in the audit log.
 
     \b
-    skerry token create grafana --ttl never
-    skerry token create ci --scope submit --namespace shop --allow secrets --ttl 90d
+    Examples:
+      skerry token create grafana --ttl never
+      skerry token create ci --scope submit --namespace shop --allow secrets --ttl 90d
     """
     for what, text in (("token name", name), *(("namespace", each) for each in namespaces)):
         _check(NAME_PATTERN, text, what)
@@ -222,11 +241,13 @@ def create_api_token(
 
 @api_token.command("ls")
 @target_options
+@watch_option
 def list_api_tokens(target: Target) -> int:
     """List the API tokens that have not expired and allow no more than yours.
 
     \b
-    skerry token ls
+    Examples:
+      skerry token ls
     """
     response = call(target, lambda client: client.tokens())
     return print_list(target, response, TOKEN_COLUMNS, map(_token_row, response["tokens"]))
@@ -239,7 +260,8 @@ def revoke_api_token(target: Target, id_: str) -> int:
     """Revoke an API token and those that were created with it. Their open streams and sessions end.
 
     \b
-    skerry token revoke 3f9a1c0b7e52
+    Examples:
+      skerry token revoke 3f9a1c0b7e52
     """
     return print_result(target, call(target, lambda client: client.revoke_token(id_)), f"revoked token {id_}")
 
@@ -250,7 +272,8 @@ def whoami(target: Target) -> int:
     """Show what the token in use allows.
 
     \b
-    skerry token whoami
+    Examples:
+      skerry token whoami
     """
     response = call(target, lambda client: client.whoami())
     return print_list(target, response, TOKEN_COLUMNS, [_token_row(response)])
@@ -267,8 +290,9 @@ def audit(target: Target, since: str | None, until: str | None, caller: str, ref
     """Show the newest changes, backups, secret reads, exec sessions and refusals, from all replicas.
 
     \b
-    skerry audit --since 2h --caller ci
-    skerry audit --refused
+    Examples:
+      skerry audit --since 2h --caller ci
+      skerry audit --refused
     """
     since_ms, until_ms = (
         max(1, int((time.time() - _seconds(option, text)) * 1000)) if text else 0

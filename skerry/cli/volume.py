@@ -20,7 +20,12 @@ _namespace_option = click.option("--namespace", "-n", default="default", show_de
 
 @click.group()
 def volume() -> None:
-    """Manage local volumes. A job creates them, and they outlive it."""
+    """Manage local volumes. A job creates them, and they outlive it.
+
+    \b
+    Examples:
+      skerry volume ls
+    """
 
 
 @volume.command("ls")
@@ -28,7 +33,12 @@ def volume() -> None:
 @target_options
 @watch_option
 def list_volumes(target: Target, namespace: str) -> int:
-    """List local volumes with their nodes and the allocations that use them."""
+    """List local volumes with their nodes and the allocations that use them.
+
+    \b
+    Examples:
+      skerry volume ls -n shop
+    """
     response = call(target, lambda client: client.volumes(namespace=namespace))
     rows = ([each["name"], each["node"], ", ".join(map(_user, each["users"])) or "-"] for each in response["volumes"])
     return print_list(target, response, ("volume", "node", "used by"), rows)
@@ -39,7 +49,12 @@ def list_volumes(target: Target, namespace: str) -> int:
 @_namespace_option
 @target_options
 def remove_volume(target: Target, name: str, namespace: str) -> int:
-    """Remove a local volume and delete its data. It must not be in use."""
+    """Remove a local volume and delete its data. It must not be in use.
+
+    \b
+    Examples:
+      skerry volume rm data
+    """
     response = call(target, lambda client: client.remove_volume(name, namespace=namespace))
     return print_result(target, response, f"volume {name}: {response['outcome']}")
 

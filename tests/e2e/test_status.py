@@ -39,7 +39,7 @@ def test_crash_loop_fails_wait_is_listed_and_is_followed_by_logs(small: Cluster,
             assert logs.stdout is not None
             assert [logs.stdout.readline() for _ in range(2)] == ["[default/flaky.0] up\n"] * 2
             assert "code 7" in small.run("job", "show", "flaky").stdout
-            wait_for_output(small, r"crash-looping +[4-9]", "job", "ls")
+            wait_for_output(small, r"crash-looping +0/1 +[3-9]", "job", "ls")
             small.json("stop", "flaky")
             assert logs.wait(COMMAND_S) == 0
         finally:

@@ -28,7 +28,9 @@ async def _nothing(*_: object, **__: object) -> list[Any]:
 
 
 def _services(world: World) -> Any:
-    return SimpleNamespace(node="n1", state=world.state, read_barrier=_nothing, replica_statuses=_nothing)
+    return SimpleNamespace(
+        node="n1", state=world.state, read_barrier=_nothing, replica_statuses=_nothing, wall_ms=lambda: 0
+    )
 
 
 def _asked(work: Callable[[], Awaitable[dict[str, Any]]], between: Callable[[int], object]) -> dict[str, Any]:

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from chaos.scenario.results import RunResult
-from skerry.cli.chaos import _print_summary, _summary
+from skerry.cli.testing.chaos import _print_summary, _summary
 
 
 def _result(verdict: str, gap_ms: int | None) -> RunResult:

@@ -205,15 +205,17 @@ def test_status_shows_no_details_for_an_unreachable_replica(monkeypatch, capsys)
         "replicas": [{"id": "n1", "role": "unreachable", **rest}],
         "nodes": [],
     }
-    monkeypatch.setattr("skerry.cli.cluster_admin.call", lambda target, ask: answer)
+    monkeypatch.setattr("skerry.cli.monitor.call", lambda target, ask: answer)
     assert root.run(["status", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
-    assert capsys.readouterr().out.splitlines()[3].split() == ["n1", "unreachable", *"-------"]
+    assert capsys.readouterr().out.splitlines()[3].split() == ["n1", "unreachable", *"-----"]
 
 
 def test_status_prints_alerts_and_does_not_call_a_disconnected_node_ready(monkeypatch, capsys):
-    nodes = [{"id": "a1", "state": "ready", "connected": False}]
+    nodes = [
+        {"id": "a1", "state": "ready", "connected": False, "ready": 0, "allocations": 0, "isolation": {"level": ""}}
+    ]
     answer = {"available": True, "summary": "degraded", "alerts": ["trouble"], "replicas": [], "nodes": nodes}
-    monkeypatch.setattr("skerry.cli.cluster_admin.call", lambda target, ask: answer)
+    monkeypatch.setattr("skerry.cli.monitor.call", lambda target, ask: answer)
     assert root.run(["status", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert lines[:2] == ["degraded", "alert: trouble"]

@@ -12,10 +12,10 @@ from urllib.parse import urlsplit
 
 import click
 
-from skerry.cli.chaos import remote_options
 from skerry.cli.common import check_listener, directory_option, output_option
 from skerry.cli.daemons import die_with, die_with_option
 from skerry.cli.output import print_json
+from skerry.cli.testing.chaos import remote_options
 from skerry.client.connection import clear_text_allowed
 from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from_environment
 from skerry.errors import OK, UsageError
@@ -58,6 +58,11 @@ def ui(
     `skerry dev` and Docker Compose already start one. Use --address and --chaos-api for a remote cluster.
 
     Anyone who has the URL can run jobs and inject faults. When the dashboard exits, its faults are healed.
+
+    \b
+    Examples:
+      skerry ui
+      skerry ui --address n1:7200,n2:7200,n3:7200 --chaos-api http://127.0.0.1:8474
     """
     from chaos.scenario.results import RUNS
     from cluster.telemetry.log import configure

@@ -62,13 +62,23 @@ def remote_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 @click.group()
 def chaos() -> None:
-    """Inject faults into a cluster, and heal it."""
+    """Inject faults into a cluster, and heal it.
+
+    \b
+    Examples:
+      skerry chaos run minority-leader
+    """
 
 
 @chaos.command("ls")
 @output_option
 def list_scenarios(output: str) -> int:
-    """List the built-in scenarios, with their backends and the verdict to expect."""
+    """List the built-in scenarios, with their backends and the verdict to expect.
+
+    \b
+    Examples:
+      skerry chaos ls
+    """
     from chaos.scenario.schema import builtin_scenarios
 
     rows = builtin_scenarios()
@@ -225,6 +235,11 @@ def run_scenario(scenario: str, runs: int, verbose: bool, **shared: Any) -> int:
 
     Exit codes: 0 all expectations held; 1 one failed; 6 one could not be checked. With --runs, the worst verdict
     counts, and each metric is reported as minimum, median and maximum.
+
+    \b
+    Examples:
+      skerry chaos run minority-leader
+      skerry chaos run leader-killed --backend sim --runs 10
     """
     from chaos.scenario.results import prepare_run_directory, worst_verdict
     from skerry.experiments.runs import prepare
@@ -271,8 +286,9 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
     """Run SCENARIO for each value of a parameter, and plot the metrics.
 
     \b
-    skerry chaos sweep steady-delay --vary delay=1ms,10ms,100ms,500ms
-    skerry chaos sweep leader-killed --vary raft.election_timeout_ms=150,600 --metric elect_ms
+    Examples:
+      skerry chaos sweep steady-delay --vary delay=1ms,10ms,100ms,500ms
+      skerry chaos sweep leader-killed --vary raft.election_timeout_ms=150,600 --metric elect_ms
 
     It prints the medians, and writes sweep.html, sweep.csv, sweep.json and a directory for each run. The exit code is
     that of the worst run, as in `chaos run`.
@@ -369,7 +385,13 @@ def _print_result(result: RunResult, verbose: bool) -> None:
 @click.option("--backend", type=click.Choice(BACKENDS), help="List only the faults that this backend supports.")
 @output_option
 def list_faults(fault: str | None, backend: str | None, output: str) -> int:
-    """List the faults, or show the parameters of FAULT and an example."""
+    """List the faults, or show the parameters of FAULT and an example.
+
+    \b
+    Examples:
+      skerry chaos faults
+      skerry chaos faults delay
+    """
     if fault is not None:
         check_supported([find_fault(fault).name], backend or "sim")
     specs = [spec for spec in FAULTS.values() if fault in (None, spec.name) and backend in (None, *spec.backends)]
@@ -423,9 +445,10 @@ def inject(
     """Inject FAULT into a running cluster, wait, and heal it. Ctrl-C heals it early.
 
     \b
-    skerry chaos inject isolate --target leader --for 10s
-    skerry chaos inject partition --group minority --group 'rest+agent:*'
-    skerry chaos inject delay --from leader --to followers --latency 200ms
+    Examples:
+      skerry chaos inject isolate --target leader --for 10s
+      skerry chaos inject partition --group minority --group 'rest+agent:*'
+      skerry chaos inject delay --from leader --to followers --latency 200ms
 
     `skerry chaos faults --backend proxy` lists the faults. A selector is leader, follower, followers, replicas,
     minority, majority, rest, replica:ID, agent:ID or agent:*, or several of them joined by +.
@@ -471,6 +494,10 @@ def heal(address: str | None, token: str | None, chaos_api: str | None, director
 
     For a remote cluster (--chaos-api), SKERRY_SUPERVISORS lists the processes as NAME=HOST:PORT,... The Compose
     cluster sets it.
+
+    \b
+    Examples:
+      skerry chaos heal
     """
     from chaos.backends.live import heal_everything
     from skerry.dev.control import DevCluster, RemoteCluster, chaos_token_for
@@ -526,6 +553,10 @@ def proxy(
     It has a Toxiproxy-compatible API, byte counters and a trace of every fault.
 
     A token is required unless the API listens on a loopback address.
+
+    \b
+    Examples:
+      skerry chaos proxy --listen 127.0.0.1:8474
     """
     from chaos.backends.proxy.server import ProxyConfig, main_proxy
     from cluster.telemetry.log import configure

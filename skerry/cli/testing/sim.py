@@ -82,6 +82,11 @@ def sim(
     Each seed determines a cluster of 3 to 5 replicas and at least 4 agents, at least 50 jobs, and at least 3 faults.
     The same seed always gives the same run, byte for byte. Exits 1 if a seed fails, and 6 if nothing failed but some
     check was inconclusive.
+
+    \b
+    Examples:
+      skerry sim --seeds 200
+      skerry sim --seed 17 --plan
     """
     if ctx.invoked_subcommand is not None:
         return OK
@@ -121,6 +126,10 @@ def breaks_command(names: tuple[str, ...], docs: Path | None, starts: int, outpu
     """List the deliberate bugs that --break can enable.
 
     Each is shown with the checker that must catch it. With --docs, measure how quickly it does.
+
+    \b
+    Examples:
+      skerry sim breaks
     """
     from chaos.errors import BreakUnknown
     from chaos.mutations import MUTATIONS, find_mutations
@@ -175,6 +184,10 @@ def exhaustive(scopes: tuple[str, ...], states: int, output: str) -> int:
     Visits every state of a three-replica cluster. A SCOPE names a set of bounds.
 
     Exits 1 if an invariant is violated, and prints the shortest path to the violation.
+
+    \b
+    Examples:
+      skerry sim exhaustive
     """
     import msgspec
 

@@ -26,6 +26,10 @@ def trace() -> None:
 
     DIRECTORY is a run directory, or a directory of *.jsonl files. A truncated trace causes a warning, and a corrupt or
     empty one an error.
+
+    \b
+    Examples:
+      skerry trace explain skerry-dev/trace
     """
 
 
@@ -55,6 +59,10 @@ def check(directory: Path, output: str, verbose: bool) -> int:
     Exits 1 when an invariant is violated or none could be checked. An invariant without evidence is counted as
     "not checked", never as passed. A trace without faults or operations is reported as weak. Exits 6 when
     nothing is violated but a file is truncated, unless a crash of its process explains that.
+
+    \b
+    Examples:
+      skerry trace check skerry-dev/trace
     """
     from chaos.checkers.runner import check_trace
     from chaos.trace.reader import unexplained_truncations
@@ -87,6 +95,10 @@ def fetch(target: Target, out: Path) -> int:
     """Download the trace of a remote cluster through its API.
 
     Files that were partly downloaded before are resumed.
+
+    \b
+    Examples:
+      skerry trace fetch --out out/trace
     """
     import asyncio
 
@@ -111,6 +123,10 @@ def explain(directory: Path, output: str, verbose: bool) -> int:
 
     The story states every fault and outage. It names a cause only if the trace supports it. With --verbose, each
     sentence lists the IDs of its events.
+
+    \b
+    Examples:
+      skerry trace explain skerry-dev/trace
     """
     from chaos.explain.headlines import headlines
     from chaos.explain.summary import explain_trace
@@ -141,6 +157,10 @@ def view(directory: Path, out: Path, output: str) -> int:
 
     The page has a summary, latency and throughput plots, and a timeline of messages, faults and their causes. For a
     run directory of `chaos run`, it also has the verdict. It is self-contained and works offline.
+
+    \b
+    Examples:
+      skerry trace view skerry-dev/trace --out run.html
     """
     from chaos.view.page import view_directory
 
@@ -164,6 +184,10 @@ def diff(a: Path, b: Path, output: str) -> int:
 
     Prints the first divergence, then the faults, leaders, outages and metrics of both. Lines of A start with "-", and
     lines of B with "+". Run directories also contribute their verdicts. Exits 0 whether or not the runs differ.
+
+    \b
+    Examples:
+      skerry trace diff runs/first runs/second
     """
     from chaos.explain.diff import diff_runs, format_diff
 
@@ -199,6 +223,10 @@ def export(directory: Path, format_: str, out: Path | None) -> int:
 
     perfetto is JSON for the Perfetto UI, with roles, faults, outages, writes and message arrows. shiviz is a log with
     vector clocks, to upload to ShiViz. csv has one row per event.
+
+    \b
+    Examples:
+      skerry trace export skerry-dev/trace --format perfetto --out run.json
     """
     from chaos.trace.export import FORMATS
 

@@ -1,0 +1,83 @@
+"""Every command's help has examples, and every example parses."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import subprocess
+import sys
+
+import click
+import pytest
+
+from skerry.cli.main import TOPICS, root, run
+from tools.generate_reference import commands
+
+
+def examples(command: click.Command) -> list[list[str]]:
+    """Return the arguments of each example, without the shell syntax around them."""
+    block = (command.help or "").partition("Examples:\n")[2].partition("\n\n")[0].replace("\\\n", " ")
+    lines = re.findall(r"skerry (.*?)(?:\)\"| [|>] .*)?$", block, re.MULTILINE)
+    return [shlex.split(line) for line in lines]
+
+
+def parse(arguments: list[str]) -> str:
+    """Parse a command line without running it, and return the command's path."""
+    context = click.Context(root, info_name="skerry")
+    while isinstance(group := context.command, click.Group) and arguments:
+        name, command, arguments = group.resolve_command(context, arguments)
+        if isinstance(command, click.Group) and arguments and not arguments[0].startswith("-"):
+            context = click.Context(command, context, name)
+        else:
+            return command.make_context(name, arguments, context).command_path.replace(" [OPTIONS]", "")
+    return context.command_path
+
+
+@pytest.fixture(autouse=True)
+def _any_path_exists(monkeypatch):
+    for kind in (click.Path, click.File):
+        monkeypatch.setattr(kind, "convert", lambda self, value, *_: value)
+
+
+def test_every_command_has_examples_of_itself_that_parse():
+    for path, command in [("skerry", root), *commands(root, "skerry")]:
+        assert examples(command), f"add an Examples block to the help of `{path}`"
+        for arguments in examples(command):
+            assert f"{parse(arguments)} ".startswith(f"{path} ")
+
+
+@pytest.mark.parametrize(
+    "line", ["job ls --wach", "job show", "job shw web", "top pods", "dev --replicas x", "stop -n shop team/web"]
+)
+def test_wrong_example_does_not_parse(line):
+    with pytest.raises(click.UsageError):
+        parse(line.split())
+
+
+def test_help_groups_commands_by_topic(capsys):
+    assert run(["--help"]) == 0
+    assert re.findall(r"(?m)^(\w[\w ]*):$", capsys.readouterr().out) == ["Options", *TOPICS]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "unwanted"),
+    [("status", "aiohttp structlog rich.console numpy cryptography"), ("agent --help", "rich.console pygments")],
+)
+def test_commands_do_not_import_slow_packages(arguments, unwanted):
+    program = """
+import atexit, sys
+atexit.register(lambda: print(*sys.modules))
+from skerry.__main__ import main
+try:
+    main()
+finally:
+    if sys.argv[1] == "agent":
+        import structlog
+"""
+    environment = {"SKERRY_ADDRESS": "127.0.0.1:1", "SKERRY_TOKEN": "t"}
+    command = [sys.executable, "-c", program, *arguments.split(), "--timeout=0.1" if arguments == "status" else "-h"]
+    ran = subprocess.run(command, env=environment, capture_output=True, text=True)
+    assert ran.returncode in (0, 4), ran.stderr
+    loaded = ran.stdout.splitlines()[-1].split()
+    assert "click" in loaded
+    assert not set(unwanted.split()) & set(loaded)

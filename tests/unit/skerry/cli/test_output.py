@@ -1,0 +1,159 @@
+"""Tables, live views, events and the findings of `skerry doctor`."""
+
+from __future__ import annotations
+
+import io
+import time
+from pathlib import Path
+
+import click
+import pytest
+
+from skerry.cli import doctor, output
+from skerry.cli.monitor import format_event, matches, read_events
+from skerry.errors import Unreachable, UsageError
+
+HOSTILE = "[bold red]x[/] :smile: \x1b]52;c;AAAA\x07\x1b[8m"
+ESCAPED = r"[bold red]x[/] :smile: \x1b]52;c;AAAA\x07\x1b[8m"
+COLUMNS = ("job", "state", "why")
+ROWS = [["default/web", "running", "word " * 30 + "end"], ["default/db", "failed", HOSTILE]]
+
+
+class Terminal(io.StringIO):
+    def isatty(self):
+        return True
+
+
+def on_terminal(monkeypatch, width, rows=ROWS, **environment):
+    for name, value in {"COLUMNS": str(width), "TERM": "xterm", "NO_COLOR": "", **environment}.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr("sys.stdout", screen := Terminal())
+    output.print_table(COLUMNS, rows)
+    return screen.getvalue()
+
+
+def test_piped_table_is_plain_and_complete(capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "20")
+    output.print_table(COLUMNS, ROWS)
+    assert capsys.readouterr().out.splitlines() == [
+        "JOB          STATE    WHY",
+        f"default/web  running  {ROWS[0][2]}",
+        f"default/db   failed   {ESCAPED}",
+    ]
+
+
+@pytest.mark.parametrize("width", [36, 80, 300])
+def test_table_fits_the_terminal_and_loses_nothing(monkeypatch, width):
+    printed = on_terminal(monkeypatch, width)
+    plain = click.unstyle(printed)
+    assert "\x1b[31mfailed" in printed
+    assert max(map(len, plain.splitlines())) <= width
+    assert plain.count("word") == 30
+    assert ESCAPED.replace(" ", "") in "".join(plain.split())
+    assert "\x1b" not in plain
+    assert "\x1b" not in on_terminal(monkeypatch, width, NO_COLOR="1")
+
+
+def test_wide_characters_are_aligned(monkeypatch):
+    lines = on_terminal(monkeypatch, 80, [["日本語", "ok", ""]], NO_COLOR="1").splitlines()
+    assert lines[0].index("STATE") == lines[1].index("ok") + 3
+
+
+@pytest.mark.parametrize(("seconds", "text"), [(-5, "0s"), (119, "119s"), (120, "2m"), (7200, "2h"), (260_000, "3d")])
+def test_age(seconds, text):
+    assert output.format_age(10**12, 10**12 + seconds * 1000) == text
+
+
+def test_watch_prints_changes_and_outlasts_only_retryable_errors(monkeypatch, capsys):
+    monkeypatch.setattr(output, "WATCH_INTERVAL_S", 0)
+    steps = iter(["a", "a", Unreachable("no leader"), Unreachable("no leader"), "a", "b", UsageError("bad")])
+
+    def show():
+        if isinstance(step := next(steps), Exception):
+            raise step
+        print(step)
+
+    with pytest.raises(UsageError):
+        output.watch(show, redraw=True)
+    assert capsys.readouterr() == ("a\n\nb\n", "out of date, retrying: no leader\n")
+
+
+PLACED = {"k": "place", "do": "bind", "index": 7, "job": "shop/web", "allocation": "shop/web.0", "node": "a1"}
+
+
+def test_events_are_readable_even_if_unknown():
+    assert format_event(PLACED | {"attempt": 2}).endswith("allocation shop/web.0        attempt 2 placed on a1")
+    assert format_event({"k": "new", "index": 1, "pool": "p", "x": HOSTILE}).endswith(f"new x={ESCAPED}")
+
+
+def test_events_are_filtered_by_whole_names():
+    assert matches(PLACED, "shop", "web", "a1")
+    assert matches(PLACED, "shop", "", "")
+    assert not any(matches(PLACED, *each) for each in (("sho", "", ""), ("shop", "we", ""), ("", "", "a")))
+    assert matches({"k": "preempt", "job": "x/y", "victims": ["shop/web.3"]}, "shop", "web", "")
+
+
+async def test_following_events_resumes_after_an_outage(monkeypatch):
+    monkeypatch.setattr("skerry.cli.monitor.WATCH_INTERVAL_S", 0)
+    ends = iter([(3, None), (4, Unreachable("down")), (4, Unreachable("down")), (5, UsageError("revoked"))])
+
+    class Replicas:
+        async def events(self, since=0, follow=True):
+            last, error = next(ends)
+            for index in range(since + 1, last + 1):
+                yield {"k": "job", "index": index}
+            if error:
+                raise error
+
+    shown = []
+    with pytest.raises(UsageError):
+        await read_events(Replicas(), lambda event: True, shown.append, 2, follow=True)
+    assert [event["index"] for event in shown] == [2, 3, 4, 5]
+
+
+NODE = {"id": "a1", "connected": True, "isolation": {"level": "full", "why": ""}}
+STATUS = {
+    "available": True, "survives": 1, "leader": "n1", "summary": "", "alerts": [], "warnings": [], "nodes": [NODE],
+    "replicas": [{"program": "1.0+a"}],
+}  # fmt: skip
+
+
+def problems(findings):
+    found = [finding for finding in findings if finding.result != "ok"]
+    assert all(finding.remedy for finding in found)
+    return [f"{finding.check} {finding.result}" for finding in found]
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({}, []),
+        ({"available": False}, ["quorum failed"]),
+        ({"survives": 0}, ["quorum warning"]),
+        ({"replicas": [{"program": "1.0+a"}, {"program": "1.0+b"}]}, ["versions warning"]),
+        ({"replicas": [{"program": "0.9+a"}]}, ["versions warning"]),
+        ({"alerts": ["disk full"]}, ["alert warning"]),
+        ({"nodes": []}, ["nodes warning"]),
+        ({"nodes": [NODE, NODE | {"connected": False}]}, ["nodes warning"]),
+        ({"nodes": [NODE | {"isolation": {"level": "degraded", "why": "no cgroups"}}]}, ["nodes warning"]),
+    ],
+)
+def test_doctor_judges_the_status(change, expected):
+    assert problems(doctor.check_status(STATUS | change, "1.0")) == expected
+
+
+def test_doctor_warns_before_credentials_expire():
+    def valid(days):
+        times = {"notBefore": 0, "notAfter": days * doctor.DAY_S}
+        return {key: time.strftime("%b %d %H:%M:%S %Y GMT", time.gmtime(value)) for key, value in times.items()}
+
+    assert problems(doctor.check_certificates({"n1": valid(30)}, [valid(3650)], 16 * doctor.DAY_S)) == []
+    late = doctor.check_certificates({"n1": valid(30)}, [valid(100)], 25 * doctor.DAY_S)
+    assert problems(late) == ["certificates warning", "CA warning"]
+    tokens = ({"name": "ci", "scope": "read", "expires_ms": each} for each in (0, 10**12, 1000))
+    assert [doctor.check_token(token, 0).result for token in tokens] == ["ok", "ok", "warning"]
+
+
+def test_doctor_fails_on_a_full_disk(monkeypatch):
+    monkeypatch.setattr(doctor, "is_full", lambda directory: True)
+    assert problems([doctor.check_disk(Path())]) == ["disk failed"]
