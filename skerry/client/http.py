@@ -180,6 +180,7 @@ class HttpPool:
     async def _connect(
         self, host: str, port: int, *, secure: bool
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        host.encode("idna")  # reject an invalid name before loading the system's CAs, which is slow
         if secure and self._tls is None:
             self._tls = ssl.create_default_context()
         try:
