@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-import shutil
 import signal
 import sys
 from pathlib import Path

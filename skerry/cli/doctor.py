@@ -148,7 +148,7 @@ def _check_cgroups() -> Finding:
     with tempfile.TemporaryDirectory(prefix="skerry-doctor-") as directory:
         backend, why = detect.choose("auto", detect.tree_name(None, "doctor", str(os.getpid())), directory)
         backend.remove_tree()
-    remedy = "run as root, or in a systemd unit with Delegate=yes"
+    remedy = "run as root, or set agent.sandbox_root to a cgroup that is delegated to this user"
     return _judge("cgroups", backend.kind, why and f"limits cannot be enforced ({why})", remedy)
 
 

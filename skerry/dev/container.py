@@ -14,6 +14,11 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from skerry.startup import block_rich
+
+if __name__ == "__main__":
+    block_rich()  # before anything imports structlog
+
 from skerry.dev.processes import LINE_BYTES_MAX, Child, ProcessTable, serve_requests
 
 GRACE_S = 60.0

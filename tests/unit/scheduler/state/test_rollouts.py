@@ -460,3 +460,22 @@ def test_canaries_leave_one_allocation_until_they_are_promoted(replicas: int, ca
 def test_max_unavailable_defaults_to_a_quarter_but_at_least_one() -> None:
     sizes = {replicas: resolve_object({"name": "w", "command": ["x"], "replicas": replicas}) for replicas in (1, 7, 9)}
     assert {replicas: spec.update.unavailable_max for replicas, spec in sizes.items()} == {1: 1, 7: 1, 9: 2}
+
+
+def test_restarts_count_exits_since_the_last_change_and_age_outlasts_updates() -> None:
+    cluster, allocation = Cluster("a1"), f"{WEB}.0"
+    cluster.submit(web("1", 1))
+    cluster.settle(seconds=8)
+    created_ms = (cluster.state.job(WEB) or {})["created_ms"]
+    assert 0 < created_ms < cluster.now_ms
+    for _ in range(6):  # more than the attempts that an allocation retains
+        cluster.ends(allocation, BAD)
+        cluster.now_ms += 600_000
+        cluster.settle(seconds=8)
+    cluster.restart()
+    job = cluster.state.job(WEB) or {}
+    assert (job["restarts"], job["allocations"][0]["restarts"]) == (6, 6)
+    cluster.submit(web("2", 1))
+    cluster.settle(seconds=8)
+    job = cluster.state.job(WEB) or {}
+    assert (job["restarts"], job["created_ms"]) == (0, created_ms)
