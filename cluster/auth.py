@@ -317,6 +317,7 @@ async def _while_valid(issued: IssuedTokens, caller: Caller, access: Access) -> 
     """Cancel the block and raise Unauthorized when the token stops being valid."""
     loop = asyncio.get_running_loop()
     ended: Unauthorized | None = None
+    timer: asyncio.TimerHandle
 
     def recheck() -> None:
         nonlocal ended, timer

@@ -322,9 +322,12 @@ def _time(unix_ms: int | None) -> str:
 
 def _seconds(option: str, text: str) -> int:
     try:
-        return duration(text, "s")
+        seconds = duration(text, "s")
     except ValueError as error:
-        raise UsageError(f"{option} {text}: {error}", hint="write a duration such as 30m or 24h") from None
+        raise UsageError(f"{option} {text}: {error}", hint="write a duration such as 30m, 24h or 90d") from None
+    if seconds < 1:
+        raise UsageError(f"{option} {text} is too short", hint="write a duration such as 30m, 24h or 90d")
+    return seconds
 
 
 def with_identity(load: Callable[[], LoadedConfig], role: Role, join_token: str | None) -> LoadedConfig:
