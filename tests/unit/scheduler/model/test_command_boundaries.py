@@ -95,6 +95,8 @@ def cluster() -> tuple[World, list[commands.Command]]:
         commands.CreateJoinToken(commands.JoinToken("a" * 64, "node", "", ("default",), 1, now + 1), now),
         commands.Enrol("a" * 64, "node", "new", "default", "key", now),
         commands.RevokeJoinToken("a" * 12),
+        commands.CreateApiToken(commands.ApiToken(digest="b" * 64, name="ci", scope="read", expires_ms=now + 1), now),
+        commands.RevokeApiToken("b" * 12),
         commands.RevokeIdentity("node", "new", now),
         commands.RollOut((commands.RolloutTarget("default/web", 1),), now),
         commands.PromoteJob("default", "web", 1, now),
