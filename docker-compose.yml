@@ -3,6 +3,7 @@
 #   docker-compose up                             # or: docker compose up; builds the image the first time
 #   docker-compose logs ui                        # the dashboard's login URL, which `up` prints too
 #   docker-compose exec cli skerry status
+#   docker-compose --profile monitoring up        # with Prometheus, Grafana and Jaeger: docs/guides/monitoring.md
 #   docker-compose down -v                        # leaves nothing
 #
 # After changing the sources: `down`, then `up --build`.  See docs/guides/compose.md.
@@ -20,6 +21,7 @@ x-environment: &environment
   SUPERVISOR_LISTEN: 0.0.0.0:7300          # for kill and pause faults
   SUPERVISOR_TOKEN_FILE: /run/skerry/supervisor-token
   SKERRY_RAFT_ELECTION_TIMEOUT_MS: "300"   # containers share the machine with health checks
+  OTEL_EXPORTER_OTLP_ENDPOINT: ${SKERRY_OTLP_ENDPOINT:-}   # http://jaeger:4318 with the monitoring profile
 
 x-check: &check                  # see docker/health.py for what each one means
   interval: 3s
@@ -65,6 +67,11 @@ x-agent-environment: &agent-environment
   SKERRY_AGENT_MEMORY: 1Gi
   SKERRY_AGENT_STOP_WORKLOADS_ON_EXIT: "true"
   SKERRY_IMAGES_LAYOUT_DIRS: /srv/images
+
+x-monitoring: &monitoring
+  profiles: [monitoring]
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
 
 services:
   n1:
@@ -206,8 +213,52 @@ services:
     command: skerry ui --listen 0.0.0.0:7200 --public-url http://127.0.0.1:${SKERRY_PORT_UI:-7200}
     ports: ["127.0.0.1:${SKERRY_PORT_UI:-7200}:7200"]
 
+  prometheus-token:               # gives Prometheus a read-only token and the CA, and exits
+    <<: *client
+    profiles: [monitoring]
+    command: >-
+      sh -ec "cd /run/prometheus; SKERRY_TOKEN_FILE=token skerry token whoami >/dev/null 2>&1 ||
+      skerry token create prometheus --scope read --ttl never >token;
+      cat /run/skerry/ca.pem >ca.pem; chmod 644 token ca.pem"
+    volumes: ["client-credentials:/run/skerry:ro", "prometheus-credentials:/run/prometheus"]
+
+  prometheus:
+    <<: *monitoring
+    image: prom/prometheus:v2.53.4
+    depends_on:
+      prometheus-token: {condition: service_completed_successfully}
+    ports: ["127.0.0.1:${SKERRY_PORT_PROMETHEUS:-9090}:9090"]
+    volumes:
+      - ./deploy/prometheus:/etc/prometheus:ro
+      - prometheus-credentials:/run/prometheus:ro
+      - prometheus:/prometheus
+
+  grafana:                        # anyone who reaches the port may view, and nobody may log in
+    <<: *monitoring
+    image: grafana/grafana:11.6.1
+    environment:
+      GF_AUTH_ANONYMOUS_ENABLED: "true"
+      GF_AUTH_BASIC_ENABLED: "false"
+      GF_AUTH_DISABLE_LOGIN_FORM: "true"
+      GF_SECURITY_DISABLE_INITIAL_ADMIN_CREATION: "true"
+      GF_ANALYTICS_REPORTING_ENABLED: "false"
+      GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/dashboards/skerry.json
+    ports: ["127.0.0.1:${SKERRY_PORT_GRAFANA:-3000}:3000"]
+    volumes:
+      - ./deploy/grafana/provisioning:/etc/grafana/provisioning:ro
+      - ./deploy/grafana/skerry.json:/etc/grafana/dashboards/skerry.json:ro
+
+  jaeger:
+    <<: *monitoring
+    image: jaegertracing/all-in-one:1.62.0
+    environment:
+      MEMORY_MAX_TRACES: "10000"
+    ports: ["127.0.0.1:${SKERRY_PORT_JAEGER:-16686}:16686"]
+
 volumes:
   ca:
+  prometheus:
+  prometheus-credentials:
   join:
   uids:
   client-credentials:

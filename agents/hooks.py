@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from agents.sandboxer.spec import Mount
+from cluster.telemetry.spans import NO_SPAN, Span
 from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.secrets import VARIABLE_REFERENCE, Kind, Values
 from scheduler.model.task import Container
@@ -29,6 +30,8 @@ class Launch:
     """The task, or one of its init containers."""
     progress: Callable[[str], None] = lambda _: None
     """Tell the user what the attempt is waiting for, such as ``pulling redis:7: 40%``."""
+    span: Span = NO_SPAN
+    """The parent for the spans of slow steps."""
     drivers: Mapping[str, str] = field(default_factory=dict)
     """For each driver: "" if it works on this node, or else the reason."""
     argv: tuple[str, ...] = ()

@@ -39,6 +39,7 @@ from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRec
 from agents.security_context import apply_security_context
 from agents.volumes import Volumes
 from cluster.runtime.clock import WallClock
+from cluster.telemetry import spans
 from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, PROGRESS_MAX, Assignment, Key
 from scheduler.model.commands import AllocationStatus
 from scheduler.model.secrets import sees_secrets
@@ -57,6 +58,8 @@ JOURNAL_RETRY_TIMEOUT_S = 10.0
 can place them elsewhere.
 """
 DETAIL_CHARS_MAX = 512
+TRACED_RETRIES_MAX = 3
+"""How many retries of a rejected start get spans. Without a lease, a start is retried indefinitely."""
 _STATES = {"starting": STARTING, "running": RUNNING, "stopping": RUNNING, "exited": EXITED}
 
 
@@ -104,6 +107,7 @@ class AllocRunner:
         self._inits = InitContainers()
         self._initializing: dict[Key, Assignment] = {}
         self._progress: dict[Key, str] = {}
+        self._retries: dict[Key, int] = {}
         self._collector = collector
         self._client = client
         self._reconciler = reconciler
@@ -206,6 +210,13 @@ class AllocRunner:
 
     async def _start(self, order: StartWorkload) -> None:
         assignment = order.assignment
+        traced = self._retries.get((assignment.allocation, assignment.epoch), 0) <= TRACED_RETRIES_MAX
+        attributes: spans.Attributes = {"allocation": assignment.allocation, "attempt": assignment.attempt}
+        with spans.start("start", assignment.traceparent if traced else "", attributes) as span:
+            await self._prepare_and_start(order, span)
+
+    async def _prepare_and_start(self, order: StartWorkload, span: spans.Span) -> None:
+        assignment, began_ns = order.assignment, self._clock.now_ns()
         key = (assignment.allocation, assignment.epoch)
         self._preparing[key] = asyncio.current_task()  # type: ignore[assignment]
         try:
@@ -214,37 +225,48 @@ class AllocRunner:
                     requests = self._reconciler.storage_requests
                     await self._collector.before_start(requests, assignment.requests.storage_bytes)
                 for container in assignment.workload.task.init_containers:
-                    if not await self._run_init(order, container):
-                        return
-                launch = await self._prepare(assignment, assignment.workload.task)
+                    with span.child("init container", {"container": container.name}) as init_span:
+                        if not await self._run_init(order, container, init_span):
+                            return
+                launch = await self._prepare(assignment, assignment.workload.task, span)
             finally:
                 self._preparing.pop(key, None)
                 self._progress.pop(key, None)
                 self._initializing.pop(key, None)
             record = await self._request_start(order, launch)
         except SandboxerRefused as error:
+            span.fail(error.reason)
             await self._start_rejected(assignment, error)
         except (PrestartFailed, InitFailed) as error:
             await self._client.stop(*key)  # fence the epoch, as a failed exec would
             reason = error.reason if isinstance(error, InitFailed) else ExitReason.START_FAILED
             detail = str(error)[:DETAIL_CHARS_MAX]
+            span.fail(reason)
+            self._metrics.starts.failures += reason is ExitReason.START_FAILED
             self.submit(self._reconciler.start_rejected(*key, detail, retry=False, reason=reason))
         else:
-            if record is not None:
-                self.submit(self._reconciler.observe(to_status(record)))
+            if record is None:
+                return
+            if record.exit is not None and record.exit.reason == ExitReason.START_FAILED:
+                span.fail(record.exit.reason)
+                self._metrics.starts.failures += 1
+            else:
+                self._metrics.starts.durations.observe(self._clock.now_ns() - began_ns)
+            self.submit(self._reconciler.observe(to_status(record)))
 
     async def _request_start(self, order: StartWorkload, launch: Launch) -> WorkloadRecord | None:
         """Start a prepared process. Return None if the agent is shutting down. Raises SandboxerRefused."""
         async with self._start_slots:
             if not self.starts_allowed:
                 return None
-            record = await self._client.start(
-                order.assignment, generation=order.generation, registration=order.registration, launch=launch
-            )
+            with launch.span.child("start process"):
+                record = await self._client.start(
+                    order.assignment, generation=order.generation, registration=order.registration, launch=launch
+                )
         self._journal_failed_since_s = None
         return record
 
-    async def _run_init(self, order: StartWorkload, container: InitContainer) -> bool:
+    async def _run_init(self, order: StartWorkload, container: InitContainer, span: spans.Span) -> bool:
         """Run an init container, or wait for one that already runs. Return False if the agent is shutting down.
 
         Raises:
@@ -256,7 +278,7 @@ class AllocRunner:
         key, name = (assignment.allocation, assignment.epoch), init_name(assignment.allocation, container.name)
         if not self._inits.has_started(key, name):
             try:
-                launch = await self._prepare(assignment, container)
+                launch = await self._prepare(assignment, container, span)
             except PrestartFailed as error:
                 raise PrestartFailed(f"init container {container.name}: {error}") from None
             launch.spec |= {"allocation": name, "ports": []}
@@ -272,10 +294,11 @@ class AllocRunner:
             raise InitFailed(record, confidential=sees_secrets(assignment.workload.task))
         return True
 
-    async def _prepare(self, assignment: Assignment, container: Container) -> Launch:
+    async def _prepare(self, assignment: Assignment, container: Container, span: spans.Span) -> Launch:
         """Run the hooks. Raises PrestartFailed, also for a bug in a hook, which must not end the agent."""
         launch = Launch.of(assignment, container)
         launch.progress = partial(self._progress.__setitem__, (assignment.allocation, assignment.epoch))
+        launch.span = span
         launch.drivers = self._client.hello.drivers
         launch.uid_base = self._client.hello.uid_base
         for hook in self._hooks:
@@ -293,6 +316,11 @@ class AllocRunner:
 
     async def _start_rejected(self, assignment: Assignment, error: SandboxerRefused) -> None:
         retry = error.retry_may_help and not await self._give_up_on_journal(assignment, error)
+        key = (assignment.allocation, assignment.epoch)
+        if not retry:
+            self._metrics.starts.failures += 1
+        elif assignment.traceparent:
+            self._retries[key] = self._retries.get(key, 0) + 1
         self._waiting_for_lease = self._waiting_for_lease or error.reason == events.LEASE_REQUIRED
         log.warning(
             "start rejected", allocation=assignment.allocation, epoch=assignment.epoch, code=error.reason,
@@ -320,6 +348,7 @@ class AllocRunner:
         self.submit(self._reconciler.plan())
 
     async def _stop(self, allocation: str, epoch: int) -> None:
+        self._retries.pop((allocation, epoch), None)
         if preparing := self._preparing.pop((allocation, epoch), None):
             preparing.cancel()
         await self._health.stop((allocation, epoch))
@@ -340,6 +369,7 @@ class AllocRunner:
             self.submit(self._reconciler.observe(to_status(record)))
 
     async def _forget(self, allocation: str, epoch: int) -> None:
+        self._retries.pop((allocation, epoch), None)
         try:
             for name in (allocation, *self._inits.forget((allocation, epoch))):
                 await self._client.forget(name, epoch)

@@ -20,7 +20,9 @@ from unittest.mock import MagicMock
 import click
 import msgspec
 from msgspec import inspect as types
+from prometheus_client.parser import text_string_to_metric_families
 
+from agents.metrics import MetricsTracker
 from chaos.checkers import CHECKERS
 from chaos.faults.parameters import PARAMETERS
 from chaos.faults.registry import BACKENDS, FAULTS
@@ -30,7 +32,9 @@ from cluster.config.settings import Config, all_keys
 from cluster.http.problems import STATUSES, Problem
 from cluster.telemetry.metrics import Metrics
 from raft.errors import SkerryError
+from raft.node.telemetry import Counters
 from scheduler.api.routes import SCHEDULER_STATUSES, make_api, routes
+from scheduler.api.usage import render_node_metrics
 from scheduler.controllers.worker import PlanStats
 from scheduler.jobspec.schema import JobSpec
 from scheduler.model.commands import RegisterNode, encode
@@ -313,26 +317,31 @@ def metrics_page() -> Iterator[str]:
     add_metrics(
         metrics,
         node="n1",
-        driver=stub,
+        driver=MagicMock(leader="n1", counters=Counters()),
         state=state,
         sessions=stub,
         proposals=stub,
         scheduling=MagicMock(stats=stats),
         reservations=stub,
+        credentials=stub,
         wall_ms=lambda: 0,
     )
     config = MagicMock(http=Config().http, trace=Config().trace)
     config.security.api_token = "unused"  # noqa: S105
     make_api(config, stub, stub, metrics, lambda: None)._observe("GET", "/", 200, 0.0)
     rows = []
-    for metric in metrics.registry.collect():
+    tracker = MetricsTracker(lambda: 0)
+    tracker.oom_killed("default/web.0")
+    of_nodes = text_string_to_metric_families("".join(render_node_metrics({"a1": tracker.report(1)})))
+    for metric in (*metrics.registry.collect(), *of_nodes):
         labels = dict.fromkeys(label for sample in metric.samples for label in sample.labels if label != "le")
         name = metric.name + ("_total" if metric.type == "counter" else "")
         rows.append((f"`{name}`", metric.type, codes(labels), prose(metric.documentation)))
     yield "# Metrics"
     yield (
-        "Each replica serves these Prometheus metrics at `GET /metrics`, which needs the API token.\n"
-        f"See {source('scheduler/server/metrics.py')}."
+        "Each replica serves these Prometheus metrics at `GET /metrics`, and those with a `node` label at\n"
+        "`GET /metrics/nodes`. See the [monitoring guide](../guides/monitoring.md),\n"
+        f"{source('scheduler/server/metrics.py')} and {source('scheduler/api/usage.py')}."
     )
     yield table(("Metric", "Type", "Labels", "Description"), sorted(rows))
 

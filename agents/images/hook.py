@@ -43,14 +43,17 @@ class ImageHook:
         default_policy = "Always" if reference.tag == "latest" else "IfNotPresent"
         try:
             self._check_allowed(reference)
-            image = await self.store.acquire(
-                (launch.assignment.allocation, launch.assignment.epoch),
-                reference,
-                policy=launch.container.image_pull_policy or default_policy,
-                auths=credentials(launch.registry_auth, "an image pull secret"),
-                uid_base=launch.uid_base,
-                progress=lambda status: launch.progress(f"pulling {name}: {status}" if status else f"pulling {name}"),
-            )
+            with launch.span.child("pull image", {"image": name}):
+                image = await self.store.acquire(
+                    (launch.assignment.allocation, launch.assignment.epoch),
+                    reference,
+                    policy=launch.container.image_pull_policy or default_policy,
+                    auths=credentials(launch.registry_auth, "an image pull secret"),
+                    uid_base=launch.uid_base,
+                    progress=lambda status: launch.progress(
+                        f"pulling {name}: {status}" if status else f"pulling {name}"
+                    ),
+                )
         except PullFailed as error:
             raise PrestartFailed(f"cannot pull {name}: {error}") from None
         apply_image(launch, image.config, self.store.rootfs(image))

@@ -231,7 +231,9 @@ class Credentials:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.ca_pem = _load_certificate(directory / CA).public_bytes(Encoding.PEM).decode()
+        ca = _load_certificate(directory / CA)
+        self.ca_pem = ca.public_bytes(Encoding.PEM).decode()
+        self.ca_expires_s = ca.not_valid_after_utc.timestamp()
         self.authority = Authority(directory) if (directory / CA_KEY).exists() else None
         self._certificate = _load_certificate(directory / CERTIFICATE)
         uris = self._names().get_values_for_type(x509.UniformResourceIdentifier)

@@ -33,29 +33,40 @@ def family(
     return metric
 
 
+def histogram_family(
+    name: str, help_text: str, series: Iterable[tuple[Sequence[str], telemetry.Histogram]], labels: Sequence[str] = ()
+) -> Metric:
+    """Build a histogram in seconds from (label values, durations)."""
+    metric = HistogramMetricFamily(f"skerry_{name}", help_text, labels=labels)
+    for label_values, each in series:
+        bounds = [*(str(bound_ns / 1e9) for bound_ns in each.bounds_ns), "+Inf"]
+        metric.add_metric(label_values, list(zip(bounds, accumulate(each.counts), strict=True)), each.total_ns / 1e9)
+    return metric
+
+
 class Durations:
     """Exports the lock-free `raft.node.telemetry.Histogram` to Prometheus, with the recent maximum. For hot paths."""
 
     def __init__(self, buckets_s: Sequence[float] = LATENCY_BUCKETS_S) -> None:
-        self._buckets_s = buckets_s
-        self._histogram = telemetry.Histogram([round(bound_s * 1e9) for bound_s in buckets_s])
+        self.histogram = telemetry.Histogram([round(bound_s * 1e9) for bound_s in buckets_s])
         self._longest_s: dict[float, float] = {}
         """The maximum in each of the last two `RECENT_S` periods."""
 
     def observe(self, took_s: float, now_s: float, count: int = 1) -> None:
         """Record `count` operations that took `took_s` each."""
-        self._histogram.observe(round(took_s * 1e9), count)
+        self.histogram.observe(round(took_s * 1e9), count)
         period = now_s // RECENT_S
         if took_s > self._longest_s.get(period, 0.0):
             self._longest_s = {period - 1: self._longest_s.get(period - 1, 0.0), period: took_s}
 
     def families(self, name: str, help_text: str, now_s: float) -> Iterator[Metric]:
         """Yield the histogram ``NAME_seconds`` and the gauge ``NAME_max_seconds``. Use the same clock as `observe`."""
-        buckets = list(zip([*map(str, self._buckets_s), "+Inf"], accumulate(self._histogram.counts), strict=True))
-        total_s = self._histogram.total_ns / 1e9
-        yield HistogramMetricFamily(f"skerry_{name}_seconds", help_text, buckets=buckets, sum_value=total_s)
-        longest_s = max(self._longest_s.get(now_s // RECENT_S - back, 0.0) for back in (0, 1))
-        yield family(f"{name}_max_seconds", f"{help_text}: recent maximum", [((), longest_s)])
+        yield histogram_family(f"{name}_seconds", help_text, [((), self.histogram)])
+        yield family(f"{name}_max_seconds", f"{help_text}: recent maximum", [((), self.longest_s(now_s))])
+
+    def longest_s(self, now_s: float) -> float:
+        """Return the recent maximum."""
+        return max(self._longest_s.get(now_s // RECENT_S - back, 0.0) for back in (0, 1))
 
 
 class _CallbackCollector(Collector):

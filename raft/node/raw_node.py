@@ -137,6 +137,9 @@ class RawNode:
         self._reads: dict[tuple[bool, int], list[int]] = {}
         self._snapshot_calls: list[tuple[int, int]] = []
         self._late_until_ns = 0
+        self._uncommitted: deque[tuple[int, int]] = deque()
+        """(last index, time of the append) of each batch of proposals in this term."""
+        self._leaderless_since_ns: int | None = None
         self._writes = self.counters.writes.counts[:]
         self._handlers: dict[type, Callable[[Any], None]] = {
             Persist: self._write_queue.persist,
@@ -156,7 +159,7 @@ class RawNode:
             Reconfigured: self._do_reconfigured,
             VoteCast: self.tracer.vote,
             Appended: self.tracer.appended,
-            Committed: self.tracer.committed,
+            Committed: self._do_committed,
             SendChunk: self.snapshots.send_chunk,
             TakeChunk: self.snapshots.write_chunk,
             Restore: self._do_restore,
@@ -301,12 +304,15 @@ class RawNode:
                 return bool(self._write_queue.persists)
 
     def _apply_batch(self) -> None:
+        began_ns = self._clock.now_ns()
         entries, results = self.applier.apply_batch()
+        now_ns = self._clock.now_ns()
+        self.counters.applies.observe(now_ns - began_ns)
         for entry, result in zip(entries, results, strict=True):
             self.calls.applied_entry(entry.term, entry.index, result)
         self.counters.applied += len(entries)
         self.tracer.applied(entries)
-        self._step(ApplyDone(self._clock.now_ns(), self.applier.index))
+        self._step(ApplyDone(now_ns, self.applier.index))
         self._resolve_applied()
 
     def _resolve_applied(self) -> None:
@@ -354,7 +360,10 @@ class RawNode:
             for proposal in batch:
                 self._do_rejected(ProposalRefused(proposal.id, "disk-full", self.core.leader))
             return
-        self._step(Proposed(self._clock.now_ns(), batch))
+        now_ns, last_index = self._clock.now_ns(), self.core.last_index
+        self._step(Proposed(now_ns, batch))
+        if self.core.last_index > last_index:
+            self._uncommitted.append((self.core.last_index, now_ns))
 
     # -- effects ---------------------------------------------------------------------------------
 
@@ -364,6 +373,11 @@ class RawNode:
 
     def _do_proposal_appended(self, effect: ProposalAppended) -> None:
         self.calls.appended(effect.id, effect.term, effect.index)
+
+    def _do_committed(self, effect: Committed) -> None:
+        self.tracer.committed(effect)
+        while self._uncommitted and self._uncommitted[0][0] <= effect.last:
+            self.counters.commits.observe(self._clock.now_ns() - self._uncommitted.popleft()[1])
 
     def _do_transferred(self, effect: LeadershipTransferred) -> None:
         self.tracer.note(f"leadership was transferred to {effect.leader}")
@@ -396,6 +410,13 @@ class RawNode:
 
     def _do_role(self, effect: RoleChanged) -> None:
         self.counters.elections += effect.role is Role.LEADER
+        self._uncommitted.clear()
+        if effect.leader is not None:
+            if effect.role is Role.LEADER and self._leaderless_since_ns is not None:
+                self.counters.leaderless.observe(self._clock.now_ns() - self._leaderless_since_ns)
+            self._leaderless_since_ns = None
+        elif self._leaderless_since_ns is None:
+            self._leaderless_since_ns = self._clock.now_ns()
         self.tracer.role(effect)
         for callback in self.on_role:
             callback(effect)

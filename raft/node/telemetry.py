@@ -33,6 +33,9 @@ _FIRST_BOUND_NS = 31_250
 BOUNDS_NS = tuple(_FIRST_BOUND_NS << power for power in range(16))
 """Default upper bounds of the histogram buckets: 31 µs to 1 s, each twice the one before."""
 
+LONG_BOUNDS_NS = tuple(_FIRST_BOUND_NS << power for power in range(3, 21))
+"""Bounds for waits on other replicas: 250 µs to 33 s."""
+
 SLOW_NS = 20_000_000
 """Writes slower than this get their own trace event."""
 
@@ -48,10 +51,10 @@ class Histogram:
         total_ns, count, max_ns: Statistics over all observations.
     """
 
-    __slots__ = ("_bounds_ns", "count", "counts", "max_ns", "total_ns")
+    __slots__ = ("bounds_ns", "count", "counts", "max_ns", "total_ns")
 
     def __init__(self, bounds_ns: Sequence[int] = BOUNDS_NS) -> None:
-        self._bounds_ns = bounds_ns
+        self.bounds_ns = bounds_ns
         self.counts = [0] * (len(bounds_ns) + 1)
         self.total_ns = 0
         self.count = 0
@@ -59,7 +62,7 @@ class Histogram:
 
     def observe(self, duration_ns: int, count: int = 1) -> None:
         """Record `count` operations that took `duration_ns` each."""
-        self.counts[bisect_left(self._bounds_ns, duration_ns)] += count
+        self.counts[bisect_left(self.bounds_ns, duration_ns)] += count
         self.total_ns += duration_ns * count
         self.count += count
         if duration_ns > self.max_ns:
@@ -84,6 +87,9 @@ class Counters:
 
     Attributes:
         writes, written_bytes: Latency and total size of log writes.
+        commits: On the leader, from appending a batch of proposals until it is committed.
+        applies: How long applying a batch of entries took.
+        leaderless: For each election won, how long this replica had known no leader.
         turns: How long each driver turn blocked the event loop.
         steps: Events passed to the core.
         received, received_dropped: Messages processed, and messages dropped as invalid or because the inbox was full.
@@ -96,6 +102,9 @@ class Counters:
 
     def __init__(self) -> None:
         self.writes = Histogram()
+        self.commits = Histogram(LONG_BOUNDS_NS)
+        self.applies = Histogram()
+        self.leaderless = Histogram(LONG_BOUNDS_NS)
         self.turns = Histogram()
         self.snapshots = 0
         self.installed = 0

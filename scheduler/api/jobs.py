@@ -17,6 +17,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
 from cluster.http.server import Call
+from cluster.telemetry import spans
 from raft.errors import SkerryError
 from scheduler.api.access import HIDDEN, admitted_job, check_workload, hide_others
 from scheduler.api.profiles import check_profile
@@ -59,6 +60,8 @@ class SubmitRequest(Struct, forbid_unknown_fields=True):
     request_id: RequestId
     expected_version: Annotated[int, Meta(ge=-1, le=1 << 53)] | UnsetType | None = UNSET
     """Submit only if the job has this version. 0 requires a new job; -1 or absent accepts any version."""
+    traceparent: Annotated[str, Meta(max_length=512)] = ""
+    """The W3C trace context, instead of the header of that name."""
 
 
 class JobsQuery(ReadQuery, frozen=True):
@@ -119,6 +122,8 @@ class JobWriteResponse(Struct, frozen=True, omit_defaults=True):
     outcome: str
     warnings: tuple[str, ...] = ()
     """What keeps a submitted job from starting, such as a missing secret."""
+    trace_id: str = ""
+    """The OpenTelemetry trace of a submission, if it is recorded."""
 
 
 class JobHandlers:
@@ -129,22 +134,29 @@ class JobHandlers:
         self._reads = itertools.count(1)
 
     async def submit(self, call: Call) -> JobWriteResponse:
-        """Create or replace a job."""
+        """Create or replace a job. Its trace continues the ``traceparent`` of the body or header, if there is one."""
+        with spans.start_request("submit", call.body.traceparent or call.request.header("traceparent")) as span:
+            return await self._submit(call, span)
+
+    async def _submit(self, call: Call, span: spans.Span) -> JobWriteResponse:
         body: SubmitRequest = call.body
         job = self._admit(call)
         check_fires(job.cron, self._services.wall_ms())
         check_profile(job, self._services.state.profiles)
         name = job_id(job.workload.namespace, job.workload.job)
         version = body.expected_version if isinstance(body.expected_version, int) else ANY_VERSION
-        command = SubmitJob(job, body.request_id, version, self._services.wall_ms())
+        command = SubmitJob(job, body.request_id, version, self._services.wall_ms(), traceparent=span.traceparent)
+        span.set({"job": name, "replicas": job.replicas, "request_id": body.request_id})
 
         async def propose() -> Applied:
             await self._reject_infeasible(job, name, body.request_id)
-            return await self._services.proposer.propose(command, timeout_s=WRITE_S)
+            with span.child("commit"):
+                return await self._services.proposer.propose(command, timeout_s=WRITE_S)
 
         expected = "pending" if job.cron == NO_CRON else "scheduled"
         response = await self._traced_write("submit", name, body.request_id, propose(), expected)
-        return replace(response, warnings=await missing_objects(self._services, job.workload))
+        span.set({"version": response.version, "index": response.index, "outcome": response.outcome})
+        return replace(response, warnings=await missing_objects(self._services, job.workload), trace_id=span.trace_id)
 
     async def plan(self, call: Call) -> dict[str, Any]:
         """Report what submitting a job would do, without changing anything."""

@@ -14,9 +14,13 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from itertools import pairwise
 from typing import Final, Protocol
 
+from msgspec import Struct
+
 from cluster.runtime.clock import Wakeup
+from cluster.telemetry import spans
 from cluster.telemetry.log import Logger
 from cluster.telemetry.metrics import LATENCY_BUCKETS_S, Durations
 from raft.errors import OutcomeUnknown, SkerryError
@@ -33,6 +37,8 @@ from scheduler.state.apply.preemption import victims_of
 from scheduler.state.results import PlanResult, RejectedPlacement
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
+from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.views import traceparent_of
 
 DECISIONS = 16
 """Decisions per planner call, which takes about half a millisecond. An expensive decision counts as several."""
@@ -51,7 +57,8 @@ BACKOFFS_MAX = 65_536
 
 OUTCOMES: Final = ("placed", "spare", "nominated", "refused", "error")
 """Placed on the chosen node, placed on a fallback node, waiting for preemption, rejected at apply, or not committed."""
-_WAIT_BUCKETS_S: Final = (*LATENCY_BUCKETS_S[2:], 30.0, 60.0, 300.0, 1800.0)
+PHASES: Final = ("queue", "plan", "commit")
+_WAIT_BUCKETS_S: Final = (*LATENCY_BUCKETS_S, 30.0, 60.0, 300.0, 1800.0)
 
 APPLIED_S = 10.0
 """How long a committed plan may take to be applied locally."""
@@ -139,6 +146,8 @@ class Worker:
         self._backoffs = Backoffs()
         self._in_flight: dict[AttemptKey, Placement] = {}
         self._plans = 0
+        self.planning_s = 0.0
+        """How long it took to make the plan that is being handed to `propose`."""
 
     @property
     def in_flight(self) -> int:
@@ -153,9 +162,10 @@ class Worker:
         """Place until cancelled."""
         async with asyncio.TaskGroup() as group:
             while True:
+                began_s = self._now_s()
                 if self._plans < PLANS_MAX and (plan := await self._build_plan()) is not None:
                     self._plans += 1
-                    group.create_task(self._submit(plan), name="plan")
+                    group.create_task(self._submit(plan, self._now_s() - began_s), name="plan")
                     await asyncio.sleep(0)  # send this plan before making the next
                 else:
                     await self._idle()
@@ -197,7 +207,8 @@ class Worker:
         timeout_s = min([IDLE_S, *(max(wait_s, 0.005) for wait_s in due)])
         await self._woken.wait(timeout_s)
 
-    async def _submit(self, plan: Plan) -> None:
+    async def _submit(self, plan: Plan, planning_s: float = 0.0) -> None:
+        self.planning_s = planning_s
         try:
             applied = await self._propose(plan, PROPOSE_S)
         except SkerryError as error:
@@ -242,6 +253,22 @@ class Worker:
                 )  # fmt: skip
 
 
+class PlanTimes(Struct, frozen=True):
+    """When a plan was begun, proposed and applied locally, in Unix nanoseconds."""
+
+    began_ns: int
+    proposed_ns: int
+    applied_ns: int
+
+    def bounds_ns(self, job: JobRecord) -> tuple[int, int, int, int]:
+        """Return when each of `PHASES` began for a job, and when the last ended.
+
+        The first time is by another replica's clock. A job may also have arrived while the plan was being made.
+        """
+        due_ns = min(max(job.submitted_ms, job.status.run_ms) * 1_000_000, self.proposed_ns)
+        return due_ns, max(due_ns, self.began_ns), self.proposed_ns, self.applied_ns
+
+
 class PlanStats:
     """Statistics of this replica's plans since it started, exported as metrics.
 
@@ -252,7 +279,7 @@ class PlanStats:
         rejections: Rejected placements, by code.
         victims: Attempts stopped by preemption.
         latency: From a job's submission or scheduled time to the first placement of each allocation.
-        plans: From proposing a plan until it is applied locally.
+        phases: The parts of `latency`: until planning began, planning, and until the plan was applied locally.
     """
 
     def __init__(self) -> None:
@@ -260,14 +287,14 @@ class PlanStats:
         self.rejections = Counter[str]()
         self.victims = 0
         self.latency = Durations(_WAIT_BUCKETS_S)
-        self.plans = Durations()
+        self.phases = {phase: Durations(_WAIT_BUCKETS_S) for phase in PHASES}
 
     def failed(self, plan: Plan) -> None:
         """Count a plan that was not committed, or whose outcome is unknown."""
         self.outcomes["error"] += len(plan.placements)
 
-    def applied(self, store: StateStore, plan: Plan, result: PlanResult, now_ms: int) -> None:
-        """Count an applied plan. The store may have advanced since. `now_ms` is in Unix milliseconds."""
+    def applied(self, store: StateStore, plan: Plan, result: PlanResult, times: PlanTimes) -> None:
+        """Count an applied plan. The store may have advanced since."""
         spare = sum(_is_on_spare(store, each, result.index) for each in plan.placements if each.spares)
         nominated = len(plan.placements) - len(result.placed) - len(result.refused)
         self.outcomes["placed"] += len(result.placed) - spare
@@ -282,9 +309,27 @@ class PlanStats:
         first = Counter([allocation.rpartition(".")[0] for allocation, attempt, _ in result.placed if attempt == 1])
         for name, count in first.items():
             if (job := store.jobs.get(name)) is not None and job.submitted_ms:
-                # measured across two replicas' clocks
-                waited_ms = max(0, now_ms - max(job.submitted_ms, job.status.run_ms))
-                self.latency.observe(waited_ms / 1000, now_ms / 1000, count)
+                bounds_ns, now_s = times.bounds_ns(job), times.applied_ns / 1e9
+                self.latency.observe((bounds_ns[-1] - bounds_ns[0]) / 1e9, now_s, count)
+                for phase, (began_ns, ended_ns) in zip(PHASES, pairwise(bounds_ns), strict=True):
+                    self.phases[phase].observe((ended_ns - began_ns) / 1e9, now_s, count)
+
+
+def record_spans(store: StateStore, result: PlanResult, times: PlanTimes) -> None:
+    """Add a ``place`` span, with one child per phase, to the trace of each traced job in an applied plan."""
+    placed: dict[tuple[str, str], list[str]] = {}
+    for allocation, _, epoch in result.placed:
+        row = store.find(allocation, epoch)
+        if row != NONE and (parent := traceparent_of(store, row)):
+            node = store.nodes.names[store.attempts.node[row]]
+            placed.setdefault((store.job_of(row).id, parent), []).append(f"{allocation} on {node}")
+    for (job, parent), placements in placed.items():
+        bounds_ns = times.bounds_ns(store.jobs.by_id[job])
+        attributes: spans.Attributes = {"job": job, "placements": ", ".join(placements), "index": result.index}
+        span = spans.start("place", parent, attributes, start_ns=bounds_ns[0])
+        for phase, (began_ns, ended_ns) in zip(PHASES, pairwise(bounds_ns), strict=True):
+            span.child(phase, start_ns=began_ns).end(ended_ns)
+        span.end(bounds_ns[-1])
 
 
 def _is_on_spare(store: StateStore, placement: Placement, index: int) -> bool:
@@ -468,16 +513,19 @@ class SchedulingService:
 
     async def _propose(self, plan: Plan, timeout_s: float) -> Applied:
         """Commit a plan and update the statistics."""
-        started_s = self._now_s()
+        started_s, planning_ns = self._now_s(), round(self._worker.planning_s * 1e9)
         try:
             applied = await self._commit(plan, timeout_s)
         except SkerryError:
             self.stats.failed(plan)
             raise
-        now_ms = self._wall_ms()
-        self.stats.plans.observe(self._now_s() - started_s, now_ms / 1000)
+        applied_ns = self._wall_ms() * 1_000_000
+        proposed_ns = applied_ns - round((self._now_s() - started_s) * 1e9)
+        times = PlanTimes(proposed_ns - planning_ns, proposed_ns, applied_ns)
         if isinstance(applied.result, PlanResult):
-            self.stats.applied(self._state.store, plan, applied.result, now_ms)
+            self.stats.applied(self._state.store, plan, applied.result, times)
+            if spans.is_enabled():
+                record_spans(self._state.store, applied.result, times)
         return applied
 
     async def _commit(self, command: Plan | QuarantineJob, timeout_s: float) -> Applied:

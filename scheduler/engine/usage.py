@@ -121,6 +121,19 @@ def utilisation(offered: Int64s, allocated: Int64s) -> Utilisation | None:
     return Utilisation(total.sum(), used.sum(), (total - used).max(initial=0), (used / total).std())
 
 
+def stranded_shares(offered: Sequence[Int64s], allocated: Sequence[Int64s], allocations: int) -> list[float]:
+    """Return, by resource, the share of the free capacity on nodes where an allocation of average size does not fit.
+
+    Args:
+        offered, allocated: By resource and node.
+        allocations: How many allocations make up `allocated`.
+    """
+    used = np.array(allocated, dtype=float)
+    free = np.maximum(np.array(offered, dtype=float) - used, 0)
+    too_full = (free < used.sum(axis=1, keepdims=True) / max(allocations, 1)).any(axis=0)
+    return [float(each[too_full].sum() / max(each.sum(), 1)) for each in free]
+
+
 def fragmented(model: FragmentationModel, cpu_free: Int64s, gpus_free: Int64s) -> float:
     """Return the expected thousandths of idle GPU that a typical task cannot use. 0 if there is no GPU demand."""
     return float(model.fragmented(cpu_free, np.maximum(gpus_free, 0)).sum()) / max(model.tasks, 1)

@@ -130,6 +130,8 @@ class Assignment(Struct, frozen=True, gc=False, array_like=True):
     """The allocation's virtual IP, or "" if it has no ports."""
     labels: tuple[tuple[str, str], ...] = ()
     """The labels from its job file, which ingress rules select."""
+    traceparent: str = ""
+    """The trace that its start belongs to, if any."""
 
 
 class StopOrder(Struct, frozen=True, gc=False, array_like=True):

@@ -116,6 +116,8 @@ class SubmitJob(Struct, frozen=True, gc=False, array_like=True, tag=2):
     expected_version: int
     """Compare-and-set on the job's version: -1 accepts any, and 0 requires a new job."""
     time_ms: TimeMs
+    traceparent: ShortText = ""
+    """The W3C trace context of the request, if it is being traced."""
 
 
 class StopJob(Struct, frozen=True, gc=False, array_like=True, tag=3):

@@ -16,6 +16,7 @@ import uvloop
 
 from cluster.config.loader import LoadedConfig
 from cluster.errors import ConfigError
+from cluster.telemetry import spans
 from cluster.telemetry.log import Logger
 from raft.errors import SkerryError
 from scheduler.engine import plugins
@@ -145,5 +146,8 @@ def main_replica(loaded: LoadedConfig) -> int:
         sys.stderr.write("skerry: assertions are required for safety: start it without python -O\n")
         return EXIT_USAGE
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with (
+        spans.exporting("skerry-replica", loaded.config.replica.id),
+        asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
+    ):
         return runner.run(run_replica(loaded))

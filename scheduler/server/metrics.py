@@ -7,13 +7,14 @@ from typing import Final
 
 from prometheus_client.core import Metric
 
-from cluster.telemetry.metrics import Metrics, family
+from cluster.identity.certificates import Credentials
+from cluster.telemetry.metrics import Metrics, family, histogram_family
 from raft.node.driver import Driver
-from raft.node.telemetry import ConsistencyStatus
+from raft.node.telemetry import ConsistencyStatus, Counters
 from scheduler.controllers.reservation import ReservationController
 from scheduler.controllers.worker import PlanStats, SchedulingService
 from scheduler.engine.rules.gpus import WHOLE, FragmentationModel, sum_devices
-from scheduler.engine.usage import fragmented, utilisation
+from scheduler.engine.usage import fragmented, stranded_shares, utilisation
 from scheduler.model.resources import GPU
 from scheduler.replication.proposals import Proposals
 from scheduler.sessions.registry import SessionRegistry
@@ -34,6 +35,7 @@ def add_metrics(
     proposals: Proposals,
     scheduling: SchedulingService,
     reservations: ReservationController,
+    credentials: Credentials | None,
     wall_ms: Callable[[], int],
 ) -> None:
     """Register a replica's metrics. Their values are read from the given components at each scrape."""
@@ -64,7 +66,26 @@ def add_metrics(
     read("entries_applied", "Entries applied", lambda: driver.counters.applied, counts=True)
     read("migrations", "Allocations moved for GPU requests", lambda: reservations.moves, counts=True)
     metrics.read_many(lambda: plan_metrics(scheduling.stats, wall_ms() / 1000))
-    metrics.read_many(lambda: cluster_metrics(state.store))
+    metrics.read_many(lambda: raft_metrics(driver.counters))
+    metrics.read_many(lambda: cluster_metrics(state.store) if driver.leader == node else ())
+    if credentials is not None:
+        metrics.read(
+            "certificate_expiry_timestamp_seconds",
+            "When this replica's certificate and the CA's expire",
+            lambda: [(("replica",), credentials.expires_s), (("ca",), credentials.ca_expires_s)],
+            labels=("certificate",),
+        )
+
+
+def raft_metrics(counters: Counters) -> Iterator[Metric]:
+    """Yield the latency histograms of consensus."""
+    for name, description, durations in (
+        ("election", "Elections won here, from noticing that there is no leader", counters.leaderless),
+        ("commit", "On the leader, from appending a batch of proposals until it is committed", counters.commits),
+        ("apply", "Applying a batch of committed entries", counters.applies),
+        ("fsync", "Writing a batch to the log and syncing it", counters.writes),
+    ):
+        yield histogram_family(f"raft_{name}_seconds", description, [((), durations)])
 
 
 def plan_metrics(stats: PlanStats, now_s: float) -> Iterator[Metric]:
@@ -78,16 +99,37 @@ def plan_metrics(stats: PlanStats, now_s: float) -> Iterator[Metric]:
         )
     yield family("preemption_victims", "Attempts stopped by preemption", [((), stats.victims)], counts=True)
     yield from stats.latency.families("placement_latency", "From submission to first committed placement", now_s)
-    yield from stats.plans.families("plan_commit", "From proposing a plan until it is applied here", now_s)
+    description = "Placement latency by phase: queue, plan and commit"
+    phases = [((phase,), each) for phase, each in stats.phases.items()]
+    yield histogram_family(
+        "placement_phase_seconds", description, [(key, each.histogram) for key, each in phases], ("phase",)
+    )
+    longest = [(key, each.longest_s(now_s)) for key, each in phases]
+    yield family("placement_phase_max_seconds", f"{description}: recent maximum", longest, labels=("phase",))
 
 
 def cluster_metrics(store: StateStore) -> Iterator[Metric]:
-    """Yield the queue and utilisation metrics, which are the same on every replica."""
+    """Yield the queue and utilisation metrics, which only the leader exports so that sums are right."""
     nodes, count = store.nodes, len(store.nodes)
     ready = nodes.table.columns["ready"].dense(count).astype(bool)
     yield family("jobs_waiting", "Jobs with pending allocations", [((), len(store.jobs.pending))])
     yield family("nodes", "Nodes registered", [((), len(nodes.slot_of))])
     yield family("nodes_ready", "Schedulable nodes", [((), int(ready.sum()))])
+    lost = sum(nodes.entries[slot].lost_index > 0 for slot in nodes.slot_of.values())
+    yield family("nodes_lost", "Nodes whose lease has expired", [((), lost)])
+    live = sum(len(nodes.rows[slot]) for slot in nodes.slot_of.values())
+    yield family("allocations", "Attempts that are placed and have not ended", [((), live)])
+    stranded = stranded_shares(
+        [column.dense(count)[ready] for column in nodes.allocatable[:2]],
+        [column.dense(count)[ready] for column in nodes.allocated[:2]],
+        sum(len(nodes.rows[slot]) for slot in ready.nonzero()[0].tolist()),
+    )
+    yield family(
+        "resource_fragmentation",
+        "Share of the free capacity that is on nodes too full for an allocation of average size",
+        [((resource,), share) for resource, share in zip(nodes.capacities.resources, stranded, strict=False)],
+        labels=("resource",),
+    )
     by_resource = {
         resource: utilisation(offered.dense(count) * ready, allocated.dense(count))
         for resource, offered, allocated in zip(

@@ -443,6 +443,7 @@ class Replica:
             proposals=self.proposals,
             scheduling=self.scheduling,
             reservations=self.reservation_controller,
+            credentials=self._credentials,
             wall_ms=self._wall_ms,
         )
         self.api = make_api(config, self.services, self.events, self.metrics, self._leader)

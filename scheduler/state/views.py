@@ -39,6 +39,7 @@ from scheduler.state.tables.services import format_address
 
 LISTING_BATCH: Final = 128
 """Allocations encoded at a time. One batch takes a fraction of a millisecond."""
+TRACED_ALLOCATIONS_MAX: Final = 32
 
 _STATE_NAMES: Final = tuple(state.value for state in STATES)
 _FEW: Final = 4
@@ -604,7 +605,20 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
         ports=attempts.mappings[row] if workload.ports else (),
         address=address,
         labels=spec.rules.labels,
+        traceparent=traceparent_of(store, row) if job.traceparent else "",
     )
+
+
+def traceparent_of(store: StateStore, row: int) -> str:
+    """Return the context of the trace that an attempt belongs to, or "".
+
+    A submission's trace has the first attempt after it of at most `TRACED_ALLOCATIONS_MAX` allocations. It therefore
+    stays small for a huge job, and for one that restarts forever.
+    """
+    attempts, job = store.attempts, store.job_of(row)
+    previous = attempts.previous(row)
+    is_first = attempts.epoch[row] > job.submitted_index > (0 if previous == NONE else attempts.epoch[previous])
+    return job.traceparent if is_first and attempts.ordinal[row] < TRACED_ALLOCATIONS_MAX else ""
 
 
 def recorded_stops(store: StateStore, slot: int) -> tuple[StopOrder, ...]:

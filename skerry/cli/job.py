@@ -106,6 +106,8 @@ async def submit_and_wait(
     """
     response = await client.submit(body, request_id=request_id, expected_version=expected_version)
     _print_warnings(response)
+    if trace_id := response.get("trace_id"):
+        progress(f"OpenTelemetry trace {trace_id}")
     if response.get("outcome") == "unchanged" and response["state"] in ENDED_STATES:
         progress(
             f"job {response['job']} has ended and is unchanged: to run it again, `skerry stop {response['job']}` first"

@@ -134,11 +134,17 @@ class Client:
     # --- jobs -------------------------------------------------------------------------------
 
     async def submit(
-        self, job: Mapping[str, Any], *, request_id: str | None = None, expected_version: int | None = None
+        self,
+        job: Mapping[str, Any],
+        *,
+        request_id: str | None = None,
+        expected_version: int | None = None,
+        traceparent: str = "",
     ) -> dict[str, Any]:
         """Create or replace a job. Returns once the job is durable on a majority of replicas.
 
         Submitting the same `request_id` again has no further effect. Without one, a new ID is generated for this call.
+        The job's OpenTelemetry trace continues `traceparent`, by default the variable ``TRACEPARENT``.
 
         Returns:
             ``{v, job, version, index, state}``.
@@ -151,6 +157,8 @@ class Client:
         body: dict[str, Any] = {"job": dict(job), "request_id": request_id or new_request_id()}
         if expected_version is not None:
             body["expected_version"] = expected_version
+        if traceparent := traceparent or os.environ.get("TRACEPARENT", ""):
+            body["traceparent"] = traceparent[:512]
         return await self._call("POST", "/v1/jobs", body)
 
     async def stop(self, job: str, *, request_id: str | None = None) -> dict[str, Any]:

@@ -7,6 +7,7 @@ DIR/token, DIR/chaos-token credentials, readable only by the owner; without TLS,
 DIR/ca.pem, DIR/ca-key.pem the CA; DIR/tls/n1/ … hold the key and certificate of each process
 DIR/secrets-key            the key that encrypts secrets; only replicas read it
 DIR/n1.toml … a1.toml, proxy.json
+DIR/prometheus.yml         a Prometheus configuration that scrapes this cluster
 DIR/n1/ … DIR/a1/          data directory of each process
 DIR/trace/*.jsonl          the trace
 DIR/logs/*.log             output of each process
@@ -257,6 +258,33 @@ def write_files(directory: Path, layout: ClusterLayout, extra: dict[str, str]) -
         for link in layout.links
     ]
     write_private(directory / "proxy.json", json.dumps(proxies, indent=1))
+    write_private(directory / "prometheus.yml", _prometheus_config(directory.absolute(), layout))
+
+
+def _prometheus_config(directory: Path, layout: ClusterLayout) -> str:
+    """Return the equivalent of ``deploy/prometheus/prometheus.yml``. The alert rules exist only in a checkout."""
+    import yaml
+
+    def job(name: str, path: str) -> dict[str, Any]:
+        return {
+            "job_name": name,
+            "metrics_path": path,
+            **({"scheme": "https", "tls_config": {"ca_file": str(directory / "ca.pem")}} if layout.tls else {}),
+            "authorization": {"credentials_file": str(directory / "token")},
+            "static_configs": [
+                {"targets": [url.partition("://")[2]], "labels": {"instance": replica}}
+                for replica, url in layout.apis().items()
+            ],
+        }
+
+    rules = Path(__file__).resolve().parents[2] / "deploy" / "prometheus" / "alerts.yml"
+    any_replica = {"metric_relabel_configs": [{"action": "labeldrop", "regex": "instance"}]}
+    config = {
+        "global": {"scrape_interval": "5s", "evaluation_interval": "5s"},
+        "rule_files": [str(rules)] if rules.exists() else [],
+        "scrape_configs": [job("skerry", "/metrics"), job("skerry-nodes", "/metrics/nodes") | any_replica],
+    }
+    return yaml.safe_dump(config, sort_keys=False)
 
 
 def _read_token(file: Path) -> str:

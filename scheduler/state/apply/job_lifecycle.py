@@ -189,7 +189,7 @@ def _put_version(
     in_place = in_place and not restarts and not job.gang_failed  # any change restarts a failed gang as a whole
     run_is_pending = before is not None and before.cron != NO_CRON and len(job.pending) == job.replicas > 0
     was_waiting = bool(job.status.awaited)  # then all allocations need queueing, as for a new revision
-    job.submitted_index, job.submitted_ms = index, command.time_ms
+    job.submitted_index, job.submitted_ms, job.traceparent = index, command.time_ms, command.traceparent
     store.jobs.replicas_total += spec.replicas - (0 if before is None else before.replicas)
     if in_place:
         if job.spec.cron != spec.cron:

@@ -165,6 +165,8 @@ class JobRecord(Struct, eq=False, gc=False):
     submitted_index: int = 0
     submitted_ms: int = 0
     """The submission time in Unix milliseconds, for metrics only. It is 0 after loading a snapshot."""
+    traceparent: str = ""
+    """The trace context of that submission. It too is in neither snapshots nor the digest."""
     status: JobStatus = JobStatus()
     stopped: bool = False
     quarantine: str = ""

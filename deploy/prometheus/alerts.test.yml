@@ -1,0 +1,134 @@
+# promtool test rules alerts.test.yml
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+
+tests:
+  - name: every alert fires just beyond its threshold
+    interval: 1m
+    input_series:
+      - {series: 'skerry_leading{instance="n1"}', values: 0x70}
+      - {series: 'up{job="skerry", instance="n2"}', values: 0x70}
+      - {series: 'skerry_nodes_lost', values: 2x70}
+      - {series: 'skerry_certificate_expiry_timestamp_seconds{instance="n1", certificate="replica"}', values: 600000x70}
+      - {series: 'skerry_certificate_expiry_timestamp_seconds{instance="n1", certificate="ca"}', values: 7700000x70}
+      - {series: 'skerry_node_certificate_expiry_timestamp_seconds{node="a1"}', values: 600000x70}
+      - {series: 'skerry_placements_total{outcome="placed"}', values: 0+94x70}
+      - {series: 'skerry_placements_total{outcome="refused"}', values: 0+6x70}
+      - {series: 'skerry_placement_latency_seconds_bucket{le="5.0"}', values: 0+90x70}
+      - {series: 'skerry_placement_latency_seconds_bucket{le="10.0"}', values: 0+98x70}
+      - {series: 'skerry_placement_latency_seconds_bucket{le="30.0"}', values: 0+100x70}
+      - {series: 'skerry_placement_latency_seconds_bucket{le="+Inf"}', values: 0+100x70}
+      - {series: 'skerry_jobs_waiting', values: 1x70}
+      - {series: 'skerry_resource_offered{resource="cpu"}', values: 100x70}
+      - {series: 'skerry_resource_allocated{resource="cpu"}', values: 10x70}
+      - {series: 'skerry_resource_offered{resource="memory"}', values: 100x70}
+      - {series: 'skerry_resource_allocated{resource="memory"}', values: 49x70}
+      - {series: 'skerry_node_start_seconds_count{node="a1"}', values: 0+94x70}
+      - {series: 'skerry_node_start_failures_total{node="a1"}', values: 0+6x70}
+      - {series: 'skerry_workload_cpu_periods_total{namespace="shop", workload="web"}', values: 0+100x70}
+      - {series: 'skerry_workload_cpu_throttled_periods_total{namespace="shop", workload="web"}', values: 0+6x70}
+      - {series: 'skerry_node_oom_kills_total{node="a1"}', values: 0x60 _ _ 1x8}
+    alert_rule_test:
+      - alertname: SkerryNoLeader
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: "No reachable replica leads, so nothing can be placed. See `skerry status`."
+      - alertname: SkerryReplicaDown
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: skerry, instance: n2}
+            exp_annotations:
+              summary: "Replica n2 cannot be scraped. See `skerry status`."
+      - alertname: SkerryNodeLost
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "Lost nodes: 2. See `skerry node ls`."
+      - alertname: SkerryCertificateExpiring
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: n1, certificate: replica}
+            exp_annotations:
+              summary: "The certificate of n1 expires within 7 days. See its log."
+          - exp_labels: {severity: warning, node: a1}
+            exp_annotations:
+              summary: "The certificate of a1 expires within 7 days. See its log."
+      - alertname: SkerryCaExpiring
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "The cluster's CA expires within 90 days."
+      - alertname: SkerryPlacementFailures
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "6% of placements fail. See skerry_placement_rejections_total."
+      - alertname: SkerryPlacementSlow
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "The 99th percentile of placement latency is above 10 s. See skerry_placement_phase_seconds."
+      - alertname: SkerryJobsPending
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "Jobs have been pending for 15 minutes. See `skerry explain`."
+      - alertname: SkerryLowUtilisation
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: info}
+            exp_annotations:
+              summary: "At most 49% of CPU, memory and GPUs is allocated."
+      - alertname: SkerryStartFailures
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "6% of attempts cannot be started. See `skerry job ls`."
+      - alertname: SkerryCpuThrottled
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, workload: web}
+            exp_annotations:
+              summary: "shop/web reaches its CPU limit in 6% of periods."
+      - alertname: SkerryOomKill
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, node: a1}
+            exp_annotations:
+              summary: "A workload on a1 ran out of memory. skerry_workload_oom_kills_total names it."
+
+  - name: nothing fires just within the thresholds, for an election, or for a restart
+    interval: 1m
+    input_series:
+      - {series: 'skerry_leading{instance="n1"}', values: 1 1 0 1x70}
+      - {series: 'up{job="skerry", instance="n2"}', values: 1 0 0 1x70}
+      - {series: 'skerry_nodes_lost', values: 0x70}
+      - {series: 'skerry_certificate_expiry_timestamp_seconds{instance="n1", certificate="replica"}', values: 620000x70}
+      - {series: 'skerry_certificate_expiry_timestamp_seconds{instance="n1", certificate="ca"}', values: 7800000x70}
+      - {series: 'skerry_node_certificate_expiry_timestamp_seconds{node="a1"}', values: 620000x70}
+      - {series: 'skerry_placements_total{outcome="placed"}', values: 0+96x70}
+      - {series: 'skerry_placements_total{outcome="refused"}', values: 0+4x70}
+      - {series: 'skerry_placement_latency_seconds_bucket{le="5.0"}', values: 0+90x70}
+      - {series: 'skerry_placement_latency_seconds_bucket{le="10.0"}', values: 0+100x70}
+      - {series: 'skerry_placement_latency_seconds_bucket{le="30.0"}', values: 0+100x70}
+      - {series: 'skerry_placement_latency_seconds_bucket{le="+Inf"}', values: 0+100x70}
+      - {series: 'skerry_jobs_waiting', values: 0x60 1x10}
+      - {series: 'skerry_resource_offered{resource="cpu"}', values: 100x70}
+      - {series: 'skerry_resource_allocated{resource="cpu"}', values: 10x70}
+      - {series: 'skerry_resource_offered{resource="memory"}', values: 100x70}
+      - {series: 'skerry_resource_allocated{resource="memory"}', values: 51x70}
+      - {series: 'skerry_node_start_seconds_count{node="a1"}', values: 0+96x70}
+      - {series: 'skerry_node_start_failures_total{node="a1"}', values: 0+4x70}
+      - {series: 'skerry_workload_cpu_periods_total{namespace="shop", workload="web"}', values: 0+100x70}
+      - {series: 'skerry_workload_cpu_throttled_periods_total{namespace="shop", workload="web"}', values: 0+4x70}
+      - {series: 'skerry_node_oom_kills_total{node="a1"}', values: 3x60 0x10}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[70m])', eval_time: 69m, exp_samples: []}

@@ -1,0 +1,95 @@
+# Alert rules for one Skerry cluster. Test them with: promtool test rules alerts.test.yml
+groups:
+  - name: skerry-cluster
+    rules:
+      - alert: SkerryNoLeader
+        expr: absent(skerry_leading == 1)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No reachable replica leads, so nothing can be placed. See `skerry status`.
+      - alert: SkerryReplicaDown
+        expr: up{job="skerry"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} cannot be scraped. See `skerry status`.
+      - alert: SkerryNodeLost
+        expr: max(skerry_nodes_lost) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Lost nodes: {{ $value }}. See `skerry node ls`."
+      # With the default lifetime, certificates renew themselves when 15 days are left.
+      - alert: SkerryCertificateExpiring
+        expr: >-
+          skerry_certificate_expiry_timestamp_seconds{certificate="replica"} - time() < 7 * 86400
+          or skerry_node_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The certificate of {{ or $labels.node $labels.instance }} expires within 7 days. See its log.
+      - alert: SkerryCaExpiring
+        expr: min(skerry_certificate_expiry_timestamp_seconds{certificate="ca"}) - time() < 90 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster's CA expires within 90 days.
+
+  - name: skerry-scheduling
+    rules:
+      - alert: SkerryPlacementFailures
+        expr: >-
+          sum(rate(skerry_placements_total{outcome=~"refused|error"}[5m])) / sum(rate(skerry_placements_total[5m]))
+          > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of placements fail. See skerry_placement_rejections_total."
+      - alert: SkerryPlacementSlow
+        expr: histogram_quantile(0.99, sum by (le) (rate(skerry_placement_latency_seconds_bucket[5m]))) > 10
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The 99th percentile of placement latency is above 10 s. See skerry_placement_phase_seconds.
+      # A job that fits nowhere is never proposed, so neither of the rules above sees it.
+      - alert: SkerryJobsPending
+        expr: max(skerry_jobs_waiting) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Jobs have been pending for 15 minutes. See `skerry explain`.
+      - alert: SkerryLowUtilisation
+        expr: max(skerry_resource_allocated{resource=~"cpu|memory|gpu"} / skerry_resource_offered) < 0.5
+        for: 1h
+        labels: {severity: info}
+        annotations:
+          summary: At most {{ $value | humanizePercentage }} of CPU, memory and GPUs is allocated.
+
+  - name: skerry-workloads
+    rules:
+      - alert: SkerryStartFailures
+        expr: >-
+          sum(rate(skerry_node_start_failures_total[5m]))
+          / (sum(rate(skerry_node_start_failures_total[5m])) + sum(rate(skerry_node_start_seconds_count[5m])))
+          > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of attempts cannot be started. See `skerry job ls`."
+      - alert: SkerryCpuThrottled
+        expr: >-
+          sum by (namespace, workload) (rate(skerry_workload_cpu_throttled_periods_total[5m]))
+          / sum by (namespace, workload) (rate(skerry_workload_cpu_periods_total[5m]))
+          > 0.05
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $labels.namespace }}/{{ $labels.workload }} reaches its CPU limit in
+            {{ $value | humanizePercentage }} of periods.
+      - alert: SkerryOomKill
+        expr: sum by (node) (increase(skerry_node_oom_kills_total[10m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A workload on {{ $labels.node }} ran out of memory. skerry_workload_oom_kills_total names it.
