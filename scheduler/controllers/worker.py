@@ -306,9 +306,17 @@ class PlanStats:
         if nominated:
             rows = {row for each in plan.placements for row in victims_of(store, each) if row != NONE}
             self.victims += sum(store.attempts.stop_index[row] == result.index for row in rows)
-        first = Counter([allocation.rpartition(".")[0] for allocation, attempt, _ in result.placed if attempt == 1])
-        for name, count in first.items():
-            if (job := store.jobs.get(name)) is not None and job.submitted_ms:
+        first: dict[str, list[int]] = {}
+        for name, _, ordinal in [
+            allocation.rpartition(".") for allocation, attempt, _ in result.placed if attempt == 1
+        ]:
+            first.setdefault(name, []).append(int(ordinal))
+        for name, ordinals in first.items():
+            job = store.jobs.get(name)
+            # Surge allocations, system jobs and jobs with dependencies are not due when they are submitted.
+            if job is None or not job.submitted_ms or job.spec.depends_on or job.spec.workload.kind == "system":
+                continue
+            if count := sum(ordinal < job.replicas for ordinal in ordinals):
                 bounds_ns, now_s = times.bounds_ns(job), times.applied_ns / 1e9
                 self.latency.observe((bounds_ns[-1] - bounds_ns[0]) / 1e9, now_s, count)
                 for phase, (began_ns, ended_ns) in zip(PHASES, pairwise(bounds_ns), strict=True):

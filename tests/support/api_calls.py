@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 from cluster.auth import Admission, Caller, Permission, Scope
@@ -13,5 +14,5 @@ BOOTSTRAP = Caller(name="bootstrap", scope=Scope.ADMIN, permissions=tuple(Permis
 def api_call(
     *, path: dict[str, str] | None = None, body: Any = None, query: Any = None, caller: Caller = BOOTSTRAP
 ) -> Call:
-    """Return an authorised call without an HTTP request."""
-    return Call(None, path or {}, body, query, Admission(caller))  # type: ignore[arg-type]
+    """Return an authorised call whose request has no headers."""
+    return Call(SimpleNamespace(header=lambda name: ""), path or {}, body, query, Admission(caller))  # type: ignore[arg-type]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from unittest.mock import AsyncMock, Mock
 
+from agents.metrics import MetricsTracker
 from agents.reconcile import Reconciler
 from agents.reporter import Reporter
 from agents.runner import AllocRunner
@@ -16,8 +17,9 @@ async def test_bug_in_a_hook_fails_only_its_attempt_and_is_not_quoted() -> None:
     client.events = lambda: AsyncMock()  # an empty stream
     client.usage.return_value.workloads = client.usage.return_value.throttling = {}
     hook = AsyncMock(prestart=AsyncMock(side_effect=KeyError("password")), collect=AsyncMock(side_effect=OSError))
+    metrics = MetricsTracker(lambda: 0)
     runner = AllocRunner(
-        client, reconciler, reporter, Mock(), emit=Mock(), on_report=reported.set, collector=None,
+        client, reconciler, reporter, metrics, emit=Mock(), on_report=reported.set, collector=None,
         hooks=[hook], clock=Mock(), run_action=Mock(),
     )  # fmt: skip
     running = asyncio.create_task(runner.run(usage_s=1))
@@ -29,6 +31,6 @@ async def test_bug_in_a_hook_fails_only_its_attempt_and_is_not_quoted() -> None:
         "start-failed",
         "AsyncMock failed: KeyError; see the agent's log",
     )
-    assert not running.done()
+    assert (running.done(), metrics.starts.failures) == (False, 1)
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from pathlib import Path
 
@@ -11,7 +12,8 @@ import yaml
 from skerry.dev.credentials import provision_compose
 
 ROOT = Path(__file__).parents[3]
-SERVICES = yaml.safe_load((ROOT / "docker-compose.yml").read_text())["services"]
+EVERY_SERVICE = yaml.safe_load((ROOT / "docker-compose.yml").read_text())["services"]
+SERVICES = {name: service for name, service in EVERY_SERVICE.items() if "profiles" not in service}
 AGENTS = [name for name, service in SERVICES.items() if service["command"] == "skerry agent"]
 
 
@@ -44,6 +46,16 @@ def test_process_faults_use_supervisors_and_never_the_docker_socket() -> None:
     assert {environment.get("SKERRY_SUPERVISORS") for environment in clients} == {expected}
     assert "docker.sock" not in str(SERVICES)
     assert not any("7300" in port for each in SERVICES.values() for port in each.get("ports", ()))
+
+
+@pytest.mark.parametrize("name", ["prometheus", "grafana", "jaeger"])
+def test_monitoring_is_optional_pinned_local_and_without_the_clusters_credentials(name: str) -> None:
+    service = EVERY_SERVICE[name]
+    assert service["profiles"] == ["monitoring"]
+    assert re.fullmatch(r".+:v?\d+\.\d+\.\d+", service["image"])
+    assert all(port.startswith("127.0.0.1:") for port in service["ports"])
+    for source in (volume.partition(":")[0] for volume in service.get("volumes", ())):
+        assert source.startswith("prometheus") or (source.startswith("./deploy/") and (ROOT / source).exists())
 
 
 def test_each_container_gets_only_its_own_credentials(tmp_path: Path) -> None:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from raft.errors import OutcomeUnknown
-from scheduler.controllers.worker import PlanStats
-from scheduler.model.commands import Placement, Plan, encode
+from scheduler.controllers.worker import PlanStats, PlanTimes
+from scheduler.model.commands import Placement, Plan, SubmitJob, encode
 from scheduler.model.types import Gpus
 from scheduler.replication.proposals import Applied
 from scheduler.server.metrics import cluster_metrics, plan_metrics
+from scheduler.state.views import TRACED_ALLOCATIONS_MAX
 from tests.support.scheduler_world import World, job
 from tests.support.shard_cluster import ShardCluster
 
@@ -21,7 +22,8 @@ class Counted(World):
 
     def propose(self, *placements: Placement) -> None:
         plan = Plan(placements, "n1", "test", self.now_ms)
-        self.tally.applied(self.state.store, plan, self.apply(plan).for_caller(), self.now_ms)
+        times = PlanTimes(*((self.now_ms - ago_ms) * 1_000_000 for ago_ms in (10, 7, 0)))
+        self.tally.applied(self.state.store, plan, self.apply(plan).for_caller(), times)
 
     def read(self, name: str) -> dict[str, float]:
         families = [*plan_metrics(self.tally, self.now_ms / 1000), *cluster_metrics(self.state.store)]
@@ -65,6 +67,44 @@ def test_latency_counts_from_the_last_submission_and_leaves_restarts_out() -> No
     for longest_s in (2, 0.04, 0):
         assert world.read("placement_latency_max_seconds") == {"": longest_s}
         world.now_ms += 60_000
+
+
+def test_phases_add_up_to_the_latency() -> None:
+    world = Counted("a1")
+    world.submit(job())
+    world.now_ms += 500
+    world.propose(world.at("default/web.0", "a1"))
+    for name in ("placement_phase_seconds_sum", "placement_phase_max_seconds"):
+        assert world.read(name) == {"queue": 0.49, "plan": 0.003, "commit": 0.007}
+    assert world.read("placement_latency_seconds_sum") == {"": 0.5}
+
+
+def test_fragmentation_is_the_free_capacity_where_an_average_allocation_does_not_fit() -> None:
+    world = Counted("a1", "a2")
+    assert world.read("resource_fragmentation") == {"cpu": 0, "memory": 0}
+    world.submit(job(cpu_millicores=3000))
+    world.propose(world.at("default/web.0", "a1"))
+    assert (world.read("resource_fragmentation")["cpu"], world.read("allocations")) == (0.2, {"": 1})
+    assert world.read("nodes_lost") == {"": 0}
+    world.lose("a2")
+    assert (world.read("resource_fragmentation")["cpu"], world.read("nodes_lost")) == (1, {"": 1})
+
+
+def test_trace_covers_a_few_first_attempts_and_stays_out_of_the_digest() -> None:
+    digests, count = [], TRACED_ALLOCATIONS_MAX + 8
+    for traceparent in ("", "context"):
+        world = World("a1")
+        spec = job(replicas=count, cpu_millicores=1, memory_bytes=1, pids=1)
+        world.apply(SubmitJob(spec, "r1", -1, world.now_ms, traceparent=traceparent))
+        world.plan(*(world.at(f"default/web.{ordinal}", "a1") for ordinal in range(count)))
+        world.ends("default/web.0")
+        world.now_ms += 60_000
+        world.plan(world.at("default/web.0", "a1"))
+        digests.append(world.state.digest())
+    assignments, _ = world.state.desired_for("a1")
+    traced = {each.allocation for each in assignments if each.traceparent}
+    assert (len(assignments), digests[0]) == (count, digests[1])
+    assert traced == {f"default/web.{ordinal}" for ordinal in range(1, TRACED_ALLOCATIONS_MAX)}
 
 
 def test_a_job_known_from_a_snapshot_alone_has_no_latency() -> None:

@@ -1,0 +1,191 @@
+"""A real Prometheus and an OTLP collector watch a development cluster."""
+
+from __future__ import annotations
+
+import json
+import math
+import shutil
+import ssl
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+from urllib.error import URLError
+from urllib.parse import urlencode
+from urllib.request import Request, urlopen
+
+import pytest
+import yaml
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
+
+from tests.support import images
+from tests.support.dev_cluster import EXAMPLES, Cluster
+from tests.support.replicas import free_ports
+
+DEPLOY = EXAMPLES.parent / "deploy"
+TRACE, CALLER = "4bf92f3577b34da6a3ce929d0e0e4700", "00f067aa0ba90200"
+RARE = {"skerry_placement_rejections_total", "skerry_placement_phase_seconds"}
+"""Names that the alerts mention, but that have no series in this test."""
+pytestmark = [pytest.mark.root, pytest.mark.skipif(not shutil.which("promtool"), reason="needs Prometheus")]
+
+
+class Collector(BaseHTTPRequestHandler):
+    def do_POST(self) -> None:
+        request = ExportTraceServiceRequest.FromString(self.rfile.read(int(self.headers["Content-Length"])))
+        for batch in request.resource_spans:
+            service = next(each.value.string_value for each in batch.resource.attributes if each.key == "service.name")
+            self.server.spans += [(service, span) for scope in batch.scope_spans for span in scope.spans]
+        self.send_response(200)
+        self.end_headers()
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+@pytest.fixture(scope="module")
+def collector() -> Iterator[Any]:
+    with ThreadingHTTPServer(("127.0.0.1", 0), Collector) as server:
+        server.spans = []
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory, collector: Any) -> Iterator[Cluster]:
+    running = Cluster(tmp_path_factory.mktemp("monitoring") / "cluster")
+    running.environment["OTEL_EXPORTER_OTLP_ENDPOINT"] = f"http://127.0.0.1:{collector.server_port}"
+    running.environment["OTEL_BSP_SCHEDULE_DELAY"] = "100"
+    settings = (f"images.layout_dirs={running.directory.parent}", "a1:agent.gpus=1:T4")
+    running.start("--replicas", "3", "--agents", "2", "--no-ui", *(f"--set={each}" for each in settings))
+    try:
+        yield running
+    finally:
+        running.json("dev", "stop")
+        assert running.cgroups() == []
+
+
+@pytest.fixture(scope="module")
+def query(cluster: Cluster) -> Iterator[Callable[[str], list[float]]]:
+    """Run Prometheus with the cluster's own configuration, only faster. Return a query's values, without NaN."""
+    config = yaml.safe_load((cluster.directory / "prometheus.yml").read_text())
+    config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
+    file, address = cluster.directory.parent / "prometheus.yml", f"127.0.0.1:{free_ports(1)[0]}"
+    file.write_text(yaml.safe_dump(config))
+
+    def values(expression: str) -> list[float]:
+        try:
+            with urlopen(f"http://{address}/api/v1/query?{urlencode({'query': expression})}", timeout=10) as response:
+                found = [float(each["value"][1]) for each in json.load(response)["data"]["result"]]
+        except URLError:
+            return []
+        return [value for value in found if not math.isnan(value)]
+
+    options = (f"--config.file={file}", f"--storage.tsdb.path={file.parent}/tsdb", f"--web.listen-address={address}")
+    with subprocess.Popen(["prometheus", "--log.level=warn", *options]) as process:
+        try:
+            yield values
+        finally:
+            process.kill()
+
+
+def until(problems: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 90
+    while remaining := problems():
+        assert time.monotonic() < deadline, remaining
+        time.sleep(0.3)
+
+
+def api(cluster: Cluster, replica: str, path: str, body: object = None, **headers: str) -> Any:
+    info = json.loads((cluster.directory / "dev.json").read_text())
+    headers |= {"Authorization": f"Bearer {Path(info['token_file']).read_text().strip()}"}
+    data = None if body is None else json.dumps(body).encode()
+    request = Request(info["apis"][replica] + path, data, headers | {"Content-Type": "application/json"})
+    with urlopen(request, timeout=30, context=ssl.create_default_context(cafile=info["ca_file"])) as response:
+        return json.load(response)
+
+
+def submit(cluster: Cluster, name: str, headers: dict[str, str] | None = None, **fields: Any) -> Any:
+    return api(cluster, "n2", "/v1/jobs", {"job": {"name": name, **fields}, "request_id": name}, **headers or {})
+
+
+def test_prometheus_and_a_collector_see_what_happens(cluster: Cluster, query: Any, collector: Any) -> None:
+    until(lambda: query("count(skerry_node_oom_kills_total) + count(skerry_leading)") != [5])
+    cluster.json("member", "transfer")
+    image = f"oci:{images.busybox(cluster.directory.parent / 'busybox')}:latest"
+    accepted = submit(
+        cluster, "burn", {"traceparent": f"00-{TRACE}-{CALLER}-01"}, replicas=2, image=image,
+        command=["sh", "-c", "while :; do :; done"], resources={"limits": {"cpu": "50m", "memory": "64Mi"}},
+        initContainers=[{"name": "first", "command": ["/bin/true"]}],
+        readinessProbe={"tcpSocket": {"port": 9}, "periodSeconds": 1},
+    )  # fmt: skip
+    once = {"kind": "batch", "restartPolicy": "Never", "backoffLimit": 0}
+    broken = submit(cluster, "broken", image=f"oci:{cluster.directory.parent}/missing:latest", **once)
+    hog = ["/bin/sh", "-c", "x=0123456789abcdef; while true; do x=$x$x; done"]
+    submit(cluster, "hog", command=hog, resources={"limits": {"memory": "16Mi"}}, **once)
+
+    moved = (
+        "node_oom_kills_total", "node_start_failures_total", "node_start_seconds_count", "node_cpu_seconds_total",
+        "node_image_pull_seconds_count", "node_image_pull_failures_total", "node_probe_failures_total",
+        "workload_cpu_seconds_total", "workload_cpu_throttled_periods_total", "placements_total",
+        *(f"raft_{what}_seconds_sum" for what in ("election", "commit", "apply", "fsync")),
+    )  # fmt: skip
+    panels = json.loads((DEPLOY / "grafana" / "skerry.json").read_text())["panels"]
+    rules = yaml.safe_load((DEPLOY / "prometheus" / "alerts.yml").read_text())["groups"]
+    words = "".join(char if char.isalnum() or char == "_" else " " for char in str(rules)).split()
+    expressions = [
+        *(f"sum(increase(skerry_{name}[5m])) > 0" for name in moved),
+        *(target["expr"].replace("$__rate_interval", "5m") for panel in panels for target in panel.get("targets", ())),
+        *{word for word in words if word.startswith("skerry_")} - RARE,
+        'ALERTS{alertname="SkerryOomKill", alertstate="firing"}',
+        "sum(skerry_node_oom_kills_total) == 1",
+        "sum(skerry_nodes) == 2",
+        "sum(skerry_node_memory_bytes) > 0",
+        'sum(skerry_workload_memory_bytes{workload="burn"}) > 0',
+        "count(skerry_node_certificate_expiry_timestamp_seconds > time()) == 2",
+        "count(skerry_certificate_expiry_timestamp_seconds > time()) == 6",
+    ]
+    until(lambda: [each for each in expressions if not query(each)])
+    assert query('skerry_node_memory_bytes{instance!=""}') == []
+
+    def incomplete(replica: str) -> object:
+        usage = api(cluster, replica, "/v1/usage?job=burn")
+        rates = [each["usage"]["cpu_millicores"] for each in usage["allocations"]]
+        complete = len(rates) == 2 and all(0 < rate < 200 for rate in rates) and all(n["usage"] for n in usage["nodes"])
+        return None if complete else usage
+
+    for replica in ("n1", "n2", "n3"):
+        until(lambda replica=replica: incomplete(replica))
+
+    def edges() -> set[tuple[str, str, str]]:
+        spans = [(service, span) for service, span in collector.spans if span.trace_id.hex() == TRACE]
+        names = {span.span_id.hex(): span.name for _, span in spans} | {CALLER: "caller"}
+        return {(service, names.get(span.parent_span_id.hex(), "?"), span.name) for service, span in spans}
+
+    on_replicas = "caller>submit,submit>commit,submit>place,place>queue,place>plan,place>commit"
+    on_agents = "submit>start,start>init container,init container>start process,start>pull image,start>start process"
+    expected = {
+        (service, *edge.split(">"))
+        for service, text in (("skerry-replica", on_replicas), ("skerry-agent", on_agents))
+        for edge in text.split(",")
+    }
+    assert accepted["trace_id"] == TRACE
+    until(lambda: edges() ^ expected)
+    failed = {
+        span.name for _, span in collector.spans if span.trace_id.hex() == broken["trace_id"] and span.status.code
+    }
+    assert failed == {"start", "pull image"}
+
+
+def test_every_alert_fires_in_its_rule_tests() -> None:
+    directory = DEPLOY / "prometheus"
+    groups = yaml.safe_load((directory / "alerts.yml").read_text())["groups"]
+    firing = yaml.safe_load((directory / "alerts.test.yml").read_text())["tests"][0]["alert_rule_test"]
+    tested = {case["alertname"] for case in firing if case["exp_alerts"]}
+    assert tested == {rule["alert"] for group in groups for rule in group["rules"]}
+    for arguments in (("test", "rules", "alerts.test.yml"), ("check", "config", "--syntax-only", "prometheus.yml")):
+        ran = subprocess.run(["promtool", *arguments], cwd=directory, capture_output=True, text=True, timeout=120)
+        assert ran.returncode == 0, ran.stdout + ran.stderr
