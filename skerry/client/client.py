@@ -7,6 +7,7 @@ the leader if its address is known. Retries reuse the request ID, so a write tak
 from __future__ import annotations
 
 import asyncio
+import importlib
 import os
 import secrets
 import socket
@@ -460,6 +461,7 @@ class Client:
             ttl_s: How long the lock stays held without a renewal.
             wait_s: How long to wait for the lock; None waits forever, and 0 does not wait.
         """
+        importlib.import_module("cluster.net.tcp")  # now, so that the import in `_sockets` cannot delay a renewal
         return Lock(self._call, name, ttl_s=ttl_s, wait_s=wait_s, client=_client_name(), now_ns=SystemClock().now_ns)
 
     async def renew_lock(self, name: str, session: str) -> dict[str, Any]:
