@@ -296,7 +296,10 @@ def soak(minutes: float, out: Path, docs: Path | None, output: str) -> int:
     result = run_soak(directory / "dev", 60 * minutes, progress)
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(json.dumps({"v": 1, **result}, indent=1) + "\n", encoding="utf-8")
-    rows = [("Metric", "Of", "First third", "Middle third", "Last third", "Verdict"), ("---",) * 6]
+    rows: list[tuple[str, ...]] = [
+        ("Metric", "Of", "First third", "Middle third", "Last third", "Verdict"),
+        ("---",) * 6,
+    ]
     rows += [tuple(map(str, figure.values())) for figure in result["figures"]]
     errors = ", ".join(f"{count} {code}" for code, count in result["errors"].items()) or "none"
     table = "".join(f"| {' | '.join(row)} |\n" for row in rows)

@@ -12,7 +12,6 @@ from typing import Any
 
 import click
 import msgspec
-from msgspec import Struct
 
 from scheduler.jobspec import resolve
 from scheduler.jobspec.schema import DEFAULT_MIN_READY_S, JobSpec
@@ -32,6 +31,7 @@ from skerry.cli.common import (
     watch_option,
 )
 from skerry.cli.completion import job_argument
+from skerry.cli.limits import add_kernel_limits, print_limits
 from skerry.cli.manifests import files_argument, put_resource, read_bundle
 from skerry.cli.output import escape_controls, format_age, print_json, print_note, print_table, progress, spinner
 from skerry.client.client import Client, new_request_id
@@ -44,9 +44,6 @@ FINAL_STATES = {*TERMINAL_STATES, "scheduled"}
 """Job states in which ``--wait`` has nothing more to wait for."""
 STALL_NOTICE_S = 2.0
 """How long a job must make no progress before ``--wait`` prints the reason."""
-
-UNLIMITED_V1 = 1 << 62
-"""A cgroup v1 memory limit at or above this value means "no limit"."""
 
 
 @click.command("run")
@@ -250,69 +247,6 @@ def stop_job(target: Target, name: str, request_id: str | None) -> int:
     return print_result(target, response, f"job {response['job']}: stop committed at index {response['index']}")
 
 
-class KernelLimits(Struct, frozen=True):
-    """A process's effective cgroup limits; None means unlimited or unreadable."""
-
-    cgroup: str
-    cpu_millicores: int | None
-    memory_bytes: int | None
-    pids: int | None
-
-
-def kernel_limits(pid: int, proc: Path = Path("/proc"), root: Path = Path("/sys/fs/cgroup")) -> KernelLimits | None:
-    """Read the cgroup v1 or v2 limits of `pid` (see cgroups(7)); None if there is no such process on this machine."""
-    try:
-        lines = (proc / str(pid) / "cgroup").read_text(encoding="utf-8").splitlines()
-    except OSError:
-        return None
-    paths = {controller: path for line in lines for controller, path in _parse_cgroup_line(line)}
-    if "memory" in paths:
-        return KernelLimits(
-            cgroup=paths["memory"],
-            cpu_millicores=_quota_v1(root / "cpu" / paths.get("cpu", "/").lstrip("/")),
-            memory_bytes=_read_limit(root / "memory" / paths["memory"].lstrip("/") / "memory.limit_in_bytes"),
-            pids=_read_limit(root / "pids" / paths.get("pids", "/").lstrip("/") / "pids.max"),
-        )
-    unified = root / paths.get("", "/").lstrip("/")
-    return KernelLimits(
-        cgroup=paths.get("", "/"),
-        cpu_millicores=_quota_v2(unified / "cpu.max"),
-        memory_bytes=_read_limit(unified / "memory.max"),
-        pids=_read_limit(unified / "pids.max"),
-    )
-
-
-def _parse_cgroup_line(line: str) -> list[tuple[str, str]]:
-    """Parse a line of /proc/PID/cgroup into (controller, path) pairs. The v2 hierarchy has controller ""."""
-    _, controllers, path = line.split(":", 2)
-    return [(controller, path) for controller in controllers.split(",")]
-
-
-def _read_limit(file: Path) -> int | None:
-    try:
-        text = file.read_text(encoding="utf-8").strip()
-    except OSError:
-        return None
-    return None if text == "max" or int(text) >= UNLIMITED_V1 else int(text)
-
-
-def _quota_v1(directory: Path) -> int | None:
-    try:
-        quota_us = int((directory / "cpu.cfs_quota_us").read_text(encoding="utf-8"))
-        period_us = int((directory / "cpu.cfs_period_us").read_text(encoding="utf-8"))
-    except OSError:
-        return None
-    return None if quota_us < 0 else quota_us * 1000 // period_us
-
-
-def _quota_v2(file: Path) -> int | None:
-    try:
-        quota, period = file.read_text(encoding="utf-8").split()
-    except (OSError, ValueError):
-        return None
-    return None if quota == "max" else int(quota) * 1000 // int(period)
-
-
 @click.group()
 def job() -> None:
     """Inspect, update, scale, restart and roll back jobs. JOB is a name, or namespace/name.
@@ -379,7 +313,7 @@ def show_job(target: Target, name: str, limits: bool) -> int:
       skerry job show shop/web -o wide
     """
     response = call(target, lambda client: client.job(name))
-    mismatched = _add_kernel_limits(response) if limits else []
+    mismatched = add_kernel_limits(response) if limits else []
     if target.output == "json":
         print_json(response)
         return int(bool(mismatched))
@@ -402,7 +336,7 @@ def show_job(target: Target, name: str, limits: bool) -> int:
         if failure := allocation.get("probe_failure"):
             print_note(f"last probe failure of {allocation['id']}: {failure}")
     if limits:
-        _print_limits(response)
+        print_limits(response)
     return int(bool(mismatched))
 
 
@@ -627,35 +561,6 @@ def _print_job_result(target: Target, response: dict[str, Any]) -> int:
         response,
         f"job {response['job']} version {response['version']}, index {response['index']}: {response['outcome']}",
     )
-
-
-def _add_kernel_limits(response: dict[str, Any]) -> list[str]:
-    """Add each running allocation's cgroup limits to `response`, and return the IDs that differ from the job."""
-    requested = response["limits"]
-    mismatched = []
-    for allocation in response["allocations"]:
-        found = kernel_limits(allocation["pid"]) if allocation["state"] == "running" and allocation["pid"] else None
-        if found is None:
-            continue
-        allocation["kernel"] = msgspec.to_builtins(found)
-        matches = all(not requested[key] or getattr(found, key) == requested[key] for key in requested)
-        allocation["kernel"]["equals_spec"] = matches
-        if not matches:
-            mismatched.append(allocation["id"])
-    return mismatched
-
-
-def _print_limits(response: dict[str, Any]) -> None:
-    requested = response["limits"]
-    keys = ("cpu_millicores", "memory_bytes", "pids")
-    rows: list[list[Any]] = [["the job file", *(requested[key] or "no limit" for key in keys), ""]]
-    for allocation in response["allocations"]:
-        if kernel := allocation.get("kernel"):
-            values = [kernel[key] if kernel[key] is not None else "no limit" for key in keys]
-            verdict = "matches the job" if kernel["equals_spec"] else "DIFFERS from the job"
-            rows.append([kernel["cgroup"], *values, verdict])
-    print()
-    print_table(("limits of", *keys, ""), rows)
 
 
 @click.command()

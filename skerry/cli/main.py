@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 # Topic -> command name -> (module, attribute, one-line help). Loading lazily keeps `--help` fast.
 TOPICS = {
     "Get started": {
-        "dev": ("skerry.cli.dev", "dev", "Run a local development cluster."),
+        "dev": ("skerry.cli.testing.dev", "dev", "Run a local development cluster."),
         "doctor": ("skerry.cli.doctor", "doctor", "Check this machine and the cluster for problems."),
         "ui": ("skerry.cli.testing.ui", "ui", "Serve the dashboard."),
         "completion": ("skerry.cli.completion", "completion", "Print a shell completion script."),

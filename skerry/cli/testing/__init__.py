@@ -1,1 +1,1 @@
-"""Commands that inject faults and study the results: ``chaos``, ``trace``, ``sim`` and the dashboard."""
+"""Commands for test clusters and faults: ``dev``, ``chaos``, ``trace``, ``sim`` and the dashboard."""

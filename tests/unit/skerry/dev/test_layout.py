@@ -6,7 +6,7 @@ import stat
 import pytest
 
 from cluster.config import loader
-from skerry.cli.job import kernel_limits
+from skerry.cli.limits import kernel_limits
 from skerry.dev import layout
 from skerry.dev.detached import start_detached
 from skerry.dev.supervisor import running_ids

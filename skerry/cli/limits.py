@@ -1,0 +1,107 @@
+"""``skerry job show --limits``: compare a job's limits with those in its processes' cgroups."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from skerry.cli.output import print_table
+
+UNLIMITED_V1 = 1 << 62
+"""A cgroup v1 memory limit at or above this value means "no limit"."""
+
+
+class KernelLimits(Struct, frozen=True):
+    """A process's effective cgroup limits; None means unlimited or unreadable."""
+
+    cgroup: str
+    cpu_millicores: int | None
+    memory_bytes: int | None
+    pids: int | None
+
+
+def kernel_limits(pid: int, proc: Path = Path("/proc"), root: Path = Path("/sys/fs/cgroup")) -> KernelLimits | None:
+    """Read the cgroup v1 or v2 limits of `pid` (see cgroups(7)); None if there is no such process on this machine."""
+    try:
+        lines = (proc / str(pid) / "cgroup").read_text(encoding="utf-8").splitlines()
+    except OSError:
+        return None
+    paths = {controller: path for line in lines for controller, path in _parse_cgroup_line(line)}
+    if "memory" in paths:
+        return KernelLimits(
+            cgroup=paths["memory"],
+            cpu_millicores=_quota_v1(root / "cpu" / paths.get("cpu", "/").lstrip("/")),
+            memory_bytes=_read_limit(root / "memory" / paths["memory"].lstrip("/") / "memory.limit_in_bytes"),
+            pids=_read_limit(root / "pids" / paths.get("pids", "/").lstrip("/") / "pids.max"),
+        )
+    unified = root / paths.get("", "/").lstrip("/")
+    return KernelLimits(
+        cgroup=paths.get("", "/"),
+        cpu_millicores=_quota_v2(unified / "cpu.max"),
+        memory_bytes=_read_limit(unified / "memory.max"),
+        pids=_read_limit(unified / "pids.max"),
+    )
+
+
+def _parse_cgroup_line(line: str) -> list[tuple[str, str]]:
+    """Parse a line of /proc/PID/cgroup into (controller, path) pairs. The v2 hierarchy has controller ""."""
+    _, controllers, path = line.split(":", 2)
+    return [(controller, path) for controller in controllers.split(",")]
+
+
+def _read_limit(file: Path) -> int | None:
+    try:
+        text = file.read_text(encoding="utf-8").strip()
+    except OSError:
+        return None
+    return None if text == "max" or int(text) >= UNLIMITED_V1 else int(text)
+
+
+def _quota_v1(directory: Path) -> int | None:
+    try:
+        quota_us = int((directory / "cpu.cfs_quota_us").read_text(encoding="utf-8"))
+        period_us = int((directory / "cpu.cfs_period_us").read_text(encoding="utf-8"))
+    except OSError:
+        return None
+    return None if quota_us < 0 else quota_us * 1000 // period_us
+
+
+def _quota_v2(file: Path) -> int | None:
+    try:
+        quota, period = file.read_text(encoding="utf-8").split()
+    except (OSError, ValueError):
+        return None
+    return None if quota == "max" else int(quota) * 1000 // int(period)
+
+
+def add_kernel_limits(response: dict[str, Any]) -> list[str]:
+    """Add each running allocation's cgroup limits to `response`, and return the IDs that differ from the job."""
+    requested = response["limits"]
+    mismatched = []
+    for allocation in response["allocations"]:
+        found = kernel_limits(allocation["pid"]) if allocation["state"] == "running" and allocation["pid"] else None
+        if found is None:
+            continue
+        allocation["kernel"] = msgspec.to_builtins(found)
+        matches = all(not requested[key] or getattr(found, key) == requested[key] for key in requested)
+        allocation["kernel"]["equals_spec"] = matches
+        if not matches:
+            mismatched.append(allocation["id"])
+    return mismatched
+
+
+def print_limits(response: dict[str, Any]) -> None:
+    """Print the job's limits and those that `add_kernel_limits` found."""
+    requested = response["limits"]
+    keys = ("cpu_millicores", "memory_bytes", "pids")
+    rows: list[list[Any]] = [["the job file", *(requested[key] or "no limit" for key in keys), ""]]
+    for allocation in response["allocations"]:
+        if kernel := allocation.get("kernel"):
+            values = [kernel[key] if kernel[key] is not None else "no limit" for key in keys]
+            verdict = "matches the job" if kernel["equals_spec"] else "DIFFERS from the job"
+            rows.append([kernel["cgroup"], *values, verdict])
+    print()
+    print_table(("limits of", *keys, ""), rows)
