@@ -75,6 +75,13 @@ def _configure_standard_library(target: TextIO) -> None:
     root.setLevel(logging.WARNING)
     # A malformed request is the client's fault. It gets a 400 and needs no traceback.
     logging.getLogger("aiohttp.server").setLevel(logging.CRITICAL)
+    logging.getLogger("asyncio").addFilter(_is_not_closed_connection)
+
+
+def _is_not_closed_connection(record: logging.LogRecord) -> bool:
+    """Drop the "fatal error" that uvloop logs when a TLS connection closes in the middle of a read."""
+    error = record.exc_info[1] if record.exc_info else None
+    return not (str(record.msg).startswith("Fatal error on SSL protocol") and "the handler is closed" in str(error))
 
 
 def _redact(logger: Any, method: str, event: Any) -> Any:

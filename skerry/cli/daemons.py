@@ -189,6 +189,11 @@ def replica(
 @click.option("--pool", help="This node's pool.  [config: agent.pool; default: default]")
 @click.option("--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [config: agent.data_dir]")
 @click.option("--join", "replicas", help="Link addresses of the replicas, comma-separated.  [config: agent.replicas]")
+@click.option(
+    "--cleanup",
+    is_flag=True,
+    help="Instead of running, stop the workloads that a stopped agent left, and remove its cgroups and network.",
+)
 @identity_options
 @die_with_option
 @break_option
@@ -200,6 +205,7 @@ def agent(
     pool: str | None,
     directory: Path | None,
     replicas: str | None,
+    cleanup: bool,
     parent_pid: int | None,
     breaks: tuple[str, ...],
     **identity: Any,
@@ -212,9 +218,30 @@ def agent(
     """
     die_with(parent_pid)
     named = {"agent.id": id_, "agent.pool": pool, "agent.data_dir": directory, "agent.replicas": replicas}
+    if cleanup:
+        return _clean_up(load_settings(config, settings, named))
     loaded = load_daemon_settings("node", config, settings, named, identity)
     configure_logging(loaded)
     apply_mutations(breaks, "agent")
     from agents.agent import main_agent
 
     return main_agent(loaded)
+
+
+def _clean_up(loaded: LoadedConfig) -> int:
+    """Stop a node's sandboxer and workloads. Raises DirectoryInUse while its agent runs."""
+    import asyncio
+    import contextlib
+
+    from agents.data_dir import LockedDirectory
+    from skerry.cli.output import progress
+    from skerry.dev.detached import stop_sandboxer
+
+    loaded.require("agent.data_dir")
+    directory = Path(loaded.config.agent.data_dir).absolute()
+    if not directory.is_dir():
+        raise UsageError(f"{directory} is not a directory", hint="pass the agent's --dir or --config")
+    with contextlib.closing(LockedDirectory.open(directory)):
+        stopped = asyncio.run(stop_sandboxer(directory))
+    progress("stopped the sandboxer and its workloads" if stopped else f"no sandboxer responds in {directory}")
+    return 0
