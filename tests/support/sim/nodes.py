@@ -13,6 +13,7 @@ from chaos.sim.effects import EffectStore
 from chaos.sim.node import SimNode
 from chaos.sim.os.kernel import KernelFeatures
 from chaos.sim.world import SimHost, World
+from cluster.identity.principal import node_token
 from cluster.telemetry.trace import Tracer
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.task import Task
@@ -48,7 +49,7 @@ def settings_for(name: str, *replicas: str, **changes: Any) -> AgentSettings:
         "directory": Path("/sim") / name,
         "cluster": "sim",
         "replicas": replicas or ("n1:1",),
-        "token": "t",
+        "token": node_token("t", name),
         "cpu_millicores": 4000,
         "memory_bytes": 1 << 30,
         "pids": 1000,
