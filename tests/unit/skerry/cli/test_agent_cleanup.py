@@ -3,11 +3,11 @@
 from contextlib import closing
 
 from agents.data_dir import LockedDirectory
-from skerry.cli.main import main
+from skerry.cli.main import run
 
 
 def test_cleanup_is_refused_while_the_agent_runs(tmp_path, capsys):
     with closing(LockedDirectory.open(tmp_path)):
-        assert main(["agent", "--cleanup", "--dir", str(tmp_path)]) == 1
+        assert run(["agent", "--cleanup", "--dir", str(tmp_path)]) == 1
     assert "stop that agent first" in capsys.readouterr().err
-    assert main(["agent", "--cleanup", "--dir", str(tmp_path)]) == 0
+    assert run(["agent", "--cleanup", "--dir", str(tmp_path)]) == 0
