@@ -75,6 +75,8 @@ def reason(
         )
         stopping = "; stopping allocations are placed again once their exit is reported" if counts["stopping"] else ""
         past = f"; ended: {ended}" if ended else ""
+        missing = store.objects.missing(job.spec.workload) if counts["placed"] else ()
+        live += "".join(f"; {why}" for why in missing)
         return f"{_schedule_note(state, job)}{live}{past}{stopping}{_last_exit(state, row)}"
     wanted = job.desired + job.status.surge
     if not job.pending.ready_count():
@@ -89,6 +91,11 @@ def reason(
         return f"{waiting}; {leaving}"
     if reached := blocking_quota(state, job):
         return f"{waiting}; {reached['reason']}; {reached['change']}"
+    if exhausted := store.dynamic_ports.exhausted(job.free_ports_needed):
+        names = _format_nodes([store.nodes.names[slot] for slot in exhausted])
+        waiting += f"; too few dynamic host ports are free on {names}"
+        if not nearest:
+            return f"{waiting}: add nodes with other addresses, or declare fewer ports"
     if job.is_system:
         first = f"the first needs {nearest['node']}: {nearest['change']}" if nearest else "the next plan places one"
         return f"{waiting}; {first}{held}"

@@ -7,8 +7,9 @@ from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
-from scheduler.model.types import ResolvedJob
+from scheduler.model.types import ResolvedJob, Workload
 from scheduler.model.units import format_cpu, format_gpu, format_memory
 
 _INLINE: Final = ("workload", "task", "rules", "update", "cron")
@@ -16,8 +17,6 @@ _INLINE: Final = ("workload", "task", "rules", "update", "cron")
 
 _RENAMED: Final = {
     "extended": "resources.requests",
-    "container_ports": "ports.containerPort",
-    "protocols": "ports.protocol",
     "node_selector": "nodeSelector",
     "node_terms": "affinity.nodeAffinity",
     "node_preferences": "affinity.nodeAffinity",
@@ -73,6 +72,10 @@ def diff_jobs(before: ResolvedJob, after: ResolvedJob) -> list[dict[str, Any]]:
 def _diff(path: str, before: Any, after: Any) -> Iterator[dict[str, Any]]:
     if before == after or path == "proportions.":  # the resulting counts are compared instead
         return
+    if isinstance(before, Workload):
+        if (old := _ports(before)) != (new := _ports(after)):
+            yield {"field": "ports", "before": old, "after": new}
+        before, after = (replace(each, ports=(), protocols=(), container_ports=()) for each in (before, after))
     if isinstance(before, Struct) and type(before) is type(after):
         for field, name in zip(before.__struct_fields__, before.__struct_encode_fields__, strict=True):
             inner = path if field in _INLINE else f"{path}{name}."
@@ -83,6 +86,12 @@ def _diff(path: str, before: Any, after: Any) -> Iterator[dict[str, Any]]:
     else:
         name, formatter = _FORMATTED.get(path.rstrip("."), ("", msgspec.to_builtins))
         yield {"field": name or _renamed(path.rstrip(".")), "before": formatter(before), "after": formatter(after)}
+
+
+def _ports(workload: Workload) -> list[dict[str, Any]]:
+    """Return the ports as a job file gives them, without defaults."""
+    ports = msgspec.to_builtins(workload.port_mappings())
+    return [{key: value for key, value in port.items() if value not in ("", 0, "TCP")} for port in ports]
 
 
 def _renamed(path: str) -> str:

@@ -9,42 +9,22 @@ import difflib
 import json
 import re
 import tomllib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import cache
 from typing import Any, Final
 
 import msgspec
 import yaml
+from msgspec import inspect as types
 
 from scheduler.errors import JobFileError
 from scheduler.jobspec.cron import SCHEDULE_HINT
 from scheduler.jobspec.schema import (
-    PREFERRED,
-    REQUIRED,
-    Affinity,
-    DisruptionBudget,
     JobSpec,
-    NodeAffinity,
-    NodeTerms,
-    Port,
-    Requests,
-    Resources,
-    ResourceSet,
-    RollingUpdate,
-    Strategy,
-    WorkloadAffinity,
 )
 from scheduler.model.task import Task
 from scheduler.model.types import (
     JOB_FILE_BYTES_MAX,
-    IngressRule,
-    LabelSelector,
-    NodeTerm,
-    PodAffinityTerm,
-    Requirement,
-    SpreadConstraint,
-    Toleration,
-    WeightedNodeTerm,
-    WeightedPodAffinityTerm,
 )
 
 _PATH: Final = re.compile(r" - at (?:`key` in )?`(?:key in )?\$?([^`]*)`$")
@@ -166,41 +146,23 @@ ALIASES: Final = {
 }
 
 
-def _fields(kind: type[msgspec.Struct]) -> list[str]:
-    return [field.encode_name for field in msgspec.structs.fields(kind) if field.encode_name != "/"]
+def _fields_by_path(kind: types.Type, path: str) -> Iterator[tuple[str, list[str]]]:
+    """Yield the known fields of every object in a type, with its path without indexes and keys."""
+    match kind:
+        case types.StructType(fields=fields):
+            yield path, [field.encode_name for field in fields if field.encode_name != "/"]
+            for field in fields:
+                yield from _fields_by_path(field.type, f"{path}.{field.encode_name}".lstrip("."))
+        case types.UnionType(types=several):
+            for each in several:
+                yield from _fields_by_path(each, path)
+        case types.Metadata(type=inner) | types.CollectionType(item_type=inner) | types.DictType(value_type=inner):
+            yield from _fields_by_path(inner, path)
 
 
-_FIELDS_BY_LAST: Final = {
-    "": _fields(JobSpec),
-    "resources": _fields(Resources),
-    "requests": _fields(Requests),
-    "limits": _fields(ResourceSet),
-    "ports": _fields(Port),
-    "ingress": _fields(IngressRule),
-    "strategy": _fields(Strategy),
-    "rollingUpdate": _fields(RollingUpdate),
-    "disruptionBudget": _fields(DisruptionBudget),
-    "tolerations": _fields(Toleration),
-    "affinity": _fields(Affinity),
-    "nodeAffinity": _fields(NodeAffinity),
-    "podAffinity": _fields(WorkloadAffinity),
-    "podAntiAffinity": _fields(WorkloadAffinity),
-    "nodeSelectorTerms": _fields(NodeTerm),
-    "preference": _fields(NodeTerm),
-    "matchExpressions": _fields(Requirement),
-    "matchFields": _fields(Requirement),
-    "labelSelector": _fields(LabelSelector),
-    "namespaceSelector": _fields(LabelSelector),
-    "podAffinityTerm": _fields(PodAffinityTerm),
-    "topologySpreadConstraints": _fields(SpreadConstraint),
-    f"nodeAffinity.{REQUIRED}": _fields(NodeTerms),
-    f"nodeAffinity.{PREFERRED}": _fields(WeightedNodeTerm),
-    f"podAffinity.{REQUIRED}": _fields(PodAffinityTerm),
-    f"podAffinity.{PREFERRED}": _fields(WeightedPodAffinityTerm),
-    f"podAntiAffinity.{REQUIRED}": _fields(PodAffinityTerm),
-    f"podAntiAffinity.{PREFERRED}": _fields(WeightedPodAffinityTerm),
-}
-"""The known fields of each object, keyed by the last segment of its path, or the last two if that is ambiguous."""
+@cache
+def _known_fields() -> dict[str, list[str]]:
+    return dict(_fields_by_path(types.type_info(JobSpec), ""))
 
 
 def validation_error(message: str, value: object) -> JobFileError:
@@ -222,24 +184,22 @@ def validation_error(message: str, value: object) -> JobFileError:
     return JobFileError(f"{path or 'the job'}: {problem}", hint=_hint(path), field=path)
 
 
-def _last(path: str, count: int = 1) -> str:
-    return ".".join(re.sub(r"\[[^\]]*\]", "", path).split(".")[-count:])
-
-
 def _unknown_field_hint(field: str, path: str) -> str:
-    known = _FIELDS_BY_LAST.get(_last(path), []) or _FIELDS_BY_LAST.get(_last(path, 2), [])
+    path = re.sub(r"\[[^\]]*\]", "", path)
+    known = _known_fields().get(path, [])
     folded = {name.lower().replace("_", ""): name for name in known}
-    if "/" in field and _last(path) == "limits":
+    if "/" in field and path == "resources.limits":
         return "extended resources can only be requested, not limited: write it under resources.requests"
     if field in ALIASES:
         return ALIASES[field]
     close = difflib.get_close_matches(field.lower().replace("_", "")[:64], list(folded), n=1, cutoff=0.6)
     if close:
         return f"did you mean {folded[close[0]]}?"
-    elsewhere = [owner for owner, names in _FIELDS_BY_LAST.items() if field in names]
+    elsewhere = [owner for owner, names in _known_fields().items() if field in names]
     if elsewhere:
-        return f"{field} belongs " + (f"under {elsewhere[0]}" if elsewhere[0] else "to the job itself")
-    named = ", and extended resources such as example.com/fpga" if _last(path) == "requests" else ""
+        nearest = min(elsewhere, key=lambda owner: (not owner.startswith(path), owner.count(".")))
+        return f"{field} belongs " + (f"under {nearest.rpartition('.')[2]}" if nearest else "to the job itself")
+    named = ", and extended resources such as example.com/fpga" if path == "resources.requests" else ""
     return f"known fields here: {', '.join(known)}{named}"
 
 

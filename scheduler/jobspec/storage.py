@@ -37,6 +37,11 @@ def check_storage(spec: JobSpec) -> None:
             if volume.local.name in claimed:
                 _fail(f"{field}.local.name", f"{volume.local.name} is listed twice", "mount one entry several times")
             claimed.append(volume.local.name)
+    each_own = [volume.local.name for volume in spec.volumes if volume.local and volume.local.per_allocation]
+    for name in claimed:
+        stem, _, index = name.rpartition("-")
+        if name not in each_own and stem in each_own and index.isdigit():
+            _fail("volumes", f"{name} is also allocation {index}'s copy of the local volume {stem}", "rename one")
     containers: dict[str, Container] = {f"initContainers[{n}].": each for n, each in enumerate(spec.init_containers)}
     for prefix, container in {"": spec, **containers}.items():
         _check_mounts(container, names, prefix)

@@ -61,6 +61,8 @@ class Step(Struct, frozen=True):
     """When the result may change through time alone, or None."""
     surge: int = 0
     """How many surge allocations the job should have from now on."""
+    surge_ready: int = 0
+    """How many surge allocations are ready. `ready` leaves them out."""
 
 
 NO_STEP: Final = Step((), (), Phase.DONE, 0, 0, None)
@@ -138,7 +140,7 @@ def next_step(
     waiting = _count(((outdated | fleet.leaving) & passes & stays)[:count])
     surge = _surge(update, count, waiting, passes & stays, ready & stays)
     stop, moves = (tuple(flags.nonzero()[0].tolist()) for flags in (~stays, moved))
-    return Step(stop, moves, phase, updated, ready_count, due_ms, surge)
+    return Step(stop, moves, phase, updated, ready_count, due_ms, surge, _count(ready[count:]))
 
 
 def _surge(update: UpdatePolicy, count: int, waiting: int, passes: NDArray[np.bool_], ready: NDArray[np.bool_]) -> int:

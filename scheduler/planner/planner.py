@@ -29,7 +29,7 @@ from scheduler.planner import gang
 from scheduler.planner.blocked import CAUSES, LONG_QUEUE_JOBS, BlockCause, BlockedEvals
 from scheduler.planner.drf import NamespaceShares, namespace_turns
 from scheduler.planner.inflight import AttemptKey, InFlightPlacement, InFlightTracker
-from scheduler.planner.preemption import Preemption, find_preemption, lacks_capacity
+from scheduler.planner.preemption import PRIORITY_LOWEST, Preemption, find_preemption, lacks_capacity, within_reach
 from scheduler.planner.repack import Repacker
 from scheduler.state.evaluations import next_attempt
 from scheduler.state.fsm import FSM
@@ -290,10 +290,11 @@ class SchedulingCycle:
             movable and self._repacker.can_repack(request),
             self.table.view.node_count <= _SMALL_CLUSTER_NODES,
         )
-        excluded = self._state.excluded_nodes(job)
+        excluded, with_ports = self._state.excluded_nodes(job), self._with_free_ports(job)
+        movable = movable and not with_ports
         for key, ordinal in self._unplaced(job):
             if picker is None:
-                picker = NodePicker(self.table, job.id, request, (), self._withheld)
+                picker = NodePicker(self.table, job.id, request, with_ports, self._withheld)
                 self.budget -= picker.setup_cost
             penalties = self._state.store.failures.penalties(job, ordinal)
             movable = movable and not penalties  # repacking ignores penalties
@@ -301,7 +302,7 @@ class SchedulingCycle:
             self.budget -= picker.cost
             victims = None
             if slot is None:
-                preempted = self._preempt(job, request, within=gang.excluding(self.table, excluded))
+                preempted = self._preempt(job, request, within=[*with_ports, *gang.excluding(self.table, excluded)])
                 if preempted is None:
                     self._mark_unschedulable(job, request)
                     if movable:
@@ -320,17 +321,34 @@ class SchedulingCycle:
             if limit == 0 or self.budget <= 0:
                 return
 
+    def _with_free_ports(self, job: JobRecord) -> list[DomainFilter]:
+        """Return filters that reject the nodes with too few dynamic host ports. Normally there are none."""
+        return gang.excluding(self.table, self._state.store.dynamic_ports.exhausted(job.free_ports_needed))
+
     def _place_pinned(self, job: JobRecord, limit: int) -> None:
         """Like `_place_allocations`, where each allocation may be pinned to another node and none holds up the rest."""
         store, request, placed, failed = self._state.store, self._request_for(job), 0, dict[str, None]()
+        # Ruling out nodes in one step keeps those that are full from using up the budget of every cycle.
+        priority = PRIORITY_LOWEST if job.spec.preemption == "Never" else job.spec.priority
+        usable = within_reach(self._state, self.table, priority, request).copy()
+        usable[store.dynamic_ports.exhausted(job.free_ports_needed)] = False
+        any_usable = usable.any()
         for key, ordinal in self._unplaced(job):
+            if not any_usable or (job.is_system and not usable[job.status.nodes[ordinal]]):
+                failed["*"] = None
+                if any_usable:
+                    continue
+                break
             rule = store.volumes.rule(claims_of(job.spec.workload, ordinal))
             if job.is_system:
                 rule = replace(rule, node=store.nodes.names[job.status.nodes[ordinal]])
             if rule.conflict or rule.node in failed:
-                failed["*" if rule.conflict else rule.node] = None
+                failed["*"] = None
                 continue
-            within = [gang.only(self.table, filters.volumes_mask(self.table.view, rule))]
+            if not (allowed := usable & filters.volumes_mask(self.table.view, rule)).any():
+                failed[rule.node] = None
+                continue
+            within = [gang.only(self.table, allowed)]
             picker = NodePicker(self.table, job.id, request, within, self._withheld)
             slot, victims = picker.least_penalized(key[0], store.failures.penalties(job, ordinal)), None
             self.budget -= picker.setup_cost + picker.cost
@@ -400,6 +418,7 @@ class SchedulingCycle:
         *, preempts: bool = False,
     ) -> bool:  # fmt: skip
         """Place these allocations on nodes that pass `within`. Place none and return False unless all fit."""
+        within = [*within, *self._with_free_ports(job)]
         cache, picker = self.table.cache, NodePicker(self.table, job.id, request, within, self._withheld)
         found, victims = list[InFlightPlacement](), list[Victims]()
         stopping, slot, freed_for = dict(self._stopping), None, 0
@@ -522,7 +541,7 @@ class SchedulingCycle:
         """Return whether only freed capacity can help the job, whatever happens to affinity and spread."""
         if request.ports or request.gpu_thousandths or self._state.store.failures.repeated(job):
             return False
-        if job.is_pinned:
+        if job.is_pinned or self._state.store.dynamic_ports.exhausted(job.free_ports_needed):
             return False
         return not self.table.has_workload_rules(request) or lacks_capacity(
             self._state, self.table, job.spec.priority, request

@@ -379,10 +379,15 @@ def find_preemption(
 
 def lacks_capacity(state: FSM, table: ScoreTable, priority: int, request: PlacementRequest) -> bool:
     """Return whether the request fits on no eligible node, even with all lower priorities preempted."""
+    return not np.count_nonzero(within_reach(state, table, priority, request))
+
+
+def within_reach(state: FSM, table: ScoreTable, priority: int, request: PlacementRequest) -> Mask:
+    """Return the eligible nodes that have capacity for the request once all lower priorities are preempted."""
     cache, admits = table.cache, _eligible_nodes(table, request)
     levels = list(state.store.nodes.by_priority.below(priority, len(admits)))
     freed = levels[-1][1] if levels else np.zeros(len(cache.left), dtype=np.int64)
-    return not np.count_nonzero(_with_capacity(admits, cache.left, freed, table.row_for(request).need))
+    return _with_capacity(admits, cache.left, freed, table.row_for(request).need)
 
 
 class _VictimSearch:

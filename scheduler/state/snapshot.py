@@ -106,9 +106,8 @@ def _rebuild_usage(store: StateStore, rows: Int64s) -> None:
         nodes.restore_allocation(slot, row, attempts.epoch[row], attempts.need(row), attempts.priority[row])
         nodes.gpus.mark_allocated(slot, attempts.gpus.get(row))
         store.namespaces.usage.add(store.jobs.by_number[number].namespace, store.usage_of(row))
-        for port in attempts.ports.get(row, ()):
-            nodes.port_holders.setdefault(port, {})[slot] = row
-            nodes.with_ports.setdefault(slot, {})[row] = None
+        if ports := attempts.ports.get(row):
+            nodes.hold_ports(slot, row, ports)
 
 
 def _count_holding(store: StateStore) -> dict[int, int]:

@@ -40,6 +40,11 @@ def port_key(number: int, protocol: str = "TCP") -> int:
     return number | _UDP if protocol == "UDP" else number
 
 
+def port_number(encoded: int) -> int:
+    """Return the number of a port key, without its protocol."""
+    return encoded & ~_UDP
+
+
 def format_port(encoded: int) -> int | str:
     """Format a port key for output: 80 or "53/UDP"."""
     return f"{encoded ^ _UDP}/UDP" if encoded & _UDP else encoded

@@ -18,13 +18,16 @@ from scheduler.jobspec.diff import diff_jobs
 from scheduler.jobspec.schema import default_min_ready_s
 from scheduler.model.commands import PromoteJob, RollOut, RolloutTarget
 from scheduler.model.rollout import NO_STEP, Fleet, Phase, Step, next_step, scaled
-from scheduler.model.types import AT_ONCE, NO_CRON, Proportions, ResolvedJob, job_id
+from scheduler.model.task import has_local_volumes
+from scheduler.model.types import AT_ONCE, GANG_MAX, NO_CRON, Proportions, ResolvedJob, job_id
+from scheduler.state.apply.services import check_job_ports
 from scheduler.state.apply.system_jobs import follow_nodes
 from scheduler.state.pages import Int64s
 from scheduler.state.results import Change, JobResult, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_STOPPABLE, NONE, UNKNOWN_CODE
 from scheduler.state.tables.jobs import JobRecord, JobStatus, Revision
+from scheduler.state.tables.volumes import claims_of
 
 REVISIONS_KEPT: Final = 10
 
@@ -80,7 +83,8 @@ def rollout_status(store: StateStore, job: JobRecord, now_ms: int) -> dict[str, 
     rolling_out = job.status.rolling_out and min(step.updated, step.ready) < job.desired
     phase = step.phase if rolling_out else Phase.DONE
     revision = all_revisions(store, job)[-1].version
-    return {"phase": phase.value, "revision": revision, "updated": step.updated, "ready": step.ready}
+    ready = min(step.ready + step.surge_ready, job.desired)
+    return {"phase": phase.value, "revision": revision, "updated": step.updated, "ready": ready}
 
 
 def history(store: StateStore, job: JobRecord) -> list[dict[str, Any]]:
@@ -400,9 +404,15 @@ def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
     """Return the newest stable revision that differs from the current one.
 
     If no revision ever became stable, return the newest that is still ready: it has outlasted the stalled rollout.
+    Revisions that could not run with the job's current replicas, or whose host ports are taken, are left out.
     """
-    kept = store.jobs.revisions.get(job.number) or ()
-    revisions = [each for each in kept if (each.spec.workload.kind == "system") == job.is_system]
+    revisions = [
+        each
+        for each in store.jobs.revisions.get(job.number) or ()
+        if (each.spec.workload.kind == "system") == job.is_system
+        and not replicas_objection(spec := _carry_over(each.spec, job.spec))
+        and check_job_ports(store, spec, 0) is None
+    ]
     usable = [each for each in revisions if each.stable] or [
         each
         for each in revisions
@@ -414,17 +424,40 @@ def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
 def rollback_spec(store: StateStore, job: JobRecord, version: int | None) -> ResolvedJob | None:
     """Return an earlier revision (by default the last) with the job's current replicas, priority and budget.
 
-    The current update strategy is kept too, and so are the dependencies. The default skips restarts.
+    It also keeps the dependencies, and the update strategy if the revision can use it. The default skips restarts.
     """
-    revisions, now = all_revisions(store, job), job.spec
+    revisions = all_revisions(store, job)
     for revision, following in reversed(list(pairwise(revisions))):
         if not following.restarted if version is None else revision.version <= version <= revision.last_version:
-            spec = replace(revision.spec, priority=now.priority, depends_on=now.depends_on)
-            if "system" in (spec.workload.kind, now.workload.kind) and spec.workload.kind != now.workload.kind:
-                return spec
-            spec = replace(spec, replicas=now.replicas, available_min=now.available_min)
-            same_kind = spec.workload.kind == now.workload.kind
-            return replace(spec, update=now.update, proportions=now.proportions) if same_kind else spec
+            return _carry_over(revision.spec, job.spec)
+    return None
+
+
+def _carry_over(earlier: ResolvedJob, now: ResolvedJob) -> ResolvedJob:
+    spec = replace(earlier, priority=now.priority, depends_on=now.depends_on)
+    same_kind = spec.workload.kind == now.workload.kind
+    if not same_kind and "system" in (spec.workload.kind, now.workload.kind):
+        return spec
+    surges = now.update.surge_max or now.proportions.surge_max not in (0, "0%")
+    keeps_strategy = same_kind and not (surges and (spec.gang or has_local_volumes(spec.workload.task)))
+    paced = now if keeps_strategy else spec
+    proportions = replace(
+        paced.proportions,
+        budget_available_min=now.proportions.budget_available_min,
+        budget_unavailable_max=now.proportions.budget_unavailable_max,
+    )
+    spec = replace(spec, update=paced.update, proportions=proportions, available_min=now.available_min)
+    return scaled(spec, now.replicas)
+
+
+def replicas_objection(spec: ResolvedJob) -> tuple[str, str] | None:
+    """Return (reason, hint) if scaling or a rollback gave the job more replicas than its specification allows."""
+    if spec.gang and spec.replicas > GANG_MAX:
+        return f"is a gang, which has at most {GANG_MAX} replicas", "use fewer replicas, or divide the job"
+    first, second = claims_of(spec.workload, 0), claims_of(spec.workload, 1)
+    if spec.replicas > 1 and (shared := [volume for volume, writes in first.items() if writes and volume in second]):
+        why = f"writes to the local volume {shared[0]}, which can have only one writer"
+        return why, "use one replica, or give each its own volume with per_allocation: true"
     return None
 
 

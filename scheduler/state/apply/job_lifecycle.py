@@ -20,7 +20,7 @@ from scheduler.model.commands import QuarantineJob, RestartJob, Run, ScaleJob, S
 from scheduler.model.lifecycle import BACKOFF_MAX_MS
 from scheduler.model.resources import requests_of
 from scheduler.model.rollout import scaled
-from scheduler.model.types import GANG_MAX, NO_CRON, ResolvedJob, job_id
+from scheduler.model.types import NO_CRON, ResolvedJob, job_id
 from scheduler.state.apply import deployment, services
 from scheduler.state.apply.dependencies import check_cycle
 from scheduler.state.evaluations import due_ms
@@ -28,7 +28,6 @@ from scheduler.state.results import Change, JobResult, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import ALLOCATIONS_MAX, JOBS_MAX, AcceptedRequest, JobRecord
 from scheduler.state.tables.namespaces import format_amount
-from scheduler.state.tables.volumes import claims_of
 
 CLOCK_SKEW_MS: Final = 60_000
 """A schedule waits for a clock that is up to this far behind it. Beyond that, the schedule is rewound."""
@@ -58,7 +57,7 @@ def scale(store: StateStore, index: int, command: ScaleJob) -> JobResult:
     job, digest = store.jobs.get(name), _digest("scale", [name, command.replicas])
     if job is None:
         return _no_such_job(name, index)
-    done = _repeated(job, name, command.request_id, digest, index) or _check_scale(job, command.replicas, index)
+    done = _repeated(job, name, command.request_id, digest, index) or _check_scale(job, index)
     submission = SubmitJob(scaled(job.spec, command.replicas), command.request_id, -1, command.time_ms)
     return done or _put(store, job, index, submission, digest, outcome="scaled")
 
@@ -91,15 +90,9 @@ def _check_not_stopped(job: JobRecord, index: int) -> JobResult | None:
     return _unsupported(job, index, "is stopped", "submit it again with `skerry run`") if job.stopped else None
 
 
-def _check_scale(job: JobRecord, replicas: int, index: int) -> JobResult | None:
+def _check_scale(job: JobRecord, index: int) -> JobResult | None:
     if job.is_system:
         return _unsupported(job, index, "is a system job, with one copy per node", "change its nodeSelector instead")
-    if job.spec.gang and replicas > GANG_MAX:
-        return _unsupported(job, index, f"is a gang, which has at most {GANG_MAX} replicas", "divide the job")
-    first, second = claims_of(job.spec.workload, 0), claims_of(job.spec.workload, 1)
-    if replicas > 1 and (shared := [volume for volume, writes in first.items() if writes and volume in second]):
-        why = f"writes to the local volume {shared[0]}, which can have only one writer"
-        return _unsupported(job, index, why, "give each replica its own with per_allocation: true")
     return _check_not_stopped(job, index)
 
 
@@ -116,6 +109,9 @@ def _put(
 ) -> JobResult:
     """Create the job or its next version, within the limits of the cluster and the namespace."""
     restarts = outcome == "restarted"
+    if job is not None and (objection := deployment.replicas_objection(command.job)):
+        why, hint = objection
+        return _unsupported(job, index, f"cannot have {command.job.replicas} replicas if it {why}", hint)
     rejected = _too_many(store, job, command.job, index)
     if rejected is not None:
         return rejected

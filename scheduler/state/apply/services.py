@@ -79,9 +79,7 @@ def check_placement_ports(store: StateStore, job: JobRecord, ordinal: int, node:
     """Check that a placement can get its dynamic host ports and its virtual IP."""
     if not job.spec.workload.ports:
         return None
-    # a gang is checked before any member is placed, and all its nodes may share one address
-    count = job.dynamic_ports * (job.replicas if job.spec.gang else 1)
-    if count and len(store.dynamic_ports.find(store.nodes.slot_of[node], count)) < count:
+    if job.dynamic_ports and not store.dynamic_ports.has_room(store.nodes.slot_of[node], job.free_ports_needed):
         return "no-free-port", f"the node's address has too few of its {len(DYNAMIC_PORTS)} dynamic host ports left"
     return ("no-free-address", _EXHAUSTED) if store.services.grown(job.id, ordinal + 1) is None else None
 

@@ -256,6 +256,11 @@ class JobRecord(Struct, eq=False, gc=False):
         return ordinal < self.wanted and not (self.is_system and self.status.nodes[ordinal] == _NONE)
 
     @property
+    def free_ports_needed(self) -> int:
+        """How many dynamic host ports must be free on a node. All nodes of a gang may share one address."""
+        return self.dynamic_ports * (self.replicas if self.spec.gang else 1)
+
+    @property
     def is_pinned(self) -> bool:
         """Whether each allocation may be bound to its own node, as a system job or by a local volume."""
         return self.is_system or has_local_volumes(self.spec.workload.task)
@@ -279,7 +284,7 @@ class JobRecord(Struct, eq=False, gc=False):
         """A key that is equal for jobs that fit on the same nodes, apart from pod affinity and spread."""
         spec = self.spec
         constraints = spec.pool, spec.node_selector, spec.tolerations, spec.rules.node_terms
-        return tuple(self.usage.items()), self.ports, constraints
+        return tuple(self.usage.items()), self.ports, self.dynamic_ports, constraints
 
     def allocation(self, ordinal: int) -> str:
         """Return the id of one allocation."""

@@ -6,7 +6,7 @@ exit has not been reported. Capacity may shrink below usage, which only prevents
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from hashlib import blake2b
 from typing import Final, TypeVar
@@ -17,7 +17,9 @@ from msgspec.structs import replace
 
 from scheduler.engine.capacity import NodeCapacities, UsageByPriority
 from scheduler.engine.rules.gpus import GpuCapacity
+from scheduler.engine.rules.resources import port_number
 from scheduler.engine.rules.selectors import Mask, Topology
+from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import RemovePool, SetPool
 from scheduler.model.resources import EXTENDED_FROM, NO_OVERCOMMIT, Overcommit, amounts_of, vector
 from scheduler.model.types import (
@@ -287,6 +289,9 @@ class NodeTable:
         """port → slot → row."""
         self.with_ports: dict[int, dict[int, None]] = {}
         """The rows of the live attempts that have ports, by slot."""
+        self.dynamic_held = Counter[str]()
+        """How many dynamic host ports are held, by node address."""
+        self._dynamic_held_on = Counter[int]()
         self.endpoints_changed: dict[int, None] = {}
         """Slots whose registration or attempts with ports changed since the catalog was last updated."""
         self.draining: dict[int, None] = {}
@@ -421,6 +426,9 @@ class NodeTable:
     def put(self, slot: int, registration: Registration) -> None:
         """Replace a node's registration."""
         assert registration.node == self.entries[slot].node, "a slot belongs to one node for ever"
+        if held := self._dynamic_held_on[slot]:
+            self.dynamic_held[self.entries[slot].address] -= held
+            self.dynamic_held[registration.address] += held
         self.entries[slot] = registration
         self._index_labels(slot, registration)
         self._note_state(slot, registration)
@@ -483,11 +491,22 @@ class NodeTable:
         self._add(slot, amounts, 1)
         self.by_priority.allocate(slot, priority, row, amounts)
         self.rows[slot][row] = epoch
+        if ports:
+            self.hold_ports(slot, row, ports)
+
+    def hold_ports(self, slot: int, row: int, ports: tuple[int, ...]) -> None:
+        """Record that a live attempt holds these port keys."""
+        self._count_dynamic(slot, ports, 1)
         for port in ports:
             holders = self.port_holders.setdefault(port, {})
             assert slot not in holders, "two attempts hold one port"
             holders[slot] = row
             self.with_ports.setdefault(slot, {})[row] = None
+
+    def _count_dynamic(self, slot: int, ports: tuple[int, ...], sign: int) -> None:
+        if change := sign * sum(port_number(port) in DYNAMIC_PORTS for port in ports):
+            self._dynamic_held_on[slot] += change
+            self.dynamic_held[self.entries[slot].address] += change
 
     def restore_allocation(self, slot: int, row: int, epoch: int, need: Capacity, priority: int) -> None:
         """Rebuild the derived part of `allocate` after loading."""
@@ -510,6 +529,7 @@ class NodeTable:
             if not holders:
                 del self.port_holders[port]
         if ports:
+            self._count_dynamic(slot, ports, -1)
             self.touch_endpoints(slot)
             del self.with_ports[slot][row]
             if not self.with_ports[slot]:

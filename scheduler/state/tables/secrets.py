@@ -68,11 +68,20 @@ def _id(kind: Kind, namespace: str, name: str) -> str:
 
 
 def users(jobs: JobTable, namespace: str = "") -> dict[tuple[Kind, str, str], list[str]]:
-    """Return the sorted IDs of the live jobs that refer to each (kind, namespace, name). "" means all namespaces."""
+    """Return the sorted IDs of the live jobs that refer to each (kind, namespace, name). "" means all namespaces.
+
+    During a rollout, a job also needs the objects of the revisions back to the last stable one: they may still run, and
+    a rollback may return to them.
+    """
     found: dict[tuple[Kind, str, str], list[str]] = {}
     for job in jobs:
         if namespace in ("", job.namespace) and not job.stopped and job.number not in jobs.finished:
-            for kind, name in needs_of(job.spec.workload.task):
+            needs = list(needs_of(job.spec.workload.task))
+            for revision in reversed(jobs.revisions.get(job.number) or ()) if job.status.rolling_out else ():
+                needs += needs_of(revision.spec.workload.task)
+                if revision.stable:
+                    break
+            for kind, name in dict.fromkeys(needs):
                 found.setdefault((kind, job.namespace, name), []).append(job.id)
     return {key: sorted(ids) for key, ids in found.items()}
 

@@ -169,6 +169,16 @@ class DynamicPorts:
         self.cursors: NamedRows[tuple[str, int]] = NamedRows(tuple[str, int], lambda row: row[0])
         """(node address, the last port assigned there)."""
 
+    def has_room(self, slot: int, count: int) -> bool:
+        """Return whether the node's address has `count` free ports, in O(1)."""
+        return self._nodes.dynamic_held[self._nodes.entries[slot].address] + count <= len(DYNAMIC_PORTS)
+
+    def exhausted(self, count: int) -> list[int]:
+        """Return the slots of the nodes that have fewer than `count` free ports."""
+        if not count or max(self._nodes.dynamic_held.values(), default=0) + count <= len(DYNAMIC_PORTS):
+            return []
+        return [slot for slot in self._nodes.slot_of.values() if not self.has_room(slot, count)]
+
     def find(self, slot: int, count: int, seed: int = 0) -> list[int]:
         """Return the node's next `count` free ports, or fewer if it has no more.
 

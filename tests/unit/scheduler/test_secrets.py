@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from cluster.runtime.rng import SeededRng
 from scheduler.encryption import Keyring, key_id_of, read_key_file
 from scheduler.errors import JobFileError, SecretsKeyError
+from scheduler.explain.placement import explain
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import ValuesReply, ValuesRequest
 from scheduler.model.commands import PutObject, RemoveObject
@@ -130,3 +131,14 @@ def test_invalid_variables_are_rejected_without_their_values(fields: dict[str, A
         resolve_object({"name": "web", "command": ["/bin/true"], **fields})
     assert raised.value.details["field"] == field
     assert "hunter2" not in raised.value.message
+
+
+def test_secret_is_explained_while_missing_and_protected_until_its_revision_is_replaced() -> None:
+    world, plain = World("a1"), {"name": "web", "command": ["x"]}
+    world.submit(resolve_object(plain | {"envFrom": [{"secretRef": {"name": "db"}}]}))
+    world.schedule()
+    assert "default/db" in (explain(world.state, "default/web", world.now_ms) or {})["reason"]
+    put(world, key=b"value")
+    world.runs("default/web.0")
+    world.submit(resolve_object(plain))
+    assert world.apply(RemoveObject("secret", "default", "db", False, 1)).code == "in-use"

@@ -527,3 +527,17 @@ def test_yaml_error_gives_only_the_problem_and_position() -> None:
     with pytest.raises(JobFileError) as refused:
         parse_job("name: web\n  kind: service\n", name="web.yaml")
     assert refused.value.message == "this is not valid YAML: mapping values are not allowed here (at line 2, column 7)"
+
+
+@pytest.mark.parametrize(
+    ("fields", "meant"),
+    [
+        ({"readinessProbe": {"httpget": {"port": 80}}}, "httpGet"),
+        ({"volumes": [{"name": "v", "local": {"name": "v", "perAllocation": True}}]}, "per_allocation"),
+        ({"initContainers": [{"name": "i", "comand": ["x"]}]}, "command"),
+        ({"env": {"A": {"secretkeyref": {"name": "a", "key": "k"}}}}, "secretKeyRef"),
+    ],
+)
+def test_typo_in_any_nested_object_gets_a_suggestion(fields: dict[str, object], meant: str) -> None:
+    with pytest.raises(JobFileError, match=f"did you mean {meant}"):
+        resolve_object({"name": "a", "command": ["x"], **fields})

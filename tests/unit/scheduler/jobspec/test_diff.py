@@ -26,7 +26,11 @@ BATCH: dict[str, Any] = {**PLAIN, "kind": "batch", "schedule": "@daily"}
         (PLAIN, {"preemptionPolicy": "Never"}, ("preemptionPolicy", "PreemptLowerPriority", "Never")),
         (PLAIN, {"env": {"A": "b"}}, ("env.A", None, "b")),
         (PLAIN, {"backoffLimit": 6}, ("backoffLimit", None, 6)),
-        (SERVED, {"ports": [{**PORT, "containerPort": 80}]}, ("ports.containerPort", (), (80,))),
+        (
+            SERVED,
+            {"ports": [{"containerPort": 80}]},
+            ("ports", [PORT | {"containerPort": 8080}], [{"containerPort": 80}]),
+        ),
         (BATCH, {"schedule": "@hourly"}, ("schedule", "0 0 * * *", "0 * * * *")),
         (BATCH, {"timeZone": "Europe/Zurich"}, ("timeZone", "UTC", "Europe/Zurich")),
         (BATCH, {"activeDeadlineSeconds": 60}, ("activeDeadlineSeconds", None, 60)),

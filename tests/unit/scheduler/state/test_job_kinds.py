@@ -198,3 +198,21 @@ def test_restart_rolls_once_and_is_skipped_by_a_rollback() -> None:
     assert [each["restarted"] for each in world.state.history("default/daemon") or ()] == [True, False, False]
     assert world.state.revision("default/daemon", None) == spec("daemon", kind="system")
     assert world.apply(commands.ScaleJob("default", "daemon", 2, "s", world.now_ms)).code == "bad-job-change"
+
+
+def test_full_nodes_do_not_slow_down_a_system_job() -> None:
+    world = Told()
+    for number in range(40):
+        world.register(f"n{number}", cpu=50 if number < 36 else 4000)
+    world.submit(spec("daemon", kind="system"))
+    assert len(world.schedule(limit=16).placed) == 4
+
+
+def test_system_job_preempts_the_holder_of_its_port() -> None:
+    world, ports = Told("a1"), [{"hostPort": 80}]
+    world.submit(spec("low", ports=ports))
+    settle(world)
+    world.submit(spec("daemon", kind="system", priority=5, ports=ports))
+    settle(world)
+    settle(world)
+    assert list(running(world, "daemon")) == ["a1"]

@@ -15,6 +15,7 @@ from scheduler.model import commands
 from scheduler.model.types import ResolvedJob
 from scheduler.sessions.desired_state import DesiredStateTracker
 from scheduler.state.apply import plan_apply
+from scheduler.state.apply.deployment import rollback_target
 from scheduler.state.fsm import FSM
 from tests.unit.chaos.checkers.test_against_fsm import Told
 
@@ -152,3 +153,24 @@ def test_invalid_storage_or_security_context_is_rejected(fields: dict[str, Any],
 
 def test_validation_allows_the_capabilities_that_the_sandboxer_grants() -> None:
     assert set(DEFAULT_CAPABILITIES) == set(CAPABILITIES)
+
+
+def test_rollback_to_a_single_writer_gets_no_surge_and_no_second_replica() -> None:
+    world = bound_to_a2()
+    strategy = {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}, "auto_rollback": True}
+    world.now_ms += 60_000
+    world.submit(resolve_object({"name": "db", "command": ["x"], "strategy": strategy}))
+    job = world.state.store.jobs.by_id["default/db"]
+    assert world.state.revision(job.id, None) == user("db")
+    assert rollback_target(world.state.store, job) is not None
+    world.apply(commands.ScaleJob("default", "db", 3, "scale", world.now_ms))
+    assert rollback_target(world.state.store, job) is None
+    earlier = world.state.revision(job.id, None)
+    assert earlier is not None
+    assert "cannot have 3 replicas" in world.submit(earlier).message
+
+
+def test_one_volume_cannot_be_listed_under_two_names() -> None:
+    volumes = [{"name": "a", "local": {"name": "v", "per_allocation": True}}, {"name": "b", "local": {"name": "v-0"}}]
+    with pytest.raises(JobFileError, match="v-0 is also"):
+        resolve_object({"name": "db", "command": ["x"], "volumes": volumes})

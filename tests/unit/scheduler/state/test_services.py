@@ -8,10 +8,12 @@ from typing import Any
 import msgspec
 import pytest
 
+from scheduler.explain.placement import why_not_placed
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.catalog import DYNAMIC_PORTS, Catalog, CatalogGap, CatalogUpdate, ServiceSpec
 from scheduler.model.types import Capacity, ResolvedJob
+from scheduler.planner.planner import Planner
 from scheduler.state import FSM, catalog
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.tables import services
@@ -212,3 +214,21 @@ def test_deltas_add_up_to_the_catalog_of_a_restored_snapshot(seed: int, monkeypa
     for index, data in enumerate(world.log, 1):
         replayed.apply(index, 1, data)
     assert replayed.digest() == world.state.digest()
+
+
+@pytest.mark.parametrize("more", [{}, {"gang": True}, {"kind": "system"}], ids=str)
+def test_planner_avoids_and_explains_an_address_without_dynamic_ports(
+    monkeypatch: pytest.MonkeyPatch, more: dict[str, Any]
+) -> None:
+    monkeypatch.setattr(services, "DYNAMIC_PORTS", DYNAMIC_PORTS[:2])
+    world = World("a1")
+    planner = Planner(world.state)
+    world.submit(job(replicas=2))
+    assert len(world.schedule().placed) == 2
+    world.submit(resolve_object({"name": "late", "command": ["x"], "ports": [{"containerPort": 80}], **more}))
+    assert not planner.plan(world.now_ms).placements
+    assert "too few dynamic host ports are free on a1" in why_not_placed(world.state, "default/late", world.now_ms)
+    world.apply(commands.RegisterNode("a2", "i1", "b1", Capacity(200, 1 << 27, 100), "", "", "10.0.0.2", 1))
+    assert [each.node for each in planner.plan(world.now_ms).placements] == ["a2"]
+    world.apply(commands.RegisterNode("a1", "i1", "b1", Capacity(4000, 1 << 32, 1000), "", "", "10.0.0.3", 1))
+    assert +world.state.store.nodes.dynamic_held == {"10.0.0.3": 2}

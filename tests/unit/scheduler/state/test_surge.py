@@ -138,3 +138,11 @@ def test_checkers_catch_broken_limits(mutation: str, checker: str, drain: bool) 
             cluster.cordon("a1", "draining") if drain else cluster.submit(surging("2", 3))
             cluster.watch(12)
         assert cluster.finding(checker).ok is (not mutations)
+
+
+def test_progress_counts_a_ready_surge_allocation() -> None:
+    cluster = Probed(surging("1"))
+    cluster.submit(surging("2"))
+    for _ in range(10):
+        cluster.settle(seconds=1)
+        assert cluster.state.rollout(WEB, cluster.now_ms)["ready"] == 1

@@ -272,6 +272,12 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
         commands.RemoveVolume("default", "gone"),
         commands.RemoveService("default", "gone"),
         commands.RemoveNode("a9", 1),
+        commands.SetNodeImages("a9", ("docker.io/library/redis:7",)),
+        commands.Enrol("a" * 64, "node", "a9", "default", "key", 1),
+        commands.RevokeJoinToken("a" * 12),
+        commands.RevokeIdentity("node", "a9", 1),
+        commands.CreateApiToken(commands.ApiToken(digest="b" * 64, name="ci", scope="read", parent="c" * 12), 1),
+        commands.RevokeApiToken("b" * 12),
         commands.SetNamespace("gone", {}, ("cpu",), 0, 1),
         commands.SetProfile("gone", "", 1),
         commands.Collect(1, 0, 1, 1),
@@ -283,6 +289,7 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
         ),
     )
     makes = {
+        commands.CreateJoinToken,
         commands.PutService,
         commands.RegisterNode,
         commands.SubmitJob,
