@@ -11,9 +11,11 @@ from scheduler.engine.constraints import has_workload_rules
 from scheduler.engine.filters import FITS, Verdicts
 from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.model.resources import RESOURCES
+from scheduler.model.rollout import Phase
 from scheduler.model.types import DISK_PRESSURE, LEAVING, NO_CRON, Exit, ExitReason, RestartPolicy
 from scheduler.planner.preemption import passing_without
 from scheduler.state import views
+from scheduler.state.apply.deployment import step_of
 from scheduler.state.apply.labels_taints import describe_evictions
 from scheduler.state.apply.migration import check_rate_limit, may_trigger_move
 from scheduler.state.apply.preemption import valid_nominations
@@ -52,10 +54,8 @@ def reason(
     store = state.store
     counts = views.counts(store, job)
     surplus = _surplus(state, job)
-    eviction_note = (
-        "".join(f"; {why}" for why in (describe_drain(store, job), describe_evictions(store, job, now_ms)) if why)
-        + surplus
-    )
+    whys = describe_drain(store, job), describe_evictions(store, job, now_ms), _describe_rollout(store, job, now_ms)
+    eviction_note = "".join(f"; {why}" for why in whys if why) + surplus
     notes = f"; {lost}{eviction_note}" if (lost := describe_unknown(state, job)) else eviction_note
     if job.stopped:
         left = count_unfinished(store, job)
@@ -130,6 +130,15 @@ def blocking_quota(state: FSM, job: JobRecord) -> dict[str, Any] | None:
     """Return the quota that blocks the next allocation, or all pending members of a gang, if any."""
     count = job.pending.ready_count() if job.spec.gang else min(1, job.pending.ready_count())
     return over_quota(state.store.namespaces, job.namespace, job.usage, count) if count else None
+
+
+def _describe_rollout(store: StateStore, job: JobRecord, now_ms: int) -> str:
+    """Describe a rollout that has stopped replacing old allocations, or return ""."""
+    if not job.status.rolling_out or (step := step_of(store, job, now_ms)).updated == job.desired:
+        return ""
+    if step.phase is Phase.CANARY:
+        return f"its rollout waits for `skerry job promote {job.id}`"
+    return f"its rollout has stalled at {step.updated} of {job.desired}" if step.phase is Phase.STALLED else ""
 
 
 def _schedule_note(state: FSM, job: JobRecord) -> str:

@@ -30,7 +30,7 @@ class Phase(StrEnum):
     CANARY = "canary"
     """The canaries are ready, and the rest waits for promotion."""
     STALLED = "stalled"
-    """No allocation became ready within the deadline. Nothing more is replaced until one does."""
+    """No allocation became ready within the deadline. Nothing more is replaced until one does, or all are ready."""
 
 
 class Fleet(Struct, frozen=True, eq=False):
@@ -63,6 +63,8 @@ class Step(Struct, frozen=True):
     """How many surge allocations the job should have from now on."""
     surge_ready: int = 0
     """How many surge allocations are ready. `ready` leaves them out."""
+    resumes: bool = False
+    """All allocations are ready, so the rollout waits for none of them and its deadline starts again."""
 
 
 NO_STEP: Final = Step((), (), Phase.DONE, 0, 0, None)
@@ -103,7 +105,7 @@ def next_step(
     Args:
         update: The job's update policy.
         fleet: The job's allocations.
-        began_ms: When the newest revision was submitted, in Unix milliseconds. 0 if no rollout is in progress.
+        began_ms: When the rollout began or last resumed, in Unix milliseconds. 0 if none is in progress.
         promoted: Whether the rollout may continue past its canaries.
         now_ms: Unix milliseconds.
         needed: How many allocations must stay ready during a drain.
@@ -116,11 +118,13 @@ def next_step(
     ready = passes & (fleet.old | (ready_at <= now_ms)) if update.ready_ms else passes
     old = fleet.old & replica
     updated, ready_count = count - _count(old), _count(ready[:count])
-    draining = bool(_count(fleet.leaving))
+    draining, resumes = bool(_count(fleet.leaving)), False
     if began_ms == 0 or updated == ready_count == count:
         phase, deadline_ms = Phase.ROLLING if draining else Phase.DONE, None
     elif update.canary and not promoted and updated < count and _count((ready & ~old)[:count]) >= update.canary:
         phase, deadline_ms = Phase.CANARY, None
+    elif ready.all():  # whatever held it up is gone, and no allocation is left whose readiness could end a stall
+        phase, deadline_ms, resumes = Phase.ROLLING, None, True
     else:
         phase, deadline_ms = _progress(update, ready_at[ready & ~fleet.old], began_ms, now_ms)
     due = ready_at[passes & ~ready].tolist()
@@ -140,7 +144,7 @@ def next_step(
     waiting = _count(((outdated | fleet.leaving) & passes & stays)[:count])
     surge = _surge(update, count, waiting, passes & stays, ready & stays)
     stop, moves = (tuple(flags.nonzero()[0].tolist()) for flags in (~stays, moved))
-    return Step(stop, moves, phase, updated, ready_count, due_ms, surge, _count(ready[count:]))
+    return Step(stop, moves, phase, updated, ready_count, due_ms, surge, _count(ready[count:]), resumes)
 
 
 def _surge(update: UpdatePolicy, count: int, waiting: int, passes: NDArray[np.bool_], ready: NDArray[np.bool_]) -> int:

@@ -58,7 +58,7 @@ def promote(store: StateStore, index: int, command: PromoteJob) -> JobResult:
         )  # fmt: skip
     if not job.status.rolling_out or job.status.promoted:
         return JobResult(index=index, job=name, version=job.version, outcome="unchanged")
-    job.status = replace(job.status, promoted=True)
+    job.status = replace(job.status, promoted=True, resumed_ms=command.time_ms)
     store.jobs.save(job)
     event: Change = ("roll", {"index": index, "job": job.id, "version": job.version, "phase": "promoted"})
     changes = (event, *advance(store, job, index, command.time_ms))
@@ -156,7 +156,7 @@ def step_of(store: StateStore, job: JobRecord, now_ms: int) -> Step:
     """Return the next step of the job's rollout, or of drains that affect it, at `now_ms`."""
     if job.stopped or not job.desired:
         return NO_STEP
-    began_ms = max(1, job.status.time_ms) if job.status.rolling_out else 0
+    began_ms = max(1, job.status.time_ms, job.status.resumed_ms) if job.status.rolling_out else 0
     with store.jobs.guard(job, "reconciling its deployment"):
         update = scaled(job.spec, job.desired).update if job.is_system else job.spec.update
         step = next_step(
@@ -217,6 +217,9 @@ def advance(store: StateStore, job: JobRecord, index: int, time_ms: int) -> list
     stable_events: list[Change] = []
     resized = step.surge != job.status.surge
     dropped = [each for each in range(job.replicas + step.surge, job.wanted) if each not in step.stop]
+    if step.resumes and (step.stop or resized):
+        job.status = replace(job.status, resumed_ms=time_ms)
+        store.jobs.save(job)
     if step.stop:
         store.attempts.note_cause(map(job.newest_row, step.moved), "its node was drained")
         replace_allocations(store, job, step.stop, index)

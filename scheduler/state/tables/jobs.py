@@ -133,6 +133,8 @@ class JobStatus(Struct, frozen=True, gc=False, array_like=True):
     """The dependencies that the job waits for. Nothing is placed until this is empty."""
     restarted: bool = False
     """The revision was created by `RestartJob`, and equals the previous one."""
+    resumed_ms: int = 0
+    """When the rollout was last promoted, or went on with nothing to wait for. Its deadline counts from then."""
 
 
 class JobRow(Struct, frozen=True, gc=False, array_like=True):

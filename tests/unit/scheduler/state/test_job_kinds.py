@@ -8,7 +8,7 @@ import pytest
 
 from chaos.mutations.state import no_live_copy
 from scheduler.errors import JobFileError
-from scheduler.explain.placement import why_not_placed
+from scheduler.explain.placement import explain, why_not_placed
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.types import ResolvedJob
@@ -216,3 +216,35 @@ def test_system_job_preempts_the_holder_of_its_port() -> None:
     settle(world)
     settle(world)
     assert list(running(world, "daemon")) == ["a1"]
+
+
+@pytest.mark.parametrize("surge", [0, 1])
+def test_canary_can_be_promoted_after_the_progress_deadline(surge: int) -> None:
+    world = Told("a1")
+    strategy = {"canary": 1, "auto_rollback": True, "rollingUpdate": {"maxSurge": surge, "maxUnavailable": 1 - surge}}
+    for version in "12":
+        world.submit(spec("web", replicas=3, strategy=strategy, env={"V": version}))
+        settle(world)
+    world.now_ms += 3_600_000
+    assert "skerry job promote default/web" in (explain(world.state, "default/web", world.now_ms) or {})["reason"]
+    world.apply(commands.PromoteJob("default", "web", 2, world.now_ms))
+    settle(world)
+    assert world.state.rollout("default/web", world.now_ms) == {
+        "phase": "done",
+        "revision": 2,
+        "updated": 3,
+        "ready": 3,
+    }
+
+
+def test_stalled_rollout_continues_once_the_node_that_held_it_up_is_cordoned() -> None:
+    world = Told("a1", "a2")
+    world.register("full", cpu=50)
+    for version in "12":
+        world.submit(spec("daemon", kind="system", env={"V": version}))
+        settle(world)
+    world.now_ms += 3_600_000
+    assert "its rollout has stalled" in reason(world, "daemon")
+    world.cordon("full")
+    settle(world)
+    assert world.state.rollout("default/daemon", world.now_ms)["phase"] == "done"

@@ -170,6 +170,8 @@ class Cluster(World):
         for job in self.state.store.jobs:
             reason = (explain(self.state, job.id, self.now_ms) or {})["reason"]
             assert "next plan" not in reason
+            is_stalled = self.state.rollout(job.id, self.now_ms)["phase"] == "stalled"
+            assert not is_stalled or len(job.pending) or job.quarantine, f"{job.id} is healthy, but stays stalled"
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
