@@ -25,9 +25,10 @@ TASKS_MAX, TASKS_PER_CLIENT_MAX = 512, 64
 UPSTREAM_TIMEOUT_S: Final = 1.5
 """Three servers can be tried within the 5 s that glibc waits."""
 IDLE_TIMEOUT_S: Final = 10.0
-QUERY_BYTES_MAX: Final = 4096
+QUERY_BYTES_MAX: Final = 512
 UDP_BYTES_MIN, UDP_BYTES_MAX, MESSAGE_BYTES_MAX = 512, 1232, 65_535
-READS_PER_WAKE: Final = 32
+WAKE_S_MAX: Final = 0.002
+"""How long one iteration of the event loop keeps reading UDP queries. A flood must not starve the heartbeats."""
 
 Resolve = Callable[[dns.message.Message, str], dns.message.Message | None]
 """Takes a query and the client's address, and returns the response, or None to forward the query."""
@@ -55,6 +56,7 @@ class DnsServer:
         self._clients, self._resolve, self._upstream = clients, resolve, upstream
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._turn = asyncio.Lock()
         self._busy: Counter[str] = Counter()
         with contextlib.ExitStack() as stack:
             self._tcp = stack.enter_context(socket.create_server((address, port)))
@@ -90,9 +92,10 @@ class DnsServer:
         return True
 
     def _receive(self) -> None:
-        for _ in range(READS_PER_WAKE):
+        until_s = self._loop.time() + WAKE_S_MAX
+        while self._loop.time() < until_s:
             try:
-                wire, peer = self._udp.recvfrom(QUERY_BYTES_MAX)
+                wire, peer = self._udp.recvfrom(QUERY_BYTES_MAX + 1)
             except OSError:
                 return
             if IPv4Address(peer[0]) not in self._clients or (query := _parse(wire)) is None:
@@ -124,12 +127,13 @@ class DnsServer:
             while True:
                 async with asyncio.timeout(IDLE_TIMEOUT_S):
                     wire = await _read_message(reader)
-                    if len(wire) > QUERY_BYTES_MAX or (query := _parse(wire)) is None:
-                        return
-                    response = self._answer(query, client, MESSAGE_BYTES_MAX)
+                    async with self._turn:  # all connections together get one answer per iteration of the event loop
+                        await asyncio.sleep(0)
+                        if (query := _parse(wire)) is None:
+                            return
+                        response = self._answer(query, client, MESSAGE_BYTES_MAX)
                     writer.write(_framed(response or await self._forward(query, wire, _ask_tcp)))
                     await writer.drain()
-                await asyncio.sleep(0)  # a client that pipelines queries must not starve the heartbeats
 
     def _answer(self, query: dns.message.Message, client: str, size: int) -> bytes | None:
         if query.opcode() != dns.opcode.QUERY or len(query.question) != 1:
@@ -152,6 +156,10 @@ class DnsServer:
 
 
 def _parse(wire: bytes) -> dns.message.Message | None:
+    """Return a query, or None. Name compression makes a message with many records slow to parse (RFC 1035, 4.1.4)."""
+    records = sum(int.from_bytes(wire[offset : offset + 2]) for offset in range(4, 12, 2))
+    if len(wire) > QUERY_BYTES_MAX or records > 2:  # the question and EDNS
+        return None
     try:
         query = dns.message.from_wire(wire)
     except (dns.exception.DNSException, ValueError):

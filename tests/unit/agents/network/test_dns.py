@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import time
 from ipaddress import IPv4Network
 
 import dns.asyncquery
@@ -96,4 +97,37 @@ async def test_server_truncates_ignores_strangers_and_bounds_connections(monkeyp
         writer.write(query.to_wire(prepend_length=True))
         wire = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
         assert len(dns.message.from_wire(wire).answer[0]) == 100
+    await server.close()
+
+
+async def test_query_that_is_expensive_to_parse_is_not_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
+    plain = dns.message.make_query("redis", "A", use_edns=0, pad=128).to_wire()
+    assert dns_server._parse(plain) is not None
+    monkeypatch.delattr(dns.message, "from_wire")
+    question = b"\1a" * 126 + b"\0\0\1\0\1"
+    assert dns_server._parse(b"\0\1\0\0\0\x29" + bytes(6) + question + b"\xc0\x0c\0\1\0\1" * 40) is None
+    assert dns_server._parse(plain + bytes(dns_server.QUERY_BYTES_MAX)) is None
+
+
+async def test_flood_of_slow_queries_does_not_block_the_event_loop() -> None:
+    answered = []
+
+    def slow(query: dns.message.Message, client: str) -> dns.message.Message | None:
+        time.sleep(dns_server.WAKE_S_MAX)
+        answered.append(query)
+        return resolve(query)
+
+    server = DnsServer("127.0.0.1", 0, IPv4Network("127.0.0.1/32"), slow)
+    where, query = ("127.0.0.1", server.port), dns.message.make_query("redis", "A")
+    with contextlib.ExitStack() as stack:
+        connections = [stack.enter_context(socket.create_connection(where)) for _ in range(8)]
+        while len(server._tasks) < len(connections):  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        for connection in connections:
+            connection.send(query.to_wire(prepend_length=True))
+            stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)).sendto(query.to_wire(), where)
+        async with asyncio.timeout(30):
+            while (before := len(answered)) < 2 * len(connections):
+                await asyncio.sleep(0)
+                assert len(answered) - before <= 2, "one over UDP and one over TCP"
     await server.close()
