@@ -55,7 +55,7 @@ class ImageHook:
                     ),
                 )
         except PullFailed as error:
-            raise PrestartFailed(f"cannot pull {name}: {error}") from None
+            raise PrestartFailed(f"cannot pull {name}: {''.join(filter(str.isprintable, str(error)))}") from None
         apply_image(launch, image.config, self.store.rootfs(image))
 
     async def collect(self, live: frozenset[Key]) -> None:

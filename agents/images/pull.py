@@ -20,19 +20,27 @@ from msgspec import Meta, Struct
 
 from agents.fingerprint import ARCHITECTURE
 from agents.hooks import PrestartFailed
+from agents.sandboxer.linux.uids import UID_MAX
 from agents.sandboxer.spec import USER_ID_MAX
 from cluster.config.settings import ImagesSection
 from scheduler.model.images import ImageReference, registry_name
 
-TOOLS = {"skopeo": "skopeo", "umoci": "umoci", "setpriv": "util-linux", "tar": "tar"}
+TOOLS = {"skopeo": "skopeo", "umoci": "umoci", "prlimit": "util-linux", "setpriv": "util-linux", "tar": "tar"}
 """The programs that a pull needs, and their packages."""
 LAYOUT, ROOTFS = "layout", "rootfs"
 BLOBS = f"{LAYOUT}/blobs/sha256"
 DOCUMENT_BYTES_MAX = 4 << 20
 LAYERS_MAX = 256
+PATH_BYTES_MAX = 16 << 10
+"""The limit on a path in a layer, as tar lists it: PATH_MAX with every byte escaped."""
+TOOL_MEMORY_BYTES_MAX = 2 << 30
+"""A layer of a few megabytes can hold a header of many gigabytes, which tar reads into memory."""
+NOBODY = 65_534
 SIGNATURE_POLICY = "/etc/containers/policy.json"
 _INHERITED = ("PATH", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR")
 _LOOPBACK = re.compile(r"(localhost|127(\.\d{1,3}){3}|\[::1\])(:\d+)?")
+_ESCAPES = frozenset((b"..", b".wh...", b".wh.."))
+"""The parent directory, and the whiteouts that would delete it or the current one."""
 _REFUSALS = {
     r"unauthorized|authentication required|access.* denied|denied:|invalid username": (
         "access denied; check the name and imagePullSecrets"
@@ -136,8 +144,8 @@ async def run_tool(*command: str | Path, home: Path | None = None, fds: Sequence
     environment |= {"HOME": str(home), "TMPDIR": str(home)} if home else {}
     with _memory_file() as errors:
         process = await asyncio.create_subprocess_exec(
-            "setpriv", "--pdeathsig", "KILL", *map(str, command), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-            stderr=errors, env=environment, cwd=home, pass_fds=fds,
+            "setpriv", "--pdeathsig", "KILL", "prlimit", f"--data={TOOL_MEMORY_BYTES_MAX}", *map(str, command),
+            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors, env=environment, cwd=home, pass_fds=fds,
         )  # fmt: skip
         assert process.stdout is not None, "it is a pipe"
         try:
@@ -201,7 +209,8 @@ class Puller:
 
     async def download(self, digest: str) -> ImageConfig:
         """Copy the blobs that `BLOBS` does not have yet, and return the image's configuration."""
-        await self._skopeo("copy", "--quiet", "--remove-signatures", self._source(digest), f"oci:{LAYOUT}:image")
+        options = ("--quiet", "--remove-signatures", "--dest-compress-format", "gzip")  # umoci cannot read zstd
+        await self._skopeo("copy", *options, self._source(digest), f"oci:{LAYOUT}:image")
         config = self._local_manifest().config
         assert config is not None, "skopeo wrote an image manifest"
         blob = _decode(_read(self._staging / BLOBS / config.file_name), _ConfigBlob, "configuration")
@@ -210,28 +219,38 @@ class Puller:
         return blob.config or ImageConfig()
 
     async def unpack(self, uid_base: int) -> None:
-        """Apply the layers to `ROOTFS`, adding `uid_base` to every owner, and make the result durable."""
+        """Apply the layers to `ROOTFS`, adding `uid_base` to every owner, and make the result durable.
+
+        Files whose owner is outside the node's range go to `NOBODY`. Images have such files by accident.
+        """
         for layer in self._local_manifest().layers:
             await self._check_paths(layer)
-        mapping = f"0:{uid_base}:{USER_ID_MAX + 1}"
-        image = f"{LAYOUT}:image"
-        await self._run("umoci", "raw", "unpack", "--uid-map", mapping, "--gid-map", mapping, "--image", image, ROOTFS)
-        await self._run("find", ROOTFS, "-type", "b,c", "-delete")  # they would open the node's devices
+        count = USER_ID_MAX + 1
+        ranges = (f"0:{uid_base}:{count}", f"{count}:{count}:{UID_MAX - count}")
+        maps = [f"--{kind}-map={each}" for kind in ("uid", "gid") for each in ranges]
+        await self._run("umoci", "raw", "unpack", *maps, "--image", f"{LAYOUT}:image", ROOTFS)
+        find = ["find", ROOTFS, "-type", "b,c", "-delete"]  # they would open the node's devices
+        for test, tool in (("-uid", "chown"), ("-gid", "chgrp")):
+            outside = ("(", test, f"-{uid_base}", "-o", test, f"+{uid_base + USER_ID_MAX}", ")")
+            find += [",", "!", "-type", "b,c", *outside, "-exec", tool, "-h", f"+{uid_base + NOBODY}", "{}", "+"]
+        await self._run(*find)
         await self._run("sync", "--file-system", ".")
 
     async def _check_paths(self, layer: Descriptor) -> None:
         """Reject a layer with ``..`` in a path. umoci would confine the file to the root, but silently."""
         await self._run("tar", "--list", "-P", "--index-file", "listing", "--file", f"{BLOBS}/{layer.file_name}")
 
-        def first_escape() -> bytes | None:
+        def check() -> None:
             with (self._staging / "listing").open("rb") as listing:
-                return next((line for line in listing if b".." in line.rstrip(b"\n").split(b"/")), None)
+                while line := listing.readline(PATH_BYTES_MAX):
+                    if not line.endswith(b"\n"):
+                        raise PullFailed(f"layer {layer.digest[:19]} has a path that is too long")
+                    if not _ESCAPES.isdisjoint(line[:-1].split(b"/")):
+                        path = line.decode(errors="replace").strip()[:100]
+                        raise PullFailed(f"layer {layer.digest[:19]} has a path outside the root: {path}")
 
-        escape = await asyncio.to_thread(first_escape)
+        await asyncio.to_thread(check)
         (self._staging / "listing").unlink()
-        if escape:
-            path = escape.decode(errors="replace").strip()[:100]
-            raise PullFailed(f"layer {layer.digest[:19]} has a path outside the root: {path}")
 
     def _local_manifest(self) -> Manifest:
         index = _decode(_read(self._staging / LAYOUT / "index.json"), Manifest, "index")

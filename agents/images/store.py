@@ -213,7 +213,7 @@ class ImageStore:
         pull.image_id = hashlib.sha256(f"{repository}@{digest}+{pull.uid_base}".encode()).hexdigest()[:32]
         pull.status = "waiting for other pulls"
         async with self._locks.setdefault(pull.image_id, asyncio.Lock()):
-            if pull.image_id not in self._images:
+            if pull.image_id not in self._images or self._images[pull.image_id].uid_base != pull.uid_base:  # damaged
                 async with self._slots:
                     image = await self._build(pull, puller, staging, Image(pull.image_id, repository), digest, manifest)
                 self._add(staging, image)
@@ -254,12 +254,20 @@ class ImageStore:
 
     def _add(self, staging: Path, image: Image) -> None:
         _save(staging, image)
-        staging.rename(self._cache / image.id)
+        path = self._cache / image.id
+        if self.rootfs(image).is_dir():  # only the metadata was damaged, and workloads may be using the files
+            _save(path, image)
+        else:
+            with suppress(FileNotFoundError):
+                path.rename(self._tmp / f"{image.id}-{time.time_ns()}")
+            staging.rename(path)
         self._images[image.id], self._used_s[image.id] = image, time.time()
 
     def _check_size(self, size_bytes: int) -> None:
         if size_bytes > self._settings.image_bytes_max:
             raise PullFailed(f"it is larger than images.image_bytes_max ({self._settings.image_bytes_max})")
+        if is_full(self._tmp):
+            raise PullFailed("the node's disk is full")
 
     def _link_blobs(self, staging: Path, repository: str, manifest: Manifest) -> None:
         """Reuse the layers of public images and of the same repository."""
@@ -322,11 +330,12 @@ def _scope(auths: dict[str, Any], registry: str) -> str:
 
 
 def _load(path: Path) -> Image:
-    """Read an image's metadata. Without it the image has no name, and is deleted once it is unused."""
-    try:
-        return msgspec.json.decode((path / METADATA).read_bytes(), type=Image)
-    except (OSError, msgspec.DecodeError):
-        return Image(path.name)
+    """Read an image's metadata. A damaged image has no name and no UID range, so it is pulled again or deleted."""
+    with suppress(OSError, msgspec.DecodeError):
+        image = msgspec.json.decode((path / METADATA).read_bytes(), type=Image)
+        if image.id == path.name and (path / ROOTFS).is_dir():
+            return image
+    return Image(path.name)
 
 
 def _save(path: Path, image: Image) -> None:

@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import stat
+import subprocess
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,7 +16,7 @@ from typing import Any
 import pytest
 
 from agents.hooks import Launch, PrestartFailed
-from agents.images import store
+from agents.images import pull, store
 from agents.images.hook import ImageHook
 from cluster.config.settings import ImagesSection
 from scheduler.model.agent_protocol import Assignment
@@ -89,6 +90,39 @@ async def test_short_name_digest_and_platform_are_resolved(registry: Registry, t
     images.set_tag(layout, manifests[0])
     with pytest.raises(PrestartFailed, match="is for linux/s390x"):
         await start(hook, f"oci:{layout}")
+
+
+async def test_docker_manifest_zstd_layer_and_owner_outside_the_range(registry: Registry, tmp_path: Path) -> None:
+    hook = hook_in(tmp_path)
+    for name, option in (("docker", "--format=v2s2"), ("zstd", "--dest-compress-format=zstd")):
+        upper = {"/d/.wh..wh..opq": "", "/d/new": Entry(name, owner=1_000_680_000), "/d/own": Entry(owner=65_535)}
+        layout, image = busybox(tmp_path / name, {"/d/old": ""}, upper), f"{registry.address}/{name}:1"
+        push = ("skopeo", "--insecure-policy", "copy", "--quiet", "--dest-tls-verify=false", option)
+        await asyncio.to_thread(subprocess.run, [*push, f"oci:{layout}", f"docker://{image}"], check=True)
+        found = {path.name: path.stat() for path in (root_of(await start(hook, image)) / "d").iterdir()}
+        owners = {name: (each.st_uid - UID_BASE, each.st_gid - UID_BASE) for name, each in found.items()}
+        assert owners == {"new": (65_534, 65_534), "own": (65_535, 65_535)}
+
+
+async def test_damaged_cache_entry_is_pulled_again(tmp_path: Path) -> None:
+    name, settings = f"oci:{busybox(tmp_path / 'a', User='redis')}", {"layout_dirs": (str(tmp_path),)}
+    root = root_of(await start(hook_in(tmp_path, **settings), name))
+    for damage in (lambda: (root.parent / store.METADATA).write_text("{"), lambda: root.rename(tmp_path / "gone")):
+        damage()
+        launch = await start(hook_in(tmp_path, **settings), name)
+        assert (launch.spec["user"]["uid"], (root_of(launch) / "bin/busybox").exists()) == (998, True)
+
+
+async def test_pull_stops_before_it_exhausts_memory_or_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    allowed = {"layout_dirs": (str(tmp_path),)}
+    long_name = f"oci:{busybox(tmp_path / 'long', {'x' * (8 << 20): ''})}"
+    await assert_fails_cleanly(tmp_path, long_name, "path that is too long", **allowed)
+    with monkeypatch.context() as patch:
+        patch.setattr(pull, "TOOL_MEMORY_BYTES_MAX", 4 << 20)
+        with pytest.raises(pull.PullFailed, match="memory exhausted"):
+            await pull.run_tool("tail", "/dev/zero")
+    monkeypatch.setattr(store, "is_full", lambda _: True)
+    await assert_fails_cleanly(tmp_path, f"oci:{busybox(tmp_path / 'a')}", "disk is full", **allowed)
 
 
 async def test_pull_policy_and_an_unavailable_registry(tmp_path: Path) -> None:
