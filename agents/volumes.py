@@ -8,14 +8,16 @@ could outlive the agent. A directory is deleted by renaming it into a trash dire
 from __future__ import annotations
 
 import asyncio
+import errno
 import hashlib
 import os
 import stat
 import subprocess
 import tempfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
-from pathlib import Path, PurePosixPath
+from itertools import islice
+from pathlib import Path
 from typing import Final
 
 import structlog
@@ -35,6 +37,8 @@ SHARED_MEMORY: Final = Path("/dev/shm")  # noqa: S108 - used only through a priv
 TRASH: Final = "trash"
 TOOL_TIMEOUT_S: Final = 300.0
 """Longest time for one walk over a directory tree."""
+DEPTH_MAX: Final = 256
+FILES_PER_STEP: Final = 1000
 _TYPES: Final = {"Directory": stat.S_ISDIR, "File": stat.S_ISREG, "Socket": stat.S_ISSOCK}
 
 
@@ -58,7 +62,7 @@ class Volumes:
         """Create the volumes that the container mounts, and add the mounts. Raises PrestartFailed."""
         if launch.container.image is None:
             for path in self._system_paths:
-                self._expose(launch, Mount(path, path, read_only=True, optional=True))
+                launch.mounts.append(Mount(path, path, read_only=True, optional=True))
         volumes = {volume.name: volume for volume in launch.assignment.workload.task.volumes}
         for wanted in launch.container.volume_mounts:
             volume = volumes[wanted.name]
@@ -66,31 +70,21 @@ class Volumes:
                 if volume.host_path is not None:
                     root, below = await asyncio.to_thread(self._host_path, volume.host_path, _owner(launch))
                     sub_path = "/".join(filter(None, (below, wanted.sub_path)))
-                    self._expose(launch, Mount(root, wanted.mount_path, wanted.read_only, sub_path))
+                    launch.mounts.append(Mount(root, wanted.mount_path, wanted.read_only, sub_path))
                 elif volume.empty_dir is not None or volume.local is not None:
                     source = await self._own_directory(launch, volume)
                     launch.mounts.append(Mount(str(source), wanted.mount_path, wanted.read_only, wanted.sub_path))
             except OSError as error:
                 raise PrestartFailed(f"volume {volume.name}: {error}") from None
 
-    def _expose(self, launch: Launch, mount: Mount) -> None:
-        """Add a mount of the node's files, and hide the data directory if it lies inside."""
-        launch.mounts.append(mount)
-        source = Path(os.path.realpath(os.path.join(mount.source, mount.sub_path)))
-        if self._directory.is_relative_to(source):
-            mask = _private(self._disk) / "mask"
-            mask.mkdir(exist_ok=True)
-            target = PurePosixPath(mount.target, self._directory.relative_to(source))
-            launch.mounts.append(Mount(str(mask), str(target), read_only=True, optional=mount.optional))
-
     def _host_path(self, wanted: HostPath, owner: tuple[int, int]) -> tuple[str, str]:
         """Return (allowed root, path below it). The sandboxer resolves the second beneath the first again."""
         path = Path(os.path.realpath(wanted.path))
         roots = [root for root in self._host_paths if path.is_relative_to(root)]
-        if not roots or path.is_relative_to(self._directory):
+        if not roots or mounts.belongs_to_agent(f"{path}/", str(self._directory)):
             shown = wanted.path if path == Path(wanted.path) else f"{wanted.path}, which leads to {path},"
             if roots:
-                raise OSError(f"hostPath {shown} is inside the agent's data directory")
+                raise OSError(f"hostPath {shown} is inside the agent's data directory or shared memory")
             raise OSError(
                 f"hostPath {shown} is not allowed on this node; add it to agent.host_paths,"
                 " or start `skerry dev` with --host-path"
@@ -118,7 +112,6 @@ class Volumes:
         if not path.exists():
             await asyncio.to_thread(_create_volume, path, _owner(launch), assignment.epoch if volume.local else 0)
         group = _fs_group(launch)
-        # Only a writer changes the files: another workload could otherwise swap in symlinks during the walk.
         if group is not None and path.stat().st_gid != group and writes_volume(assignment.workload.task, volume.name):
             await _give_to_group(path, group)
         return path
@@ -266,14 +259,29 @@ def _create_beneath(root: Path, below: str, is_file: bool, owner: tuple[int, int
 
 async def _give_to_group(path: Path, group: int) -> None:
     """Let `group` write the whole volume. The top directory changes last, so an interrupted walk is repeated."""
-    find = ("find", str(path), "-xdev", "-depth")
-    steps = (
-        (*find, "-type", "d", "-exec", "chmod", "g+rwxs", "{}", "+", "-o", "-type", "f", "-exec", "chmod", "g+rw"),
-        (*find, "-exec", "chgrp", "-h", str(group)),
-    )
-    for step in steps:
-        if (await _run(*step, "{}", "+"))[0]:
-            raise OSError("cannot give its files to fsGroup")
+    steps = _change_group(str(path), None, group, 0)
+    try:
+        async with asyncio.timeout(TOOL_TIMEOUT_S):
+            while await asyncio.to_thread(lambda: len(list(islice(steps, FILES_PER_STEP)))):
+                pass
+    except OSError as error:
+        raise OSError(f"cannot give its files to fsGroup: {error.strerror or 'it took too long'}") from None
+
+
+def _change_group(name: str, parent: int | None, group: int, depth: int) -> Iterator[None]:
+    """Change a file or tree, and yield after each file. Descriptors keep a workload from swapping in symlinks."""
+    if depth > DEPTH_MAX:
+        raise OSError(errno.ELOOP, f"they are more than {DEPTH_MAX} directories deep")
+    with ExitStack() as stack, suppress(FileNotFoundError):
+        stack.callback(os.close, fd := os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent))
+        mode, opened = os.fstat(fd).st_mode, f"/proc/self/fd/{fd}"
+        if stat.S_ISDIR(mode):
+            for entry in stack.enter_context(os.scandir(opened)):
+                yield from _change_group(entry.name, fd, group, depth + 1)
+        if stat.S_ISDIR(mode) or stat.S_ISREG(mode):
+            os.chmod(opened, stat.S_IMODE(mode) | (0o2070 if stat.S_ISDIR(mode) else 0o060))
+        os.chown(opened, -1, group)  # this link leads to the symlink itself, if the file is one
+    yield
 
 
 def _discard(path: Path, root: Path) -> None:

@@ -30,11 +30,12 @@ def main(directory: Path) -> None:
     client.start("d/code.0", "/bin/sh", "-c", "exit 4", memory_bytes=roomy)
     inside = client.start("d/inside.0", "/bin/sh", "-c", INSIDE, memory_bytes=roomy, network="none")
     client.exit_of("d/inside.0")
-    mounts = [{"source": str(directory), "target": "/data", "sub_path": "volume"}]
+    (directory / "volume").mkdir()
+    mounts = [{"source": str(directory / "volume"), "target": "/data", "sub_path": "part"}]
     script = "[ $(id -u) = 999 ] && touch /data/made && ! [ -e /home ]"
     client.start("d/volume.0", "/bin/sh", "-c", script, memory_bytes=roomy, mounts=mounts, user={"uid": 999})
     assert client.exit_of("d/volume.0")["code"] == 0, client.exit_of("d/volume.0")
-    assert (directory / "volume/made").exists()
+    assert (directory / "volume/part/made").exists()
     bridge = client.start("d/bridge.0", "sleep", "9", network="bridge")["exit"]["detail"]
     client.start("d/hog.0", *conformance.PYTHON, conformance.HOG, memory_bytes=128 << 20)
     tree = client.start("d/tree.0", "/bin/sh", "-c", "sleep 100 & sleep 100 & sleep 100", memory_bytes=roomy)

@@ -17,7 +17,6 @@ from typing import Any, Final
 from agents.sandboxer.drivers.base import SpawnConfig
 from agents.sandboxer.linux import etc, mounts, seccomp, syscalls
 from agents.sandboxer.linux.uids import BLOCK_SIZE
-from agents.sandboxer.spec import Mount
 
 DIRECTORY: Final = "/tmp"  # noqa: S108 - a private mount point
 ROOTFS: Final = f"{DIRECTORY}/rootfs"
@@ -42,8 +41,8 @@ _RUNTIME_OWNED: Final = ("dev", "proc", "sys")
 
 def write(config: SpawnConfig, init_pid: int) -> None:
     """Create the bundle at `DIRECTORY`. Call this in a private mount namespace. Raises OSError."""
-    sources = [(mount, _clone(mount)) for mount in mounts.in_order(config.mounts)]
     layers = _open_layers(config)
+    sources = mounts.clone_all(config.mounts, config.data_dir)
     syscalls.mount("skerry", DIRECTORY, "tmpfs", syscalls.MS_NOSUID | syscalls.MS_NODEV, "mode=0711")
     os.mkdir(ROOTFS)
     # Without "volatile", unmounting would sync the node's whole disk for files that are never used again.
@@ -53,27 +52,14 @@ def write(config: SpawnConfig, init_pid: int) -> None:
     _write_etc(config, root)
     binds = [("/sys", "/sys")]
     for number, (mount, tree) in enumerate(sources):
-        try:
+        with mounts.naming(mount):
             if os.path.normpath(mount.target).lstrip("/").partition("/")[0] in _RUNTIME_OWNED:
                 binds.append((f"{DIRECTORY}/mount{number}", mount.target))
                 mounts.attach(tree, os.open(DIRECTORY, os.O_PATH | os.O_CLOEXEC), f"mount{number}")
             else:
                 mounts.attach(tree, root, mount.target)
-        except OSError as error:
-            raise _mount_error(mount, error) from error
     with open(f"{DIRECTORY}/config.json", "x", encoding="utf-8") as file:
         json.dump(runtime_config(config, init_pid, binds), file)
-
-
-def _clone(mount: Mount) -> int:
-    try:
-        return mounts.clone(mount)
-    except OSError as error:
-        raise _mount_error(mount, error) from error
-
-
-def _mount_error(mount: Mount, error: OSError) -> OSError:
-    return OSError(f"mounting {mount.target[:200]!r}: {error.strerror or error}")
 
 
 def _open_layers(config: SpawnConfig) -> dict[str, int]:

@@ -21,6 +21,7 @@ import fcntl
 import json
 import os
 import platform
+import resource
 import select
 import shutil
 import signal
@@ -39,6 +40,8 @@ from agents.sandboxer.linux.uids import BLOCK_SIZE
 from agents.sandboxer.spec import ROOT, RUNC_MISSING, Task
 
 RUNC_TIMEOUT_S: Final = 30
+RUNC_DATA_BYTES_MAX: Final = 256 << 20
+"""runc runs outside the workload's cgroups, and reads lines of any length from the image's /etc/group."""
 SMOKE_TIMEOUT_S: Final = 10.0
 SMOKE_POLL_S: Final = 0.002
 ERROR_LENGTH_MAX: Final = 600
@@ -160,6 +163,11 @@ class OciDriver:
             os.close(stderr)
             with open(pid_file, "rb") as file:
                 pid = int(file.read())
+            try:
+                resource.prlimit(pid, resource.RLIMIT_DATA, resource.getrlimit(resource.RLIMIT_DATA))
+                _redirect_init_fds(pid)
+            except (ProcessLookupError, FileNotFoundError):  # runc create does not notice that its child has died
+                raise OSError("runc crashed, perhaps because the image's /etc/group is huge; see the logs") from None
             for fd in config.cgroup_fds:  # only now, so that runc itself does not count against the limits
                 os.write(fd, b"%d" % pid)
             os.write(created, json.dumps([init_pid, pid]).encode())
@@ -211,13 +219,33 @@ class OciDriver:
             stdout=stdout,
             stderr=stderr,
             env={},
-            preexec_fn=lambda: syscalls.prctl(syscalls.PR_SET_PDEATHSIG, signal.SIGKILL),
+            preexec_fn=_limit_runc,
         )
         signal.alarm(0)
         if status:
             with contextlib.suppress(FileNotFoundError, ValueError, IndexError), open(log, "rb") as file:
                 raise OSError(json.loads(file.readlines()[-1])["msg"])
             raise OSError(f"runc {command} exited with status {status}")
+
+
+def _limit_runc() -> None:
+    syscalls.prctl(syscalls.PR_SET_PDEATHSIG, signal.SIGKILL)
+    hard = resource.getrlimit(resource.RLIMIT_DATA)[1]
+    soft = RUNC_DATA_BYTES_MAX if hard == resource.RLIM_INFINITY else min(hard, RUNC_DATA_BYTES_MAX)
+    resource.setrlimit(resource.RLIMIT_DATA, (soft, hard))
+
+
+def _redirect_init_fds(pid: int) -> None:
+    """Show the descriptors of a created container's process as ``/proc/1/fd``, where images expect its output."""
+    with open(f"/proc/{pid}/status", "rb") as file:
+        inner = next(int(line.split()[-1]) for line in file if line.startswith(b"NSpid:"))
+    ours, theirs = (os.open(f"/proc/{each}/ns/mnt", os.O_RDONLY | os.O_CLOEXEC) for each in ("self", pid))
+    syscalls.setns(theirs, syscalls.CLONE_NEWNS)
+    try:
+        with contextlib.suppress(OSError):  # most images do without it
+            syscalls.mount(f"/proc/{inner}/fd", "/proc/1/fd", None, syscalls.MS_BIND)
+    finally:
+        syscalls.setns(ours, syscalls.CLONE_NEWNS)
 
 
 def _pipe(reader: contextlib.ExitStack, writer: contextlib.ExitStack) -> tuple[int, int]:

@@ -11,7 +11,7 @@ import errno
 import functools
 import glob
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from agents.sandboxer.linux import mounts, syscalls
@@ -56,7 +56,7 @@ def enter(work: str, data_dir: str, etc: Mapping[str, str], volumes: Sequence[Mo
 
     Args:
         work: The attempt's working directory on the node.
-        data_dir: The agent's data directory. It is hidden if a system directory contains it.
+        data_dir: The agent's data directory. It is hidden if a system directory or a mount contains it.
         etc: The contents of generated files, by their name under ``/etc``.
         volumes: The workload's mounts.
 
@@ -68,20 +68,15 @@ def enter(work: str, data_dir: str, etc: Mapping[str, str], volumes: Sequence[Mo
         Mount(work, "/tmp", sub_path=TEMPORARY),  # noqa: S108 - the workload's own
         Mount(work, "/var/tmp", sub_path=VAR_TEMPORARY),  # noqa: S108
     )
-    trees = []
-    for mount in mounts.in_order((*own, *volumes)):
-        with _naming(mount):
-            trees.append((mount, mounts.clone(mount)))
+    trees = mounts.clone_all((*own, *volumes), data_dir)
     syscalls.mount("skerry", _STAGING, "tmpfs", _NO_PRIVILEGES, "mode=0755")
     os.chdir(_STAGING)
     _populate(etc)
-    if data_dir and os.path.isdir(f".{data_dir}"):
-        syscalls.mount("skerry", f".{data_dir}", "tmpfs", _NO_PROGRAMS, "mode=0755")
     _bind_read_only()
     _mount_kernel_file_systems()
     root = os.open(".", os.O_PATH | os.O_CLOEXEC)
     for mount, tree in trees:
-        with _naming(mount):
+        with mounts.naming(mount):
             mounts.attach(tree, root, mount.target)
     os.close(root)
     syscalls.mount_read_only(".", recursive=False)
@@ -133,12 +128,3 @@ def _mount_kernel_file_systems() -> None:
         syscalls.mount("mqueue", "dev/mqueue", "mqueue", _NO_PROGRAMS)
     with contextlib.suppress(OSError):
         syscalls.mount("devpts", "dev/pts", "devpts", syscalls.MS_NOSUID, "newinstance,ptmxmode=0666,max=256")
-
-
-@contextlib.contextmanager
-def _naming(mount: Mount) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        hint = "; a mount point cannot be created in a read-only directory" if error.errno == errno.EROFS else ""
-        raise OSError(error.errno, f"mounting {mount.target}: {error.strerror}{hint}") from None

@@ -55,11 +55,9 @@ async def test_host_path_is_refused(hook: Volumes, tmp_path: Path, path: str, ki
     assert not list((tmp_path / "allowed-not").iterdir())
 
 
-async def test_host_path_is_created_on_request_and_hides_the_data_directory(hook: Volumes, tmp_path: Path) -> None:
+async def test_host_path_is_created_on_request(hook: Volumes, tmp_path: Path) -> None:
     wanted = {"hostPath": {"path": str(tmp_path / "allowed/a/b"), "type": "FileOrCreate"}}
     assert (await mounted(hook, launch_of(wanted))).is_file()
-    await hook.prestart(launch := launch_of({"hostPath": {"path": str(tmp_path / "allowed")}}))
-    assert [mount.target for mount in launch.mounts] == ["/v", "/v/node"]
 
 
 @pytest.mark.parametrize("medium", ["", "Memory"])
@@ -104,3 +102,20 @@ def test_security_context_overrides_the_images_user() -> None:
     launch.spec["user"] = image
     apply_security_context(launch)
     assert launch.spec == {"user": image | {"groups": [4, 9]}, "capabilities": ["CHOWN"]}
+
+
+def test_fs_group_stays_in_the_volume_while_a_workload_swaps_in_symlinks(tmp_path: Path) -> None:
+    inner, outside = tmp_path / "volume/inner", tmp_path / "outside"
+    for directory in (inner, outside):
+        directory.mkdir(parents=True)
+        for name in "ab":
+            (directory / name).touch(0o600)
+    (inner / "link").symlink_to(outside / "a")
+    group = 4321 if os.geteuid() == 0 else os.getegid()
+    steps = volumes._change_group(str(inner.parent), None, group, 0)
+    next(steps)
+    moved = inner.rename(tmp_path / "moved")
+    inner.symlink_to(outside)
+    list(steps)
+    assert {(path.stat().st_mode & 0o777, path.stat().st_gid) for path in moved.glob("?")} == {(0o660, group)}
+    assert {(path.stat().st_mode & 0o777, path.stat().st_gid) for path in outside.iterdir()} == {(0o600, os.getegid())}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -68,3 +69,18 @@ async def test_planted_symlinks_do_not_reach_the_node(rig: Rig, shared: Path, tm
     for epoch, link in ((2, "out"), (3, "magic")):
         await run(rig, "true", Mount(str(shared), "/v"), Mount(str(shared), f"/v/{link}/made"), epoch=epoch)
     assert not (tmp_path / "made").exists()
+
+
+@both_drivers
+async def test_host_path_does_not_reach_the_files_of_other_workloads(rig: Rig) -> None:
+    (rig.directory / "volume").mkdir()
+    (rig.directory / "volume/row").write_text("private")
+    rig.directory.parent.chmod(0o755)
+    above, name = str(rig.directory.parent), rig.directory.name
+    assert await run(rig, f"ls -A /v/{name}; echo empty", Mount(above, "/v")) == "empty\n"
+    with tempfile.TemporaryDirectory(prefix="skerry-secrets-", dir="/dev/shm") as secrets:
+        (Path(secrets) / "volume").mkdir()
+        inside = ((above, f"{name}/volume"), ("/dev/shm", f"{Path(secrets).name}/volume"))
+        for epoch, (source, below) in enumerate(inside, 2):
+            said = await run(rig, "cat /v/row", Mount(source, "/v", sub_path=below), epoch=epoch)
+            assert "belongs to the agent" in said

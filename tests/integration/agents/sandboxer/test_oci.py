@@ -137,11 +137,29 @@ async def test_symlinks_in_the_image_do_not_lead_mounts_out_of_it(rig: Rig, imag
     assert listing(outside) == []
 
 
+async def test_habits_of_public_images(rig: Rig, image: Path, shared: Path) -> None:
+    shutil.rmtree(image / "etc")
+    (image / "private/run").symlink_to("../missing/run")
+    (shared / "token").write_text("mounted\n")
+    script = "pwd; cat /missing/run/secrets/token; echo out >/proc/1/fd/1; echo err >/proc/1/fd/2; ulimit -d"
+    task = {"command": ["sh", "-ec", script], "workingDir": "/not/there"}
+    said = await run(rig, image, "", Mount(str(shared), "/private/run/secrets"), task=task, user={"uid": 7, "gid": 7})
+    assert said.split() == ["/not/there", "mounted", "out", "unlimited"]
+
+
+async def test_image_cannot_make_runc_exhaust_the_nodes_memory(rig: Rig, image: Path) -> None:
+    os.truncate(image / "etc/group", 4 << 30)  # runc reads a line of any length, before the workload's limits apply
+    ended = (await start(rig, image, "true")).exit
+    assert ended is not None
+    assert (ended.reason, "took more than" in ended.detail) == ("start-failed", False), ended
+    await nothing_is_left(rig)
+
+
 async def test_failed_and_cancelled_starts_leave_nothing(rig: Rig, image: Path) -> None:
     missing = {"task": {"command": ["missing"]}}
     failures = {
         '"missing": executable file not found': await start(rig, image, "", epoch=1, **missing),
-        "mounting '/data': No such file": await start(rig, image, "", Mount("/no/such", "/data"), epoch=2),
+        "mounting /data: No such file": await start(rig, image, "", Mount("/no/such", "/data"), epoch=2),
         "No such file or directory: '/no/image'": await start(rig, Path("/no/image"), "", epoch=3),
     }
     for reason, record in failures.items():
