@@ -49,6 +49,11 @@ def write(config: SpawnConfig, init_pid: int) -> None:
     options = ",".join(f"{name}=/proc/self/fd/{fd}" for name, fd in layers.items()) + ",volatile"
     syscalls.mount("overlay", ROOTFS, "overlay", syscalls.MS_NODEV, options)
     root = os.open(ROOTFS, os.O_PATH | os.O_CLOEXEC)
+    for name in _RUNTIME_OWNED:  # runc would follow a symlink /dev out of the root, and create files there
+        with contextlib.suppress(FileNotFoundError, IsADirectoryError):
+            os.unlink(name, dir_fd=root)
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(name, dir_fd=root)
     _write_etc(config, root)
     binds = [("/sys", "/sys")]
     for number, (mount, tree) in enumerate(sources):

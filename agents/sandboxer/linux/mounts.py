@@ -148,6 +148,8 @@ def attach(tree: int, root: int, target: str) -> None:
         try:
             if is_file == stat.S_ISDIR(os.fstat(point).st_mode):
                 raise OSError(errno.ENOTDIR, "one of the source and the target is a directory, and the other is not")
+            if os.path.sameopenfile(point, root):
+                raise OSError(errno.EBUSY, "it leads to the root directory")
             syscalls.move_mount(tree, point)
         finally:
             os.close(point)

@@ -137,6 +137,17 @@ async def test_symlinks_in_the_image_do_not_lead_mounts_out_of_it(rig: Rig, imag
     assert listing(outside) == []
 
 
+async def test_dev_of_the_image_cannot_lead_runc_to_the_node(rig: Rig, image: Path, var_tmp: Path) -> None:
+    var_tmp.chmod(0o777)  # noqa: ASYNC240
+    (image / "dev").symlink_to(var_tmp)
+    assert await run(rig, image, "echo works >/dev/stdout") == "works\n"
+    assert listing(var_tmp) == []
+    (image / "top").symlink_to("/")
+    ended = (await start(rig, image, "true", Mount(str(image), "/top"), epoch=2)).exit
+    assert ended is not None
+    assert "leads to the root directory" in ended.detail
+
+
 async def test_habits_of_public_images(rig: Rig, image: Path, shared: Path) -> None:
     shutil.rmtree(image / "etc")
     (image / "private/run").symlink_to("../missing/run")
