@@ -122,6 +122,8 @@ ALIASES: Final = {
     "node_pool": "it is called pool",
     "nodeName": 'use nodeSelector: {"skerry/node": "a1"}',
     "timeout": "it is called activeDeadlineSeconds",
+    "valueFrom": "leave that level out, such as: env: {P: {secretKeyRef: {name: a, key: b}}}",
+    "environment": "it is called env",
     "postStart": "only preStop is supported: use initContainers, or a wrapper script",
     "grpc": "gRPC probes are not supported: use tcpSocket or exec",
     "shutdown_delay": "it is called shutdown_delay_seconds",
@@ -190,6 +192,8 @@ def _unknown_field_hint(field: str, path: str) -> str:
     folded = {name.lower().replace("_", ""): name for name in known}
     if "/" in field and path == "resources.limits":
         return "extended resources can only be requested, not limited: write it under resources.requests"
+    if path and (children := [name for name in known if field in _known_fields().get(f"{path}.{name}", ())]):
+        return f"{field} belongs under {' or '.join(children)}"
     if field in ALIASES:
         return ALIASES[field]
     close = difflib.get_close_matches(field.lower().replace("_", "")[:64], list(folded), n=1, cutoff=0.6)

@@ -198,6 +198,17 @@ BAD: list[Case] = [
         )
         for kind in ("podAffinity", "podAntiAffinity")
     ),
+    (fields(readinessProbe={"httpGet": {"prot": 80}}), "readinessProbe.httpGet.prot", "did you mean port?"),
+    (fields(livenessProbe={"port": 80}), "livenessProbe.port", "under httpGet or tcpSocket"),
+    (fields(securityContext={"foo": 1}), "securityContext.foo", "known fields here: runAsUser"),
+    (fields(runAsUser=1), "runAsUser", "under securityContext"),
+    (fields(env={"P": {"secretKeyRef": {"nme": "a"}}}), "env[...].secretKeyRef.nme", "did you mean name?"),
+    (fields(env={"P": {"valueFrom": {}}}), "env[...].valueFrom", "leave that level out"),
+    (
+        fields(initContainers=[{"name": "a", "volumeMounts": [{"mountpath": "/a"}]}]),
+        "initContainers[0].volumeMounts[0].mountpath",
+        "did you mean mountPath?",
+    ),
     (fields(completions=3), "completions", "replicas"),
     (fields(template={}), "template", "in the job itself"),
     (fields(labels={"skerry/job": "x"}), "labels.skerry/job", "of your own"),
