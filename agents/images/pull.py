@@ -160,13 +160,23 @@ async def run_tool(*command: str | Path, home: Path | None = None, fds: Sequence
             await process.wait()
         errors.seek(max(0, errors.seek(0, os.SEEK_END) - 4096))
         last = errors.read().decode(errors="replace").strip().rpartition("\n")[2]
-    message = re.sub(r'^.*? level=\w+ msg="(.*)"$', r"\1", last).replace('\\"', '"')
-    message = "".join(c for c in message if c.isascii() and c.isprintable()).strip()[-240:]
-    for pattern, summary in _REFUSALS.items():
-        if re.search(pattern, last, re.IGNORECASE):
-            raise PullFailed(f"{summary} ({message})")
-    error_type = SourceUnavailable if command[0] == "skopeo" else PullFailed
-    raise error_type(f"{command[0]}: {message or f'exit status {process.returncode}'}")
+    raise tool_error(str(command[0]), last or f"exit status {process.returncode}")
+
+
+def tool_error(tool: str, line: str) -> PullFailed:
+    """Classify the last line that a failed tool printed. A mirror may lack an image, so its response is only a note."""
+    text = re.sub(r'^.*? level=\w+ msg="(.*)"$', r"\1", line).replace('\\"', '"')
+    mirror, _, text = text.rpartition("]): ") if "Mirrors also failed" in text else ("", "", text)
+    message = "".join(c for c in text if c.isascii() and c.isprintable()).strip()[-240:]
+    if summary := _refusal(text):
+        return PullFailed(f"{summary} ({message})")
+    if mirror:
+        return SourceUnavailable(f"mirror: {_refusal(mirror) or 'unavailable'}; registry: {message}")
+    return (SourceUnavailable if tool == "skopeo" else PullFailed)(f"{tool}: {message}")
+
+
+def _refusal(text: str) -> str:
+    return next((summary for pattern, summary in _REFUSALS.items() if re.search(pattern, text, re.IGNORECASE)), "")
 
 
 class Puller:

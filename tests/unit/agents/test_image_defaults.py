@@ -10,7 +10,7 @@ import pytest
 
 from agents.hooks import Launch, PrestartFailed, expand
 from agents.images.hook import apply_image, resolve_user
-from agents.images.pull import ImageConfig, credentials, credentials_for
+from agents.images.pull import ImageConfig, SourceUnavailable, credentials, credentials_for, tool_error
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.task import Container
 
@@ -75,3 +75,19 @@ def test_only_the_registrys_own_credentials_are_used() -> None:
     assert list(credentials_for(credentials(config, "it"), "docker.io")) == ["https://index.docker.io/v1/"]
     with pytest.raises(PrestartFailed, match="not a Docker config"):
         credentials(b'{"auths": 1}', "it")
+
+
+@pytest.mark.parametrize(
+    ("mirror", "registry", "unavailable", "message"),
+    [
+        ("manifest unknown", "timeout", True, "mirror: image not found; check the name and tag; registry: a: timeout"),
+        ("connection refused", "timeout", True, "mirror: unavailable; registry: a: timeout"),
+        ("unauthorized", "manifest unknown", False, "image not found; check the name and tag (a: manifest unknown)"),
+    ],
+)
+def test_only_the_registry_can_refuse_a_mirrored_image(
+    mirror: str, registry: str, unavailable: bool, message: str
+) -> None:
+    line = f'time="0" level=fatal msg="Error parsing: (Mirrors also failed: [m/a: {mirror}]): a: {registry}"'
+    error = tool_error("skopeo", line)
+    assert (isinstance(error, SourceUnavailable), str(error)) == (unavailable, message)
