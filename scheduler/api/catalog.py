@@ -28,7 +28,7 @@ class CatalogQuery(ReadQuery, frozen=True):
     wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] = 0
 
 
-class ServicesQuery(ReadQuery, frozen=True):
+class NamespaceQuery(ReadQuery, frozen=True):
     """Optionally limits the list to one namespace."""
 
     namespace: Annotated[str, Meta(max_length=63)] = ""

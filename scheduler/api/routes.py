@@ -22,7 +22,7 @@ from raft.errors import MembershipRefused, NoQuorum, OutcomeUnknown, SkerryError
 from scheduler.api.access import acting_on_job, hide_others_in_error
 from scheduler.api.audit import AuditResponse
 from scheduler.api.backup import BACKUP_MEDIA_TYPE, BackupHandler
-from scheduler.api.catalog import CatalogHandlers, CatalogQuery, ServicesQuery
+from scheduler.api.catalog import CatalogHandlers, CatalogQuery, NamespaceQuery
 from scheduler.api.events import NDJSON, EventsQuery, EventStreamHandler
 from scheduler.api.exec import ExecHandler
 from scheduler.api.identities import CreateJoinTokenRequest, IdentityHandlers, RevokeCertificateRequest
@@ -278,7 +278,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         ),
         exec_route(exec_path, summary="Start a command in an allocation.", body=ExecStart),
         exec_route(f"{exec_path}/io", summary="Exchange a command's input and output.", audited=False, body=ExecStep),
-        listing("/v1/services", catalog.ls, "List services.", query=ServicesQuery),
+        listing("/v1/services", catalog.ls, "List services.", query=NamespaceQuery),
         read(service, catalog.show, "Show a service and its endpoints.", errors=(*_READ, ServiceNotFound)),
         write(
             service, catalog.put, "Create or replace a selector service.",
@@ -304,7 +304,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         write(f"{namespace}/remove", namespaces.remove, "Remove quotas and weight.", reach=Reach.CLUSTER),
         *object_routes(SECRET),
         *object_routes(CONFIG_MAP),
-        read("/v1/volumes/{namespace}", volumes.ls, "List a namespace's local volumes."),
+        listing("/v1/volumes", volumes.ls, "List local volumes.", query=NamespaceQuery),
         write("/v1/volumes/{namespace}/{name}/remove", volumes.remove, "Remove a local volume and its data."),
         read("/v1/pools", pools.ls, "List node pools with their capacity and allocated resources."),
         read(pool, pools.show, "Show a pool.", errors=(PoolNotFound,)),

@@ -21,11 +21,12 @@ class VolumeHandlers:
         self._services = services
 
     async def ls(self, call: Call) -> dict[str, Any]:
-        """List a namespace's local volumes, each with its node and the allocations that use it."""
+        """List local volumes, each with its node and the allocations that use it."""
         await self._services.read_barrier(call.query)
-        state, prefix = self._services.state, f"{call.path['namespace']}/"
+        state, wanted = self._services.state, call.query.namespace
         index, store = state.index, state.store
-        rows = [row for row in store.volumes.named if row.volume.startswith(prefix)]
+        namespaces = ((row, row.volume.partition("/")[0]) for row in store.volumes.named)
+        rows = [row for row, namespace in namespaces if wanted in ("", namespace) and call.caller.sees(namespace)]
         return {"v": 1, "index": index, "volumes": await encode_in_chunks(_view(store, row) for row in rows)}
 
     async def remove(self, call: Call) -> dict[str, Any]:

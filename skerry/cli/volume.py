@@ -9,13 +9,13 @@ import click
 from skerry.cli.common import (
     Target,
     call,
+    namespace_filter,
+    namespaced_argument,
     print_list,
     print_result,
     target_options,
     watch_option,
 )
-
-_namespace_option = click.option("--namespace", "-n", default="default", show_default=True, help="The namespace.")
 
 
 @click.group()
@@ -29,7 +29,7 @@ def volume() -> None:
 
 
 @volume.command("ls")
-@_namespace_option
+@namespace_filter
 @target_options
 @watch_option
 def list_volumes(target: Target, namespace: str) -> int:
@@ -40,22 +40,26 @@ def list_volumes(target: Target, namespace: str) -> int:
       skerry volume ls -n shop
     """
     response = call(target, lambda client: client.volumes(namespace=namespace))
-    rows = ([each["name"], each["node"], ", ".join(map(_user, each["users"])) or "-"] for each in response["volumes"])
+    rows = (
+        [f"{each['namespace']}/{each['name']}", each["node"], ", ".join(map(_user, each["users"])) or "-"]
+        for each in response["volumes"]
+    )
     return print_list(target, response, ("volume", "node", "used by"), rows)
 
 
 @volume.command("rm")
-@click.argument("name")
-@_namespace_option
+@namespaced_argument("name", "VOLUME")
 @target_options
-def remove_volume(target: Target, name: str, namespace: str) -> int:
+def remove_volume(target: Target, name: str) -> int:
     """Remove a local volume and delete its data. It must not be in use.
 
     \b
     Examples:
       skerry volume rm data
+      skerry volume rm shop/data
     """
-    response = call(target, lambda client: client.remove_volume(name, namespace=namespace))
+    namespace, _, bare = name.rpartition("/")
+    response = call(target, lambda client: client.remove_volume(bare, namespace=namespace or "default"))
     return print_result(target, response, f"volume {name}: {response['outcome']}")
 
 

@@ -343,9 +343,9 @@ class Client:
         """Set the scheduling profile of a namespace, or of the cluster. A `profile` of None resets it."""
         return await self._call("POST", "/v1/scheduler", {"profile": profile, "namespace": namespace})
 
-    async def volumes(self, *, namespace: str = "default") -> dict[str, Any]:
-        """List a namespace's local volumes: ``{volumes: [{name, node, users}]}``."""
-        return await self._call("GET", f"/v1/volumes/{quote(namespace, safe='')}")
+    async def volumes(self, *, namespace: str = "") -> dict[str, Any]:
+        """List local volumes, by default of all namespaces: ``{volumes: [{namespace, name, node, users}]}``."""
+        return await self._call("GET", "/v1/volumes", query={"namespace": namespace} if namespace else None)
 
     async def remove_volume(self, name: str, *, namespace: str = "default") -> dict[str, Any]:
         """Remove a local volume and delete its data. Fails with ``volume-in-use`` while an allocation uses it."""

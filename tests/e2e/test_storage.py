@@ -56,7 +56,10 @@ def test_database_outlives_its_job_until_the_volume_is_removed(nodes: Cluster, t
     [listed] = nodes.json("volume", "ls")["volumes"]
     files = nodes.directory / listed["node"] / "volumes"
     assert (files / "local/default/postgres/data/PG_VERSION").exists()
-    nodes.json("volume", "rm", "postgres")
+    assert not nodes.json("volume", "ls", "-n", "other")["volumes"]
+    outsider = nodes.json("token", "create", "outsider", "--scope", "read", "--namespace", "other")["token"]
+    assert not nodes.json("volume", "ls", "--token", outsider)["volumes"]
+    nodes.json("volume", "rm", "default/postgres")
     until(lambda: not (files / "local/default/postgres").exists() and not (files / "trash").exists())
 
 

@@ -82,7 +82,7 @@ GET    /v1/config-maps/{namespace}/{name}            read                   own
 GET    /v1/config-maps/{namespace}/{name}/values     read                   own
 POST   /v1/config-maps/{namespace}/{name}            submit                 own
 POST   /v1/config-maps/{namespace}/{name}/remove     submit                 own
-GET    /v1/volumes/{namespace}                       read                   own
+GET    /v1/volumes                                   read                   any
 POST   /v1/volumes/{namespace}/{name}/remove         operate                own
 GET    /v1/namespaces                                read                   any
 GET    /v1/namespaces/{namespace}                    read                   own
