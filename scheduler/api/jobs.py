@@ -42,7 +42,7 @@ from scheduler.model.lifecycle import JobState
 from scheduler.model.task import Task
 from scheduler.model.types import NAME_PATTERN, NO_CRON, REPLICAS_MAX, RequestId, ResolvedJob, job_id
 from scheduler.replication.proposals import Applied
-from scheduler.state.views import describe_drain, job_summary
+from scheduler.state.views import counts, describe_drain, job_summary
 
 ANY_VERSION = -1
 INLINE_MAX = 256
@@ -327,7 +327,11 @@ class JobHandlers:
             found = reason_only(state, *await self._services.quarantine(error, key))
         if found is None:
             raise self._services.job_not_found(key)
-        return {"v": 1, "index": state.index, **hide_others(call.caller, state.store, found)}
+        index, job = state.index, state.store.jobs.by_id[key]
+        if _may_take_long(job.spec.workload.task) and counts(state.store, job)["placed"]:
+            for name, text in sorted((await self._progress(key)).items())[:1]:
+                found["reason"] += f"; {name}: {text}"
+        return {"v": 1, "index": index, **hide_others(call.caller, state.store, found)}
 
     async def _reason(self, job: dict[str, Any]) -> str:
         """Explain in one line why allocations are pending or remain on a draining node. Return "" if none are."""

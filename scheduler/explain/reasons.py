@@ -69,6 +69,8 @@ def reason(
     if not len(job.pending):
         placed = "" if job.live == counts["running"] else f", {job.live} attempts are placed"
         unready = f", {counts['ready']} ready" if counts["ready"] < counts["running"] else ""
+        if unready:
+            unready += _probe_failure(store, job)
         live = f"{counts['running']} of {job.desired} allocations run{unready}{placed}{notes}"
         ended = ", ".join(
             f"{counts[name]} {name}" for name in ("complete", "failed", "lost", "stopped") if counts[name]
@@ -229,6 +231,14 @@ def _surplus(state: FSM, job: JobRecord) -> str:
 
 def _format_nodes(nodes: list[str]) -> str:
     return ", ".join(nodes[:NODES_NAMED]) + (", …" if len(nodes) > NODES_NAMED else "")
+
+
+def _probe_failure(store: StateStore, job: JobRecord) -> str:
+    """Return the last probe failure of the first allocation that is live but not ready."""
+    for row in job.newest.tolist():
+        if store.is_live(row) and not store.attempts.is_ready(row) and (text := store.attempts.probe_failures.get(row)):
+            return f" ({text})"
+    return ""
 
 
 def _last_exit(state: FSM, row: int) -> str:

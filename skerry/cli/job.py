@@ -152,8 +152,9 @@ async def _wait_for(client: Client, response: dict[str, Any], body: dict[str, An
     if response["state"] in ("failed", "crash-looping"):
         exits = sorted({last_exit(a) for a in current["allocations"] if a["state"] == "failed" or a["waiting"]} - {"-"})
         what = "failed" if response["state"] == "failed" else "is crash-looping"
+        command = "job show" if all(text.startswith("start-failed") for text in exits) else "logs"
         raise JobFailed(
-            f"job {response['job']} {what}: {', '.join(exits)}", hint=f"see `skerry logs {response['job']}`"
+            f"job {response['job']} {what}: {', '.join(exits)}", hint=f"see `skerry {command} {response['job']}`"
         )
     if body["kind"] == "system" and not current["replicas"] and current.get("reason"):
         progress(f"warning: {current['reason']}")

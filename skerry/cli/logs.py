@@ -26,6 +26,7 @@ from skerry.client.client import Client
 from skerry.client.exec import CHUNK_BYTES, ExecSession
 from skerry.errors import ApiError, UsageError
 
+NO_LOGS = "the attempt did not start, or its node has deleted the output; see `skerry job show`"
 FOLLOW_WAIT_MS = 750
 """Shorter than the first restart backoff, so a quiet allocation does not hide the restart of another."""
 LINES_MAX = 10_000
@@ -112,7 +113,7 @@ async def _read(
         all_read = not new or ended or response.get("current", False)  # a busy allocation always has new lines
         for allocation, reason in response["errors"].items():
             if missing.get(allocation) != reason:
-                progress(f"output of {allocation} is missing: {reason}")
+                progress(f"output of {allocation} is missing: {NO_LOGS if reason == 'no-logs' else reason}")
         missing = response["errors"]
         if tail is None:
             show(new)

@@ -70,6 +70,7 @@ def test_unready_revision_never_replaces_the_ready_one(cluster: Cluster) -> None
     old, surge = wait_for(cluster, "web", lambda job: "probe_failure" in job["allocations"][-1])["allocations"]
     assert (old, surge["ready"]) == (before, False)
     assert "readiness probe failed: GET /ready returned 503" in cluster.run("job", "show", "web").stdout
+    assert "(readiness probe failed: GET /ready returned 503)" in cluster.json("explain", "web")["reason"]
     cluster.json("job", "rollback", "web")
     assert wait_for(cluster, "web", lambda job: len(job["allocations"]) == 1)["allocations"] == [before]
     cluster.json("stop", "web")

@@ -144,6 +144,7 @@ def test_secret_reaches_the_workload_and_no_file(small: Cluster, tmp_path: Path)
     assert "secret default/db does not exist" in small.json("job", "plan", str(job))["warnings"][0]
     assert "warning: secret default/db does not exist" in small.run("run", str(job)).stderr
     eventually(lambda: "secret default/db does not exist" in small.run("job", "show", "web").stdout)
+    assert "default/web.0: secret default/db does not exist" in small.json("explain", "web")["reason"]
 
     put = ("secret", "put", "db", f"password={MARKER.decode()}", "--from-file", str(key))
     assert [small.json(*put)["outcome"] for _ in range(2)] == ["created", "unchanged"]

@@ -23,6 +23,7 @@ requests = { cpu = "100m", memory = "32Mi" }
 
 const cpuMeter = (node) => meter(node.allocated.cpu_millicores, node.offered.cpu_millicores, cpu);
 const memoryMeter = (node) => meter(node.allocated.memory_bytes, node.offered.memory_bytes, memory);
+const readyMeter = (job) => job.kind === 'batch' ? h('span', meter(job.counts.complete, job.replicas, String), ' done') : meter(job.counts.ready, job.replicas, String);
 const crumb = (href, parent, name) => [h('a', { href }, parent), h('span.soft', ' / '), name];
 const staleNotice = (state) => !state.status?.available && h('p.notice.warn', 'The cluster has no quorum. This is one replica’s copy of the state, which may be out of date.');
 
@@ -82,10 +83,10 @@ export const jobsPage = {
     const shown = jobs.filter((job) => `${job.job} ${job.state}`.includes(filter)).sort((a, b) => ENDED.includes(a.state) - ENDED.includes(b.state) || !a.replicas - !b.replicas);
     const oninput = (event) => { filter = event.target.value; redraw(); };
     return [
-      heading('Jobs', 'Services and batch jobs in all namespaces.', button('Submit a job', submitJob, { kind: 'primary' })), staleNotice(state),
+      heading('Jobs', 'Service, batch and system jobs in all namespaces.', button('Submit a job', submitJob, { kind: 'primary' })), staleNotice(state),
       card(plural(shown.length, 'job'), h('input', { type: 'search', placeholder: 'Filter by name or state', 'aria-label': 'Filter jobs', value: filter, oninput }),
         table(['Job', 'State', 'Kind', 'Ready', '#Pending', '#Failures', '#Version', ''], shown.map((job) => [
-          jobLink(job.job), badge(job.state), job.kind, meter(job.counts.ready, job.replicas, String), job.counts.waiting, job.failures, job.version,
+          jobLink(job.job), badge(job.state), job.kind, readyMeter(job), job.counts.waiting, job.failures, job.version,
           h('div.tools', stopButton(job))]), filter ? 'No job matches the filter.' : 'No jobs yet. Submit one to see where it is placed.')),
     ];
   },
@@ -129,10 +130,11 @@ export const jobPage = {
   },
   size: ({ job, explained }) => job.allocations.length + (explained.nodes?.length ?? 0),
   view: (state, { job, explained, logs }) => [
-    heading(crumb('#/jobs', 'Jobs', job.job), h('code', job.command?.join(' ')), stopButton(job)), staleNotice(state),
+    heading(crumb('#/jobs', 'Jobs', job.job), h('code', [...job.command ?? [], ...job.args ?? []].join(' ')), stopButton(job)), staleNotice(state),
     card('Job', badge(job.state), facts({
-      Kind: job.kind, Version: job.version, Ready: meter(job.counts.ready, job.replicas, String), Pool: job.pool, Priority: job.priority,
+      Kind: job.kind, Version: job.version, Ready: readyMeter(job), Pool: job.pool, Priority: job.priority,
       Requests: job.requests && `${cpu(job.requests.cpu_millicores)} CPU, ${memory(job.requests.memory_bytes)}`,
+      ...(job.image && { Image: job.image }),
       ...(job.address && { Service: job.ports.map((port) => `${job.address}:${port.containerPort}/${port.protocol}`).join(', ') }),
     })),
     h('div.columns',
