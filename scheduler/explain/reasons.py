@@ -69,9 +69,8 @@ def reason(
     if not len(job.pending):
         placed = "" if job.live == counts["running"] else f", {job.live} attempts are placed"
         unready = f", {counts['ready']} ready" if counts["ready"] < counts["running"] else ""
-        if unready:
-            unready += _probe_failure(store, job)
-        live = f"{counts['running']} of {job.desired} allocations run{unready}{placed}{notes}"
+        failure = _probe_failure(store, job) if job.live > counts["ready"] else ""
+        live = f"{counts['running']} of {job.desired} allocations run{unready}{placed}{failure}{notes}"
         ended = ", ".join(
             f"{counts[name]} {name}" for name in ("complete", "failed", "lost", "stopped") if counts[name]
         )
