@@ -52,7 +52,7 @@ JOB = {
 def small(tmp_path: Path) -> Iterator[Cluster]:
     cluster = Cluster(tmp_path / "cluster")
     try:
-        cluster.start("--replicas", "3", "--agents", "1")
+        cluster.start("--replicas", "3", "--agents", "1", "--no-tls")  # the fake agent has no certificate
         yield cluster
     finally:
         cluster.run("dev", "stop")
