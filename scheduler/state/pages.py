@@ -171,7 +171,8 @@ class Objects(Generic[T]):
         if any(not first <= number < first + (1 << OBJECTS_SHIFT) for number in values):
             raise ValueError(f"page {len(self._pages)} holds the number of another page")
         self._pages.append(values)
-        self._frozen.append(_objects_page(values, content))
+        # Not the digest of `content`: if another version wrote it, the values now encode with other fields.
+        self._frozen.append(_objects_page(values))
         self._count += len(values)
 
     def _make_writable(self, page: int) -> None:
@@ -202,8 +203,8 @@ class Value(Generic[T]):
         self._put(self._decoder.decode(content))
 
 
-def _objects_page(values: dict[int, Any], content: bytes | None = None) -> Page:
-    return Page(lambda: _encoded(sorted(values.items())), content)
+def _objects_page(values: dict[int, Any]) -> Page:
+    return Page(lambda: _encoded(sorted(values.items())))
 
 
 def _value_page(value: Any) -> Page:

@@ -232,15 +232,13 @@ def restore_store(index: int, term: int, chunks: Iterable[bytes]) -> StateStore:
         if (head.index, head.term) != (index, term):
             raise ValueError(f"this is the state at {head.index} of term {head.term}, not {index} of {term}")
         store = StateStore()
-        _load(store, head, objects)
+        found = _load(store, head, objects)
         tail = _TAIL.decode(msgpack.packb(_next(objects)))
         for _ in objects:
             raise ValueError("something follows the end of the state")
         rebuild(store, index)
     except DECODE_ERRORS as error:
         raise ValueError(f"invalid snapshot: {error}") from None
-    sections = store.sections()
-    found: Sections = tuple((name, sections[name].freeze()) for name, _ in head.sections)
     if _digest(index, term, found) != tail.digest:
         raise ValueError("the state does not have the digest that it was frozen with")
     return store
@@ -267,8 +265,9 @@ def _head(first: Any) -> Head:
     return _HEAD.decode(msgpack.packb(first))
 
 
-def _load(store: StateStore, head: Head, objects: Iterator[Any]) -> None:
-    sections = store.sections()
+def _load(store: StateStore, head: Head, objects: Iterator[Any]) -> Sections:
+    """Load the pages into `store`, and return them with the digests of their stored bytes."""
+    sections, found = store.sections(), []
     for name, pages in head.sections:
         section = sections.get(name)
         if section is None:
@@ -276,11 +275,16 @@ def _load(store: StateStore, head: Head, objects: Iterator[Any]) -> None:
                 f"the snapshot holds {name!r}, which this version does not know",
                 hint="use the version that wrote it, or a newer one",
             )
+        stored = []
         for _ in range(pages):
             packed = _next(objects)
             if not isinstance(packed, bytes):
                 raise ValueError(f"a page of {name!r} is not a byte string")
-            section.load(unpacked(packed))
+            content = unpacked(packed)
+            section.load(content)
+            stored.append(Page(bytes, content))  # only its digest is used
+        found.append((name, stored))
+    return tuple(found)
 
 
 def _next(objects: Iterator[Any]) -> Any:
