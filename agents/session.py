@@ -421,7 +421,8 @@ def _upgrade_error(address: str, error: DialRefused) -> SessionRejected | Sessio
             hint=hint or "check security.tls_dir or security.node_token",
             refusal=code if code in FATAL_REJECTIONS else "bad-token",
         )
-    return SessionLost(f"{address} answered the session request with HTTP {error.status}")
+    advice = "; agents join at a replica's link port, not its API port" if error.status == 404 else ""
+    return SessionLost(f"{address} answered the session request with HTTP {error.status}{advice}")
 
 
 async def _close_channel(channel: Channel) -> None:

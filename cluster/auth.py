@@ -295,10 +295,15 @@ class Authorizer:
                 found = caller
         if found is None and given is not None and self._issued is not None:
             found = await self._issued.find(given)
+        if given is None and found is None:
+            raise Unauthorized(
+                "this request needs a token",
+                hint="send Authorization: Bearer TOKEN (SKERRY_TOKEN or --token on the command line)",
+            )
         if found is None:
             raise Unauthorized(
-                "this request needs a token" if given is None else "the token is unknown, revoked or expired",
-                hint="send Authorization: Bearer TOKEN (SKERRY_TOKEN or --token on the command line)",
+                "the token is unknown, revoked or expired",
+                hint="check that SKERRY_TOKEN or --token is for this cluster; `skerry token create` makes a new one",
             )
         return found
 

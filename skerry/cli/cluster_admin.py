@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cluster.config.loader import LoadedConfig
+from cluster.config.loader import DEFAULT_ORIGIN, LoadedConfig
 from cluster.config.settings import ADDRESS_PATTERN, ID_PATTERN
 from cluster.runtime.rng import SystemRng
 from skerry.cli.common import Target, call, output_option, print_result, target_options, watch_option
@@ -29,6 +29,9 @@ def data_dir_options(command: Callable[..., Any]) -> Callable[..., Any]:
     command = click.option("--id", "id_", help="The replica's ID, such as n1.  [config: replica.id]")(command)
     command = click.option(
         "--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [config: replica.data_dir]"
+    )(command)
+    command = click.option(
+        "--tls-dir", help="The replica's TLS directory, which names the cluster.  [config: security.tls_dir]"
     )(command)
     return settings_options(output_option(command))
 
@@ -70,21 +73,34 @@ def backup(target: Target, out: Path) -> int:
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @data_dir_options
 def restore(
-    file: Path, config: Path | None, settings: tuple[str, ...], id_: str | None, directory: Path | None, output: str
+    file: Path,
+    config: Path | None,
+    settings: tuple[str, ...],
+    id_: str | None,
+    directory: Path | None,
+    tls_dir: str | None,
+    output: str,
 ) -> int:
     """Restore a backup into an empty data directory, as a one-replica cluster.
 
     Then start the replica and let others join it. The old replicas are rejected; agents and their workloads are kept.
+    A backup does not name its cluster, so pass the replica's --config or --tls-dir, or set cluster.name.
 
     \b
     Examples:
-      skerry restore cluster.backup --id n1 --dir /var/lib/skerry
+      skerry restore cluster.backup --config replica.toml
+      skerry restore cluster.backup --id n1 --dir data --tls-dir tls
     """
     from scheduler.replication import restore as recovery
 
-    loaded = _replica_settings(config, settings, id_, directory)
+    loaded = _replica_settings(config, settings, id_, directory, tls_dir)
     owner = _owner(loaded)
     result = recovery.restore(file, Path(loaded.config.replica.data_dir), owner, SystemRng(), _wall_us())
+    if loaded.origin("cluster.name") == DEFAULT_ORIGIN and not loaded.config.security.tls_dir:
+        progress(
+            f"warning: the cluster has the default name {owner.cluster!r}; if it had another, empty the directory "
+            "and restore again with --tls-dir or --set cluster.name=NAME"
+        )
     return _print_restored(owner, result, output)
 
 
@@ -102,6 +118,7 @@ def recover(
     settings: tuple[str, ...],
     id_: str | None,
     directory: Path | None,
+    tls_dir: str | None,
     output: str,
     *,
     accept_data_loss: bool,
@@ -116,11 +133,12 @@ def recover(
 
     \b
     Examples:
-      skerry recover --id n1 --dir /var/lib/skerry
+      skerry recover --config replica.toml
+      skerry recover --id n1 --dir data --tls-dir tls
     """
     from scheduler.replication import restore as recovery
 
-    loaded = _replica_settings(config, settings, id_, directory)
+    loaded = _replica_settings(config, settings, id_, directory, tls_dir)
     owner = _owner(loaded)
     store, previous = recovery.open_survivor(Path(loaded.config.replica.data_dir), owner, SystemRng(), until_index)
     try:
@@ -151,13 +169,13 @@ async def _download_backup(client: Client, temporary: Path) -> None:
 
 
 def _replica_settings(
-    config: Path | None, settings: tuple[str, ...], id_: str | None, directory: Path | None
+    config: Path | None, settings: tuple[str, ...], id_: str | None, directory: Path | None, tls_dir: str | None
 ) -> LoadedConfig:
     """Load the settings as `skerry replica` does, so that the cluster name may come from the certificate."""
     from cluster.identity.principal import Role
     from skerry.cli.tls import with_identity
 
-    named = {"replica.id": id_, "replica.data_dir": directory}
+    named = {"replica.id": id_, "replica.data_dir": directory, "security.tls_dir": tls_dir}
     return with_identity(lambda: load_settings(config, settings, named), Role.REPLICA, None)
 
 

@@ -198,6 +198,8 @@ _MESSAGES = {
     ("roll", None): "version {version}: {phase}",
     ("preempt", None): "preempts {victims}",
     ("quarantine", None): "quarantined: {why}",
+    ("lock", "grant"): "granted to session {session}",
+    ("lock", "closed"): "released, because session {session} was closed",
     ("node", "register"): "registered in pool {pool}",
     ("node", "lost"): "lost after {silent_ms} ms without a heartbeat; {unknown} allocation(s) unknown",
     ("node", "marks"): "labels or taints changed; taints: {taints}",

@@ -289,6 +289,8 @@ def whoami(target: Target) -> int:
 def audit(target: Target, since: str | None, until: str | None, caller: str, refused: bool, limit: int) -> int:
     """Show the newest changes, backups, secret reads, exec sessions and refusals, from all replicas.
 
+    -o wide adds the replica and the client's address.
+
     \b
     Examples:
       skerry audit --since 2h --caller ci
@@ -308,7 +310,8 @@ def audit(target: Target, since: str | None, until: str | None, caller: str, ref
          row["result"] + (f" ({row['count']} times)" if "count" in row else "")]
         for row in response["records"]
     )  # fmt: skip
-    return print_list(target, response, ("time", "replica", "caller", "address", "action", "target", "result"), rows)
+    columns = ("time", "replica", "caller", "address", "action", "target", "result")
+    return print_list(target, response, columns, rows, wide=("replica", "address"))
 
 
 def _token_row(token: dict[str, Any]) -> list[str]:

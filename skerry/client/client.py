@@ -803,7 +803,7 @@ class Client:
                 raise Unreachable(f"cannot connect to {address}: {_cause(error)}", hint=TLS_HINT) from None
             reason, hint = f"no response from {address}: {_cause(error)}", CHECK_HINT
             if address.startswith("http:") and not isinstance(error, NotSent):
-                hint += " If it uses TLS, pass --ca-file (SKERRY_CA_FILE)"
+                hint += " If it uses TLS, leave out http:// and pass --ca-file (SKERRY_CA_FILE)"
             if method == "GET" or isinstance(error, NotSent):
                 raise Unreachable(reason, hint=hint) from None
             raise OutcomeUnknown(reason, hint=hint) from None  # the request may have been sent

@@ -584,3 +584,15 @@ def test_wait_does_not_take_a_restarted_attempt_for_ready(ended, monkeypatch):
         asyncio.run(submit_and_wait(Restarted(), body, "r", True, 0.05))  # type: ignore[arg-type]
     monkeypatch.setattr("skerry.cli.job.DEFAULT_MIN_READY_S", 0.01)
     asyncio.run(submit_and_wait(Restarted(), body, "r", True, 60))  # type: ignore[arg-type]
+
+
+def test_restore_takes_the_cluster_name_from_the_certificate_or_warns(monkeypatch, tmp_path, capsys):
+    restore = Mock(return_value=Mock(generation=2, index=9))
+    monkeypatch.setattr("scheduler.replication.restore.restore", restore)
+    assert root.run(["tls", "init", "--cluster", "prod", "--out", str(tmp_path / "tls"), "n1=192.0.2.1"]) == 0
+    asked = ["restore", "backup", "--id", "n1", "--dir", str(tmp_path / "data")]
+    assert root.run([*asked, "--tls-dir", str(tmp_path / "tls" / "n1")]) == 0
+    assert restore.call_args.args[2].cluster == "prod"
+    assert "default name" not in capsys.readouterr().err
+    assert root.run(asked) == 0
+    assert "default name" in capsys.readouterr().err

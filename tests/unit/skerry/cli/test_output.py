@@ -82,6 +82,8 @@ PLACED = {"k": "place", "do": "bind", "index": 7, "job": "shop/web", "allocation
 
 
 def test_events_are_readable_even_if_unknown():
+    granted = {"k": "lock", "do": "grant", "index": 1, "lock": "l", "session": "s", "request": {"serial": 1}}
+    assert format_event(granted).endswith("granted to session s")
     assert format_event(PLACED | {"attempt": 2}).endswith("allocation shop/web.0        attempt 2 placed on a1")
     assert format_event({"k": "new", "index": 1, "pool": "p", "x": HOSTILE}).endswith(f"new x={ESCAPED}")
 
