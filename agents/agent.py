@@ -44,7 +44,7 @@ from cluster.errors import ConfigError
 from cluster.identity.certificates import Credentials
 from cluster.identity.principal import Role
 from cluster.runtime.host import Host, SystemHost
-from cluster.telemetry import spans
+from cluster.telemetry import span_export
 from cluster.telemetry.trace import Tracer, lease_sample
 from raft.errors import SkerryError
 from scheduler.model.agent_protocol import (
@@ -468,5 +468,5 @@ def main_agent(loaded: LoadedConfig) -> int:
     if not __debug__:
         log.error("agent failed", code="no-assertions", why="python -O removes checks", hint="start it without -O")
         return EXIT_USAGE
-    with spans.exporting("skerry-agent", loaded.config.agent.id):
+    with span_export.exporting("skerry-agent", loaded.config.agent.id):
         return uvloop.run(run_agent(loaded))

@@ -66,7 +66,7 @@ class LoadGenerator:
     @property
     def has_allocations(self) -> bool:
         """Whether any job of the load asks for an allocation."""
-        return any(job["replicas"] for job in self._jobs.values())
+        return any(job.get("replicas", 1) for job in self._jobs.values())
 
     @property
     def grace_s(self) -> float:

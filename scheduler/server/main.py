@@ -16,7 +16,7 @@ import uvloop
 
 from cluster.config.loader import LoadedConfig
 from cluster.errors import ConfigError
-from cluster.telemetry import spans
+from cluster.telemetry import span_export
 from cluster.telemetry.log import Logger
 from raft.errors import SkerryError
 from scheduler.engine import plugins
@@ -147,7 +147,7 @@ def main_replica(loaded: LoadedConfig) -> int:
         return EXIT_USAGE
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     with (
-        spans.exporting("skerry-replica", loaded.config.replica.id),
+        span_export.exporting("skerry-replica", loaded.config.replica.id),
         asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
     ):
         return runner.run(run_replica(loaded))

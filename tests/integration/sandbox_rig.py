@@ -90,7 +90,7 @@ def claims(directory: Path) -> list[Path]:
 def alive(pid: int) -> bool:
     try:
         state = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0]
-    except FileNotFoundError:
+    except (FileNotFoundError, ProcessLookupError):  # the latter if it exits between open and read
         return False
     return state not in (b"Z", b"X")
 

@@ -10,7 +10,7 @@ import sys
 import pytest
 from structlog.testing import capture_logs
 
-from cluster.telemetry import spans
+from cluster.telemetry import span_export, spans
 
 PARENT = "00-4bf92f3577b34da6a3ce929d0e0e4700-00f067aa0ba90200-01"
 
@@ -28,13 +28,13 @@ PARENT = "00-4bf92f3577b34da6a3ce929d0e0e4700-00f067aa0ba90200-01"
     ],
 )
 def test_standard_variables_select_the_exporters(environment: dict[str, str], names: list[str]) -> None:
-    assert spans.exporter_names(environment) == names
+    assert span_export.exporter_names(environment) == names
 
 
 def test_missing_extra_is_explained_and_stops_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OTEL_TRACES_EXPORTER", "otlp")
     monkeypatch.setitem(sys.modules, "cluster.telemetry.otel", None)
-    with capture_logs() as logs, spans.exporting("skerry", "n1"):
+    with capture_logs() as logs, span_export.exporting("skerry", "n1"):
         assert spans.start_request("submit", PARENT) is spans.NO_SPAN
     assert "[otel]" in logs[0]["hint"]
 
@@ -42,11 +42,11 @@ def test_missing_extra_is_explained_and_stops_nothing(monkeypatch: pytest.Monkey
 def test_nothing_is_imported_when_off_and_a_hung_collector_blocks_nothing() -> None:
     program = f"""
 import os, sys
-from cluster.telemetry import spans
-with spans.exporting("skerry", "n1"):
+from cluster.telemetry import span_export, spans
+with span_export.exporting("skerry", "n1"):
     assert not [name for name in sys.modules if name.startswith("opentelemetry")]
 os.environ["OTEL_EXPORTER_OTLP_ENDPOINT"] = sys.argv[1]
-with spans.exporting("skerry", "n1"):
+with span_export.exporting("skerry", "n1"):
     assert spans.start_request("submit", "{PARENT}").trace_id == "{PARENT[3:35]}"
     assert spans.start_request("submit", "{PARENT[:-1]}0") is spans.start("place", "") is spans.NO_SPAN
     for _ in range(50):
