@@ -271,7 +271,8 @@ class Credentials:
         if self.expires_s <= time.time() and self.authority is None:
             raise ConfigError(
                 f"{self.directory / CERTIFICATE} expired on {self._certificate.not_valid_after_utc:%F %T} UTC",
-                hint="start with a new --join-token; the machine keeps its name",
+                hint="start with a new --join-token; the machine keeps its name"
+                + (f". Without a quorum, copy {CA_KEY} into this directory instead" if role is Role.REPLICA else ""),
             )
 
     def install(self, certificate_pem: str) -> None:

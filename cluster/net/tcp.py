@@ -24,6 +24,7 @@ from yarl import URL
 from cluster.errors import BadRequest, ConfigError, ListenFailed, NotFound, PortInUse
 from cluster.http.problems import problem_of, problem_response
 from cluster.identity.tls import certificate_uri, describe_tls_error, handshake_failure
+from cluster.net.handshakes import Handshakes
 from cluster.net.interfaces import (
     BROKEN,
     NORMAL,
@@ -217,6 +218,7 @@ class Listener:
         self._limits = limits
         self._server: asyncio.Server | None = None
         self._sweeper: asyncio.Task[None] | None = None
+        self._handshakes: Handshakes | None = None
         self._handler = handler
         self._web = web.Server(self._handle)
 
@@ -224,13 +226,12 @@ class Listener:
         """Bind; raises PortInUse, ListenFailed or ConfigError."""
         host, port = split_address(address, key)
         loop = asyncio.get_running_loop()
-        options: dict[str, Any] = {}
+        protocol: Callable[[], asyncio.Protocol] = self._protocol
         if tls is not None:
-            options = {
-                "ssl": tls, "ssl_handshake_timeout": self._limits.header_timeout_s, "ssl_shutdown_timeout": SHUTDOWN_S
-            }  # fmt: skip
+            self._handshakes = handshakes = Handshakes(self._protocol, tls, self._limits, shutdown_s=SHUTDOWN_S)
+            protocol = lambda: handshakes  # noqa: E731  it keeps no state per connection
         try:
-            self._server = await loop.create_server(self._protocol, host or None, port, backlog=256, **options)
+            self._server = await loop.create_server(protocol, host or None, port, backlog=256)
         except OSError as error:
             raise _listen_error(error, address, key) from None
         self.port = self._server.sockets[0].getsockname()[1]
@@ -243,6 +244,8 @@ class Listener:
             self._sweeper.cancel()
         if self._server is not None:
             self._server.close()
+        if self._handshakes is not None:
+            await self._handshakes.close()
         self._web.pre_shutdown()
         await self._web.shutdown(SHUTDOWN_S)
         self._sweeper = self._server = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import sys
 from typing import Any, Protocol, TextIO
 
@@ -10,6 +11,7 @@ import structlog
 
 LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40}
 _SECRETS = ("token", "authorization", "password", "secret", "cookie")
+_CONTROL_CHARACTERS = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
 class Logger(Protocol):
@@ -51,7 +53,7 @@ def configure(*, level: str = "info", form: str = "console", node: str = "", str
         renderer = structlog.dev.ConsoleRenderer(
             colors=target.isatty(), exception_formatter=structlog.dev.plain_traceback
         )
-        processors.append(renderer)
+        processors += [_escape_controls, renderer]
     structlog.configure(
         processors=processors,
         wrapper_class=structlog.make_filtering_bound_logger(LEVELS[level]),
@@ -82,6 +84,14 @@ def _is_not_closed_connection(record: logging.LogRecord) -> bool:
     """Drop the "fatal error" that uvloop logs when a TLS connection closes in the middle of a read."""
     error = record.exc_info[1] if record.exc_info else None
     return not (str(record.msg).startswith("Fatal error on SSL protocol") and "the handler is closed" in str(error))
+
+
+def _escape_controls(logger: Any, method: str, event: Any) -> Any:
+    """Escape control characters, with which text from a peer could forge a line or control the reader's terminal."""
+    for key, value in event.items():
+        if isinstance(value, str):
+            event[key] = _CONTROL_CHARACTERS.sub(lambda found: ascii(found[0])[1:-1], value)
+    return event
 
 
 def _redact(logger: Any, method: str, event: Any) -> Any:

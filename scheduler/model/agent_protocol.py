@@ -90,7 +90,7 @@ class Heartbeat(Struct, frozen=True, gc=False, array_like=True, tag=4):
     node_usage: tuple[int, int]
     """(cpu_ns, memory_bytes) of all workloads of the node."""
     progress: Annotated[
-        dict[str, Annotated[str, Meta(max_length=PROGRESS_CHARS_MAX)]], Meta(max_length=PROGRESS_MAX)
+        dict[Identity, Annotated[str, Meta(max_length=PROGRESS_CHARS_MAX)]], Meta(max_length=PROGRESS_MAX)
     ] = {}
     """What each allocation that is being prepared is waiting for. It never enters the Raft log."""
     images: ImageNames | None = None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -58,6 +58,8 @@ LINK_ROUTES: Final[Mapping[str, tuple[Role, ...]]] = {
 BARRIER_S: Final = 3.0
 PROPOSE_S: Final = 5.0
 REFUSAL_LOG_INTERVAL_S: Final = 5.0
+PUBLIC_EXCHANGES_MAX: Final = 128
+"""How many exchanges without a certificate may be open. Each takes a connection that cannot be evicted as idle."""
 
 
 def load_credentials(config: Config) -> Credentials | None:
@@ -133,6 +135,8 @@ class CertificateIssuer:
         self._proposer = proposer
         self._members = members
         self._wall_ms = wall_ms
+        self._public: dict[asyncio.Timeout, None] = {}
+        self._quiet_until_s: dict[str, float] = {}
         self._log = log
 
     def public_sockets(self) -> dict[str, UpgradeHandler]:
@@ -159,19 +163,39 @@ class CertificateIssuer:
         except ConnectionError:
             return refusal_response(BadRequest("not a WebSocket upgrade", hint="enrol with --join-token"))
         try:
-            async with asyncio.timeout(EXCHANGE_S):
+            async with self._deadline(public=respond != self._renew):
                 try:
                     response = await respond(request, channel)
                 except SkerryError as error:
-                    self._log.warning("no certificate issued", code=error.code, why=error.message, ip=request.remote)
-                    address = request.remote or ""
-                    self._audit(AuditRecord(address=address, action="certificate", result=error.code, refused=True))
+                    self._report_refusal(error, request.remote or "")
                     response = CertificateResponse(problem=problem_of(error, None))
                 await channel.send_bytes(msgspec.json.encode(response, enc_hook=str))
                 await channel.close()
         except (ConnectionError, TimeoutError):
             await channel.hang_up()
         return None
+
+    @contextlib.asynccontextmanager
+    async def _deadline(self, *, public: bool) -> AsyncIterator[None]:
+        """Raise TimeoutError after `EXCHANGE_S`, or in the oldest public exchange once there are too many."""
+        async with asyncio.timeout(EXCHANGE_S) as deadline:
+            if public:
+                self._public[deadline] = None
+            if len(self._public) > PUBLIC_EXCHANGES_MAX:
+                oldest = next(iter(self._public))
+                del self._public[oldest]
+                if not oldest.expired():
+                    oldest.reschedule(0)
+            try:
+                yield
+            finally:
+                self._public.pop(deadline, None)
+
+    def _report_refusal(self, error: SkerryError, address: str) -> None:
+        self._audit(AuditRecord(address=address, action="certificate", result=error.code, refused=True))
+        if (now_s := asyncio.get_running_loop().time()) >= self._quiet_until_s.get(error.code, now_s):
+            self._quiet_until_s[error.code] = now_s + REFUSAL_LOG_INTERVAL_S
+            self._log.warning("no certificate issued", code=error.code, why=error.message, ip=address)
 
     async def _ca(self, upgrade: UpgradeRequest, channel: Channel) -> CertificateResponse:
         return CertificateResponse(self._credentials.ca_pem)

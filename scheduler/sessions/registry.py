@@ -153,8 +153,15 @@ class SessionRegistry:
 
     def progress(self) -> dict[str, str]:
         """Return what the allocations that connected nodes are preparing are waiting for."""
-        waiting = (item for session in self._by_node.values() for item in session.progress.items())
+        waiting = (item for session in self._by_node.values() if session.progress for item in self._progress(session))
         return dict(islice(waiting, PROGRESS_ENTRIES_MAX))
+
+    def _progress(self, session: AgentSession) -> list[tuple[str, str]]:
+        """Return a node's progress messages, except those about allocations that are not on it."""
+        store = self._state.store
+        slot = store.nodes.slot_of.get(session.node)
+        own = set() if slot is None else set(map(store.allocation_of, store.nodes.rows[slot]))
+        return [item for item in session.progress.items() if item[0] in own]
 
     def by_node(self) -> Mapping[str, AgentSession]:
         """Return all sessions by node."""

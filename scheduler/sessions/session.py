@@ -49,6 +49,7 @@ from scheduler.replication.proposals import Proposer
 from scheduler.sessions.desired_state import DesiredStateTracker, split_frames
 from scheduler.sessions.secrets import ValueService
 from scheduler.state import FSM
+from scheduler.state.apply.status_reports import STOP_RECORDS_MAX, bounded
 from scheduler.state.catalog import CatalogFeed
 
 SEND_S = 5.0
@@ -359,7 +360,7 @@ class AgentSession:
                 if future is not None and not future.done():
                     future.set_result(body)
             case Goodbye():
-                return f"agent left: {body.why}"
+                return f"agent left: {body.why[:200]}"
             case _:
                 return f"unexpected {type(body).__name__}"
         return None
@@ -488,7 +489,7 @@ class AgentSession:
     async def _commit_reports(self, reports: Sequence[AllocationStatus]) -> int:
         index = 0
         for first in range(0, len(reports), REPORTS_MAX):
-            batch = tuple(reports[first : first + REPORTS_MAX])
+            batch = tuple(map(bounded, reports[first : first + REPORTS_MAX]))
             command = ReportStatus(self.node, self.hello.incarnation, batch, self._wall_ms())
             applied = await self._proposer.propose(command, timeout_s=PROPOSE_S)
             if applied.result.code in REREGISTER_CODES:
@@ -507,7 +508,7 @@ class AgentSession:
         assignments, stops = self._state.desired_for(self.node)
         known = {(item.allocation, item.epoch) for item in assignments}
         known.update((item.allocation, item.epoch) for item in stops)
-        orphans = tuple(pair for pair in pairs if pair not in known)
+        orphans = tuple(pair for pair in pairs if pair not in known)[:STOP_RECORDS_MAX]
         self._desired.reset()  # resend even if nothing changed
         self.mark_dirty()
         if not orphans:

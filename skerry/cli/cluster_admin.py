@@ -16,7 +16,7 @@ from cluster.config.settings import ADDRESS_PATTERN, ID_PATTERN
 from cluster.runtime.rng import SystemRng
 from skerry.cli.common import Target, call, output_option, print_result, target_options, watch_option
 from skerry.cli.config import load_settings, settings_options
-from skerry.cli.output import print_json, print_table, progress, spinner, update_spinner
+from skerry.cli.output import echo, print_json, print_table, progress, spinner, update_spinner
 from skerry.client.client import Client
 from skerry.errors import UsageError
 
@@ -202,8 +202,8 @@ def _print_restored(owner: DirectoryOwner, result: RestoreResult, output: str) -
             }
         )
         return 0
-    print(f"{owner.node} is now a one-replica cluster: generation {result.generation}, index {result.index}")
-    print("start it as before, then let others join with empty directories: skerry replica --join")
+    echo(f"{owner.node} is now a one-replica cluster: generation {result.generation}, index {result.index}")
+    echo("start it as before, then let others join with empty directories: skerry replica --join")
     return 0
 
 
@@ -247,7 +247,7 @@ def list_members(target: Target) -> int:
         ],
     )
     if response["leader"] is None:
-        print("no leader is reachable: this is one replica's view and may be stale")
+        echo("no leader is reachable: this is one replica's view and may be stale")
     return 0
 
 

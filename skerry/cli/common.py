@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from cluster.errors import ClearText
 from cluster.identity.tls import is_loopback
-from skerry.cli.output import format_age, print_json, print_table, watch
+from skerry.cli.output import echo, format_age, print_json, print_table, watch
 from skerry.client.client import Client
 from skerry.client.connection import CA_VARIABLE, CLEAR_TEXT_VARIABLE, Connection
 from skerry.client.discovery import DEV_DIRECTORY, discover
@@ -159,7 +159,7 @@ def print_result(target: Target, response: dict[str, Any], text: str) -> int:
     if target.output == "json":
         print_json(response)
     else:
-        print(text)
+        echo(text)
     return OK
 
 
@@ -245,16 +245,16 @@ def print_findings(findings: Sequence[Any], indent: str = "", *, verbose: bool =
     outcomes = [finding.ok for finding in findings]
     partial = sum(1 for finding in findings if finding.ok and finding.detail)
     passed = f"{outcomes.count(True)} passed" + (f" ({partial} with incomplete evidence)" if partial else "")
-    print(f"{indent}invariants: {passed}, {outcomes.count(False)} failed, {outcomes.count(None)} not checked")
+    echo(f"{indent}invariants: {passed}, {outcomes.count(False)} failed, {outcomes.count(None)} not checked")
     for finding in findings:
         if finding.ok is False or (finding.ok and verbose):
-            print(f"{indent}{'ok  ' if finding.ok else 'FAIL'} {finding.name}  ({finding.checked} checked)")
+            echo(f"{indent}{'ok  ' if finding.ok else 'FAIL'} {finding.name}  ({finding.checked} checked)")
             if finding.detail:
-                print(f"{indent}     {finding.detail}")
+                echo(f"{indent}     {finding.detail}")
             if finding.refs and verbose:
-                print(f"{indent}     events: {', '.join(finding.refs[:REFS_SHOWN])}")
+                echo(f"{indent}     events: {', '.join(finding.refs[:REFS_SHOWN])}")
     if verbose and (unchecked := ", ".join(finding.name for finding in findings if finding.ok is None)):
-        print(
+        echo(
             textwrap.fill(
                 f"n/a  {unchecked}",
                 WIDTH,

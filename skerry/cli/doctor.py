@@ -32,7 +32,7 @@ from cluster.identity.certificates import BACKDATE_S
 from raft.errors import SkerryError
 from skerry.cli.common import Target, call, connection_options, find_target
 from skerry.cli.monitor import isolation_problems
-from skerry.cli.output import escape_controls, is_terminal, print_json, spinner, styled_state
+from skerry.cli.output import echo, escape_controls, is_terminal, print_json, spinner, styled_state
 from skerry.client.client import Client
 from skerry.client.discovery import NoCluster
 from skerry.errors import FAILED, NOT_ALLOWED, OK, exit_code
@@ -96,10 +96,10 @@ def doctor(data_dir: Path, strict: bool, **connection: Any) -> int:
         print_json({"ok": not failed, **msgspec.to_builtins(sections)})
     else:
         for title, findings in sections.items():
-            print(f"{title}:")
+            echo(f"{title}:")
             for finding in findings:
                 _print_finding(finding)
-        print(f"{results.count('ok')} ok, {results.count('warning')} warning(s), {results.count('failed')} failed")
+        echo(f"{results.count('ok')} ok, {results.count('warning')} warning(s), {results.count('failed')} failed")
     return FAILED if failed else OK
 
 
@@ -109,7 +109,7 @@ def _print_finding(finding: Finding) -> None:
     texts = (finding.detail, finding.remedy and f"fix: {finding.remedy}")
     lines = [line for text in texts for line in textwrap.wrap(escape_controls(text), width, break_on_hyphens=False)]
     result = styled_state(finding.result) + " " * (9 - len(finding.result))
-    print(f"  {result}{finding.check:<17}" + f"\n{' ' * margin}".join(lines))
+    echo(f"  {result}{finding.check:<17}" + f"\n{' ' * margin}".join(lines))
 
 
 # --- This machine ---

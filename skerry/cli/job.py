@@ -33,7 +33,7 @@ from skerry.cli.common import (
 from skerry.cli.completion import job_argument
 from skerry.cli.limits import add_kernel_limits, print_limits
 from skerry.cli.manifests import files_argument, put_resource, read_bundle
-from skerry.cli.output import escape_controls, format_age, print_json, print_note, print_table, progress, spinner
+from skerry.cli.output import echo, escape_controls, format_age, print_json, print_note, print_table, progress, spinner
 from skerry.client.client import Client, new_request_id
 from skerry.errors import JobFailed, NotComplete, NotPlaced, UsageError
 
@@ -288,7 +288,7 @@ def list_jobs(target: Target, namespace: str, state: str | None) -> int:
         print_table(("job", "kind", "state", "ready", "restarts", "age", *wide), rows, hide=target.unless_wide(*wide))
         for row in response["jobs"]:
             if "quarantine" in row:
-                print(f"{row['job']} is quarantined: {row['quarantine']}")
+                echo(f"{row['job']} is quarantined: {row['quarantine']}")
     return 0
 
 
@@ -318,19 +318,19 @@ def show_job(target: Target, name: str, limits: bool) -> int:
     if target.output == "json":
         print_json(response)
         return int(bool(mismatched))
-    print(f"job {response['job']}: {response['state']}")
+    echo(f"job {response['job']}: {response['state']}")
     if response["rollout"] and response["rollout"]["phase"] != "done":
-        print(format_rollout(response))
+        echo(format_rollout(response))
     if "schedule" in response:
-        print(_format_schedule(response))
+        echo(_format_schedule(response))
     if budget := response.get("disruptionBudget"):
-        print(f"disruption budget: {budget['available']} available, {budget['needed']} required")
+        echo(f"disruption budget: {budget['available']} available, {budget['needed']} required")
     if response.get("address"):
-        print(f"service address: {response['address']} (see `skerry service show {name}`)")
+        echo(f"service address: {response['address']} (see `skerry service show {name}`)")
     if response.get("reason"):
         print_note(response["reason"])
     for text in _format_waiting(response):
-        print(text)
+        echo(text)
     print()
     print_allocations(target, response["allocations"])
     for allocation in response["allocations"]:
@@ -383,23 +383,23 @@ def _print_warnings(response: dict[str, Any]) -> None:
 
 def _print_plan(response: dict[str, Any]) -> None:
     if response["code"]:
-        print(f"job {response['job']} would be rejected: {response['reason']}\nhint: {response['hint']}")
+        echo(f"job {response['job']} would be rejected: {response['reason']}\nhint: {response['hint']}")
         return
-    print(f"job {response['job']} would be {response['outcome']}, as version {response['version']}")
+    echo(f"job {response['job']} would be {response['outcome']}, as version {response['version']}")
     for change in response["changes"]:
-        print(f"  {format_change(change)}")
+        echo(f"  {format_change(change)}")
     stops = {each["allocation"]: each["node"] for each in response["stops"]}
     places = {each["allocation"]: each["node"] for each in response["places"]}
     if due_ms := response.get("next_run_ms"):
-        print(f"next run at {_format_time(due_ms)}{'; if it ran now:' if places or response['waiting'] else ''}")
+        echo(f"next run at {_format_time(due_ms)}{'; if it ran now:' if places or response['waiting'] else ''}")
     if stops or places:
         print()
         rows = [[name, stops.get(name), places.get(name)] for name in {**stops, **places}]
         print_table(("allocation", "stops on", "starts on"), rows)
     if response["steps"] > 1:
-        print(f"\nin {response['steps']} steps, each after the previous one is ready")
+        echo(f"\nin {response['steps']} steps, each after the previous one is ready")
     if response["waiting"]:
-        print(f"\n{response['waiting']} would stay pending: {response['reason']}")
+        echo(f"\n{response['waiting']} would stay pending: {response['reason']}")
 
 
 def format_change(change: dict[str, Any]) -> str:
@@ -584,9 +584,9 @@ def explain(target: Target, name: str) -> int:
     if response["state"] in TERMINAL_STATES or response["allocation"] is None:
         return 0
     if (nearest := response["nearest"]) and nearest["change"] not in response["reason"]:
-        print(f"nearest: {nearest['node']}: {nearest['change']}")
+        echo(f"nearest: {nearest['node']}: {nearest['change']}")
     if replaced := response["replaced"]:
-        print("\nmoved or restarted, newest first:")
+        echo("\nmoved or restarted, newest first:")
         columns = ("allocation", "from", "to", "why")
         print_table(columns, [[row[name] or "-" for name in columns] for row in replaced])
     if rejected := [row for row in response["nodes"] if row["filter"]]:
@@ -598,7 +598,7 @@ def explain(target: Target, name: str) -> int:
             [(row["node"], row["filter"], formatter(row["need"]), formatter(row["have"])) for formatter, row in rows],
         )
     if response["scores"]:
-        print(f"\nnodes that fit {response['allocation']}, best first by profile {response['profile']}:")
+        echo(f"\nnodes that fit {response['allocation']}, best first by profile {response['profile']}:")
         print_table(("node", "score", "parts"), [_score_row(row) for row in response["scores"]])
     return 0
 

@@ -151,6 +151,7 @@ def run(arguments: list[str], command: click.Command = root, name: str = "skerry
 
 def show_error(error: Any, arguments: list[str]) -> None:
     """Print an error to standard error and, with ``-o json``, also as a JSON object to standard output."""
+    from skerry.cli.output import echo
     from skerry.errors import exit_code
 
     if wants_json(arguments):
@@ -159,9 +160,9 @@ def show_error(error: Any, arguments: list[str]) -> None:
         problem = {"code": error.code, "message": error.message, "hint": error.hint}
         problem |= {"retryable": error.retryable, "outcome": error.outcome, **error.details}
         print(json.dumps({"v": 1, "ok": False, "error": problem, "exit": exit_code(error)}, default=str))
-    print(f"error: {error.message} [{error.code}]", file=sys.stderr)
+    echo(f"error: {error.message} [{error.code}]", file=sys.stderr)
     if error.hint:
-        print(f"hint: {error.hint}", file=sys.stderr)
+        echo(f"hint: {error.hint}", file=sys.stderr)
     if error.outcome == "unknown" and error.retryable:
         resolves = "; retry with the same --request-id to find out" if error.details.get("request_id") else ""
         print(f"outcome: unknown{resolves}", file=sys.stderr)

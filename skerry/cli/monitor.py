@@ -15,7 +15,7 @@ import click
 from raft.errors import SkerryError
 from skerry.cli.common import Target, call, namespace_filter, target_options, watch_option
 from skerry.cli.completion import complete_jobs, complete_nodes
-from skerry.cli.output import WATCH_INTERVAL_S, escape_controls, print_json, print_note, print_table, progress
+from skerry.cli.output import WATCH_INTERVAL_S, echo, escape_controls, print_json, print_note, print_table, progress
 from skerry.client.client import Client
 from skerry.errors import FAILED, OK
 
@@ -57,7 +57,7 @@ def status(target: Target) -> int:
     if target.output == "json":
         print_json(response)
         return OK if response["available"] else FAILED
-    print(response["summary"])
+    echo(response["summary"])
     for alert in response["alerts"]:
         print_note(f"alert: {alert}")
     for warning in response.get("warnings", ()):
@@ -143,7 +143,7 @@ def events(target: Target, job: str, node: str, namespace: str, tail: int, follo
         return matches(event, namespace, job, node)
 
     def show(event: Event) -> None:
-        print_json(event) if target.output == "json" else print(format_event(event, wide=target.output == "wide"))
+        print_json(event) if target.output == "json" else echo(format_event(event, wide=target.output == "wide"))
         sys.stdout.flush()
 
     call(target, lambda client: read_events(client, wanted, show, tail, follow=follow))
@@ -291,9 +291,9 @@ def top(target: Target, what: str | None, job: str, node: str, namespace: str, s
             ],
         )
         if response["truncated"]:
-            print(f"only the top {limit} are listed; raise --limit to see more")
+            echo(f"only the top {limit} are listed; raise --limit to see more")
     if response["unreachable"]:
-        print(f"warning: no usage from the nodes of {', '.join(response['unreachable'])}: unreachable")
+        echo(f"warning: no usage from the nodes of {', '.join(response['unreachable'])}: unreachable")
     return OK
 
 

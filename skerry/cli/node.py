@@ -26,7 +26,7 @@ from skerry.cli.common import (
 )
 from skerry.cli.completion import node_argument
 from skerry.cli.monitor import format_isolation, node_state
-from skerry.cli.output import format_age, print_json, print_note, progress, spinner
+from skerry.cli.output import echo, format_age, print_json, print_note, progress, spinner
 from skerry.client.client import Client
 from skerry.errors import NotPlaced, UsageError
 
@@ -99,25 +99,25 @@ def show_node(target: Target, name: str) -> int:
     if target.output == "json":
         print_json(response)
         return 0
-    print(f"node {response['id']}: {response['state']}, isolation {response['isolation']['level']}")
+    echo(f"node {response['id']}: {response['state']}, isolation {response['isolation']['level']}")
     for line in _drain_details(response):
-        print(f"  {line}")
+        echo(f"  {line}")
     if response["isolation"].get("why"):
         print_note(f"  {response['isolation']['why']}")
-    print(f"pool       {response['pool']}")
-    print(f"capacity   {format_resources(response['capacity'])}")
+    echo(f"pool       {response['pool']}")
+    echo(f"capacity   {format_resources(response['capacity'])}")
     if response["offered"] != response["capacity"]:
-        print(f"offered    {format_resources(response['offered'])}")
-    print(f"allocated  {format_resources(response['allocated'])}")
+        echo(f"offered    {format_resources(response['offered'])}")
+    echo(f"allocated  {format_resources(response['allocated'])}")
     if over := response["overallocated"]:
-        print(f"  more {' and '.join(over)} allocated than offered: new allocations wait until enough is freed")
+        echo(f"  more {' and '.join(over)} allocated than offered: new allocations wait until enough is freed")
     if gpus := response.get("gpus"):
         free = ", ".join(format_gpu(left) for left in gpus["free_thousandths"])
-        print(f"gpus       {len(gpus['free_thousandths'])} {gpus['model']}, free per GPU: {free}")
-    print(f"labels     {', '.join(f'{key}={value}' for key, value in response['labels'].items())}")
-    print(f"taints     {', '.join(response['taints']) or 'none'}")
+        echo(f"gpus       {len(gpus['free_thousandths'])} {gpus['model']}, free per GPU: {free}")
+    echo(f"labels     {', '.join(f'{key}={value}' for key, value in response['labels'].items())}")
+    echo(f"taints     {', '.join(response['taints']) or 'none'}")
     used = response.get("used")
-    print(f"used       {format_resources(used) if used else 'not reported yet'}")
+    echo(f"used       {format_resources(used) if used else 'not reported yet'}")
     if response["allocations"]:
         print()
         print_allocations(target, response["allocations"], hide=("node", "last exit"))
@@ -160,9 +160,9 @@ def drain_node(target: Target, name: str, wait: bool, wait_s: float) -> int:
         print_json(response)
     else:
         left = response["allocations"] or response["displaced"]
-        print(f"node {name}: draining" if left else f"node {name}: drained, nothing is left on it")
+        echo(f"node {name}: draining" if left else f"node {name}: drained, nothing is left on it")
         for line in _drain_details(response):
-            print(f"  {line}")
+            echo(f"  {line}")
     return 0
 
 

@@ -32,6 +32,7 @@ WORD_WIDTH_MAX = 24
 """Only words longer than this may be split to fit a table to the terminal."""
 
 _CONTROL_CHARACTERS = re.compile(r"(\x1b\[[0-9;]*m|\t)|[\x00-\x1f\x7f-\x9f]")
+_UNESCAPED_BY_JSON = re.compile(r"[\x7f-\x9f]")
 _STATE_COLUMNS = ("STATE", "ROLE", "RESULT")
 _COLOURS = {
     **dict.fromkeys(("running", "ready", "complete", "leader", "ok"), "green"),
@@ -45,7 +46,13 @@ _spinner_text: ContextVar[Callable[[str], None] | None] = ContextVar("spinner_te
 
 def print_json(value: dict[str, Any]) -> None:
     """Print one JSON object, adding the output format version."""
-    print(json.dumps({"v": 1, **value}, ensure_ascii=False, default=str))
+    text = json.dumps({"v": 1, **value}, ensure_ascii=False, default=str)
+    print(_UNESCAPED_BY_JSON.sub(lambda found: f"\\u{ord(found[0]):04x}", text))
+
+
+def echo(text: str = "", *, file: IO[str] | None = None, flush: bool = False) -> None:
+    """Print lines that may contain text from a job or a node. Control characters other than colours are escaped."""
+    print("\n".join(map(escape_controls, text.split("\n"))), file=file, flush=flush)
 
 
 def escape_controls(text: str, *, keep_colours: bool = True) -> str:
@@ -223,7 +230,7 @@ def _frames(show: Callable[[], object]) -> Iterator[tuple[str, str]]:
 
 def progress(text: str) -> None:
     """Print a progress message to standard error."""
-    print(text, file=sys.stderr, flush=True)
+    echo(text, file=sys.stderr, flush=True)
 
 
 @contextlib.contextmanager

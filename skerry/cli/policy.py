@@ -15,7 +15,7 @@ from skerry.cli.common import (
     target_options,
     watch_option,
 )
-from skerry.cli.output import print_json, print_table
+from skerry.cli.output import echo, print_json, print_table
 from skerry.errors import UsageError
 
 
@@ -58,7 +58,7 @@ def show_namespace(target: Target, name: str) -> int:
     if target.output == "json":
         print_json(response)
         return 0
-    print(f"namespace {name}: weight {response['weight']}, {response['share_percent']}% of the cluster")
+    echo(f"namespace {name}: weight {response['weight']}, {response['share_percent']}% of the cluster")
     names = list(dict.fromkeys([*response["quota"], *response["used"]]))
     print_table(
         ("resource", "used", "quota"), [[n, response["used"].get(n, "0"), response["quota"].get(n)] for n in names]
@@ -165,12 +165,12 @@ def show_pool(target: Target, name: str) -> int:
     if target.output == "json":
         print_json(response)
         return 0
-    print(f"pool {name}: overcommit {_format_factors(response)}")
-    print(f"nodes      {response['nodes']}")
-    print(f"offered    {format_resources(response['offered'])}")
-    print(f"allocated  {format_resources(response['allocated'])}")
+    echo(f"pool {name}: overcommit {_format_factors(response)}")
+    echo(f"nodes      {response['nodes']}")
+    echo(f"offered    {format_resources(response['offered'])}")
+    echo(f"allocated  {format_resources(response['allocated'])}")
     if over := response["overallocated"]:
-        print(f"overallocated {', '.join(over)}: allocations keep running, but new ones wait until enough is freed")
+        echo(f"overallocated {', '.join(over)}: allocations keep running, but new ones wait until enough is freed")
     return 0
 
 
@@ -241,10 +241,10 @@ def show_scheduler(target: Target) -> int:
     if target.output == "json":
         print_json(response)
         return 0
-    print(f"the cluster's profile is {response['profile']}; available: {', '.join(response['profiles'])}")
+    echo(f"the cluster's profile is {response['profile']}; available: {', '.join(response['profiles'])}")
     chosen = dict.fromkeys((response["profile"], *response["namespaces"].values()))
     if missing := [profile for profile in chosen if profile not in response["profiles"]]:
-        print(f"not installed on the responding replica, which uses spread instead: {', '.join(missing)}")
+        echo(f"not installed on the responding replica, which uses spread instead: {', '.join(missing)}")
     if response["namespaces"]:
         print_table(("namespace", "profile"), [list(row) for row in response["namespaces"].items()])
     return 0

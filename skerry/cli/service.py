@@ -16,7 +16,7 @@ from skerry.cli.common import (
     target_options,
     watch_option,
 )
-from skerry.cli.output import print_json, print_table
+from skerry.cli.output import echo, print_json, print_table
 from skerry.client.client import Client
 from skerry.errors import UsageError
 
@@ -65,13 +65,13 @@ def show_service(target: Target, name: str) -> int:
     if target.output == "json":
         print_json(response)
         return 0
-    print(f"service {response['service']}: {response['ready']} of {response['total']} endpoints ready")
-    print(f"address   {response['address'] or 'none (headless)'}")
-    print(f"ports     {_format_ports(response) or '-'}")
+    echo(f"service {response['service']}: {response['ready']} of {response['total']} endpoints ready")
+    echo(f"address   {response['address'] or 'none (headless)'}")
+    echo(f"ports     {_format_ports(response) or '-'}")
     if response["selector"]:
-        print(f"selector  {_format_selector(response)}")
+        echo(f"selector  {_format_selector(response)}")
     for warning in response["warnings"]:
-        print(f"warning: {warning}")
+        echo(f"warning: {warning}")
     rows = [
         [
             each["name"], each["address"], each["node"],

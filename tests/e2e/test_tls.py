@@ -19,12 +19,12 @@ from cluster.errors import BadCertificate
 from cluster.http.problems import refusal_of
 from cluster.http.stream_protocol import STREAM_PATH
 from cluster.identity.certificates import Authority, Credentials
-from cluster.identity.enrolment import CertificateRequest, EnrolmentRefused, enrol, join_token
+from cluster.identity.enrolment import ENROL_PATH, EXCHANGE_S, CertificateRequest, EnrolmentRefused, enrol, join_token
 from cluster.identity.principal import Role
 from cluster.identity.tls import expecting, link_client_context
 from cluster.net.interfaces import DialFailed, DialRefused
 from cluster.net.tcp import AiohttpNetwork
-from scheduler.server.identity import LINK_ROUTES, PUBLIC
+from scheduler.server.identity import LINK_ROUTES, PUBLIC, PUBLIC_EXCHANGES_MAX
 from skerry.client.client import Client
 from skerry.dev.layout import free_ports, load_or_make_layout
 from tests.support.dev_cluster import Cluster
@@ -193,6 +193,22 @@ async def test_join_token_cannot_be_intercepted_or_take_over_a_name(cluster: Cap
     assert {file.name for file in (tmp_path / "node/new").iterdir()} == {"ca.pem", "cert.pem", "key.pem"}
     for file in cluster.directory.glob("n?/**/*"):
         assert not file.is_file() or secret.encode() not in file.read_bytes()
+
+
+async def test_silent_enrolments_give_way_to_newer_ones(cluster: Captured) -> None:
+    async with AiohttpNetwork(tls=presenting(cluster, None)).client(reuse=False) as client:
+
+        def dial():
+            return client.dial(cluster.api, ENROL_PATH, headers={}, frame_bytes_max=4096, close_s=1)
+
+        async with asyncio.timeout(EXCHANGE_S - 1):
+            oldest = await dial()
+            newer = await asyncio.gather(*(dial() for _ in range(PUBLIC_EXCHANGES_MAX)))
+            with pytest.raises(ConnectionError):
+                await oldest.receive()
+        await newer[-1].send_bytes(b"{}")
+        assert b"bad-request" in await newer[-1].receive()
+        await asyncio.gather(*(channel.hang_up() for channel in (oldest, *newer)))
 
 
 async def test_replica_enrols_and_all_certificates_rotate_with_no_failed_write(

@@ -162,6 +162,12 @@ def _apply(
     store.note_started(row, time_ms)
 
 
+def bounded(status: AllocationStatus) -> AllocationStatus:
+    """Truncate a report's free text to what is stored, so that a node cannot put more than that into the log."""
+    end = status.exit and _bounded_exit(status.exit)
+    return replace(status, cgroup=status.cgroup[:CGROUP_MAX], probe_failure=status.probe_failure[:DETAIL_MAX], exit=end)
+
+
 def _bounded_exit(end: Exit | None) -> Exit:
     """Truncate the exit's free text. A missing exit counts as lost, never as success."""
     return _UNREPORTED_EXIT if end is None else replace(end, reason=end.reason[:64], detail=end.detail[:DETAIL_MAX])

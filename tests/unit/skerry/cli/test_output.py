@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import time
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import click
 import pytest
 
 from skerry.cli import doctor, output
+from skerry.cli.main import show_error
 from skerry.cli.monitor import format_event, matches, read_events
 from skerry.errors import Unreachable, UsageError
 
@@ -159,3 +161,15 @@ def test_doctor_warns_before_credentials_expire():
 def test_doctor_fails_on_a_full_disk(monkeypatch):
     monkeypatch.setattr(doctor, "is_full", lambda directory: True)
     assert problems([doctor.check_disk(Path())]) == ["disk failed"]
+
+
+def test_text_from_a_job_or_node_cannot_control_the_terminal(capsys):
+    text = "\x1b]52;c;AAAA\x07\r\x9b2J"
+    output.echo(f"first\n{text}")
+    output.progress(text)
+    show_error(UsageError(text, hint=text), [])
+    output.print_json({"why": text})
+    out, err = capsys.readouterr()
+    assert (out + err).replace("\n", "").isprintable()
+    assert out.startswith("first\n")
+    assert json.loads(out.splitlines()[-1])["why"] == text

@@ -1,0 +1,72 @@
+"""Limit the number of unfinished TLS handshakes on a listening port.
+
+A server that is created with ``ssl=`` hides a connection until its handshake is complete. Anyone could then use up the
+process's memory and file descriptors with connections that stay silent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import ssl
+from collections.abc import Callable
+from typing import cast
+
+from cluster.net.interfaces import ListenLimits
+
+
+class Handshakes(asyncio.Protocol):
+    """Takes over accepted TCP connections, and hands each to a new `protocol` once it has completed its handshake.
+
+    Beyond `limits.connections_max` unfinished handshakes, the oldest is dropped, so silent peers lock nobody out.
+    """
+
+    def __init__(
+        self, protocol: Callable[[], asyncio.Protocol], tls: ssl.SSLContext, limits: ListenLimits, *, shutdown_s: float
+    ) -> None:
+        self._protocol = protocol
+        self._tls = tls
+        self._limits = limits
+        self._shutdown_s = shutdown_s
+        self._pending: dict[socket.socket, None] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Detach the connection from its plain transport, which has not read anything yet."""
+        try:
+            connection = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
+        except OSError:
+            return  # no descriptor is left
+        finally:
+            cast(asyncio.WriteTransport, transport).abort()  # the duplicate keeps the connection open
+        if len(self._pending) >= self._limits.connections_max:
+            self._drop_oldest()
+        self._pending[connection] = None
+        task = asyncio.get_running_loop().create_task(self._complete(connection))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def close(self) -> None:
+        """Drop all unfinished handshakes."""
+        while self._pending:
+            self._drop_oldest()
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=self._shutdown_s)
+
+    def _drop_oldest(self) -> None:
+        connection = next(iter(self._pending))
+        del self._pending[connection]
+        with contextlib.suppress(OSError):
+            connection.shutdown(socket.SHUT_RDWR)  # fails the handshake, which closes the socket
+
+    async def _complete(self, connection: socket.socket) -> None:
+        try:
+            with contextlib.suppress(OSError):  # the context has reported why
+                await asyncio.get_running_loop().connect_accepted_socket(
+                    self._protocol, connection, ssl=self._tls, ssl_handshake_timeout=self._limits.header_timeout_s,
+                    ssl_shutdown_timeout=self._shutdown_s,
+                )  # fmt: skip
+        finally:
+            self._pending.pop(connection, None)

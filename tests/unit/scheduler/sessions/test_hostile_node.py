@@ -1,0 +1,55 @@
+"""A node cannot speak for other nodes' allocations, or make replicas pass on large messages."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import msgspec
+import pytest
+
+from scheduler.model import commands
+from scheduler.model.agent_protocol import Frame, Heartbeat, decode_frame, encode_frame
+from scheduler.model.types import Exit
+from scheduler.replication.proposals import Applied
+from scheduler.sessions.registry import SessionRegistry
+from scheduler.sessions.session import AgentSession
+from scheduler.state.results import StatusResult
+from tests.support.scheduler_world import World, job
+
+LARGE = "x" * (1 << 20)
+
+
+def build(kind: Any, **given: Any) -> Any:
+    return kind(**{name: Mock() for name in inspect.signature(kind).parameters} | given)
+
+
+def test_progress_counts_only_for_the_nodes_own_allocations() -> None:
+    world = World("a1")
+    world.submit(job())
+    world.schedule()
+    registry = build(SessionRegistry, state=world.state)
+    for node in ("a1", "a2"):
+        registry._by_node[node] = Mock(node=node, progress={"default/web.0": node, "default/other.0": node})
+    assert registry.progress() == {"default/web.0": "a1"}
+
+
+def test_progress_has_a_size_limit() -> None:
+    with pytest.raises(msgspec.ValidationError):
+        decode_frame(encode_frame(Frame("", 0, 0, Heartbeat(1, {}, (0, 0), {LARGE: ""}))))
+
+
+def test_a_report_is_truncated_before_it_enters_the_log() -> None:
+    proposer = Mock(propose=AsyncMock(return_value=Applied(9, 1, StatusResult(index=9))))
+    report = commands.AllocationStatus(
+        "default/web.0", 3, 1, "exited", 7, LARGE, Exit(1, None, LARGE, True, LARGE), probe_failure=LARGE
+    )
+
+    async def commit() -> None:
+        session = build(AgentSession, hello=Mock(node="a1", incarnation="i"), proposer=proposer, wall_ms=int)
+        await session._commit_reports([report])
+
+    asyncio.run(commit())
+    assert len(commands.encode(proposer.propose.call_args.args[0])) < 4096
