@@ -10,7 +10,7 @@ import ssl
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -87,6 +87,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Captured]:
     made = Captured(tmp_path_factory.mktemp("tls") / "cluster", 3)
     with made.running("--set", f"security.certificate_lifetime_s={LIFETIME_S}"):
         yield made
+
+
+@pytest.fixture(autouse=True)
+async def connections_closed() -> AsyncIterator[None]:
+    """Keep the event loop running briefly after a test, because aiohttp does not wait for TLS connections to close."""
+    yield
+    await asyncio.sleep(0.25)
 
 
 def until(condition: Callable[[], object]) -> None:
