@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
@@ -104,11 +105,13 @@ class Fields:
     def __init__(self, value: Json, owner: str, path: str, bundle: Bundle) -> None:
         self.value, self.owner, self._path, self._bundle = value, owner, path, bundle
         self._unread = dict(value)
+        self._known: list[str] = []
         self._children: list[Fields] = []
 
     def get(self, key: str, kind: type[T], default: T) -> T:
         """Return the value of `key`, or `default`. A value of another type is refused."""
         self._unread.pop(key, None)
+        self._known.append(key)
         value = self.value.get(key)
         if value is not None and not isinstance(value, kind):
             self.refuse(key, f"expected {_TYPE_NAMES[kind]}")
@@ -151,7 +154,10 @@ class Fields:
                 continue
             if key in _HARMLESS:
                 self.warn(key, f"ignored; {_HARMLESS[key]}")
+            elif key in _ADVICE:
+                self.refuse(key, f"not supported; {_ADVICE[key]}")
             else:
-                self.refuse(key, f"not supported; {_ADVICE[key]}" if key in _ADVICE else "not supported")
+                close = difflib.get_close_matches(key[:80], self._known, n=1, cutoff=0.85)
+                self.refuse(key, f"not supported; did you mean {close[0]}?" if close else "not supported")
         for child in self._children:
             child.finish()

@@ -22,9 +22,10 @@ from scheduler.jobspec.cron import SCHEDULE_HINT
 from scheduler.jobspec.schema import (
     JobSpec,
 )
-from scheduler.model.task import Task
+from scheduler.model.task import EnvSource, Task, Text
 from scheduler.model.types import (
     JOB_FILE_BYTES_MAX,
+    LabelValue,
 )
 
 _PATH: Final = re.compile(r" - at (?:`key` in )?`(?:key in )?\$?([^`]*)`$")
@@ -172,18 +173,18 @@ def validation_error(message: str, value: object) -> JobFileError:
     where = _PATH.search(message)
     text = message[: where.start()] if where else message
     path = where.group(1).lstrip(".") if where else ""
+    shown = _name_variable(path, value)
     if unknown := _UNKNOWN.match(text):
         field = unknown.group(1)
-        full = f"{path}.{field}" if path else field
+        full = f"{shown}.{field}" if path else field
         return JobFileError(f"{full} is not a job field", hint=_unknown_field_hint(field, path), field=full)
     if missing := _MISSING.match(text):
         field = missing.group(1)
-        full = f"{path}.{field}" if path else field
+        full = f"{shown}.{field}" if path else field
         return JobFileError(f"{full} is missing", hint=HINTS.get(field, "add it"), field=full)
-    if path.endswith("[...]"):
-        path = _resolve_key(path, value)
+    shown = shown.removesuffix("[...]")
     problem = text[0].lower() + text[1:].replace("`", "")
-    return JobFileError(f"{path or 'the job'}: {problem}", hint=_hint(path), field=path)
+    return JobFileError(f"{shown or 'the job'}: {problem}", hint=_hint(path), field=shown)
 
 
 def _unknown_field_hint(field: str, path: str) -> str:
@@ -217,15 +218,18 @@ def _hint(path: str) -> str:
     return "see the job file reference"
 
 
-def _resolve_key(path: str, value: object) -> str:
-    """Replace msgspec's ``[...]`` in a path with the key of the invalid mapping value."""
-    owner = path[: -len("[...]")]
-    mapping = value.get(owner) if isinstance(value, Mapping) else None
-    if isinstance(mapping, Mapping):
-        for key, inner in mapping.items():
-            if not isinstance(inner, str) or len(inner) > 32_768:
-                return f"{owner}.{key}"
-    return owner
+def _name_variable(path: str, job: Any) -> str:
+    """Replace msgspec's ``[...]`` in a path with the key of the first invalid variable or label."""
+    found = re.match(r"(?:initContainers\[(\d+)\]\.)?(\w+)\[\.\.\.\]", path)
+    if found is None:
+        return path
+    owner = job["initContainers"][int(found[1])] if found[1] else job
+    for key, inner in owner[found[2]].items():
+        try:
+            msgspec.convert(inner, Text | EnvSource if found[2] == "env" else LabelValue)
+        except msgspec.ValidationError:
+            return path.replace("[...]", f".{key[:80]}", 1)
+    return path
 
 
 FORMATS: Final = ("toml", "yaml", "json")

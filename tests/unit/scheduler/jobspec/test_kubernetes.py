@@ -152,7 +152,7 @@ def test_each_workload_kind_becomes_a_job(document: dict[str, Any], expected: di
             manifest("Pod", {"initContainers": [{"name": "a", "image": "a", "restartPolicy": "Always"}]}),
             "restartPolicy",
         ),
-        (manifest("Pod", container={"imagee": "a"}), "imagee"),
+        (manifest("Pod", container={"imagee": "a"}), "imagee: not supported; did you mean image?"),
         (manifest("Pod", container={"imagePullPolicy": "Sometimes"}), "imagePullPolicy"),
         (manifest("Job", {"completions": 5}), "spec.completions"),
         (manifest("CronJob", {"concurrencyPolicy": "Allow"}), "concurrencyPolicy"),

@@ -54,8 +54,18 @@ MEANINGFUL = {
     "timeZone": ("UTC", "Pacific/Kiritimati", "Australia/Lord_Howe", "Europe", "../UTC"),
     "topologyKey": ("zone", "skerry/node", "kubernetes.io/hostname"),
     "key": ("zone", "a", "metadata.name"),
+    "name": ("a", "a", "b"),
+    "mountPath": ("/a", "/a/b"),
 }
 """Values that the schema cannot suggest, but that get a job past admission and onto a node."""
+ALTERNATIVES = {
+    "Volume": ("emptyDir", "hostPath", "local", "configMap", "secret"),
+    "Probe": ("httpGet", "tcpSocket", "exec"),
+    "LifecycleHandler": ("httpGet", "sleep", "exec"),
+    "EnvSource": ("secretKeyRef", "configMapKeyRef", "fieldRef"),
+    "EnvFrom": ("secretRef", "configMapRef"),
+}
+"""Fields of which admission accepts exactly one."""
 
 
 def parts(schema: dict[str, Any], path: str) -> Iterator[tuple[str, dict[str, Any]]]:
@@ -88,7 +98,8 @@ class Generator:
     def job(self) -> ResolvedJob:
         """Add fields one at a time and keep those that admission accepts; most random combinations are invalid."""
         job = {"name": self.rng.choice("abcd"), "command": ["x"]}
-        for name, schema in SCHEMAS["JobSpec"]["properties"].items():
+        fields = SCHEMAS["JobSpec"]["properties"]
+        for name, schema in ({"volumes": fields["volumes"]} | fields).items():  # volumes must precede their mounts
             for _ in range(8 if self.rng.random() < 0.4 else 0):
                 self._bounds.clear()
                 candidate = job | {name: self.value(schema, name)}
@@ -97,7 +108,7 @@ class Generator:
                 except JobFileError:
                     self.seen["rejected"] += 1
                     continue
-                self.seen.update([name, *self._bounds])
+                self.seen.update([name] * (candidate[name] != []) + self._bounds)
                 job = candidate
                 break
         return resolve_object(job)
@@ -135,6 +146,8 @@ class Generator:
                 zip([FPGA], schema.get("patternProperties", {}).values(), strict=False)
             )
             chosen = [field for field in fields if field in schema["required"] or rng.random() < 0.55]
+            if (group := ALTERNATIVES.get(schema["title"])) and rng.random() < 0.9:
+                chosen = [*(field for field in chosen if field not in group), rng.choice(group)]
             return {field: self.value(fields[field], field, small=small) for field in chosen}
         most = schema.get("maxItems") or schema["maxProperties"]
         count = rng.choices([0, 1, 2, most, most + 1], [4, 24, 4, 0 if small else 2, 0 if small else 0.5])[0]
