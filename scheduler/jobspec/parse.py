@@ -55,7 +55,7 @@ HINTS: Final = {
     "ephemeral-storage": "write bytes with a suffix, such as 10Gi",
     "ports": "write a list such as: ports: [{name: http, containerPort: 8080}]",
     "ingress": "write a list such as: ingress: [{namespace: shop, labels: {app: web}, ports: [6379]}]",
-    "hostPort": "use a whole number from 1 to 65535",
+    "hostPort": "use a whole number from 1 to 60999; higher ports are assigned dynamically",
     "containerPort": "use a whole number from 1 to 65535",
     "protocol": "use TCP (the default) or UDP",
     "network": "use host, none or bridge",

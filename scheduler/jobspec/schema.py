@@ -11,6 +11,7 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from cluster.config.quantities import QUANTITY_PATTERN
+from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.task import InitContainer, Quantity, Task
 from scheduler.model.types import (
     BACKOFF_LIMIT_MAX,
@@ -101,7 +102,7 @@ class Port(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
 
     name: Name | None = None
     """The port's name, such as `http`."""
-    host_port: PortNumber | None = None
+    host_port: Annotated[int, Meta(ge=1, le=DYNAMIC_PORTS.start - 1)] | None = None
     """The port on the node, below 61000. Only one allocation per node can hold it. Default: a dynamic port."""
     container_port: PortNumber | None = None
     """The port that the program listens on. Default: the host port."""

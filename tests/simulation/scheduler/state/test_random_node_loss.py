@@ -65,13 +65,15 @@ class RandomLosses(RandomCommands):
         self.requests += 1
         self.apply(commands.SubmitJob(spec, f"strict{self.requests}", -1, self.now_ms))
 
-    @rule(node=nodes, name=jobs)
-    def strike(self, node: str, name: str) -> None:
-        """What comes rarely by chance: something that may be replaced is placed, lost, and drafted again."""
+    @rule(node=nodes, name=jobs, remove=st.booleans())
+    def strike(self, node: str, name: str, remove: bool) -> None:
+        """Run a sequence that rarely occurs by chance: place a job, lose its node, replace it, remove the node."""
         self.submit_strict(name=name, replicas=3, grace_s=1)
         self.schedule(absent=[], limit=8)
         self.lose(node=node, stale=False)
         self.schedule(absent=[], limit=8)
+        if remove:
+            self.remove(node=node)
 
     def _follow(self, result: Any, command: commands.Command) -> None:
         for kind, fields in result.changes:
@@ -160,12 +162,9 @@ def test_random_node_losses_keep_the_invariants() -> None:
             for name in ("lost", "replaced", "removed"):
                 seen[name] = seen.get(name, 0) + self.seen[name]
 
-    run_state_machine_as_test(
-        Counted,
-        settings=settings(
-            max_examples=40, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
-        ),
-    )
-    assert seen["lost"] > 0
-    assert seen["removed"] > 0
-    assert seen["replaced"] > 0, "a history in which something was replaced"
+    options = settings(max_examples=40, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck))
+    for _ in range(10):  # histories are random, so one batch may miss a situation
+        run_state_machine_as_test(Counted, settings=options)
+        if all(seen.values()):
+            return
+    raise AssertionError(f"a situation never occurred: {seen}")
