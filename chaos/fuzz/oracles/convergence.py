@@ -245,13 +245,15 @@ def check_processes(state: FSM, processes: Mapping[str, Collection[AttemptKey]])
 def check_no_transient_attempts(state: FSM, nodes: Iterable[str]) -> str:
     """Check that no attempt on these nodes is in a transient state: placed, stopping or unknown.
 
-    A placed attempt may wait for a secret that does not exist.
+    An attempt that has not started may wait for a secret that does not exist. If its node was lost meanwhile, it stays
+    unknown, because a node first reports an attempt when it runs.
     """
     transient = (AllocationState.PLACED, AllocationState.STOPPING, AllocationState.UNKNOWN)
     for node in nodes:
         for key, attempt_state in sorted(attempts_on(state, node).items()):
-            workload = state.store.job_of(state.store.find(*key)).spec.workload
-            if attempt_state is AllocationState.PLACED and state.store.objects.missing(workload):
+            row = state.store.find(*key)
+            waiting = not state.store.attempts.started_ms[row] and not state.store.attempts.stop_index[row]
+            if waiting and state.store.objects.missing(state.store.job_of(row).spec.workload):
                 continue
             if attempt_state in transient:
                 return f"{key[0]} of epoch {key[1]} on {node} is still {attempt_state.value}"

@@ -56,6 +56,8 @@ def check_restarts(state: FSM, *, check_backoff: bool = True) -> str:
         if record.stopped or record.awaits_first_run or record.gang_failed:
             continue
         for ordinal in range(record.replicas):
+            if record.is_system and not record.wants(ordinal):  # its node is gone; another check covers the rest
+                continue
             history, complete = _history(state, record, ordinal)
             if history and (
                 problem := _check_history(record, ordinal, history, complete=complete, check_backoff=check_backoff)
