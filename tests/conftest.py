@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import shutil
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -24,6 +25,10 @@ NO_SKIPS = os.environ.get("SKERRY_NO_SKIPS") == "1"
 
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 """Without cached bytecode, every process that a test starts would take twice as long to start."""
+
+if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+    # A shell starts background jobs with SIGINT ignored. Children would inherit that, and tests send them Ctrl-C.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def _why_no_root() -> str:
