@@ -75,16 +75,18 @@ class HealthMonitor:
         if watched := self._watched.get(key):
             await asyncio.wait([self._begin_stop(watched, events.STOPPED)])
 
-    def _begin_stop(self, watched: _Watched, reason: str) -> asyncio.Task[None]:
+    def _begin_stop(self, watched: _Watched, reason: str, verdict: events.Health | None = None) -> asyncio.Task[None]:
         if watched.stopping is None:
             was_ready = health_of(watched.record).ready
-            watched.stopping = self._tasks.create_task(self._stop(watched, reason, was_ready))
+            watched.stopping = self._tasks.create_task(self._stop(watched, reason, was_ready, verdict))
             if watched.probing is not None:
                 watched.probing.cancel()
         return watched.stopping
 
-    async def _stop(self, watched: _Watched, reason: str, was_ready: bool) -> None:
+    async def _stop(self, watched: _Watched, reason: str, was_ready: bool, verdict: events.Health | None) -> None:
         record, checks = watched.record, watched.checks
+        if verdict is not None:  # before the stop, so that the exit carries the probe's message
+            await self._client.set_health(record.allocation, record.epoch, verdict)
         grace_s: float = checks.grace_s
         if was_ready and grace_s:
             await asyncio.sleep(checks.shutdown_delay_s)
@@ -122,13 +124,11 @@ class HealthMonitor:
             if failure:
                 self._metrics.probe_failed(record.allocation, kind)
             if health := prober.record(kind, failure, began_s, age_s()):
-                reporting = self._client.set_health(record.allocation, record.epoch, health)
                 if prober.failed:
                     log.warning("unhealthy", allocation=record.allocation, epoch=record.epoch, why=health.failure)
-                    self._tasks.create_task(reporting)  # the stop cancels this task
-                    self._begin_stop(watched, events.UNHEALTHY)
+                    self._begin_stop(watched, events.UNHEALTHY, health)
                     return
-                await reporting
+                await self._client.set_health(record.allocation, record.epoch, health)
 
     async def _check(self, record: WorkloadRecord, action: Action | None, timeout_s: float) -> str:
         assert action is not None, "admission requires an action"

@@ -365,7 +365,9 @@ def check_job_specs(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Work
     for node, running in sorted(processes.items()):
         for key, program in sorted(running.items()):
             record, file = state.store.jobs.get(_job_of(key)), _file_of(key, files)
-            if file is not None and "replicas" in file and int(key[0].rpartition(".")[2]) >= file["replicas"]:
+            # A rollout that waits for capacity keeps its surge allocations.
+            surge = record.status.surge if record is not None and len(record.pending) else 0
+            if file is not None and "replicas" in file and int(key[0].rpartition(".")[2]) >= file["replicas"] + surge:
                 return f"{key[0]} of epoch {key[1]} runs on {node}, but its job file specifies {file['replicas']}"
             if (
                 record is None
