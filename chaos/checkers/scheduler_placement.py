@@ -273,19 +273,27 @@ def one_bind_per_attempt(trace: Trace) -> Finding:
     """Check that each attempt is bound once, and that an allocation has one live attempt at a time.
 
     An attempt on a lost node keeps its resources but may be replaced. Attempt numbers restart when a job is garbage
-    collected, or when a submission restores allocations that a scale-down removed.
+    collected, when a submission restores allocations that a scale-down removed, and when a surge allocation returns.
     """
     verdict = Verdict("one-bind-per-attempt")
-    for _, events in applied_from_start(trace, "place", "node", "job"):
+    for _, events in applied_from_start(trace, "place", "node", "job", "roll"):
         bound_of: dict[str, dict[str, Event]] = {}
         """The bound attempts of each job."""
+        first_surge: dict[str, int] = {}
+        """The ordinal of each job's first surge allocation."""
         live: dict[str, Event] = {}
         for event in events:
             bound = bound_of.setdefault(event.text("job"), {})
-            if event.k == "job":
-                if event.f.get("do") in ("collect", "submit"):
+            if event.k in ("job", "roll"):
+                if event.k == "job" and isinstance(replicas := event.mapping("surge").get("replicas"), int):
+                    first_surge[event.text("job")] = replicas
+                surges = event.k == "roll" and event.number("surge") and event.text("job") in first_surge
+                if surges or event.f.get("do") in ("collect", "submit"):
+                    first = first_surge[event.text("job")] if surges else 0
                     for attempt, each in tuple(bound.items()):
-                        if live.get(each.text("allocation")) is not each:
+                        ordinal = each.text("allocation").rpartition(".")[2]
+                        kept = ordinal.isdecimal() and int(ordinal) < first
+                        if not kept and live.get(each.text("allocation")) is not each:
                             del bound[attempt]
                 continue
             allocation, attempt = event.text("allocation"), _attempt(event)
