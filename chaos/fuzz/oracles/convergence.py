@@ -287,7 +287,7 @@ def check_out_of_service(state: FSM) -> str:
         for row in sorted(store.nodes.rows[slot]):
             record, ordinal = store.job_of(row), store.attempts.ordinal[row]
             wanted = (
-                not (record.stopped or record.is_system)
+                not (record.stopped or record.is_system or record.gang_failed)
                 and ordinal < record.replicas
                 and record.newest_row(ordinal) == row
             )
