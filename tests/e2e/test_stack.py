@@ -146,8 +146,8 @@ def control(cluster: IsolatedCluster, operation: str, *names: str) -> None:
 def test_parts_start_once_and_connect_by_name_across_nodes(cluster: IsolatedCluster) -> None:
     placed = {job: allocations(cluster, job) for job in ("postgres", "redis", "web", "nginx")}
     assert {each["attempt"] for job in placed.values() for each in job} == {1}
+    # No rule separates the databases. Wherever they run, one copy of the web app is on another node.
     assert {each["node"] for each in placed["web"]} == {"a1", "a2"}
-    assert placed["postgres"][0]["node"] != placed["redis"][0]["node"]
     assert visit(cluster) | {"message": ""} == {"message": "", "visits": 2, "notes": ["it's kept"]}
     psql = ("psql", "-U", "postgres", "-Atc", "SELECT * FROM notes")
     assert succeed(cluster, "exec", "postgres", "--", *psql) == "it's kept\n"
