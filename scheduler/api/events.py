@@ -18,7 +18,7 @@ from cluster.auth import ANONYMOUS, Caller
 from cluster.http.server import Call
 from cluster.net.interfaces import BodyWriter
 from raft.errors import Overloaded
-from scheduler.api.access import hide_others
+from scheduler.api.security.access import hide_others
 from scheduler.api.services import Services
 from scheduler.replication.events import encode_lines
 

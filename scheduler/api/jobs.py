@@ -19,9 +19,9 @@ from msgspec.structs import replace
 from cluster.http.server import Call
 from cluster.telemetry import spans
 from raft.errors import SkerryError
-from scheduler.api.access import HIDDEN, admitted_job, check_workload, hide_others
 from scheduler.api.profiles import check_profile
-from scheduler.api.secrets import missing_objects
+from scheduler.api.security.access import HIDDEN, admitted_job, check_workload, hide_others
+from scheduler.api.security.secrets import missing_objects
 from scheduler.api.services import WRITE_S, ReadQuery, Services, encode_in_chunks
 from scheduler.controllers.periodic import next_run_ms
 from scheduler.errors import CommandRejected, JobError, JobNotFound, NeverFits

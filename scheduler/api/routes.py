@@ -19,13 +19,10 @@ from cluster.net.interfaces import ListenLimits, Response
 from cluster.telemetry.audit import AuditQuery
 from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
 from raft.errors import MembershipRefused, NoQuorum, OutcomeUnknown, SkerryError, SnapshotLate, StateDiverged
-from scheduler.api.access import acting_on_job, hide_others_in_error
-from scheduler.api.audit import AuditResponse
 from scheduler.api.backup import BACKUP_MEDIA_TYPE, BackupHandler
 from scheduler.api.catalog import CatalogHandlers, CatalogQuery, NamespaceQuery
 from scheduler.api.events import NDJSON, EventsQuery, EventStreamHandler
 from scheduler.api.exec import ExecHandler
-from scheduler.api.identities import CreateJoinTokenRequest, IdentityHandlers, RevokeCertificateRequest
 from scheduler.api.jobs import (
     DryRunRequest,
     JobHandlers,
@@ -45,10 +42,13 @@ from scheduler.api.namespaces import NamespaceHandlers, SetNamespaceRequest
 from scheduler.api.nodes import LabelRequest, NodeHandlers, TaintRequest
 from scheduler.api.pools import PoolHandlers, SetPoolRequest
 from scheduler.api.profiles import ProfileHandlers, SetProfileRequest
-from scheduler.api.secrets import ObjectHandlers, ObjectsQuery, PutObjectRequest, RemoveObjectRequest
+from scheduler.api.security.access import acting_on_job, hide_others_in_error
+from scheduler.api.security.audit import AuditResponse
+from scheduler.api.security.identities import CreateJoinTokenRequest, IdentityHandlers, RevokeCertificateRequest
+from scheduler.api.security.secrets import ObjectHandlers, ObjectsQuery, PutObjectRequest, RemoveObjectRequest
+from scheduler.api.security.tokens import CreateTokenRequest, StoredTokens, TokenHandlers
 from scheduler.api.services import IdempotencyQuery, ReadQuery, Services
 from scheduler.api.status import StatusHandler, StatusQuery
-from scheduler.api.tokens import CreateTokenRequest, StoredTokens, TokenHandlers
 from scheduler.api.trace import TRACE_MEDIA_TYPE, TraceHandlers, TraceQuery
 from scheduler.api.usage import UsageQuery
 from scheduler.api.volumes import VolumeHandlers

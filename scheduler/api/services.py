@@ -12,7 +12,7 @@ from msgspec import Meta, Struct
 
 from raft.messages import Snapshot
 from raft.protocols import File
-from scheduler.api.audit import AuditReader
+from scheduler.api.security.audit import AuditReader
 from scheduler.api.usage import UsageHandlers
 from scheduler.encryption import Keyring
 from scheduler.errors import JobError, JobNotFound

@@ -33,9 +33,10 @@ from raft.messages import Message
 from raft.node.driver import Driver
 from raft.node.telemetry import describe_slow_disks
 from raft.storage.log_store import LogStore
-from scheduler.api import audit, usage
+from scheduler.api import usage
 from scheduler.api.events import EventStreamHandler
 from scheduler.api.routes import api_limits, make_api, make_streams, problem
+from scheduler.api.security import audit
 from scheduler.api.services import Services
 from scheduler.api.usage import UsageHandlers
 from scheduler.controllers.deployment import DeploymentController

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from cluster.auth import Access, Authorizer, Caller, Scope
 from cluster.errors import Forbidden, TooManyRequests, Unauthorized
-from scheduler.api import tokens
-from scheduler.api.access import HIDDEN, admitted_job, check_existing_job, hide_others
-from scheduler.api.tokens import CreateTokenRequest, StoredTokens, TokenHandlers
+from scheduler.api.security import tokens
+from scheduler.api.security.access import HIDDEN, admitted_job, check_existing_job, hide_others
+from scheduler.api.security.tokens import CreateTokenRequest, StoredTokens, TokenHandlers
 from scheduler.model.commands import ApiToken, CreateApiToken, RevokeApiToken
 from scheduler.replication.proposals import Applied
 from scheduler.state import FSM

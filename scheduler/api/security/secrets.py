@@ -11,7 +11,7 @@ from msgspec import Meta, Struct
 from cluster.errors import BadRequest
 from cluster.http.server import Call
 from raft.errors import SkerryError
-from scheduler.api.access import check_existing_job
+from scheduler.api.security.access import check_existing_job
 from scheduler.api.services import READ_S, WRITE_S, ReadQuery, Services, encode_in_chunks
 from scheduler.encryption import key_id_of
 from scheduler.errors import ObjectNotFound
