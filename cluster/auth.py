@@ -51,6 +51,7 @@ class Permission(StrEnum):
     HOST_NETWORK = "host-network"
     HOST_PATHS = "host-paths"
     SECRETS = "secrets"
+    TRAFFIC = "traffic"
 
 
 class Reach(StrEnum):

@@ -19,6 +19,7 @@ from cluster.net.interfaces import ListenLimits, Response
 from cluster.telemetry.audit import AuditQuery
 from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
 from raft.errors import MembershipRefused, NoQuorum, OutcomeUnknown, SkerryError, SnapshotLate, StateDiverged
+from scheduler.api.autoscaling import AutoscalingHandlers
 from scheduler.api.backup import BACKUP_MEDIA_TYPE, BackupHandler
 from scheduler.api.catalog import CatalogHandlers, CatalogQuery, NamespaceQuery
 from scheduler.api.events import NDJSON, EventsQuery, EventStreamHandler
@@ -72,8 +73,10 @@ from scheduler.errors import (
 )
 from scheduler.jobspec.schema import job_schemas
 from scheduler.model.agent_protocol import ExecStart, ExecStep
+from scheduler.model.autoscaling import AutoscalingStatus
 from scheduler.model.catalog import ServiceSpec
 from scheduler.model.secrets import CONFIG_MAP, SECRET, Kind
+from scheduler.model.traffic import TrafficReport
 
 SCHEDULER_STATUSES: dict[str, int] = {
     "bad-job": 422,
@@ -195,7 +198,7 @@ def _guarded(route: Route, services: Services) -> Route:
 def _table(services: Services, events: EventStreamHandler, metrics: Metrics, trace: TraceHandlers) -> list[Route]:
     jobs, nodes, members = JobHandlers(services), NodeHandlers(services), MemberHandlers(services.members)
     namespaces, pools, profiles = NamespaceHandlers(services), PoolHandlers(services), ProfileHandlers(services)
-    volumes = VolumeHandlers(services)
+    volumes, autoscaling = VolumeHandlers(services), AutoscalingHandlers(services)
     identities, tokens = IdentityHandlers(services), TokenHandlers(services)
     locks, status = LockHandlers(services), StatusHandler(services)
     job, node, member = "/v1/jobs/{namespace}/{name}", "/v1/nodes/{node}", "/v1/members/{member}"
@@ -271,6 +274,11 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         write_job(f"{job}/promote", jobs.promote, "Promote a rollout's canaries.", body=PromoteRequest),
         write_job(f"{job}/rollback", jobs.rollback, "Roll a job back to an earlier revision.", body=RollbackRequest),
         read_job(f"{job}/history", jobs.history, "List a job's revisions, newest first."),
+        read_job(f"{job}/autoscaling", autoscaling.show, "Show a job's autoscaling.", returns=AutoscalingStatus),
+        get(
+            "/v1/traffic", autoscaling.report, "Report a gateway's traffic to the autoscaler.",
+            method="POST", permissions=(Permission.TRAFFIC,), body=TrafficReport, errors=_READ,
+        ),
         read_job("/v1/explain/{namespace}/{name}", jobs.explain, "Explain a job's placement."),
         read(
             "/v1/logs/{namespace}/{name}", LogsHandler(services).show, "Read a job's or allocation's logs.",

@@ -25,6 +25,7 @@ from cluster.runtime.clock import SystemClock
 from raft.errors import OutcomeUnknown, SkerryError
 from scheduler.errors import LockLost
 from scheduler.leases.lock_client import RELEASE_SERIAL, Lock, lock_path
+from scheduler.model.traffic import TrafficReport
 from skerry.client.connection import Connection
 from skerry.client.discovery import discover, split_addresses
 from skerry.client.exec import ExecSession
@@ -191,6 +192,14 @@ class Client:
     async def history(self, job: str) -> dict[str, Any]:
         """List the retained revisions of a job, newest first."""
         return await self._call("GET", f"{_job_path(job)}/history")
+
+    async def autoscaling(self, job: str) -> dict[str, Any]:
+        """Get a job's metrics, forecast and scaling decisions: a `scheduler.model.autoscaling.AutoscalingStatus`."""
+        return await self._call("GET", f"{_job_path(job)}/autoscaling")
+
+    async def report_traffic(self, report: TrafficReport, *, timeout_s: float = 3.0) -> dict[str, Any]:
+        """Send a gateway's report to the autoscaler. Needs the scope ``read`` and the permission ``traffic``."""
+        return await self._call("POST", "/v1/traffic", msgspec.to_builtins(report), timeout_s=timeout_s)
 
     async def jobs(self, *, namespace: str = "", state: str = "") -> dict[str, Any]:
         """List jobs, optionally filtered by namespace and state."""

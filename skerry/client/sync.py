@@ -181,6 +181,8 @@ class SyncClient:
     promote = _blocking(Client.promote)
     rollback = _blocking(Client.rollback)
     history = _blocking(Client.history)
+    autoscaling = _blocking(Client.autoscaling)
+    report_traffic = _blocking(Client.report_traffic)
     jobs = _blocking(Client.jobs)
     job = _blocking(Client.job)
     explain = _blocking(Client.explain)

@@ -34,7 +34,7 @@ from tests.support.replicas import ProblemResponse, ReplicaCluster
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 SCOPES = ("read", "submit", "operate", "admin")
-PERMISSIONS = ("exec", "host-network", "host-paths", "secrets")
+PERMISSIONS = ("exec", "host-network", "host-paths", "secrets", "traffic")
 
 # The last column says which tokens with a namespace limit may use the route: "any", those that include the request's
 # namespace ("own"), or "none". Permissions follow the scope.
@@ -58,6 +58,8 @@ POST   /v1/plan                                      read                   own
 GET    /v1/jobs                                      read                   any
 GET    /v1/jobs/{namespace}/{name}                   read                   own
 GET    /v1/jobs/{namespace}/{name}/history           read                   own
+GET    /v1/jobs/{namespace}/{name}/autoscaling       read                   own
+POST   /v1/traffic                                   read+traffic           none
 POST   /v1/jobs/{namespace}/{name}/stop              submit                 own
 POST   /v1/jobs/{namespace}/{name}/scale             submit                 own
 POST   /v1/jobs/{namespace}/{name}/restart           submit                 own
@@ -113,7 +115,7 @@ GET    /v1/tokens                                    operate                any
 POST   /v1/tokens                                    operate                own
 POST   /v1/tokens/{id}/revoke                        operate                any
 GET    /v1/join-tokens                               operate                none
-POST   /v1/join-tokens                               operate+exec+host-network+host-paths+secrets none
+POST   /v1/join-tokens                               operate+exec+host-network+host-paths+secrets+traffic none
 POST   /v1/join-tokens/{id}/revoke                   operate                none
 POST   /v1/certificates/revoke                       operate                none
 GET    /v1/members                                   read                   none
@@ -126,7 +128,12 @@ ROWS = {
     (method, path): (needs.split("+"), limited)
     for method, path, needs, limited in map(str.split, TABLE.strip().splitlines())
 }
-UNAUDITED_POSTS = {"/v1/plan", "/v1/sessions/{session}/renew", "/v1/exec/{namespace}/{name}/{session}/io"}
+UNAUDITED_POSTS = {
+    "/v1/plan",
+    "/v1/traffic",
+    "/v1/sessions/{session}/renew",
+    "/v1/exec/{namespace}/{name}/{session}/io",
+}
 AUDITED_GETS = {"/v1/backup", "/v1/secrets/{namespace}/{name}/values"}
 
 JOB = {"name": "web", "namespace": "shop", "command": ["/bin/true"]}
