@@ -150,6 +150,7 @@ class _Model:
 
     def __init__(self, logs: _Series, periods: Sequence[int]) -> None:
         self._logs = logs
+        self._first_row = max(periods)  # earlier rows have no previous season
         changes = logs - _shift(logs, 1)
         self._inputs = [_shift(changes, lag) for lag in range(_LAGS)]
         self._usual_changes: list[tuple[int, _Series]] = []
@@ -157,7 +158,8 @@ class _Model:
         for period in periods:
             usual = np.nan_to_num(_seasonal_median(padded, period))
             self._usual_changes.append((period, np.cumsum(usual)))
-            self._inputs += [_shift(usual[: len(logs)], lag) for lag in range(_LAGS)]
+            comparable = np.where(np.isnan(changes), np.nan, usual[: len(logs)])
+            self._inputs += [_shift(comparable, lag) for lag in range(_LAGS)]
             self._inputs.append(logs - _seasonal_median(logs, period))
 
     def predict(self, ahead: int, fit_before: int) -> _Series:
@@ -168,6 +170,7 @@ class _Model:
         inputs = np.nan_to_num(np.column_stack(self._inputs + usual))
         target = self._logs[ahead:fit_before] - self._logs[: max(0, fit_before - ahead)]
         rows = np.flatnonzero(np.isfinite(target))
+        rows = rows[rows >= self._first_row]
         known = inputs[rows]
         gram = known.T @ known
         penalty = _RIDGE * np.trace(gram) / max(1, len(rows)) + 1e-9
