@@ -12,7 +12,8 @@ from msgspec import Meta, Struct
 WINDOW_S_MAX: Final = 3600
 POLICY_PERIOD_S_MAX: Final = 1800
 MAX_REPLICAS_MAX: Final = 10_000
-STEPS_PER_PERIOD_MAX: Final = 336
+LEAD_STEPS_MAX: Final = 60
+AUTOSCALED_JOBS_MAX: Final = 1000
 DECISIONS_KEPT: Final = 32
 
 MetricName = Literal["cpu", "memory", "requests", "concurrency"]
@@ -71,14 +72,18 @@ class Behavior(_Fields, frozen=True, kw_only=True):
 class Predictive(_Fields, frozen=True, kw_only=True):
     """Scale out before a recurring peak of the first metric. A forecast never lowers the replica count."""
 
-    period_seconds: Annotated[int, Meta(ge=4, le=7 * 86_400)] = 86_400
-    """The time after which the load repeats. It must be a multiple of `stepSeconds`, and at most 336 steps."""
-    step_seconds: Annotated[int, Meta(ge=1, le=86_400)] = 1800
-    """The resolution of the history and the forecast."""
+    step_seconds: Annotated[int, Meta(ge=1, le=86_400)] = 300
+    """The resolution of the history and the forecast. The history holds 4,096 steps."""
+    season_seconds: Annotated[tuple[Annotated[int, Meta(ge=2, le=1 << 25)], ...], Meta(min_length=1, max_length=4)] = (
+        3600,
+        86_400,
+        604_800,
+    )
+    """The periods with which the load may repeat. Default: an hour, a day and a week."""
     lead_seconds: Annotated[int, Meta(ge=0, le=86_400)] = 120
-    """How long before a step its allocations are started. At most `stepSeconds` is used."""
-    max_error: Annotated[float, Meta(gt=0, le=10)] = 0.25
-    """Ignore the forecast while its recent relative error is above this fraction."""
+    """How long before a forecast load its allocations are started. At most 60 steps."""
+    max_error: Annotated[float, Meta(gt=0, le=10)] = 0.3
+    """Ignore the forecast while the 95th percentile of its relative error is above this fraction."""
 
 
 class Autoscaling(_Fields, frozen=True, kw_only=True):
@@ -152,13 +157,15 @@ class ForecastStatus(Struct, frozen=True):
     state: Literal["learning", "active", "poor"]
     """Only an `active` forecast is used."""
     error: float | None
-    """The recent relative error of forecasts one step ahead, such as 0.07, or None while learning."""
+    """The 95th percentile of the relative error on recent history, such as 0.07, or None while learning."""
     max_error: float
     step_s: int
     history: tuple[tuple[int, float | None], ...]
     """(start of the step in Unix milliseconds, mean load or None if it was not measured), oldest first."""
     upcoming: tuple[tuple[int, float], ...]
     """(start of the step, forecast load), from the current step on."""
+    problem: str = ""
+    """Why the forecast is not used."""
 
 
 class AutoscalingStatus(Struct, frozen=True, kw_only=True):
