@@ -128,6 +128,18 @@ class PoolNotFound(SkerryError):
     code = "no-such-pool"
 
 
+class RouteInvalid(SkerryError):
+    """A route is invalid. The detail `field` names the field."""
+
+    code = "bad-route"
+
+
+class RouteNotFound(SkerryError):
+    """No route has this name."""
+
+    code = "no-such-route"
+
+
 class ServiceNotFound(SkerryError):
     """No service has this name."""
 

@@ -37,6 +37,7 @@ _EXIT_BY_CODE = {
     "name-taken": NOT_ALLOWED,
     "missing-token": NOT_ALLOWED,
     "forbidden": NOT_ALLOWED,
+    "hosts-required": NOT_ALLOWED,
     "outcome-unknown": UNKNOWN,
     "timeout": UNKNOWN,
 }

@@ -1,4 +1,4 @@
-"""Service discovery endpoints: manage services, and watch the catalog."""
+"""Service discovery endpoints: manage services and routes, and watch the catalog."""
 
 from __future__ import annotations
 
@@ -12,9 +12,11 @@ from cluster.auth import Permission
 from cluster.errors import BadRequest
 from cluster.http.server import Call
 from scheduler.api.services import ReadQuery, Services
-from scheduler.errors import ServiceNotFound
-from scheduler.model.catalog import ServiceSpec
-from scheduler.model.commands import PutService, RemoveService
+from scheduler.errors import RouteNotFound, ServiceNotFound
+from scheduler.jobspec.routes import parse_route
+from scheduler.model.catalog import Catalog, ServiceSpec
+from scheduler.model.commands import PutRoute, PutService, RemoveRoute, RemoveService
+from scheduler.model.routes import RouteSpec
 from scheduler.model.types import Name, job_id
 
 WAIT_MS_MAX = 30_000
@@ -62,11 +64,7 @@ class CatalogHandlers:
     async def put(self, call: Call) -> dict[str, Any]:
         """Create or replace a selector service."""
         spec: ServiceSpec = call.body
-        if (spec.namespace, spec.name) != _path(call):
-            raise BadRequest(
-                f"the body describes {spec.namespace}/{spec.name}, but the path names {job_id(*_path(call))}",
-                hint="use the same namespace and name in both",
-            )
+        _check_path(call, spec)
         if spec.node_ports():
             call.caller.require_permission(Permission.HOST_NETWORK, "a nodePort")
         return {"v": 1, "service": job_id(*_path(call)), **await self._services.write(PutService(spec))}
@@ -90,8 +88,78 @@ class CatalogHandlers:
         return {
             "v": 1, "generation": self._services.generation(), "index": self._services.state.index,
             "service_range": full.service_range, "services": full.services, "endpoints": full.endpoints,
-            "policies": full.policies, "nodes": dict(full.nodes),
+            "policies": full.policies, "nodes": dict(full.nodes), "routes": feed.catalog.routes,
         }  # fmt: skip
+
+
+class RouteHandlers:
+    """Handlers for `/v1/routes`."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+
+    async def ls(self, call: Call) -> dict[str, Any]:
+        """List routes by name."""
+        await self._services.read_barrier(call.query)
+        catalog, index = self._catalog(), self._services.state.index
+        visible = [each for each in catalog.routes.values() if call.caller.sees(each.namespace)]
+        listed = [_describe(catalog, each) for each in visible if call.query.namespace in ("", each.namespace)]
+        return {"v": 1, "index": index, "routes": listed}
+
+    async def show(self, call: Call) -> dict[str, Any]:
+        """Show a route and its backends."""
+        name = job_id(*_path(call))
+        await self._services.read_barrier(call.query)
+        catalog = self._catalog()
+        if (route := catalog.routes.get(name)) is None:
+            raise RouteNotFound(f"there is no route {name}", hint="see `skerry route ls`", route=name)
+        return {"v": 1, "index": self._services.state.index, **_describe(catalog, route)}
+
+    async def put(self, call: Call) -> dict[str, Any]:
+        """Create or replace a route. Its services need not exist yet."""
+        spec = parse_route(call.body)
+        _check_path(call, spec)
+        result = await self._services.write(PutRoute(spec, call.caller.namespaces))
+        return {"v": 1, "route": spec.id, **result, "warnings": _warnings(self._catalog(), spec)}
+
+    async def remove(self, call: Call) -> dict[str, Any]:
+        """Remove a route."""
+        return {"v": 1, "route": job_id(*_path(call)), **await self._services.write(RemoveRoute(*_path(call)))}
+
+    def _catalog(self) -> Catalog:
+        self._services.catalog.refresh()
+        return self._services.catalog.catalog
+
+
+def _describe(catalog: Catalog, route: RouteSpec) -> dict[str, Any]:
+    total = sum(each.weight for each in route.backends)
+    backends = [
+        {
+            "service": each.service, "port": each.port, "revision": each.revision,
+            "percent": round(100 * each.weight / total, 2), "ready": len(catalog.targets(route.namespace, each)),
+        }
+        for each in route.backends
+    ]  # fmt: skip
+    return {"route": route.id, "spec": route, "backends": backends, "warnings": _warnings(catalog, route)}
+
+
+def _warnings(catalog: Catalog, route: RouteSpec) -> list[str]:
+    warnings = []
+    for backend in route.backends:
+        service = job_id(route.namespace, backend.service)
+        if service not in catalog.services:
+            warnings.append(f"there is no service {service}; run a job of that name with ports")
+        elif catalog.port_of(route.namespace, backend) is None:
+            warnings.append(f"service {service} has no TCP port {backend.port or 'at all'}")
+    return list(dict.fromkeys(warnings))
+
+
+def _check_path(call: Call, spec: ServiceSpec | RouteSpec) -> None:
+    if (spec.namespace, spec.name) != _path(call):
+        raise BadRequest(
+            f"the body describes {spec.namespace}/{spec.name}, but the path names {job_id(*_path(call))}",
+            hint="use the same namespace and name in both",
+        )
 
 
 def _path(call: Call) -> tuple[str, str]:
@@ -99,5 +167,5 @@ def _path(call: Call) -> tuple[str, str]:
         return msgspec.convert((call.path["namespace"], call.path["name"]), tuple[Name, Name])
     except msgspec.ValidationError:
         raise BadRequest(
-            "the namespace or service name is not valid", hint="use at most 63 lowercase letters, digits and -"
+            "the namespace or name is not valid", hint="use at most 63 lowercase letters, digits and -"
         ) from None

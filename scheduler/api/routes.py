@@ -21,7 +21,7 @@ from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
 from raft.errors import MembershipRefused, NoQuorum, OutcomeUnknown, SkerryError, SnapshotLate, StateDiverged
 from scheduler.api.autoscaling import AutoscalingHandlers
 from scheduler.api.backup import BACKUP_MEDIA_TYPE, BackupHandler
-from scheduler.api.catalog import CatalogHandlers, CatalogQuery, NamespaceQuery
+from scheduler.api.catalog import CatalogHandlers, CatalogQuery, NamespaceQuery, RouteHandlers
 from scheduler.api.events import NDJSON, EventsQuery, EventStreamHandler
 from scheduler.api.exec import ExecHandler
 from scheduler.api.jobs import (
@@ -65,12 +65,15 @@ from scheduler.errors import (
     NotReady,
     ObjectNotFound,
     PoolNotFound,
+    RouteInvalid,
+    RouteNotFound,
     SecretsKeyError,
     ServiceNotFound,
     SessionExpired,
     TokenNotFound,
     TraceNotFound,
 )
+from scheduler.jobspec.routes import RouteDocument, route_schemas
 from scheduler.jobspec.schema import job_schemas
 from scheduler.model.agent_protocol import ExecStart, ExecStep
 from scheduler.model.autoscaling import AutoscalingStatus
@@ -97,6 +100,11 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "too-many-objects": 429,
     "no-such-service": 404,
     "too-many-services": 429,
+    "bad-route": 422,
+    "no-such-route": 404,
+    "too-many-routes": 429,
+    "host-taken": 409,
+    "hosts-required": 403,
     "port-taken": 409,
     "no-free-address": 422,
     "no-such-volume": 404,
@@ -143,6 +151,7 @@ _REJECTIONS = {
     "/v1/jobs": "version-conflict request-id-reused port-taken over-quota too-many-allocations no-free-address "
     "dependency-cycle bad-job-change",
     "/v1/services": "port-taken no-free-address too-many-services",
+    "/v1/routes": "host-taken hosts-required too-many-routes",
     "/v1/nodes": "bad-node-state bad-node-mark node-not-lost serial-reused answer-forgotten",
     "/v1/namespaces": "bad-quota too-many-namespaces",
     "/v1/secrets": "version-conflict in-use too-many-objects",
@@ -204,6 +213,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
     job, node, member = "/v1/jobs/{namespace}/{name}", "/v1/nodes/{node}", "/v1/members/{member}"
     namespace, pool = "/v1/namespaces/{namespace}", "/v1/pools/{pool}"
     catalog, service = CatalogHandlers(services), "/v1/services/{namespace}/{name}"
+    http_routes, http_route = RouteHandlers(services), "/v1/routes/{namespace}/{name}"
     exec_path = "/v1/exec/{namespace}/{name}/{session}"
     session, lock = "/v1/sessions/{session}", "/v1/locks/{lock}"
 
@@ -293,6 +303,13 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             method="PUT", scope=Scope.SUBMIT, body=ServiceSpec,
         ),
         write(service, catalog.remove, "Remove a selector service.", method="DELETE", scope=Scope.SUBMIT),
+        listing("/v1/routes", http_routes.ls, "List HTTP routes.", query=NamespaceQuery),
+        read(http_route, http_routes.show, "Show an HTTP route and its backends.", errors=(*_READ, RouteNotFound)),
+        write(
+            http_route, http_routes.put, "Create or replace an HTTP route.",
+            method="PUT", scope=Scope.SUBMIT, body=RouteDocument, schemas=route_schemas, errors=(*_WRITE, RouteInvalid),
+        ),
+        write(http_route, http_routes.remove, "Remove an HTTP route.", method="DELETE", scope=Scope.SUBMIT),
         read("/v1/catalog", catalog.watch, "Get the service catalog, or wait for it to change.", query=CatalogQuery),
         get(
             "/v1/usage", services.usage.show, "Show the CPU and memory that nodes and allocations use now.",

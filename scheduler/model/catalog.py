@@ -14,6 +14,7 @@ from msgspec import Meta, Struct, field
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
+from scheduler.model.routes import Backend, RouteSpec
 from scheduler.model.types import (
     ALL_NAMESPACES,
     JOB_LABEL,
@@ -121,6 +122,8 @@ class Endpoint(Struct, frozen=True, gc=False):
     ready: bool
     terminating: bool = False
     """It has a stop order, or its node is lost. Even `publish_not_ready` excludes it."""
+    canary: bool = False
+    """It is a canary of a rollout that has not been promoted."""
 
     @property
     def job(self) -> str:
@@ -199,6 +202,8 @@ class Catalog(Struct, eq=False):
     """By job ID."""
     nodes: dict[str, str] = {}
     """Addresses by node. Empty unless a policy exists."""
+    routes: dict[str, RouteSpec] = {}
+    """By ``namespace/name``. Only `/v1/catalog` carries them; agents do not need them."""
     _pages: list[CatalogUpdate] = field(default_factory=list)
 
     def apply(self, update: CatalogUpdate) -> bool:
@@ -266,6 +271,20 @@ class Catalog(Struct, eq=False):
     def backends(self, service: Service, port: ServicePort) -> list[tuple[Endpoint, PortMapping]]:
         """Return the endpoints that receive the traffic of a service's port, each with the port that it goes to."""
         return [(each, target) for each in self.members(service) if (target := port.target(each.ports)) is not None]
+
+    def port_of(self, namespace: str, backend: Backend) -> tuple[Service, ServicePort] | None:
+        """Return the service and TCP port that a backend of a route in `namespace` names, if they exist."""
+        service = self.services.get(f"{namespace}/{backend.service}")
+        for port in service.ports if service else ():
+            if service and port.protocol == "TCP" and backend.port in (None, port.port, port.name):
+                return service, port
+        return None
+
+    def targets(self, namespace: str, backend: Backend) -> list[tuple[Endpoint, PortMapping]]:
+        """Return the endpoints that receive the requests of a route's backend, each with its port."""
+        found, canary = self.port_of(namespace, backend), backend.revision == "canary"
+        backends = self.backends(*found) if found else []
+        return [(each, port) for each, port in backends if backend.revision is None or each.canary == canary]
 
 
 _LISTS: Final = (

@@ -16,6 +16,7 @@ from scheduler.errors import REASON_MAX, BadCommand, CommandTooNew
 from scheduler.model.catalog import ServiceSpec
 from scheduler.model.images import ImageNames
 from scheduler.model.resources import CpuPercent, MemoryPercent
+from scheduler.model.routes import RouteSpec
 from scheduler.model.secrets import Kind
 from scheduler.model.task import KEYS_MAX, DataKey, ObjectName, VolumeName, task_fields
 from scheduler.model.types import (
@@ -434,6 +435,21 @@ class RemoveService(Struct, frozen=True, gc=False, array_like=True, tag=81):
     name: Name
 
 
+class PutRoute(Struct, frozen=True, array_like=True, tag=135):
+    """Create or replace an HTTP route."""
+
+    spec: RouteSpec
+    token_namespaces: tuple[str, ...] = ()
+    """The namespaces that the caller's token is limited to, or empty for all. It can share only their hosts."""
+
+
+class RemoveRoute(Struct, frozen=True, gc=False, array_like=True, tag=136):
+    """Remove an HTTP route."""
+
+    namespace: Name
+    name: Name
+
+
 class RemoveVolume(Struct, frozen=True, gc=False, array_like=True, tag=93):
     """Remove a local volume that is not in use, and have its node delete the files."""
 
@@ -630,6 +646,8 @@ Command = (
     | RemovePool
     | PutService
     | RemoveService
+    | PutRoute
+    | RemoveRoute
     | RemoveVolume
     | RemoveNode
     | StartRuns

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from scheduler.model.agent_protocol import FRAME_BYTES_MAX
 from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, Policy, Service, ServicePort, paginate
+from scheduler.state.apply.deployment import canary_versions
 from scheduler.state.fsm import FSM
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -43,13 +44,15 @@ class CatalogFeed:
         """The labels of the jobs that have virtual IPs, by namespace and job ID."""
         self._selecting: dict[str, dict[str, None]] = {}
         """The IDs of the selector services, by namespace."""
+        self._canaries: dict[str, range] = {}
+        """The job versions that canaries run, by the ID of each job that has an unpromoted rollout."""
 
     @property
     def is_stale(self) -> bool:
         """Whether `refresh` may find a change."""
         store = self._state.store
         pending = store.nodes.endpoints_changed or store.jobs.networked_changed or store.services.changed
-        return store is not self._store or bool(pending)
+        return store is not self._store or bool(pending) or store.routes.changed
 
     def updates(self, generation: int, version: int, index: int) -> list[CatalogUpdate]:
         """Return the pages that bring a reader up to the current `version`.
@@ -82,9 +85,14 @@ class CatalogFeed:
         is_new = store is not self._store
         if is_new:
             self._store, self.catalog = store, Catalog()
-            self._on_node, self._labels, self._selecting = {}, {}, {}
+            self._on_node, self._labels, self._selecting, self._canaries = {}, {}, {}, {}
             slots = dict.fromkeys(store.nodes.with_ports)
             names = dict.fromkeys([*store.services.named.number_of, *store.jobs.networked])
+        if is_new or store.routes.changed:
+            store.routes.changed = False
+            self.catalog.routes = {route.id: route for route in store.routes.named}
+            self.catalog.index = self._state.index
+        slots |= self._update_canaries(store, names)
         delta = self._delta(store, slots, names)
         if is_new or delta != CatalogUpdate(0, delta.index):
             self.catalog.merge(delta)
@@ -95,6 +103,17 @@ class CatalogFeed:
             else:
                 self._deltas.append(paginate(delta, PAGE_BYTES_MAX))
 
+    def _update_canaries(self, store: StateStore, names: Iterable[str]) -> dict[int, None]:
+        """Record the canaries of these jobs, and return the slots on which an endpoint may have changed its role."""
+        slots: dict[int, None] = {}
+        for name in names:
+            job, before = store.jobs.get(name), self._canaries.pop(name, None)
+            if job is not None and (after := canary_versions(store, job)) is not None:
+                self._canaries[name] = after
+            if job is not None and before != self._canaries.get(name):
+                slots.update(dict.fromkeys(sorted(job.per_node)))
+        return slots
+
     def _delta(self, store: StateStore, slots: Iterable[int], names: Iterable[str]) -> CatalogUpdate:
         now = self.catalog
         affected = self._affected_services(store, names)
@@ -103,7 +122,7 @@ class CatalogFeed:
         endpoints: dict[tuple[str, int], Endpoint] = {}
         gone_endpoints: list[tuple[str, int]] = []
         for slot in slots:
-            before, after = self._on_node.pop(slot, {}), _endpoints(store, slot)
+            before, after = self._on_node.pop(slot, {}), _endpoints(store, slot, self._canaries)
             if after:
                 self._on_node[slot] = after
             endpoints.update((key, each) for key, each in after.items() if before.get(key) != each)
@@ -197,7 +216,7 @@ def _policy(store: StateStore, name: str) -> Policy | None:
     return None if job is None or job.spec.ingress is None else Policy(name, job.spec.ingress)
 
 
-def _endpoints(store: StateStore, slot: int) -> dict[tuple[str, int], Endpoint]:
+def _endpoints(store: StateStore, slot: int, canaries: Mapping[str, range]) -> dict[tuple[str, int], Endpoint]:
     attempts, node, found = store.attempts, store.nodes.entries[slot], {}
     for row in store.nodes.with_ports.get(slot, ()):
         job, ordinal = store.job_of(row), attempts.ordinal[row]
@@ -205,6 +224,7 @@ def _endpoints(store: StateStore, slot: int) -> dict[tuple[str, int], Endpoint]:
         found[key] = Endpoint(
             *key, store.services.address_of(job.id, ordinal), node.node, node.address, attempts.mappings[row],
             attempts.is_ready(row), terminating=bool(attempts.stop_index[row] or node.lost_index),
+            canary=attempts.version[row] in canaries.get(job.id, ()),
         )  # fmt: skip
     return found
 

@@ -41,6 +41,7 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables import identities, namespaces, secrets, sessions_locks, shards
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import Registration, remove_pool, set_pool
+from scheduler.state.tables.routes import put_route, remove_route
 
 
 class FSM:
@@ -185,6 +186,10 @@ class FSM:
                 return services.put_service(store, index, command)
             case commands.RemoveService():
                 return services.remove_service(store, index, command)
+            case commands.PutRoute():
+                return put_route(store.routes, index, command)
+            case commands.RemoveRoute():
+                return remove_route(store.routes, index, command)
             case commands.RemoveVolume():
                 return remove_volume(store, index, command)
             case commands.SetProfile():

@@ -154,7 +154,7 @@ class PoolResult(Result, frozen=True, gc=False, kw_only=True):
 
 
 class ServiceResult(Result, frozen=True, gc=False, kw_only=True):
-    """The result of PutService or RemoveService. `outcome`: created | replaced | removed | unchanged."""
+    """The result of a command for a service or route. `outcome`: created | replaced | removed | unchanged."""
 
     outcome: str = ""
 

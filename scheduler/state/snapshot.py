@@ -48,6 +48,7 @@ def rebuild(store: StateStore, index: int) -> None:
     store.identities.rebuild()
     store.nodes.rebuild(index)
     store.services.rebuild()
+    store.routes.named.rebuild()
     store.dynamic_ports.cursors.rebuild()
     store.volumes.rebuild()
     store.clients.rebuild()

@@ -33,6 +33,7 @@ from scheduler.state.tables.jobs import JobRecord, JobTable, is_ordinal, resourc
 from scheduler.state.tables.namespaces import NamespaceTable, ProfileTable
 from scheduler.state.tables.nodes import NodeTable, PoolTable
 from scheduler.state.tables.reservations import Migrations, Nomination, Nominations, Reservations
+from scheduler.state.tables.routes import RouteTable
 from scheduler.state.tables.secrets import ObjectTable
 from scheduler.state.tables.services import DynamicPorts, ServiceTable
 from scheduler.state.tables.sessions_locks import LockTable, SessionTable
@@ -54,6 +55,7 @@ class StateStore:
         self.nodes = NodeTable(self.pools)
         self.attempts = AttemptTable()
         self.services = ServiceTable()
+        self.routes = RouteTable()
         self.dynamic_ports = DynamicPorts(self.nodes)
         self.identities = IdentityTable()
         self.shards = ShardTable()
@@ -313,7 +315,7 @@ class StateStore:
                  self.namespaces, self.profiles, self.reservations, self.pools, self.moves, self.failures)  # fmt: skip
         return {
             name: section
-            for part in (*parts, self.objects, self.volumes, self.identities)
+            for part in (*parts, self.objects, self.volumes, self.routes, self.identities)
             for name, section in part.sections().items()
         }
 

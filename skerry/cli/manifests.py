@@ -36,7 +36,7 @@ def read_bundle(files: Sequence[Path]) -> Bundle:
     documents = []
     for file in files:
         try:
-            documents += parse_documents(_read(file), name=None if file == STDIN else file.name)
+            documents += parse_documents(read_file(file), name=None if file == STDIN else file.name)
         except JobFileError as error:
             if len(files) == 1:
                 raise
@@ -47,14 +47,17 @@ def read_bundle(files: Sequence[Path]) -> Bundle:
     return bundle
 
 
-def _read(file: Path) -> bytes:
+def read_file(file: Path) -> bytes:
+    """Read a file, or standard input, up to just beyond the size limit. Raises UsageError."""
     if file == STDIN:
         return sys.stdin.buffer.read(JOB_FILE_BYTES_MAX + 1)
     try:
         with file.open("rb") as stream:
             return stream.read(JOB_FILE_BYTES_MAX + 1)
     except OSError as error:
-        raise UsageError(f"{file} cannot be read: {error.strerror}", hint="pass the path of a job file") from None
+        raise UsageError(
+            f"{file} cannot be read: {error.strerror}", hint="pass the path of a TOML, YAML or JSON file"
+        ) from None
 
 
 async def put_resource(client: Client, resource: Resource) -> str:

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     import aiohttp
 
     from cluster.net.tcp import SocketClient
+    from scheduler.model.routes import RouteSpec
     from skerry.client.stream import Stream, StreamPool
 
 CHECK_HINT = "is the cluster running, and is the address right?"
@@ -403,11 +404,33 @@ class Client:
         """Remove a selector service. The outcome is unchanged if there is none."""
         return await self._call("DELETE", _object_path("services", namespace, name))
 
+    async def put_route(self, route: RouteSpec | Mapping[str, Any]) -> dict[str, Any]:
+        """Create or replace an HTTP route. A mapping has the fields of `RouteSpec`.
+
+        Returns:
+            ``{v, route, index, outcome, warnings}``. `outcome` is created, replaced or unchanged.
+        """
+        body = dict(route) if isinstance(route, Mapping) else msgspec.to_builtins(route)
+        path = _object_path("routes", body.get("namespace", "default"), body.get("name", ""))
+        return await self._call("PUT", path, body)
+
+    async def routes(self, namespace: str = "") -> dict[str, Any]:
+        """List HTTP routes: ``{routes[route, spec, backends[service, port, revision, percent, ready], warnings]}``."""
+        return await self._call("GET", "/v1/routes", query={"namespace": namespace} if namespace else None)
+
+    async def route(self, namespace: str, name: str) -> dict[str, Any]:
+        """Get one HTTP route, as in `routes`."""
+        return await self._call("GET", _object_path("routes", namespace, name))
+
+    async def remove_route(self, namespace: str, name: str) -> dict[str, Any]:
+        """Remove an HTTP route. The outcome is unchanged if there is none."""
+        return await self._call("DELETE", _object_path("routes", namespace, name))
+
     async def catalog(self, index: int = 0, wait_s: float = 0.0) -> dict[str, Any]:
         """Get the whole catalog, after waiting up to `wait_s` (at most 30) for a change after `index`.
 
         Returns:
-            ``{generation, index, service_range, services, endpoints, policies, nodes}``.
+            ``{generation, index, service_range, services, endpoints, policies, nodes, routes}``.
         """
         query = {"index": str(index), "wait_ms": str(int(wait_s * 1000))}
         return await self._call("GET", "/v1/catalog", query=query, extra_s=wait_s)

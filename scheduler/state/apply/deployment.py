@@ -65,6 +65,19 @@ def promote(store: StateStore, index: int, command: PromoteJob) -> JobResult:
     return JobResult(index=index, job=name, version=job.version, outcome="promoted", changes=changes)
 
 
+def canary_versions(store: StateStore, job: JobRecord) -> range | None:
+    """Return the job versions that its unpromoted canaries run, or None if it has no such rollout.
+
+    If the last stable revision was submitted again, the canaries are the attempts that it replaces.
+    """
+    if not (job.status.rolling_out and job.spec.update.canary) or job.status.promoted:
+        return None
+    stable = [each.spec for each in store.jobs.revisions.get(job.number) or () if each.stable]
+    if stable and not job.status.restarted and runtime_spec(stable[-1]) == runtime_spec(job.spec):
+        return range(job.revision_start)
+    return range(job.revision_start, job.version + 1)
+
+
 def rollout_limits(job: JobRecord) -> dict[str, int]:
     """Return the limits of the job's rollout, for the trace."""
     update = job.spec.update

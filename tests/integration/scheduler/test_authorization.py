@@ -70,6 +70,10 @@ POST   /v1/jobs/{namespace}/{name}/rollback          submit                 own
 GET    /v1/explain/{namespace}/{name}                read                   own
 GET    /v1/logs/{namespace}/{name}                   read                   own
 GET    /v1/catalog                                   read                   none
+GET    /v1/routes                                    read                   any
+GET    /v1/routes/{namespace}/{name}                 read                   own
+PUT    /v1/routes/{namespace}/{name}                 submit                 own
+DELETE /v1/routes/{namespace}/{name}                 submit                 own
 GET    /v1/services                                  read                   any
 GET    /v1/services/{namespace}/{name}               read                   own
 PUT    /v1/services/{namespace}/{name}               submit                 own
@@ -281,6 +285,31 @@ async def test_a_privileged_job_cannot_be_run_or_changed_without_its_permission(
         assert permission in await refusal(denied.rollback(key))
         await allowed.rollback(key)
         await denied.stop(key)
+
+
+async def test_a_namespace_cannot_take_or_see_the_routes_of_another(cluster: ReplicaCluster) -> None:
+    theirs = {"name": "web", "match": {"hosts": ["bank.test"]}, "backends": [{"service": "web"}]}
+    ours = theirs | {"namespace": "mine"}
+    token = (await issue(cluster, "submit", namespaces=["mine"]))["token"]
+    async with client(cluster) as admin, client(cluster, token) as user:
+        await admin.put_route(theirs)
+        for change, code in (
+            ({"match": {"hosts": ["bank.test"], "path": "/login"}}, "host-taken"),
+            ({"match": {}}, "hosts-required"),
+            ({"namespace": "default"}, "forbidden"),
+            ({"backends": [{"service": "default/web"}]}, "bad-route"),
+        ):
+            with pytest.raises(ApiError) as caught:
+                await user.put_route(ours | change)
+            assert caught.value.code == code
+        created = await user.put_route(ours | {"match": {"hosts": ["mine.test"]}})
+        assert "no service mine/web" in created["warnings"][0]
+        assert [each["route"] for each in (await user.routes())["routes"]] == ["mine/web"]
+        catalog = await admin.catalog()
+        assert list(catalog["routes"]) == ["default/web", "mine/web"]
+        waiting = asyncio.create_task(admin.catalog(catalog["index"], wait_s=30))
+        await user.remove_route("mine", "web")
+        assert list((await asyncio.wait_for(waiting, 20))["routes"]) == ["default/web"]
 
 
 async def test_the_host_network_is_not_reached_by_default_or_through_a_service(cluster: ReplicaCluster) -> None:

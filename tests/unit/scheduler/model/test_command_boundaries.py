@@ -17,6 +17,7 @@ from scheduler.jobspec.cron import next_ms
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired, Frame, decode_frame, encode_frame
 from scheduler.model.catalog import ServicePort, ServiceSpec
+from scheduler.model.routes import Backend, RouteSpec
 from scheduler.model.types import Capacity, CronSchedule, Gpus, Taint, TaintEffect, UpdatePolicy
 from scheduler.replication.versions import VersionGate
 from scheduler.state import FSM
@@ -106,6 +107,8 @@ def cluster() -> tuple[World, list[commands.Command]]:
         commands.SetPool("default", 200, 100, now),
         commands.RemovePool("default", now),
         commands.RemoveVolume("default", "data"),
+        commands.PutRoute(RouteSpec(name="web", backends=(Backend(service="web"),)), ("default",)),
+        commands.RemoveRoute("default", "web"),
         commands.PutService(ServiceSpec(name="web", selector={"app": "web"}, ports=(ServicePort(port=80),))),
         commands.RemoveService("default", "web"),
         commands.StartRuns((commands.Run("default/cron", 1, now),), now),

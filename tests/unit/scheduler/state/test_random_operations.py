@@ -19,6 +19,7 @@ from scheduler.explain.placement import explain
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.catalog import ServicePort, ServiceSpec
+from scheduler.model.routes import Backend, RouteSpec
 from scheduler.model.types import Taint, TaintEffect
 from scheduler.planner.planner import Planner
 from scheduler.state import FSM
@@ -98,6 +99,8 @@ class Cluster(World):
             (1, commands.SetNodeTaints(node, (), (("t", ""),), now)),
             (2, commands.RemoveNode(node, now)),
             (1, commands.RemoveVolume("default", rng.choice(["v", "v-0", "v-1", name]))),
+            (0.5, commands.PutRoute(RouteSpec(name=name, backends=(Backend(service=rng.choice(JOBS)),)))),
+            (0.3, commands.RemoveRoute("default", name)),
             (1, commands.PutService(service)),
             (0.5, commands.RemoveService("default", name)),
             (0.5, commands.SetNamespace("default", {"allocations": rng.choice([3, 100])}, (), 0, now)),
@@ -145,6 +148,7 @@ class Cluster(World):
         self.feed.refresh()
         assert self.feed.catalog.services == feed.catalog.services
         assert self.feed.catalog.endpoints == feed.catalog.endpoints
+        assert self.feed.catalog.routes == feed.catalog.routes
         for job in store.jobs:
             assert state.job(job.id) == restored.job(job.id)
             assert len(job.pending) == len(restored.store.jobs.by_id[job.id].pending)

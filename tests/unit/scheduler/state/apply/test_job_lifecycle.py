@@ -269,6 +269,7 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
         commands.EndSessions(("1-1",), "expired", 1),
         commands.Once("1-1", 1, commands.ReleaseLock("lock", 1)),
         commands.RemovePool("gone", 1),
+        commands.RemoveRoute("default", "gone"),
         commands.RemoveVolume("default", "gone"),
         commands.RemoveService("default", "gone"),
         commands.RemoveNode("a9", 1),
@@ -290,6 +291,7 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
     )
     makes = {
         commands.CreateJoinToken,
+        commands.PutRoute,
         commands.PutService,
         commands.RegisterNode,
         commands.SubmitJob,
