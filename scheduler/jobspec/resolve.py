@@ -40,6 +40,7 @@ from scheduler.jobspec.schema import (
 )
 from scheduler.jobspec.storage import check_storage
 from scheduler.jobspec.variables import check_variables
+from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
 from scheduler.model.rollout import scaled
 from scheduler.model.task import Task, has_local_volumes
 from scheduler.model.types import (
@@ -47,6 +48,7 @@ from scheduler.model.types import (
     EXTENDED_MAX,
     GANG_MAX,
     JOB_FILE_BYTES_MAX,
+    NO_CRON,
     OCI_LABEL,
     RESOURCE_PATTERN,
     UNITS_MAX,
@@ -250,7 +252,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         resolve_rules(spec),
         resolve_update(spec),
         _parse_quantity(requested.gpu, "resources.requests.gpu", parse_gpu_thousandths),
-        spec.preemption_policy,
+        spec.preemption_policy or ("Never" if spec.consistency == "available" else "PreemptLowerPriority"),
         spec.gang,
         resolve_schedule(spec),
         _storage(requested.storage, "requests") or limits.storage_bytes,
@@ -260,8 +262,10 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         proportions=resolve_proportions(spec),
         depends_on=_dependencies(spec),
         ingress=resolve_ingress(spec),
+        consistency=spec.consistency,
     )
     job = scaled(job, spec.count)
+    _check_available(job)
     if (size := len(msgspec.msgpack.encode(job))) > JOB_FILE_BYTES_MAX:
         raise JobFileError(
             f"the encoded job has {size} bytes, more than {JOB_FILE_BYTES_MAX}",
@@ -269,6 +273,33 @@ def resolve(spec: JobSpec) -> ResolvedJob:
             field="",
         )
     return job
+
+
+def _check_available(job: ResolvedJob) -> None:
+    """Refuse the features that an available job cannot have, because they need a quorum."""
+    if not job.is_available:
+        return
+    conflicts = {
+        "on_disconnect": (job.workload.on_disconnect == "stop", "on_disconnect: stop needs a lease from a quorum"),
+        "gang": (job.gang, "only a quorum can place all members of a gang or none"),
+        "volumes": (has_local_volumes(job.workload.task), "only a quorum can ensure that a volume has one writer"),
+        "preemptionPolicy": (job.preemption != "Never", "only a quorum may preempt other jobs"),
+        "schedule": (job.cron != NO_CRON, "both sides of a partition would start every run"),
+        "kind": (job.workload.kind == "system", "a system job follows the committed list of nodes"),
+        "depends_on": (job.depends_on, "only a quorum knows whether other jobs are ready"),
+        "strategy.canary": (job.proportions.canary, "only a quorum can promote a canary"),
+        "resources.requests.gpu": (job.gpu_thousandths, "only a quorum can assign GPU devices"),
+        "replicas": (
+            job.replicas > AVAILABLE_REPLICAS_MAX,
+            f"a merge can hold at most {AVAILABLE_REPLICAS_MAX} replicas of one job",
+        ),
+    }
+    for name, (applies, why) in conflicts.items():
+        if applies:
+            raise JobFileError(
+                f"{name} conflicts with consistency: available, because {why}",
+                hint=f"change {name}, or use consistency: strong", field=name,
+            )  # fmt: skip
 
 
 def _dependencies(spec: JobSpec) -> tuple[str, ...]:

@@ -207,12 +207,12 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     """How many times a failed allocation is retried. Default: 6 for a batch job, no limit for a service."""
     on_disconnect: Literal["replace", "keep", "stop"] = "replace"
     """When the node is lost: `replace` the allocation at once, `keep` waiting, or `stop` it before replacing it."""
+    consistency: Literal["strong", "available"] = "strong"
+    """With `available`, a replica without a quorum accepts changes and places allocations provisionally."""
     priority: Annotated[int, Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
     """Jobs with a higher priority are placed first and may preempt jobs with a lower one."""
-    preemption_policy: Literal["PreemptLowerPriority", "Never"] = field(
-        default="PreemptLowerPriority", name="preemptionPolicy"
-    )
-    """With `Never`, the job waits for capacity instead of preempting other jobs."""
+    preemption_policy: Literal["PreemptLowerPriority", "Never"] | None = field(default=None, name="preemptionPolicy")
+    """With `Never`, the job waits instead of preempting. Default: `PreemptLowerPriority`, or `Never` if available."""
     gang: bool = False
     """Place all pending allocations at once, or none."""
     node_selector: Annotated[dict[LabelKey, LabelValue], Meta(max_length=LABELS_MAX)] = field(

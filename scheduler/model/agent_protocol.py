@@ -22,6 +22,11 @@ from scheduler.model.task import ObjectName
 from scheduler.model.types import DEFAULT_POOL, NO_GPUS, Capacity, Gpus, PoolName, PortMapping, Workload
 
 SESSION_PATH = "/v1/agents"
+PROVISIONAL_PATH = "/v1/agents/provisional"
+"""The same protocol, with the fork of a replica that has no quorum. See ``scheduler/provisional/DESIGN.md``."""
+PROVISIONAL_REFUSAL = "provisional"
+"""The code with which such a replica refuses a session at `SESSION_PATH`."""
+UNDECIDED_MAX = 1024
 NODE_HEALTH_PATH = "/v1/agents/health"
 """A GET with a node's credentials returns 200 if this replica holds that node's session, and 503 otherwise."""
 FRAME_BYTES_MAX = 4 << 20
@@ -96,6 +101,8 @@ class Heartbeat(Struct, frozen=True, gc=False, array_like=True, tag=4):
     images: ImageNames | None = None
     """The node's cached images, or None if they are unchanged in this session."""
     metrics: NodeMetrics | None = None
+    undecided: Annotated[tuple[tuple[Identity, Epoch, Identity], ...], Meta(max_length=UNDECIDED_MAX)] = ()
+    """The provisional attempts that no committed `Desired` has listed yet, as (allocation, epoch, origin)."""
 
 
 class HeartbeatConfirmed(Struct, frozen=True, gc=False, array_like=True, tag=5):
@@ -132,6 +139,8 @@ class Assignment(Struct, frozen=True, gc=False, array_like=True):
     """The labels from its job file, which ingress rules select."""
     traceparent: str = ""
     """The trace that its start belongs to, if any."""
+    origin: str = ""
+    """In a provisional session, the fork's origin if the fork placed the attempt. Otherwise empty."""
 
 
 class StopOrder(Struct, frozen=True, gc=False, array_like=True):

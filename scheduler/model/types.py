@@ -391,6 +391,12 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     """What `rollout.scaled` computes `update` and `available_min` from."""
     depends_on: Annotated[tuple[str, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
     """The IDs of the jobs that must be ready or complete before this one starts, sorted."""
+    consistency: Literal["strong", "available"] = "strong"
+
+    @property
+    def is_available(self) -> bool:
+        """Whether a replica without a quorum may change and place the job."""
+        return self.consistency == "available"
 
     @property
     def shortest_toleration_s(self) -> int:

@@ -17,6 +17,7 @@ from scheduler.errors import JobError
 from scheduler.jobspec.diff import diff_jobs
 from scheduler.jobspec.schema import default_min_ready_s
 from scheduler.model.commands import PromoteJob, RollOut, RolloutTarget
+from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
 from scheduler.model.rollout import NO_STEP, Fleet, Phase, Step, next_step, scaled
 from scheduler.model.task import has_local_volumes
 from scheduler.model.types import AT_ONCE, GANG_MAX, NO_CRON, Proportions, ResolvedJob, job_id
@@ -324,6 +325,7 @@ def runtime_spec(spec: ResolvedJob) -> ResolvedJob:
         ingress=None,
         proportions=Proportions(),
         depends_on=(),
+        consistency="strong",
     )
 
 
@@ -470,6 +472,8 @@ def replicas_objection(spec: ResolvedJob) -> tuple[str, str] | None:
     """Return (reason, hint) if scaling or a rollback gave the job more replicas than its specification allows."""
     if spec.gang and spec.replicas > GANG_MAX:
         return f"is a gang, which has at most {GANG_MAX} replicas", "use fewer replicas, or divide the job"
+    if spec.is_available and spec.replicas > AVAILABLE_REPLICAS_MAX:
+        return f"is available, which allows {AVAILABLE_REPLICAS_MAX}", "use fewer replicas, or consistency: strong"
     first, second = claims_of(spec.workload, 0), claims_of(spec.workload, 1)
     if spec.replicas > 1 and (shared := [volume for volume, writes in first.items() if writes and volume in second]):
         why = f"writes to the local volume {shared[0]}, which can have only one writer"

@@ -1,0 +1,96 @@
+"""The data of available mode: provisional epochs, and the edits, attempts and decisions of a merge.
+
+See ``scheduler/provisional/DESIGN.md``.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+from scheduler.model.types import REPLICAS_MAX, Exit, PortNumber, ResolvedJob
+
+PROVISIONAL_BASE: Final = 1 << 52
+"""Forks number their commands from here. That is above every log index, and still exact as a JSON number."""
+AVAILABLE_REPLICAS_MAX: Final = 1_000
+"""The most replicas of an available job, so that its merge fits in one log entry."""
+
+Count = Annotated[int, Meta(ge=0, le=1 << 47)]
+ProvisionalIndex = Annotated[int, Meta(ge=PROVISIONAL_BASE, le=1 << 62)]
+
+
+def is_provisional(epoch: int) -> bool:
+    """Return whether an attempt was placed without a quorum. Such an epoch is not ordered with committed ones."""
+    return epoch >= PROVISIONAL_BASE
+
+
+def origin_replica(origin: str) -> str:
+    """Return the replica ID in an origin, which is ``replica/store ID``."""
+    return origin.partition("/")[0]
+
+
+class Edit(Struct, frozen=True, gc=False, array_like=True):
+    """A submit, scale or stop that a replica accepted without a quorum."""
+
+    index: ProvisionalIndex
+    hlc: Annotated[int, Meta(ge=0, lt=1 << 63)]
+    """The replica's hybrid logical clock, which orders concurrent provisional edits."""
+    time_ms: Count
+    action: Literal["submit", "scale", "stop"]
+    spec: ResolvedJob
+    """The job's whole specification after the edit."""
+    request_id: Annotated[str, Meta(max_length=262)]
+    digest: Annotated[bytes, Meta(max_length=16)]
+    """The digest of the request, by which a retry is recognised."""
+    token: Annotated[str, Meta(max_length=64)] = ""
+    """The ID of the caller's token, or "" for the bootstrap token."""
+
+
+class ProvisionalAttempt(Struct, frozen=True, gc=False, array_like=True):
+    """The newest attempt of an allocation, which a fork placed."""
+
+    ordinal: Annotated[int, Meta(ge=0, le=2 * REPLICAS_MAX)]
+    epoch: ProvisionalIndex
+    node: Annotated[str, Meta(max_length=253)]
+    placed_ms: Count
+    started_ms: Count = 0
+    ready_ms: Count = 0
+    host_ports: tuple[PortNumber, ...] = ()
+    """Its dynamic host ports."""
+    wanted: bool = True
+    """False if the fork has stopped or outdated it."""
+    exit: Exit | None = None
+    ended_ms: Count = 0
+    failures: Count = 0
+    """The allocation's failed attempts before this one."""
+
+
+class JobMerge(Struct, frozen=True, gc=False, array_like=True):
+    """What a fork did to one job."""
+
+    job: Annotated[str, Meta(max_length=253)]
+    existed: bool
+    """Whether the job existed when the fork was made."""
+    edits: tuple[Edit, ...] = ()
+    attempts: tuple[ProvisionalAttempt, ...] = ()
+    runtime_digest: bytes = b""
+    """The digest of the specification that the wanted attempts run."""
+    addresses: tuple[tuple[Count, Count], ...] = ()
+    """The job's virtual IPs as (first offset, count): its service's, followed by those of its allocations."""
+
+
+class MergeDecision(Struct, frozen=True, gc=False, array_like=True):
+    """One entry of a job's merge history."""
+
+    index: int
+    """The log index of the merge."""
+    time_ms: int
+    replica: str
+    """The replica that accepted the edit or placed the attempt."""
+    subject: str
+    """Such as ``submit (request 1f3a)`` or ``default/web.0 on a1``."""
+    decision: Literal["applied", "duplicate", "conflict", "rejected", "adopted", "evicted"]
+    reason: str
+    spec: ResolvedJob | None = None
+    """The specification of an edit that was not applied."""
