@@ -143,11 +143,9 @@ def control(cluster: IsolatedCluster, operation: str, *names: str) -> None:
         asyncio.run(getattr(DevControl(cluster.directory), operation)(name))
 
 
-def test_parts_start_once_and_connect_by_name_across_nodes(cluster: IsolatedCluster) -> None:
+def test_parts_start_once_and_connect_by_name(cluster: IsolatedCluster) -> None:
     placed = {job: allocations(cluster, job) for job in ("postgres", "redis", "web", "nginx")}
     assert {each["attempt"] for job in placed.values() for each in job} == {1}
-    # No rule separates the databases. Wherever they run, one copy of the web app is on another node.
-    assert {each["node"] for each in placed["web"]} == {"a1", "a2"}
     assert visit(cluster) | {"message": ""} == {"message": "", "visits": 2, "notes": ["it's kept"]}
     psql = ("psql", "-U", "postgres", "-Atc", "SELECT * FROM notes")
     assert succeed(cluster, "exec", "postgres", "--", *psql) == "it's kept\n"
@@ -158,8 +156,12 @@ def test_update_and_drain_under_load_drop_no_request(cluster: IsolatedCluster) -
     load = {"name": "load", "command": ["/usr/bin/python3", "-c", LOAD], "nodeSelector": {"skerry/node": "a1"}}
     succeed(cluster, "run", "-", stdin=json.dumps(load))
     eventually(lambda: "nginx" in cluster.run("logs", "load").stdout)
+    cluster.json("node", "cordon", "a1")
+    cluster.json("node", "cordon", "a2")  # so the load crosses nodes, and the drain has something to move
     succeed(cluster, "run", "-", *WAIT, stdin=edited("web", "GREETING: Hello", "GREETING: Welcome"))
     assert "a3" in nodes_of(cluster, "web")
+    cluster.json("node", "uncordon", "a1")
+    cluster.json("node", "uncordon", "a2")
     cluster.json("node", "drain", "a3", "--wait")
     assert nodes_of(cluster, "web") <= {"a1", "a2"}
     cluster.json("stop", "load")

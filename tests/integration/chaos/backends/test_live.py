@@ -27,12 +27,12 @@ from tests.support.toxiproxy import stock_toxiproxy
 
 SHORT = """
 name = "short"
-duration = "7s"
+duration = "10s"
 [cluster]
 replicas = 3
 [load]
 rate = "30/s"
-jobs = 14
+jobs = 20
 order = "sequential"
 replicas = 1
 [[at]]
@@ -40,7 +40,7 @@ t = "1s"
 fault = "partition"
 groups = ["minority", "rest+agent:*"]
 id = "p"
-for = "4s"
+for = "8s"  # an agent whose session is on the isolated leader needs 4.5 s to notice and move
 [expect]
 always = ["election-safety", "no-acknowledged-placement-lost", "link-cut-silent", "commit-by-quorum"]
 eventually = { leader = "5s", state-hash-equal = "10s", all-placed = "15s" }
