@@ -1,0 +1,1 @@
+"""The HTTP gateway: a reverse proxy for the routes in the service catalog."""

@@ -1,0 +1,50 @@
+"""The gateway's Prometheus metrics. They are read from its state on each scrape."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from prometheus_client.core import Metric
+
+from cluster.telemetry.metrics import family, histogram_family
+from skerry.gateway.proxy import Proxy
+
+
+def gateway_metrics(proxy: Proxy, *, connections: int, catalog_age_s: float) -> Iterator[Metric]:
+    """Yield all metrics of a gateway."""
+    routes = proxy.table.routes.items()
+    yield family(
+        "gateway_requests", "Routed requests by status; 499 if the client disconnected first",
+        (((name, str(status)), count) for name, route in routes for status, count in route.responses.items()),
+        labels=("route", "status"), counts=True,
+    )  # fmt: skip
+    yield histogram_family(
+        "gateway_request_seconds", "Time from a request's arrival to its response headers, with queueing and retries",
+        (((name,), route.durations) for name, route in routes), labels=("route",),
+    )  # fmt: skip
+    yield family(
+        "gateway_errors", "Error responses that the gateway made itself; the route is empty if none matched",
+        proxy.errors.items(), labels=("route", "code"), counts=True,
+    )  # fmt: skip
+    yield family(
+        "gateway_retries", "Failed attempts that were retried, or that were not because they were over-budget",
+        (((name, each), route.retries[each]) for name, route in routes for each in ("retried", "over-budget")),
+        labels=("route", "decision"), counts=True,
+    )  # fmt: skip
+    states = {name: [t.breaker.state if t.breaker else "closed" for t in r.targets.values()] for name, r in routes}
+    yield family(
+        "gateway_endpoints", "Ready endpoints by the state of their circuit breaker",
+        (((name, each), found.count(each)) for name, found in states.items() for each in ("closed", "open", "half-open")),
+        labels=("route", "breaker"),
+    )  # fmt: skip
+    yield family(
+        "gateway_queued_requests", "Requests that wait for a ready endpoint",
+        (((name,), route.queued) for name, route in routes), labels=("route",),
+    )  # fmt: skip
+    for name, help_text, value in (
+        ("active_requests", "Requests in progress, without open WebSockets", proxy.shedder.active),
+        ("active_requests_limit", "The value of --requests-max", proxy.shedder.capacity),
+        ("connections", "Open client connections", connections),
+        ("catalog_age_seconds", "Time since a replica confirmed the catalog, or since the start", catalog_age_s),
+    ):
+        yield family(f"gateway_{name}", help_text, [((), value)])

@@ -1,0 +1,202 @@
+"""The routing table: match a request to a route, apply the route's limits, and choose a backend and an endpoint.
+
+A new catalog updates the table in place. Limiters, breakers and counters keep their state unless their own settings
+change, and requests in flight keep the objects that they hold.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import Final
+
+from raft.node.telemetry import Histogram
+from scheduler.model import routes
+from scheduler.model.catalog import Catalog, Endpoint
+from scheduler.model.routes import RouteSpec
+from skerry.gateway.balancers import Balancer, Member, Weighted, by_weight, make_balancer, stable_hash
+from skerry.gateway.breaker import CircuitBreaker, State
+from skerry.gateway.limits import Limiters, RetryBudget
+from skerry.gateway.messages import Incoming, Rejected
+
+DURATION_BOUNDS_NS: Final = tuple(ms * 10**6 for ms in (1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 10_000, 30_000))
+
+OnBreaker = Callable[[str, str, State, str], None]
+"""Called with a route, an allocation, its breaker's new state and the reason."""
+
+
+class Target(Member):
+    """One port of an endpoint, as one route sees it."""
+
+    def __init__(self, endpoint: Endpoint, port: int) -> None:
+        super().__init__(endpoint.allocation)
+        self.allocation = endpoint.allocation
+        self.address = (endpoint.node_address, port)
+        self.breaker: CircuitBreaker | None = None
+
+
+class Backend(Weighted):
+    """A route's backend with its ready endpoints. `service` is ``namespace/name``."""
+
+    def __init__(self, service: str, weight: int, balancer: routes.Balancer) -> None:
+        super().__init__(weight)
+        self.service = service
+        self.balancer: Balancer[Target] = make_balancer(balancer)
+        self.targets: list[Target] = []
+
+    def available(self, now_s: float, avoid: Sequence[Target] = ()) -> list[Target]:
+        """Return the endpoints whose breakers allow a request."""
+        return [t for t in self.targets if (t.breaker is None or t.breaker.allows(now_s)) and t not in avoid]
+
+
+def ready_endpoints(catalog: Catalog, namespace: str, backend: routes.Backend) -> list[tuple[Endpoint, int]]:
+    """Return a backend's endpoints with their host ports. Without a ready canary, `canary` means the stable ones."""
+    if (service := catalog.services.get(f"{namespace}/{backend.service}")) is None:
+        return []
+    port = next((p for p in service.ports if p.protocol == "TCP" and backend.port in (None, p.port, p.name)), None)
+    found = [(each, target.host_port) for each, target in catalog.backends(service, port)] if port else []
+    if backend.revision is None:
+        return found
+    canaries = [each for each in found if each[0].canary] if backend.revision == "canary" else []
+    return canaries or [each for each in found if not each[0].canary]
+
+
+class Route:
+    """A route with the state of its limiters, balancers and breakers, and its counters."""
+
+    def __init__(self, spec: RouteSpec, on_breaker: OnBreaker) -> None:
+        self.spec = spec
+        self.id = spec.id
+        self.budget = RetryBudget()
+        self.backends: list[Backend] = []
+        self.targets: dict[tuple[str, int, str, int], Target] = {}
+        """By allocation, epoch, node address and host port."""
+        self.queued = 0
+        self.responses: Counter[int] = Counter()
+        self.retries: Counter[str] = Counter()
+        self.durations = Histogram(DURATION_BOUNDS_NS)
+        self._on_breaker = on_breaker
+        self._limits: list[Limiters] = []
+        self._headers: dict[bytes, bytes] = {}
+
+    def update(self, spec: RouteSpec, catalog: Catalog) -> None:
+        """Take over a new version of the route, and the current endpoints."""
+        weighted = [each for each in spec.backends if each.weight]
+        if spec != self.spec or not self.backends:
+            self.backends = [Backend(f"{spec.namespace}/{b.service}", b.weight, spec.balancer) for b in weighted]
+            kept = [each for each in self._limits if each.spec in spec.rate_limits]
+            added = [Limiters(each) for each in spec.rate_limits if all(each != old.spec for old in kept)]
+            self.spec, self._limits = spec, kept + added
+            self._headers = {name.lower().encode(): value.encode() for name, value in spec.match.headers.items()}
+        before, self.targets = self.targets, {}
+        for backend, declared in zip(self.backends, weighted, strict=True):
+            backend.targets = []
+            for endpoint, port in ready_endpoints(catalog, spec.namespace, declared):
+                key = (endpoint.allocation, endpoint.epoch, endpoint.node_address, port)
+                target = self.targets.setdefault(key, before.get(key) or Target(endpoint, port))
+                target.weight = spec.node_weights.get(endpoint.node, 1)
+                if spec.breaker != (target.breaker and target.breaker.spec):
+                    report = partial(self._on_breaker, self.id, target.allocation)
+                    target.breaker = CircuitBreaker(spec.breaker, report) if spec.breaker else None
+                backend.targets.append(target)
+
+    def matches(self, request: Incoming) -> bool:
+        """Return whether the request has the route's path and headers."""
+        match = self.spec.match
+        if match.path_type == "exact":
+            on_path = request.path == match.path
+        else:
+            on_path = f"{request.path}/".startswith(f"{match.path.removesuffix('/')}/")
+        return on_path and self._headers.items() <= request.fields.items()
+
+    def limit(self, request: Incoming, now_s: float) -> float:
+        """Count a request against all rate limits, and return its delay in seconds.
+
+        Raises:
+            Rejected: It exceeds a limit. It then counts against none.
+        """
+        if not self._limits:
+            return 0.0
+        limiters = []
+        for limit in self._limits:
+            header, per = limit.spec.header, limit.spec.per
+            limiter = limit.find(request.header(header) if header else request.client if per == "client" else "")
+            if limiter is None:
+                raise Rejected("unknown-tenant", f"the tenant in {header} has no share of this route")
+            limiters.append(limiter)
+        if wait_s := max(each.retry_after_s(now_s) for each in limiters):
+            raise Rejected("rate-limited", "the request exceeds a rate limit", wait_s)
+        return max([each.take(now_s) for each in limiters])
+
+    def hash_key(self, request: Incoming) -> int:
+        """Return the request's key for consistent hashing, or 0 with another balancer."""
+        if self.spec.balancer != "consistent-hash":
+            return 0
+        header = self.spec.hash_header
+        return stable_hash(((header and request.header(header)) or request.client).encode())
+
+    def split(self, key: int, backends: Sequence[Backend] = ()) -> Backend:
+        """Choose one of `backends`, by default of all, by weight. The same hash key always gets the same backend."""
+        backends = backends or self.backends
+        if not key:
+            return by_weight(backends)
+        point = key % sum(each.weight for each in backends)
+        return next(each for each in backends if (point := point - each.weight) < 0)
+
+    def choose(self, backend: Backend, key: int, tried: Sequence[Target], now_s: float) -> tuple[Backend, Target]:
+        """Choose an endpoint of `backend`, or else of another backend. Endpoints in `tried` are the last resort.
+
+        Raises:
+            Rejected: No endpoint's breaker allows a request. The route must have endpoints.
+        """
+        for avoid in (tried, ()):
+            targets = backend.available(now_s, avoid)
+            if not targets and (others := [each for each in self.backends if each.available(now_s, avoid)]):
+                backend = self.split(key, others)
+                targets = backend.available(now_s, avoid)
+            if targets:
+                return backend, backend.balancer.choose(targets, key, now_s)
+        until_s = min(each.breaker.open_until_s for each in self.targets.values() if each.breaker)
+        raise Rejected("circuit-open", "the circuit breakers of all endpoints are open", until_s - now_s)
+
+
+class Table:
+    """All routes, by ``namespace/name``."""
+
+    def __init__(self, on_breaker: OnBreaker) -> None:
+        self.routes: dict[str, Route] = {}
+        self._on_breaker = on_breaker
+        self._by_host: dict[str, list[Route]] = {}
+        """In order of precedence. The host "" holds the routes for any host."""
+
+    def update(self, catalog: Catalog) -> None:
+        """Follow a new catalog."""
+        before, self.routes, self._by_host = self.routes, {}, {}
+        for spec in sorted(catalog.routes.values(), key=_precedence):
+            route = self.routes[spec.id] = before.get(spec.id) or Route(spec, self._on_breaker)
+            route.update(spec, catalog)
+            for host in spec.match.hosts or ("",):
+                self._by_host.setdefault(host, []).append(route)
+
+    def match(self, request: Incoming) -> Route:
+        """Return the route with the highest precedence that matches. Raises Rejected if there is none."""
+        for host in _host_patterns(request.host):
+            candidates: Iterable[Route] = self._by_host.get(host, ())
+            for route in candidates:
+                if route.matches(request):
+                    return route
+        raise Rejected("no-route", "no route matches the request")
+
+
+def _precedence(spec: RouteSpec) -> tuple[bool, int, int, str]:
+    match = spec.match
+    return match.path_type != "exact", -len(match.path.removesuffix("/")), -len(match.headers), spec.id
+
+
+def _host_patterns(host: str) -> Iterator[str]:
+    """Yield what a route may list to match a host, most specific first: a.b.c, *.b.c, *.c and ""."""
+    yield host
+    while host := host.partition(".")[2]:
+        yield f"*.{host}"
+    yield ""

@@ -1,0 +1,250 @@
+"""The gateway process: its listeners, the catalog watch, traffic reports and graceful shutdown."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import ssl
+from collections.abc import Mapping
+from contextlib import AsyncExitStack
+from pathlib import Path
+from time import monotonic
+from typing import Any, Final
+
+import msgspec
+import structlog
+from aiohttp import web
+from msgspec import Struct
+
+from cluster.net.interfaces import ListenLimits
+from cluster.net.tcp import Listener, listen
+from cluster.runtime.clock import SystemClock
+from cluster.runtime.host import tune_gc
+from cluster.runtime.rng import SystemRng
+from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
+from cluster.telemetry.trace import Tracer, file_tracer, new_incarnation
+from raft.errors import SkerryError
+from scheduler.model.catalog import Catalog, CatalogUpdate
+from scheduler.model.traffic import REPORT_INTERVAL_S
+from skerry.client.client import Client
+from skerry.dev.layout import write_private
+from skerry.errors import UsageError
+from skerry.gateway.messages import Networks
+from skerry.gateway.metrics import gateway_metrics
+from skerry.gateway.proxy import Proxy
+
+WATCH_S: Final = 5.0
+RETRY_S: Final = 0.5
+REPORT_GAP_S: Final = 0.05
+"""The least time between two traffic reports."""
+LINGER_S: Final = 1.0
+"""At shutdown, an idle client connection may bring one more request for this long. It may be on its way already."""
+HEADERS_MAX: Final = 100
+
+
+class Options(Struct, frozen=True, kw_only=True):
+    """The settings of a gateway; see ``skerry gateway --help``."""
+
+    name: str
+    listen: str | None = None
+    listen_tls: str | None = None
+    listen_admin: str | None = None
+    tls_cert: Path | None = None
+    tls_key: Path | None = None
+    trusted: Networks = ()
+    requests_max: int = 1024
+    connections_max: int = 4096
+    drain_s: float = 30.0
+    catalog_file: Path | None = None
+    trace_dir: Path | None = None
+
+
+def read_catalog(response: Mapping[str, Any]) -> Catalog:
+    """Build a catalog from the response of `Client.catalog`. Raises msgspec.ValidationError."""
+    types = {each.name: each.type for each in msgspec.structs.fields(CatalogUpdate)}
+    used = ("generation", "index", "services", "endpoints", "routes")
+    catalog = Catalog()
+    catalog.merge(CatalogUpdate(**{name: msgspec.convert(response.get(name), types[name]) for name in used}))
+    return catalog
+
+
+def load_certificate(certificate: Path, key: Path | None) -> ssl.SSLContext:
+    """Create a context for TLS 1.2 and 1.3. Raises UsageError."""
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context.set_alpn_protocols(["http/1.1"])
+    try:
+        context.load_cert_chain(certificate, key, password="")
+    except OSError as error:
+        raise UsageError(
+            f"cannot load the certificate {certificate}: {error.strerror}",
+            hint="pass a PEM certificate chain as --tls-cert, and its unencrypted key as --tls-key",
+        ) from None
+    return context
+
+
+class Gateway:
+    """Serves the routes of the cluster that `client` reaches. `listeners` holds the open ports by option name."""
+
+    def __init__(self, options: Options, client: Client, tracer: Tracer) -> None:
+        self.proxy = Proxy(tracer, requests_max=options.requests_max, trusted=options.trusted)
+        self.listeners: dict[str, Listener] = {}
+        self._options = options
+        self._client = client
+        self._tracer = tracer
+        self._log = structlog.get_logger("gateway")
+        self._tls = load_certificate(options.tls_cert, options.tls_key) if options.tls_cert else None
+        self._confirmed_s = monotonic()
+        self._failing: dict[str, str] = {}
+        self._metrics = Metrics()
+        self._metrics.read_many(
+            lambda: gateway_metrics(
+                self.proxy, connections=self._connections(), catalog_age_s=monotonic() - self._confirmed_s
+            )
+        )
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Serve until `stop` is set and the requests in progress have ended. Raises PortInUse or ListenFailed."""
+        self._load_catalog()
+        async with AsyncExitStack() as stack:
+            stack.callback(self.proxy.pool.prune, 0)
+            await self._listen(stack)
+            async with asyncio.TaskGroup() as group:
+                tasks = [group.create_task(each()) for each in (self._watch_catalog, self._report, self._tidy)]
+                await stop.wait()
+                await self._drain()
+                for task in tasks:
+                    task.cancel()
+        self.proxy.trace_decisions()
+        await self._send_report(final=True)
+
+    def reload_certificate(self) -> None:
+        """Use the certificate files' current content for new connections, unless it is invalid."""
+        if self._options.tls_cert is not None:
+            try:
+                self._tls = load_certificate(self._options.tls_cert, self._options.tls_key)
+            except UsageError as error:
+                self._log.error("the old certificate stays in use", why=error.message)
+            else:
+                self._log.info("reloaded the certificate")
+
+    async def _listen(self, stack: AsyncExitStack) -> None:
+        options = self._options
+        public = ListenLimits(options.connections_max, headers_max=HEADERS_MAX, cancel_on_disconnect=True)
+        if self._tls is not None:  # OpenSSL calls this in every handshake, also without a server name
+            self._tls.sni_callback = lambda connection, name, context: setattr(connection, "context", self._tls)
+        for key, address, handler, limits, tls in (
+            ("--listen-admin", options.listen_admin, self._admin, ListenLimits(64), None),
+            ("--listen", options.listen, self.proxy.handle, public, None),
+            ("--listen-tls", options.listen_tls, self.proxy.handle, public, self._tls),
+        ):
+            if address:
+                listener = self.listeners[key] = await listen(handler, address, key=key, limits=limits, tls=tls)
+                stack.push_async_callback(listener.close)
+                self._log.info("listening", option=key, address=listener.address)
+
+    def _public(self) -> list[Listener]:
+        return [each for key, each in self.listeners.items() if key != "--listen-admin"]
+
+    def _connections(self) -> int:
+        return sum(each.connections for each in self._public())
+
+    async def _drain(self) -> None:
+        self._log.info("draining", requests=self.proxy.active)
+        self.proxy.draining, started_s = True, monotonic()
+        for listener in self._public():
+            listener.stop_accepting()
+        while self._connections() and (waited_s := monotonic() - started_s) < self._options.drain_s:
+            if waited_s >= LINGER_S and not self.proxy.active and not any(each.unsent for each in self._public()):
+                return
+            await asyncio.sleep(0.05)
+
+    async def _admin(self, request: web.BaseRequest) -> web.StreamResponse:
+        if request.path == "/metrics":
+            return web.Response(body=self._metrics.render(), content_type=CONTENT_TYPE)
+        if request.path != "/ready":
+            return web.Response(status=404, text="this port serves /metrics and /ready\n")
+        state = "draining" if self.proxy.draining else "no catalog" if self.proxy.catalog is None else "ready"
+        return web.Response(status=200 if state == "ready" else 503, text=f"{state}\n")
+
+    def _load_catalog(self) -> None:
+        if (file := self._options.catalog_file) is not None and file.exists():
+            try:
+                self.proxy.update(read_catalog(msgspec.json.decode(file.read_bytes(), type=dict[str, Any])))
+            except (OSError, msgspec.DecodeError) as error:
+                self._log.warning("ignored the saved catalog", file=str(file), why=str(error))
+
+    async def _watch_catalog(self) -> None:
+        """Follow the catalog. While that fails, the last one stays in use."""
+        index, content = 0, None
+        while True:
+            try:
+                response = await self._client.catalog(index, WATCH_S if index else 0)
+                received = [response.get(name) for name in ("services", "endpoints", "routes")]
+                changed = read_catalog(response) if received != content else None
+            except (SkerryError, msgspec.ValidationError) as error:
+                self._note("reading the catalog", error)
+                index = 0  # a restored cluster may be at a lower index
+                await asyncio.sleep(RETRY_S)
+                continue
+            self._note("reading the catalog", None)
+            index, content, self._confirmed_s = max(1, response["index"]), received, monotonic()
+            if changed is not None:
+                self.proxy.update(changed)
+                await self._save_catalog(response)
+
+    async def _save_catalog(self, response: Mapping[str, Any]) -> None:
+        if (file := self._options.catalog_file) is not None:
+            try:
+                await asyncio.to_thread(write_private, file, msgspec.json.encode(response).decode())
+            except OSError as error:
+                self._note("saving the catalog", error)
+            else:
+                self._note("saving the catalog", None)
+
+    async def _report(self) -> None:
+        while True:
+            await self.proxy.report_now.wait(REPORT_INTERVAL_S - REPORT_GAP_S)
+            await self._send_report()
+            await asyncio.sleep(REPORT_GAP_S)
+
+    async def _send_report(self, *, final: bool = False) -> None:
+        report = self.proxy.traffic.report(self._options.name, monotonic(), final=final)
+        try:
+            await self._client.report_traffic(report, timeout_s=1.0 if final else 3.0)
+        except SkerryError as error:
+            self._note("reporting traffic", error)
+        else:
+            self._note("reporting traffic", None)
+
+    async def _tidy(self) -> None:
+        while True:
+            await asyncio.sleep(1)
+            self.proxy.pool.prune()
+            self.proxy.trace_decisions()
+
+    def _note(self, activity: str, error: Exception | None) -> None:
+        """Log and trace when an activity starts to fail, fails in another way, or works again."""
+        code = "" if error is None else getattr(error, "code", type(error).__name__)
+        if code == self._failing.get(activity, ""):
+            return
+        self._failing[activity] = code
+        self._tracer.emit("gateway.control", activity=activity, error=code)
+        if error is None:
+            self._log.info(f"{activity} works again")
+        else:
+            self._log.warning(f"{activity} failed; requests are still served", why=str(error))
+
+
+async def serve(options: Options, client: Client) -> None:
+    """Run a gateway until SIGTERM or SIGINT. SIGHUP reloads the certificate."""
+    tracer = file_tracer(options.name, options.trace_dir, SystemClock(), incarnation=new_incarnation(SystemRng()))
+    try:
+        async with client:
+            gateway, stop, loop = Gateway(options, client, tracer), asyncio.Event(), asyncio.get_running_loop()
+            for number in (signal.SIGTERM, signal.SIGINT):
+                loop.add_signal_handler(number, stop.set)
+            loop.add_signal_handler(signal.SIGHUP, gateway.reload_certificate)
+            tune_gc()
+            await gateway.run(stop)
+    finally:
+        tracer.close()
