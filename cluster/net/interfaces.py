@@ -240,6 +240,8 @@ class ListenLimits(Struct, frozen=True):
     line_bytes_max: int = 8190
     header_bytes_max: int = 8190
     headers_max: int = 64
+    cancel_on_disconnect: bool = False
+    """Cancel a request's handler when its client disconnects."""
 
 
 class Listening(Protocol):

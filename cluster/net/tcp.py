@@ -220,7 +220,7 @@ class Listener:
         self._sweeper: asyncio.Task[None] | None = None
         self._handshakes: Handshakes | None = None
         self._handler = handler
-        self._web = web.Server(self._handle)
+        self._web = web.Server(self._handle, handler_cancellation=limits.cancel_on_disconnect)
 
     async def start(self, address: str, key: str, tls: ssl.SSLContext | None = None) -> None:
         """Bind; raises PortInUse, ListenFailed or ConfigError."""
@@ -238,12 +238,16 @@ class Listener:
         self.address = join_address(host, self.port)
         self._sweeper = loop.create_task(self._sweep(), name=f"sweep {self.address}")
 
+    def stop_accepting(self) -> None:
+        """Stop listening, but keep serving the open connections."""
+        if self._server is not None:
+            self._server.close()
+
     async def close(self) -> None:
         """Stop listening and close all connections."""
         if self._sweeper is not None:
             self._sweeper.cancel()
-        if self._server is not None:
-            self._server.close()
+        self.stop_accepting()
         if self._handshakes is not None:
             await self._handshakes.close()
         self._web.pre_shutdown()
@@ -254,6 +258,11 @@ class Listener:
     def connections(self) -> int:
         """The number of open connections."""
         return len(self._web.connections)
+
+    @property
+    def unsent(self) -> bool:
+        """Whether a connection has data that the kernel has not accepted yet."""
+        return any(each.transport and each.transport.get_write_buffer_size() for each in self._connections())
 
     def _protocol(self) -> asyncio.Protocol:
         if len(self._web.connections) >= self._limits.connections_max and not self._evict_idle():

@@ -77,7 +77,10 @@ class Backend(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omi
     weight: Annotated[int, Meta(ge=0, le=WEIGHT_MAX)] = 1
     """This backend receives `weight` divided by the sum of all weights. With 0, it receives nothing."""
     revision: Literal["stable", "canary"] | None = None
-    """Use only the canaries of a deployment, or only the other allocations. Default: both."""
+    """Use only the canaries of a deployment, or only the other allocations. Default: both.
+
+    While no canary is ready, `canary` uses the other allocations.
+    """
 
 
 class Timeouts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -119,6 +122,8 @@ class Breaker(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omi
     """How long an open breaker rejects requests before it becomes half-open."""
     half_open_requests: Annotated[int, Meta(ge=1, le=1_000)] = 1
     """The trial requests of a half-open breaker. It closes if all succeed, and opens again if one fails."""
+    connect_failures: Annotated[int, Meta(ge=1, le=1_000_000)] = 3
+    """The breaker also opens after this many failed connection attempts in a row."""
 
 
 class RateLimit(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

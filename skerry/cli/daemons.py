@@ -1,4 +1,4 @@
-"""The long-running commands: ``skerry replica`` and ``skerry agent``."""
+"""The long-running commands: ``skerry replica``, ``skerry agent`` and ``skerry gateway``."""
 
 from __future__ import annotations
 
@@ -6,13 +6,16 @@ import ctypes
 import os
 import resource
 import signal
+import socket
 from collections.abc import Callable
+from ipaddress import ip_network
 from pathlib import Path
 from typing import Any
 
 import click
 
 from cluster.config.loader import LoadedConfig
+from skerry.cli.common import Target, target_options
 from skerry.cli.config import load_settings, settings_options
 from skerry.errors import UsageError
 
@@ -244,4 +247,72 @@ def _clean_up(loaded: LoadedConfig) -> int:
     with contextlib.closing(LockedDirectory.open(directory)):
         stopped = asyncio.run(stop_sandboxer(directory))
     progress("stopped the sandboxer and its workloads" if stopped else f"no sandboxer responds in {directory}")
+    return 0
+
+
+_FILE = click.Path(path_type=Path, dir_okay=False)
+
+
+@click.command()
+@click.option("--listen", metavar="HOST:PORT", help="Serve HTTP here.  [default: 127.0.0.1:8080, unless --listen-tls]")
+@click.option("--listen-tls", metavar="HOST:PORT", help="Serve HTTPS here.")
+@click.option("--tls-cert", type=_FILE, help="PEM certificate chain for --listen-tls. SIGHUP reloads it.")
+@click.option("--tls-key", type=_FILE, help="Its private key.  [default: in the certificate's file]")
+@click.option("--listen-admin", metavar="HOST:PORT", help="Serve /metrics and /ready here, without authentication.")
+@click.option("--id", "name", help="A unique name that stays the same after a restart.  [default: HOSTNAME-PORT]")
+@click.option(
+    "--trusted-proxy", "trusted", multiple=True, type=ip_network, metavar="CIDR",
+    help="Keep the X-Forwarded headers of clients in this network. Repeatable.",
+)  # fmt: skip
+@click.option(
+    "--requests-max", type=click.IntRange(1, 1_000_000), default=1024, show_default=True, metavar="N",
+    help="Requests in progress. Low priority is rejected from 50% of this, and normal priority from 90%.",
+)  # fmt: skip
+@click.option(
+    "--connections-max", type=click.IntRange(1, 1_000_000), default=4096, show_default=True, metavar="N",
+    help="Client connections per port.",
+)  # fmt: skip
+@click.option(
+    "--drain-timeout", "drain_s", type=click.FloatRange(0, 86_400), default=30.0, show_default=True, metavar="SECONDS",
+    help="How long requests and WebSockets may continue after SIGTERM.",
+)  # fmt: skip
+@click.option("--catalog-file", type=_FILE, help="Save the catalog here, to restart while the replicas are down.")
+@click.option("--trace-dir", type=click.Path(path_type=Path, file_okay=False), help="Write a trace to this directory.")
+@die_with_option
+@target_options
+def gateway(target: Target, parent_pid: int | None, **options: Any) -> int:
+    """Run an HTTP gateway for the cluster's routes until SIGTERM or Ctrl-C.
+
+    It keeps serving its last routes and endpoints while the replicas are unreachable. Its token needs the scope read
+    and the permission traffic. All limits apply to each gateway separately.
+
+    \b
+    Examples:
+      skerry gateway --listen 127.0.0.1:8080
+      skerry gateway --listen-tls :443 --tls-cert shop.pem --tls-key shop.key --listen-admin 127.0.0.1:7300
+    """
+    import asyncio
+
+    import msgspec
+    import uvloop
+
+    from cluster.net.tcp import split_address
+    from cluster.telemetry.log import configure
+    from scheduler.model.traffic import GatewayName
+    from skerry.gateway.server import Options, serve
+
+    die_with(parent_pid)
+    if bool(options["listen_tls"]) != bool(options["tls_cert"]) or (options["tls_key"] and not options["tls_cert"]):
+        raise UsageError("HTTPS needs both --listen-tls and --tls-cert", hint="pass both, or neither")
+    if not options["listen_tls"]:
+        options["listen"] = options["listen"] or "127.0.0.1:8080"
+    _, port = split_address(options["listen"] or options["listen_tls"], "--listen")
+    try:
+        options["name"] = msgspec.convert(options["name"] or f"{socket.gethostname()}-{port}", GatewayName)
+    except msgspec.ValidationError:
+        raise UsageError("the gateway's name is not valid", hint="pass an --id of letters, digits and -") from None
+    configure(form="json" if target.output == "json" else "console")
+    raise_open_file_limit()
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(serve(Options(**options), target.client()))
     return 0

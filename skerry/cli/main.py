@@ -50,6 +50,7 @@ TOPICS = {
     "Operate the cluster": {
         "replica": ("skerry.cli.daemons", "replica", "Run one scheduler replica."),
         "agent": ("skerry.cli.daemons", "agent", "Run one node agent."),
+        "gateway": ("skerry.cli.daemons", "gateway", "Run an HTTP gateway for the cluster's routes."),
         "member": ("skerry.cli.cluster_admin", "member", "Manage replicas and transfer leadership."),
         "config": ("skerry.cli.config", "config", "Show the configuration and where each value came from."),
         "backup": ("skerry.cli.cluster_admin", "backup", "Save the state of a running cluster to a file."),

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import get_args
 
 from prometheus_client.core import Metric
 
 from cluster.telemetry.metrics import family, histogram_family
+from skerry.gateway.breaker import State
 from skerry.gateway.proxy import Proxy
 
 
@@ -34,7 +36,7 @@ def gateway_metrics(proxy: Proxy, *, connections: int, catalog_age_s: float) -> 
     states = {name: [t.breaker.state if t.breaker else "closed" for t in r.targets.values()] for name, r in routes}
     yield family(
         "gateway_endpoints", "Ready endpoints by the state of their circuit breaker",
-        (((name, each), found.count(each)) for name, found in states.items() for each in ("closed", "open", "half-open")),
+        (((name, each), found.count(each)) for name, found in states.items() for each in get_args(State)),
         labels=("route", "breaker"),
     )  # fmt: skip
     yield family(

@@ -7,14 +7,17 @@ change, and requests in flight keep the objects that they hold.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final
+
+from msgspec.structs import replace
 
 from raft.node.telemetry import Histogram
 from scheduler.model import routes
 from scheduler.model.catalog import Catalog, Endpoint
 from scheduler.model.routes import RouteSpec
+from scheduler.model.types import PortMapping
 from skerry.gateway.balancers import Balancer, Member, Weighted, by_weight, make_balancer, stable_hash
 from skerry.gateway.breaker import CircuitBreaker, State
 from skerry.gateway.limits import Limiters, RetryBudget
@@ -50,16 +53,12 @@ class Backend(Weighted):
         return [t for t in self.targets if (t.breaker is None or t.breaker.allows(now_s)) and t not in avoid]
 
 
-def ready_endpoints(catalog: Catalog, namespace: str, backend: routes.Backend) -> list[tuple[Endpoint, int]]:
-    """Return a backend's endpoints with their host ports. Without a ready canary, `canary` means the stable ones."""
-    if (service := catalog.services.get(f"{namespace}/{backend.service}")) is None:
-        return []
-    port = next((p for p in service.ports if p.protocol == "TCP" and backend.port in (None, p.port, p.name)), None)
-    found = [(each, target.host_port) for each, target in catalog.backends(service, port)] if port else []
-    if backend.revision is None:
-        return found
-    canaries = [each for each in found if each[0].canary] if backend.revision == "canary" else []
-    return canaries or [each for each in found if not each[0].canary]
+def _endpoints(catalog: Catalog, namespace: str, backend: routes.Backend) -> list[tuple[Endpoint, PortMapping]]:
+    """Return a backend's ready endpoints. Without a ready canary, `canary` means the stable ones."""
+    found = catalog.targets(namespace, backend)
+    if not found and backend.revision == "canary":
+        return catalog.targets(namespace, replace(backend, revision="stable"))
+    return found
 
 
 class Route:
@@ -92,9 +91,9 @@ class Route:
         before, self.targets = self.targets, {}
         for backend, declared in zip(self.backends, weighted, strict=True):
             backend.targets = []
-            for endpoint, port in ready_endpoints(catalog, spec.namespace, declared):
-                key = (endpoint.allocation, endpoint.epoch, endpoint.node_address, port)
-                target = self.targets.setdefault(key, before.get(key) or Target(endpoint, port))
+            for endpoint, port in _endpoints(catalog, spec.namespace, declared):
+                key = (endpoint.allocation, endpoint.epoch, endpoint.node_address, port.host_port)
+                target = self.targets.setdefault(key, before.get(key) or Target(endpoint, port.host_port))
                 target.weight = spec.node_weights.get(endpoint.node, 1)
                 if spec.breaker != (target.breaker and target.breaker.spec):
                     report = partial(self._on_breaker, self.id, target.allocation)
@@ -182,8 +181,7 @@ class Table:
     def match(self, request: Incoming) -> Route:
         """Return the route with the highest precedence that matches. Raises Rejected if there is none."""
         for host in _host_patterns(request.host):
-            candidates: Iterable[Route] = self._by_host.get(host, ())
-            for route in candidates:
+            for route in self._by_host.get(host, ()):
                 if route.matches(request):
                     return route
         raise Rejected("no-route", "no route matches the request")

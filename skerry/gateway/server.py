@@ -24,7 +24,8 @@ from cluster.runtime.rng import SystemRng
 from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
 from cluster.telemetry.trace import Tracer, file_tracer, new_incarnation
 from raft.errors import SkerryError
-from scheduler.model.catalog import Catalog, CatalogUpdate
+from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, Service
+from scheduler.model.routes import RouteSpec
 from scheduler.model.traffic import REPORT_INTERVAL_S
 from skerry.client.client import Client
 from skerry.dev.layout import write_private
@@ -59,12 +60,19 @@ class Options(Struct, frozen=True, kw_only=True):
     trace_dir: Path | None = None
 
 
+class _CatalogResponse(Struct, frozen=True):
+    generation: int
+    index: int
+    services: tuple[Service, ...]
+    endpoints: tuple[Endpoint, ...]
+    routes: dict[str, RouteSpec]
+
+
 def read_catalog(response: Mapping[str, Any]) -> Catalog:
     """Build a catalog from the response of `Client.catalog`. Raises msgspec.ValidationError."""
-    types = {each.name: each.type for each in msgspec.structs.fields(CatalogUpdate)}
-    used = ("generation", "index", "services", "endpoints", "routes")
-    catalog = Catalog()
-    catalog.merge(CatalogUpdate(**{name: msgspec.convert(response.get(name), types[name]) for name in used}))
+    found = msgspec.convert(response, _CatalogResponse)
+    catalog = Catalog(routes=found.routes)
+    catalog.merge(CatalogUpdate(found.generation, found.index, services=found.services, endpoints=found.endpoints))
     return catalog
 
 

@@ -1,0 +1,480 @@
+"""A gateway between real sockets, with scripted endpoints and a fake control plane."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import json
+import socket
+import ssl
+import subprocess
+from contextlib import AsyncExitStack, suppress
+
+import aiohttp
+import pytest
+from aiohttp import web
+from prometheus_client.parser import text_string_to_metric_families
+
+from cluster.net.tcp import listen
+from cluster.runtime.clock import SystemClock
+from cluster.telemetry.trace import file_tracer
+from skerry.errors import Unreachable
+from skerry.gateway.server import Gateway, Options
+from tests.support.gateway import catalog_response
+
+OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
+FAILED = b"HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n"
+GET = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
+POST = b"POST / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n"
+CHUNKED = POST + b"Transfer-Encoding: chunked\r\n\r\n"
+
+
+async def until(condition):
+    async with asyncio.timeout(30):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.005)
+
+
+class Rig(AsyncExitStack):
+    """Runs a gateway, and is its API client."""
+
+    def __init__(self, directory):
+        super().__init__()
+        self.directory = directory
+        self.catalogs = asyncio.Queue()
+        self.reports, self.received = [], []
+        self.stop = asyncio.Event()
+
+    async def catalog(self, index, wait_s):
+        if (response := await self.catalogs.get()) is None:
+            raise Unreachable("no replica responds")
+        return response
+
+    async def report_traffic(self, report, timeout_s):
+        self.reports.append(report)
+
+    async def start(self, **options):
+        self.stop = asyncio.Event()
+        self.tracer = file_tracer("g1", self.directory, SystemClock(), incarnation="00000000")
+        self.callback(self.tracer.close)
+        options = Options(name="g1", listen="127.0.0.1:0", listen_admin="127.0.0.1:0", **{"drain_s": 0, **options})
+        self.gateway = Gateway(options, self, self.tracer)
+        self.proxy, self.task = self.gateway.proxy, asyncio.create_task(self.gateway.run(self.stop))
+        self.push_async_callback(self.shut_down)
+        await until(lambda: ("--listen-tls" if options.listen_tls else "--listen") in self.gateway.listeners)
+        self.url = f"http://{self.gateway.listeners['--listen'].address}"
+        self.http = await self.enter_async_context(aiohttp.ClientSession())
+
+    async def shut_down(self):
+        self.stop.set()
+        await self.task
+        assert (self.proxy.active, self.proxy.shedder.active) == (0, 0)
+
+    async def route(self, *ports, more=(), **route):
+        before = self.proxy.catalog
+        self.catalogs.put_nowait(catalog_response([route, *more], {"web": ports}))
+        await until(lambda: self.proxy.catalog is not before)
+
+    async def script(self, *responses):
+        """Start an endpoint that sends `responses` in turn, and repeats the last. A trailing <close> closes."""
+        left = list(responses)
+
+        async def serve(reader, writer):
+            self.callback(writer.close)
+            with suppress(asyncio.IncompleteReadError, ConnectionError):
+                while head := await reader.readuntil(b"\r\n\r\n"):
+                    length = int(head.partition(b"Content-Length: ")[2].partition(b"\r")[0] or 0)
+                    body = reader.readuntil(b"0\r\n\r\n") if b"chunked" in head else reader.readexactly(length)
+                    self.received.append(head + await body)
+                    response = left.pop(0) if len(left) > 1 else left[0]
+                    writer.write(response.removesuffix(b"<close>"))
+                    if response.endswith(b"<close>"):
+                        break
+            writer.close()
+
+        server = await asyncio.start_server(serve, "127.0.0.1", 0)
+        self.callback(server.close)
+        return server.sockets[0].getsockname()[1]
+
+    async def serve(self, handler):
+        listener = await listen(handler, "127.0.0.1:0", key="endpoint")
+        self.push_async_callback(listener.close)
+        return listener.port
+
+    def dead_port(self):
+        bound = self.enter_context(socket.socket())
+        bound.bind(("127.0.0.1", 0))
+        return bound.getsockname()[1]
+
+    async def connect(self, data, option="--listen", **tls):
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.gateway.listeners[option].port, **tls)
+        self.callback(writer.transport.abort)
+        writer.write(data)
+        return reader, writer
+
+    async def send(self, data, option="--listen", **tls):
+        """Send bytes, and return all that arrives until the gateway closes the connection."""
+        reader, _ = await self.connect(data, option, **tls)
+        return await asyncio.wait_for(reader.read(), 30)
+
+    async def status(self, data=GET, option="--listen"):
+        return int((await self.send(data, option))[9:12])
+
+    async def metric(self, name, **labels):
+        text = (await self.send(GET.replace(b"/", b"/metrics", 1), "--listen-admin")).partition(b"\r\n\r\n")[2]
+        samples = [sample for each in text_string_to_metric_families(text.decode()) for sample in each.samples]
+        return sum(
+            s.value for s in samples if s.name == f"skerry_gateway_{name}" and labels.items() <= s.labels.items()
+        )
+
+    def trace(self, kind):
+        self.proxy.trace_decisions()
+        self.tracer.flush()
+        events = map(json.loads, (self.directory / "g1-00000000.jsonl").read_text().splitlines())
+        return [each for each in events if each["k"] == kind]
+
+
+@pytest.fixture
+async def bare(tmp_path):
+    async with Rig(tmp_path) as rig:
+        yield rig
+
+
+@pytest.fixture
+async def rig(bare):
+    await bare.start()
+    return bare
+
+
+async def echo_socket(request):
+    ws = web.WebSocketResponse(protocols=["chat"], max_msg_size=0)
+    await ws.prepare(request)
+    async for message in ws:
+        await (ws.close(code=4001) if message.data == "bye" else ws.send_bytes(message.data))
+    return ws
+
+
+async def test_messages_pass_unchanged_except_for_hop_by_hop_and_forwarding_headers(rig):
+    body = gzip.compress(b"hello")
+    kept = b"Set-Cookie: a=\xe9\r\nSet-Cookie: b\r\nContent-Encoding: gzip\r\nLocation: /x\r\n"
+    length = b"Content-Length: %d\r\n" % len(body)
+    hop = b"Connection: x-hop\r\nX-Hop: 1\r\nKeep-Alive: timeout=5\r\n"
+    await rig.route(
+        await rig.script(b"HTTP/1.1 103 Hint\r\n\r\nHTTP/1.1 302 Over\r\n" + hop + length + kept + b"\r\n" + body)
+    )
+    line = b"POST /a%2fb//c%7E;d?e=%zz&f=+ HTTP/1.1\r\nHost: Shop:80\r\n"
+    dropped = (
+        b"Connection: close, x-hop, content-length, host, x-forwarded-for\r\nX-Hop: 1\r\nTE: trailers\r\n"
+        b"Upgrade: h2c\r\nProxy: evil\r\nProxy-Authorization: x\r\nForwarded: for=x\r\nX-Real-IP: x\r\n"
+        b"Transfer_Encoding: chunked\r\n"
+    )
+    response = await rig.send(line + dropped + kept + length + b"\r\n" + body)
+    added = b"X-Forwarded-For: 127.0.0.1\r\nX-Forwarded-Proto: http\r\nX-Forwarded-Host: Shop:80\r\nVia: 1.1 skerry\r\n"
+    assert rig.received == [line + kept + length + added + b"\r\n" + body]
+    assert response == b"HTTP/1.1 302 Over\r\n" + kept + length + b"Connection: close\r\n\r\n" + body
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        POST + b"Content-Length: 4\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
+        POST + b"Content-Length: 0\r\nContent-Length: 5\r\n\r\n",
+        POST + b"Content-Length: +0\r\n\r\n",
+        POST + b"Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n",
+        POST + b"Transfer-Encoding : chunked\r\n\r\n0\r\n\r\n",
+        POST + b"X: a\r\n Transfer-Encoding: chunked\r\n\r\n",
+        POST + b"X: a\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
+        POST + b"X: a\rY: b\r\n\r\n",
+        POST + b"Host: b\r\n\r\n",
+        POST + b"X: " + b"x" * 9000 + b"\r\n\r\n",
+        POST + b"X: x\r\n" * 101 + b"\r\n",
+        CHUNKED + b"1\nx\r\n0\r\n\r\n",
+        CHUNKED.replace(b"1.1", b"1.0") + b"0\r\n\r\n",
+        GET.replace(b"Host: a", b"Host: a@b/c"),
+        b"CONNECT a:1 HTTP/1.1\r\nHost: a\r\n\r\n",
+        b"GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: websocket\r\nContent-Length: 1\r\n\r\nx",
+    ],
+    ids=range(16),
+)
+async def test_ambiguous_or_oversized_request_reaches_no_endpoint(rig, data):
+    await rig.route(await rig.script(OK))
+    reader, _ = await rig.connect(data + GET)
+    assert b" 400 " in await reader.readline()
+    assert rig.received == []
+
+
+async def test_declined_upgrade_opens_no_tunnel(rig):
+    await rig.route(await rig.script(OK), match={"path": "/public"})
+    upgrade = b"GET /public HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n"
+    response = await rig.send(upgrade + GET)
+    assert (response.count(b" 200 OK"), response.count(b" 404 "), len(rig.received)) == (1, 1, 1)
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
+        b"HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip\r\n\r\n",
+        b"HTTP/1.1 200 OK\r\nX: " + b"x" * 1_000_000,
+        b"HTTP/1.1 101 Switch\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n",
+        b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\no<close>",
+        b"SSH-2.0\r\n",
+    ],
+    ids=range(6),
+)
+async def test_invalid_response_becomes_502(rig, response):
+    await rig.route(await rig.script(response), retries={"attempts": 0})
+    assert await rig.status() == 502
+
+
+@pytest.mark.parametrize(("method", "extra"), [(b"GET", OK[:20]), (b"GET", OK), (b"HEAD", b"")])
+async def test_surplus_bytes_of_an_endpoint_reach_no_client(rig, method, extra):
+    await rig.route(await rig.script(OK + extra, OK.replace(b"ok", b"me")), retries={"attempts": 0})
+    assert (await rig.send(GET.replace(b"GET", method))).endswith(b"\r\n\r\nok" if extra else b"\r\n\r\n")
+    assert (await rig.send(GET)).endswith(b"\r\n\r\nme")
+
+
+async def test_each_kind_of_framing_is_relayed(rig):
+    chunked = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n"
+    unchanged = b"HTTP/1.1 304 Same\r\nContent-Length: 9\r\n\r\n"
+    script = (OK[:-2], unchanged, chunked + b"T: 1\r\n\r\n", b"HTTP/1.0 200 OK\r\n\r\nok<close>", chunked + b"\r\n")
+    await rig.route(await rig.script(*script), retries={"attempts": 0})
+    again = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
+    old = b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
+    response = await rig.send(again.replace(b"GET", b"HEAD") + again * 3 + old)
+    assert response == OK[:-2] + unchanged + (chunked + b"\r\n") * 2 + b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\nok"
+
+
+@pytest.mark.parametrize("end", [b"<close>", b""])
+async def test_response_that_breaks_off_or_stalls_does_not_look_complete(rig, end):
+    port = await rig.script(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n" + end)
+    await rig.route(port, timeouts={"idle_ms": 50})
+    assert (await rig.send(GET)).endswith(b"ok\r\n")
+
+
+async def test_bodies_stream_in_both_directions_at_once(rig):
+    async def echo(request):
+        response = web.StreamResponse()
+        await response.prepare(request)
+        async for chunk in request.content.iter_any():
+            await response.write(chunk)
+        return response
+
+    await rig.route(await rig.serve(echo))
+    reader, writer = await rig.connect(CHUNKED[:-2] + b"Expect: 100-continue\r\n\r\n")
+    await reader.readuntil(b"100 Continue\r\n\r\n")
+    for word in (b"ping", b"pong"):
+        writer.write(b"4\r\n%b\r\n" % word)
+        await reader.readuntil(word)
+    writer.write(b"0\r\n\r\n")
+    assert (await reader.read()).endswith(b"0\r\n\r\n")
+
+
+@pytest.mark.parametrize("upgrade", [False, True])
+async def test_peer_that_does_not_read_stops_the_sender(rig, upgrade):
+    async def flood(writer):
+        with suppress(TimeoutError):
+            for _ in range(100):
+                writer.write(bytes(1 << 20))
+                await asyncio.wait_for(writer.drain(), 0.2)
+            return "the gateway buffered 100 MiB"
+
+    accepted = asyncio.Queue()
+    server = await asyncio.start_server(lambda reader, writer: accepted.put_nowait((reader, writer)), "127.0.0.1", 0)
+    rig.callback(server.close)
+    await rig.route(server.sockets[0].getsockname()[1])
+    headers = b"Connection: upgrade\r\nUpgrade: websocket" if upgrade else b"Content-Length: 1000000000"
+    reader, client = await rig.connect(b"GET / HTTP/1.1\r\nHost: a\r\n%b\r\n\r\n" % headers)
+    request, endpoint = await accepted.get()
+    rig.callback(endpoint.transport.abort)
+    await request.readline()
+    endpoint.write(b"HTTP/1.1 %d X\r\n%b\r\n\r\n" % (101 if upgrade else 200, headers))
+    await reader.readline()
+    assert await asyncio.gather(flood(client), flood(endpoint)) == [None, None]
+
+
+async def test_large_body_arrives_intact(rig):
+    async def echo(request):
+        return web.Response(body=await request.content.read())
+
+    await rig.route(await rig.serve(echo))
+    body = bytes(range(251)) * 20_000
+    assert (await rig.send(POST + b"Content-Length: %d\r\n\r\n" % len(body) + body)).endswith(b"\r\n\r\n" + body)
+
+
+async def test_websocket_outlives_its_route_and_holds_no_request_slot(rig):
+    await rig.route(await rig.serve(echo_socket))
+    async with rig.http.ws_connect(rig.url, protocols=["chat"], max_msg_size=0) as ws:
+        await rig.route(match={"path": "/other"})
+        assert (ws.protocol, await rig.status(), await rig.metric("active_requests")) == ("chat", 404, 0)
+        await ws.send_bytes(bytes(5 << 20))
+        assert await ws.receive_bytes() == bytes(5 << 20)
+        await ws.send_str("bye")
+        assert (await ws.receive()).data == 4001
+    await until(lambda: not rig.proxy.active)
+
+
+@pytest.mark.parametrize("failure", [b"<close>", FAILED, b"", OK[:-1] + b"<close>"])
+@pytest.mark.parametrize(
+    ("method", "size", "retries", "sent"),
+    [(b"POST", 0, {}, 1), (b"POST", 5, {}, 1), (b"POST", 5, {"non_idempotent": True}, 2), (b"PUT", 5, {}, 2),
+     (b"GET", 0, {}, 2), (b"GET", 0, {"attempts": 0}, 1), (b"PUT", 70_000, {}, 1)],
+)  # fmt: skip
+async def test_only_repeatable_requests_are_sent_twice(rig, failure, method, size, retries, sent):
+    port = await rig.script(OK, failure, OK)
+    await rig.route(port)
+    assert await rig.status() == 200  # the failure then hits a reused connection
+    await rig.route(port, retries=retries, timeouts={"response_ms": 30_000 if failure else 20})
+    await rig.status(POST.replace(b"POST", method) + b"Content-Length: %d\r\n\r\n" % size + bytes(size))
+    retried = await rig.metric("retries_total", decision="retried")
+    assert bool(retried) == (sent == 2)
+    if failure:  # a short timeout can also expire before the request arrives
+        assert rig.received[1:] == [rig.received[1]] * sent
+
+
+async def test_post_that_was_not_sent_goes_to_another_endpoint_and_the_breaker_opens(rig):
+    await rig.route(rig.dead_port(), await rig.script(OK))
+    assert [await rig.status(POST + b"Content-Length: 1\r\n\r\nx") for _ in range(10)] == [200] * 10
+    assert len(rig.received) == 10
+    assert await rig.metric("endpoints", breaker="closed") == 1
+    assert rig.trace("gateway.breaker")[0]["reason"] == "3 connection attempts in a row failed"
+
+
+async def test_retries_stay_within_the_budget_when_all_endpoints_fail(rig):
+    ports = [await rig.script(FAILED) for _ in range(3)]
+    await rig.route(*ports, breaker=None, retries={"budget_min_per_second": 0})
+    assert set(await asyncio.gather(*(rig.status() for _ in range(100)))) == {503}
+    assert 100 < len(rig.received) <= 120
+    assert await rig.metric("retries_total", decision="over-budget") >= 80
+    assert await rig.metric("requests_total", status="503") == await rig.metric("request_seconds_count") == 100
+
+
+async def test_open_breaker_rejects_at_once_and_closes_after_a_trial(rig):
+    await rig.route(await rig.script(FAILED, OK), breaker={"min_requests": 1, "open_ms": 60_000})
+    assert b"503 No" in await rig.send(GET)
+    async with rig.http.get(rig.url) as response:
+        assert (response.headers["Skerry-Error"], len(rig.received)) == ("circuit-open", 1)
+        assert 1 < int(response.headers["Retry-After"]) <= 60
+    for target in rig.proxy.table.routes["default/web"].targets.values():
+        target.breaker.open_until_s = 0
+    assert await rig.status() == 200
+    assert [each["state"] for each in rig.trace("gateway.breaker")] == ["open", "half-open", "closed"]
+
+
+@pytest.mark.parametrize(
+    ("data", "status"),
+    [
+        (POST + b"Content-Length: 5\r\nExpect: 100-continue\r\n\r\n", b"413"),
+        (CHUNKED + b"5\r\nhello\r\n0\r\n\r\n", b"413"),
+        (POST + b"Content-Length: 4\r\n\r\nhe", b"408"),
+    ],
+)
+async def test_bad_body_is_not_completed_and_is_not_held_against_the_endpoint(rig, data, status):
+    await rig.route(await rig.script(OK), body_bytes_max=4, timeouts={"idle_ms": 20}, breaker={"min_requests": 1})
+    reader, _ = await rig.connect(data)
+    assert status in await reader.readline()
+    assert (rig.received, rig.trace("gateway.breaker")) == ([], [])
+
+
+async def test_rate_limit_gives_429_and_an_unknown_tenant_403(rig):
+    limit = {"requests": 1, "period_ms": 3_600_000, "per": "header", "header": "Tenant", "shares": {"a": 1}}
+    await rig.route(await rig.script(OK), rate_limits=[limit])
+    request = GET[:-2] + b"Tenant: a\r\n\r\n"
+    assert (await rig.status(), await rig.status(request)) == (403, 200)
+    async with rig.http.get(rig.url, headers={"tenant": "a"}) as response:
+        assert (response.status, (await response.json())["code"]) == (429, "rate-limited")
+        assert int(response.headers["Retry-After"]) > 3000
+    assert await rig.metric("errors_total", code="rate-limited") == 1
+    assert {each["decision"] for each in rig.trace("gateway.decisions")} == {"unknown-tenant", "rate-limited"}
+
+
+async def test_leaky_bucket_delays_a_request_and_a_disconnect_frees_its_slot(rig):
+    limit = {"requests": 2, "period_ms": 3_600_000, "algorithm": "leaky-bucket"}
+    await rig.route(await rig.script(OK), rate_limits=[limit])
+    assert await rig.status() == 200
+    _, writer = await rig.connect(GET)
+    await until(lambda: rig.proxy.active)
+    assert (await rig.status(), len(rig.received)) == (429, 1)
+    writer.close()
+    await until(lambda: not rig.proxy.active)
+    assert await rig.metric("requests_total", status="499") == 1
+
+
+async def test_overloaded_gateway_sheds_low_priority_first(bare):
+    await bare.start(requests_max=2)
+    await bare.route(await bare.script(b"", OK), more=[{"name": "low", "match": {"path": "/low"}, "priority": "low"}])
+    await bare.connect(GET)
+    await until(lambda: bare.received)
+    response = await bare.send(GET.replace(b"/", b"/low", 1))
+    assert all(each in response for each in (b" 503 ", b"Retry-After: 1", b"overloaded"))
+    assert await bare.status() == 200
+
+
+async def test_requests_wait_in_a_bounded_queue_until_an_endpoint_is_ready(rig):
+    await rig.route(queue={"size": 2})
+    waiting = [asyncio.create_task(rig.status(POST + b"Content-Length: 1\r\n\r\nx")) for _ in range(2)]
+    await until(lambda: any(each.queued == 2 for report in rig.reports for each in report.services))
+    assert await rig.metric("queued_requests") == 2
+    assert b"queue-full" in await rig.send(GET)
+    await rig.route(await rig.script(OK))
+    assert await asyncio.gather(*waiting) == [200, 200]
+    await rig.route(queue={"timeout_ms": 10})
+    assert b"no-endpoints" in await rig.send(GET)
+    await rig.shut_down()
+    traffic = [each for report in rig.reports for each in report.services]
+    assert (sum(each.requests for each in traffic), sum(each.errors for each in traffic)) == (4, 2)
+    assert rig.reports[-1].final
+
+
+async def test_last_catalog_serves_without_replicas_even_after_a_restart(bare, tmp_path):
+    file, ready = tmp_path / "catalog.json", GET.replace(b"/", b"/ready", 1)
+    file.write_text("damaged")
+    await bare.start(catalog_file=file)
+    assert (await bare.status(), await bare.status(ready, "--listen-admin")) == (503, 503)
+    await bare.route(await bare.script(OK))
+    bare.catalogs.put_nowait(catalog_response([{"backends": []}], {}))
+    bare.catalogs.put_nowait(None)
+    await until(lambda: len(bare.trace("gateway.control")) == 2)
+    assert await bare.status() == 200
+    await bare.shut_down()
+    await bare.start(catalog_file=file)
+    assert (await bare.status(), await bare.status(ready, "--listen-admin")) == (200, 200)
+
+
+async def test_shutdown_finishes_requests_in_progress(bare):
+    await bare.start(drain_s=30)
+    await bare.route(await bare.script(OK))
+    reader, writer = await bare.connect(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nx")
+    await until(lambda: bare.proxy.active)
+    bare.stop.set()
+    await until(lambda: bare.proxy.draining)
+    assert await bare.status(GET.replace(b"/", b"/ready", 1), "--listen-admin") == 503
+    with pytest.raises(ConnectionRefusedError):
+        await bare.connect(GET)
+    writer.write(b"y")
+    assert (await reader.read()).endswith(b"Connection: close\r\n\r\nok")
+    await bare.task
+
+
+async def test_https_carries_websockets_and_reloads_its_certificate(bare, tmp_path):
+    certificate, key = tmp_path / "cert.pem", tmp_path / "key.pem"
+
+    def issue():
+        command = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=shop -addext subjectAltName=IP:127.0.0.1"
+        subprocess.run([*command.split(), "-out", certificate, "-keyout", key], check=True, capture_output=True)
+        return ssl.create_default_context(cafile=certificate)
+
+    old = issue()
+    await bare.start(listen_tls="127.0.0.1:0", tls_cert=certificate, tls_key=key)
+    await bare.route(await bare.serve(echo_socket))
+    async with bare.http.ws_connect(f"https://{bare.gateway.listeners['--listen-tls'].address}", ssl=old) as ws:
+        await bare.route(await bare.script(OK))
+        key.write_text("damaged")
+        bare.gateway.reload_certificate()
+        assert (await bare.send(GET, "--listen-tls", ssl=old)).endswith(b"ok")
+        new = issue()
+        bare.gateway.reload_certificate()
+        assert (await bare.send(GET, "--listen-tls", ssl=new)).endswith(b"ok")
+        await ws.send_bytes(bytes(1 << 20))
+        assert await ws.receive_bytes() == bytes(1 << 20)
+    assert b"X-Forwarded-Proto: https" in bare.received[0]
