@@ -45,6 +45,7 @@ class AgentSettings(Struct, frozen=True, kw_only=True):
     bridge_subnet: str = ""
     dns_servers: tuple[str, ...] = ()
     open_firewall: bool = False
+    gateway_addresses: tuple[str, ...] = ()
     workload_users: str = ""
     images: ImagesSection = ImagesSection()
     host_paths: tuple[str, ...] = ()
@@ -97,6 +98,7 @@ def settings_from(loaded: LoadedConfig) -> AgentSettings:
         bridge_subnet=agent.bridge_subnet,
         dns_servers=_dns_servers(loaded),
         open_firewall=agent.open_firewall,
+        gateway_addresses=agent.gateway_addresses,
         workload_users=agent.workload_users,
         images=config.images,
         host_paths=agent.host_paths,

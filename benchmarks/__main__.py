@@ -1,4 +1,4 @@
-"""Run a benchmark: ``python -m benchmarks raft|state|place|submit|openb|cli|soak``.
+"""Run a benchmark: ``python -m benchmarks raft|state|place|submit|openb|cli|gateway|soak``.
 
 Results go to ``out/bench/*.json`` and, with ``--docs``, into the generated tables of ``docs/benchmarks.md``.
 """
@@ -330,6 +330,26 @@ def cli(nomad: str, runs: int, docs: Path | None, output: str) -> int:
     table = markdown_table(result)
     if docs is not None:
         rewrite_table(docs, "bench cli", table)
+    print_json(result) if output == "json" else print(table)
+    return 0
+
+
+@bench.command()
+@click.option("--runs", type=click.IntRange(1, 100), default=5, show_default=True, help="Runs; the median counts.")
+@click.option("--seconds", type=click.IntRange(1, 600), default=3, show_default=True, help="Length of one load.")
+@docs_option
+@output_option
+def gateway(runs: int, seconds: int, docs: Path | None, output: str) -> int:
+    """Measure the gateway next to a bare aiohttp proxy and HAProxy, and its memory for a 1 GB body."""
+    from benchmarks.gateway import markdown_table, run_bench
+
+    if missing := [name for name in ("wrk", "haproxy") if shutil.which(name) is None]:
+        raise UsageError(f"{missing[0]} was not found", hint="install the Debian packages wrk and haproxy")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
+    result = run_bench(runs, seconds, progress)
+    table = markdown_table(result)
+    if docs is not None:
+        rewrite_table(docs, "bench gateway", table)
     print_json(result) if output == "json" else print(table)
     return 0
 

@@ -267,6 +267,7 @@ class NodeNetwork:
             name=settings.node, address=settings.address if ruleset.is_ipv4(settings.address) else "127.0.0.1",
             bridge=self._bridge.name, subnet=str(subnet), gateway=str(subnet[GATEWAY_OFFSET]), dns_port=self._dns.port,
             workloads=tuple(self._workloads.values()), neighbours=self._neighbours(), uplinks=self._uplinks,
+            http_gateways=settings.gateway_addresses,
         )  # fmt: skip
         rules = ruleset.build(self.catalog, node)
         if self._applied is not None and rules.script == self._applied.script:

@@ -65,6 +65,8 @@ class Node(Struct, frozen=True, kw_only=True):
     """
     uplinks: tuple[str, ...] = ()
     """The interfaces that forward only because an agent has turned forwarding on."""
+    http_gateways: tuple[str, ...] = ()
+    """The IPv4 addresses or networks of HTTP gateways. Ingress rules do not apply to them."""
 
 
 class Translation(NamedTuple):
@@ -313,6 +315,7 @@ class _Table:
             f"ip daddr {node.gateway} meta l4proto {{ tcp, udp }} th dport {node.dns_port} drop",
             # Other nodes have checked their workloads, but only for connections to this node's advertised address.
             f"ip saddr @nodes ip daddr {node.address} accept",
+            *(f"ip saddr != @nodes ip saddr {IPv4Network(each, strict=False)} accept" for each in node.http_gateways),
             f"{_TO_PORT} @protected drop",
             hook="filter hook prerouting priority -110",
         )

@@ -34,6 +34,8 @@ GPUS_PATTERN = r"^([1-9][0-9]?:[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?)?$(
 Gpus = Annotated[str, Meta(pattern=GPUS_PATTERN, extra={"form": "COUNT:MODEL, such as 4:A100"})]
 POOL_PATTERN = r"^(?!all$)[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$(?!\n)"
 Pool = Annotated[str, Meta(pattern=POOL_PATTERN, extra={"form": "a DNS label other than all, such as batch"})]
+_OCTET = r"(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
+Ipv4Network = Annotated[str, Meta(pattern=rf"^({_OCTET}\.){{3}}{_OCTET}(/(3[0-2]|[12]?[0-9]))?$(?!\n)")]
 Subnet = Annotated[str, Meta(pattern=SUBNET_PATTERN, extra={"form": "an IPv4 network, /8 to /28"})]
 
 NodePath = Annotated[str, Meta(pattern="^/", max_length=1024, extra={"form": "an absolute path, such as /srv"})]
@@ -125,6 +127,10 @@ class AgentSection(_Section, frozen=True):
     open_firewall: Annotated[
         bool, Meta(description="accept workload traffic in the iptables FORWARD chain, which Docker sets to drop")
     ] = False
+    gateway_addresses: Annotated[
+        tuple[Ipv4Network, ...],
+        Meta(description="addresses or networks of gateways that may reach jobs with ingress rules", max_length=64),
+    ] = ()
     workload_users: Annotated[
         Users, Meta(description="host UID range for workloads when the agent runs as root; empty = an unused range")
     ] = ""

@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack, suppress
 
 import aiohttp
 import pytest
+import uvloop
 from aiohttp import web
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -132,6 +133,11 @@ class Rig(AsyncExitStack):
         self.tracer.flush()
         events = map(json.loads, (self.directory / "g1-00000000.jsonl").read_text().splitlines())
         return [each for each in events if each["k"] == kind]
+
+
+@pytest.fixture
+def event_loop_policy():
+    return uvloop.EventLoopPolicy()
 
 
 @pytest.fixture
