@@ -37,12 +37,16 @@ from scheduler.api.routes import SCHEDULER_STATUSES, make_api, routes
 from scheduler.api.usage import render_node_metrics
 from scheduler.controllers.worker import PlanStats
 from scheduler.jobspec.schema import JobSpec
+from scheduler.model.catalog import Catalog
 from scheduler.model.commands import RegisterNode, encode
+from scheduler.model.routes import Backend, RouteSpec
 from scheduler.model.types import Capacity, Gpus
 from scheduler.server.metrics import add_metrics
 from scheduler.state import FSM
 from skerry.cli.main import root
 from skerry.errors import exit_code
+from skerry.gateway.metrics import gateway_metrics
+from skerry.gateway.proxy import Proxy
 
 ROOT = Path(__file__).resolve().parent.parent
 REFERENCE = ROOT / "docs" / "reference"
@@ -333,14 +337,19 @@ def metrics_page() -> Iterator[str]:
     tracker = MetricsTracker(lambda: 0)
     tracker.oom_killed("default/web.0")
     of_nodes = text_string_to_metric_families("".join(render_node_metrics({"a1": tracker.report(1)})))
-    for metric in (*metrics.registry.collect(), *of_nodes):
+    proxy = Proxy(stub, requests_max=1)
+    proxy.update(Catalog(routes={"default/web": RouteSpec(name="web", backends=(Backend(service="web"),))}))
+    proxy.table.routes["default/web"].responses[200] = proxy.errors["", "no-route"] = 1
+    of_gateways = gateway_metrics(proxy, connections=0, catalog_age_s=0)
+    for metric in (*metrics.registry.collect(), *of_nodes, *of_gateways):
         labels = dict.fromkeys(label for sample in metric.samples for label in sample.labels if label != "le")
         name = metric.name + ("_total" if metric.type == "counter" else "")
         rows.append((f"`{name}`", metric.type, codes(labels), prose(metric.documentation)))
     yield "# Metrics"
     yield (
         "Each replica serves these Prometheus metrics at `GET /metrics`, and those with a `node` label at\n"
-        "`GET /metrics/nodes`. See the [monitoring guide](../guides/monitoring.md),\n"
+        "`GET /metrics/nodes`. A [gateway](../guides/gateway.md) serves `skerry_gateway_*` on its admin port.\n"
+        "See the [monitoring guide](../guides/monitoring.md),\n"
         f"{source('scheduler/server/metrics.py')} and {source('scheduler/api/usage.py')}."
     )
     yield table(("Metric", "Type", "Labels", "Description"), sorted(rows))

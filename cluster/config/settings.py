@@ -35,7 +35,13 @@ Gpus = Annotated[str, Meta(pattern=GPUS_PATTERN, extra={"form": "COUNT:MODEL, su
 POOL_PATTERN = r"^(?!all$)[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$(?!\n)"
 Pool = Annotated[str, Meta(pattern=POOL_PATTERN, extra={"form": "a DNS label other than all, such as batch"})]
 _OCTET = r"(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
-Ipv4Network = Annotated[str, Meta(pattern=rf"^({_OCTET}\.){{3}}{_OCTET}(/(3[0-2]|[12]?[0-9]))?$(?!\n)")]
+Ipv4Network = Annotated[
+    str,
+    Meta(
+        pattern=rf"^({_OCTET}\.){{3}}{_OCTET}(/(3[0-2]|[12]?[0-9]))?$(?!\n)",
+        extra={"form": "an IPv4 address or network, such as 10.0.0.0/24"},
+    ),
+]
 Subnet = Annotated[str, Meta(pattern=SUBNET_PATTERN, extra={"form": "an IPv4 network, /8 to /28"})]
 
 NodePath = Annotated[str, Meta(pattern="^/", max_length=1024, extra={"form": "an absolute path, such as /srv"})]

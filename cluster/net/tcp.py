@@ -176,6 +176,12 @@ class Connection(web.RequestHandler):
         self.served = False
         self.idle_since: float | None = None
         self.was_cut = False
+        self._own_transport: asyncio.Transport | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Keep the transport. aiohttp forgets it on closing, which never ends if the peer does not read."""
+        super().connection_made(transport)
+        self._own_transport = self.transport
 
     def handle_error(
         self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
@@ -193,8 +199,8 @@ class Connection(web.RequestHandler):
     def cut(self) -> None:
         """Abort the connection, discarding unsent data."""
         self.was_cut = True
-        if self.transport is not None:
-            self.transport.abort()
+        if self._own_transport is not None:
+            self._own_transport.abort()
 
 
 class _RejectingProtocol(asyncio.Protocol):

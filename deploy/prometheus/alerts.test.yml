@@ -9,6 +9,11 @@ tests:
       - {series: 'skerry_leading{instance="n1"}', values: 0x70}
       - {series: 'up{job="skerry", instance="n2"}', values: 0x70}
       - {series: 'skerry_nodes_lost', values: 2x70}
+      - {series: 'skerry_gateway_requests_total{route="shop/web", status="200"}', values: 0+94x70}
+      - {series: 'skerry_gateway_requests_total{route="shop/web", status="502"}', values: 0+6x70}
+      - {series: 'skerry_gateway_endpoints{route="shop/web", breaker="open"}', values: 1x70}
+      - {series: 'skerry_gateway_errors_total{instance="g1", code="overloaded"}', values: 0+1x70}
+      - {series: 'skerry_gateway_catalog_age_seconds{instance="g1"}', values: 61x70}
       - {series: 'skerry_certificate_expiry_timestamp_seconds{instance="n1", certificate="replica"}', values: 600000x70}
       - {series: 'skerry_certificate_expiry_timestamp_seconds{instance="n1", certificate="ca"}', values: 7700000x70}
       - {series: 'skerry_node_certificate_expiry_timestamp_seconds{node="a1"}', values: 600000x70}
@@ -98,6 +103,30 @@ tests:
           - exp_labels: {severity: warning, namespace: shop, workload: web}
             exp_annotations:
               summary: "shop/web reaches its CPU limit in 6% of periods."
+      - alertname: SkerryGatewayErrors
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: critical, route: shop/web}
+            exp_annotations:
+              summary: "6% of the requests of route shop/web fail."
+      - alertname: SkerryGatewayBreakerOpen
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, route: shop/web}
+            exp_annotations:
+              summary: "An endpoint of route shop/web is ready, but fails."
+      - alertname: SkerryGatewayShedding
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: g1}
+            exp_annotations:
+              summary: "Gateway g1 is overloaded and rejects requests."
+      - alertname: SkerryGatewayCatalogStale
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: g1}
+            exp_annotations:
+              summary: "Gateway g1 cannot read the catalog, and uses old endpoints."
       - alertname: SkerryOomKill
         eval_time: 65m
         exp_alerts:
@@ -111,6 +140,11 @@ tests:
       - {series: 'skerry_leading{instance="n1"}', values: 1 1 0 1x70}
       - {series: 'up{job="skerry", instance="n2"}', values: 1 0 0 1x70}
       - {series: 'skerry_nodes_lost', values: 0x70}
+      - {series: 'skerry_gateway_requests_total{route="shop/web", status="200"}', values: 0+96x70}
+      - {series: 'skerry_gateway_requests_total{route="shop/web", status="502"}', values: 0+4x70}
+      - {series: 'skerry_gateway_endpoints{route="shop/web", breaker="open"}', values: 1 1 0x68}
+      - {series: 'skerry_gateway_errors_total{instance="g1", code="overloaded"}', values: 0 0 9x68}
+      - {series: 'skerry_gateway_catalog_age_seconds{instance="g1"}', values: 59x70}
       - {series: 'skerry_certificate_expiry_timestamp_seconds{instance="n1", certificate="replica"}', values: 620000x70}
       - {series: 'skerry_certificate_expiry_timestamp_seconds{instance="n1", certificate="ca"}', values: 7800000x70}
       - {series: 'skerry_node_certificate_expiry_timestamp_seconds{node="a1"}', values: 620000x70}

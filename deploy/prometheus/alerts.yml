@@ -66,6 +66,36 @@ groups:
         annotations:
           summary: At most {{ $value | humanizePercentage }} of CPU, memory and GPUs is allocated.
 
+  - name: skerry-gateways
+    rules:
+      - alert: SkerryGatewayErrors
+        expr: >-
+          sum by (route) (rate(skerry_gateway_requests_total{status=~"5.."}[5m]))
+          / sum by (route) (rate(skerry_gateway_requests_total[5m]))
+          > 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests of route {{ $labels.route }} fail."
+      - alert: SkerryGatewayBreakerOpen
+        expr: sum by (route) (skerry_gateway_endpoints{breaker!="closed"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "An endpoint of route {{ $labels.route }} is ready, but fails."
+      - alert: SkerryGatewayShedding
+        expr: sum by (instance) (rate(skerry_gateway_errors_total{code="overloaded"}[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Gateway {{ $labels.instance }} is overloaded and rejects requests."
+      - alert: SkerryGatewayCatalogStale
+        expr: skerry_gateway_catalog_age_seconds > 60
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Gateway {{ $labels.instance }} cannot read the catalog, and uses old endpoints."
+
   - name: skerry-workloads
     rules:
       - alert: SkerryStartFailures

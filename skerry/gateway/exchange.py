@@ -121,8 +121,7 @@ class Exchange:
 
     def __init__(self, request: web.BaseRequest, incoming: Incoming, upstream: Upstream, timeouts: Timeouts) -> None:
         self.upstream = upstream
-        self.sent = incoming.length == 0
-        """Whether the whole request was sent."""
+        self._sent = incoming.length == 0
         self._request = request
         self._incoming = incoming
         self._timeouts = timeouts
@@ -130,6 +129,15 @@ class Exchange:
         self._upload: asyncio.Task[None] | None = None
         self._client_error: Rejected | None = None
         self._awaits_client = self._relaying = False
+
+    @property
+    def consumed(self) -> bool:
+        """Whether the endpoint has presumably read the whole request.
+
+        Some servers ignore the body of a GET or of a request that they refuse, and then take it for the next request.
+        """
+        expects_body = self._incoming.method in ("POST", "PUT", "PATCH") and self.upstream.status < 300
+        return self._sent and (expects_body or self._incoming.length == 0)
 
     async def send(self, body: Body) -> None:
         """Start sending the request, and wait for the response's head.
@@ -140,7 +148,7 @@ class Exchange:
         upstream = self.upstream
         upstream.begin(self._incoming.method, self._incoming.head)
         self._watchdog.set(self._timeouts.response_ms)
-        if not self.sent:
+        if not self._sent:
             self._upload = asyncio.create_task(self._send_body(body))
         try:
             await upstream.read_head()
@@ -193,7 +201,7 @@ class Exchange:
             self._wait_for(client=False)
             if chunked:
                 await self.upstream.write(b"0\r\n\r\n")
-            self.sent = True
+            self._sent = True
         except Rejected as error:
             self._client_error = error
             self.upstream.close()
@@ -224,6 +232,7 @@ class Exchange:
                 data = (b"%x\r\n%b\r\n" % (len(data), data) if data else b"") + (b"0\r\n\r\n" if last else b"")
             self._watchdog.set(self._timeouts.idle_ms)
             await writer.write(head + data)
+            await writer.drain()  # `write` skips this for small responses, which a client can pipeline
             if last:
                 return
             head, data = b"", await upstream.read()

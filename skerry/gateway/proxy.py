@@ -216,7 +216,7 @@ class Proxy:
             meter.add_active(-1, monotonic())
             if exchange is not None:
                 exchange.close()
-                if exchange.sent:
+                if exchange.consumed:
                     self.pool.release(exchange.upstream)
                 else:
                     exchange.upstream.close()

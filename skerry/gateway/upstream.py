@@ -60,7 +60,7 @@ class Upstream(asyncio.Protocol):
     @property
     def is_open(self) -> bool:
         """Whether the connection has neither failed nor been closed."""
-        return self._error is None
+        return self._error is None and not self._transport.is_closing()
 
     @property
     def reusable(self) -> bool:

@@ -40,6 +40,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
         socket.create_connection((os.environ["WITNESS"], {WITNESS_PORT}))
         os._exit(1)
+http.server.HTTPServer.request_queue_size = 128
 me = os.urandom(4).hex()
 http.server.HTTPServer.server_bind = lambda self: self.socket.bind(self.server_address)
 http.server.ThreadingHTTPServer(("", 8080), Handler).serve_forever()
@@ -103,6 +104,9 @@ def test_no_get_fails_during_an_update_a_crash_and_the_loss_of_all_replicas(tmp_
             with pytest.raises(BlockingIOError):  # the POST request was sent only once
                 witness.accept()
 
+        def traced(text: str) -> int:
+            return sum(file.read_text().count(text) for file in (tmp_path / "trace").iterdir())
+
         token = cluster.json("token", "create", "edge", "--allow", "traffic")["token"]
         command = ("gateway", "--listen={}:{}".format(*ADDRESS), "--id=edge", f"--trace-dir={tmp_path / 'trace'}")
         environment = cluster.environment | {"SKERRY_TOKEN": token}
@@ -120,9 +124,10 @@ def test_no_get_fails_during_an_update_a_crash_and_the_loss_of_all_replicas(tmp_
         until(lambda: versions() == ["2"] * 3)
         for replica in ("n1", "n2", "n3"):
             asyncio.run(DevControl(cluster.directory).kill(replica))
-        until(lambda: "reading the catalog" in next((tmp_path / "trace").iterdir()).read_text())
+        until(lambda: traced("reading the catalog"))
+        opened = traced('"state":"open"')
         crash_a_backend()  # only retries and the circuit breaker can hide this one
-        until(lambda: "gateway.breaker" in next((tmp_path / "trace").iterdir()).read_text() and versions())
+        until(lambda: traced('"state":"open"') > opened and versions() == ["2"] * 2)
 
         wrk.send_signal(signal.SIGINT)
         report = wrk.communicate(timeout=30)[0]

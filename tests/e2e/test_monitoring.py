@@ -139,7 +139,7 @@ def test_prometheus_and_a_collector_see_what_happens(cluster: Cluster, query: An
     expressions = [
         *(f"sum(increase(skerry_{name}[5m])) > 0" for name in moved),
         *(target["expr"].replace("$__rate_interval", "5m") for panel in panels for target in panel.get("targets", ())),
-        *{word for word in words if word.startswith("skerry_")} - RARE,
+        *{word for word in words if word.startswith("skerry_") and "_gateway_" not in word} - RARE,
         'ALERTS{alertname="SkerryOomKill", alertstate="firing"}',
         "sum(skerry_node_oom_kills_total) == 1",
         "sum(skerry_nodes) == 2",

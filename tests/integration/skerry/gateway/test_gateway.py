@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import gzip
 import json
+import re
 import socket
 import ssl
 import subprocess
 from contextlib import AsyncExitStack, suppress
+from pathlib import Path
 
 import aiohttp
 import pytest
-import uvloop
 from aiohttp import web
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -43,7 +44,7 @@ class Rig(AsyncExitStack):
         super().__init__()
         self.directory = directory
         self.catalogs = asyncio.Queue()
-        self.reports, self.received = [], []
+        self.reports, self.received, self.readers = [], [], []
         self.stop = asyncio.Event()
 
     async def catalog(self, index, wait_s):
@@ -110,6 +111,7 @@ class Rig(AsyncExitStack):
     async def connect(self, data, option="--listen", **tls):
         reader, writer = await asyncio.open_connection("127.0.0.1", self.gateway.listeners[option].port, **tls)
         self.callback(writer.transport.abort)
+        self.readers.append(reader)  # asyncio discards what arrives for a reader that was garbage collected
         writer.write(data)
         return reader, writer
 
@@ -133,11 +135,6 @@ class Rig(AsyncExitStack):
         self.tracer.flush()
         events = map(json.loads, (self.directory / "g1-00000000.jsonl").read_text().splitlines())
         return [each for each in events if each["k"] == kind]
-
-
-@pytest.fixture
-def event_loop_policy():
-    return uvloop.EventLoopPolicy()
 
 
 @pytest.fixture
@@ -238,6 +235,24 @@ async def test_surplus_bytes_of_an_endpoint_reach_no_client(rig, method, extra):
     await rig.route(await rig.script(OK + extra, OK.replace(b"ok", b"me")), retries={"attempts": 0})
     assert (await rig.send(GET.replace(b"GET", method))).endswith(b"\r\n\r\nok" if extra else b"\r\n\r\n")
     assert (await rig.send(GET)).endswith(b"\r\n\r\nme")
+
+
+@pytest.mark.parametrize(("method", "status", "reused"), [(b"POST", 200, 1), (b"POST", 404, 0), (b"GET", 200, 0)])
+async def test_connection_is_not_reused_if_the_endpoint_may_have_ignored_the_body(rig, method, status, reused):
+    async def peer_port(request):
+        return web.Response(status=status, text=str(request.protocol.peername[1]))
+
+    await rig.route(await rig.serve(peer_port))
+    first = await rig.send(POST.replace(b"POST", method) + b"Content-Length: 1\r\n\r\nx")
+    assert (first.split()[-1] == (await rig.send(GET)).split()[-1]) == reused
+
+
+async def test_client_that_pipelines_without_reading_is_disconnected(rig):
+    port = await rig.script(b"HTTP/1.1 200 OK\r\nContent-Length: 60000\r\n\r\n" + bytes(60_000))
+    await rig.route(port, timeouts={"idle_ms": 50})
+    await rig.connect(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n" * 1000)
+    await until(lambda: rig.received and not rig.gateway.listeners["--listen"].connections)
+    assert len(rig.received) < 1000
 
 
 async def test_each_kind_of_framing_is_relayed(rig):
@@ -430,6 +445,15 @@ async def test_requests_wait_in_a_bounded_queue_until_an_endpoint_is_ready(rig):
     traffic = [each for report in rig.reports for each in report.services]
     assert (sum(each.requests for each in traffic), sum(each.errors for each in traffic)) == (4, 2)
     assert rig.reports[-1].final
+
+
+async def test_alerts_use_metrics_that_exist(rig):
+    rules = (Path(__file__).parents[4] / "deploy/prometheus/alerts.yml").read_text()
+    await rig.route(rig.dead_port())
+    assert await rig.status() == 502
+    names = re.findall(r"skerry_gateway_(\w+)", rules)
+    assert names
+    assert [name for name in names if not await rig.metric(name)] == []
 
 
 async def test_last_catalog_serves_without_replicas_even_after_a_restart(bare, tmp_path):

@@ -1,0 +1,9 @@
+"""Run the gateway's tests on uvloop, as `skerry gateway` does."""
+
+from __future__ import annotations
+
+import uvloop
+
+
+def pytest_asyncio_loop_factories(config, item):
+    return {"uvloop": uvloop.new_event_loop}
