@@ -10,12 +10,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
 import structlog
 import uvloop
+from msgspec.structs import replace
 
 from agents import fingerprint, lease
 from agents.data_dir import DataDir
@@ -29,7 +30,8 @@ from agents.images.hook import ImageHook
 from agents.images.pull import missing_packages
 from agents.logs import LogFiles, LogService, ReadOutput
 from agents.metrics import MetricsTracker, Operations
-from agents.reconcile import Reconciler
+from agents.provisional import ProvisionalSession, ProvisionalWork
+from agents.reconcile import Action, Reconciler
 from agents.reporter import Reporter
 from agents.runner import AllocRunner
 from agents.sandboxer.spec import OCI
@@ -59,8 +61,11 @@ from scheduler.model.agent_protocol import (
     LogsRequest,
     SessionAccepted,
     Status,
+    ValuesReply,
+    ValuesRequest,
 )
 from scheduler.model.catalog import CatalogGap, CatalogUpdate
+from scheduler.model.provisional import is_provisional
 from scheduler.model.types import LABELS_MAX, LEAVING, TAINTS_MAX, Taint, TaintEffect
 
 if TYPE_CHECKING:
@@ -129,7 +134,9 @@ class Agent:
         self._logs = LogService(read_output or LogFiles(data_dir.directory).read, self._reconciler.live_epochs)
         self._execs = ExecService()
         self._dialer = Dialer(settings.replicas, settings.token, self, tracer, host.rng, host.network)
-        self.fetch_values = self._dialer.values
+        self._work = ProvisionalWork(self._reconciler, self._capacity, data_dir, self._submit, tracer.emit)
+        self._provisional = ProvisionalSession(self, self._work, self._dialer, settings, tracer, host)
+        self._accepted_ns = 0
         self._hooks = (SecretsHook(settings.node, settings.address, self.fetch_values, tracer.emit), *hooks)
         self._network = network
         self._client: SandboxClient | None = None
@@ -193,7 +200,7 @@ class Agent:
         runner = AllocRunner(
             client, self._reconciler, self._reporter, self._metrics, emit=self._tracer.emit,
             on_report=self._on_report, collector=self._collector, hooks=self._hooks, volumes=self._volumes,
-            clock=self._clock, run_action=self._run_action,
+            clock=self._clock, run_action=self._run_action, withhold=self._provisional.offer,
         )  # fmt: skip
         await runner.adopt()
         if self._network is not None:
@@ -213,6 +220,7 @@ class Agent:
                 tasks.create_task(
                     self._dialer.run(heartbeat_s=settings.heartbeat_s, confirm_timeout_s=settings.confirm_timeout_s)
                 )
+                tasks.create_task(self._provisional.run())
         except BaseExceptionGroup as group:
             raise unwrap_group(group, NotAdmitted, ForeignDirectory, SandboxerGone, OSError) from None
         finally:
@@ -221,7 +229,17 @@ class Agent:
     def _on_report(self) -> None:
         if self._network is not None:  # before the scheduler can give the ports of an ended attempt to another
             self._network.retain(self._reconciler.live())
+        self._work.advance()
         self.wakeup.set()
+
+    def _submit(self, actions: Iterable[Action]) -> None:
+        if self._runner is not None:
+            self._runner.submit(actions)
+
+    async def fetch_values(self, request: ValuesRequest) -> ValuesReply:
+        """Ask a replica for a secret or config map. Only provisional attempts may use a fork's. Raises SessionLost."""
+        session = self._provisional.session if is_provisional(request.epoch) else None
+        return await (session or self._dialer).values(request)
 
     async def _ignore_requested_exit(self, work: Awaitable[None]) -> None:
         """Await `work`, treating the sandboxer's exit as success if the agent requested the shutdown."""
@@ -292,7 +310,7 @@ class Agent:
             bridge=self._network is None or self._network.has_bridge,
         )  # fmt: skip
 
-    def on_accepted(self, response: SessionAccepted) -> None:
+    def bind_cluster(self, response: SessionAccepted) -> None:
         """Bind the node to the first cluster that accepts it. Raises SessionRejected for any other cluster."""
         if response.cluster_id and self._data_dir.cluster_id and response.cluster_id != self._data_dir.cluster_id:
             raise SessionRejected(
@@ -303,25 +321,35 @@ class Agent:
             )
         if response.cluster_id:
             self._data_dir.bind_cluster(response.cluster_id)
+
+    def on_accepted(self, response: SessionAccepted) -> None:
+        """Begin a session with the quorum. Raises SessionRejected for another cluster."""
+        self.bind_cluster(response)
+        self._accepted_ns = self.now_ns()
         self._reporter.session_started()
         self._images_sent = None
         self._admitted.set()
         self.wakeup.set()
 
     def next_heartbeat(self) -> Heartbeat:
-        """Build the next heartbeat, including resource usage."""
-        self._heartbeat_number += 1
+        """Build the next heartbeat for the quorum."""
         before, self._images_sent = self._images_sent, self._cached_images()
+        images = None if before == self._images_sent else self._images_sent
+        return replace(self.usage_heartbeat(), images=images, undecided=self._work.undecided())
+
+    def usage_heartbeat(self) -> Heartbeat:
+        """Build a heartbeat with the resource usage and progress."""
+        self._heartbeat_number += 1
         return Heartbeat(
             self._heartbeat_number, self._metrics.by_allocation(), self._metrics.node(),
             metrics=self._metrics.report(int(self._credentials.expires_s) if self._credentials else 0),
             progress=self._runner.progress() if self._runner is not None else {},
-            images=None if before == self._images_sent else self._images_sent,
         )  # fmt: skip
 
     def on_heartbeat_confirmed(self, message: HeartbeatConfirmed, sent_ns: int) -> None:
         """Renew the lease, counting from when the confirmed heartbeat was sent."""
         self._dialer.confirmed()
+        self._work.evict((sent_ns - self._accepted_ns) / 1e9)
         if message.replicas:
             self._dialer.add_replicas(message.replicas)
         if not message.lease_ms:
@@ -345,7 +373,9 @@ class Agent:
         if self._volumes is not None:  # first, because an assignment may create a new volume of the same name
             self._volumes.remove(desired.removed_volumes)
         if self._runner is not None:
-            self._runner.submit(self._reconciler.apply_desired(desired))
+            actions = self._reconciler.apply_desired(desired)
+            self._work.note_decisions()
+            self._runner.submit(actions)
         self.wakeup.set()
 
     def on_catalog(self, update: CatalogUpdate) -> None:
@@ -355,6 +385,9 @@ class Agent:
                 self._network.on_catalog(update)
         except CatalogGap as error:
             raise BadFrame(str(error)) from None
+
+    def on_provisional_catalog(self, update: CatalogUpdate) -> None:
+        """Take a page of a fork's catalog."""
 
     def next_status(self, now_s: float) -> Status | None:
         """Return the status message to send now, if any."""

@@ -1,4 +1,4 @@
-"""The agent's data directory: its lock file, and ``agent.json``, which binds it to one node and cluster."""
+"""The agent's data directory: its lock, its journal, and ``agent.json``, which binds it to a node and cluster."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from raft.protocols import Rng
 
 LOCK_NAME = "agent.lock"
 IDENTITY_NAME = "agent.json"
+JOURNAL_NAME = "provisional.json"
 
 FORMAT = 1
 INSTALLATION_BYTES = 8
@@ -29,12 +30,12 @@ class DataDirFiles(Protocol):
         """Identify the directory itself: a copy on the same machine has a different location."""
         ...
 
-    def read(self) -> bytes | None:
-        """Return the contents of ``agent.json``, or None if it does not exist."""
+    def read(self, name: str = IDENTITY_NAME) -> bytes | None:
+        """Return the contents of a file, or None if it does not exist."""
         ...
 
-    def replace(self, data: bytes) -> None:
-        """Replace ``agent.json`` atomically and durably. Raises OSError."""
+    def replace(self, data: bytes, name: str = IDENTITY_NAME) -> None:
+        """Replace a file atomically and durably. Raises OSError."""
         ...
 
     def close(self) -> None:
@@ -66,23 +67,22 @@ class LockedDirectory:
         status = self._directory.stat()
         return f"{status.st_dev:x}:{status.st_ino:x}"
 
-    def read(self) -> bytes | None:
-        """Return the contents of ``agent.json``, or None if it does not exist."""
+    def read(self, name: str = IDENTITY_NAME) -> bytes | None:
+        """Return the contents of a file, or None if it does not exist."""
         try:
-            return (self._directory / IDENTITY_NAME).read_bytes()
+            return (self._directory / name).read_bytes()
         except FileNotFoundError:
             return None
 
-    def replace(self, data: bytes) -> None:
-        """Replace ``agent.json`` atomically and durably. Raises OSError."""
-        temporary = self._directory / f".{IDENTITY_NAME}.new"
+    def replace(self, data: bytes, name: str = IDENTITY_NAME) -> None:
+        """Replace a file atomically and durably. Raises OSError."""
+        temporary = self._directory / f".{name}.new"
         fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-        try:
-            os.write(fd, data)
+        with os.fdopen(fd, "wb") as file:
+            file.write(data)
+            file.flush()
             os.fsync(fd)
-        finally:
-            os.close(fd)
-        os.replace(temporary, self._directory / IDENTITY_NAME)
+        os.replace(temporary, self._directory / name)
         parent = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             os.fsync(parent)
@@ -184,6 +184,14 @@ class DataDir:
             )
         self._identity = msgspec.structs.replace(self._identity, cluster_id=cluster_id)
         _write(self._files, self._identity)
+
+    def read_journal(self) -> bytes | None:
+        """Return the journal of provisional attempts, or None if there is none. Raises OSError."""
+        return self._files.read(JOURNAL_NAME)
+
+    def write_journal(self, data: bytes) -> None:
+        """Replace the journal of provisional attempts atomically and durably. Raises OSError."""
+        self._files.replace(data, JOURNAL_NAME)
 
     def close(self) -> None:
         """Release the lock."""

@@ -15,9 +15,11 @@ from typing import Final
 
 import structlog
 
+from agents.logs import started_ns
 from agents.sandboxer.output import TEMPORARY, VAR_TEMPORARY, WORK
 from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name
 from scheduler.model.agent_protocol import Key
+from scheduler.model.provisional import is_provisional
 from scheduler.model.types import DISK_PRESSURE, Taint, TaintEffect
 
 log = structlog.get_logger(__name__)
@@ -107,6 +109,8 @@ class DiskCollector:
             name for name in os.listdir(self._attempts) if _attempt(name) not in active and _epoch(name) is not None
         ]
         ended = [self._attempts / name for name in sorted(names, key=lambda name: (_epoch(name), name))]
+        if ended and is_provisional(_epoch(ended[-1].name) or 0):
+            ended.sort(key=started_ns)
         self._visited &= {*ended, *(path / WORK for path in ended)}
         for path in ended:
             if path / WORK not in self._visited and self._is_short(requested_bytes, HEADROOM_PERCENT):

@@ -24,6 +24,7 @@ from msgspec import Struct
 from agents.sandboxer.output import STREAMS
 from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name, split_name
 from scheduler.model.agent_protocol import LogLine, LogsReply, LogsRequest
+from scheduler.model.provisional import is_provisional
 
 LINE_BYTES_MAX = 16 << 10
 WAIT_MS_MAX = 30_000
@@ -147,6 +148,21 @@ class LogService:
             await asyncio.sleep(min(POLL_S, max(0.0, deadline - loop.time())))
 
 
+def started_ns(directory: Path) -> int:
+    """Return when an attempt's directory was filled, or 0 if it has no output. This orders provisional epochs."""
+    try:
+        return directory.stat().st_mtime_ns if (directory / STREAMS[0]).exists() else 0
+    except OSError:
+        return 0
+
+
+def _after(attempts: list[int], epoch: int) -> list[int]:
+    """Return the attempts that followed `epoch`, whose own output may have been deleted."""
+    if epoch in attempts:
+        return attempts[attempts.index(epoch) + 1 :]
+    return [each for each in attempts if each > epoch or is_provisional(epoch)]
+
+
 class LogFiles:
     """Read the stdout and stderr files under an agent's data directory."""
 
@@ -164,17 +180,20 @@ class LogFiles:
         cursor = cursor or Cursor(attempts[-1])
         while True:
             chunk = self._read_attempt(request, cursor, final=cursor.epoch not in live)
-            later = [epoch for epoch in attempts if epoch > cursor.epoch and not request.epoch]
+            later = [] if request.epoch else _after(attempts, cursor.epoch)
             if chunk.lines or not chunk.exhausted or not later or cursor.epoch in live:
                 done = chunk.exhausted and not later
                 return Chunk(chunk.lines, chunk.cursor, done)
             cursor = Cursor(later[0])
 
     def _attempts(self, allocation: str) -> list[int]:
-        """Return the epochs that have an output directory, in ascending order."""
+        """Return the epochs that have an output directory, oldest first."""
         prefix = directory_name(allocation, 0).removesuffix("0")
         names = [entry.name for entry in _entries(self._directory) if entry.name.startswith(prefix)]
-        return sorted(int(name.removeprefix(prefix)) for name in names if name.removeprefix(prefix).isdigit())
+        epochs = sorted(int(name.removeprefix(prefix)) for name in names if name.removeprefix(prefix).isdigit())
+        if epochs and is_provisional(epochs[-1]):
+            epochs.sort(key=lambda epoch: started_ns(self._directory / directory_name(allocation, epoch)))
+        return epochs
 
     def _read_attempt(self, request: LogsRequest, cursor: Cursor, *, final: bool) -> Chunk:
         directory, lines_max = self._directory / directory_name(request.allocation, cursor.epoch), request.lines_max

@@ -9,16 +9,19 @@ This is a pure state machine: methods take an input and return an ordered tuple 
 5. A running attempt that is in no set is reported as unknown, and left alone until the cluster responds.
 6. Attempts that the cluster lists as `unsure`, after it lost this node, are reported again. A newer generation (a
    restored cluster) gets every report again, because it may have lost committed ones.
+7. A provisional attempt, which `agents.provisional` admits, is *undecided* until a set lists it. It is not unknown
+   meanwhile. Its epoch is not ordered with any other.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from msgspec import Struct, structs
 
 from scheduler.model.agent_protocol import Assignment, Desired, Key, StopOrder
 from scheduler.model.commands import AllocationStatus
+from scheduler.model.provisional import is_provisional
 from scheduler.model.types import Exit, ExitReason
 
 STARTING = "starting"
@@ -104,6 +107,19 @@ class Reconciler:
         self._newest: dict[str, int] = {}
         self._sequence = 0
         self._registration = 0
+        self._undecided: dict[Key, Assignment | None] = {}
+        """The assignment is None after an agent restart, until the attempt's origin repeats it."""
+        self._local_stops: dict[Key, None] = {}
+        """Stops without a committed order: those of a provisional session, and evictions."""
+        self._unlisted: dict[Key, Assignment] = {}
+        """The assignments of live attempts that the set does not assign."""
+        self.must_wait: Callable[[Assignment], bool] = lambda _: False
+        """Whether provisional work holds something that a committed assignment needs."""
+
+    @property
+    def generation(self) -> int:
+        """The highest `Desired.generation` seen, -1 before the first."""
+        return self._seen[0]
 
     @property
     def known_index(self) -> int:
@@ -117,17 +133,70 @@ class Reconciler:
 
     def live_epochs(self, allocation: str) -> tuple[int, ...]:
         """Return the epochs of `allocation` that are live, or assigned and not yet started."""
-        waiting = [key for key in self._assignments if key not in self._records and key not in self._exit_committed]
+        assigned = (*self._assignments, *self._undecided)
+        waiting = [key for key in assigned if key not in self._records and key not in self._exit_committed]
         return tuple(epoch for name, epoch in (*self.live(), *waiting) if name == allocation)
 
     def running(self) -> list[Assignment]:
-        """Return the assignments of the live attempts."""
-        return [self._assignments[key] for key in self.live() if key in self._assignments]
+        """Return the assignments of the live attempts that have no stop order."""
+        return [item for key in self.live() if key not in self._stops and (item := self.assignment(key))]
+
+    def waiting(self) -> list[Assignment]:
+        """Return the assignments that have yet to start."""
+        return [item for key, item in self._wanted().items() if self._may_start(key)]
+
+    def assignment(self, key: Key) -> Assignment | None:
+        """Return the assignment of a live or waiting attempt, if it is known."""
+        return self._assignments.get(key) or self._undecided.get(key) or self._unlisted.get(key)
+
+    def record(self, key: Key) -> AllocationStatus | None:
+        """Return an attempt's latest record, even if its exit is committed."""
+        return self._records.get(key) or self._retained.get(key)
+
+    def reports(self) -> list[AllocationStatus]:
+        """Return the latest record of every attempt that runs or has exited, in sequence order."""
+        records = sorted({**self._retained, **self._records}.values(), key=lambda record: record.sequence)
+        return [record for record in records if record.state != STARTING]
+
+    def is_assigned(self, key: Key) -> bool:
+        """Return whether the committed set assigns an attempt."""
+        return key in self._assignments
+
+    def is_undecided(self, key: Key) -> bool:
+        """Return whether an attempt is provisional and no committed set has listed it (rule 7)."""
+        return key in self._undecided
+
+    def is_stopping(self, key: Key) -> bool:
+        """Return whether an attempt was told to stop."""
+        return key in self._stops or key in self._local_stops or key in self._fenced
+
+    def hold(self, key: Key, assignment: Assignment | None = None) -> None:
+        """Add an undecided attempt. With an assignment, the next `plan` starts it unless it has started before."""
+        self._undecided[key] = assignment
+        if assignment is not None:
+            self._initializing.pop(key, None)
+
+    def describe(self, assignment: Assignment) -> None:
+        """Remember the assignment of a live attempt. This never starts it."""
+        self._unlisted[assignment.allocation, assignment.epoch] = assignment
+
+    def stop(self, key: Key) -> None:
+        """Make the next `plan` stop an attempt, whatever the committed set says."""
+        self._local_stops[key] = None
+
+    def drop(self, key: Key) -> Action:
+        """Forget an undecided attempt that has exited."""
+        for table in (self._undecided, self._records, self._fenced):
+            table.pop(key, None)
+        return ForgetWorkload(*key)
+
+    def _wanted(self) -> dict[Key, Assignment]:
+        return {**self._assignments, **{key: item for key, item in self._undecided.items() if item is not None}}
 
     def storage_requests(self) -> dict[Key, int]:
         """Return the storage request, in bytes, of every attempt that is live or waiting to start."""
         requests = dict.fromkeys(self.live(), 0)
-        for key, assignment in self._assignments.items():
+        for key, assignment in self._wanted().items():
             if key in requests or self._may_start(key):
                 requests[key] = assignment.requests.storage_bytes
         return requests
@@ -150,33 +219,44 @@ class Reconciler:
             desired = self._apply_delta(desired)
         resent = self._report_all_again() if 0 <= self._seen[0] < desired.generation else ()
         earlier = self._assignments if self._partial and version == self._seen else {}
+        live = self.live()
+        known = {key: item for key in live if (item := self.assignment(key))}
         self._seen, self._partial = version, desired.more
         self._assignments = {**earlier, **{(item.allocation, item.epoch): item for item in desired.assignments}}
-        self._stops = stops_of(desired, self.live())
+        self._unlisted = {key: item for key, item in known.items() if key not in self._assignments}
+        self._stops = stops_of(desired, live)
         self._registration = desired.registration
         if not self._partial:
             self._prune(desired.index)
-        unsure_reports = [Report(self._records[key]) for key in desired.unsure if self._is_reportable(key)]
-        return (*resent, *unsure_reports, *self._resume_initializing(), *self.plan())
+        decided = [key for key in self._undecided if key in self._assignments or key in self._stops]
+        for key in decided:
+            del self._undecided[key]
+        reports = [Report(self._records[key]) for key in (*decided, *desired.unsure) if self._is_reportable(key)]
+        return (*resent, *reports, *self._resume_initializing(), *self.plan())
 
     def _resume_initializing(self) -> list[Action]:
         """Let assigned attempts resume their init containers, and forget those that ended before the main process."""
         actions: list[Action] = []
         for key, running in list(self._initializing.items()):
-            if key in self._assignments:
+            if key in self._assignments or self._undecided.get(key):
                 del self._initializing[key]
-            elif not (running or self._partial or key in self._stops or key[1] > self.known_index):
+            elif not (running or self._partial or self.is_stopping(key)) and self._is_covered(key):
                 del self._initializing[key]
                 actions.append(ForgetWorkload(*key))
         return actions
+
+    def _is_covered(self, key: Key) -> bool:
+        """Return whether the current set would list the attempt if the cluster knew it."""
+        if is_provisional(key[1]):
+            return self.known_index > 0 and key not in self._undecided
+        return key[1] <= self.known_index
 
     def _report_all_again(self) -> tuple[Action, ...]:
         """Report every known attempt again, including exits that were already committed."""
         self._records = {**self._retained, **self._records}
         self._exit_committed = {key: at for key, at in self._exit_committed.items() if key not in self._retained}
         self._retained = {}
-        records = sorted(self._records.values(), key=lambda record: record.sequence)
-        return tuple(Report(record) for record in records if record.state != STARTING)
+        return tuple(Report(record) for record in self.reports())
 
     def _apply_delta(self, delta: Desired) -> Desired:
         """Return the full set that results from applying `delta`."""
@@ -206,16 +286,19 @@ class Reconciler:
         self._sequence = max(self._sequence, sequence)
         before, self._records = self._records, {}
         self._starting, self._initializing = {}, {}
-        self._fenced = {key: None for key in self._fenced if key not in self._stops}
+        self._fenced = {key: None for key in self._fenced if key not in self._stops and key not in self._local_stops}
         actions: list[Action] = []
         for status in sorted(records, key=lambda record: record.sequence):
             actions.extend(self._observe(_keep_known_exit(status, before.get((status.allocation, status.epoch)))))
         for key, status in before.items():
             if key not in self._records:
-                gone = status if status.state == EXITED else self._exit_report(key, ExitReason.LOST, NOT_FOUND, status)
+                gone = status if status.state == EXITED else self.exit_report(key, ExitReason.LOST, NOT_FOUND, status)
                 actions.extend(self._observe(gone))
         known = {**self._records, **self._exit_committed, **self._retained}
         self._initializing = {key: running for key, running in (initialized or {}).items() if key not in known}
+        for key, item in self._undecided.items():
+            if item is None and key not in known and key not in self._initializing:  # it may have run
+                actions += [StopWorkload(*key), *self._observe(self.exit_report(key, ExitReason.LOST, NOT_FOUND))]
         return (*actions, *self._resume_initializing(), *self.plan())
 
     def observe(self, status: AllocationStatus) -> tuple[Action, ...]:
@@ -228,7 +311,7 @@ class Reconciler:
     def never_started(self, allocation: str, epoch: int) -> tuple[Action, ...]:
         """Report an attempt as stopped after the sandboxer fenced it without ever having started it."""
         key = (allocation, epoch)
-        return self.observe(self._exit_report(key, ExitReason.STOPPED, NEVER_STARTED, self._records.get(key)))
+        return self.observe(self.exit_report(key, ExitReason.STOPPED, NEVER_STARTED, self._records.get(key)))
 
     def start_rejected(
         self, allocation: str, epoch: int, detail: str, *, retry: bool, reason: ExitReason = ExitReason.START_FAILED
@@ -238,8 +321,8 @@ class Reconciler:
         self._starting.pop(key, None)
         if retry:
             return ()
-        reason = ExitReason.STOPPED if key in self._stops else reason
-        return self.observe(self._exit_report(key, reason, detail, self._records.get(key)))
+        reason = ExitReason.STOPPED if key in self._stops or key in self._local_stops else reason
+        return self.observe(self.exit_report(key, reason, detail, self._records.get(key)))
 
     def committed(self, reports: Iterable[AllocationStatus], index: int) -> tuple[Action, ...]:
         """Record that `reports` were committed at `index`, and forget the oldest exited attempts."""
@@ -263,7 +346,7 @@ class Reconciler:
             return ()
         live = [*(key for key, record in self._records.items() if record.state != EXITED), *self._initializing]
         unlisted = [key for key in live if key not in self._assignments and key not in self._stops]
-        return tuple(key for key in sorted(unlisted) if key[1] <= self.known_index)
+        return tuple(key for key in sorted(unlisted) if self._is_covered(key))
 
     def _observe(self, status: AllocationStatus) -> tuple[Action, ...]:
         key = (status.allocation, status.epoch)
@@ -275,7 +358,11 @@ class Reconciler:
         self._starting.pop(key, None)
         self._initializing.pop(key, None)
         self._sequence = max(self._sequence, status.sequence)
-        self._newest[key[0]] = max(self._newest.get(key[0], 0), key[1])
+        if not is_provisional(key[1]):
+            self._newest[key[0]] = max(self._newest.get(key[0], 0), key[1])
+        if status.state == EXITED:
+            self._local_stops.pop(key, None)
+            self._unlisted.pop(key, None)
         self._records[key] = status
         already_reported = before is not None and before.state == status.state
         if before is not None and key not in self._stops:
@@ -287,13 +374,13 @@ class Reconciler:
 
         Stops come first, so an attempt with a stop order is fenced before starts are considered.
         """
-        stops = [StopWorkload(*key) for key in self._stops if self._must_stop(key)]
+        stops = [StopWorkload(*key) for key in {**self._stops, **self._local_stops} if self._must_stop(key)]
         for stop in stops:
             self._fenced[(stop.allocation, stop.epoch)] = None
         starts: list[StartWorkload] = []
         busy = {allocation: None for allocation, _ in self.live()}
-        for key, item in self._assignments.items():
-            if key[0] not in busy and self._may_start(key):
+        for key, item in self._wanted().items():
+            if key[0] not in busy and self._may_start(key) and (key in self._undecided or not self.must_wait(item)):
                 self._starting[key] = busy[key[0]] = None
                 starts.append(StartWorkload(item, self._seen[0], self._registration))
         return (*stops, *starts)
@@ -317,8 +404,8 @@ class Reconciler:
                     del self._newest[key[0]]
                 self._fenced.pop(key, None)
 
-    def _exit_report(
-        self, key: Key, reason: ExitReason, detail: str, before: AllocationStatus | None
+    def exit_report(
+        self, key: Key, reason: ExitReason, detail: str, before: AllocationStatus | None = None
     ) -> AllocationStatus:
         """Build an exit report, with unknown exit status, for an exit that the sandboxer will not report."""
         pid, cgroup = (before.pid, before.cgroup) if before is not None else (0, "")

@@ -78,7 +78,8 @@ def to_status(record: WorkloadRecord) -> AllocationStatus:
 class AllocRunner:
     """Drive one sandboxer connection until it ends.
 
-    `emit` records a trace event. `on_report` is called after reports are queued.
+    `emit` records a trace event. `on_report` is called after reports are queued. `withhold` sees every report first,
+    and returns True to keep it from the quorum.
     """
 
     def __init__(
@@ -95,7 +96,9 @@ class AllocRunner:
         run_action: RunAction,
         hooks: Sequence[Hook] = (),
         volumes: Volumes | None = None,
+        withhold: Callable[[AllocationStatus], bool] = lambda _: False,
     ) -> None:
+        self._withhold = withhold
         self._hooks = hooks
         self._volumes = volumes
         self._clock = clock
@@ -175,7 +178,8 @@ class AllocRunner:
         reported = False
         for action in actions:
             if isinstance(action, Report):
-                self._reporter.add(action.status)
+                if not self._withhold(action.status):
+                    self._reporter.add(action.status)
                 reported = True
             elif self._tasks is not None:
                 self._tasks.create_task(self._execute(action))

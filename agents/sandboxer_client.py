@@ -26,6 +26,7 @@ from agents.sandboxer import protocol
 from agents.sandboxer.events import STOPPED, Health
 from raft.errors import SkerryError
 from scheduler.model.agent_protocol import Assignment
+from scheduler.model.provisional import is_provisional
 from scheduler.model.types import Exit
 
 READS_PER_WAKE = 64
@@ -338,9 +339,11 @@ class TraceClocks(Protocol):
 
 
 def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None = None) -> dict[str, Any]:
-    """Build the ``spec`` of a start request, adding the fencing token to the environment."""
+    """Build the ``spec`` of a start request, with the fencing token unless the epoch is provisional."""
     workload = assignment.workload
-    token = f"{generation}:{assignment.epoch}"
+    token = {"SKERRY_FENCING_TOKEN": f"{generation}:{assignment.epoch}"}
+    if is_provisional(assignment.epoch):
+        token = {"SKERRY_PROVISIONAL": "1"}
     launch = launch or Launch.of(assignment)
     # The program's name appears in error messages, so it cannot refer to a secret.
     public = {name: value for name, value in launch.env.items() if name not in launch.secret_variables}
@@ -357,7 +360,7 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         "attempt": assignment.attempt,
         "job": f"{workload.namespace}/{workload.job}",
         "task": {name: value for name, value in task.items() if value is not None},
-        "agent_env": {**_gpu_environment(assignment.gpus), "SKERRY_FENCING_TOKEN": token},
+        "agent_env": {**_gpu_environment(assignment.gpus), **token},
         "cpu_millicores": workload.limits.cpu_millicores,
         "memory_bytes": workload.limits.memory_bytes,
         "pids": workload.limits.pids,

@@ -27,6 +27,7 @@ from raft.messages import DECODE_ERRORS
 from raft.protocols import Rng
 from scheduler.model.agent_protocol import (
     FRAME_BYTES_MAX,
+    PROVISIONAL_REFUSAL,
     REDIRECT_PREFIX,
     SESSION_PATH,
     AgentHello,
@@ -72,7 +73,7 @@ FATAL_REJECTIONS = frozenset(
 )
 """Rejection codes that retrying cannot fix."""
 TRANSIENT_REJECTIONS = frozenset(
-    {"no-quorum", "not-leader", "outcome-unknown", "not-formed", "overloaded", "state-diverged"}
+    {"no-quorum", "not-leader", "outcome-unknown", "not-formed", "overloaded", "state-diverged", PROVISIONAL_REFUSAL}
 )
 """Rejection codes that clear up with another replica or a new leader."""
 BACKOFF_INITIAL_S = 0.1
@@ -260,7 +261,7 @@ class Session:
                     raise SessionLost(f"{self._replica} ended the session: {message.message}")
                 case Goodbye():
                     owner = message.why.removeprefix(REDIRECT_PREFIX) if message.why.startswith(REDIRECT_PREFIX) else ""
-                    raise SessionLost(f"{self._replica} closed the session: {message.why}", owner=owner)
+                    raise SessionLost(f"{self._replica} closed the session: {message.why}", owner=owner, goodbye=True)
                 case _:
                     raise BadFrame(f"{self._replica} sent {type(message).__name__} in a session")
 
@@ -372,21 +373,29 @@ class Session:
 
 
 async def dial(
-    client: Client, address: str, token: str, handler: SessionHandler, tracer: Trace, slack_s: float = 0.0
+    client: Client,
+    address: str,
+    token: str,
+    handler: SessionHandler,
+    tracer: Trace,
+    slack_s: float = 0.0,
+    *,
+    path: str = SESSION_PATH,
+    turn: asyncio.Lock | None = None,
 ) -> Session:
     """Open a session with the replica at `address` (``host:port``) and complete the handshake.
 
-    `slack_s` extends the handshake's timeout.
+    `slack_s` extends the handshake's timeout. Dials that share `turn` connect in parallel, but say hello one at a time.
 
     Raises:
         SessionRejected: The replica rejected the session.
         SessionLost: The replica is unreachable or violated the protocol.
         SkerryError: Raised by `SessionHandler.on_accepted`.
     """
-    channel = await _upgrade(client, address, token)
+    channel = await _upgrade(client, address, token, path)
     session = Session(channel, address, handler, tracer)
     try:
-        async with asyncio.timeout(HELLO_TIMEOUT_S + slack_s):
+        async with turn or contextlib.nullcontext(), asyncio.timeout(HELLO_TIMEOUT_S + slack_s):
             await session.handshake()
     except TimeoutError:
         await _close_channel(channel)
@@ -397,13 +406,13 @@ async def dial(
     return session
 
 
-async def _upgrade(client: Client, address: str, token: str) -> Channel:
+async def _upgrade(client: Client, address: str, token: str, path: str) -> Channel:
     headers = authorization(token)
     try:
         async with asyncio.timeout(DIAL_TIMEOUT_S):
             with expecting():
                 return await client.dial(
-                    address, SESSION_PATH, headers=headers, frame_bytes_max=FRAME_BYTES_MAX, close_s=CLOSE_TIMEOUT_S
+                    address, path, headers=headers, frame_bytes_max=FRAME_BYTES_MAX, close_s=CLOSE_TIMEOUT_S
                 )
     except DialRefused as error:
         raise _upgrade_error(address, error) from None
@@ -496,6 +505,11 @@ class ReplicaRotation:
         """Reset the backoff after a confirmed heartbeat."""
         self._failures = 0
 
+    def restart_at(self, address: str) -> None:
+        """Dial `address` next, and reset the backoff."""
+        if address in self._replicas:
+            self._index, self._failures = self._replicas.index(address), 0
+
     def failed(self, *, fatal: bool) -> float:
         """Advance to the next replica after a failure, and return the backoff in seconds."""
         self._index = (self._index + 1) % len(self._replicas)
@@ -529,6 +543,22 @@ class Dialer:
         self._tracer = tracer
         self._network = network
         self._session: Session | None = None
+        self._interrupt: asyncio.Timeout | None = None
+        self._hurry_to = ""
+        self.online, self.offline = asyncio.Event(), asyncio.Event()
+        """Exactly one of them is set: `online` while a session is open."""
+        self.offline.set()
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """The addresses of all replicas."""
+        return self._rotation.addresses
+
+    def hurry(self, address: str) -> None:
+        """Unless a session is open, abandon the current dial or backoff and dial `address`."""
+        if self._session is None and self._interrupt is not None and not self._interrupt.expired():
+            self._hurry_to = address
+            self._interrupt.reschedule(0)
 
     @property
     def connected(self) -> bool:
@@ -557,8 +587,14 @@ class Dialer:
         """
         async with self._network.client(connections_max=CONNECTIONS_MAX, reuse=False) as client:
             while True:
-                backoff_s = await run_in_task(self._run_session(client, heartbeat_s, confirm_timeout_s))
-                await asyncio.sleep(backoff_s)
+                try:
+                    async with asyncio.timeout(None) as self._interrupt:
+                        backoff_s = await run_in_task(self._run_session(client, heartbeat_s, confirm_timeout_s))
+                        await asyncio.sleep(backoff_s)
+                except TimeoutError:
+                    self._rotation.restart_at(self._hurry_to)
+                finally:
+                    self._interrupt = None
 
     async def renew(self, credentials: Credentials) -> None:
         """Keep the node's certificate valid until cancelled."""
@@ -573,6 +609,8 @@ class Dialer:
             session = await _with_hard_timeout(dialing, address, DIAL_HARD_TIMEOUT_S + slack_s)
             self._rotation.accepted(session.replica)
             self._session = session
+            self.offline.clear()
+            self.online.set()
             await session.run(heartbeat_s=heartbeat_s, confirm_timeout_s=confirm_timeout_s)
         except SessionRejected as error:
             return self._on_rejected(address, error)
@@ -587,6 +625,8 @@ class Dialer:
             return self._rotation.failed(fatal=False)
         finally:
             self._session = None
+            self.online.clear()
+            self.offline.set()
             if session is not None:
                 await session.goodbye("closed by the agent")
         raise AssertionError("a session only ends by an exception")

@@ -19,7 +19,7 @@ from agents.sandboxer.drivers.process import PRE_EXEC_NAMES
 from agents.sandboxer.events import ExitStatus, RecoveredAttempt, RecoveredState
 from agents.sandboxer.fence import NO_LEASE, Lease
 from agents.sandboxer.linux.syscalls import LINUX, TICK_NS, ProcessStat
-from agents.sandboxer.spec import PROCESS, SIGTERM, AttemptMeta, Key
+from agents.sandboxer.spec import PROCESS, SIGTERM, AttemptMeta, Key, fence_scope
 
 if TYPE_CHECKING:
     from agents.sandboxer.interfaces import Kernel
@@ -84,7 +84,8 @@ class _JournalState:
             return
         key = (str(record["a"]), int(record["e"]))
         if kind in ("intent", "fence", "exited"):
-            self.floors[key[0]] = max(self.floors.get(key[0], 0), key[1])
+            scope = fence_scope(*key)
+            self.floors[scope] = max(self.floors.get(scope, 0), key[1])
         if kind in ("intent", "exited") and key not in self.attempts:
             self.attempts[key] = _JournalEntry(meta_from_record(record), self.boot)
         attempt = self.attempts.get(key)
@@ -198,7 +199,7 @@ def _replay(records: list[Record]) -> _JournalState:
 
 
 def _fences(journal: _JournalState) -> list[Record]:
-    return [{"k": "fence", "a": allocation, "e": epoch} for allocation, epoch in journal.floors.items()]
+    return [{"k": "fence", "a": scope.partition("@")[0], "e": epoch} for scope, epoch in journal.floors.items()]
 
 
 def _read_identity(backend: CgroupBackend, name: str, boot_id: str) -> dict[str, Any] | None:

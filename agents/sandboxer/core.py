@@ -9,7 +9,7 @@
        └─forget─> gone
 
 1. A start needs an epoch above the allocation's *floor*. Starts and stops both raise the floor, so an attempt runs at
-   most once, and never after its stop.
+   most once, and never after its stop. A provisional epoch has a floor of its own, so it fences only itself.
 2. Nothing is spawned until its intent record is durable. Stops and fences never wait for the disk.
 3. An exit is announced only when all of the attempt's processes are gone, because the scheduler then frees its
    capacity. The cgroup is removed only once the exit is durable, so a crash cannot lose the status.
@@ -26,7 +26,7 @@ from typing import Any, Final
 
 from agents.sandboxer import events, fence
 from agents.sandboxer.fence import Lease
-from agents.sandboxer.spec import STOP, AttemptMeta, Key, Spec
+from agents.sandboxer.spec import STOP, AttemptMeta, Key, Spec, fence_scope
 
 SIGKILL: Final = 9
 
@@ -229,9 +229,9 @@ class SandboxCore:
         attempt = self._attempts.get(key)
         return attempt.meta if attempt and attempt.state in (AttemptState.RUNNING, AttemptState.STOPPING) else None
 
-    def floor(self, allocation: str) -> int:
-        """Return the highest fenced epoch of `allocation`. Only higher epochs may start."""
-        return self._floors.get(allocation, 0)
+    def floor(self, scope: str) -> int:
+        """Return the highest fenced epoch of a `fence_scope`. Only higher epochs may start."""
+        return self._floors.get(scope, 0)
 
     # -- stepping ---------------------------------------------------------------------------------
 
@@ -309,10 +309,11 @@ class SandboxCore:
         rejection = self._check_start(event, now_ns)
         if rejection is not None:
             return [rejection]
-        attempt = Attempt(meta, AttemptState.PENDING, spec=event.spec, floor_before=self.floor(meta.allocation))
+        scope = fence_scope(*meta.key)
+        attempt = Attempt(meta, AttemptState.PENDING, spec=event.spec, floor_before=self.floor(scope))
         attempt.waiters.append(event.caller)
         self._attempts[meta.key] = attempt
-        self._floors[meta.allocation] = meta.epoch
+        self._floors[scope] = meta.epoch
         intent = self._journal({"k": "intent", **meta_to_record(meta)})
         attempt.intent_sequence = intent.sequence
         return [intent]
@@ -332,7 +333,7 @@ class SandboxCore:
         meta, caller = event.spec.meta, event.caller
         if self._shutdown_callers is not None:
             return events.Reject(caller, events.SHUTTING_DOWN, "the sandboxer is shutting down", "reconnect", True)
-        floor = self.floor(meta.allocation)
+        floor = self.floor(fence_scope(*meta.key))
         if meta.epoch <= floor:
             message = f"epoch {meta.epoch} of {meta.allocation} is fenced by epoch {floor}"
             return events.Reject(caller, events.STALE_EPOCH, message, "fetch the current desired state", False)
@@ -366,8 +367,8 @@ class SandboxCore:
             if attempt.state is not AttemptState.PENDING:
                 continue
             del self._attempts[key]
-            if self._floors.get(attempt.meta.allocation) == attempt.meta.epoch:
-                self._floors[attempt.meta.allocation] = attempt.floor_before
+            if self._floors.get(fence_scope(*key)) == attempt.meta.epoch:
+                self._floors[fence_scope(*key)] = attempt.floor_before
             message = f"the journal cannot be written: {reason}"
             for caller in attempt.waiters:
                 effects.append(events.Reject(caller, events.JOURNAL_FAILED, message, "free or repair the disk", True))
@@ -400,9 +401,10 @@ class SandboxCore:
 
     def _stop(self, event: events.StopRequested, now_ns: int) -> list[events.Effect]:
         effects = self._fence(event.allocation, event.epoch)
+        scope = fence_scope(event.allocation, event.epoch)
         newest: Attempt | None = None
         for attempt in (*self._released.values(), *self._attempts.values()):
-            if attempt.meta.allocation == event.allocation and attempt.meta.epoch <= event.epoch:
+            if fence_scope(*attempt.meta.key) == scope and attempt.meta.epoch <= event.epoch:
                 grace_ms = attempt.meta.grace_ms if event.grace_ms is None else event.grace_ms
                 attempt.eviction = attempt.eviction or event.eviction
                 reason = events.EVICTED if event.eviction else event.reason
@@ -413,11 +415,12 @@ class SandboxCore:
 
     def _fence(self, allocation: str, epoch: int) -> list[events.Effect]:
         """Raise the floor, including the floor that is restored if a pending start is rolled back."""
-        raised = epoch > self.floor(allocation)
+        scope = fence_scope(allocation, epoch)
+        raised = epoch > self.floor(scope)
         if raised:
-            self._floors[allocation] = epoch
+            self._floors[scope] = epoch
         for attempt in self._attempts.values():
-            pending = attempt.state is AttemptState.PENDING and attempt.meta.allocation == allocation
+            pending = attempt.state is AttemptState.PENDING and fence_scope(*attempt.meta.key) == scope
             if pending and epoch > attempt.floor_before:
                 attempt.floor_before, raised = epoch, True
         return [self._journal({"k": "fence", "a": allocation, "e": epoch})] if raised else []
@@ -617,7 +620,8 @@ class SandboxCore:
         attempt.oom_kills, attempt.health = survivor.oom_kills, survivor.health
         attempt.timeout_at_ns = _timeout_at_ns(meta, survivor.started_ns)
         self._attempts[meta.key] = attempt
-        self._floors[meta.allocation] = max(self.floor(meta.allocation), meta.epoch)
+        scope = fence_scope(*meta.key)
+        self._floors[scope] = max(self.floor(scope), meta.epoch)
         if survivor.status is None:
             effects: list[events.Effect] = [self._announce("adopted", attempt)]
             if survivor.stop_reason:  # resume a stop that the previous sandboxer began

@@ -13,6 +13,8 @@ from typing import Any, Final
 ALLOCATION_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9./-]{0,209}\Z")
 """Excludes underscores, so that `protocol.directory_name` is collision-free."""
 EPOCH_MAX: Final = 1 << 62
+PROVISIONAL_BASE: Final = 1 << 52
+"""Epochs from here up were assigned without a quorum. They are not ordered with any other epoch."""
 ARGUMENTS_MAX: Final = 1024
 ENVIRONMENT_MAX: Final = 1024
 STRING_BYTES_MAX: Final = 128 << 10
@@ -42,6 +44,11 @@ SIGNAL_MAX: Final = 64
 
 Key = tuple[str, int]
 """(allocation, epoch)"""
+
+
+def fence_scope(allocation: str, epoch: int) -> str:
+    """Name the epochs that are ordered with this one: all committed ones of its allocation, or only itself."""
+    return allocation if epoch < PROVISIONAL_BASE else f"{allocation}@{epoch}"
 
 
 class BadSpec(ValueError):

@@ -256,7 +256,8 @@ class Catalog(Struct, eq=False):
 
     def allocations(self, job: str) -> list[Endpoint]:
         """Return the endpoint that each allocation's own virtual IP leads to: a ready one, or else the newest."""
-        ranked = sorted(self.endpoints.get(job, {}).values(), key=lambda e: (e.allocation, e.ready, e.epoch))
+        endpoints = self.endpoints.get(job, {}).values()  # a provisional epoch is high even if its attempt is old
+        ranked = sorted(endpoints, key=lambda e: (e.allocation, e.ready, not e.terminating, e.epoch))
         return list({each.allocation: each for each in ranked}.values())
 
     def members(self, service: Service) -> list[Endpoint]:

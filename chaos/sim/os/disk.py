@@ -545,13 +545,13 @@ class SimAgentFiles:
         """Return the identity of the directory."""
         return self._disk.inode()
 
-    def read(self) -> bytes | None:
-        """Return the agent's saved state, if any."""
-        return read_file(self._disk, self.NAME)
+    def read(self, name: str = NAME) -> bytes | None:
+        """Return one of the agent's files, if it exists."""
+        return read_file(self._disk, name)
 
-    def replace(self, data: bytes) -> None:
-        """Replace the agent's saved state."""
-        replace_file(self._disk, self.NAME, data)
+    def replace(self, data: bytes, name: str = NAME) -> None:
+        """Replace one of the agent's files."""
+        replace_file(self._disk, name, data)
 
     def close(self) -> None:
         """Release the directory's lock."""
