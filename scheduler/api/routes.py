@@ -24,6 +24,7 @@ from scheduler.api.backup import BACKUP_MEDIA_TYPE, BackupHandler
 from scheduler.api.catalog import CatalogHandlers, CatalogQuery, NamespaceQuery, RouteHandlers
 from scheduler.api.events import NDJSON, EventsQuery, EventStreamHandler
 from scheduler.api.exec import ExecHandler
+from scheduler.api.exports import ExportHandlers
 from scheduler.api.jobs import (
     DryRunRequest,
     JobHandlers,
@@ -214,6 +215,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
     namespace, pool = "/v1/namespaces/{namespace}", "/v1/pools/{pool}"
     catalog, service = CatalogHandlers(services), "/v1/services/{namespace}/{name}"
     http_routes, http_route = RouteHandlers(services), "/v1/routes/{namespace}/{name}"
+    exports = ExportHandlers(services)
     exec_path = "/v1/exec/{namespace}/{name}/{session}"
     session, lock = "/v1/sessions/{session}", "/v1/locks/{lock}"
 
@@ -311,6 +313,11 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         ),
         write(http_route, http_routes.remove, "Remove an HTTP route.", method="DELETE", scope=Scope.SUBMIT),
         read("/v1/catalog", catalog.watch, "Get the service catalog, or wait for it to change.", query=CatalogQuery),
+        listing("/v1/catalog/traefik", exports.traefik, "Export routes for Traefik.", query=NamespaceQuery),
+        listing(
+            "/v1/catalog/prometheus", exports.prometheus, "Export endpoints for Prometheus' service discovery.",
+            query=NamespaceQuery, returns=list[_JSON_OBJECT],
+        ),
         get(
             "/v1/usage", services.usage.show, "Show the CPU and memory that nodes and allocations use now.",
             reach=Reach.HANDLER, query=UsageQuery,

@@ -70,6 +70,8 @@ POST   /v1/jobs/{namespace}/{name}/rollback          submit                 own
 GET    /v1/explain/{namespace}/{name}                read                   own
 GET    /v1/logs/{namespace}/{name}                   read                   own
 GET    /v1/catalog                                   read                   none
+GET    /v1/catalog/traefik                           read                   any
+GET    /v1/catalog/prometheus                        read                   any
 GET    /v1/routes                                    read                   any
 GET    /v1/routes/{namespace}/{name}                 read                   own
 PUT    /v1/routes/{namespace}/{name}                 submit                 own

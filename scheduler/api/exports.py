@@ -1,0 +1,143 @@
+"""Export the catalog for Traefik's HTTP provider and for Prometheus' HTTP service discovery."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from cluster.http.server import Call
+from scheduler.api.services import Services
+from scheduler.model.catalog import Catalog, Endpoint
+from scheduler.model.routes import Match, RouteSpec
+from scheduler.model.types import PortMapping
+
+Includes = Callable[[str], bool]
+"""Returns whether to export a namespace."""
+
+
+class ExportHandlers:
+    """Handlers for `/v1/catalog/traefik` and `/v1/catalog/prometheus`."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+
+    async def traefik(self, call: Call) -> dict[str, Any]:
+        """Return the routes and services as Traefik's dynamic configuration."""
+        return traefik_config(*await self._visible(call))
+
+    async def prometheus(self, call: Call) -> list[dict[str, Any]]:
+        """Return the endpoints as Prometheus target groups."""
+        return prometheus_targets(*await self._visible(call))
+
+    async def _visible(self, call: Call) -> tuple[Catalog, Includes]:
+        await self._services.read_barrier(call.query)
+        self._services.catalog.refresh()
+        return (
+            self._services.catalog.catalog,
+            lambda name: call.caller.sees(name) and call.query.namespace in ("", name),
+        )
+
+
+def traefik_config(catalog: Catalog, includes: Includes) -> dict[str, Any]:
+    """Build a dynamic configuration for Traefik 3, with the matches and weights of the routes.
+
+    Each TCP port of a service also becomes the Traefik service ``NAMESPACE_NAME_PORT``, for hand-written routers.
+    """
+    services: dict[str, Any] = {
+        f"{service.namespace}_{service.name}_{port.port}": _load_balancer(catalog.backends(service, port))
+        for _, service in sorted(catalog.services.items())
+        for port in service.ports
+        if includes(service.namespace) and port.protocol == "TCP"
+    }
+    routes = [route for route in catalog.routes.values() if includes(route.namespace)]
+    for route in routes:
+        services |= _route_services(catalog, route)
+    # Traefik prefers the longest rule, so give each host of a route its own router with an explicit priority.
+    hosts = [(route, number, host) for route in routes for number, host in enumerate(route.match.hosts or ("",))]
+    hosts.sort(key=lambda each: (*_precedence(each[0].match, each[2]), each[0].id))
+    routers = {
+        f"{_name(route)}_{number}": {"rule": _rule(route.match, host), "service": _name(route), "priority": priority}
+        for priority, (route, number, host) in enumerate(reversed(hosts), start=1)
+    }
+    sections = {name: section for name, section in (("routers", routers), ("services", services)) if section}
+    return {"http": sections} if sections else {}  # Traefik rejects empty sections
+
+
+def _name(route: RouteSpec) -> str:
+    return f"{route.namespace}_{route.name}_route"
+
+
+def _route_services(catalog: Catalog, route: RouteSpec) -> dict[str, Any]:
+    """Return a route's weighted service and its parts. A backend without endpoints gets no share."""
+    services, shares = {}, []
+    for number, backend in enumerate(route.backends):
+        targets = catalog.targets(route.namespace, backend)
+        if not targets and backend.revision == "canary":
+            targets = catalog.targets(route.namespace, replace(backend, revision="stable"))
+        if backend.weight and targets:
+            services[f"{_name(route)}_{number}"] = _load_balancer(targets)
+            shares.append({"name": f"{_name(route)}_{number}", "weight": backend.weight})
+    return services | {_name(route): {"weighted": {"services": shares}} if shares else _load_balancer([])}
+
+
+def _load_balancer(targets: list[tuple[Endpoint, PortMapping]]) -> dict[str, Any]:
+    servers = [{"url": f"http://{_address(*target)}"} for target in targets]
+    return {"loadBalancer": {"passHostHeader": True} | ({"servers": servers} if servers else {})}
+
+
+def _precedence(match: Match, host: str) -> tuple[int, ...]:
+    """Return a sort key with the order that `Match` documents, the winner first."""
+    is_exact = bool(host) and not host.startswith("*")
+    return not is_exact, -len(host), match.path_type != "exact", -len(match.path.rstrip("/")), -len(match.headers)
+
+
+def _rule(match: Match, host: str) -> str:
+    def matcher(name: str, *arguments: str) -> str:
+        return f"{name}({', '.join(map(json.dumps, arguments))})"  # Go reads JSON's ASCII strings
+
+    prefix = match.path.rstrip("/")
+    if match.path_type == "exact":
+        parts = [matcher("Path", match.path)]
+    else:
+        below = matcher("PathPrefix", f"{prefix}/")
+        parts = [f"({matcher('Path', prefix)} || {below})" if prefix else below]
+    if host.startswith("*"):
+        parts.append(matcher("HostRegexp", f"(?i)^.+{re.escape(host[1:])}$"))
+    elif host:
+        parts.append(matcher("Host", host))
+    return " && ".join([*parts, *(matcher("Header", *header) for header in match.headers.items())])
+
+
+def prometheus_targets(catalog: Catalog, includes: Includes) -> list[dict[str, Any]]:
+    """List one target for each TCP port of each service's endpoints, including those that are not ready."""
+    return [
+        {
+            "targets": [_address(endpoint, target)],
+            "labels": {
+                "__meta_skerry_namespace": service.namespace,
+                "__meta_skerry_service": service.name,
+                "__meta_skerry_job": job.partition("/")[2],
+                "__meta_skerry_allocation": endpoint.allocation,
+                "__meta_skerry_node": endpoint.node,
+                "__meta_skerry_port_name": port.name,
+                "__meta_skerry_port_number": str(port.port),
+                "__meta_skerry_ready": str(endpoint.ready).lower(),
+                "__meta_skerry_canary": str(endpoint.canary).lower(),
+            },
+        }
+        for _, service in sorted(catalog.services.items())
+        if includes(service.namespace)
+        for job in service.jobs
+        for _, endpoint in sorted(catalog.endpoints.get(job, {}).items())
+        for port in service.ports
+        if port.protocol == "TCP" and (target := port.target(endpoint.ports)) is not None
+    ]
+
+
+def _address(endpoint: Endpoint, port: PortMapping) -> str:
+    host = endpoint.node_address
+    return f"[{host}]:{port.host_port}" if ":" in host else f"{host}:{port.host_port}"
