@@ -1,4 +1,4 @@
-# A whole cluster: three replicas, four agents, a chaos proxy in every link, a dashboard and a `cli` service.
+# A whole cluster: three replicas, four agents, a chaos proxy in every link, a gateway, a dashboard and a `cli` service.
 #
 #   docker-compose up                             # or: docker compose up; builds the image the first time
 #   docker-compose logs ui                        # the dashboard's login URL, which `up` prints too
@@ -187,6 +187,8 @@ services:
     command: >-
       sh -c "until skerry status; do sleep 1; done; cd /run/skerry-join;
       until [ -s token ]; do skerry tls token create --uses 1000 --ttl 8760h >new 2>/dev/null && mv new token; done;
+      cd /run/skerry-gateway; cp /run/skerry/ca.pem .;
+      until [ -s token ]; do skerry token create gateway --allow traffic --ttl never >new 2>/dev/null && mv new token; done;
       cat /etc/skerry/ready.txt; exec sleep infinity"
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
@@ -196,6 +198,7 @@ services:
       SKERRY_CA_FILE: /run/skerry/ca.pem
       SKERRY_ALLOW_CLEAR_TEXT: "true"   # for the chaos proxy and the dashboard, which have tokens of their own
       SKERRY_CHAOS_API: http://proxy:8474
+      SKERRY_GATEWAY_URL: http://gateway:7280
       SKERRY_SUPERVISORS: n1=n1:7300,n2=n2:7300,n3=n3:7300,a1=a1:7300,a2=a2:7300,a3=a3:7300,a4=a4:7300
     depends_on:                   # so that `up -d` returns when the cluster is ready
       n1: {condition: service_healthy}
@@ -206,7 +209,27 @@ services:
       a3: {condition: service_healthy}
       a4: {condition: service_healthy}
     working_dir: /runs            # where `skerry chaos run` and `skerry trace fetch` leave their traces
-    volumes: ["client-credentials:/run/skerry:ro", "runs:/runs", "join:/run/skerry-join"]
+    volumes:
+      - client-credentials:/run/skerry:ro
+      - runs:/runs
+      - join:/run/skerry-join
+      - gateway-credentials:/run/skerry-gateway
+
+  gateway:                        # serves the routes; to do without: docker-compose up --scale gateway=0
+    <<: *common
+    command: >-
+      sh -c "until [ -s /run/skerry/token ]; do sleep 1; done;
+      exec skerry gateway --listen 0.0.0.0:7280 --id compose --drain-timeout 10"
+    cap_drop: [ALL]
+    read_only: true
+    security_opt: ["no-new-privileges:true"]
+    environment:
+      SKERRY_ADDRESS: n1:7200,n2:7200,n3:7200
+      SKERRY_TOKEN_FILE: /run/skerry/token   # written by `cli`; it can only read, and report traffic
+      SKERRY_CA_FILE: /run/skerry/ca.pem
+    depends_on: [cli]
+    ports: ["127.0.0.1:${SKERRY_PORT_GATEWAY-7280}:7280"]
+    volumes: ["gateway-credentials:/run/skerry:ro"]
 
   ui:                             # the dashboard; to do without: docker-compose up --scale ui=0
     <<: *client
@@ -262,6 +285,7 @@ volumes:
   join:
   uids:
   client-credentials:
+  gateway-credentials:
   proxy-credentials:
   n1-credentials:
   n2-credentials:

@@ -228,18 +228,22 @@ class Listener:
         self._handler = handler
         self._web = web.Server(self._handle, handler_cancellation=limits.cancel_on_disconnect)
 
-    async def start(self, address: str, key: str, tls: ssl.SSLContext | None = None) -> None:
-        """Bind; raises PortInUse, ListenFailed or ConfigError."""
-        host, port = split_address(address, key)
+    async def start(self, address: str | socket.socket, key: str, tls: ssl.SSLContext | None = None) -> None:
+        """Bind, or take over a listening socket; raises PortInUse, ListenFailed or ConfigError."""
         loop = asyncio.get_running_loop()
         protocol: Callable[[], asyncio.Protocol] = self._protocol
         if tls is not None:
             self._handshakes = handshakes = Handshakes(self._protocol, tls, self._limits, shutdown_s=SHUTDOWN_S)
             protocol = lambda: handshakes  # noqa: E731  it keeps no state per connection
-        try:
-            self._server = await loop.create_server(protocol, host or None, port, backlog=256)
-        except OSError as error:
-            raise _listen_error(error, address, key) from None
+        if isinstance(address, str):
+            host, port = split_address(address, key)
+            try:
+                self._server = await loop.create_server(protocol, host or None, port, backlog=256)
+            except OSError as error:
+                raise _listen_error(error, address, key) from None
+        else:
+            host = address.getsockname()[0]
+            self._server = await loop.create_server(protocol, sock=address, backlog=256)
         self.port = self._server.sockets[0].getsockname()[1]
         self.address = join_address(host, self.port)
         self._sweeper = loop.create_task(self._sweep(), name=f"sweep {self.address}")
@@ -320,9 +324,14 @@ class Listener:
 
 
 async def listen(
-    handler: Handler, address: str, *, key: str, limits: ListenLimits | None = None, tls: ssl.SSLContext | None = None
+    handler: Handler,
+    address: str | socket.socket,
+    *,
+    key: str,
+    limits: ListenLimits | None = None,
+    tls: ssl.SSLContext | None = None,
 ) -> Listener:
-    """Serve `handler` on ``host:port``; port 0 lets the kernel choose.
+    """Serve `handler` on ``host:port`` or a listening socket; port 0 lets the kernel choose.
 
     Args:
         key: Name of the setting that `address` came from, for error messages.

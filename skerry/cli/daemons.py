@@ -255,6 +255,7 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
 
 @click.command()
 @click.option("--listen", metavar="HOST:PORT", help="Serve HTTP here.  [default: 127.0.0.1:8080, unless --listen-tls]")
+@click.option("--listen-fd", type=int, hidden=True)
 @click.option("--listen-tls", metavar="HOST:PORT", help="Serve HTTPS here.")
 @click.option("--tls-cert", type=_FILE, help="PEM certificate chain for --listen-tls. SIGHUP reloads it.")
 @click.option("--tls-key", type=_FILE, help="Its private key.  [default: in the certificate's file]")

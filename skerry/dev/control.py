@@ -32,6 +32,7 @@ RESPONSE_TIMEOUT_S = 30.0
 QUERY_TIMEOUT_S = 4.0
 """For requests to all supervisors. It is well below a lease, so that a dead container cannot hold up renewals."""
 SUPERVISORS_VARIABLE = "SKERRY_SUPERVISORS"
+GATEWAY_VARIABLE = "SKERRY_GATEWAY_URL"
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -175,6 +176,7 @@ class DevCluster(DevControl):
         self.ca_file: str | None = info.get("ca_file")
         self.chaos_token: str | None = chaos_token(self.token)
         self.netns: dict[str, Any] | None = info.get("netns")
+        self.gateway_url: str | None = info.get("gateway_url")
 
     async def collect_trace(self) -> None:
         """Do nothing: the processes write directly into `trace`."""
@@ -213,6 +215,7 @@ class RemoteCluster(ProcessControl):
         self.chaos_token = chaos_token
         self.trace = trace
         self.netns: dict[str, Any] | None = None
+        self.gateway_url = os.environ.get(GATEWAY_VARIABLE) or None
         self._supervisors = supervisor_addresses()
 
     async def collect_trace(self) -> None:

@@ -9,7 +9,7 @@ import os
 import re
 import signal
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,7 @@ from chaos.backends.netns.namespaces import PrivateNetwork
 from raft.errors import Removed
 from scheduler.replication.health import UNREACHABLE
 from skerry.client.client import Client
+from skerry.client.connection import CA_VARIABLE
 from skerry.client.discovery import DEV_LOCK
 from skerry.dev.control import SOCKET, ControlServer
 from skerry.dev.detached import remove_networks, stop_sandboxer
@@ -30,32 +31,50 @@ READY_S = 60.0
 POLL_S = 0.1
 AGENT_GRACE_S = 15.0
 GRACE_S = 5.0
-UI_GRACE_S = 15.0
-UI_RESTART_S = 1.0
+SERVER_GRACE_S = 15.0
+SERVER_RESTART_S = 1.0
+GATEWAY_CREDENTIAL = "gateway-token"
 
 
-class OnDemandDashboard:
-    """Listen for browsers, and start `skerry ui` on that socket when one connects, as systemd's socket activation does.
+class OnDemandServer:
+    """Listen on loopback, and start `skerry COMMAND` on that socket at the first connection, as systemd does.
 
-    The URL works at once, and an unused dashboard costs nothing. One that exits is started again in the same way.
+    The URL works at once, and an unused server costs nothing. One that exits is started again in the same way.
+
+    Args:
+        directory: The cluster's directory.
+        port: The port, or 0 for any free one.
+        arguments: The command and its options.
+        environment: Its ``SKERRY_*`` variables.
+        prepare: Called before each start, and repeated until it returns True.
 
     Raises:
         DevError: The port is in use.
     """
 
-    def __init__(self, directory: Path, port: int) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        port: int,
+        arguments: Sequence[str],
+        environment: Mapping[str, str] = {},
+        prepare: Callable[[], Awaitable[bool]] | None = None,
+    ) -> None:
+        name = arguments[0]
         try:
-            self._socket = socket.create_server((HOST, port))
+            self._socket = socket.create_server((HOST, port), backlog=socket.SOMAXCONN)
         except OSError as error:
-            raise DevError(f"cannot listen on port {port}: {error.strerror}", hint="pass another --ui-port") from None
+            hint = f"pass another --{name}-port"
+            raise DevError(f"cannot listen on port {port}: {error.strerror}", hint=hint) from None
         self.url = f"http://{HOST}:{self._socket.getsockname()[1]}"
-        arguments = ["ui", f"--dir={directory}", f"--listen-fd={self._socket.fileno()}", f"--die-with={os.getpid()}"]
-        environment = {k: v for k, v in os.environ.items() if not k.startswith("SKERRY_")}
-        self._child = Child("ui", arguments, directory / "logs" / "ui.log", environment)
+        arguments = [*arguments, f"--listen-fd={self._socket.fileno()}", f"--die-with={os.getpid()}"]
+        inherited = {k: v for k, v in os.environ.items() if not k.startswith("SKERRY_")}
+        self._child = Child(name, arguments, directory / "logs" / f"{name}.log", {**inherited, **environment})
+        self._prepare = prepare
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Start waiting for browsers. The dashboard finds the cluster through ``dev.json``."""
+        """Start waiting for connections."""
         self._task = asyncio.create_task(self._run())
 
     async def _run(self) -> None:
@@ -67,16 +86,17 @@ class OnDemandDashboard:
                 await connected.wait()
             finally:
                 loop.remove_reader(self._socket.fileno())
-            await self._child.start(pass_fds=[self._socket.fileno()])
-            await self._child.wait()
-            await asyncio.sleep(UI_RESTART_S)
+            if self._prepare is None or await self._prepare():
+                await self._child.start(pass_fds=[self._socket.fileno()])
+                await self._child.wait()
+            await asyncio.sleep(SERVER_RESTART_S)
 
     async def close(self) -> None:
-        """Stop the dashboard, which heals its faults first."""
+        """Stop the server. The dashboard heals its faults first, and the gateway finishes its requests."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
-        await self._child.terminate(UI_GRACE_S)
+        await self._child.terminate(SERVER_GRACE_S)
         self._child.close()
         self._socket.close()
 
@@ -94,6 +114,7 @@ class Supervisor:
         on_progress: Prints a progress message.
         breaks: Mutations to enable, by process role.
         ui_port: The dashboard's port: 0 for any free port, or None for no dashboard.
+        gateway_port: The gateway's port, likewise.
     """
 
     def __init__(
@@ -104,9 +125,12 @@ class Supervisor:
         on_progress: OnProgress,
         breaks: dict[str, list[str]] | None = None,
         ui_port: int | None = None,
+        gateway_port: int | None = None,
     ) -> None:
         self._ui_port = ui_port
-        self._ui: OnDemandDashboard | None = None
+        self._ui: OnDemandServer | None = None
+        self._gateway_port = gateway_port
+        self._gateway: OnDemandServer | None = None
         self._directory = directory
         self._layout = layout
         self._settings = settings
@@ -163,19 +187,41 @@ class Supervisor:
                 )
             write_files(self._directory, self._layout, self._settings)
             if self._ui_port is not None and self._network is None:
-                self._ui = OnDemandDashboard(self._directory, self._ui_port)
+                self._ui = OnDemandServer(self._directory, self._ui_port, ["ui", f"--dir={self._directory}"])
+            if self._gateway_port is not None:
+                self._gateway = self._gateway_server(self._gateway_port)
             await self._start_all()
             if self._stopping.is_set():
                 return
             info = self._cluster_info()
             write_private(self._directory / "dev.json", json.dumps(info, indent=1))
-            if self._ui:
-                self._ui.start()
+            for server in filter(None, (self._ui, self._gateway)):
+                server.start()
             ready(info)
             await self._stopping.wait()
         finally:
             await self._stop_all()
             os.close(lock)
+
+    def _gateway_server(self, port: int) -> OnDemandServer:
+        environment = {
+            "SKERRY_ADDRESS": ",".join(self._layout.apis().values()),
+            "SKERRY_TOKEN_FILE": str(self._directory / GATEWAY_CREDENTIAL),
+        }
+        ca_file = self._ca_file()
+        environment |= {CA_VARIABLE: ca_file} if ca_file else {"SKERRY_ALLOW_CLEAR_TEXT": "true"}
+        arguments = ["gateway", "--id=dev", "--drain-timeout=2"]
+        return OnDemandServer(self._directory, port, arguments, environment, self._ensure_gateway_token)
+
+    async def _ensure_gateway_token(self) -> bool:
+        """Create a token that can only read and report traffic, unless the last one is valid. Needs a quorum."""
+        file = self._directory / GATEWAY_CREDENTIAL
+        if file.exists() and await self._query(Client.whoami, GATEWAY_CREDENTIAL):
+            return True
+        created = await self._query(lambda client: client.create_token("gateway", permissions=["traffic"], ttl_s=None))
+        if created:
+            write_private(file, created["token"] + "\n")
+        return bool(created)
 
     def _take_lock(self) -> int:
         lock = os.open(self._directory / DEV_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -268,9 +314,11 @@ class Supervisor:
     async def _status(self) -> dict[str, Any]:
         return await self._query(Client.status)
 
-    async def _query(self, method: Callable[[Client], Awaitable[dict[str, Any]]]) -> dict[str, Any]:
+    async def _query(
+        self, method: Callable[[Client], Awaitable[dict[str, Any]]], file: str = "token"
+    ) -> dict[str, Any]:
         """Call the API, returning {} on failure."""
-        token = (self._directory / "token").read_text(encoding="utf-8").strip()
+        token = (self._directory / file).read_text(encoding="utf-8").strip()
         try:
             apis, ca_file = list(self._layout.apis().values()), self._ca_file()
             async with Client(apis, token=token, ca_file=ca_file, allow_clear_text=True, timeout_s=2.0) as client:
@@ -302,6 +350,7 @@ class Supervisor:
             "apis": self._layout.apis(),
             "chaos_api": f"http://{HOST}:{self._layout.chaos_port}",
             "ui_url": login_url(self._ui.url, token) if self._ui else None,
+            "gateway_url": self._gateway.url if self._gateway else None,
             "token_file": str(self._directory / "token"),
             "chaos_token_file": str(self._directory / "chaos-token"),
             "ca_file": self._ca_file(),
@@ -351,8 +400,7 @@ class Supervisor:
     async def _stop_all(self) -> None:
         """Stop the agents first, so that they can still report their stopped workloads, then everything else."""
         self._on_progress("stopping: workloads and agents, then replicas")
-        if self._ui:
-            await self._ui.close()
+        await asyncio.gather(*(server.close() for server in (self._ui, self._gateway) if server))
         await self._processes.close()
         children = self._children
         if self._network:

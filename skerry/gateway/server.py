@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import socket
 import ssl
 from collections.abc import Mapping
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from time import monotonic
 from typing import Any, Final
@@ -48,6 +49,7 @@ class Options(Struct, frozen=True, kw_only=True):
 
     name: str
     listen: str | None = None
+    listen_fd: int | None = None
     listen_tls: str | None = None
     listen_admin: str | None = None
     tls_cert: Path | None = None
@@ -113,6 +115,9 @@ class Gateway:
     async def run(self, stop: asyncio.Event) -> None:
         """Serve until `stop` is set and the requests in progress have ended. Raises PortInUse or ListenFailed."""
         self._load_catalog()
+        if self._options.listen_fd is not None:  # the request that caused this start is waiting; do not reject it
+            with suppress(SkerryError):
+                self.proxy.update(read_catalog(await self._client.catalog()))
         async with AsyncExitStack() as stack:
             stack.callback(self.proxy.pool.prune, 0)
             await self._listen(stack)
@@ -140,9 +145,10 @@ class Gateway:
         public = ListenLimits(options.connections_max, headers_max=HEADERS_MAX, cancel_on_disconnect=True)
         if self._tls is not None:  # OpenSSL calls this in every handshake, also without a server name
             self._tls.sni_callback = lambda connection, name, context: setattr(connection, "context", self._tls)
+        plain = options.listen if options.listen_fd is None else socket.socket(fileno=options.listen_fd)
         for key, address, handler, limits, tls in (
             ("--listen-admin", options.listen_admin, self._admin, ListenLimits(64), None),
-            ("--listen", options.listen, self.proxy.handle, public, None),
+            ("--listen", plain, self.proxy.handle, public, None),
             ("--listen-tls", options.listen_tls, self.proxy.handle, public, self._tls),
         ):
             if address:

@@ -114,6 +114,16 @@ def test_service_is_reached_by_name_from_another_node(cluster: ComposeCluster, t
         cluster.cli("run", "/tmp/job.json", "--wait")
 
 
+def test_gateway_serves_a_route_with_a_token_of_its_own(cluster: ComposeCluster) -> None:
+    cluster.cli("run", "/examples/gateway/web.yaml")
+    cluster.cli("route", "apply", "/examples/gateway/route.yaml")
+    address = cluster.command("docker", "port", cluster.container("gateway"), "7280").strip()
+    until(lambda: cluster.command("curl", "-s", f"http://{address}", code=None).startswith("v1 on a"))
+    (token,) = (each for each in cluster.json("token", "ls")["tokens"] if each["name"] == "gateway")
+    assert (token["scope"], token["permissions"]) == ("read", ["traffic"])
+    cluster.cli("stop", "web")
+
+
 def test_workload_over_its_memory_limit_is_killed_and_reported(cluster: ComposeCluster) -> None:
     cluster.cli("run", "/examples/memory-hog.toml", "--wait", code=1)
     [hog] = cluster.json("job", "show", "memory-hog")["allocations"]

@@ -1,9 +1,10 @@
-"""A real Prometheus and an OTLP collector watch a development cluster."""
+"""A real Prometheus, Traefik and OTLP collector watch a development cluster."""
 
 from __future__ import annotations
 
 import json
 import math
+import re
 import shutil
 import ssl
 import subprocess
@@ -13,7 +14,7 @@ from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
-from urllib.error import URLError
+from urllib.error import HTTPError, URLError
 from urllib.parse import urlencode
 from urllib.request import Request, urlopen
 
@@ -73,6 +74,7 @@ def query(cluster: Cluster) -> Iterator[Callable[[str], list[float]]]:
     """Run Prometheus with the cluster's own configuration, only faster. Return a query's values, without NaN."""
     config = yaml.safe_load((cluster.directory / "prometheus.yml").read_text())
     config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
+    config["scrape_configs"] += example(cluster, "monitoring.md", "http_sd_configs")["scrape_configs"]
     file, address = cluster.directory.parent / "prometheus.yml", f"127.0.0.1:{free_ports(1)[0]}"
     file.write_text(yaml.safe_dump(config))
 
@@ -90,6 +92,22 @@ def query(cluster: Cluster) -> Iterator[Callable[[str], list[float]]]:
             yield values
         finally:
             process.kill()
+
+
+def example(cluster: Cluster, guide: str, word: str) -> Any:
+    """Return the guide's YAML example that contains `word`, adapted to the cluster."""
+    info = json.loads((cluster.directory / "dev.json").read_text())
+    blocks = re.findall(r"```yaml\n(.*?)```", (EXAMPLES.parent / "docs" / "guides" / guide).read_text(), re.DOTALL)
+    (text,) = (block for block in blocks if word in block)
+    for old, new in {
+        "https://n1.example.com:7200": info["apis"]["n1"],
+        "/etc/skerry/ca.pem": info["ca_file"],
+        "/etc/skerry/token": info["token_file"],
+        "TOKEN": Path(info["token_file"]).read_text().strip(),
+        ": 5s": ": 300ms",
+    }.items():
+        text = text.replace(old, new)
+    return yaml.safe_load(text)
 
 
 def until(problems: Callable[[], object]) -> None:
@@ -178,6 +196,76 @@ def test_prometheus_and_a_collector_see_what_happens(cluster: Cluster, query: An
         span.name for _, span in collector.spans if span.trace_id.hex() == broken["trace_id"] and span.status.code
     }
     assert failed == {"start", "pull image"}
+
+
+@pytest.fixture
+def traefik(cluster: Cluster, tmp_path: Path) -> Iterator[str]:
+    """Run Traefik with the guide's configuration, and return its URL."""
+    config, address = example(cluster, "networking.md", "providers"), f"127.0.0.1:{free_ports(1)[0]}"
+    config["entryPoints"]["web"]["address"] = address
+    config["providers"]["providersThrottleDuration"] = "100ms"
+    config["global"] = {"checkNewVersion": False, "sendAnonymousUsage": False}
+    (tmp_path / "traefik.yml").write_text(yaml.safe_dump(config))
+    with subprocess.Popen(["traefik", f"--configFile={tmp_path}/traefik.yml"]) as process:
+        try:
+            yield f"http://{address}"
+        finally:
+            process.kill()
+
+
+def get(url: str, **headers: str) -> str:
+    """Return the first word of the response, or the status of an error."""
+    try:
+        with urlopen(Request(url, headers=headers), timeout=60) as response:
+            return str(response.read().decode().split()[0])
+    except HTTPError as error:
+        error.close()
+        return str(error.code)
+    except URLError:
+        return "unreachable"
+
+
+@pytest.mark.skipif(not shutil.which("traefik"), reason="needs Traefik")
+def test_traefik_and_prometheus_follow_the_catalog_as_the_gateway_does(
+    cluster: Cluster, query: Any, traefik: str
+) -> None:
+    job = yaml.safe_load((EXAMPLES / "gateway" / "web.yaml").read_text()) | {"replicas": 2, "minReadySeconds": 0}
+    job["ports"][0]["name"] = "metrics"
+    job["command"][2] = job["command"][2].replace(" on {os.environ['SKERRY_NODE']}", " 1")  # a valid metric
+    job["command"][2] = job["command"][2].replace(
+        "self.end_headers()", 'self.send_header("Content-Type", "text/plain"); self.end_headers()'
+    )
+    submit(cluster, **job)
+    canary, nowhere = [{"service": "web", "revision": "canary"}], [{"service": "missing"}]
+    routes = [
+        yaml.safe_load((EXAMPLES / "gateway" / "route.yaml").read_text()),
+        {"name": "header", "match": {"hosts": ["127.0.0.1"], "headers": {"X-Try": 'a"`b'}}, "backends": canary},
+        {"name": "path", "match": {"hosts": ["127.0.0.1"], "path": "/api"}, "backends": nowhere, "queue": {"size": 0}},
+        {"name": "wild", "match": {"hosts": ["*.shop.test"]}, "backends": [{"service": "web", "revision": "stable"}]},
+    ]
+    applied = cluster.run("route", "apply", "-", stdin=yaml.safe_dump_all(routes))
+    assert "there is no service default/missing" in applied.stderr
+    gateway = json.loads((cluster.directory / "dev.json").read_text())["gateway_url"]
+    assert get(gateway) == "v1", "the first request starts the gateway"
+    until(lambda: get(traefik) != "v1" or api(cluster, "n1", "/v1/services/default/web")["ready"] != 2)
+    token = cluster.json("token", "ls")["tokens"][-1]
+    assert (token["name"], token["scope"], token["permissions"]) == ("gateway", "read", ["traffic"])
+
+    api(cluster, "n1", "/v1/jobs", {"job": job | {"env": {"VERSION": "v2"}}, "request_id": "v2"})
+    for url in (traefik, gateway):
+        until(lambda url=url: get(url, **{"X-Try": 'a"`b'}) != "v2")
+        assert 2 <= [get(url) for _ in range(200)].count("v2") <= 50
+        assert [get(url, Host=host) for host in ("a.b.shop.test", "shop.test", "a.shopxtest")] == ["v1", "404", "404"]
+        assert [get(url + path) == "503" for path in ("/api", "/api/x", "/apis")] == [True, True, False]
+    until(lambda: not query('v2{service="web", canary="true"}') or not query('v1{service="web", canary="false"}'))
+
+    invalid = cluster.run("route", "apply", "-", stdin=json.dumps(routes[3] | {"backends": [{"servce": "web"}]}))
+    assert (invalid.returncode, "did you mean service?" in invalid.stderr) == (1, True)
+    assert "web (stable)" in cluster.run("route", "show", "wild").stdout
+    cluster.json("route", "rm", "wild")
+    assert "default/wild" not in (listed := cluster.run("route", "ls").stdout)
+    assert "web (canary) 10%" in listed
+    until(lambda: {get(url, Host="a.shop.test") for url in (traefik, gateway)} != {"404"})
 
 
 def test_every_alert_fires_in_its_rule_tests() -> None:

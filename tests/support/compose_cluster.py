@@ -14,7 +14,7 @@ from skerry.dev.layout import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
 IMAGE = "skerry:test"
-SERVICES = ("n1", "n2", "n3", "a1", "a2", "a3", "a4", "proxy", "cli", "ui")
+SERVICES = ("n1", "n2", "n3", "a1", "a2", "a3", "a4", "proxy", "cli", "ui", "gateway")
 COMMAND_S = 100
 BUILD_S = 1500
 """The very first build fetches packages; later ones take seconds."""
@@ -45,7 +45,7 @@ class ComposeCluster:
     def __init__(self) -> None:
         self.project = f"skerry-test-{uuid.uuid4().hex[:8]}"
         clean = {key: value for key, value in os.environ.items() if not key.startswith(("SKERRY_", "COMPOSE_"))}
-        ports = {f"SKERRY_PORT_N{n}": "" for n in (1, 2, 3)}  # empty: any free port
+        ports = {f"SKERRY_PORT_{name}": "" for name in ("N1", "N2", "N3", "GATEWAY")}  # empty: any free port
         ports["SKERRY_PORT_UI"] = str(free_ports(1)[0])  # the dashboard must know its port to print its URL
         self.environment = clean | ports | {"SKERRY_IMAGE": IMAGE, "COMPOSE_PROJECT_NAME": self.project}
         self.compose = compose_command()

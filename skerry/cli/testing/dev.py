@@ -69,6 +69,14 @@ from skerry.errors import UsageError
 @click.option(
     "--ui-port", type=click.IntRange(0, 65535), default=0, help="The dashboard's port.  [default: a free one]"
 )
+@click.option(
+    "--gateway/--no-gateway",
+    default=True,
+    help="Run an HTTP gateway on loopback, from its first request.  [default: on]",
+)
+@click.option(
+    "--gateway-port", type=click.IntRange(0, 65535), default=0, help="The gateway's port.  [default: a free one]"
+)
 @click.option("--detach", is_flag=True, help="Run in the background once ready; stop it with `skerry dev stop`.")
 @click.option(
     "--node-namespaces",
@@ -93,6 +101,8 @@ def dev(
     tls: bool,
     ui: bool,
     ui_port: int,
+    gateway: bool,
+    gateway_port: int,
     detach: bool,
     node_namespaces: bool,
     netns: bool,
@@ -137,11 +147,12 @@ def dev(
         arguments += ["--node-namespaces"] if node_namespaces else []
         arguments += ["--netns"] if netns else []
         arguments += [f"--ui-port={ui_port}" if ui else "--no-ui"]
+        arguments += [f"--gateway-port={gateway_port}" if gateway else "--no-gateway"]
         with spinner("starting the cluster"):
             info = start_detached(home, arguments, progress)
         _announce(info, output)
         return 0
-    return _run(home, layout, extra, breaks, ui_port if ui else None, output)
+    return _run(home, layout, extra, breaks, ui_port if ui else None, gateway_port if gateway else None, output)
 
 
 def _agent_subnet(layout: ClusterLayout) -> str:
@@ -199,13 +210,14 @@ def _run(
     extra: dict[str, str],
     breaks: tuple[str, ...],
     ui_port: int | None,
+    gateway_port: int | None,
     output: str,
 ) -> int:
     import uvloop
 
     from skerry.dev.supervisor import Supervisor
 
-    supervisor = Supervisor(directory, layout, extra, progress, mutations_by_role(breaks), ui_port)
+    supervisor = Supervisor(directory, layout, extra, progress, mutations_by_role(breaks), ui_port, gateway_port)
     uvloop.run(supervisor.run(lambda info: _announce(info, output)))
     return 0
 
@@ -224,6 +236,8 @@ def _announce(info: dict[str, Any], output: str) -> None:
     print(f"  chaos proxy  {info['chaos_api']}  (bearer token in {info['chaos_token_file']})")
     if info["ui_url"]:
         print(f"  dashboard  {info['ui_url']}")
+    if info["gateway_url"]:
+        print(f"  gateway  {info['gateway_url']}")
     for warning in info["warnings"]:
         print(f"  warning: {warning}")
     if Path(info["dir"]).resolve() != Path(DEV_DIRECTORY).resolve():
