@@ -48,6 +48,8 @@ class Cluster(LiveProcesses, Protocol):
     """Local directory for the run's trace."""
     netns: dict[str, Any] | None
     """The cluster's `Topology` if it runs in network namespaces, where it has no proxy."""
+    gateway_url: str | None
+    """Base URL of its HTTP gateway, if it has one."""
 
     async def request(self, op: str, name: str = "", lease: Lease | None = None) -> dict[str, Any]:
         """Send a request to the supervisor of a process, or to every supervisor if there is no `name`."""
@@ -70,9 +72,11 @@ class HttpApi:
         """The replica IDs, sorted."""
         return tuple(sorted(self._apis))
 
-    async def request(self, replica: str, path: str, *, body: Any = None, timeout_s: float) -> ApiResponse:
-        """Send a GET request, or a POST if `body` is given."""
-        method = "GET" if body is None else "POST"
+    async def request(
+        self, replica: str, path: str, *, body: Any = None, timeout_s: float, method: str = ""
+    ) -> ApiResponse:
+        """Send a request: by default a GET, or a POST if `body` is given."""
+        method = method or ("GET" if body is None else "POST")
         try:
             async with asyncio.timeout(timeout_s):
                 async with self._session.request(method, self._apis[replica] + path, json=body) as response:
@@ -83,6 +87,35 @@ class HttpApi:
             raise NoResponse("timeout") from None
         except (aiohttp.ClientError, OSError, ValueError) as error:
             raise NoResponse(type(error).__name__) from None
+
+
+class HttpGateway:
+    """A user of a live cluster's gateway. `session` carries no credentials."""
+
+    def __init__(self, url: str, session: aiohttp.ClientSession, api: HttpApi) -> None:
+        self._url = url.rstrip("/")
+        self._session = session
+        self._api = api
+
+    async def get(self, host: str, path: str, timeout_s: float) -> str:
+        """Send a GET request once, and read the response. Return the error, or "" for a status below 400."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                async with self._session.get(
+                    self._url + path, headers={"Host": host}, allow_redirects=False
+                ) as response:
+                    while await response.content.readany():
+                        pass
+        except TimeoutError:
+            return "timeout"
+        except (aiohttp.ClientError, OSError):
+            return "connection error"
+        return "" if response.status < 400 else f"status {response.status}"
+
+    async def write(self, replica: str, method: str, path: str, body: Any, timeout_s: float) -> ApiResponse:
+        """Send an API request with any method."""
+        body = msgspec.to_builtins(body)
+        return await self._api.request(replica, path, body=body, timeout_s=timeout_s, method=method)
 
 
 class LeasedProcesses:
@@ -147,15 +180,20 @@ async def open_backend(cluster: Cluster, *, lease_ms: int = LEASE_MS, **meta: An
         api = HttpApi(cluster.apis, await stack.enter_async_context(_session(cluster)))
         processes = LeasedProcesses(cluster, holder)
         await stack.enter_async_context(holder.renewing(processes.renew))
+        gateway = None
+        if cluster.gateway_url:
+            # One connection for each request, because aiohttp hides a failure on a reused one by retrying.
+            users = aiohttp.ClientSession(connector=tcp_connector(limit=0, force_close=True))
+            gateway = HttpGateway(cluster.gateway_url, await stack.enter_async_context(users), api)
         if cluster.netns:
             topology = msgspec.convert(cluster.netns, Topology)
             hub = stack.enter_context(contextlib.closing(Namespace(topology.hub)))
             stack.enter_context(hub.entered())  # only inside the hub do the replicas' addresses lead to the replicas
-            yield LiveBackend("netns", api, NftLinks(hub, topology, tracer), processes, holder)
+            yield LiveBackend("netns", api, NftLinks(hub, topology, tracer), processes, holder, gateway=gateway)
         else:
             links = ProxyLinks(ToxiproxyClient(cluster.chaos_api, token=cluster.chaos_token), holder)
             await stack.enter_async_context(holder.renewing(links.renew))
-            yield LiveBackend("proxy", api, links, processes, holder)
+            yield LiveBackend("proxy", api, links, processes, holder, gateway=gateway)
 
 
 async def run_scenario(

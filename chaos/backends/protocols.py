@@ -129,6 +129,18 @@ class Simulator(Protocol):
         ...
 
 
+class Gateway(Protocol):
+    """An HTTP gateway, and the API calls that deploy a service behind it."""
+
+    async def get(self, host: str, path: str, timeout_s: float) -> str:
+        """Send a GET request once, and read the response. Return the error, or "" for a status below 400."""
+        ...
+
+    async def write(self, replica: str, method: str, path: str, body: Any, timeout_s: float) -> ApiResponse:
+        """Send an API request with any method. Raises like `Api.request`."""
+        ...
+
+
 class Backend(Struct, frozen=True):
     """The handles that a scenario needs on one cluster."""
 
@@ -138,6 +150,7 @@ class Backend(Struct, frozen=True):
     processes: Processes
     tracer: Emitter
     simulator: Simulator | None = None
+    gateway: Gateway | None = None
 
 
 class LiveBackend(Backend, frozen=True):

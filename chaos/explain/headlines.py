@@ -12,8 +12,10 @@ from chaos.explain.availability import outage_causes, partial_outages, side_name
 from chaos.explain.causes import leader_losses, leaders, timeout_growths
 from chaos.explain.faults import describe_state, described_faults
 from chaos.explain.sentence import duration, elapsed, join_names, join_some, pluralise
+from chaos.explain.users import describe_requests
 from chaos.explain.workloads import disruption
 from chaos.trace.events import Trace
+from chaos.trace.http_requests import http_requests
 from chaos.trace.outages import outages, percentile_ms, writes
 from chaos.trace.reachability import reachability
 
@@ -29,15 +31,17 @@ class Headline(Struct, frozen=True):
 
 
 def headlines(trace: Trace, findings: Sequence[Finding] | None = None, *, since_s: float = 0) -> list[Headline]:
-    """Return the five lines.
+    """Return the five lines, and a sixth about the users of a service if the run had HTTP load.
 
     Args:
         trace: The trace.
         findings: The checkers' results, to avoid checking the trace again.
         since_s: Ignore what happened before this Unix time, such as earlier runs on the same cluster.
     """
+    requests = [each for each in trace.derive(http_requests) if each.event.t >= since_s]
     return [
         Headline("Faults", _faults(trace, since_s)),
+        *([Headline("Users", describe_requests(requests))] if requests else []),
         Headline("Leadership", _leadership(trace, since_s)),
         Headline("Availability", f"{_availability(trace, since_s)} {disruption(trace, since_s)}".rstrip()),
         Headline("Latency", _latency(trace, since_s)),

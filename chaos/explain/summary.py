@@ -27,6 +27,7 @@ from chaos.explain.raft import (
     trace_gaps,
 )
 from chaos.explain.sentence import Sentence, TimedSentence, duration, sentence_at
+from chaos.explain.users import http_outcomes
 from chaos.explain.workloads import (
     lease_expiries,
     moves,
@@ -62,6 +63,7 @@ NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
     node_losses,
     replacements,
     write_outcomes,
+    http_outcomes,
 )
 REPEATS_MIN = 3
 """What happens this often during a flap is told once, with a count."""

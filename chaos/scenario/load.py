@@ -105,7 +105,7 @@ class LoadGenerator:
         turn = 0
         async with asyncio.TaskGroup() as requests:
             in_flight: set[asyncio.Task[None]] = set()
-            while not await _is_set_within(stop, due - loop.time()):
+            while not await is_set_within(stop, due - loop.time()):
                 due = max(due + period, loop.time())
                 turn += 1
                 if len(in_flight) < INFLIGHT_MAX:
@@ -136,7 +136,7 @@ class LoadGenerator:
     async def _retry_unknown(self, stop: asyncio.Event) -> None:
         """Retry unknown outcomes promptly, because a job remembers only its latest request IDs."""
         turn = 0
-        while not await _is_set_within(stop, RETRY_INTERVAL_S):
+        while not await is_set_within(stop, RETRY_INTERVAL_S):
             for request, (key, first) in list(self.unknown.items())[:INFLIGHT_MAX]:
                 if stop.is_set():
                     return
@@ -219,7 +219,7 @@ def _jobs(load: Load, run: str) -> dict[str, dict[str, Any]]:
     return jobs
 
 
-async def _is_set_within(event: asyncio.Event, wait_s: float) -> bool:
+async def is_set_within(event: asyncio.Event, wait_s: float) -> bool:
     """Wait up to `wait_s` for the event and return whether it is set."""
     if wait_s > 0 and not event.is_set():
         try:

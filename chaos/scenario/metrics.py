@@ -13,6 +13,7 @@ from chaos.scenario.recovery import Recovery, measure_recovery
 from chaos.trace.attempts import Attempt, attempts, gap_ms, overlap_candidates, overlap_ms, successions
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
+from chaos.trace.http_requests import http_requests
 
 LOAD_STARTED, LOAD_STOPPED = "load started", "load stopped"
 """Texts of the trace notes that delimit the load period."""
@@ -79,6 +80,7 @@ def metrics(trace: Trace, run: str) -> dict[str, int | None]:
         "double_run_ms": double_run_ms(trace, run),
         **_replacement_metrics(trace, run, start),
         "elections": len(elected) if start is not None and trace.voters else None,
+        **_http_metrics(trace, run),
         **{
             f"{name}.{side}": value
             for side in sides(trace, run)
@@ -96,6 +98,15 @@ def percentile_ms(samples_s: Sequence[float], percent: int) -> int | None:
 
 def _percentiles(name: str, samples_s: Sequence[float]) -> dict[str, int | None]:
     return {f"{name}_p{percent}_ms": percentile_ms(samples_s, percent) for percent in (50, 99)}
+
+
+def _http_metrics(trace: Trace, run: str) -> dict[str, int | None]:
+    requests = [each for each in trace.derive(http_requests) if each.run == run]
+    return {
+        "http_requests": len(requests) or None,
+        "http_failed": sum(bool(each.error) for each in requests) if requests else None,
+        **_percentiles("http", [each.latency_ms / 1000 for each in requests]),
+    }
 
 
 def _completed(trace: Trace, run: str, op: str = "submit") -> list[tuple[Event, Event]]:

@@ -15,9 +15,9 @@ from random import Random
 from chaos.backends.leases import BY_HAND, EXPIRED
 from chaos.backends.protocols import Backend
 from chaos.checkers.runner import check_trace
-from chaos.errors import SelectorUnresolved
-from chaos.faults.registry import check_supported
+from chaos.errors import FaultUnsupported, SelectorUnresolved
 from chaos.scenario.cluster_status import StatusReader, until
+from chaos.scenario.http_load import HttpLoadGenerator
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.metrics import LOAD_STARTED, LOAD_STOPPED, load_note, metrics, recovery, sides, sometimes
 from chaos.scenario.nemesis import Nemesis
@@ -61,13 +61,21 @@ class Run:
     """
 
     def __init__(self, scenario: Scenario, backend: Backend, id: str, rng: Random, say: Progress = no_progress) -> None:
-        check_supported((step.fault for step in scenario.at), backend.name)
+        scenario.check_backend(backend.name)
         self._scenario = scenario
         self._say = say
         self._status = StatusReader(backend.api)
         self._nemesis = Nemesis(backend, self._status, rng, id)
         self._duration_s = parse_seconds(scenario.duration, "duration")
         self._load = LoadGenerator(scenario.load, backend.api, backend.tracer, id, self._duration_s)
+        self._http: HttpLoadGenerator | None = None
+        if scenario.load.http is not None:
+            if backend.gateway is None:
+                raise FaultUnsupported(
+                    "load.http needs a gateway, but this cluster has none",
+                    hint="start `skerry dev` without --no-gateway, set SKERRY_GATEWAY_URL, or pass --temporary",
+                )
+            self._http = HttpLoadGenerator(scenario.load.http, backend.api, backend.gateway, backend.tracer, id)
         self.id = id
         self._side_rng = copy.copy(rng)  # so that declaring sides does not change which nodes the faults choose
         self._sides: dict[str, tuple[str, ...]] = {}
@@ -101,6 +109,11 @@ class Run:
             return
         self._say(f"{self._scenario.name}: steady; {status['leader']} leads term {status['term']}")
         try:
+            if self._http is not None:
+                self._say("starting the service for the HTTP load")
+                if error := await self._http.deploy():
+                    self.unknowns.append(error)
+                    return
             await self._run_load()
             await self._settle()
         finally:
@@ -114,6 +127,8 @@ class Run:
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._load.run(stop, self._sides))
+                if self._http is not None:
+                    tasks.create_task(self._http.run(stop))
                 if await self._faults():
                     for name, condition in self._conditions(under_load=True).items():
                         tasks.create_task(self._expect_eventually(name, condition))
@@ -188,7 +203,10 @@ class Run:
         """Stop the load's jobs and wait for their allocations to exit."""
 
         async def stopped() -> bool:
-            return await self._load.stop_jobs() and await self._status.exited(self._load.accepted)
+            if self._http is not None and not await self._http.remove():
+                return False
+            jobs = self._load.accepted | ({self._http.job} if self._http else set())
+            return await self._load.stop_jobs() and await self._status.exited(jobs)
 
         if not await until(stopped, CLEANUP_TIMEOUT_S + self._load.grace_s):
             self.unknowns.append(f"some jobs named {self.id}-* did not stop; see `skerry job ls`")

@@ -12,29 +12,33 @@ import tomllib
 from collections.abc import Mapping
 from importlib import resources
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
 from chaos.checkers import CHECKERS
-from chaos.errors import ScenarioInvalid
+from chaos.errors import FaultUnsupported, ScenarioInvalid
 from chaos.faults.parameters import PARAMETERS
 from chaos.faults.parameters import parse_seconds as parse_seconds
-from chaos.faults.registry import BACKENDS, FAULTS, find_fault
+from chaos.faults.registry import BACKENDS, FAULTS, check_supported, find_fault
 from chaos.scenario.params import apply_params
 from chaos.scenario.results import Value
 from chaos.scenario.selectors import check_selector
 from chaos.scenario.settings import check_settings, flatten
 from raft.errors import SkerryError
+from scheduler.errors import RouteInvalid
 from scheduler.jobspec.resolve import parse_job, resolve
+from scheduler.jobspec.routes import parse_route
 from scheduler.jobspec.schema import JobSpec
+from scheduler.model.routes import RouteSpec
 from scheduler.model.types import JOB_FILE_BYTES_MAX
 
 FILE_BYTES_MAX = 256 << 10
 STEPS_MAX = 256
 RATE_MAX = 10_000
+HTTP_RATE_MAX = 1_000
 
 _BUILTIN_NAME = re.compile(r"[a-z0-9-]{1,63}")
 _RATE = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,9})?)/s")
@@ -65,11 +69,14 @@ BUDGET = (
     "submit_to_running_p50_ms",
     "submit_to_running_p99_ms",
     "recovery_ms",
+    "http_failed",
+    "http_p50_ms",
+    "http_p99_ms",
 )
 """The metrics whose budget is an upper limit."""
 MINIMUMS = ("availability_pct",)
 """The metrics whose budget is a lower limit."""
-UNBUDGETED = ("acked", "placed_during_fault", "replaced", "gap_ms")
+UNBUDGETED = ("acked", "placed_during_fault", "replaced", "gap_ms", "http_requests")
 """The metrics that take no budget."""
 PER_SIDE = ("unavailable_ms", "availability_pct", "write_p50_ms", "write_p99_ms")
 """The metrics that also exist for each side, as ``METRIC.SIDE``."""
@@ -77,6 +84,18 @@ PER_SIDE = ("unavailable_ms", "availability_pct", "write_p50_ms", "write_p99_ms"
 Id = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}\Z")]
 
 _SUFFIX = ".toml"
+_HTTP_PORT = 18_080
+_HTTP_SERVER = f"""
+import http.server
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(204)
+        self.end_headers()
+class Server(http.server.ThreadingHTTPServer):
+    allow_reuse_port = True  # without root, the copies share the host's network
+    request_queue_size = 128
+Server(("", {_HTTP_PORT}), Handler).serve_forever()
+"""
 
 
 class ClusterSize(Struct, frozen=True, forbid_unknown_fields=True):
@@ -89,6 +108,49 @@ class ClusterSize(Struct, frozen=True, forbid_unknown_fields=True):
     def names(self) -> list[str]:
         """The names of the processes in a cluster that is started for the scenario."""
         return [*(f"n{n + 1}" for n in range(self.replicas)), *(f"a{n + 1}" for n in range(self.agents))]
+
+
+class HttpLoad(Struct, frozen=True, forbid_unknown_fields=True):
+    """A service with a route, and GET requests to it through the gateway."""
+
+    rate: str = "50/s"
+    path: Annotated[str, Meta(pattern=r"^/[!-~]{0,1023}\Z")] = "/"
+    timeout: str = "2s"
+    file: str = ""
+    """The service's job file, relative to the scenario. By default, a small Python server."""
+    replicas: Annotated[int, Meta(ge=1, le=100)] | None = None
+    """By default, the file's, or 3."""
+    route: dict[str, Any] = field(default_factory=dict)
+    """Further fields of the route, such as `retries`."""
+
+    @property
+    def per_second(self) -> float:
+        """Requests per second."""
+        return _parse_rate(self.rate, "load.http.rate")
+
+    def job_spec(self) -> dict[str, Any]:
+        """Return the service's job. Raise ScenarioInvalid if its file is unreadable or invalid, or has no port."""
+        job: dict[str, Any] = {
+            "replicas": 3,
+            "command": ["python3", "-c", _HTTP_SERVER],
+            "ports": [{"containerPort": _HTTP_PORT}],
+            "readinessProbe": {"tcpSocket": {"port": _HTTP_PORT}, "periodSeconds": 1},
+        }
+        if self.file:
+            job = msgspec.to_builtins(Load(files=(self.file,)).read_files()[0])
+        if not job.get("ports"):
+            raise ScenarioInvalid(f"{self.file}: the job of load.http has no ports", hint="declare its HTTP port")
+        return job | ({"replicas": self.replicas} if self.replicas else {})
+
+    def route_spec(self, name: str, namespace: str, host: str) -> RouteSpec:
+        """Return the route from `host` to the service `name`. Raise ScenarioInvalid."""
+        own = {"name": name, "namespace": namespace, "match": {"hosts": [host]}, "backends": [{"service": name}]}
+        if taken := [key for key in own if key in self.route]:
+            raise ScenarioInvalid(f"load.http.route.{taken[0]} is set by the run", hint="remove it")
+        try:
+            return parse_route(self.route | own)
+        except RouteInvalid as error:
+            raise ScenarioInvalid(f"load.http.route: {error.message}", hint=error.hint or "") from None
 
 
 class Load(Struct, frozen=True, forbid_unknown_fields=True):
@@ -116,6 +178,7 @@ class Load(Struct, frozen=True, forbid_unknown_fields=True):
     grace: Annotated[int, Meta(ge=0, le=3600)] = 5
     """Seconds between SIGTERM and SIGKILL."""
     timeout: str = "2s"
+    http: HttpLoad | None = None
 
     @property
     def per_second(self) -> float:
@@ -138,7 +201,7 @@ class Load(Struct, frozen=True, forbid_unknown_fields=True):
                     specs.append(parse_job(stream.read(JOB_FILE_BYTES_MAX + 1), name=file.name))
                 resolve(specs[-1])
             except OSError as error:
-                hint = "paths in load.files are relative to the scenario file"
+                hint = "the paths of job files are relative to the scenario file"
                 raise ScenarioInvalid(f"cannot read the job file {file}: {error.strerror}", hint=hint) from None
             except SkerryError as error:
                 raise ScenarioInvalid(f"{file}: {error.message}", hint=error.hint or "") from None
@@ -228,9 +291,19 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def backends(self) -> list[str]:
-        """The backends that support all of the scenario's faults."""
+        """The backends that support all of the scenario's faults, and its load."""
         specs = [FAULTS[step.fault] for step in self.at if step.fault is not None]
-        return [backend for backend in BACKENDS if all(backend in spec.backends for spec in specs)]
+        usable = [backend for backend in BACKENDS if backend != "sim" or self.load.http is None]
+        return [backend for backend in usable if all(backend in spec.backends for spec in specs)]
+
+    def check_backend(self, backend: str) -> None:
+        """Raise FaultUnsupported unless the backend can run the scenario."""
+        if backend == "sim" and self.load.http is not None:
+            raise FaultUnsupported(
+                "the sim backend does not support load.http, because simulated workloads serve no requests",
+                hint="use --backend proxy or netns, or remove [load.http]",
+            )
+        check_supported((step.fault for step in self.at), backend)
 
     @property
     def side_names(self) -> list[str]:
@@ -279,8 +352,12 @@ def parse_scenario(
     except (RecursionError, ValueError):  # tomllib has no limits of its own
         raise ScenarioInvalid(f"{source} is nested too deeply, or has a number that is too long") from None
     files = tuple(_job_file(file, source, confined) for file in scenario.load.files)
-    scenario = replace(scenario, load=replace(scenario.load, files=files))
+    http = scenario.load.http
+    if http is not None and http.file:
+        http = replace(http, file=_job_file(http.file, source, confined))
+    scenario = replace(scenario, load=replace(scenario.load, files=files, http=http))
     _check_load(scenario.load, source)
+    _check_http(scenario, source)
     _check_expect(scenario.expect, source)
     _check_side_budgets(scenario, source)
     check_settings(scenario.settings, scenario.cluster.names, source)
@@ -310,6 +387,26 @@ def _check_load(load: Load, source: str) -> None:
         check_selector(selector, f"{source}: load.sides.{side}")
     if len(load.read_files()) > (load.jobs or len(load.files)):
         raise ScenarioInvalid(f"{source}: load.jobs is less than the number of load.files", hint="omit load.jobs")
+
+
+def _check_http(scenario: Scenario, source: str) -> None:
+    if (http := scenario.load.http) is None:
+        if names := [name for name in scenario.expect.budget if name.startswith("http_")]:
+            raise ScenarioInvalid(f"{source}: the budget {names[0]} needs HTTP load", hint="add a [load.http] table")
+        return
+    if not 0 < _parse_rate(http.rate, f"{source}: load.http.rate") <= HTTP_RATE_MAX:
+        raise ScenarioInvalid(f"{source}: load.http.rate must be above 0/s and at most {HTTP_RATE_MAX}/s")
+    if not parse_seconds(http.timeout, f"{source}: load.http.timeout"):
+        raise ScenarioInvalid(f"{source}: load.http.timeout must be longer than zero")
+    if not scenario.cluster.agents:
+        raise ScenarioInvalid(f"{source}: load.http needs nodes for its service", hint="set cluster.agents")
+    http.job_spec()
+    http.route_spec("name", "default", "host")
+    if not scenario.backends:
+        raise ScenarioInvalid(
+            f"{source}: load.http needs real processes, but a fault needs the simulator",
+            hint="`skerry chaos faults --backend proxy` lists the faults of real processes",
+        )
 
 
 def _check_side_budgets(scenario: Scenario, source: str) -> None:

@@ -21,6 +21,7 @@ from chaos.explain.sentence import pluralise, wall_time
 from chaos.scenario.metrics import LOAD_STARTED, LOAD_STOPPED
 from chaos.scenario.results import RunResult
 from chaos.trace.events import Event
+from chaos.trace.http_requests import http_requests
 from chaos.trace.outages import WRITES, Outage, Write, outages, outages_by_side, writes
 from chaos.view.network import Period, bands, drawing, periods
 from chaos.view.plot import COLOURS, Axis, Plot, Point, Series, Span, figure, strips
@@ -37,6 +38,8 @@ WRITES_PER_BUCKET = 10
 
 _TONES = {"pass": "good", "fail": "bad"}
 _TILES = (
+    ("http_failed", "Failed HTTP requests"),
+    ("http_p99_ms", "HTTP p99"),
     ("unavailable_ms", "Longest gap in acks"),
     ("recovery_ms", "Recovery after heal"),
     ("write_p50_ms", "Median write"),
@@ -100,6 +103,7 @@ class Report:
                 self._tiles(),
                 f'<div class="columns">{summary}{f"<div class=stack>{beside}</div>" if beside else ""}</div>',
                 below,
+                _card("What the service's users saw", self._users()),
                 _card("What clients saw", self._plots()),
                 _card("Writes by period", self._by_period(), "scrolls"),
                 f'<div class="columns">{self._metrics()}{self._invariants()}</div>',
@@ -198,6 +202,27 @@ class Report:
             f"for {_duration(1000 * (end - start))}{again}</p>"
             f"{_paragraph(text)}</figcaption></figure>"
         )
+
+    def _users(self) -> str:
+        """Plot the HTTP requests that went through the gateway."""
+        by_error: dict[str, list[Point]] = {}
+        for each in self._trace.derive(http_requests):
+            if self._result is None or each.run == self._result.run:
+                sent_s = self._s(each.event) - each.latency_ms / 1000
+                by_error.setdefault(each.error, []).append((sent_s, each.latency_ms))
+        if not by_error:
+            return ""
+        series = [
+            Series(
+                f"{error or 'succeeded'} ({len(points)})",
+                points,
+                "crosses" if error else "dots",
+                "bad" if error else "good",
+            )
+            for error, points in sorted(by_error.items())
+        ]
+        note = "Each mark is one request through the gateway, at the time it was sent, with its latency. Log scale."
+        return figure(Plot("HTTP requests", self._axis, Axis(log=True, unit="ms"), series, self._faults, note, 160))
 
     def _plots(self) -> str:
         plots = [figure(self._latency()), figure(self._throughput())] if self._writes else []

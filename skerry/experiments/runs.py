@@ -19,7 +19,6 @@ from msgspec.structs import replace
 from chaos.backends import live
 from chaos.backends.netns.namespaces import check_requirements
 from chaos.errors import RunDirectoryError, TraceUnreadable
-from chaos.faults.registry import check_supported
 from chaos.mutations import LIVE_ROLES, find_mutations
 from chaos.scenario.results import REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
 from chaos.scenario.runner import Progress
@@ -72,7 +71,7 @@ def prepare(name_or_path: str, overrides: Overrides, backend: str) -> Experiment
         load = replace(scenario.load, files=tuple(str(file.absolute()) for file in overrides.job_files), jobs=None)
         load.read_files()
         scenario = replace(scenario, load=load)
-    check_supported((step.fault for step in scenario.at), backend)
+    scenario.check_backend(backend)
     if backend == "netns":
         check_requirements()
     for mutation in find_mutations(breaks):

@@ -22,7 +22,7 @@ from typing import Any
 
 from chaos.errors import ScenarioInvalid
 from chaos.faults.parameters import parse_seconds
-from chaos.faults.registry import FAULTS, check_supported
+from chaos.faults.registry import FAULTS
 from chaos.scenario.results import REPORT_FILE, RESULT_FILE, RunResult, list_runs, new_run_directory, read_result
 from chaos.scenario.schema import FILE_BYTES_MAX, Scenario, parse_scenario
 from raft.errors import SkerryError
@@ -139,6 +139,7 @@ def _describe(scenario: Scenario) -> dict[str, Any]:
         "params": scenario.params,
         "faults": faults,
         "cluster": scenario.cluster,
+        "not_simulated": "The simulator does not support HTTP load." if scenario.load.http else "",
         "not_live": f"A running cluster does not support {', '.join(simulated)}." if simulated else "",
     }
 
@@ -198,7 +199,7 @@ class ScenarioRunner:
         if self.running:
             raise DashboardConflict("another scenario is running", hint="wait for it, or cancel it")
         scenario = parse_scenario(_read(file), str(file), params, confined=True)
-        check_supported([step.fault for step in scenario.at], backend)
+        scenario.check_backend(backend)
         seed = scenario.seed if seed is None else seed
         directory = new_run_directory(self._library.directory, f"{scenario.name}-seed{seed}")
         arguments = [str(file), f"--backend={backend}", f"--seed={seed}", f"--out={directory}"]

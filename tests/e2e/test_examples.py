@@ -59,3 +59,26 @@ def test_pending_job_is_accepted_times_out_and_is_explained(cluster):
     assert explained["nearest"]["node"] in {"a1", "a2", "a3", "a4"}
     assert any(row["filter"] == "cpu" for row in explained["nodes"])
     cluster.json("stop", "crowd")
+
+
+RATE_LIMITED = """
+name = "rate-limited"
+duration = "2s"
+cluster.agents = 1
+load.rate = "3/s"
+load.timeout = "10s"
+load.http = { replicas = 1, timeout = "10s", route.rate_limits = [{ requests = 5, period_ms = 3600000 }] }
+expect.budget = { http_failed = 0 }
+"""
+
+
+def test_scenario_fails_when_the_users_of_its_service_see_errors(cluster, tmp_path):
+    (tmp_path / "scenario.toml").write_text(RATE_LIMITED)
+    result = cluster.json("chaos", "run", str(tmp_path / "scenario.toml"), "--out", str(tmp_path / "run"), code=1)
+    sent, failed = result["metrics"]["http_requests"], result["metrics"]["http_failed"]
+    assert 1 <= sent - failed <= 4, "the limit lets five through, and the check before the load takes one"
+    assert result["reasons"] == [f"http_failed is {failed}, over its budget of 0"]
+    assert f"status 429 ({failed})" in (tmp_path / "run" / "report.html").read_text()
+    assert "Users saw errors" in cluster.run("trace", "explain", result["trace"]).stdout
+    assert cluster.json("route", "ls")["routes"] == []
+    assert not [each for each in cluster.json("service", "ls")["services"] if result["run"] in each["service"]]

@@ -48,7 +48,7 @@ STORIES = {
 """The lessons' claims about events, as patterns in the run's story."""
 
 
-@pytest.mark.parametrize("name", [scenario.name for scenario in builtin_scenarios()])
+@pytest.mark.parametrize("name", [scenario.name for scenario in builtin_scenarios() if "sim" in scenario.backends])
 def test_scenario_has_its_documented_verdict_and_shows_its_lesson(name, tmp_path):
     scenario = load_scenario(name)
     result = run_scenario(scenario, out=tmp_path)

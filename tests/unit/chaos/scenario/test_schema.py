@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from chaos.backends.links import LinkMatrix
-from chaos.errors import ScenarioInvalid, SelectorUnresolved
+from chaos.errors import FaultUnsupported, ScenarioInvalid, SelectorUnresolved
 from chaos.scenario.schema import builtin_scenarios, fault_schedule, load_scenario, parse_scenario
 from chaos.scenario.selectors import Roles, resolve, resolve_groups
 
@@ -171,3 +171,26 @@ def test_unknown_fault_error_suggests_a_fault() -> None:
     with pytest.raises(ScenarioInvalid) as refused:
         parse_scenario('name = "x"\nat = [{t = "1s", fault = "partitoin"}]', "x.toml")
     assert str(refused.value.hint).startswith("did you mean partition?")
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ('load.http.rate = "5000/s"', "at most 1000/s"),
+        ("load.http.route.retrys = {}", "retrys is not a route field"),
+        ("load.http.route.match = {}", "set by the run"),
+        ('load.http.file = "missing.yaml"', "cannot read the job file"),
+        ("expect.budget.http_failed = 0", "needs HTTP load"),
+        ('load.http = {}\nat = [{ t = "1s", fault = "power", target = "leader", for = "1s" }]', "needs the simulator"),
+    ],
+)
+def test_invalid_http_load_is_rejected(text: str, message: str) -> None:
+    with pytest.raises(ScenarioInvalid, match=message):
+        parse_scenario(f'name = "http"\ncluster.agents = 1\n{text}', "http.toml")
+
+
+def test_the_simulator_rejects_http_load() -> None:
+    scenario = load_scenario("users-unaffected")
+    assert scenario.backends == ["proxy", "netns"]
+    with pytest.raises(FaultUnsupported, match=r"does not support load\.http"):
+        scenario.check_backend("sim")

@@ -1,0 +1,100 @@
+"""Deploy a service with a route, send it HTTP requests through the gateway, and trace what its users see."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from chaos.backends.protocols import Api, Emitter, Gateway
+from chaos.scenario.cluster_status import StatusReader, until
+from chaos.scenario.load import is_set_within
+from chaos.scenario.schema import HttpLoad, parse_seconds
+
+READY_TIMEOUT_S = 120.0
+"""Includes pulling the service's image."""
+WRITE_TIMEOUT_S = 10.0
+INFLIGHT_MAX = 512
+"""A request beyond this counts as failed."""
+
+
+class HttpLoadGenerator:
+    """One user population: it sends GET requests on schedule, whether or not earlier ones were answered.
+
+    The service, route and host are named after the run, so they never replace a user's.
+
+    Attributes:
+        job: The ID of the service's job.
+    """
+
+    def __init__(self, load: HttpLoad, api: Api, gateway: Gateway, trace: Emitter, run: str) -> None:
+        self._load = load
+        self._api = api
+        self._gateway = gateway
+        self._trace = trace
+        self._run = run
+        self._timeout_s = parse_seconds(load.timeout, "load.http.timeout")
+        self._spec = load.job_spec() | {"name": f"{run}-http"}
+        self._host = f"{run}.chaos.test"
+        self._route = load.route_spec(self._spec["name"], self._spec.get("namespace", "default"), self._host)
+        self.job = self._route.id
+
+    async def deploy(self) -> str:
+        """Start the service and wait until the gateway reaches it. Return why that failed, or ""."""
+        body = {"job": self._spec, "request_id": f"{self._run}.http"}
+        error = await self._write("POST", "/v1/jobs", body)
+        if error := error or await self._write("PUT", f"/v1/routes/{self.job}", self._route):
+            return f"the service of load.http was rejected: {error}"
+        status, replicas, last = StatusReader(self._api), self._spec.get("replicas", 1), "its allocations are not ready"
+
+        async def ready() -> bool:
+            nonlocal last
+            service = await status.get(f"/v1/services/{self.job}")
+            if service is None or service["ready"] < replicas:
+                return False
+            error = await self._gateway.get(self._host, self._load.path, self._timeout_s)
+            last = f"GET {self._load.path} gave {error}"
+            return not error
+
+        if await until(ready, READY_TIMEOUT_S):
+            return ""
+        return f"the service of load.http did not answer within {READY_TIMEOUT_S:g} s before the first fault: {last}"
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Send requests until `stop` is set, then wait for those in flight."""
+        clock, period_s = asyncio.get_running_loop().time, 1 / self._load.per_second
+        due, in_flight = clock(), set[asyncio.Task[None]]()
+        async with asyncio.TaskGroup() as requests:
+            while not await is_set_within(stop, due - clock()):
+                due = max(due + period_s, clock() + period_s / 10)
+                if len(in_flight) >= INFLIGHT_MAX:
+                    self._trace.emit("http", run=self._run, error="too many open requests", latency_ms=0)
+                    continue
+                task = requests.create_task(self._request())
+                in_flight.add(task)
+                task.add_done_callback(in_flight.discard)
+
+    async def _request(self) -> None:
+        clock = asyncio.get_running_loop().time
+        sent_s = clock()
+        error = await self._gateway.get(self._host, self._load.path, self._timeout_s)
+        self._trace.emit("http", run=self._run, error=error, latency_ms=round(1000 * (clock() - sent_s), 2))
+
+    async def remove(self) -> bool:
+        """Try to remove the route and stop the service. Return whether both are gone."""
+        error = await self._write("DELETE", f"/v1/routes/{self.job}", None)
+        return not (error or await self._write("POST", f"/v1/jobs/{self.job}/stop", {"request_id": f"{self._run}.end"}))
+
+    async def _write(self, method: str, path: str, body: Any) -> str:
+        """Send an idempotent write to one replica after another. Return the error, or ""."""
+        error = "no replica responded"
+        for replica in self._api.replicas:
+            try:
+                response = await self._gateway.write(replica, method, path, body, WRITE_TIMEOUT_S)
+            except ConnectionError:
+                continue
+            if response.status < 300 or response.document.get("code") == "no-such-job":
+                return ""
+            error = str(response.document.get("detail", response.status))
+            if response.status < 500:
+                break
+        return error
