@@ -73,12 +73,14 @@ class Access(Struct, frozen=True):
     Attributes:
         audited: The route changes something or reveals secrets. The token is then confirmed with a quorum first, and
             the request is recorded in the audit log.
+        provisional: An audited request is also admitted without a quorum, as `Admission.unconfirmed`.
     """
 
     scope: Scope
     reach: Reach = Reach.CLUSTER
     permissions: tuple[Permission, ...] = ()
     audited: bool = False
+    provisional: bool = False
 
 
 class Caller(Struct, frozen=True, kw_only=True):
@@ -173,6 +175,8 @@ class Admission(Struct):
 
     caller: Caller = ANONYMOUS
     target: str = ""
+    unconfirmed: bool = False
+    """No quorum has confirmed the token, so the handler must not commit anything."""
 
 
 class Origin(Protocol):
@@ -272,7 +276,12 @@ class Authorizer:
                 issued.check(caller)
             caller.require(access, namespace)
             if issued is not None and access.audited:
-                await issued.catch_up()
+                try:
+                    await issued.catch_up()
+                except SkerryError:
+                    if not access.provisional:
+                        raise
+                    admission.unconfirmed = True
                 issued.check(caller)
             if lasting and access.audited:
                 self._record(origin, action, admission, "started", refused=False)

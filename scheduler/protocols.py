@@ -22,3 +22,21 @@ class Trace(Protocol):
     def observe(self, lc: int, hlc: int) -> None:
         """Merge the clocks of an incoming message."""
         ...
+
+
+class NoTrace:
+    """A `Trace` that records nothing."""
+
+    incarnation = ""
+    heartbeat_sample = 0
+
+    def emit(self, kind: str, /, **fields: Any) -> str:
+        """Drop the event."""
+        return ""
+
+    def stamp_send(self) -> tuple[str, int, int]:
+        """Return no message ID and no clocks."""
+        return "", 0, 0
+
+    def observe(self, lc: int, hlc: int) -> None:
+        """Ignore the clocks."""

@@ -7,9 +7,10 @@ events with the outcome ``ok``, ``fail`` (definitely not applied) or ``info`` (u
 from __future__ import annotations
 
 import asyncio
+import heapq
 import itertools
 import re
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterator
 from typing import Annotated, Any
 
 import msgspec
@@ -42,6 +43,7 @@ from scheduler.model.lifecycle import JobState
 from scheduler.model.task import Task
 from scheduler.model.types import NAME_PATTERN, NO_CRON, REPLICAS_MAX, RequestId, ResolvedJob, job_id
 from scheduler.replication.proposals import Applied
+from scheduler.state.apply.merge import merge_history
 from scheduler.state.views import counts, describe_drain, job_summary
 
 ANY_VERSION = -1
@@ -124,6 +126,8 @@ class JobWriteResponse(Struct, frozen=True, omit_defaults=True):
     """What keeps a submitted job from starting, such as a missing secret."""
     trace_id: str = ""
     """The OpenTelemetry trace of a submission, if it is recorded."""
+    provisional: bool = False
+    """One replica has accepted the change without a quorum. The merge may still reject it, or change its version."""
 
 
 class JobHandlers:
@@ -240,13 +244,13 @@ class JobHandlers:
         return response
 
     async def history(self, call: Call) -> dict[str, Any]:
-        """List a job's revisions, newest first."""
+        """List a job's revisions and merge decisions, newest first."""
         await self._services.read_barrier(call.query)
         key, state = job_id(*job_path(call)), self._services.state
-        revisions = state.history(key)
-        if revisions is None:
+        revisions, merges = state.history(key), merge_history(state.store, key)
+        if revisions is None and not merges:
             raise self._services.job_not_found(key)
-        return {"v": 1, "index": state.index, "job": key, "revisions": revisions}
+        return {"v": 1, "index": state.index, "job": key, "revisions": revisions or [], "merges": merges}
 
     async def ls(self, call: Call) -> dict[str, Any]:
         """List jobs, optionally filtered by namespace and state."""
@@ -254,6 +258,8 @@ class JobHandlers:
         await self._services.read_barrier(query)
         index = self._services.state.index
         found = self._services.state.jobs(query.namespace)
+        if query.stale and self._services.provisional.fork is not None:
+            found = self._with_provisional(found, query.namespace)
         if call.caller.namespaces:
             found = (job for job in found if call.caller.sees(job["job"].partition("/")[0]))
         return {
@@ -261,6 +267,19 @@ class JobHandlers:
             "index": index,
             "jobs": await encode_in_chunks(found, lambda job: query.state in (None, job["state"])),
         }
+
+    def _with_provisional(self, committed: Iterator[dict[str, Any]], namespace: str) -> Iterator[dict[str, Any]]:
+        """Add the jobs that this replica's fork has changed to a sorted list, or replace them in it."""
+        fork = self._services.provisional.fork
+        assert fork is not None, "the caller checked"
+        store = fork.state.store
+        changed = {
+            name: job_summary(store, store.jobs.by_id[name]) | {"provisional": True}
+            for name in sorted(fork.ledger.changed)
+            if namespace in ("", name.partition("/")[0])
+        }
+        others = (job for job in committed if job["job"] not in changed)
+        return heapq.merge(others, changed.values(), key=lambda job: job["job"])
 
     async def show(self, call: Call) -> dict[str, Any]:
         """Show one job with its allocations."""

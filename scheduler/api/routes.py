@@ -44,6 +44,7 @@ from scheduler.api.namespaces import NamespaceHandlers, SetNamespaceRequest
 from scheduler.api.nodes import LabelRequest, NodeHandlers, TaintRequest
 from scheduler.api.pools import PoolHandlers, SetPoolRequest
 from scheduler.api.profiles import ProfileHandlers, SetProfileRequest
+from scheduler.api.provisional import ForkDispatcher, WriteQuery
 from scheduler.api.security.access import acting_on_job, hide_others_in_error
 from scheduler.api.security.audit import AuditResponse
 from scheduler.api.security.identities import CreateJoinTokenRequest, IdentityHandlers, RevokeCertificateRequest
@@ -132,6 +133,7 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "lock-asked-already": 409,
     "too-many-sessions": 429,
     "too-many-answers": 429,
+    "journal-full": 429,
     "too-many-locks": 429,
     "too-many-waiting": 429,
     "session-undecided": 503,
@@ -150,7 +152,7 @@ SCHEDULER_STATUSES: dict[str, int] = {
 _REJECTIONS = {
     "/v1/": "not-upgraded log-full disk-full",
     "/v1/jobs": "version-conflict request-id-reused port-taken over-quota too-many-allocations no-free-address "
-    "dependency-cycle bad-job-change",
+    "journal-full dependency-cycle bad-job-change",
     "/v1/services": "port-taken no-free-address too-many-services",
     "/v1/routes": "host-taken hosts-required too-many-routes",
     "/v1/nodes": "bad-node-state bad-node-mark node-not-lost serial-reused answer-forgotten",
@@ -227,6 +229,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
     write = partial(_route, method="POST", scope=Scope.OPERATE, audited=True, returns=_JSON_OBJECT, errors=_WRITE)
     listing = partial(read, reach=Reach.HANDLER)
     submit = partial(write, scope=Scope.SUBMIT, returns=JobWriteResponse, errors=(*_WRITE, JobNotFound))
+    edit, fork = partial(submit, query=WriteQuery, provisional=True), ForkDispatcher(services)
     write_node = partial(write, query=IdempotencyQuery, errors=(*_WRITE, NodeNotFound, SessionExpired))
     write_session = partial(write, scope=Scope.SUBMIT, errors=(*_WRITE, SessionExpired))
     write_member = partial(write, errors=(*_WRITE, MembershipRefused))
@@ -270,8 +273,9 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
 
     return [
         get("/v1/status", status.show, "Show cluster health; works without a quorum.", query=StatusQuery),
-        submit(
-            "/v1/jobs", jobs.submit, "Create or replace a job; acknowledged once durable on a majority.",
+        edit(
+            "/v1/jobs", fork.write(lambda each: JobHandlers(each).submit),
+            "Create or replace a job; acknowledged once durable on a majority, unless it is provisional.",
             reach=Reach.HANDLER, body=SubmitRequest, schemas=job_schemas, errors=(*_WRITE, JobFileError, NeverFits),
         ),
         read(
@@ -279,21 +283,31 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             method="POST", reach=Reach.HANDLER, body=DryRunRequest, errors=(*_READ, JobFileError),
         ),
         listing("/v1/jobs", jobs.ls, "List jobs.", query=JobsQuery),
-        read_job(job, jobs.show, "Show a job and its allocations."),
-        submit(f"{job}/stop", jobs.stop, "Stop a job.", body=StopRequest),
-        write_job(f"{job}/scale", jobs.scale, "Change a job's number of replicas.", body=ScaleRequest),
+        read_job(job, fork.read(lambda each: JobHandlers(each).show), "Show a job and its allocations."),
+        edit(f"{job}/stop", fork.write(lambda each: JobHandlers(each).stop), "Stop a job.", body=StopRequest),
+        edit(
+            f"{job}/scale", acting_on_job(fork.write(lambda each: JobHandlers(each).scale), services.state),
+            "Change a job's number of replicas.", body=ScaleRequest,
+        ),
         write_job(f"{job}/restart", jobs.restart, "Replace a job's allocations by its strategy.", body=RestartRequest),
         write_job(f"{job}/promote", jobs.promote, "Promote a rollout's canaries.", body=PromoteRequest),
         write_job(f"{job}/rollback", jobs.rollback, "Roll a job back to an earlier revision.", body=RollbackRequest),
-        read_job(f"{job}/history", jobs.history, "List a job's revisions, newest first."),
+        read_job(
+            f"{job}/history", fork.read(lambda each: JobHandlers(each).history),
+            "List a job's revisions and merge decisions, newest first.",
+        ),
         read_job(f"{job}/autoscaling", autoscaling.show, "Show a job's autoscaling.", returns=AutoscalingStatus),
         get(
             "/v1/traffic", autoscaling.report, "Report a gateway's traffic to the autoscaler.",
             method="POST", permissions=(Permission.TRAFFIC,), body=TrafficReport, errors=_READ,
         ),
-        read_job("/v1/explain/{namespace}/{name}", jobs.explain, "Explain a job's placement."),
+        read_job(
+            "/v1/explain/{namespace}/{name}", fork.read(lambda each: JobHandlers(each).explain),
+            "Explain a job's placement.",
+        ),
         read(
-            "/v1/logs/{namespace}/{name}", LogsHandler(services).show, "Read a job's or allocation's logs.",
+            "/v1/logs/{namespace}/{name}", fork.read(lambda each: LogsHandler(each).show),
+            "Read a job's or allocation's logs.",
             query=LogsQuery, errors=(*_READ, JobNotFound, AllocationNotFound, NodeUnreachable),
         ),
         exec_route(exec_path, summary="Start a command in an allocation.", body=ExecStart),
@@ -421,11 +435,12 @@ def _route(
     reach: Reach | None = None,
     permissions: tuple[Permission, ...] = (),
     audited: bool = False,
+    provisional: bool = False,
     **options: Any,
 ) -> Route:
     """Build a route. By default, a token with a namespace limit may use it only if the path names its namespace."""
     reach = reach or (Reach.PATH if "{namespace}" in path else Reach.CLUSTER)
-    access = Access(scope, reach, permissions, audited)
+    access = Access(scope, reach, permissions, audited, provisional)
     writes = OutcomeUnknown in options.get("errors", ())
     codes = " ".join(each for prefix, each in _REJECTIONS.items() if writes and path.startswith(prefix))
     return Route(path=path, handler=handler, summary=summary, access=access, codes=tuple(codes.split()), **options)

@@ -20,6 +20,7 @@ from scheduler.explain.placement import quarantine_reason
 from scheduler.leases.clients import ClientSessions
 from scheduler.model.commands import Command, NodeChange, Serial
 from scheduler.protocols import Trace
+from scheduler.provisional.service import ProvisionalService
 from scheduler.replication.events import EventBroker
 from scheduler.replication.health import ClusterHealth, ReplicaStatus
 from scheduler.replication.members import Members
@@ -80,6 +81,8 @@ class Services(Struct, frozen=True, kw_only=True):
         ca_pem: The certificate of the CA, or "" without TLS.
         commit_quarantine: Commits the quarantine of a job.
         generation: Returns the cluster generation, which every restore increments.
+        provisional: Available mode.
+        forked: The same services for the fork, whose own `forked` is None.
     """
 
     node: str
@@ -102,6 +105,8 @@ class Services(Struct, frozen=True, kw_only=True):
     ca_pem: str = ""
     commit_quarantine: Callable[[JobError], Awaitable[None]]
     generation: Callable[[], int]
+    provisional: ProvisionalService
+    forked: Services | None = None
 
     async def read_barrier(self, query: ReadQuery) -> None:
         """Wait for a read barrier, unless the query allows stale data.

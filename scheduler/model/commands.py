@@ -15,6 +15,7 @@ from raft.messages import DECODE_ERRORS
 from scheduler.errors import REASON_MAX, BadCommand, CommandTooNew
 from scheduler.model.catalog import ServiceSpec
 from scheduler.model.images import ImageNames
+from scheduler.model.provisional import JobMerge, ProvisionalIndex
 from scheduler.model.resources import CpuPercent, MemoryPercent
 from scheduler.model.routes import RouteSpec
 from scheduler.model.secrets import Kind
@@ -609,8 +610,22 @@ class RevokeApiToken(Struct, frozen=True, gc=False, array_like=True, tag=111):
     id: str
 
 
+class MergeProvisional(Struct, frozen=True, gc=False, array_like=True, tag=120):
+    """Merge what a replica did without a quorum, up to its provisional index `upto`. Idempotent."""
+
+    origin: Identity
+    base: Serial
+    """The log index at which the replica forked its state."""
+    upto: ProvisionalIndex
+    jobs: tuple[JobMerge, ...]
+    last: bool
+    """Whether this completes the merge. Attempts up to `upto` that were not adopted can then be stopped."""
+    time_ms: TimeMs
+
+
 Command = (
     RegisterNode
+    | MergeProvisional
     | CreateApiToken
     | RevokeApiToken
     | CreateJoinToken

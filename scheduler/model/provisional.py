@@ -16,6 +16,8 @@ PROVISIONAL_BASE: Final = 1 << 52
 AVAILABLE_REPLICAS_MAX: Final = 1_000
 """The most replicas of an available job, so that its merge fits in one log entry."""
 
+Action = Literal["submit", "scale", "stop"]
+Decision = Literal["applied", "duplicate", "conflict", "rejected", "adopted", "evicted"]
 Count = Annotated[int, Meta(ge=0, le=1 << 47)]
 ProvisionalIndex = Annotated[int, Meta(ge=PROVISIONAL_BASE, le=1 << 62)]
 
@@ -34,17 +36,17 @@ class Edit(Struct, frozen=True, gc=False, array_like=True):
     """A submit, scale or stop that a replica accepted without a quorum."""
 
     index: ProvisionalIndex
-    hlc: Annotated[int, Meta(ge=0, lt=1 << 63)]
+    hlc: Annotated[int, Meta(ge=0, le=1 << 62)]
     """The replica's hybrid logical clock, which orders concurrent provisional edits."""
     time_ms: Count
-    action: Literal["submit", "scale", "stop"]
+    action: Action
     spec: ResolvedJob
     """The job's whole specification after the edit."""
     request_id: Annotated[str, Meta(max_length=262)]
     digest: Annotated[bytes, Meta(max_length=16)]
     """The digest of the request, by which a retry is recognised."""
-    token: Annotated[str, Meta(max_length=64)] = ""
-    """The ID of the caller's token, or "" for the bootstrap token."""
+    tokens: tuple[Annotated[str, Meta(max_length=64)], ...] = ()
+    """The IDs of the issued tokens that authorised it and, for a scale, the provisional submission before it."""
 
 
 class ProvisionalAttempt(Struct, frozen=True, gc=False, array_like=True):
@@ -63,7 +65,7 @@ class ProvisionalAttempt(Struct, frozen=True, gc=False, array_like=True):
     exit: Exit | None = None
     ended_ms: Count = 0
     failures: Count = 0
-    """The allocation's failed attempts before this one."""
+    """The allocation's failed attempts so far."""
 
 
 class JobMerge(Struct, frozen=True, gc=False, array_like=True):
@@ -90,7 +92,7 @@ class MergeDecision(Struct, frozen=True, gc=False, array_like=True):
     """The replica that accepted the edit or placed the attempt."""
     subject: str
     """Such as ``submit (request 1f3a)`` or ``default/web.0 on a1``."""
-    decision: Literal["applied", "duplicate", "conflict", "rejected", "adopted", "evicted"]
+    decision: Decision
     reason: str
     spec: ResolvedJob | None = None
     """The specification of an edit that was not applied."""

@@ -38,7 +38,7 @@ from cluster.telemetry.log import Logger
 from cluster.transport.framing import LINK_PATH
 from raft.errors import SkerryError
 from scheduler.encryption import read_key_file
-from scheduler.model.agent_protocol import NODE_HEALTH_PATH, SESSION_PATH
+from scheduler.model.agent_protocol import NODE_HEALTH_PATH, PROVISIONAL_PATH, SESSION_PATH
 from scheduler.model.commands import Enrol, RevokeIdentity
 from scheduler.replication.proposals import Applied, Proposer
 from scheduler.state import FSM
@@ -48,6 +48,7 @@ PUBLIC: Final[tuple[Role, ...]] = ()
 LINK_ROUTES: Final[Mapping[str, tuple[Role, ...]]] = {
     LINK_PATH: (Role.REPLICA,),
     SESSION_PATH: (Role.NODE,),
+    PROVISIONAL_PATH: (Role.NODE,),
     NODE_HEALTH_PATH: (Role.NODE,),
     RENEW_PATH: (Role.REPLICA, Role.NODE),
     CA_PATH: PUBLIC,

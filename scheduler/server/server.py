@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import structlog
+from msgspec.structs import replace
 
 from cluster.config.settings import Config
 from cluster.errors import NotAMember, Revoked
@@ -55,7 +56,11 @@ from scheduler.leases.clients import ClientLeaseManager, ClientSessions
 from scheduler.leases.nodes import NodeLeaseManager
 from scheduler.leases.renewals import RenewalForwarder
 from scheduler.leases.table import MS_NS, LeaseTiming
+from scheduler.model.agent_protocol import PROVISIONAL_PATH, PROVISIONAL_REFUSAL, SESSION_PATH
 from scheduler.model.commands import VERSION, Command, RegisterNode
+from scheduler.protocols import NoTrace
+from scheduler.provisional.journal import Journal
+from scheduler.provisional.service import Membership, ProvisionalService
 from scheduler.replication import health, members, proposals
 from scheduler.replication.consistency import ConsistencyGuard, StateDigester
 from scheduler.replication.events import EventBroker
@@ -69,7 +74,7 @@ from scheduler.server.metrics import add_metrics
 from scheduler.sessions import relay
 from scheduler.sessions.logs import LogReader
 from scheduler.sessions.redirect import Redirector
-from scheduler.sessions.registry import SessionRegistry
+from scheduler.sessions.registry import SessionDenied, SessionRegistry
 from scheduler.sessions.relay import AgentRelay
 from scheduler.sessions.secrets import ValueService
 from scheduler.state import FSM
@@ -160,8 +165,9 @@ class Replica:
         self._stop = asyncio.Event()
         self._removed: Removed | None = None
         self._listeners: list[Listening] = []
+        self._disk = host.disk(settings.data_dir)
         store = LogStore.open(
-            host.disk(settings.data_dir),
+            self._disk,
             node_id=settings.id,
             cluster_name=config.cluster.name,
             rng=host.rng,
@@ -176,6 +182,7 @@ class Replica:
             heartbeat_sample=config.trace.heartbeat_sample,
             meta={"nodes": sorted(settings.peers), "backend": "process", "role": "replica"},
         )
+        self._store_id = store.store_id
         self._report_retired_store(store)
         audit_directory = Path(settings.data_dir, "audit")
         self.audit_log = AuditLog(audit_directory, settings.id, config.security.audit_bytes_max, self._wall_ms)
@@ -244,6 +251,7 @@ class Replica:
         self._add_services()
         self.machine.on_applied += [
             self.sessions.applied,
+            self.provisional.applied,
             self.scheduling.applied,
             self.node_leases.applied,
             self.client_leases.applied,
@@ -365,25 +373,75 @@ class Replica:
             ),
         )
 
+    def _add_provisional(self, registry: Callable[..., SessionRegistry]) -> None:
+        """Create available mode, and the agent sessions of its fork."""
+        self.provisional = service = ProvisionalService(
+            committed=self.state,
+            proposer=self.proposals,
+            journal=Journal(self._disk),
+            membership=self._membership,
+            is_usable=lambda: not self.consistency_guard.alert,
+            connected=lambda: sorted(self.provisional_sessions.by_node()),
+            lease_s=self.config.lease.duration_ms / 1000,
+            trace=self.tracer,
+            log=self._log,
+            wall_ms=self._wall_ms,
+        )
+        self.provisional_sessions: SessionRegistry = registry(
+            state=service.state,
+            proposer=service,
+            wait_applied=service.wait_applied,
+            renewals=service,
+            values=ValueService(service.state, self._keyring, self.tracer),
+            check_open=partial(self._check_sessions_open, provisional=True),
+            for_agent=service.for_agent,
+        )
+        service.on_applied.append(self.provisional_sessions.applied)
+        service.on_switched.append(self._switch_sessions)
+
+    def _forked_services(self) -> Services:
+        """Return the services for requests that the fork handles. They involve no other replica."""
+        service, sessions = self.provisional, self.provisional_sessions
+        agents = AgentRelay(others=list, sessions=sessions, peers=self.links)
+        local = ClusterHealth(
+            node=self.node,
+            members=lambda: [self.node],
+            own=lambda: replace(self._status(), sessions=sessions.usage(), progress=sessions.progress()),
+            digest=StateDigester(service.state).digest,
+            peers=self.links,
+            linked=self.links.linked_peers,
+            on_sessions=lambda replica, nodes: None,
+        )
+        return replace(
+            self.services, state=service.state, catalog=sessions.catalog, proposer=service, health=local,
+            agents=agents, log_reader=LogReader(agents), trace=NoTrace(), commit_quarantine=service.quarantine,
+        )  # fmt: skip
+
     def _add_services(self) -> None:
         """Create the components that serve agents and API clients."""
         config, log = self.config, self._log
-        self.sessions = SessionRegistry(
+        registry = partial(
+            SessionRegistry,
             replica=self.node,
-            state=self.state,
-            proposer=self.proposals,
             trace=self.tracer,
             log=log,
             gate=self._gate,
             error_response=lambda error: problem(error, self._leader()),
             cluster=lambda: (self._cluster_id(), self._generation()),
             leader=self._leader,
-            wait_applied=self.driver.wait_applied,
             wall_ms=self._wall_ms,
-            renewals=self.renewals,
             joined_addresses=self._added_addresses,
-            values=ValueService(self.state, self._keyring, self.tracer),
             lease_ms=config.lease.duration_ms,
+        )
+        self._add_provisional(registry)
+        self.sessions = registry(
+            state=self.state,
+            proposer=self.proposals,
+            wait_applied=self.driver.wait_applied,
+            renewals=self.renewals,
+            values=ValueService(self.state, self._keyring, self.tracer),
+            check_open=partial(self._check_sessions_open, provisional=False),
+            is_member=self._is_member_origin,
         )
         self.consistency_guard = ConsistencyGuard(
             node=self.node,
@@ -432,7 +490,9 @@ class Replica:
             ca_pem=self._credentials.ca_pem if self._credentials else "",
             commit_quarantine=self.scheduling.quarantine,
             generation=self._generation,
+            provisional=self.provisional,
         )
+        self.services = replace(self.services, forked=self._forked_services())
         self.events = EventStreamHandler(self.services)
         self.metrics = Metrics()
         add_metrics(
@@ -472,6 +532,7 @@ class Replica:
                         ("client-renewals", self.client_renewals.run()),
                         ("placing", self.scheduling.run()),
                         ("redirector", self.redirector.run()),
+                        ("provisional", self.provisional.run()),
                         ("guard", self.consistency_guard.run()),
                         ("leader-loop", self.leader_loop.run()),
                         ("driver", self.driver.run()),
@@ -499,6 +560,7 @@ class Replica:
         limits = ListenLimits(connections_max=self.config.links.connections_max)
         settings = self.config.replica
         sockets = {**self.links.sockets(), **self.sessions.sockets()}
+        sockets[PROVISIONAL_PATH] = self.provisional_sessions.sockets()[SESSION_PATH]
         network, credentials, issuer = self._host.network, self._credentials, self._issuer
         guard = LinkGuard(self._gate, self._log, self._now_s, self.audit_log.add)
         self._listeners.append(
@@ -531,6 +593,7 @@ class Replica:
                 self.events.close()
                 self.streams.close()
                 await self.sessions.close()
+                await self.provisional_sessions.close()
                 await self.driver.stop()
                 await self.links.close()
         except TimeoutError:
@@ -553,6 +616,28 @@ class Replica:
     def _check_command(self, command: Command) -> None:
         if isinstance(command, RegisterNode):
             self.node_leases.check_registration(command)
+
+    def _membership(self) -> Membership:
+        position = sorted({*self._replicas(), self.node}).index(self.node)
+        return Membership(self._cluster_id(), f"{self.node}/{self._store_id}", position)
+
+    def _is_member_origin(self, origin: str) -> bool:
+        replica, _, store = origin.partition("/")
+        return self._joined_replicas().get(replica) == store
+
+    def _check_sessions_open(self, *, provisional: bool) -> None:
+        """Raise SessionDenied unless agents of this kind are admitted now. Only one kind is at a time."""
+        if self.provisional.is_active and not provisional:
+            message = f"replica {self.node} has no quorum, and schedules available jobs provisionally"
+            raise SessionDenied(PROVISIONAL_REFUSAL, message, "try another replica, or open a provisional session")
+        if provisional and not self.provisional.is_active:
+            raise SessionDenied("not-provisional", f"replica {self.node} has no active fork", "open a normal session")
+
+    async def _switch_sessions(self) -> None:
+        if self.provisional.is_active:
+            await self.sessions.end_all("the quorum is lost")
+        else:
+            await self.provisional_sessions.end_all("the quorum has returned")
 
     def _require_member(self, sender: str) -> None:
         if sender not in self._replicas():
@@ -635,6 +720,7 @@ class Replica:
             self.node_leases.alert,
             *self.node_leases.duplicate_alerts(),
             self._disk_alert(),
+            self.provisional.alert,
             self.audit_log.alert,
             self._renewer.alert if self._renewer else "",
         )

@@ -23,6 +23,7 @@ from scheduler.model.agent_protocol import (
     PROTOCOL_VERSION,
     SESSION_PATH,
     AgentHello,
+    Desired,
     Heartbeat,
     SessionAccepted,
 )
@@ -78,6 +79,8 @@ class SessionRegistry:
         joined_addresses: Returns the addresses of the replicas that joined after bootstrap.
         values: Answers requests for secrets and config maps.
         lease_ms: The lease duration, from which agents derive their heartbeat interval.
+        check_open: Raises SessionDenied while agents must go elsewhere.
+        for_agent, is_member: See `AgentSession`.
     """
 
     def __init__(
@@ -99,7 +102,13 @@ class SessionRegistry:
         values: ValueService,
         lease_ms: int,
         sessions_max: int = SESSIONS_MAX,
+        check_open: Callable[[], None] = lambda: None,
+        for_agent: Callable[[Desired], Desired] = lambda desired: desired,
+        is_member: Callable[[str], bool] = lambda _: True,
     ) -> None:
+        self._check_open = check_open
+        self._for_agent = for_agent
+        self._is_member = is_member
         self._replica = replica
         self._state = state
         self._proposer = proposer
@@ -193,14 +202,15 @@ class SessionRegistry:
     async def close(self) -> None:
         """Disconnect all agents because the replica is stopping."""
         self._stopping = True
-        await self._end_all("stopping")
+        await self.end_all("stopping")
 
     async def suspend(self, why: str) -> None:
         """Disconnect all agents and admit none until `resume`."""
         self._suspended = why
-        await self._end_all(why)
+        await self.end_all(why)
 
-    async def _end_all(self, why: str) -> None:
+    async def end_all(self, why: str) -> None:
+        """Disconnect all agents. They may connect again."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(GOODBYE_S):
                 await asyncio.gather(*(session.end(why) for session in self._by_node.values()))
@@ -250,7 +260,9 @@ class SessionRegistry:
         try:
             hello = await self._hello(connection)
             check_identity(principal, hello)
+            self._check_open()
             await self._register(hello, principal)
+            self._check_open()
             self._check_admission()
         except SkerryError as error:
             self._log.warning("an agent was not admitted", node=connection.peer, code=error.code, why=error.message)
@@ -271,6 +283,8 @@ class SessionRegistry:
             values=self._values,
             report_throttle=self._report_throttle,
             catalog=self.catalog,
+            for_agent=self._for_agent,
+            is_member=self._is_member,
             check_credentials=lambda: self._gate.check_revocation(principal),
         )
         previous = self._by_node.get(hello.node)

@@ -26,6 +26,7 @@ from scheduler.model.agent_protocol import (
     AgentHello,
     AgentReply,
     AgentRequest,
+    Desired,
     ExecReply,
     ExecRequest,
     Frame,
@@ -49,6 +50,7 @@ from scheduler.replication.proposals import Proposer
 from scheduler.sessions.desired_state import DesiredStateTracker, split_frames
 from scheduler.sessions.secrets import ValueService
 from scheduler.state import FSM
+from scheduler.state.apply.merge import is_past_merge
 from scheduler.state.apply.status_reports import STOP_RECORDS_MAX, bounded
 from scheduler.state.catalog import CatalogFeed
 
@@ -195,6 +197,8 @@ class AgentSession:
         values: Answers requests for secrets and config maps.
         report_throttle: Throttles status commits across all sessions of this replica.
         check_credentials: Raises Revoked once the node's certificate is revoked.
+        for_agent: Adapts desired state before it is sent.
+        is_member: Returns whether an origin of provisional work is still a member of the cluster.
     """
 
     def __init__(
@@ -214,6 +218,8 @@ class AgentSession:
         report_throttle: Throttle,
         catalog: CatalogFeed,
         check_credentials: Callable[[], None] = lambda: None,
+        for_agent: Callable[[Desired], Desired] = lambda desired: desired,
+        is_member: Callable[[str], bool] = lambda _: True,
     ) -> None:
         self.node = hello.node
         self.hello = hello
@@ -242,6 +248,9 @@ class AgentSession:
         self._catalog_dirty.set()
         self._catalog_lock = asyncio.Lock()
         self._check_credentials = check_credentials
+        self._for_agent = for_agent
+        self._is_member = is_member
+        self._has_undecided = Wakeup()
         self._dirty = Wakeup()
         self._dirty.set()
         self._desired = DesiredStateTracker(state, hello.node, generation)
@@ -272,6 +281,7 @@ class AgentSession:
                     self._commit_images,
                     self._commit,
                     self._send_values,
+                    self._stop_unadopted,
                 )
             ]
             try:
@@ -348,6 +358,8 @@ class AgentSession:
                 if body.images is not None:
                     self._images = body.images
                     self._images_changed.set()
+                if body.undecided:
+                    self._has_undecided.set()
                 self._heartbeat_received.set()
             case Status():
                 if not self._statuses.full():  # otherwise the agent resends it
@@ -382,6 +394,7 @@ class AgentSession:
             desired = self._desired.next() if self._is_current() else None
             if desired is None:
                 continue
+            desired = self._for_agent(desired)
             try:
                 await self._send_catalog()  # a workload's ingress rules must arrive before it starts
                 for frame in split_frames(desired):
@@ -473,6 +486,23 @@ class AgentSession:
                 await self._connection.send(StatusCommitted(status.number, index))
             except SessionLost:
                 return
+
+    async def _stop_unadopted(self) -> None:
+        """Commit stop records for the node's provisional attempts that no merge will adopt any more."""
+        while True:
+            await self._has_undecided.wait()
+            with contextlib.suppress(SkerryError):  # the next heartbeat lists them again
+                if self._unadopted():
+                    await self._proposer.barrier(timeout_s=BARRIER_S)  # the origin may be a new member
+                    await self._stop_unknown(self._unadopted())
+
+    def _unadopted(self) -> list[tuple[str, int]]:
+        store, undecided = self._state.store, self.last_heartbeat.undecided if self.last_heartbeat else ()
+        return [
+            (allocation, epoch)
+            for allocation, epoch, origin in undecided
+            if is_past_merge(store, origin, epoch) or not self._is_member(origin)
+        ]
 
     async def _commit_images(self) -> None:
         """Commit the node's cached images when they change, at a limited rate."""

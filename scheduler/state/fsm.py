@@ -24,6 +24,7 @@ from scheduler.state.apply import (
     gc,
     job_lifecycle,
     labels_taints,
+    merge,
     migration,
     node_lifecycle,
     plan_apply,
@@ -102,6 +103,8 @@ class FSM:
             changed = [jobs.by_number[number].id for number in jobs.system]
             if isinstance(result, JobResult):
                 changed.append(result.job)
+            elif isinstance(command, commands.MergeProvisional):
+                changed += [part.job for part in command.jobs]
             elif isinstance(result, StatusResult):
                 changed += [report[0].rpartition(".")[0] for report in result.taken]
             timed = command.command if isinstance(command, commands.Once) else command
@@ -131,6 +134,8 @@ class FSM:
                 return job_lifecycle.scale(store, index, command)
             case commands.RestartJob():
                 return job_lifecycle.restart(store, index, command)
+            case commands.MergeProvisional():
+                return merge.merge(store, index, command)
             case commands.QuarantineJob():
                 return job_lifecycle.quarantine(store, index, command)
             case commands.StopUnknown():

@@ -51,6 +51,7 @@ def rebuild(store: StateStore, index: int) -> None:
     store.routes.named.rebuild()
     store.dynamic_ports.cursors.rebuild()
     store.volumes.rebuild()
+    store.merges.rebuild()
     store.clients.rebuild()
     store.locks.rebuild(index)
     store.namespaces.named.rebuild()

@@ -1,7 +1,8 @@
 """The state store: all tables, and the operations that change several of them at once.
 
 Every live attempt is allocated on exactly one node and counted in exactly one job. It is the newest attempt of its
-allocation, unless it was left behind on a lost node. So an allocation never has two attempts that are both wanted.
+allocation, unless it was left behind on a lost node or replaced by a merge. Those have stop orders, so an allocation
+never has two attempts that are both wanted.
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ from msgspec.structs import replace
 
 from scheduler.engine.rules.resources import Amounts, port_key
 from scheduler.engine.usage import allocation_usage
-from scheduler.model.lifecycle import HOLDING, LIVE, STABLE_AFTER_MS, AttemptEvent, exit_event, next_state
+from scheduler.model.lifecycle import HOLDING, LIVE, STABLE_AFTER_MS, TRANSITIONS, AttemptEvent, exit_event, next_state
+from scheduler.model.provisional import ProvisionalAttempt
 from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, PortMapping
-from scheduler.state.evaluations import due_ms
+from scheduler.state.evaluations import due_ms, next_attempt
 from scheduler.state.pages import Int64s, Section
 from scheduler.state.results import Change
 from scheduler.state.tables.allocations import (
@@ -30,6 +32,7 @@ from scheduler.state.tables.allocations import (
 from scheduler.state.tables.budgets import Budgets
 from scheduler.state.tables.identities import IdentityTable
 from scheduler.state.tables.jobs import JobRecord, JobTable, is_ordinal, resource_fields_of
+from scheduler.state.tables.merges import MergeTable
 from scheduler.state.tables.namespaces import NamespaceTable, ProfileTable
 from scheduler.state.tables.nodes import NodeTable, PoolTable
 from scheduler.state.tables.reservations import Migrations, Nomination, Nominations, Reservations
@@ -58,6 +61,7 @@ class StateStore:
         self.routes = RouteTable()
         self.dynamic_ports = DynamicPorts(self.nodes)
         self.identities = IdentityTable()
+        self.merges = MergeTable()
         self.shards = ShardTable()
         self.nominations = Nominations()
         self.command_version = 0
@@ -92,17 +96,25 @@ class StateStore:
         """Return whether the attempt prevents a new attempt of its allocation."""
         return row != NONE and self.attempts.state(row) in HOLDING
 
-    def place(self, job: JobRecord, ordinal: int, slot: int, *, index: int, time_ms: int) -> int:
-        """Add an attempt on a node and return its row. The caller has checked every rule."""
+    def place(
+        self, job: JobRecord, ordinal: int, slot: int, *, index: int, time_ms: int,
+        adopted: ProvisionalAttempt | None = None,
+    ) -> int:  # fmt: skip
+        """Add an attempt on a node and return its row. The caller has checked every rule.
+
+        An `adopted` attempt keeps its epoch and host ports, and does not wait for a predecessor that is stopping.
+        """
         attempts = self.attempts
         before = job.newest_row(ordinal)
-        assert not self.is_holding(before), "an allocation has at most one wanted attempt"
+        is_free = not self.is_holding(before) or (adopted is not None and attempts.stop_index[before])
+        assert is_free, "an allocation has at most one wanted attempt"
+        epoch = index if adopted is None else adopted.epoch
         attempt = attempts.attempt[before] + 1 if before != NONE else 1
-        ports, mappings = job.ports, self._assign_ports(job, slot, time_ms) if job.spec.workload.ports else ()
+        ports, mappings = job.ports, self._assign_ports(job, slot, time_ms, adopted) if job.spec.workload.ports else ()
         if job.dynamic_ports:
             ports = tuple(port_key(port.host_port, port.protocol) for port in mappings)
         row = attempts.add(
-            job=job.number, ordinal=ordinal, attempt=attempt, epoch=index, node=slot, version=job.version,
+            job=job.number, ordinal=ordinal, attempt=attempt, epoch=epoch, node=slot, version=job.version,
             need=job.need, ports=ports, placed_ms=time_ms, previous=before, fence=job.fence,
             priority=job.spec.priority, draining=self.nodes.draining,
         )  # fmt: skip
@@ -120,7 +132,7 @@ class StateStore:
             self.jobs.update_queue(job)
         job.count_on(slot, 1)
         self.jobs.workloads.record_change(job.id, slot)
-        self.nodes.allocate(slot, row, index, job.need, ports, job.spec.priority)
+        self.nodes.allocate(slot, row, epoch, job.need, ports, job.spec.priority)
         if job.spec.workload.task.volumes:
             claims = claims_of(job.spec.workload, ordinal)
             self.volumes.attach(claims, self.nodes.names[slot], job.allocation(ordinal), index, time_ms)
@@ -135,8 +147,40 @@ class StateStore:
         self.nodes.touch(slot, index)
         return row
 
-    def _assign_ports(self, job: JobRecord, slot: int, time_ms: int) -> tuple[PortMapping, ...]:
+    def adopt(self, job: JobRecord, slot: int, attempt: ProvisionalAttempt, *, index: int, time_ms: int) -> int:
+        """Add a provisional attempt in its last known state, and return its row. The caller has checked every rule."""
+        attempts, ordinal = self.attempts, attempt.ordinal
+        if attempt.exit is None:
+            row = self.place(job, ordinal, slot, index=index, time_ms=attempt.placed_ms, adopted=attempt)
+            if self.nodes.entries[slot].lost_index:
+                attempts.set_state(row, _UNKNOWN)
+                attempts.lost_index[row] = index
+            elif attempt.started_ms:
+                attempts.ready_ms[row] = attempt.ready_ms
+                self.note_started(row, attempt.started_ms)
+            self.nodes.touch_endpoints(slot)
+        else:  # it holds nothing, so it needs no free capacity
+            before = job.newest_row(ordinal)
+            row = job.newest[ordinal] = attempts.add(
+                job=job.number, ordinal=ordinal, attempt=next_attempt(job, attempts, ordinal), epoch=attempt.epoch,
+                node=slot, version=job.version, need=job.need, ports=(), placed_ms=attempt.placed_ms, previous=before,
+                fence=0, priority=job.spec.priority, draining=self.nodes.draining,
+            )  # fmt: skip
+            attempts.set_state(row, TRANSITIONS[AllocationState.RUNNING, exit_event(attempt.exit)])
+            attempts.exits[row] = attempt.exit
+            attempts.started_ms[row], attempts.ended_ms[row] = attempt.started_ms, min(attempt.ended_ms, time_ms)
+            attempts.streak[row] = 1
+        attempts.failures[row] = max(attempts.failures[row], attempt.failures)
+        self.update_pending(job, ordinal)
+        self.note_finished(job, time_ms)
+        return row
+
+    def _assign_ports(
+        self, job: JobRecord, slot: int, time_ms: int, adopted: ProvisionalAttempt | None
+    ) -> tuple[PortMapping, ...]:
         """Return the ports of a new attempt on a node."""
+        if adopted is not None:
+            return job.spec.workload.port_mappings(adopted.host_ports)
         dynamic = self.dynamic_ports.take(slot, job.dynamic_ports, seed=time_ms) if job.dynamic_ports else ()
         return job.spec.workload.port_mappings(dynamic)
 
@@ -315,7 +359,7 @@ class StateStore:
                  self.namespaces, self.profiles, self.reservations, self.pools, self.moves, self.failures)  # fmt: skip
         return {
             name: section
-            for part in (*parts, self.objects, self.volumes, self.routes, self.identities)
+            for part in (*parts, self.merges, self.objects, self.volumes, self.routes, self.identities)
             for name, section in part.sections().items()
         }
 

@@ -19,6 +19,7 @@ from scheduler.jobspec.schema import default_min_ready_s
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.images import full_name
 from scheduler.model.lifecycle import JobState, job_state
+from scheduler.model.provisional import PROVISIONAL_BASE
 from scheduler.model.resources import amounts_of, capacity_fields, vector
 from scheduler.model.task import task_fields
 from scheduler.model.types import (
@@ -375,6 +376,7 @@ def job_summary(store: StateStore, job: JobRecord) -> dict[str, Any]:
         "restarts": _total(store, job, "restarts"),
         "created_ms": job.status.created_ms,
         "index": job.submitted_index,
+        **({"consistency": "available"} if job.spec.is_available else {}),
         **({"quarantine": job.quarantine} if job.quarantine else {}),
     }
 
@@ -617,7 +619,8 @@ def traceparent_of(store: StateStore, row: int) -> str:
     """
     attempts, job = store.attempts, store.job_of(row)
     previous = attempts.previous(row)
-    is_first = attempts.epoch[row] > job.submitted_index > (0 if previous == NONE else attempts.epoch[previous])
+    previous_epoch = 0 if previous == NONE else attempts.epoch[previous]
+    is_first = previous_epoch < job.submitted_index < attempts.epoch[row] < PROVISIONAL_BASE
     return job.traceparent if is_first and attempts.ordinal[row] < TRACED_ALLOCATIONS_MAX else ""
 
 

@@ -17,6 +17,7 @@ from msgspec import Meta, Struct
 from cluster.auth import ISSUED_PREFIX, Caller, Permission, Scope, tokens_equal
 from cluster.errors import Forbidden, TooManyRequests, Unauthorized
 from cluster.http.server import Call
+from raft.errors import NoQuorum
 from scheduler.api.services import READ_S, WRITE_S, Services
 from scheduler.errors import TokenNotFound
 from scheduler.model.commands import ApiToken, CreateApiToken, RevokeApiToken
@@ -72,7 +73,9 @@ class StoredTokens:
             raise Unauthorized(f"the token {caller.name} was revoked", hint=hint)
 
     async def catch_up(self) -> None:
-        """Take a read barrier."""
+        """Take a read barrier. It fails at once while the quorum is known to be lost."""
+        if self._services.provisional.is_active:
+            raise NoQuorum("this replica has no quorum to confirm the token", hint="try another replica")
         await self._services.proposer.barrier(timeout_s=READ_S)
 
 

@@ -488,6 +488,7 @@ def _roll_back(store: StateStore, job: JobRecord, index: int, time_ms: int) -> l
     spec = rollback_spec(store, job, before.version)
     assert spec is not None, "a revision that is kept can be found"
     revise(store, job, spec, index, time_ms, rolled_back_from=failed)
+    store.merges.note_edit(job.id, index, available=spec.is_available)
     store.jobs.save(job)
     event = _event(job, index, Phase.STALLED, NO_STEP, back_to=before.version)
     return [event, *reconcile(store, job, index, time_ms, before=stalled, in_place=False)]

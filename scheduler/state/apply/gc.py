@@ -32,6 +32,7 @@ def collect(store: StateStore, index: int, command: Collect) -> CollectResult:
         changes += store.services.release_job(job.id, index)
         fields = {"do": "collect", "index": index, "job": job.id, "version": job.version}
         changes.append(("job", fields | {"rows": store.attempts.table.rows_used()}))
+    store.merges.prune(store.jobs.by_id)
     return CollectResult(index=index, jobs=tuple(collected), changes=tuple(changes))
 
 

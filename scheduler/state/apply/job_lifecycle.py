@@ -48,7 +48,7 @@ def submit(store: StateStore, index: int, command: SubmitJob) -> JobResult:
         or _kind_conflict(job, command.job, index)
         or check_cycle(store, command.job, index)
     )
-    return rejected or _put(store, job, index, command, digest)
+    return rejected or put(store, job, index, command, digest)
 
 
 def scale(store: StateStore, index: int, command: ScaleJob) -> JobResult:
@@ -59,7 +59,7 @@ def scale(store: StateStore, index: int, command: ScaleJob) -> JobResult:
         return _no_such_job(name, index)
     done = _repeated(job, name, command.request_id, digest, index) or _check_scale(job, index)
     submission = SubmitJob(scaled(job.spec, command.replicas), command.request_id, -1, command.time_ms)
-    return done or _put(store, job, index, submission, digest, outcome="scaled")
+    return done or put(store, job, index, submission, digest, outcome="scaled")
 
 
 def restart(store: StateStore, index: int, command: RestartJob) -> JobResult:
@@ -73,7 +73,7 @@ def restart(store: StateStore, index: int, command: RestartJob) -> JobResult:
     if job.spec.cron != NO_CRON:
         return _unsupported(job, index, "is periodic", "each of its runs starts new allocations anyway")
     submission = SubmitJob(job.spec, command.request_id, -1, command.time_ms)
-    return _put(store, job, index, submission, digest, outcome="restarted")
+    return put(store, job, index, submission, digest, outcome="restarted")
 
 
 def _no_such_job(name: str, index: int) -> JobResult:
@@ -104,7 +104,7 @@ def _kind_conflict(job: JobRecord | None, spec: ResolvedJob, index: int) -> JobR
     return _unsupported(job, index, why, f"run `skerry stop {job.id}` and wait for it to exit, or use another name")
 
 
-def _put(
+def put(
     store: StateStore, job: JobRecord | None, index: int, command: SubmitJob, digest: bytes, outcome: str = "replaced"
 ) -> JobResult:
     """Create the job or its next version, within the limits of the cluster and the namespace."""
@@ -212,6 +212,8 @@ def _accept(
 ) -> JobResult:  # fmt: skip
     job.remember(command.request_id, AcceptedRequest(digest, index, job.version, outcome))
     store.jobs.save(job)
+    if outcome != "unchanged":
+        store.merges.note_edit(job.id, index, available=job.spec.is_available)
     store.note_finished(job, command.time_ms)
     change: Change = ("job", {
         "do": "submit" if isinstance(command, SubmitJob) else "stop", "index": index, "job": job.id,

@@ -98,14 +98,20 @@ def apply_plan(store: StateStore, index: int, plan: Plan) -> PlanResult:
         slot = store.nodes.slot_of[placement.node]
         row = store.place(job, ordinal, slot, index=index, time_ms=plan.time_ms)
         placed.append((placement.allocation, placement.attempt, index))
-        resources = job.resource_fields | store.gpu_fields(row) if job.spec.gpu_thousandths else job.resource_fields
         if job.spec.workload.ports:
-            resources = resources | resource_fields_of(job.need, store.attempts.ports[row])
             changes += assign_addresses(store, job, ordinal + 1, index)
-        if job.spec.workload.task.volumes and (claims := claims_of(job.spec.workload, ordinal)):
-            resources = {**resources, "volumes": claims}
-        changes.append(_place_event(store, plan, placement, index, "bind", plan.why, resources))
+        changes.append(bind_event(store, plan, placement, job, row, index))
     return PlanResult(index=index, placed=tuple(placed), refused=tuple(rejected), changes=tuple(changes))
+
+
+def bind_event(store: StateStore, plan: Plan, placement: Placement, job: JobRecord, row: int, index: int) -> Change:
+    """Return the `place` trace event for the attempt in `row`, which was just added."""
+    resources = job.resource_fields | store.gpu_fields(row) if job.spec.gpu_thousandths else job.resource_fields
+    if job.spec.workload.ports:
+        resources = resources | resource_fields_of(job.need, store.attempts.ports[row])
+    if job.spec.workload.task.volumes and (claims := claims_of(job.spec.workload, store.attempts.ordinal[row])):
+        resources = {**resources, "volumes": claims}
+    return _place_event(store, plan, placement, index, "bind", plan.why, resources)
 
 
 def _checked_placements(
@@ -253,7 +259,8 @@ def check_volumes(store: StateStore, job: JobRecord, ordinal: int, node: str) ->
     return ("volumes", objection) if objection else None
 
 
-def _selects(store: StateStore, job: JobRecord, slot: int) -> bool:
+def selects(store: StateStore, job: JobRecord, slot: int) -> bool:
+    """Return whether a node has the labels of the job's nodeSelector."""
     labels = store.nodes.label_index.labels
     return all(slot in labels.get(label, ()) for label in job.spec.node_selector)
 
@@ -281,7 +288,7 @@ def check_node(
         return "node-changed", f"the node is at generation {entry.generation}, not {placement.node_generation}"
     if job.spec.pool not in (entry.pool, ALL_POOLS):
         return "other-pool", f"the node is in pool {entry.pool}, the job goes to {job.spec.pool}"
-    if job.spec.node_selector and not _selects(store, job, slot):
+    if job.spec.node_selector and not selects(store, job, slot):
         return "node-not-selected", "the node lacks a label of the job's nodeSelector"
     if (
         nodes.label_index.taints

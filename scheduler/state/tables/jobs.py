@@ -345,6 +345,8 @@ class JobTable:
         """Reasons for quarantine, by job number."""
         self.gangs: dict[int, None] = {}
         """Numbers of the jobs that are gangs."""
+        self.available: dict[int, None] = {}
+        """Numbers of the jobs with `consistency: available`."""
         self.system: dict[int, None] = {}
         """Numbers of the system jobs that are not stopped."""
         self.awaited_by: dict[str, dict[str, None]] = {}
@@ -429,6 +431,7 @@ class JobTable:
             self.networked[record.id] = self.networked_changed[record.id] = None
         self.gpu_demand.put(record.number, record.spec)
         set_member(self.gangs, record.number, record.spec.gang)
+        set_member(self.available, record.number, record.spec.is_available)
         set_member(self.system, record.number, record.is_system and not record.stopped)
         for name in record.status.awaited:
             self.awaited_by.setdefault(name, {})[record.id] = None
@@ -486,6 +489,7 @@ class JobTable:
             del self.networked[record.id]
             self.networked_changed[record.id] = None
         self.gangs.pop(record.number, None)
+        self.available.pop(record.number, None)
         self.gpu_demand.drop(record.number)
         self.rolling.pop(record.number, None)
         self.periodic.pop(record.number, None)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from ipaddress import IPv4Network
+from itertools import pairwise
 from typing import Final
 
 from msgspec import Struct
@@ -130,6 +131,26 @@ class ServiceTable:
             for do, blocks in (("free", freed), ("assign", taken))
             for first, count in blocks
         ]
+
+    def continue_at(self, offset: int) -> None:
+        """Hand out the next virtual IPs from this offset on."""
+        self._cursor = offset
+
+    def claim(self, job: str, blocks: tuple[Block, ...], index: int) -> list[Change]:
+        """Give a job the virtual IPs that it had provisionally, if they extend those that it has and are free.
+
+        The first block is the service's. Returns the `address` trace events.
+        """
+        row, cursor = self.named.get(job) or ServiceRow(job), self._cursor
+        have = _blocks(row)
+        if len(blocks) <= len(have) or blocks[: len(have)] != have or blocks[0][1] != 1:
+            return []
+        taken = sorted([*self._taken, *blocks[len(have) :], (0, 1), (ADDRESSES, 1)])
+        if taken[-1] != (ADDRESSES, 1) or any(not a[1] or sum(a) > b[0] for a, b in pairwise(taken)):
+            return []
+        changes = self.put(replace(row, address=blocks[0][0], blocks=blocks[1:], has_job=True), index)
+        self._cursor = cursor
+        return changes
 
     def release_job(self, job: str, index: int) -> list[Change]:
         """Free the virtual IPs of a job that is garbage collected."""

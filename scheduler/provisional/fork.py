@@ -1,0 +1,273 @@
+"""A replica's private copy of the state while it has no quorum, and the merge that is derived from it. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+from zlib import crc32
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from scheduler.engine.rules.resources import port_number
+from scheduler.model import commands
+from scheduler.model.agent_protocol import Desired
+from scheduler.model.catalog import DYNAMIC_PORTS
+from scheduler.model.commands import COMMAND_BYTES_MAX, Command, MergeProvisional, RollOut, ScaleJob, StopJob, SubmitJob
+from scheduler.model.provisional import PROVISIONAL_BASE, Action, Edit, JobMerge, ProvisionalAttempt
+from scheduler.model.types import job_id
+from scheduler.state import FSM
+from scheduler.state.apply.merge import runtime_digest
+from scheduler.state.results import Change, JobResult, LossResult, Result
+from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import NONE
+from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.services import ADDRESSES
+
+EDITS_MAX: Final = 1_024
+EDIT_BYTES_MAX: Final = 16 << 20
+MERGE_BYTES_MAX: Final = COMMAND_BYTES_MAX - (16 << 10)
+MERGE_ATTEMPTS_MAX: Final = 2_000
+"""Bounds the time that applying one merge command takes."""
+INDEX_STEP: Final = 1 << 10
+"""A provisional index holds a time in milliseconds, followed by ten bits that depend on the origin."""
+TIME_MS_MAX: Final = (1 << 42) - (1 << 36)
+ADDRESS_SLICES: Final = 64
+"""The upper half of the virtual IPs is divided among this many replicas."""
+DETAIL_CHARS_MAX: Final = 64
+
+
+class Entry(Struct, frozen=True, array_like=True):
+    """One command of a fork, as the journal stores it. `token` is the ID of the caller's token, or ""."""
+
+    index: int
+    hlc: int
+    token: str
+    command: Command
+
+
+class Ledger(Struct, array_like=True):
+    """What a fork knows in addition to its state."""
+
+    origin: str
+    cluster_id: str
+    base: int
+    """The log index at which the state was copied."""
+    first: int
+    """The fork's first index. It has placed the attempts whose epoch is at least this."""
+    changed: dict[str, bool] = {}
+    """The jobs that it edited or placed, and whether each existed at `base`."""
+    edits: dict[str, list[Edit]] = {}
+    """By job ID, oldest first."""
+
+
+def next_index(origin: str, previous: int, now_ms: int) -> int:
+    """Return a provisional index above `previous`. Indexes of different origins are unlikely to be equal."""
+    step = max(PROVISIONAL_BASE // INDEX_STEP + min(now_ms, TIME_MS_MAX), previous // INDEX_STEP + 1)
+    return step * INDEX_STEP + crc32(origin.encode()) % INDEX_STEP
+
+
+def start_fork(state: FSM, origin: str, cluster_id: str, *, previous: int, position: int, now_ms: int) -> Fork:
+    """Turn a private copy of the committed state into a fork.
+
+    Args:
+        state: The copy, which is changed.
+        origin: ``replica/store ID``.
+        cluster_id: The cluster that the fork may be merged into.
+        previous: The last index of this origin's previous fork, or 0.
+        position: The replica's position among the members. It selects the ranges of virtual IPs and dynamic ports.
+        now_ms: Unix time in milliseconds.
+    """
+    store = state.store
+    newest_epoch = int(store.attempts.epoch.dense(store.attempts.table.rows).max(initial=0))
+    first = next_index(origin, max(previous, newest_epoch, store.merges.merged_upto(origin)), now_ms)
+    ledger = Ledger(origin, cluster_id, state.index, first)
+    state.advance(first, state.term)
+    store.services.continue_at(ADDRESSES // 2 + position % ADDRESS_SLICES * (ADDRESSES // 2 // ADDRESS_SLICES))
+    for address, port in list(store.dynamic_ports.cursors):
+        store.dynamic_ports.cursors.put((address, port + (position % 7 + 1) * len(DYNAMIC_PORTS) // 8))
+    return Fork(state, ledger)
+
+
+class Fork:
+    """Applies commands to a private state, and keeps track of what has to be merged."""
+
+    def __init__(self, state: FSM, ledger: Ledger) -> None:
+        self.state = state
+        self.ledger = ledger
+        self.edit_count = sum(map(len, ledger.edits.values()))
+        self._edit_bytes = len(msgspec.msgpack.encode(ledger.edits))
+
+    def is_available(self, name: str) -> bool:
+        """Return whether a job exists in the fork and is available."""
+        job = self.state.store.jobs.get(name)
+        return job is not None and job.spec.is_available
+
+    def apply(self, entry: Entry) -> tuple[Result, list[Change]]:
+        """Apply a journaled command, and return its result and its trace events. This is deterministic."""
+        command, jobs = entry.command, self.state.store.jobs
+        if isinstance(command, SubmitJob | ScaleJob | StopJob):
+            return self._apply_edit(entry, command)
+        versions = {each.job: each.version for each in command.jobs} if isinstance(command, RollOut) else {}
+        versions = {name: version for name, version in versions.items() if jobs.by_id[name].version == version}
+        result = self._apply(entry)
+        events = [
+            self._add_edit(entry, jobs.by_id[name], "submit", f"auto-rollback-{entry.index}", b"")
+            for name, version in versions.items()
+            if jobs.by_id[name].version != version
+        ]
+        for kind, fields in result.changes:
+            if kind == "place" and fields["do"] in ("bind", "release") and self.is_available(fields["job"]):
+                if fields["do"] == "bind":
+                    self.ledger.changed.setdefault(fields["job"], True)
+                shown = {key: fields[key] for key in ("job", "allocation", "epoch", "node", "requests", "why")}
+                events.append(self.event("place" if fields["do"] == "bind" else "release", **shown))
+        if isinstance(result, LossResult):
+            events += [self.event("lost", node=node) for node in result.lost]
+        return result, events
+
+    def _apply(self, entry: Entry) -> Result:
+        return self.state.apply(entry.index, self.state.term, commands.encode(entry.command, commands.RULES))
+
+    def _apply_edit(self, entry: Entry, command: SubmitJob | ScaleJob | StopJob) -> tuple[Result, list[Change]]:
+        if isinstance(command, SubmitJob):
+            name = job_id(command.job.workload.namespace, command.job.workload.job)
+        else:
+            name = job_id(command.namespace, command.name)
+        action: Action = (
+            "submit" if isinstance(command, SubmitJob) else "scale" if isinstance(command, ScaleJob) else "stop"
+        )
+        before = self.state.store.jobs.get(name)
+        is_exempt = before is not None and (
+            command.request_id in before.requests or (action == "stop" and not before.stopped)
+        )
+        if not is_exempt and (self.edit_count >= EDITS_MAX or self._edit_bytes >= EDIT_BYTES_MAX):
+            self.state.advance(entry.index, self.state.term)
+            return JobResult(
+                index=entry.index, job=name, code="journal-full",
+                message=f"this replica has no quorum, and already holds {self.edit_count} provisional edits",
+                hint="restore the quorum so that they can be merged; stopping a job still works",
+            ), []  # fmt: skip
+        result = self._apply(entry)
+        assert isinstance(result, JobResult), "job commands return a JobResult"
+        if result.code or result.repeated:
+            return result, []
+        job = self.state.store.jobs.by_id[name]
+        self.ledger.changed.setdefault(name, before is not None)
+        return result, [self._add_edit(entry, job, action, command.request_id, job.requests[command.request_id].digest)]
+
+    def _add_edit(self, entry: Entry, job: JobRecord, action: Action, request_id: str, digest: bytes) -> Change:
+        self.ledger.changed.setdefault(job.id, True)
+        edits, vector = self.ledger.edits.setdefault(job.id, []), self.state.store.merges.vectors.get(job.id)
+        # An edit is later than those that the replica knows of, even if its clock is behind.
+        hlc = max(entry.hlc, edits[-1].hlc + 1 if edits else 0, vector.winner.hlc + 1 if vector else 0)
+        tokens = [entry.token]
+        if action == "scale" or not digest:  # it carries a specification that someone else submitted
+            submissions = [
+                each for each in edits if each.action == "submit" and each.spec.workload == job.spec.workload
+            ]
+            tokens += submissions[-1].tokens if submissions else ()
+        time_ms = getattr(entry.command, "time_ms", 0)
+        edit = Edit(entry.index, hlc, time_ms, action, job.spec, request_id, digest, tuple(filter(None, tokens)))
+        edits.append(edit)
+        self.edit_count += 1
+        self._edit_bytes += len(msgspec.msgpack.encode(edit))
+        return self.event(
+            "edit", job=job.id, action=action, request_id=request_id, edit=entry.index, edit_hlc=hlc,
+            replicas=job.replicas, version=job.version,
+        )  # fmt: skip
+
+    def event(self, do: str, **fields: Any) -> Change:
+        """Build a `provisional` trace event."""
+        return "provisional", {"do": do, "origin": self.ledger.origin, "base": self.ledger.base, **fields}
+
+    def for_agent(self, desired: Desired) -> Desired:
+        """Mark the fork's own assignments, and remove the orders that only a quorum may give."""
+        origin, first = self.ledger.origin, self.ledger.first
+        return replace(
+            desired,
+            assignments=tuple(
+                replace(each, origin=origin) if each.epoch >= first else each for each in desired.assignments
+            ),
+            stops=tuple(each for each in desired.stops if self.is_available(each.allocation.rpartition(".")[0])),
+            removed_volumes=(),
+        )
+
+    # --- the merge ------------------------------------------------------------------------------
+
+    def awaited_nodes(self, committed: StateStore) -> list[str]:
+        """Return the nodes with provisional work whose registration or exits have not been committed yet.
+
+        Merging before that would find them lost, or full of attempts that have already exited.
+        """
+        store, first = self.state.store, self.ledger.first
+        slots = {slot: None for name in self.ledger.changed for slot in store.jobs.by_id[name].per_node}
+        awaited = []
+        for slot in sorted(slots):
+            node = store.nodes.names[slot]
+            if store.nodes.entries[slot].lost_index or max(store.nodes.rows[slot].values(), default=0) < first:
+                continue
+            entry = committed.nodes.entry(node)
+            if entry is None or entry.lost_index or self._has_unreported_exit(committed, node):
+                awaited.append(node)
+        return awaited
+
+    def _has_unreported_exit(self, committed: StateStore, node: str) -> bool:
+        store, ledger = self.state.store, self.ledger
+        return any(
+            (epoch <= ledger.base or epoch >= PROVISIONAL_BASE)
+            and not store.is_live(store.find(committed.allocation_of(row), epoch))
+            for row, epoch in committed.nodes.rows[committed.nodes.slot_of[node]].items()
+        )
+
+    def merge_commands(self, now_ms: int) -> list[MergeProvisional]:
+        """Return the commands that merge the fork, in order. There are none if it has changed nothing."""
+        batches: list[list[JobMerge]] = []
+        size = attempts = 0
+        for part in (part for name in self.ledger.changed for part in self._parts(name)):
+            length = len(msgspec.msgpack.encode(part))
+            size, attempts = size + length, attempts + len(part.attempts)
+            if not batches or size > MERGE_BYTES_MAX or attempts > MERGE_ATTEMPTS_MAX:
+                batches.append([])
+                size, attempts = length, len(part.attempts)
+            batches[-1].append(part)
+        ledger = self.ledger
+        return [
+            MergeProvisional(ledger.origin, ledger.base, self.state.index, tuple(batch), batch is batches[-1], now_ms)
+            for batch in batches
+        ]
+
+    def _parts(self, name: str) -> Iterator[JobMerge]:
+        """Yield a job's merge in parts that each fit in a command. The attempts go with the last edits."""
+        store, job = self.state.store, self.state.store.jobs.by_id[name]
+        service = store.services.named.get(name)
+        addresses = ((service.address, 1), *service.blocks) if service and service.has_job else ()
+        empty = JobMerge(name, self.ledger.changed[name], addresses=addresses)
+        rows = [row for row in job.newest.tolist() if row != NONE and store.attempts.epoch[row] >= self.ledger.first]
+        last = replace(
+            empty, attempts=tuple(self._attempt(job, row) for row in rows), runtime_digest=runtime_digest(job.spec)
+        )
+        groups, size = [list[Edit]()], len(msgspec.msgpack.encode(last))
+        for edit in reversed(self.ledger.edits.get(name, [])):
+            length = len(msgspec.msgpack.encode(edit))
+            size += length
+            if size > MERGE_BYTES_MAX:
+                groups.insert(0, [])
+                size = len(msgspec.msgpack.encode(empty)) + length
+            groups[0].insert(0, edit)
+        for group in groups:
+            yield replace(last if group is groups[-1] else empty, edits=tuple(group))
+
+    def _attempt(self, job: JobRecord, row: int) -> ProvisionalAttempt:
+        store, attempts = self.state.store, self.state.store.attempts
+        end = attempts.exits.get(row)
+        wanted = not attempts.stop_index[row] and attempts.version[row] >= job.revision_start
+        held = map(port_number, attempts.ports.get(row, ()))
+        return ProvisionalAttempt(
+            ordinal=attempts.ordinal[row], epoch=attempts.epoch[row], node=store.nodes.names[attempts.node[row]],
+            placed_ms=attempts.placed_ms[row], started_ms=attempts.started_ms[row], ready_ms=attempts.ready_ms[row],
+            host_ports=tuple(port for port in held if port in DYNAMIC_PORTS), wanted=wanted,
+            exit=end and replace(end, detail=end.detail[:DETAIL_CHARS_MAX]), ended_ms=attempts.ended_ms[row],
+            failures=attempts.failures[row],
+        )  # fmt: skip

@@ -1,0 +1,126 @@
+"""The file that makes a fork durable: a checkpoint, followed by the commands that were applied since.
+
+Each record is a length, a CRC-32 and MessagePack data. The file is replaced atomically when it is compacted. After a
+merge only a checkpoint without a fork remains, which keeps the indexes of later forks increasing. All methods block.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from typing import Final
+from zlib import crc32
+
+import msgspec
+from msgspec import Struct
+
+from raft.errors import StoreCorrupt
+from raft.messages import DECODE_ERRORS
+from raft.protocols import Disk
+from scheduler.provisional.fork import Entry, Ledger
+
+FILE_NAME: Final = "provisional.journal"
+COMPACT_BYTES: Final = 4 << 20
+"""The file is compacted when its commands take up this much more than its checkpoint."""
+_TEMPORARY_NAME: Final = "provisional.new"
+_HEADER: Final = struct.Struct("<QI")
+
+
+class Checkpoint(Struct, frozen=True, array_like=True):
+    """A fork at `index`. Without a `ledger`, the fork has been merged."""
+
+    index: int = 0
+    term: int = 0
+    ledger: Ledger | None = None
+    snapshot: bytes = b""
+
+
+class Journal:
+    """The journal in a replica's data directory."""
+
+    def __init__(self, disk: Disk) -> None:
+        self._disk = disk
+        self._end: int | None = None
+        """Where the next record goes, or None if the end of the file is not known to be intact."""
+        self._checkpoint_bytes = 0
+
+    @property
+    def exists(self) -> bool:
+        """Whether this replica has ever had a fork."""
+        return FILE_NAME in self._disk.names()
+
+    @property
+    def needs_checkpoint(self) -> bool:
+        """Whether `rewrite` must be called before the next `append`."""
+        return self._end is None or self._end > 2 * self._checkpoint_bytes + COMPACT_BYTES
+
+    def load(self) -> tuple[Checkpoint, list[Entry]]:
+        """Return the checkpoint and the commands after it. A last write that a crash interrupted is ignored.
+
+        Raises:
+            StoreCorrupt: Something that had been synced is damaged.
+        """
+        with closing(self._disk.open(FILE_NAME)) as file:
+            data = file.read_at(0, file.size())
+        try:
+            head, *rest = _records(data)
+            batches = [msgspec.msgpack.decode(record, type=list[Entry]) for record in rest]
+            return msgspec.msgpack.decode(head, type=Checkpoint), [entry for batch in batches for entry in batch]
+        except (*DECODE_ERRORS, ValueError) as error:
+            raise damaged(error) from None
+
+    def rewrite(self, checkpoint: Checkpoint) -> None:
+        """Durably replace the journal. Raises OSError."""
+        self._end = None
+        record = _record(checkpoint)
+        if _TEMPORARY_NAME in self._disk.names():
+            self._disk.remove(_TEMPORARY_NAME)
+        with closing(self._disk.open(_TEMPORARY_NAME, create=True)) as file:
+            file.write_at(0, record)
+            file.sync()
+        self._disk.rename(_TEMPORARY_NAME, FILE_NAME)
+        self._disk.sync_directory()
+        self._end = self._checkpoint_bytes = len(record)
+
+    def append(self, entries: Sequence[Entry]) -> None:
+        """Durably add commands. Raises OSError, after which a restart may or may not find them."""
+        assert self._end is not None, "a checkpoint comes first"
+        offset, self._end, record = self._end, None, _record(entries)
+        with closing(self._disk.open(FILE_NAME)) as file:
+            file.write_at(offset, record)
+            file.sync()
+        self._end = offset + len(record)
+
+
+def damaged(cause: Exception) -> StoreCorrupt:
+    """Build the error for a journal that cannot be read."""
+    return StoreCorrupt(
+        f"{FILE_NAME} is damaged: {cause}",
+        hint=f"it holds work that was accepted without a quorum; to give that up, move {FILE_NAME} out of the data "
+        "directory",
+    )
+
+
+def _record(value: object) -> bytes:
+    body = msgspec.msgpack.encode(value)
+    return _HEADER.pack(len(body), crc32(body)) + body
+
+
+def _body_at(data: bytes, offset: int) -> bytes | None:
+    start = offset + _HEADER.size
+    if start > len(data):
+        return None
+    length, checksum = _HEADER.unpack_from(data, offset)
+    body = data[start : start + length] if 0 < length <= len(data) - start else None
+    return body if body is not None and crc32(body) == checksum else None
+
+
+def _records(data: bytes) -> Iterator[bytes]:
+    """Yield the intact records. Each was synced before the next was written, so only the last can be torn."""
+    offset = 0
+    while (body := _body_at(data, offset)) is not None:
+        yield body
+        offset += _HEADER.size + len(body)
+    if not offset or any(_body_at(data, later) for later in range(offset + 1, len(data))):
+        raise ValueError(f"the record at byte {offset} fails its checksum")

@@ -1,0 +1,414 @@
+"""Run a fork while this replica has no quorum, and merge it when the quorum returns."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from math import inf
+from typing import Final
+
+from msgspec import Struct
+
+from cluster.runtime.clock import Wakeup
+from cluster.telemetry.log import Logger
+from raft.errors import NoQuorum, OutcomeUnknown, Overloaded, SkerryError
+from scheduler.errors import JobError
+from scheduler.leases.renewals import GRANTED, Grant, Renewal
+from scheduler.model import commands
+from scheduler.model.agent_protocol import Desired
+from scheduler.model.commands import Command, Loss, NodesLost, Plan, QuarantineJob
+from scheduler.model.provisional import origin_replica
+from scheduler.planner.planner import Planner
+from scheduler.protocols import Trace
+from scheduler.provisional.fork import Entry, Fork, next_index, start_fork
+from scheduler.provisional.journal import Checkpoint, Journal, damaged
+from scheduler.replication.proposals import Applied, Proposer
+from scheduler.state import FSM
+from scheduler.state.apply.deployment import rollout_due
+from scheduler.state.results import Result
+from scheduler.state.store import StateStore
+
+QUORUM_TIMEOUT_S: Final = 2.0
+"""The quorum counts as lost when a read barrier takes longer than this. An election normally takes much less."""
+PROBE_INTERVAL_S: Final = 1.0
+RETRY_S: Final = 0.1
+SCHEDULE_INTERVAL_S: Final = 0.25
+"""How often backoffs, rollouts and absent nodes are checked when nothing else happens."""
+REGISTRATION_WAIT_S: Final = 3.0
+"""How long the merge waits for the nodes with provisional work to register with the quorum."""
+PROPOSE_S: Final = 5.0
+QUEUE_MAX: Final = 1_024
+LOST_AFTER_LEASES: Final = 2
+"""An agent needs up to a lease to give up on the quorum, and some time to find this replica."""
+
+_ALLOWED: Final = (
+    commands.SubmitJob, commands.ScaleJob, commands.StopJob, commands.RegisterNode, commands.ReportStatus,
+    commands.NodesLost, commands.Plan, commands.RollOut, commands.QuarantineJob,
+)  # fmt: skip
+"""A fork ignores the other commands that sessions propose, such as stop records for workloads that it does not know."""
+
+
+class Membership(Struct, frozen=True):
+    """This replica's place in the cluster. `cluster_id` is "" before bootstrap."""
+
+    cluster_id: str
+    origin: str
+    position: int
+
+
+class ProvisionalService:
+    """Available mode on one replica. It is the `Proposer` and `Renewer` of the sessions and handlers of the fork.
+
+    Args:
+        committed: The replicated state.
+        proposer: Commits commands and takes read barriers.
+        journal: Stores the fork.
+        membership: Returns this replica's place in the cluster.
+        is_usable: Returns False while the replicated state has diverged.
+        connected: Returns the nodes that have a provisional session.
+        lease_s: The duration of node leases.
+
+    Attributes:
+        state: The fork's state. It is empty while there is no fork.
+        is_active: Whether the fork accepts commands, which is while the quorum is known to be lost.
+        on_applied: Listeners, called with the fork's index after it has changed.
+        on_switched: Listeners, awaited after `is_active` has changed.
+
+    Raises:
+        StoreCorrupt: The journal is damaged.
+    """
+
+    def __init__(
+        self,
+        *,
+        committed: FSM,
+        proposer: Proposer,
+        journal: Journal,
+        membership: Callable[[], Membership],
+        is_usable: Callable[[], bool],
+        connected: Callable[[], list[str]],
+        lease_s: float,
+        trace: Trace,
+        log: Logger,
+        wall_ms: Callable[[], int],
+    ) -> None:
+        self.state = FSM(committed.profiles)
+        self.fork: Fork | None = None
+        self.is_active = False
+        self.on_applied: list[Callable[[int], None]] = []
+        self.on_switched: list[Callable[[], Awaitable[None]]] = []
+        self._committed = committed
+        self._proposer = proposer
+        self._journal = journal
+        self._membership = membership
+        self._is_usable = is_usable
+        self._connected = connected
+        self._lease_s = lease_s
+        self._trace = trace
+        self._log = log
+        self._wall_ms = wall_ms
+        self._is_idle = False
+        self._last_index = 0
+        self._disk_error = ""
+        self._queue: list[tuple[Command, str, asyncio.Future[Applied]]] = []
+        self._waiting: list[asyncio.Future[None]] = []
+        """Requests that wait until the fork is active, or until the quorum is confirmed and the fork is gone."""
+        self._needed, self._queued, self._changed = Wakeup(), Wakeup(), Wakeup()
+        if journal.exists:
+            self._load()
+
+    def _load(self) -> None:
+        checkpoint, entries = self._journal.load()
+        self._last_index = checkpoint.index
+        if checkpoint.ledger is not None:
+            try:
+                self.state.restore(checkpoint.index, checkpoint.term, [checkpoint.snapshot])
+            except ValueError as error:
+                raise damaged(error) from None
+            self.fork = Fork(self.state, checkpoint.ledger)
+            for entry in entries:
+                self.fork.apply(entry)
+
+    @property
+    def alert(self) -> str:
+        """A line for `skerry status` while there is a fork, or while none can be written."""
+        if self._disk_error:
+            return f"the provisional journal cannot be written: {self._disk_error}"
+        if self.fork is None:
+            return ""
+        doing = "has no quorum and schedules available jobs provisionally" if self.is_active else "is merging"
+        replica = origin_replica(self.fork.ledger.origin)
+        return f"replica {replica} {doing}; provisional edits: {self.fork.edit_count}"
+
+    def applied(self, index: int) -> None:
+        """Start to watch the quorum once the replicated state has an available job."""
+        if self._committed.store.jobs.available and self._is_idle:
+            self._needed.set()
+
+    async def settle(self, *, timeout_s: float) -> None:
+        """Wait until the fork is active, or else until the quorum is confirmed and any fork is merged.
+
+        Raises:
+            NoQuorum: Neither happened in time.
+            Overloaded: Too many requests are waiting.
+        """
+        if self.is_active:
+            return
+        self._waiting = [each for each in self._waiting if not each.done()]
+        if len(self._waiting) >= QUEUE_MAX:
+            raise Overloaded("too many requests are waiting for a quorum", hint="retry later")
+        self._waiting.append(settled := asyncio.get_running_loop().create_future())
+        self._needed.set()
+        try:
+            async with asyncio.timeout(timeout_s):
+                await settled
+        except TimeoutError:
+            why = self.alert or "this replica has neither confirmed a quorum nor given up on it"
+            raise NoQuorum(why, hint="retry shortly") from None
+
+    # --- the main loop --------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Follow the quorum until cancelled. Without available jobs, this only waits."""
+        while True:
+            if self.fork is None and not self._waiting:
+                self._is_idle = not self._committed.store.jobs.available
+                await self._needed.wait(inf if self._is_idle else PROBE_INTERVAL_S)
+                self._is_idle = False
+            try:
+                if not await self._has_quorum():
+                    await self._run_fork()
+                if self.fork is not None:
+                    await self._merge(self.fork)
+                self._release_waiting()
+            except SkerryError as error:
+                self._log.info("cannot fork or merge yet", code=error.code, why=error.message)
+                self._waiting = [each for each in self._waiting if not each.done()]
+                await asyncio.sleep(PROBE_INTERVAL_S)
+
+    def _release_waiting(self) -> None:
+        waiting, self._waiting = self._waiting, []
+        for each in waiting:
+            if not each.done():
+                each.set_result(None)
+
+    async def _has_quorum(self) -> bool:
+        deadline_s = asyncio.get_running_loop().time() + QUORUM_TIMEOUT_S
+        while (left_s := deadline_s - asyncio.get_running_loop().time()) > 0:
+            try:
+                await self._proposer.barrier(timeout_s=left_s)
+            except Overloaded:
+                return True
+            except SkerryError:
+                await asyncio.sleep(RETRY_S)
+            else:
+                return True
+        return False
+
+    async def _run_fork(self) -> None:
+        """Serve the fork until the quorum returns."""
+        fork = self.fork = self.fork or await self._create_fork()
+        self._log.warning("no quorum: scheduling available jobs provisionally", base=fork.ledger.base)
+        self._emit(fork, "fork", edits=fork.edit_count)
+        self.is_active = True
+        self._notify()
+        self._release_waiting()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._write(fork))
+            scheduling = group.create_task(self._schedule(fork))
+            await self._switched()
+            while not await self._has_quorum():
+                pass
+            self.is_active = False
+            scheduling.cancel()
+            self._queued.set()
+        await self._switched()
+
+    async def _switched(self) -> None:
+        for listener in self.on_switched:
+            await listener()
+
+    async def _create_fork(self) -> Fork:
+        member = self._membership()
+        if not member.cluster_id or not self._is_usable():
+            raise NoQuorum("this replica has no state from which it could schedule alone")
+        frozen = self._committed.freeze()
+        await asyncio.to_thread(self.state.restore, frozen.index, frozen.term, frozen.chunks())
+        return start_fork(
+            self.state, member.origin, member.cluster_id, previous=self._last_index, position=member.position,
+            now_ms=self._wall_ms(),
+        )  # fmt: skip
+
+    async def _merge(self, fork: Fork) -> None:
+        """Commit the fork's changes and delete it. Raises SkerryError, after which it can be repeated."""
+        if fork.ledger.cluster_id != self._membership().cluster_id:
+            self._log.error("dropping provisional work of another cluster", jobs=list(fork.ledger.changed))
+        else:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(REGISTRATION_WAIT_S):
+                    while fork.awaited_nodes(self._committed.store):  # noqa: ASYNC110
+                        await asyncio.sleep(RETRY_S / 2)
+            for command in fork.merge_commands(self._wall_ms()):
+                (await self._proposer.propose(command, timeout_s=PROPOSE_S)).checked_result()
+            await self._proposer.barrier(timeout_s=PROPOSE_S)  # so that the next fork starts after the merge
+        self._last_index = self.state.index
+        if self._journal.exists:
+            with contextlib.suppress(OutcomeUnknown):  # a restart would only repeat the merge
+                await self._on_disk(lambda: self._journal.rewrite(Checkpoint(self._last_index)))
+        self._log.info("merged provisional work", jobs=len(fork.ledger.changed), edits=fork.edit_count)
+        self._emit(fork, "merged", edits=fork.edit_count, upto=self._last_index)
+        self.fork, self.state.store, self._disk_error = None, StateStore(), ""
+
+    def _emit(self, fork: Fork, do: str, **fields: int) -> None:
+        kind, event = fork.event(do, **fields)
+        self._trace.emit(kind, **event)
+
+    def _notify(self) -> None:
+        self._changed.set()
+        for listener in self.on_applied:
+            listener(self.state.index)
+
+    # --- commands -------------------------------------------------------------------------------
+
+    async def propose(self, command: Command, *, timeout_s: float, token: str = "") -> Applied:
+        """Journal a command and apply it to the fork. `token` is the ID of the caller's token.
+
+        Raises:
+            NoQuorum: The fork is not active.
+            Overloaded: Too many commands are queued.
+            OutcomeUnknown: The disk failed or was too slow.
+        """
+        index = await self.barrier(timeout_s=timeout_s)
+        if not isinstance(command, _ALLOWED):
+            return Applied(index, self.state.term, Result(index=index))
+        if len(self._queue) >= QUEUE_MAX:
+            raise Overloaded("too many provisional commands are waiting for the disk", hint="retry later")
+        commands.decode(commands.encode(command))  # it must be readable after a restart
+        applied: asyncio.Future[Applied] = asyncio.get_running_loop().create_future()
+        self._queue.append((command, token, applied))
+        self._queued.set()
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await applied
+        except TimeoutError:
+            raise OutcomeUnknown("the provisional journal was not written in time", hint="retry") from None
+
+    async def barrier(self, *, timeout_s: float) -> int:
+        """Return the fork's index, up to which everything is durable. Raises NoQuorum if the fork is not active."""
+        if not self.is_active:
+            raise NoQuorum("this replica has found a quorum again, and is merging", hint="retry shortly")
+        return self.state.index
+
+    async def wait_applied(self, index: int, *, timeout_s: float) -> None:
+        """Return at once, because `propose` applies a command before it returns."""
+
+    async def renew(self, renewal: Renewal) -> tuple[int, Grant]:
+        """Confirm a heartbeat without granting a lease."""
+        entry = self.state.registration(renewal.node)
+        is_current = entry is not None and not entry.lost_index and entry.incarnation == renewal.incarnation
+        return await self.barrier(timeout_s=0), Grant(GRANTED if is_current else "node-lost", 0, 0)
+
+    def for_agent(self, desired: Desired) -> Desired:
+        """See `Fork.for_agent`."""
+        assert self.fork is not None, "desired state is sent right after a barrier"
+        return self.fork.for_agent(desired)
+
+    async def _write(self, fork: Fork) -> None:
+        """Journal and apply the queued commands in batches. Returns once the fork is inactive and none is left."""
+        is_new = True
+        while self.is_active or self._queue:
+            if not self._queue:
+                await self._queued.wait()
+                continue
+            batch, self._queue = self._queue, []
+            entries, index = list[Entry](), self.state.index
+            for command, token, _ in batch:
+                index = next_index(fork.ledger.origin, index, self._wall_ms())
+                entries.append(Entry(index, self._trace.stamp_send()[2], token, command))
+            try:
+                await self._persist(fork, entries, rewrite=is_new or self._journal.needs_checkpoint)
+            except OutcomeUnknown as error:
+                for _, _, applied in batch:
+                    if not applied.done():
+                        applied.set_exception(error)
+                continue
+            is_new = False
+            for entry, (_, _, applied) in zip(entries, batch, strict=True):
+                result, events = fork.apply(entry)
+                for kind, fields in events:
+                    self._trace.emit(kind, **fields)
+                if not applied.done():
+                    applied.set_result(Applied(entry.index, self.state.term, result))
+            self._notify()
+
+    async def _persist(self, fork: Fork, entries: list[Entry], *, rewrite: bool) -> None:
+        frozen = self.state.freeze() if rewrite else None
+
+        def write() -> None:
+            if frozen is not None:
+                self._journal.rewrite(Checkpoint(frozen.index, frozen.term, fork.ledger, b"".join(frozen.chunks())))
+            self._journal.append(entries)
+
+        await self._on_disk(write)
+
+    async def _on_disk(self, work: Callable[[], None]) -> None:
+        try:
+            await asyncio.to_thread(work)
+        except OSError as error:
+            self._disk_error = error.strerror or repr(error)
+            self._log.error("cannot write the provisional journal", why=self._disk_error)
+            raise OutcomeUnknown(self.alert, hint="check the disk of the replica's data directory") from None
+        self._disk_error = ""
+
+    # --- scheduling -----------------------------------------------------------------------------
+
+    async def _schedule(self, fork: Fork) -> None:
+        """Place and roll out available jobs on the connected nodes, and give up on nodes that do not connect."""
+        planner, loop = Planner(self.state), asyncio.get_running_loop()
+        started_s, seen_s = loop.time(), dict[str, float]()
+        while True:
+            await self._changed.wait(SCHEDULE_INTERVAL_S)
+            connected = dict.fromkeys(self._connected(), loop.time())
+            seen_s |= connected
+            if not connected:
+                continue
+            jobs, nodes = self.state.store.jobs, self.state.store.nodes
+            slots = sorted({slot: None for number in jobs.available for slot in jobs.by_number[number].per_node})
+            losses = tuple(
+                Loss(entry.node, entry.incarnation, entry.registered_index, round(1000 * silent_s))
+                for entry in (nodes.entries[slot] for slot in slots)
+                if not entry.lost_index
+                and (silent_s := loop.time() - seen_s.get(entry.node, started_s)) > LOST_AFTER_LEASES * self._lease_s
+            )
+            absent = [node for node in nodes.slot_of if node not in connected]
+            try:
+                if (command := self._next_command(fork, planner, losses, absent)) is not None:
+                    applied = await self.propose(command, timeout_s=PROPOSE_S)
+                    if isinstance(command, Plan) and not applied.result.placed:
+                        await asyncio.sleep(SCHEDULE_INTERVAL_S)
+            except JobError as error:
+                planner = Planner(self.state)
+                await self.quarantine(error)
+            except SkerryError:
+                await asyncio.sleep(PROBE_INTERVAL_S)
+
+    async def quarantine(self, error: JobError) -> None:
+        """Stop scheduling, in the fork, a job that caused an internal error."""
+        self._log.error("quarantining a job in the fork", job=error.job, why=error.reason)
+        with contextlib.suppress(SkerryError):
+            command = QuarantineJob(error.job, error.version, error.reason, self._wall_ms())
+            await self.propose(command, timeout_s=PROPOSE_S)
+
+    def _next_command(
+        self, fork: Fork, planner: Planner, losses: tuple[Loss, ...], absent: list[str]
+    ) -> Command | None:
+        store, now_ms, replica = self.state.store, self._wall_ms(), origin_replica(fork.ledger.origin)
+        if losses:
+            return NodesLost(losses, replica, now_ms)
+        planned = planner.plan(now_ms, absent=absent, is_local=fork.is_available)
+        if planned.placements:
+            return Plan(planned.placements, replica, "provisional", now_ms, planned.ring_epoch)
+        return rollout_due(store, now_ms, [number for number in store.jobs.rolling if number in store.jobs.available])[
+            0
+        ]

@@ -1,0 +1,303 @@
+"""Apply MergeProvisional: decide the edits and attempts that a replica made without a quorum.
+
+``scheduler/provisional/DESIGN.md`` lists the rules. Every decision is recorded in the job's history and in the trace.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+from msgspec.structs import replace
+
+from scheduler.engine.rules.taints import untolerated
+from scheduler.model.catalog import DYNAMIC_PORTS
+from scheduler.model.commands import MergeProvisional, Placement, Plan, StopJob, SubmitJob
+from scheduler.model.provisional import Decision, Edit, JobMerge, MergeDecision, ProvisionalAttempt, origin_replica
+from scheduler.model.types import ALL_POOLS, AllocationState, ExitReason, ResolvedJob, TaintEffect, format_taint, job_id
+from scheduler.state.apply import deployment, job_lifecycle, plan_apply, preemption, services
+from scheduler.state.results import Change, JobResult, Result
+from scheduler.state.store import StateStore
+from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.merges import JobVector, Progress, Winner
+
+SUBJECTS_MAX: Final = 8
+"""Attempts with the same decision share one entry of the history, which names at most this many."""
+
+Verdict = tuple[Decision, str]
+"""A decision and its reason."""
+
+
+def merge(store: StateStore, index: int, command: MergeProvisional) -> Result:
+    """Merge part of a fork. A repeated or delayed command changes nothing."""
+    if command.upto <= store.merges.merged_upto(command.origin):
+        return Result(index=index)
+    changes: list[Change] = []
+    for part in command.jobs:
+        changes += _JobMerger(store, index, command, part).run()
+    if command.last:
+        store.merges.origins.put((command.origin, command.upto))
+        store.merges.prune(store.jobs.by_id)
+    return Result(index=index, changes=tuple(changes))
+
+
+def runtime_digest(spec: ResolvedJob) -> bytes:
+    """Return a digest that is equal for two specifications if an attempt of one also runs the other."""
+    encoded = msgspec.msgpack.encode(deployment.runtime_spec(spec), order="deterministic")
+    return blake2b(encoded, digest_size=16).digest()
+
+
+def is_decided(progress: Progress, item: Edit | ProvisionalAttempt) -> bool:
+    """Return whether an earlier merge has already decided an edit or attempt."""
+    return item.index <= progress.edits if isinstance(item, Edit) else item.epoch <= progress.attempts
+
+
+def is_past_merge(store: StateStore, origin: str, epoch: int) -> bool:
+    """Return whether the merge that covers a provisional attempt is complete. Until then, it must keep running."""
+    return epoch <= store.merges.merged_upto(origin)
+
+
+def check_tokens(store: StateStore, edit: Edit) -> Verdict | None:
+    """Reject an edit that depends on a token that was revoked."""
+    revoked = [token for token in edit.tokens if token not in store.identities.api_tokens]
+    return ("rejected", f"token {revoked[0]} was revoked or has expired") if revoked else None
+
+
+def check_committed(job: JobRecord | None, vector: JobVector, base: int) -> Verdict | None:
+    """A committed edit beats a concurrent provisional one."""
+    if job is not None and not job.spec.is_available:
+        return "conflict", "the job has consistency: strong"
+    if vector.edited_index > base:
+        what = "stopped" if job is not None and job.stopped else "changed"
+        return "conflict", f"the job was {what} with a quorum at index {vector.edited_index}, and committed edits win"
+    return None
+
+
+def check_provisional(winner: Winner, edit: Edit, origin: str, base: int) -> Verdict | None:
+    """Of two concurrent provisional edits, the later one wins."""
+    if _is_concurrent(winner, origin, base) and (winner.hlc, winner.origin) > (edit.hlc, origin):
+        return "conflict", f"the concurrent {winner.subject} on {origin_replica(winner.origin)} was later"
+    return None
+
+
+def _is_concurrent(winner: Winner, origin: str, base: int) -> bool:
+    return winner.origin != origin and winner.index > base
+
+
+def check_node(store: StateStore, job: JobRecord, attempt: ProvisionalAttempt) -> str:
+    """Return the hard rule that a running attempt breaks, or "". Cordons and NoSchedule taints do not evict."""
+    entry = store.nodes.entry(attempt.node)
+    assert entry is not None, "the caller checked that the node is registered"
+    slot = store.nodes.slot_of[attempt.node]
+    if job.spec.pool not in (entry.pool, ALL_POOLS) or not plan_apply.selects(store, job, slot):
+        return "its node no longer matches the job's pool or nodeSelector"
+    evicting = [taint for taint in entry.all_taints() if taint.effect is TaintEffect.NO_EXECUTE]
+    if blocking := untolerated(job.spec.tolerations, evicting):
+        return f"the job does not tolerate {format_taint(blocking[0])}"
+    ports = attempt.host_ports
+    if len(dict.fromkeys(ports)) != job.dynamic_ports or len(ports) != job.dynamic_ports:
+        return "its host ports do not match the job's"
+    if taken := [port for port in ports if port not in DYNAMIC_PORTS or store.dynamic_ports.is_taken(slot, port)]:
+        return f"host port {taken[0]} is taken"
+    with plan_apply.ignoring_attempts(store, [job.newest_row(attempt.ordinal)]):
+        rejection = plan_apply.check_constraints(store, job, attempt.node)
+    rejection = rejection or plan_apply.check_quota(store, job) or check_capacity(store, job, attempt)
+    return rejection[1] if rejection else ""
+
+
+def check_capacity(store: StateStore, job: JobRecord, attempt: ProvisionalAttempt) -> preemption.Rejection | None:
+    """Committed work keeps its capacity."""
+    rejection = preemption.check_capacity(store, job, attempt.ordinal, _placement(job, attempt), 0)
+    return rejection and (rejection[0], f"committed work needs the node: {rejection[1]}")
+
+
+def _never_ran(attempt: ProvisionalAttempt) -> bool:
+    """Return whether an attempt ended before it started through no fault of its own, as when its node refused it."""
+    blameless = (ExitReason.LOST, ExitReason.STOPPED, ExitReason.EVICTED)
+    return attempt.exit is not None and attempt.exit.reason in blameless and not attempt.started_ms
+
+
+def _placement(job: JobRecord, attempt: ProvisionalAttempt, number: int = 0) -> Placement:
+    return Placement(job.allocation(attempt.ordinal), number, job.version, attempt.node, 0)
+
+
+class _JobMerger:
+    """The merge of one job."""
+
+    def __init__(self, store: StateStore, index: int, command: MergeProvisional, part: JobMerge) -> None:
+        self._store, self._index, self._command, self._part = store, index, command, part
+        self._replica = origin_replica(command.origin)
+        self._base = command.base
+        known = store.merges.vectors.get(part.job)
+        self._vector = known or JobVector(part.job)
+        if known is None and part.existed:  # its tombstone was dropped, so assume that it was stopped
+            self._vector = JobVector(part.job, edited_index=index)
+        self._changes: list[Change] = []
+        self._decisions: list[MergeDecision] = []
+
+    def run(self) -> list[Change]:
+        store, part = self._store, self._part
+        progress = self._vector.progress(self._command.origin)
+        self._changes += store.services.claim(part.job, part.addresses, self._index)
+        for edit in part.edits:
+            self._skip_own_submission(edit)
+            if not is_decided(progress, edit):
+                self._merge_edit(edit)
+                progress = replace(progress, edits=edit.index)
+        self._merge_attempts([attempt for attempt in part.attempts if not is_decided(progress, attempt)])
+        if part.attempts:
+            progress = replace(progress, attempts=max(progress.attempts, self._command.upto))
+        if store.jobs.get(part.job) is None:
+            self._changes += store.services.release_job(part.job, self._index)
+        # This also undoes `note_edit`, by which the ordinary job commands count as committed edits.
+        store.merges.vectors.put(self._vector.updated(progress, self._decisions))
+        return self._changes
+
+    def _skip_own_submission(self, edit: Edit) -> None:
+        """A submission that the client also committed does not conflict with the edits that followed it."""
+        job = self._store.jobs.get(self._part.job)
+        first = None if job is None or edit.action != "submit" else job.requests.get(edit.request_id)
+        if first is not None and first.digest == edit.digest:
+            self._base = max(self._base, first.index)
+
+    def _merge_edit(self, edit: Edit) -> None:
+        job, origin, winner = self._store.jobs.get(self._part.job), self._command.origin, self._vector.winner
+        decision, reason = (
+            self._check_request(job, edit)
+            or check_tokens(self._store, edit)
+            or check_committed(job, self._vector, self._base)
+            or check_provisional(winner, edit, origin, self._base)
+            or self._apply_edit(job, edit)
+        )
+        amount = f" to {edit.spec.replicas}" if edit.action == "scale" else ""
+        subject = f"{edit.action}{amount} (request {edit.request_id})"
+        if decision == "applied":
+            if _is_concurrent(winner, origin, self._base):
+                why = f"the concurrent {subject} on {self._replica} was later, and replaces it"
+                self._record(winner.subject, "conflict", why, replica=origin_replica(winner.origin))
+                self._trace(winner.subject, "conflict", why, origin=winner.origin, overridden=True)
+            self._vector = replace(self._vector, winner=Winner(edit.hlc, origin, self._index, subject))
+        is_lost = decision in ("conflict", "rejected") and edit.action != "stop"
+        self._record(subject, decision, reason, spec=edit.spec if is_lost else None)
+        self._trace(
+            subject, decision, reason, action=edit.action, request_id=edit.request_id, edit=edit.index,
+            edit_hlc=edit.hlc,
+        )  # fmt: skip
+
+    def _check_request(self, job: JobRecord | None, edit: Edit) -> Verdict | None:
+        workload = edit.spec.workload
+        if job_id(workload.namespace, workload.job) != self._part.job or not edit.spec.is_available:
+            return "rejected", "the edit is not one of this available job"
+        first = None if job is None else job.requests.get(edit.request_id)
+        if first is None:
+            return None
+        if first.digest != edit.digest:
+            return "rejected", f"its request ID was used for another request at index {first.index}"
+        return "duplicate", f"the same request was committed at index {first.index}"
+
+    def _apply_edit(self, job: JobRecord | None, edit: Edit) -> Verdict:
+        store, index, time_ms = self._store, self._index, self._command.time_ms
+        result: JobResult
+        if edit.action != "stop":
+            submission = SubmitJob(edit.spec, edit.request_id, -1, time_ms)
+            result = job_lifecycle.put(store, job, index, submission, edit.digest)
+        elif job is not None:
+            result = job_lifecycle.stop(store, index, StopJob(job.namespace, job.name, edit.request_id, time_ms))
+        else:
+            return "applied", "the job does not exist, so nothing had to be stopped"
+        if result.code:
+            return "rejected", result.message
+        self._changes += result.changes
+        return "applied", f"{result.outcome}, as version {result.version}"
+
+    def _merge_attempts(self, attempts: list[ProvisionalAttempt]) -> None:
+        job = self._store.jobs.get(self._part.job)
+        is_current = bool(attempts) and job is not None and runtime_digest(job.spec) == self._part.runtime_digest
+        subjects: dict[Verdict, list[str]] = {}
+        for attempt in attempts:
+            allocation = f"{self._part.job}.{attempt.ordinal}"
+            if job is None:
+                verdict: Verdict = "evicted", "the job does not exist"
+            elif objection := self._objection(job, attempt, is_current=is_current):
+                verdict = "evicted", objection
+            else:
+                verdict = "adopted", self._adopt(job, attempt)
+            if verdict[0] == "adopted" or attempt.exit is None:
+                subject = f"{allocation} on {attempt.node}"
+                subjects.setdefault(verdict, []).append(subject)
+                self._trace(
+                    subject, *verdict, allocation=allocation, epoch=attempt.epoch, node=attempt.node,
+                    ended=attempt.exit is not None,
+                )  # fmt: skip
+        for verdict, names in subjects.items():
+            more = f" and {len(names) - SUBJECTS_MAX} more" if len(names) > SUBJECTS_MAX else ""
+            self._record(", ".join(names[:SUBJECTS_MAX]) + more, *verdict)
+
+    def _objection(self, job: JobRecord, attempt: ProvisionalAttempt, *, is_current: bool) -> str:
+        """Return why an attempt cannot be adopted, or ""."""
+        store = self._store
+        entry = store.nodes.entry(attempt.node)
+        objections = (
+            (job.stopped, "the job is stopped"),
+            (not job.spec.is_available, "the job has consistency: strong"),
+            (not job.wants(attempt.ordinal), "it is surplus to the job's replicas"),
+            (not (is_current and attempt.wanted), "it does not run the job's current revision"),
+            (_never_ran(attempt), "it was never started"),
+            (job.quarantine, "the job is quarantined"),
+            (entry is None, "its node is not registered"),
+        )
+        if objection := next((why for applies, why in objections if applies), ""):
+            return objection
+        row, attempts = job.newest_row(attempt.ordinal), store.attempts
+        if store.attempts.find(row, attempt.epoch) >= 0:
+            return "the allocation already has an attempt with its epoch"
+        if not store.is_live(row):
+            if attempt.ordinal not in job.pending:
+                return "the allocation has already finished"
+        elif not attempts.stop_index[row] and not attempts.is_abandoned(row):
+            is_up = attempt.started_ms and attempt.exit is None and entry is not None and not entry.lost_index
+            if not is_up:
+                return "the allocation has a committed copy, and this one is not known to be running"
+            if attempts.version[row] >= job.revision_start and attempts.placed_ms[row] <= attempt.placed_ms:
+                return "the allocation has an older copy"
+        return "" if attempt.exit is not None else check_node(store, job, attempt)
+
+    def _adopt(self, job: JobRecord, attempt: ProvisionalAttempt) -> str:
+        """Make an attempt the newest of its allocation, and return the reason to show."""
+        store, index, attempts = self._store, self._index, self._store.attempts
+        before, slot = job.newest_row(attempt.ordinal), store.nodes.slot_of[attempt.node]
+        reason = "it keeps running" if attempt.exit is None else "it has already exited"
+        if store.is_live(before) and not attempts.stop_index[before]:
+            reason += ", and the allocation's committed copy is stopped"
+            attempts.note_cause([before], "replaced by a provisional allocation")
+            store.order_stop_rows(np.array([before]), index)
+        row = store.adopt(job, slot, attempt, index=index, time_ms=self._command.time_ms)
+        if attempt.exit is None:
+            plan = Plan((), self._replica, "adopted after a partition", self._command.time_ms, store.shards.epoch)
+            self._changes += services.assign_addresses(store, job, attempt.ordinal + 1, index)
+            placement = _placement(job, attempt, attempts.attempt[row])
+            kind, fields = plan_apply.bind_event(store, plan, placement, job, row, index)
+            self._changes.append((kind, fields | {"epoch": attempt.epoch}))
+            if attempts.state(row) is AllocationState.UNKNOWN:
+                reason = "its node is lost, so the job's on_disconnect policy applies"
+        return reason
+
+    def _record(
+        self, subject: str, decision: Decision, reason: str, *, replica: str = "", spec: ResolvedJob | None = None
+    ) -> None:
+        self._decisions.append(
+            MergeDecision(self._index, self._command.time_ms, replica or self._replica, subject, decision, reason, spec)
+        )
+
+    def _trace(self, subject: str, decision: Decision, reason: str, **fields: Any) -> None:
+        command = self._command
+        head = {"do": decision, "index": self._index, "job": self._part.job, "origin": command.origin}
+        self._changes.append(("merge", head | {"base": command.base, "subject": subject, "why": reason} | fields))
+
+
+def merge_history(store: StateStore, job: str) -> list[dict[str, Any]]:
+    """Describe a job's merge decisions, newest first. `spec` is the resolved specification of an edit that lost."""
+    vector = store.merges.vectors.get(job)
+    return [msgspec.structs.asdict(each) for each in reversed(vector.decisions)] if vector else []
