@@ -55,6 +55,14 @@ def texts(reply) -> list[str]:
     return [line.text for line in reply.lines]
 
 
+def test_committed_attempt_follows_the_provisional_one_that_ran_before_it(node):
+    node.write(b"old\n", epoch=1 << 52)
+    os.utime(node.file(epoch=1 << 52).parent, (1, 1))
+    first = node.read()
+    node.write(b"new\n", epoch=5)
+    assert (texts(first), texts(node.read(first.cursor)), texts(node.read())) == (["old"], ["new"], ["new"])
+
+
 def test_exited_attempt_returns_its_lines_once_and_then_ends(node):
     node.write(b"one\ntwo\nlast without newline")
     reply = node.read(lines_max=2)

@@ -39,19 +39,21 @@ def key(item: Assignment) -> Key:
     return item.allocation, item.epoch
 
 
-class Files(dict[str, bytes]):
-    full = False
+class Files:
+    def __init__(self) -> None:
+        self.data: dict[str, bytes] = {}
+        self.full = False
 
     def location(self) -> str:
         return "here"
 
     def read(self, name: str = "agent.json") -> bytes | None:
-        return self.get(name)
+        return self.data.get(name)
 
     def replace(self, data: bytes, name: str = "agent.json") -> None:
         if self.full:
             raise OSError("disk full")
-        self[name] = data
+        self.data[name] = data
 
     def close(self) -> None:
         pass
@@ -159,8 +161,8 @@ def test_attempt_does_not_start_unless_it_is_journaled_without_its_task():
     assert "disk full" in node.to_fork[-1].exit.detail
     node.files.full = False
     node.fork(replace(placed("web.0", 2), workload=replace(workload(), task=Task(command=("x", "hunter2")))))
-    assert b"web.0" in node.files["provisional.json"]
-    assert b"hunter2" not in node.files["provisional.json"]
+    assert b"web.0" in node.files.data["provisional.json"]
+    assert b"hunter2" not in node.files.data["provisional.json"]
 
 
 def test_undecided_attempt_is_hidden_from_the_quorum_across_restarts_until_it_is_listed():
@@ -189,7 +191,7 @@ def test_journaled_attempt_without_a_record_is_lost_and_never_starts_again():
 def test_corrupt_journal_makes_its_attempts_unknown():
     node, web = Node(), placed("web.0")
     node.fork(web)
-    node.files["provisional.json"] = b'[{"allocation": 3'
+    node.files.data["provisional.json"] = b'[{"allocation": 3'
     node.restart()
     node.quorum(20)
     assert node.core.unknown() == (key(web),)

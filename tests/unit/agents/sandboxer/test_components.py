@@ -364,11 +364,13 @@ def test_recorded_exits_and_fences_survive_compaction_and_forgotten_ones_do_not(
     gone = {**meta_to_record(CARD), "a": "default/old.0", "e": 8}
     records = [*intent(), exited, {"k": "intent", **gone}, {"k": "exited", **gone, "p": 1, "t": 1, "o": 0, "x": ended}]
     records += [{"k": "forget", "a": "default/old.0", "e": 8}, {"k": "fence", "a": "default/f.0", "e": 3}, {"k": "?"}]
+    records.append({"k": "fence", "a": "default/f.0", "e": 1 << 52})
+    floors = {"default/web.0": 5, "default/old.0": 8, "default/f.0": 3, f"default/f.0@{1 << 52}": 1 << 52}
     for _ in range(2):  # what is written back says the same again
         recall = adoption.rebuild(groups, records, BOOT)
         [survivor] = recall.state.attempts
         assert survivor.recorded
         assert survivor.status is not None
         assert (survivor.status.code, survivor.reason) == (3, "exited")
-        assert recall.state.floors == {"default/web.0": 5, "default/old.0": 8, "default/f.0": 3}
+        assert recall.state.floors == floors
         records = json.loads(json.dumps(recall.records))

@@ -8,6 +8,7 @@ import pytest
 
 from agents.sandboxer import events
 from agents.sandboxer.core import EXITED_MAX
+from agents.sandboxer.spec import PROVISIONAL_BASE
 from tests.support.sandboxer_driver import CALLER, MS, Driver, of, refusal, spec
 
 
@@ -51,6 +52,17 @@ def test_an_epoch_at_or_below_the_floor_never_starts(epoch: int) -> None:
     driver = Driver(events.RecoveredState({"default/web.0": 4}, ()))
     assert refusal(driver.step(events.StartRequested(CALLER, spec(epoch=epoch)))) == "stale-epoch"
     assert not of(driver.effects, events.Spawn)
+
+
+def test_provisional_epoch_fences_and_stops_only_itself() -> None:
+    driver, high = Driver(), PROVISIONAL_BASE + 9
+    for epoch in (high, 5, high - 1):
+        card = driver.running(epoch=epoch)
+        assert not of(driver.step(events.StopRequested(CALLER, "default/web.0", high + 1, 0)), events.Kill)
+        assert driver.end(card, events.ExitStatus(0, None))["reason"] == "exited"
+    driver.step(events.ForgetRequested(CALLER, "default/web.0", high))
+    for epoch in (high, high + 1):
+        assert refusal(driver.step(events.StartRequested(CALLER, spec(epoch=epoch)))) == "stale-epoch"
 
 
 def test_stop_fences_before_its_record_is_durable() -> None:
