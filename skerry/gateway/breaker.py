@@ -25,7 +25,7 @@ class CircuitBreaker:
         self.state: State = "closed"
         self.open_until_s = 0.0
         self._on_change = on_change
-        self._period = 0
+        self._period = self._trials = self._passed = self._unreachable = 0
         self._reset()
 
     def allows(self, now_s: float) -> bool:

@@ -45,7 +45,7 @@ def gateway_metrics(proxy: Proxy, *, connections: int, catalog_age_s: float) -> 
     )  # fmt: skip
     for name, help_text, value in (
         ("active_requests", "Requests in progress, without open WebSockets", proxy.shedder.active),
-        ("active_requests_limit", "The value of --requests-max", proxy.shedder.capacity),
+        ("active_requests_limit", "The most requests in progress", proxy.shedder.capacity),
         ("connections", "Open client connections", connections),
         ("catalog_age_seconds", "Time since a replica confirmed the catalog, or since the start", catalog_age_s),
     ):
