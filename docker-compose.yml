@@ -219,7 +219,7 @@ services:
     <<: *common
     command: >-
       sh -c "until [ -s /run/skerry/token ]; do sleep 1; done;
-      exec skerry gateway --listen 0.0.0.0:7280 --id compose --drain-timeout 10"
+      exec skerry gateway --listen 0.0.0.0:7280 --listen-admin 0.0.0.0:7300 --id compose --drain-timeout 10"
     cap_drop: [ALL]
     read_only: true
     security_opt: ["no-new-privileges:true"]

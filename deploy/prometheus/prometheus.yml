@@ -22,3 +22,7 @@ scrape_configs:
     static_configs: *replicas
     metric_relabel_configs:   # so that a node's series continue when its agent moves to another replica
       - {action: labeldrop, regex: instance}
+
+  - job_name: skerry-gateways   # their --listen-admin addresses
+    static_configs:
+      - targets: ["gateway:7300"]
