@@ -15,7 +15,6 @@ from zlib import crc32
 import msgspec
 from msgspec import Struct
 
-from raft.errors import StoreCorrupt
 from raft.messages import DECODE_ERRORS
 from raft.protocols import Disk
 from scheduler.provisional.fork import Entry, Ledger
@@ -24,6 +23,7 @@ FILE_NAME: Final = "provisional.journal"
 COMPACT_BYTES: Final = 4 << 20
 """The file is compacted when its commands take up this much more than its checkpoint."""
 _TEMPORARY_NAME: Final = "provisional.new"
+_DAMAGED_DIRECTORY: Final = "damaged"
 _HEADER: Final = struct.Struct("<QI")
 
 
@@ -59,7 +59,7 @@ class Journal:
         """Return the checkpoint and the commands after it. A last write that a crash interrupted is ignored.
 
         Raises:
-            StoreCorrupt: Something that had been synced is damaged.
+            ValueError: Something that had been synced is damaged.
         """
         with closing(self._disk.open(FILE_NAME)) as file:
             data = file.read_at(0, file.size())
@@ -67,8 +67,14 @@ class Journal:
             head, *rest = _records(data)
             batches = [msgspec.msgpack.decode(record, type=list[Entry]) for record in rest]
             return msgspec.msgpack.decode(head, type=Checkpoint), [entry for batch in batches for entry in batch]
-        except (*DECODE_ERRORS, ValueError) as error:
-            raise damaged(error) from None
+        except DECODE_ERRORS as error:
+            raise ValueError(str(error)) from None
+
+    def set_aside(self) -> str:
+        """Move a damaged journal out of the way, and return where it is now."""
+        self._disk.set_aside(FILE_NAME, _DAMAGED_DIRECTORY)
+        self._disk.sync_directory()
+        return f"{_DAMAGED_DIRECTORY}/ in the data directory"
 
     def rewrite(self, checkpoint: Checkpoint) -> None:
         """Durably replace the journal. Raises OSError."""
@@ -91,15 +97,6 @@ class Journal:
             file.write_at(offset, record)
             file.sync()
         self._end = offset + len(record)
-
-
-def damaged(cause: Exception) -> StoreCorrupt:
-    """Build the error for a journal that cannot be read."""
-    return StoreCorrupt(
-        f"{FILE_NAME} is damaged: {cause}",
-        hint=f"it holds work that was accepted without a quorum; to give that up, move {FILE_NAME} out of the data "
-        "directory",
-    )
 
 
 def _record(value: object) -> bytes:

@@ -13,7 +13,8 @@ from msgspec import Struct
 from cluster.runtime.clock import Wakeup
 from cluster.telemetry.log import Logger
 from raft.errors import NoQuorum, OutcomeUnknown, Overloaded, SkerryError
-from scheduler.errors import JobError
+from raft.messages import DECODE_ERRORS
+from scheduler.errors import BadCommand, JobError
 from scheduler.leases.renewals import GRANTED, Grant, Renewal
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired
@@ -22,7 +23,7 @@ from scheduler.model.provisional import origin_replica
 from scheduler.planner.planner import Planner
 from scheduler.protocols import Trace
 from scheduler.provisional.fork import Entry, Fork, next_index, start_fork
-from scheduler.provisional.journal import Checkpoint, Journal, damaged
+from scheduler.provisional.journal import Checkpoint, Journal
 from scheduler.replication.proposals import Applied, Proposer
 from scheduler.state import FSM
 from scheduler.state.apply.deployment import rollout_due
@@ -74,9 +75,6 @@ class ProvisionalService:
         is_active: Whether the fork accepts commands, which is while the quorum is known to be lost.
         on_applied: Listeners, called with the fork's index after it has changed.
         on_switched: Listeners, awaited after `is_active` has changed.
-
-    Raises:
-        StoreCorrupt: The journal is damaged.
     """
 
     def __init__(
@@ -115,17 +113,23 @@ class ProvisionalService:
         self._waiting: list[asyncio.Future[None]] = []
         """Requests that wait until the fork is active, or until the quorum is confirmed and the fork is gone."""
         self._needed, self._queued, self._changed = Wakeup(), Wakeup(), Wakeup()
-        if journal.exists:
-            self._load()
+        self._damage = ""
+        self._has_orphans = False
+        """Whether agents may run provisional work that this replica has no record of."""
+        try:
+            if journal.exists:
+                self._load()
+        except ValueError as error:  # the replica must still vote
+            where = journal.set_aside()
+            self._damage = f"the provisional journal is damaged, and its work is lost ({error}); see {where}"
+            self._has_orphans = True
+            log.error(self._damage, hint="submit the work again; restart the replica to clear this alert")
 
     def _load(self) -> None:
         checkpoint, entries = self._journal.load()
         self._last_index = checkpoint.index
         if checkpoint.ledger is not None:
-            try:
-                self.state.restore(checkpoint.index, checkpoint.term, [checkpoint.snapshot])
-            except ValueError as error:
-                raise damaged(error) from None
+            self.state.restore(checkpoint.index, checkpoint.term, [checkpoint.snapshot])
             self.fork = Fork(self.state, checkpoint.ledger)
             for entry in entries:
                 self.fork.apply(entry)
@@ -136,7 +140,7 @@ class ProvisionalService:
         if self._disk_error:
             return f"the provisional journal cannot be written: {self._disk_error}"
         if self.fork is None:
-            return ""
+            return self._damage
         doing = "has no quorum and schedules available jobs provisionally" if self.is_active else "is merging"
         replica = origin_replica(self.fork.ledger.origin)
         return f"replica {replica} {doing}; provisional edits: {self.fork.edit_count}"
@@ -172,7 +176,7 @@ class ProvisionalService:
     async def run(self) -> None:
         """Follow the quorum until cancelled. Without available jobs, this only waits."""
         while True:
-            if self.fork is None and not self._waiting:
+            if self.fork is None and not self._waiting and not self._has_orphans:
                 self._is_idle = not self._committed.store.jobs.available
                 await self._needed.wait(inf if self._is_idle else PROBE_INTERVAL_S)
                 self._is_idle = False
@@ -181,6 +185,8 @@ class ProvisionalService:
                     await self._run_fork()
                 if self.fork is not None:
                     await self._merge(self.fork)
+                if self._has_orphans:
+                    await self._release_orphans()
                 self._release_waiting()
             except SkerryError as error:
                 self._log.info("cannot fork or merge yet", code=error.code, why=error.message)
@@ -260,6 +266,14 @@ class ProvisionalService:
         self._emit(fork, "merged", edits=fork.edit_count, upto=self._last_index)
         self.fork, self.state.store, self._disk_error = None, StateStore(), ""
 
+    async def _release_orphans(self) -> None:
+        """Commit an empty merge, so that the work of a lost journal is stopped."""
+        origin, now_ms = self._membership().origin, self._wall_ms()
+        self._last_index = next_index(origin, self._last_index, now_ms)
+        command = commands.MergeProvisional(origin, 0, self._last_index, (), True, now_ms)
+        await self._proposer.propose(command, timeout_s=PROPOSE_S)
+        self._has_orphans = False
+
     def _emit(self, fork: Fork, do: str, **fields: int) -> None:
         kind, event = fork.event(do, **fields)
         self._trace.emit(kind, **event)
@@ -284,7 +298,10 @@ class ProvisionalService:
             return Applied(index, self.state.term, Result(index=index))
         if len(self._queue) >= QUEUE_MAX:
             raise Overloaded("too many provisional commands are waiting for the disk", hint="retry later")
-        commands.decode(commands.encode(command))  # it must be readable after a restart
+        try:
+            commands.decode(commands.encode(command))  # it must be readable after a restart
+        except DECODE_ERRORS as error:
+            raise BadCommand.because(error) from None
         applied: asyncio.Future[Applied] = asyncio.get_running_loop().create_future()
         self._queue.append((command, token, applied))
         self._queued.set()

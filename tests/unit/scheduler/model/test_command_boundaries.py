@@ -17,10 +17,12 @@ from scheduler.jobspec.cron import next_ms
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired, Frame, decode_frame, encode_frame
 from scheduler.model.catalog import ServicePort, ServiceSpec
+from scheduler.model.provisional import PROVISIONAL_BASE, Edit, JobMerge, ProvisionalAttempt
 from scheduler.model.routes import Backend, RouteSpec
 from scheduler.model.types import Capacity, CronSchedule, Gpus, Taint, TaintEffect, UpdatePolicy
 from scheduler.replication.versions import VersionGate
 from scheduler.state import FSM
+from scheduler.state.apply.merge import runtime_digest
 from scheduler.state.apply.status_reports import STOP_RECORDS_MAX
 from scheduler.state.results import decode_result, encode_result
 from tests.support.scheduler_world import BAD, GIB, World, job
@@ -70,11 +72,19 @@ def cluster() -> tuple[World, list[commands.Command]]:
     taints = (Taint("k", "v", TaintEffect.NO_EXECUTE),)
     capacity = Capacity(4000, GIB, 100, GIB, {"x.io/a": 1})
     update = job(replicas=2, ports=(80,), update=UpdatePolicy(1, 10, 1, 1000, True))
+    first, available = PROVISIONAL_BASE, job("cache", replicas=2, consistency="available")
+    attempts = (
+        ProvisionalAttempt(0, first + 1, "a1", now, now, now),
+        ProvisionalAttempt(1, first + 1, "a2", now, exit=BAD),
+    )
+    edits = (Edit(first, 1, now, "submit", available, "p", b"d"),)
+    merged = JobMerge("default/cache", False, edits, attempts, runtime_digest(available), ((500, 1), (501, 2)))
     return world, [
         commands.RegisterNode("a1", "i1", "b1", capacity, "full", "", "", now, {"k": "v"}, gpus=Gpus(1, "t4")),
         commands.ReportStatus("a1", "i1", (commands.AllocationStatus(*victim, 9, "exited", 7, "cg", BAD),), now),
         commands.StopUnknown("a1", (("default/other.0", 3),), now),
         commands.SubmitJob(update, "r", -1, now),
+        commands.MergeProvisional("n1/s", 5, first + 9, (merged,), True, now),
         commands.StopJob("default", "web", "r", now),
         commands.ScaleJob("default", "web", 3, "scale", now),
         commands.RestartJob("default", "web", "restart", now),

@@ -292,6 +292,7 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
     makes = {
         commands.CreateJoinToken,
         commands.PutRoute,
+        commands.MergeProvisional,
         commands.PutService,
         commands.RegisterNode,
         commands.SubmitJob,

@@ -1,0 +1,311 @@
+"""Forks of one state, and what their merges do to it."""
+
+from __future__ import annotations
+
+from itertools import permutations
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from scheduler.errors import JobFileError
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model import commands
+from scheduler.model.agent_protocol import Desired
+from scheduler.model.commands import COMMAND_BYTES_MAX, ApiToken, Collect, CreateApiToken, RevokeApiToken, ScaleJob
+from scheduler.model.provisional import is_provisional
+from scheduler.model.types import ResolvedJob
+from scheduler.provisional import fork as fork_module
+from scheduler.provisional.fork import Entry, next_index, start_fork
+from scheduler.state import FSM
+from scheduler.state.apply.merge import merge_history
+from scheduler.state.tables import merges
+from tests.support.scheduler_world import STOPPED, World, job
+
+WEB, WEB_0 = "default/web", "default/web.0"
+
+
+def available(name: str = "web", **changes: Any) -> ResolvedJob:
+    return job(name, consistency="available", preemption="Never", on_disconnect="replace", **changes)
+
+
+class Side(World):
+    """A replica that has forked `world` and reaches `nodes`."""
+
+    def __init__(self, world: World, replica: int, *nodes: str) -> None:
+        super().__init__()
+        self.world, self.token, self.now_ms = world, "", world.now_ms
+        self._request, self._sequence = replica * 10_000, 1_000
+        self.absent = [node for node in world.state.store.nodes.slot_of if node not in nodes]
+        self.state.restore(world.state.index, world.state.term, world.state.freeze().chunks())
+        self.fork = start_fork(self.state, f"n{replica}/s", "c", previous=0, position=replica, now_ms=self.now_ms)
+
+    def apply(self, command: commands.Command) -> Any:
+        index = next_index(self.fork.ledger.origin, self.state.index, self.now_ms)
+        return self.fork.apply(Entry(index, self.now_ms << 16, self.token, command))[0]
+
+    def start(self, *allocations: str) -> None:
+        self.schedule(absent=self.absent, is_local=self.fork.is_available)
+        for allocation in allocations:
+            self.runs(allocation)
+
+    def merge(self) -> None:
+        for command in self.fork.merge_commands(self.world.now_ms):
+            assert len(commands.encode(command)) <= COMMAND_BYTES_MAX
+            assert self.world.apply(command).ok
+        restored = FSM()
+        restored.restore(self.world.state.index, self.world.state.term, self.world.state.freeze().chunks())
+        assert restored.job(WEB) == self.world.state.job(WEB)
+
+
+def decisions(world: World, name: str = WEB) -> list[str]:
+    return [each["decision"] for each in reversed(merge_history(world.state.store, name))]
+
+
+def last_reason(world: World) -> str:
+    return str(merge_history(world.state.store, WEB)[0]["reason"])
+
+
+def spec_of(world: World) -> ResolvedJob | None:
+    record = world.state.store.jobs.get(WEB)
+    return None if record is None or record.stopped else record.spec
+
+
+def test_running_allocation_is_adopted_with_its_epoch_port_and_address() -> None:
+    world = World("a1", "a2")
+    side = Side(world, 1, "a2")
+    spec = available()
+    side.submit(replace(spec, workload=replace(spec.workload, ports=(("http", 0),), container_ports=(80,))))
+    side.start(WEB_0)
+    side.merge()
+    assert decisions(world) == ["applied", "adopted"]
+    assert world.state.desired_for("a2") == side.state.desired_for("a2")
+    assert is_provisional(world.formatted(WEB_0)["epoch"])
+    assert world.state_of(WEB_0) == "running"
+    assert not world.schedule().placed
+
+
+def test_repeated_and_extended_merges_decide_everything_once() -> None:
+    world = World("a1")
+    side = Side(world, 1, "a1")
+    side.submit(available())
+    side.start(WEB_0)
+    (first,) = side.fork.merge_commands(world.now_ms)
+    world.apply(replace(first, last=False))
+    side.apply(ScaleJob("default", "web", 2, "scale", side.now_ms))
+    side.start("default/web.1")
+    side.merge()
+    side.merge()
+    world.apply(first)
+    assert decisions(world) == ["applied", "adopted", "applied", "adopted"]
+    assert world.state.job_version(WEB) == 2
+
+
+@pytest.mark.parametrize("collected", [False, True])
+def test_committed_stop_beats_a_provisional_update_even_after_garbage_collection(collected: bool) -> None:
+    world = World("a1")
+    world.submit(available())
+    side = Side(world, 1, "a1")
+    side.now_ms += 60_000
+    side.submit(available(replicas=2))
+    side.start(WEB_0)
+    world.stop()
+    if collected:
+        assert world.apply(Collect(world.now_ms + 1, 0, 100, world.now_ms)).jobs == (WEB,)
+    side.merge()
+    assert spec_of(world) is None
+    assert decisions(world) == ["conflict", "evicted"]
+    assert merge_history(world.state.store, WEB)[1]["spec"].replicas == 2
+
+
+def test_job_does_not_revive_after_its_tombstone_was_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(merges, "TOMBSTONES_MAX", 1)
+    world = World()
+    world.submit(available())
+    side = Side(world, 1)
+    side.submit(available(replicas=2))
+    world.stop()
+    world.submit(available("other"))
+    world.stop("other")
+    world.apply(Collect(world.now_ms + 1, 0, 100, world.now_ms))
+    assert WEB not in world.state.store.merges.vectors
+    side.merge()
+    assert spec_of(world) is None
+
+
+EDITS = st.lists(st.tuples(st.integers(0, 2), st.sampled_from(["submit", "scale", "stop"])), min_size=1, max_size=6)
+
+
+@settings(max_examples=8, deadline=None)
+@given(edits=EDITS, exists=st.booleans())
+def test_last_provisional_edit_wins_in_every_merge_order(edits: list[tuple[int, str]], exists: bool) -> None:
+    for order in permutations(range(3)):
+        world = World()
+        if exists:
+            world.submit(available())
+        sides = [Side(world, replica) for replica in range(3)]
+        expected, accepted = spec_of(world), 0
+        for step, (replica, action) in enumerate(edits, start=2):
+            side = sides[replica]
+            side.now_ms = world.now_ms + step
+            if action == "submit":
+                result = side.submit(available(env={"STEP": str(step)}))
+            else:
+                result = (
+                    side.stop() if action == "stop" else side.apply(ScaleJob("default", "web", step, f"s{step}", 1))
+                )
+            if result.ok:
+                expected, accepted = spec_of(side), accepted + 1
+        for replica in order:
+            sides[replica].merge()
+        assert spec_of(world) == expected
+        assert len(decisions(world)) >= accepted
+
+
+def test_request_that_was_also_committed_is_a_duplicate_and_blocks_no_later_edit() -> None:
+    world = World("a1")
+    side = Side(world, 1, "a1")
+    side.submit(available(), request="same")
+    side.apply(ScaleJob("default", "web", 3, "scale", side.now_ms))
+    world.submit(available(), request="same")
+    side.merge()
+    assert decisions(world) == ["duplicate", "applied"]
+    assert world.apply(ScaleJob("default", "web", 3, "scale", 1)).repeated
+
+
+def test_revoked_token_loses_its_submission_even_if_someone_else_scaled_it() -> None:
+    world = World("a1")
+    token = ApiToken(digest="a" * 64, name="ci", scope="submit")
+    world.apply(CreateApiToken(token, world.now_ms))
+    side = Side(world, 1, "a1")
+    side.token = token.id
+    side.submit(available())
+    side.token = ""
+    side.apply(ScaleJob("default", "web", 2, "scale", side.now_ms))
+    side.start(WEB_0)
+    world.apply(RevokeApiToken(token.id))
+    side.merge()
+    assert decisions(world) == ["rejected", "rejected", "evicted"]
+    assert spec_of(world) is None
+
+
+def test_committed_work_keeps_a_full_node() -> None:
+    world = World("a1", cpu=1000)
+    side = Side(world, 1, "a1")
+    side.submit(available(cpu_millicores=600))
+    side.start(WEB_0)
+    world.submit(job("strong", cpu_millicores=600))
+    world.schedule()
+    side.merge()
+    assert decisions(world) == ["applied", "evicted"]
+    assert "committed work needs the node" in last_reason(world)
+    assert world.free("a1")[0] == 400
+
+
+def test_quota_that_was_lowered_evicts() -> None:
+    world = World("a1")
+    side = Side(world, 1, "a1")
+    side.submit(available(kind="batch", replicas=2))
+    side.start(WEB_0, "default/web.1")
+    world.apply(commands.SetNamespace("default", {"cpu": 100}, (), 0, world.now_ms))
+    side.merge()
+    assert decisions(world) == ["applied", "adopted", "evicted"]
+
+
+@pytest.mark.parametrize(("delay_ms", "survivor"), [(-5, "a2"), (5, "a1")])
+def test_older_of_two_copies_survives(delay_ms: int, survivor: str) -> None:
+    world = World("a1", "a2")
+    world.submit(available())
+    side = Side(world, 1, "a2")
+    world.plan(world.at(WEB_0, "a1"))
+    side.now_ms += delay_ms
+    side.start(WEB_0)
+    side.merge()
+    assert world.formatted(WEB_0)["node"] == survivor
+    assert bool(world.state.desired_for("a1")[1]) == (survivor == "a2")
+
+
+@pytest.mark.parametrize("ran", [True, False])
+def test_finished_batch_is_not_run_again_unless_its_node_refused_it(ran: bool) -> None:
+    world = World("a1")
+    side = Side(world, 1, "a1")
+    side.submit(available(kind="batch"))
+    side.start()
+    side.ends(WEB_0) if ran else side.ends(WEB_0, STOPPED)
+    side.merge()
+    assert world.state.job_state(WEB) == ("complete" if ran else "pending")
+
+
+def test_merge_waits_for_lost_nodes_and_for_exits_that_free_capacity() -> None:
+    world = World("a1")
+    world.submit(available())
+    world.schedule()
+    side = Side(world, 1, "a1")
+    side.ends(WEB_0)
+    side.now_ms += 5_000
+    side.start(WEB_0)
+    world.lose("a1")
+    assert side.fork.awaited_nodes(world.state.store) == ["a1"]
+    world.register("a1")
+    assert side.fork.awaited_nodes(world.state.store) == ["a1"]
+    world.ends(WEB_0)
+    assert side.fork.awaited_nodes(world.state.store) == []
+
+
+def test_agents_get_no_order_about_strong_jobs() -> None:
+    world = World("a1")
+    world.submit(job("strong"))
+    world.submit(job("other"))
+    world.schedule()
+    side = Side(world, 1, "a1")
+    side.stop("strong")
+    side.submit(available())
+    side.start()
+    desired = side.fork.for_agent(Desired(0, 1, *side.state.desired_for("a1")))
+    assert {each.allocation: each.origin for each in desired.assignments} == {"default/other.0": "", WEB_0: "n1/s"}
+    assert not desired.stops
+
+
+def test_full_journal_refuses_edits_but_not_stops_or_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fork_module, "EDITS_MAX", 1)
+    side = Side(World(), 1)
+    side.submit(available(), request="first")
+    assert side.submit(available("more")).code == "journal-full"
+    assert side.submit(available(), request="first").repeated
+    assert side.stop().ok
+    assert side.stop().code == "journal-full"
+
+
+def test_large_fork_is_merged_in_several_commands() -> None:
+    world = World("a1", cpu=1 << 20, memory=1 << 40, pids=1 << 20)
+    side = Side(world, 1, "a1")
+    for step in range(12):
+        side.submit(available(replicas=200, env={f"V{each}": str(step % 10) * 4_000 for each in range(30)}))
+    side.start()
+    assert len(side.fork.merge_commands(0)) > 1
+    side.merge()
+    assert world.state.job_version(WEB) == 12
+    assert world.state.store.jobs.by_id[WEB].live == 200
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"on_disconnect": "stop"},
+        {"gang": True},
+        {"preemptionPolicy": "PreemptLowerPriority"},
+        {"kind": "system"},
+        {"depends_on": ["db"]},
+        {"replicas": 1001},
+        {"kind": "batch", "schedule": "* * * * *"},
+        {"replicas": 2, "strategy": {"canary": 1}},
+        {"resources": {"requests": {"gpu": 1}}},
+    ],
+)
+def test_features_that_need_a_quorum_are_refused_with_the_reason(fields: dict[str, Any]) -> None:
+    strong = {"name": "web", "command": ["sleep", "1"], **fields}
+    resolve_object(strong)
+    with pytest.raises(JobFileError, match="conflicts with consistency: available, because"):
+        resolve_object(strong | {"consistency": "available"})
