@@ -77,6 +77,8 @@ EXIT_DONE, EXIT_FAILED, EXIT_USAGE, EXIT_NOT_ALLOWED, EXIT_BUG = 0, 1, 2, 5, 70
 LEAVING_TIMEOUT_S = 2.0
 """How long a graceful shutdown waits for the cluster to accept the node's ``leaving`` taint."""
 FINAL_REPORTS_TIMEOUT_S = 3.0
+OVERLAY_KEPT_S = 15.0
+"""How long after the quorum's return a fork's catalog may still fill gaps, which a merge normally closes sooner."""
 SANDBOXER_RETRY_S = 1.0
 SANDBOXER_RECONNECT_DELAY_S = 0.1
 """Delay before reconnecting, so that a crash-looping sandboxer does not make the agent spin."""
@@ -349,7 +351,10 @@ class Agent:
     def on_heartbeat_confirmed(self, message: HeartbeatConfirmed, sent_ns: int) -> None:
         """Renew the lease, counting from when the confirmed heartbeat was sent."""
         self._dialer.confirmed()
-        self._work.evict((sent_ns - self._accepted_ns) / 1e9)
+        quorum_s = (sent_ns - self._accepted_ns) / 1e9
+        self._work.evict(quorum_s)
+        if self._network is not None and quorum_s > OVERLAY_KEPT_S and not self._work.undecided():
+            self._network.drop_provisional_catalog()
         if message.replicas:
             self._dialer.add_replicas(message.replicas)
         if not message.lease_ms:
@@ -388,6 +393,8 @@ class Agent:
 
     def on_provisional_catalog(self, update: CatalogUpdate) -> None:
         """Take a page of a fork's catalog."""
+        if self._network is not None and not self._dialer.connected:
+            self._network.on_provisional_catalog(update)
 
     def next_status(self, now_s: float) -> Status | None:
         """Return the status message to send now, if any."""

@@ -23,6 +23,7 @@ from msgspec import Struct
 from agents.hooks import Launch, PrestartFailed
 from agents.network import host, names, ruleset
 from agents.network.dns_server import DnsServer, host_resolvers
+from agents.network.overlay import NodeCatalog
 from agents.network.ruleset import LocalWorkload
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.netlink import Netlink
@@ -41,6 +42,10 @@ FIREWALL_CHECK_EVERY: Final = 5
 DNS_PORT: Final = 1023
 """Port 53 is translated to this one, so that a resolver on the host can keep listening on all addresses."""
 STALE_FLOWS_MAX: Final = 1024
+
+
+_SavedCatalog = tuple[CatalogUpdate, CatalogUpdate | None]
+"""The committed catalog, and a fork's overlay."""
 
 
 class _State(Struct, frozen=True):
@@ -63,10 +68,11 @@ class NodeNetwork:
         self._directory = settings.directory / "network"
         self._bridge = Bridge(settings.cluster, settings.node, settings.bridge_subnet)
         self._state_file = Path(firewall.state_path(self._bridge.name))
-        self.catalog = Catalog()
+        self._catalogs = NodeCatalog()
         with contextlib.suppress(OSError, msgspec.MsgspecError):  # the first session sends a new one
-            self.catalog.merge(msgspec.msgpack.decode((self._directory / "catalog").read_bytes(), type=CatalogUpdate))
-        self._saved_catalog = self.catalog.generation, self.catalog.index
+            saved = (self._directory / "catalog").read_bytes()
+            self._catalogs = NodeCatalog(*msgspec.msgpack.decode(saved, type=_SavedCatalog))
+        self._saved_catalog = self.catalog.generation, self.catalog.index, self._catalogs.overlay
         state = _read_state(self._state_file)
         self._workloads: dict[Key, LocalWorkload] = (
             {(w.allocation, w.epoch): w for w in state.workloads} if state else {}
@@ -90,6 +96,11 @@ class NodeNetwork:
         self._lock = asyncio.Lock()
         self._changed = asyncio.Event()
         self._frozen = False
+
+    @property
+    def catalog(self) -> Catalog:
+        """The last committed catalog, combined with that of a fork if there is one."""
+        return self._catalogs.current
 
     @property
     def has_bridge(self) -> bool:
@@ -147,7 +158,17 @@ class NodeNetwork:
 
     def on_catalog(self, update: CatalogUpdate) -> None:
         """Take a page of a catalog update. Raises CatalogGap."""
-        if self.catalog.apply(update):
+        if self._catalogs.on_committed(update):
+            self._changed.set()
+
+    def on_provisional_catalog(self, update: CatalogUpdate) -> None:
+        """Take a page of a fork's overlay."""
+        if self._catalogs.on_provisional(update):
+            self._changed.set()
+
+    def drop_provisional_catalog(self) -> None:
+        """Forget what is left of a fork's overlay."""
+        if self._catalogs.drop_overlay():
             self._changed.set()
 
     # The hook.
@@ -289,14 +310,15 @@ class NodeNetwork:
 
     def _save(self) -> None:
         """Save what the rules are computed from, first, so that the next agent does not go back to older rules."""
-        settings, version = self._settings, (self.catalog.generation, self.catalog.index)
+        settings, committed, overlay = self._settings, self._catalogs.committed, self._catalogs.overlay
+        version = committed.generation, committed.index, overlay
         state = msgspec.json.encode(_State(settings.cluster, settings.node, tuple(self._workloads.values())))
         if state != self._saved_state or not self._state_file.exists():
             _replace(self._state_file, state, 0o600)
             self._saved_state = state
         if version != self._saved_catalog:
             try:
-                _replace(self._directory / "catalog", msgspec.msgpack.encode(self.catalog.full()), 0o600)
+                _replace(self._directory / "catalog", msgspec.msgpack.encode((committed.full(), overlay)), 0o600)
             except OSError as error:  # a full disk must not keep dead endpoints in the rules
                 log.warning("cannot save the catalog", why=str(error))
             self._saved_catalog = version

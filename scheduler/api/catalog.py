@@ -11,13 +11,16 @@ from msgspec import Meta
 from cluster.auth import Permission
 from cluster.errors import BadRequest
 from cluster.http.server import Call
+from raft.errors import NoQuorum
 from scheduler.api.services import ReadQuery, Services
 from scheduler.errors import RouteNotFound, ServiceNotFound
 from scheduler.jobspec.routes import parse_route
-from scheduler.model.catalog import Catalog, ServiceSpec
+from scheduler.model.catalog import Catalog, CatalogUpdate, ServiceSpec
 from scheduler.model.commands import PutRoute, PutService, RemoveRoute, RemoveService
+from scheduler.model.provisional import PROVISIONAL_BASE, is_provisional
 from scheduler.model.routes import RouteSpec
 from scheduler.model.types import Name, job_id
+from scheduler.provisional.catalog import ForkFeed
 
 WAIT_MS_MAX = 30_000
 POLL_S = 0.05
@@ -28,6 +31,8 @@ class CatalogQuery(ReadQuery, frozen=True):
 
     index: Annotated[int, Meta(ge=0)] = 0
     wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] = 0
+    prefer_quorum: bool = False
+    """Fail with `no-quorum` instead of answering from a fork, so that another replica can be tried."""
 
 
 class NamespaceQuery(ReadQuery, frozen=True):
@@ -74,22 +79,41 @@ class CatalogHandlers:
         return {"v": 1, "service": job_id(*_path(call)), **await self._services.write(RemoveService(*_path(call)))}
 
     async def watch(self, call: Call) -> dict[str, Any]:
-        """Return the whole catalog once it has changed after the query's index, or when the wait is over."""
+        """Return the whole catalog once it has changed after the query's index, or when the wait is over.
+
+        While this replica has a fork, the catalog includes the fork's changes and has a provisional index.
+        """
         query: CatalogQuery = call.query
-        await self._services.read_barrier(query)
-        feed, clock = self._services.catalog, asyncio.get_running_loop().time
-        deadline_s = clock() + query.wait_ms / 1000
-        feed.refresh()
-        while feed.catalog.index <= query.index and clock() < deadline_s:
-            await asyncio.sleep(POLL_S)
+        services, clock = self._services, asyncio.get_running_loop().time
+        if not services.provisional.is_active:
+            await services.read_barrier(query)
+        elif query.prefer_quorum:
+            hint = "try another replica, or leave out prefer_quorum"
+            raise NoQuorum(f"replica {services.node} has no quorum", hint=hint, provisional=True)
+        feed, deadline_s = services.catalog, clock() + query.wait_ms / 1000
+        while True:
             feed.refresh()
-        self._services.check_usable()
-        full = feed.catalog.full()
+            overlay = self._overlay()
+            changed_at = feed.catalog.index if overlay is None else max(overlay.index, PROVISIONAL_BASE)
+            has_switched = is_provisional(query.index) and overlay is None
+            if changed_at > query.index or has_switched or clock() >= deadline_s:
+                break
+            await asyncio.sleep(POLL_S)
+        services.check_usable()
+        full = (feed.catalog if overlay is None else feed.catalog.combined(overlay)).full()
+        index = services.state.index if overlay is None else changed_at
         return {
-            "v": 1, "generation": self._services.generation(), "index": self._services.state.index,
+            "v": 1, "generation": services.generation(), "index": index, "provisional": overlay is not None,
             "service_range": full.service_range, "services": full.services, "endpoints": full.endpoints,
             "policies": full.policies, "nodes": dict(full.nodes), "routes": feed.catalog.routes,
         }  # fmt: skip
+
+    def _overlay(self) -> CatalogUpdate | None:
+        forked = self._services.forked
+        if self._services.provisional.fork is None or forked is None:
+            return None
+        assert isinstance(forked.catalog, ForkFeed), "a fork has its own kind of feed"
+        return forked.catalog.overlay()
 
 
 class RouteHandlers:

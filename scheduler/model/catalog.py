@@ -108,6 +108,11 @@ class Service(Struct, frozen=True):
         """``namespace/name``."""
         return f"{self.namespace}/{self.name}"
 
+    @property
+    def is_own(self) -> bool:
+        """Whether it is the service of the job with the same name, and not a selector service."""
+        return self.jobs == (self.id,)
+
 
 class Endpoint(Struct, frozen=True, gc=False):
     """A live attempt that has ports."""
@@ -246,6 +251,39 @@ class Catalog(Struct, eq=False):
         for each in update.endpoints:
             self.endpoints.setdefault(each.job, {})[each.allocation, each.epoch] = each
 
+    def copy(self) -> Catalog:
+        """Return a copy that later updates do not change."""
+        endpoints = {job: dict(of_job) for job, of_job in self.endpoints.items()}
+        return Catalog(
+            self.generation, self.index, self.service_range, dict(self.services), endpoints, dict(self.policies),
+            dict(self.nodes), self.routes,
+        )  # fmt: skip
+
+    def combined(self, overlay: CatalogUpdate) -> Catalog:
+        """Return a copy with a fork's changes to available jobs. It keeps this catalog's generation and index.
+
+        A selector service only gains jobs. A virtual IP that has an owner here is never given to another.
+        """
+        owners = {each.address: each.allocation for of_job in self.endpoints.values() for each in of_job.values()}
+        owners |= {each.address: each.id for each in self.services.values()}
+        owners.pop("", None)
+        services = []
+        for each in overlay.services:
+            known = self.services.get(each.id)
+            if known is not None and not known.is_own:
+                services.append(replace(known, jobs=tuple(sorted({*known.jobs, *each.jobs}))))
+            elif owners.get(each.address, each.id) == each.id:
+                services.append(each)
+        endpoints = tuple(
+            each if owners.get(each.address, each.allocation) == each.allocation else replace(each, address="")
+            for each in overlay.endpoints
+        )
+        gone = tuple(name for name in overlay.gone_services if name in self.services and self.services[name].is_own)
+        result = self.copy()
+        result.merge(replace(overlay, services=tuple(services), endpoints=endpoints, gone_services=gone))
+        result.generation, result.index = self.generation, self.index
+        return result
+
     def full(self) -> CatalogUpdate:
         """Return the whole catalog as one update, for example to save it."""
         endpoints = tuple(each for of_job in self.endpoints.values() for each in of_job.values())
@@ -300,6 +338,12 @@ def paginate(update: CatalogUpdate, bytes_max: int) -> list[CatalogUpdate]:
     empty = CatalogUpdate(update.generation, update.index, update.since, service_range=update.service_range)
     pages = [replace(empty, **{name: part}) for name in _LISTS for part in _halve(getattr(update, name), bytes_max)]
     return [replace(page, page=number, more=number < len(pages) - 1) for number, page in enumerate(pages)]
+
+
+def join_pages(pages: list[CatalogUpdate]) -> CatalogUpdate:
+    """Inverse of `paginate`."""
+    lists = {name: tuple(entry for page in pages for entry in getattr(page, name)) for name in _LISTS}
+    return replace(pages[0], more=False, **lists)
 
 
 def _halve(entries: tuple[object, ...], bytes_max: int) -> Iterator[tuple[object, ...]]:

@@ -59,6 +59,7 @@ from scheduler.leases.table import MS_NS, LeaseTiming
 from scheduler.model.agent_protocol import PROVISIONAL_PATH, PROVISIONAL_REFUSAL, SESSION_PATH
 from scheduler.model.commands import VERSION, Command, RegisterNode
 from scheduler.protocols import NoTrace
+from scheduler.provisional.catalog import ForkFeed
 from scheduler.provisional.journal import Journal
 from scheduler.provisional.service import Membership, ProvisionalService
 from scheduler.replication import health, members, proposals
@@ -395,6 +396,7 @@ class Replica:
             values=ValueService(service.state, self._keyring, self.tracer),
             check_open=partial(self._check_sessions_open, provisional=True),
             for_agent=service.for_agent,
+            catalog=ForkFeed(service.state, lambda: self.sessions.catalog),
         )
         service.on_applied.append(self.provisional_sessions.applied)
         service.on_switched.append(self._switch_sessions)

@@ -81,6 +81,7 @@ class SessionRegistry:
         lease_ms: The lease duration, from which agents derive their heartbeat interval.
         check_open: Raises SessionDenied while agents must go elsewhere.
         for_agent, is_member: See `AgentSession`.
+        catalog: The feed of `state`, if it is not an ordinary one.
     """
 
     def __init__(
@@ -105,6 +106,7 @@ class SessionRegistry:
         check_open: Callable[[], None] = lambda: None,
         for_agent: Callable[[Desired], Desired] = lambda desired: desired,
         is_member: Callable[[str], bool] = lambda _: True,
+        catalog: CatalogFeed | None = None,
     ) -> None:
         self._check_open = check_open
         self._for_agent = for_agent
@@ -128,7 +130,7 @@ class SessionRegistry:
         self._report_throttle = Throttle(REPORT_INTERVAL_S)
         self._by_node: dict[str, AgentSession] = {}
         self._open_connections = 0
-        self.catalog = CatalogFeed(state)
+        self.catalog = catalog or CatalogFeed(state)
         self._catalog_version = 0
         self._catalog_is_due = False
         self._seen_index = 0

@@ -1,0 +1,95 @@
+"""The service catalog of a fork, as an overlay on the committed one.
+
+The overlay holds only what the fork has changed about available jobs. Agents and gateways combine it with their last
+committed catalog, which may be newer than the fork's base. See `Catalog.combined`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, paginate
+from scheduler.state.catalog import PAGE_BYTES_MAX, CatalogFeed
+from scheduler.state.fsm import FSM
+
+
+class ForkFeed(CatalogFeed):
+    """The feed of a fork's state. Every update is the whole overlay.
+
+    Args:
+        state: The fork's state, whose store is replaced for each new fork.
+        committed: Returns the feed of the replicated state.
+    """
+
+    def __init__(self, state: FSM, committed: Callable[[], CatalogFeed]) -> None:
+        super().__init__(state)
+        self._committed = committed
+        self._base = Catalog()
+        """The committed catalog when the fork was made or loaded."""
+        self._seen: dict[tuple[str, int], Endpoint] = {}
+        """The endpoints that a receiver may have from elsewhere: those of the base, and those of the loaded fork."""
+        self._overlay = (0, CatalogUpdate(0, 0))
+
+    def refresh(self) -> None:
+        """Bring `catalog` up to date with the fork."""
+        is_new = self._state.store is not self._store
+        super().refresh()
+        if is_new:
+            (committed := self._committed()).refresh()
+            self._base = committed.catalog.copy()
+            endpoints = (*self.catalog.full().endpoints, *self._base.full().endpoints)
+            self._seen = {(each.allocation, each.epoch): each for each in endpoints}
+
+    def updates(self, generation: int, version: int, index: int) -> list[CatalogUpdate]:
+        """Return the pages of the overlay, unless the reader already has them. See `CatalogFeed.updates`."""
+        overlay = self.overlay()
+        if index and version == self.version:
+            return []
+        return paginate(replace(overlay, generation=generation, index=self._state.index), PAGE_BYTES_MAX)
+
+    def overlay(self) -> CatalogUpdate:
+        """Return what the fork has changed about available jobs."""
+        self.refresh()
+        if self._overlay[0] != self.version:
+            self._overlay = self.version, self._compare()
+        return self._overlay[1]
+
+    def _compare(self) -> CatalogUpdate:
+        store, now, base = self._state.store, self.catalog, self._base
+        jobs = dict.fromkeys(store.jobs.by_number[number].id for number in store.jobs.available)
+        served = {job: any(each.ready for each in now.endpoints.get(job, {}).values()) for job in jobs}
+
+        def overrides(endpoint: Endpoint) -> bool:
+            """A node that only the fork has lost may still be reachable, which is better than no endpoint."""
+            node = store.nodes.entry(endpoint.node)
+            return endpoint.job in jobs and (served[endpoint.job] or (node is not None and not node.lost_index))
+
+        services = [each for each in now.services.values() if each != base.services.get(each.id)]
+        known = {**base.services, **{job: None for job in jobs if store.jobs.by_id[job].stopped}}
+        policies = tuple(each for job, each in now.policies.items() if job in jobs and each != base.policies.get(job))
+        return CatalogUpdate(
+            0,
+            now.index,
+            services=tuple(
+                replace(each, jobs=selected)
+                for each in services
+                if (selected := tuple(job for job in each.jobs if job in jobs))
+            ),
+            endpoints=tuple(
+                each
+                for job in jobs
+                for key, each in now.endpoints.get(job, {}).items()
+                if overrides(each) and each != base.endpoints.get(job, {}).get(key)
+            ),
+            policies=policies,
+            nodes=tuple(now.nodes.items()) if policies else (),
+            gone_services=tuple(job for job in jobs if job in known and job not in now.services),
+            gone_endpoints=tuple(
+                key
+                for key, each in self._seen.items()
+                if overrides(each) and key not in now.endpoints.get(each.job, {})
+            ),
+            gone_policies=tuple(job for job in jobs if job in base.policies and job not in now.policies),
+        )

@@ -1,0 +1,147 @@
+"""Available jobs on a real cluster: they start without a quorum, and the merge adopts them without a restart."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from typing import Any, TypeVar
+
+import pytest
+
+from raft.errors import SkerryError
+from scheduler.model.provisional import is_provisional
+from skerry.client.client import Client
+from skerry.dev.control import DevCluster
+from tests.integration.sandbox_rig import alive
+from tests.support.dev_cluster import COMMAND_S, Cluster
+
+T = TypeVar("T")
+Running = dict[str, tuple[str, int, int]]
+"""(node, epoch, PID) by allocation."""
+
+
+class Splittable(Cluster):
+    dev: DevCluster
+
+    def client(self, replica: str, timeout_s: float = 10.0) -> Client:
+        return Client([self.dev.apis[replica]], token=self.dev.token, ca_file=self.dev.ca_file, timeout_s=timeout_s)
+
+    @contextlib.asynccontextmanager
+    async def split(self, *sides: str) -> AsyncIterator[None]:
+        """Partition the cluster into `sides`, such as ``n3 a1 a2``."""
+        groups = ["+".join(f"{'replica' if n[0] == 'n' else 'agent'}:{n}" for n in side.split()) for side in sides]
+        injecting = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "skerry", "chaos", "inject", "partition", "--for=10m",
+            *(f"--group={group}" for group in groups), stderr=subprocess.PIPE, env=self.environment,
+        )  # fmt: skip
+        try:
+            assert (await injecting.stderr.readline()).startswith(b"injected")
+            yield
+        finally:
+            injecting.send_signal(signal.SIGINT)
+            await asyncio.wait_for(injecting.communicate(), COMMAND_S)
+
+    async def agree(self) -> bool:
+        async with self.client("n1") as client:
+            rows = (await client.status())["replicas"]
+        return len(rows) == 3 and len({row["digest"] for row in rows}) == 1 and bool(rows[0]["digest"])
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Splittable]:
+    running = Splittable(tmp_path_factory.mktemp("available") / "dev")
+    try:
+        running.dev = DevCluster(running.start("--replicas=3", "--agents=3", "--no-ui", "--no-gateway"))
+        yield running
+    finally:
+        running.run("dev", "stop")
+
+
+def job(name: str, replicas: int = 1, consistency: str = "available") -> dict[str, Any]:
+    resources = {"requests": {"cpu": "50m", "memory": "16Mi"}}
+    return {
+        "name": name, "command": ["sleep", "600"], "replicas": replicas, "consistency": consistency,
+        "resources": resources,
+    }  # fmt: skip
+
+
+async def eventually(attempt: Callable[[], Awaitable[T]]) -> T:
+    """Repeat `attempt` until it returns something true."""
+    async with asyncio.timeout(COMMAND_S):
+        while True:
+            with contextlib.suppress(SkerryError):
+                if result := await attempt():
+                    return result
+            await asyncio.sleep(0.1)
+
+
+async def running(client: Client, name: str, count: int, *, provisional: bool) -> Running:
+    """Wait until exactly `count` allocations of a job run, according to a fork or else to the quorum."""
+
+    async def look() -> Running:
+        shown = await client.job(name)
+        rows = [row for row in shown["allocations"] if row["state"] == "running"]
+        is_settled = len(rows) == count and shown.get("provisional", False) == provisional
+        return {row["id"]: (row["node"], row["epoch"], row["pid"]) for row in rows if is_settled}
+
+    return await eventually(look)
+
+
+async def start_provisionally(client: Client, name: str, count: int) -> Running:
+    response = await eventually(lambda: client.submit(job(name, count), request_id=name))
+    assert response["provisional"]
+    started = await running(client, name, count, provisional=True)
+    assert all(is_provisional(epoch) for _, epoch, _ in started.values())
+    return started
+
+
+async def assert_adopted(cluster: Splittable, name: str, before: Running) -> None:
+    for replica in cluster.dev.apis:
+        async with cluster.client(replica) as client:
+            assert await running(client, name, len(before), provisional=False) == before
+    assert all(alive(pid) for _, _, pid in before.values())
+    await eventually(cluster.agree)
+
+
+async def test_minority_runs_an_available_job_through_restarts_and_the_merge_adopts_it(cluster: Splittable) -> None:
+    async with cluster.client("n3") as client, cluster.split("n3 a1 a2", "n1 n2 a3"):
+        first = await start_provisionally(client, "edge", 2)
+        assert {node for node, _, _ in first.values()} <= {"a1", "a2"}
+        async with cluster.client("n3", timeout_s=1) as impatient:
+            with pytest.raises(SkerryError):
+                await impatient.submit(job("ledger", consistency="strong"))
+
+        restarted = ("n3", first["default/edge.0"][0])
+        await asyncio.gather(*map(cluster.dev.kill, restarted))
+        await asyncio.gather(*map(cluster.dev.start, restarted))
+        await eventually(lambda: client.logs("edge.0"))  # its agent has found the fork again
+        assert (await eventually(lambda: client.scale("edge", 3, request_id="grow")))["provisional"]
+        second = await running(client, "edge", 3, provisional=True)
+        assert first.items() < second.items()
+        assert (await client.catalog())["provisional"]
+
+    await assert_adopted(cluster, "edge", second)
+    async with cluster.client("n3") as client:
+        assert "default/ledger" not in [row["job"] for row in (await client.jobs())["jobs"]]
+        await client.stop("edge")
+
+    async def has_stopped() -> bool:
+        return not any(alive(pid) for _, _, pid in second.values())
+
+    await eventually(has_stopped)
+
+
+async def test_every_side_of_a_three_way_split_keeps_its_work(cluster: Splittable) -> None:
+    async def start_on(side: int) -> Running:
+        async with cluster.client(f"n{side}") as client:
+            return await start_provisionally(client, f"side{side}", 1)
+
+    async with cluster.split("n1 a1", "n2 a2", "n3 a3"):
+        started = await asyncio.gather(*map(start_on, (1, 2, 3)))
+    for side, before in enumerate(started, 1):
+        assert before[f"default/side{side}.0"][0] == f"a{side}"
+        await assert_adopted(cluster, f"side{side}", before)
