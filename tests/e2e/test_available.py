@@ -84,7 +84,7 @@ async def running(client: Client, name: str, count: int, *, provisional: bool) -
 
     async def look() -> Running:
         shown = await client.job(name)
-        rows = [row for row in shown["allocations"] if row["state"] == "running"]
+        rows = [row for row in shown["allocations"] if row["state"] == "running" and row["pid"]]
         is_settled = len(rows) == count and shown.get("provisional", False) == provisional
         return {row["id"]: (row["node"], row["epoch"], row["pid"]) for row in rows if is_settled}
 
