@@ -244,13 +244,16 @@ class JobHandlers:
         return response
 
     async def history(self, call: Call) -> dict[str, Any]:
-        """List a job's revisions and merge decisions, newest first."""
+        """List a job's revisions, merge decisions and scaling decisions, newest first."""
         await self._services.read_barrier(call.query)
         key, state = job_id(*job_path(call)), self._services.state
         revisions, merges = state.history(key), merge_history(state.store, key)
         if revisions is None and not merges:
             raise self._services.job_not_found(key)
-        return {"v": 1, "index": state.index, "job": key, "revisions": revisions or [], "merges": merges}
+        job = state.store.jobs.get(key)
+        decisions = () if job is None else state.store.jobs.decisions.get(job.number, ())
+        scaling = {"scaling": msgspec.to_builtins(decisions[::-1])} if decisions else {}
+        return {"v": 1, "index": state.index, "job": key, "revisions": revisions or [], "merges": merges, **scaling}
 
     async def ls(self, call: Call) -> dict[str, Any]:
         """List jobs, optionally filtered by namespace and state."""
@@ -350,6 +353,10 @@ class JobHandlers:
         if _may_take_long(job.spec.workload.task) and counts(state.store, job)["placed"]:
             for name, text in sorted((await self._progress(key)).items())[:1]:
                 found["reason"] += f"; {name}: {text}"
+        if job.spec.autoscaling is not None:
+            status = await self._services.autoscaler.status(job)
+            forecast = status.forecast and replace(status.forecast, history=())
+            found["autoscaling"] = msgspec.to_builtins(replace(status, series=(), forecast=forecast))
         return {"v": 1, "index": index, **hide_others(call.caller, state.store, found)}
 
     async def _reason(self, job: dict[str, Any]) -> str:

@@ -109,6 +109,7 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "hosts-required": 403,
     "port-taken": 409,
     "no-free-address": 422,
+    "too-many-gateways": 429,
     "no-such-volume": 404,
     "volume-in-use": 409,
     "no-such-token": 404,
@@ -159,6 +160,7 @@ _REJECTIONS = {
     "/v1/namespaces": "bad-quota too-many-namespaces",
     "/v1/secrets": "version-conflict in-use too-many-objects",
     "/v1/config-maps": "version-conflict in-use too-many-objects",
+    "/v1/traffic": "too-many-gateways",
     "/v1/volumes": "no-such-volume volume-in-use",
     "/v1/sessions": "too-many-sessions",
     "/v1/locks": "bad-lock lock-held lock-not-held lock-asked-already serial-reused too-many-locks too-many-waiting",
@@ -299,7 +301,11 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         read_job(f"{job}/autoscaling", autoscaling.show, "Show a job's autoscaling.", returns=AutoscalingStatus),
         get(
             "/v1/traffic", autoscaling.report, "Report a gateway's traffic to the autoscaler.",
-            method="POST", permissions=(Permission.TRAFFIC,), body=TrafficReport, errors=_READ,
+            method="POST", permissions=(Permission.TRAFFIC,), body=TrafficReport, errors=_WRITE,
+        ),
+        write(
+            "/v1/gateways/{gateway}/remove", autoscaling.forget, "Stop waiting for a gateway's traffic reports.",
+            errors=(*_WRITE, NotFound),
         ),
         read_job(
             "/v1/explain/{namespace}/{name}", fork.read(lambda each: JobHandlers(each).explain),

@@ -14,6 +14,7 @@ from raft.messages import Snapshot
 from raft.protocols import File
 from scheduler.api.security.audit import AuditReader
 from scheduler.api.usage import UsageHandlers
+from scheduler.controllers.autoscaler import Autoscaler
 from scheduler.encryption import Keyring
 from scheduler.errors import JobError, JobNotFound
 from scheduler.explain.placement import quarantine_reason
@@ -93,6 +94,7 @@ class Services(Struct, frozen=True, kw_only=True):
     agents: AgentRelay
     log_reader: LogReader
     usage: UsageHandlers
+    autoscaler: Autoscaler
     members: Members
     snapshot: Snapshots
     event_broker: EventBroker

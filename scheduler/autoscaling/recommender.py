@@ -20,13 +20,12 @@ from msgspec import Struct
 from scheduler.model.autoscaling import (
     POLICY_PERIOD_S_MAX,
     TRAFFIC_METRICS,
-    UNITS,
     Autoscaling,
     MetricStatus,
     ScalingPolicy,
     ScalingRules,
+    format_amount,
 )
-from scheduler.model.units import format_memory
 
 SCALE_DOWN_WINDOW_S: Final = 300
 SCALE_UP_POLICIES: Final = (
@@ -180,13 +179,6 @@ class Recommender:
             exact = start + sign * (policy.value if policy.type == "Pods" else start * policy.value / 100)
             steps.append(max(0, ceil(exact) - replicas if sign > 0 else replicas - floor(exact)))
         return replicas + sign * (max if rules.select_policy == "Max" else min)(steps, default=inf)
-
-
-def format_amount(metric: str, value: float) -> str:
-    """Format a value of a metric with its unit, such as ``12.5 requests/s``."""
-    if metric == "memory":
-        return format_memory(round(value / (1 << 20)) << 20 if value >= 1 << 20 else round(value))
-    return f"{value:.0f} {UNITS[metric]}" if value >= 100 else f"{value:.3g} {UNITS[metric]}"
 
 
 def _load(metric: MetricStatus, total: float) -> str:

@@ -21,6 +21,7 @@ from scheduler.model.types import NO_CRON, Exit, ExitReason, job_id
 from scheduler.planner.planner import Planner
 from scheduler.state import FSM
 from scheduler.state.apply.deployment import rollout_due
+from scheduler.state.apply.job_lifecycle import submitted_spec
 from scheduler.state.results import JobResult, Result, StatusResult
 from scheduler.state.snapshot import FrozenState
 
@@ -70,12 +71,13 @@ class _DryRun:
         job, now_ms = job_id(command.job.workload.namespace, command.job.workload.job), command.time_ms
         record = self.state.store.jobs.get(job)
         before, spec = self._placed(job), None if record is None else record.spec
+        submitted = submitted_spec(record, command.job)
         infeasible = check_feasible(self.state, command.job)
         result = self._apply(command) if infeasible is None else _rejected(job, infeasible)
         assert isinstance(result, JobResult), "a submission returns a JobResult"
         summary: dict[str, Any] = {
             "job": job, "outcome": result.outcome, "version": result.version, "code": result.code,
-            "changes": [] if spec is None else diff_jobs(spec, command.job),
+            "changes": [] if spec is None else diff_jobs(spec, submitted),
         }  # fmt: skip
         if result.code:
             return summary | {"reason": result.message, "hint": result.hint}

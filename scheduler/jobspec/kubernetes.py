@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import re
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -25,7 +26,7 @@ from scheduler.model.types import BACKOFF_LIMIT_MAX, PRIORITY_MAX
 WORKLOAD_KINDS: Final = ("Pod", "Deployment", "StatefulSet", "DaemonSet", "Job", "CronJob")
 KINDS: Final = (
     *WORKLOAD_KINDS, "Service", "ConfigMap", "Secret", "PersistentVolumeClaim", "PersistentVolume",
-    "PodDisruptionBudget", "Namespace",
+    "PodDisruptionBudget", "HorizontalPodAutoscaler", "Namespace",
 )  # fmt: skip
 DEFAULT_GRACE_S: Final = 30
 REFUSALS_SHOWN: Final = 20
@@ -60,6 +61,8 @@ class _Links:
     roots: list[Fields] = field(default_factory=list)
     budgets: list[tuple[str, Fields]] = field(default_factory=list)
     """(namespace, spec)."""
+    autoscalers: list[tuple[str, Fields]] = field(default_factory=list)
+    """(namespace, spec)."""
     claims: list[tuple[str, str, Fields]] = field(default_factory=list)
     """(namespace, name, spec)."""
     volumes: list[tuple[str, Fields]] = field(default_factory=list)
@@ -86,6 +89,8 @@ def convert(documents: Iterable[Json]) -> Bundle:
     _bind_volumes(links, converted)
     for namespace, budget in links.budgets:
         _apply_budget(budget, namespace, converted)
+    for namespace, autoscaler in links.autoscalers:
+        _apply_autoscaler(autoscaler, namespace, list(zip(filter(None, owners), converted, strict=True)))
     for root in links.roots:
         root.finish()
     if refusals := bundle.refusals:
@@ -175,6 +180,8 @@ def _convert_manifest(document: Json, bundle: Bundle, links: _Links) -> list[str
         links.volumes.append((name, root.child("spec")))
     elif kind == "PodDisruptionBudget":
         links.budgets.append((namespace, root.child("spec")))
+    elif kind == "HorizontalPodAutoscaler":
+        links.autoscalers.append((namespace, root.child("spec")))
     elif kind != "Namespace":  # namespaces need no creation
         bundle.resources.append(Resource(kind, namespace, name, _data(root, secret=kind == "Secret"), document))
     links.roots.append(root)
@@ -461,6 +468,45 @@ def _apply_budget(spec: Fields, namespace: str, jobs: list[Json]) -> None:
         spec.refuse("selector", "selects a workload that already has a budget")
     else:
         selected[0]["disruptionBudget"] = budget
+
+
+def _apply_autoscaler(spec: Fields, namespace: str, owned: list[tuple[str, Json]]) -> None:
+    """Translate a HorizontalPodAutoscaler of autoscaling/v1 or v2. `owned` has each job with its ``Kind/name``."""
+    policy = spec.take("minReplicas", "maxReplicas", "behavior")
+    metrics = [_autoscaler_metric(metric) for metric in spec.children("metrics")]
+    if percent := spec.get("targetCPUUtilizationPercentage", int, 0):
+        metrics.append({"name": "cpu", "averageUtilization": percent})
+    behavior = policy.get("behavior")
+    for direction, rules in behavior.items() if isinstance(behavior, dict) else ():
+        if isinstance(rules, dict) and isinstance(text := rules.get("tolerance"), str):  # a quantity
+            with suppress(ValueError):  # job validation reports it
+                number = float(text[:-1]) / 1000 if text.endswith("m") else float(text)
+                policy["behavior"] = policy["behavior"] | {direction: rules | {"tolerance": number}}
+    target = spec.child("scaleTargetRef")
+    target.take("apiVersion")
+    wanted = f"{target.get('kind', str, '')}/{target.get('name', str, '')}"
+    selected = _select([job for owner, job in owned if owner == wanted], namespace, {})
+    if len(selected) != 1:
+        spec.refuse("scaleTargetRef", "must name one of the workloads passed to the same command")
+    elif "autoscaling" in selected[0]:
+        spec.refuse("scaleTargetRef", "names a workload that already has an autoscaler")
+    else:
+        job = selected[0]
+        job["autoscaling"] = policy | ({"metrics": metrics} if metrics else {})
+        counts = [policy.get("minReplicas", 1), job.get("replicas"), policy.get("maxReplicas")]
+        if all(isinstance(count, int) for count in counts):
+            job["replicas"] = sorted(counts)[1]  # Kubernetes moves it into the bounds too
+
+
+def _autoscaler_metric(metric: Fields) -> Json:
+    if (kind := metric.get("type", str, "")) != "Resource":
+        metric.take("pods", "object", "external", "containerResource")
+        metric.refuse("type", f"{kind[:40]} is not supported; in a job file, use the metric requests or concurrency")
+        return {}
+    resource = metric.child("resource")
+    target = resource.child("target")
+    target.take("type")  # it only says which of the other fields is set
+    return resource.take("name") | target.take("averageUtilization", "averageValue")
 
 
 def _claim(spec: Fields) -> None:

@@ -47,6 +47,13 @@ HINTS: Final = {
     "kind": "use service (runs until stopped), batch (runs until it has finished) or system (runs on every node)",
     "command": 'add the program and its arguments as a list, such as: command: ["/bin/sleep", "60"]',
     "replicas": "use a whole number from 0 to 100000",
+    "autoscaling": "write, for example: autoscaling: {maxReplicas: 10, metrics: [{name: cpu, averageUtilization: 70}]}",
+    "minReplicas": "use a whole number from 0 to 10000",
+    "maxReplicas": "set the upper bound, a whole number from 1 to 10000",
+    "metrics": "write a list such as [{name: requests, averageValue: 50}]; names: cpu, memory, requests, concurrency",
+    "policies": "write a list such as [{type: Pods, value: 4, periodSeconds: 15}]; the type is Pods or Percent",
+    "behavior": "write, for example: behavior: {scaleDown: {stabilizationWindowSeconds: 60}}",
+    "predictive": "write, for example: predictive: {stepSeconds: 300, leadSeconds: 120}",
     "env": 'write names with text values or sources, such as: env: {LEVEL: "3", P: {secretKeyRef: {name: a, key: b}}}',
     "envFrom": "write a list, such as: envFrom: [{secretRef: {name: db}}, {configMapRef: {name: settings}}]",
     "cpu": "write cores or millicores, such as 2, 0.5 or 250m",
@@ -182,7 +189,8 @@ def validation_error(message: str, value: object) -> JobFileError:
     if missing := _MISSING.match(text):
         field = missing.group(1)
         full = f"{shown}.{field}" if path else field
-        return JobFileError(f"{full} is missing", hint=HINTS.get(field, "add it"), field=full)
+        hint = _hint(full) if path.startswith("autoscaling") else HINTS.get(field, "add it")
+        return JobFileError(f"{full} is missing", hint=hint, field=full)
     shown = shown.removesuffix("[...]")
     problem = text[0].lower() + text[1:].replace("`", "")
     return JobFileError(f"{shown or 'the job'}: {problem}", hint=_hint(path), field=shown)
@@ -213,6 +221,8 @@ def _hint(path: str) -> str:
     parts = re.sub(r"\[[^\]]*\]", "", path).split(".")
     if parts[-1] == "operator" and parts[0] != "tolerations":
         return "use In, NotIn, Exists or DoesNotExist; for nodes also Gt or Lt"
+    if parts[0] == "autoscaling" and parts[-1] in ("name", "type"):  # other sections have fields of these names
+        parts.pop()
     for part in reversed(parts):
         if part in HINTS:
             return HINTS[part]

@@ -25,6 +25,7 @@ from msgspec import UNSET
 from cluster.config.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobspec.affinity import resolve_rules
+from scheduler.jobspec.autoscaling import resolve_autoscaling
 from scheduler.jobspec.cron import resolve_schedule
 from scheduler.jobspec.health import check_health
 from scheduler.jobspec.images import check_images
@@ -263,6 +264,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         depends_on=_dependencies(spec),
         ingress=resolve_ingress(spec),
         consistency=spec.consistency,
+        autoscaling=resolve_autoscaling(spec),
     )
     job = scaled(job, spec.count)
     _check_available(job)

@@ -11,6 +11,7 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from cluster.config.quantities import QUANTITY_PATTERN
+from scheduler.model.autoscaling import Autoscaling
 from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.task import InitContainer, Quantity, Task
 from scheduler.model.types import (
@@ -190,7 +191,9 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     kind: Literal["service", "batch", "system"] = "service"
     """A `service` runs until it is stopped, a `batch` job to completion, and a `system` job on every eligible node."""
     replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | UnsetType = UNSET
-    """The number of allocations. Default: 1. A system job cannot set it."""
+    """The number of allocations. Default: 1. A system job cannot set it. With `autoscaling`, only the first count."""
+    autoscaling: Autoscaling | None = None
+    """Adjust the replicas of a service to its load."""
     depends_on: Annotated[tuple[JobReference, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
     """Jobs that must be ready (service, system) or complete (batch) before this one starts."""
     resources: Resources = field(default_factory=Resources)
@@ -253,7 +256,9 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     @property
     def count(self) -> int:
         """The number of replicas with its default. It is 0 for a system job, which follows the nodes instead."""
-        return int(self.kind != "system") if self.replicas is UNSET else self.replicas
+        if self.replicas is not UNSET:
+            return self.replicas
+        return self.autoscaling.bounded(1) if self.autoscaling else int(self.kind != "system")
 
 
 def default_min_ready_s(task: Task) -> int:

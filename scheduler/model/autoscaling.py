@@ -9,6 +9,8 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
+from scheduler.model.units import format_memory
+
 WINDOW_S_MAX: Final = 3600
 POLICY_PERIOD_S_MAX: Final = 1800
 MAX_REPLICAS_MAX: Final = 10_000
@@ -19,6 +21,13 @@ DECISIONS_KEPT: Final = 32
 MetricName = Literal["cpu", "memory", "requests", "concurrency"]
 TRAFFIC_METRICS: Final = ("requests", "concurrency")
 UNITS: Final = {"cpu": "cores", "memory": "bytes", "requests": "requests/s", "concurrency": "concurrent requests"}
+
+
+def format_amount(metric: str, value: float) -> str:
+    """Format a value of a metric with its unit, such as ``12.5 requests/s``."""
+    if metric == "memory":
+        return format_memory(round(value / (1 << 20)) << 20 if value >= 1 << 20 else round(value))
+    return f"{value:.0f} {UNITS[metric]}" if value >= 100 else f"{value:.3g} {UNITS[metric]}"
 
 
 class _Fields(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True, rename="camel"):

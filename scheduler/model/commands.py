@@ -141,6 +141,31 @@ class ScaleJob(Struct, frozen=True, gc=False, array_like=True, tag=98):
     time_ms: TimeMs
 
 
+class AutoscaleJob(Struct, frozen=True, gc=False, array_like=True, tag=140):
+    """Apply a decision of the autoscaler, unless the job has changed since the decision was made."""
+
+    job: ShortText
+    version: Epoch
+    submitted_index: Epoch
+    """The log index of the job's last change. Unlike a version, it does not recur in a later job of the same name."""
+    replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)]
+    reason: Text
+    time_ms: TimeMs
+
+
+class AddGateway(Struct, frozen=True, gc=False, array_like=True, tag=141):
+    """Make the autoscaler wait for a gateway's traffic reports."""
+
+    name: Identity
+
+
+class RemoveGateway(Struct, frozen=True, gc=False, array_like=True, tag=142):
+    """Stop waiting for a gateway, unless it has been added again since `added_index`."""
+
+    name: Identity
+    added_index: Epoch
+
+
 class RestartJob(Struct, frozen=True, gc=False, array_like=True, tag=99):
     """Replace a job's allocations according to its update strategy. Idempotent like `SubmitJob`."""
 
@@ -635,6 +660,9 @@ Command = (
     | SubmitJob
     | StopJob
     | ScaleJob
+    | AutoscaleJob
+    | AddGateway
+    | RemoveGateway
     | RestartJob
     | QuarantineJob
     | Plan

@@ -14,6 +14,7 @@ from typing import Annotated, Final, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from cluster.config.quantities import UnitError
+from scheduler.model.autoscaling import Autoscaling
 from scheduler.model.task import NAME_PATTERN as NAME_PATTERN
 from scheduler.model.task import Name as Name
 from scheduler.model.task import PortNumber as PortNumber
@@ -392,6 +393,8 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     depends_on: Annotated[tuple[str, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
     """The IDs of the jobs that must be ready or complete before this one starts, sorted."""
     consistency: Literal["strong", "available"] = "strong"
+    autoscaling: Autoscaling | None = None
+    """If set, the autoscaler owns `replicas`. A submission then keeps the current count."""
 
     @property
     def is_available(self) -> bool:

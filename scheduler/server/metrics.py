@@ -11,6 +11,7 @@ from cluster.identity.certificates import Credentials
 from cluster.telemetry.metrics import Metrics, family, histogram_family
 from raft.node.driver import Driver
 from raft.node.telemetry import ConsistencyStatus, Counters
+from scheduler.controllers.autoscaler import Autoscaler
 from scheduler.controllers.reservation import ReservationController
 from scheduler.controllers.worker import PlanStats, SchedulingService
 from scheduler.engine.rules.gpus import WHOLE, FragmentationModel, sum_devices
@@ -165,3 +166,26 @@ def cluster_metrics(store: StateStore) -> Iterator[Metric]:
         ),
     ):
         yield family(f"resource_{name}", description, samples, labels=("resource",))
+
+
+def autoscaler_metrics(autoscaler: Autoscaler) -> Iterator[Metric]:
+    """Yield this replica's decisions and, on the leader, the state of each autoscaled job."""
+    decisions = [((direction,), count) for direction, count in autoscaler.decisions.items()]
+    yield family(
+        "autoscaler_decisions", "Replica count changes committed here", decisions, labels=("direction",), counts=True
+    )
+    labels = ("namespace", "workload")
+    jobs = [((job.namespace, job.name), job, metrics, found) for job, metrics, found in autoscaler.evaluated()]
+    replicas = [(key, job.replicas) for key, job, _, _ in jobs]
+    yield family("autoscaler_replicas", "Replicas of an autoscaled job", replicas, labels=labels)
+    bounds = [(key, job.spec.autoscaling.max_replicas) for key, job, _, _ in jobs if job.spec.autoscaling]
+    yield family("autoscaler_max_replicas", "Upper bound of an autoscaled job", bounds, labels=labels)
+    readings = [((*key, each.name), each) for key, _, metrics, _ in jobs for each in metrics]
+    needed = [(key, each.total / each.target) for key, each in readings]
+    description = "A metric's total, divided by its target per replica"
+    yield family("autoscaler_needed_replicas", description, needed, labels=(*labels, "metric"))
+    missing = [(key, float(bool(each.missing))) for key, each in readings]
+    description = "1 while a metric is incomplete, which prevents scale-downs"
+    yield family("autoscaler_metric_missing", description, missing, labels=(*labels, "metric"))
+    errors = [(key, found.error) for key, _, _, found in jobs if found and found.error is not None]
+    yield family("autoscaler_forecast_error", "95th percentile of the relative forecast error", errors, labels=labels)

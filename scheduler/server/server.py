@@ -40,6 +40,8 @@ from scheduler.api.routes import api_limits, make_api, make_streams, problem
 from scheduler.api.security import audit
 from scheduler.api.services import Services
 from scheduler.api.usage import UsageHandlers
+from scheduler.controllers import autoscaler
+from scheduler.controllers.autoscaler import AUTOSCALER_RPC, Autoscaler
 from scheduler.controllers.deployment import DeploymentController
 from scheduler.controllers.eviction import EvictionController
 from scheduler.controllers.gc import GcController
@@ -71,7 +73,7 @@ from scheduler.replication.proposals import BadRpc, Proposals
 from scheduler.replication.state_machine import RaftStateMachine
 from scheduler.replication.versions import VersionGate
 from scheduler.server.identity import CertificateIssuer, LinkGuard, load_credentials
-from scheduler.server.metrics import add_metrics
+from scheduler.server.metrics import add_metrics, autoscaler_metrics
 from scheduler.sessions import relay
 from scheduler.sessions.logs import LogReader
 from scheduler.sessions.redirect import Redirector
@@ -213,7 +215,7 @@ class Replica:
             on_peer_down=lambda peer: self.driver.peer_gone(peer),
             requests_max=max(config.links.requests_max, LINKS_REQUESTS_MIN),
             ping_ns=config.links.ping_ms * MS_NS,
-            sampled_methods=(health.STATUS_RPC, renewals.RENEW, renewals.RENEW_CLIENTS),
+            sampled_methods=(health.STATUS_RPC, renewals.RENEW, renewals.RENEW_CLIENTS, AUTOSCALER_RPC),
             on_rejected=self._link_rejected,
         )
         self.driver = Driver(
@@ -260,6 +262,7 @@ class Replica:
             self.deployment_controller.applied,
             self.periodic_controller.applied,
             self.eviction_controller.applied,
+            self.autoscaler.applied,
         ]
         self.driver.on_role.append(self._role_changed)
         self.driver.on_members.append(self._members_changed)
@@ -368,6 +371,7 @@ class Replica:
                 lambda: self.deployment_controller.supervise(self.deployment_controller.run),
                 lambda: self.periodic_controller.supervise(self.periodic_controller.run),
                 lambda: self.eviction_controller.supervise(self.eviction_controller.run),
+                lambda: self.autoscaler.supervise(self.autoscaler.run),
                 lambda: self.reservation_controller.supervise(
                     lambda: self.reservation_controller.run(self.scheduling.absent)
                 ),
@@ -471,7 +475,13 @@ class Replica:
         self.clients = ClientSessions(
             state=self.state, proposer=self.proposals, renewals=self.client_renewals, wall_ms=self._wall_ms
         )
+        self.autoscaler = Autoscaler(
+            node=self.node, others=self._peer_ids, peers=self.links, heartbeats=self.sessions.heartbeats,
+            catalog=self.sessions.catalog, trace=self.tracer, now_s=self._now_s, consensus=self.driver,
+            state=self.state, wall_ms=self._wall_ms, log=log,
+        )  # fmt: skip
         self.services = Services(
+            autoscaler=self.autoscaler,
             catalog=self.sessions.catalog,
             node=self.node,
             state=self.state,
@@ -509,6 +519,7 @@ class Replica:
             credentials=self._credentials,
             wall_ms=self._wall_ms,
         )
+        self.metrics.read_many(lambda: autoscaler_metrics(self.autoscaler))
         self.api = make_api(config, self.services, self.events, self.metrics, self._leader)
         self.streams = make_streams(config, self.api, self._leader)
 
@@ -665,6 +676,8 @@ class Replica:
                 return await self.health.serve(sender, body)
             case audit.AUDIT_RPC:
                 return await self.services.audit.serve(body)
+            case autoscaler.AUTOSCALER_RPC:
+                return await self.autoscaler.serve(body)
             case usage.USAGE_RPC:
                 return await self.services.usage.serve(body)
             case relay.SESSION_REQUEST:

@@ -132,6 +132,12 @@ class FSM:
                 return job_lifecycle.stop(store, index, command)
             case commands.ScaleJob():
                 return job_lifecycle.scale(store, index, command)
+            case commands.AutoscaleJob():
+                return job_lifecycle.autoscale(store, index, command)
+            case commands.AddGateway():
+                return store.gateways.add(index, command)
+            case commands.RemoveGateway():
+                return store.gateways.remove(index, command)
             case commands.RestartJob():
                 return job_lifecycle.restart(store, index, command)
             case commands.MergeProvisional():

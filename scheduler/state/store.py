@@ -30,6 +30,7 @@ from scheduler.state.tables.allocations import (
     Failures,
 )
 from scheduler.state.tables.budgets import Budgets
+from scheduler.state.tables.gateways import GatewayTable
 from scheduler.state.tables.identities import IdentityTable
 from scheduler.state.tables.jobs import JobRecord, JobTable, is_ordinal, resource_fields_of
 from scheduler.state.tables.merges import MergeTable
@@ -62,6 +63,7 @@ class StateStore:
         self.dynamic_ports = DynamicPorts(self.nodes)
         self.identities = IdentityTable()
         self.merges = MergeTable()
+        self.gateways = GatewayTable()
         self.shards = ShardTable()
         self.nominations = Nominations()
         self.command_version = 0
@@ -359,7 +361,7 @@ class StateStore:
                  self.namespaces, self.profiles, self.reservations, self.pools, self.moves, self.failures)  # fmt: skip
         return {
             name: section
-            for part in (*parts, self.merges, self.objects, self.volumes, self.routes, self.identities)
+            for part in (*parts, self.merges, self.gateways, self.objects, self.volumes, self.routes, self.identities)
             for name, section in part.sections().items()
         }
 

@@ -403,6 +403,7 @@ def job_head(store: StateStore, job: JobRecord) -> dict[str, Any]:
         **({} if job.spec.ingress is None else {"ingress": msgspec.to_builtins(job.spec.ingress)}),
         **({"address": address} if (address := _service_address(store, job)) else {}),
         **({"depends_on": list(job.spec.depends_on)} if job.spec.depends_on else {}),
+        **({"autoscaling": msgspec.to_builtins(job.spec.autoscaling)} if job.spec.autoscaling else {}),
         "rolling": job.spec.update.is_rolling,
         "ready_ms": job.spec.update.ready_ms,
         "auto_rollback": job.spec.update.auto_rollback,

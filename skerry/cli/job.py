@@ -15,6 +15,7 @@ import msgspec
 
 from scheduler.jobspec import resolve
 from scheduler.jobspec.schema import DEFAULT_MIN_READY_S, JobSpec
+from scheduler.model.autoscaling import format_amount
 from scheduler.model.lifecycle import JobState
 from scheduler.model.types import REPLICAS_MAX
 from scheduler.model.units import format_cpu, format_memory
@@ -42,6 +43,7 @@ TERMINAL_STATES = {*ENDED_STATES, "stopped"}
 """Job states in which nothing more will be placed."""
 FINAL_STATES = {*TERMINAL_STATES, "scheduled"}
 """Job states in which ``--wait`` has nothing more to wait for."""
+DECISIONS_SHOWN = 5
 STALL_NOTICE_S = 2.0
 """How long a job must make no progress before ``--wait`` prints the reason."""
 
@@ -325,6 +327,9 @@ def show_job(target: Target, name: str, limits: bool) -> int:
         echo(_format_schedule(response))
     if budget := response.get("disruptionBudget"):
         echo(f"disruption budget: {budget['available']} available, {budget['needed']} required")
+    if policy := response.get("autoscaling"):
+        bounds = f"{policy.get('minReplicas', 1)} to {policy['maxReplicas']} replicas"
+        echo(f"autoscaled from {bounds} (see `skerry explain {name}`)")
     if response.get("address"):
         echo(f"service address: {response['address']} (see `skerry service show {name}`)")
     if response.get("reason"):
@@ -450,6 +455,7 @@ def scale_job(target: Target, name: str, replicas: int, request_id: str | None, 
     """Change the number of replicas, without restarting any.
 
     Scaling down stops the allocations with the highest indexes. Submitting the job file again restores its number.
+    An autoscaled job can be scaled only within its bounds, and the autoscaler continues from the new number.
 
     \b
     Examples:
@@ -500,7 +506,7 @@ def _change_job(
 def job_history(target: Target, name: str) -> int:
     """List a job's revisions, newest first.
 
-    Only retained revisions are listed, each with what it changed.
+    Only retained revisions are listed, each with what it changed. The autoscaler's latest decisions follow.
 
     \b
     Examples:
@@ -517,7 +523,33 @@ def job_history(target: Target, name: str) -> int:
         changed = ["restarted"] * revision["restarted"] + [format_change(change) for change in revision["changes"]]
         rows.append([revision["version"], when, "yes" if revision["stable"] else "", rollback or "; ".join(changed)])
     print_table(("version", "since", "stable", "change"), rows)
+    _print_decisions(response.get("scaling", []))
     return 0
+
+
+def _print_decisions(decisions: list[dict[str, Any]]) -> None:
+    if decisions:
+        echo("\nscaling decisions, newest first:")
+    for each in decisions:
+        echo(f"{_format_time(each['time_ms'])}  {each['before']} → {each['after']}: {each['reason']}")
+
+
+def _print_autoscaling(status: dict[str, Any]) -> None:
+    echo(f"\nautoscaled from {status['min_replicas']} to {status['max_replicas']} replicas, now {status['replicas']}")
+    print_note(status["reason"])
+    rows = [
+        [
+            each["name"],
+            *(format_amount(each["name"], each[key]) for key in ("total", "target")),
+            each["missing"] or None,
+        ]
+        for each in status["metrics"]
+    ]
+    if rows:
+        print_table(("metric", "total", "target", "missing"), rows)
+    if forecast := status["forecast"]:
+        echo(f"forecast: {forecast['state']}; {forecast['problem'] or format(forecast['error'], '.0%') + ' error'}")
+    _print_decisions(status["decisions"][:DECISIONS_SHOWN])
 
 
 @job.command("promote")
@@ -570,7 +602,8 @@ def _print_job_result(target: Target, response: dict[str, Any]) -> int:
 def explain(target: Target, name: str) -> int:
     """Explain why JOB was placed where it is, why it moved, or why it is pending.
 
-    Shows the result for each node, and the node that came closest to fitting.
+    Shows the result for each node, and the node that came closest to fitting. For an autoscaled job, it also shows
+    the metrics, the forecast's error, and the reasons for the current count and its latest changes.
 
     \b
     Examples:
@@ -581,8 +614,14 @@ def explain(target: Target, name: str) -> int:
         print_json(response)
         return 0
     print_note(response["reason"])
-    if response["state"] in TERMINAL_STATES or response["allocation"] is None:
-        return 0
+    if response["state"] not in TERMINAL_STATES and response["allocation"] is not None:
+        _print_placement(response)
+    if (status := response.get("autoscaling")) and status["enabled"]:
+        _print_autoscaling(status)
+    return 0
+
+
+def _print_placement(response: dict[str, Any]) -> None:
     if (nearest := response["nearest"]) and nearest["change"] not in response["reason"]:
         echo(f"nearest: {nearest['node']}: {nearest['change']}")
     if replaced := response["replaced"]:
@@ -600,7 +639,6 @@ def explain(target: Target, name: str) -> int:
     if response["scores"]:
         echo(f"\nnodes that fit {response['allocation']}, best first by profile {response['profile']}:")
         print_table(("node", "score", "parts"), [_score_row(row) for row in response["scores"]])
-    return 0
 
 
 def _score_row(row: dict[str, Any]) -> tuple[str, str, str]:

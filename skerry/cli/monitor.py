@@ -186,7 +186,19 @@ async def read_events(
 
 
 _INTERNAL = ("session", "address", "shard", "reserve")
-_SUBJECTS = ("allocation", "job", "service", "object", "volume", "lock", "node", "pool", "namespace", "session")
+_SUBJECTS = (
+    "allocation",
+    "job",
+    "service",
+    "gateway",
+    "object",
+    "volume",
+    "lock",
+    "node",
+    "pool",
+    "namespace",
+    "session",
+)
 """The fields that can name what an event is about, most specific first."""
 _MESSAGES = {
     ("job", "submit"): "version {version} submitted: {outcome}",
@@ -196,6 +208,7 @@ _MESSAGES = {
     ("place", "release"): "attempt {attempt} ended on {node} ({why})",
     ("place", "refuse"): "placement on {node} rejected ({why})",
     ("roll", None): "version {version}: {phase}",
+    ("autoscale", None): "autoscaled from {before} to {after}: {why}",
     ("preempt", None): "preempts {victims}",
     ("quarantine", None): "quarantined: {why}",
     ("lock", "grant"): "granted to session {session}",

@@ -110,6 +110,22 @@ def remove_service(target: Target, name: str) -> int:
     return print_result(target, response, f"service {response['service']}: removed")
 
 
+@service.command("forget-gateway")
+@click.argument("name")
+@target_options
+def forget_gateway(target: Target, name: str) -> int:
+    """Stop waiting for the traffic reports of a gateway that is gone.
+
+    While a known gateway is silent, jobs that are autoscaled on traffic do not scale down. `skerry explain` names the
+    gateway. A gateway that shuts down normally is forgotten automatically.
+
+    \b
+    Examples:
+      skerry service forget-gateway edge-2
+    """
+    return print_result(target, call(target, lambda client: client.forget_gateway(name)), f"gateway {name}: forgotten")
+
+
 def _split(name: str) -> tuple[str, str]:
     namespace, _, short = name.rpartition("/")
     return namespace or "default", short

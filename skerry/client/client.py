@@ -202,6 +202,15 @@ class Client:
         """Send a gateway's report to the autoscaler. Needs the scope ``read`` and the permission ``traffic``."""
         return await self._call("POST", "/v1/traffic", msgspec.to_builtins(report), timeout_s=timeout_s)
 
+    async def forget_gateway(self, name: str) -> dict[str, Any]:
+        """Stop waiting for the traffic reports of a gateway that is gone. It is added again if it reports."""
+        try:
+            return await self._call("POST", f"/v1/gateways/{quote(name, safe='')}/remove", {})
+        except ApiError as error:
+            if error.status == 404 and error.repeated:
+                return {"v": 1, "gateway": name}  # an earlier attempt succeeded, but its response was lost
+            raise
+
     async def jobs(self, *, namespace: str = "", state: str = "") -> dict[str, Any]:
         """List jobs, optionally filtered by namespace and state."""
         filters = {"namespace": namespace, "state": state}

@@ -183,6 +183,7 @@ class SyncClient:
     history = _blocking(Client.history)
     autoscaling = _blocking(Client.autoscaling)
     report_traffic = _blocking(Client.report_traffic)
+    forget_gateway = _blocking(Client.forget_gateway)
     jobs = _blocking(Client.jobs)
     job = _blocking(Client.job)
     explain = _blocking(Client.explain)

@@ -326,6 +326,7 @@ def runtime_spec(spec: ResolvedJob) -> ResolvedJob:
         proportions=Proportions(),
         depends_on=(),
         consistency="strong",
+        autoscaling=None,
     )
 
 
@@ -442,7 +443,8 @@ def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
 def rollback_spec(store: StateStore, job: JobRecord, version: int | None) -> ResolvedJob | None:
     """Return an earlier revision (by default the last) with the job's current replicas, priority and budget.
 
-    It also keeps the dependencies, and the update strategy if the revision can use it. The default skips restarts.
+    It also keeps the dependencies, and the update strategy and autoscaling if the revision can use them. The default
+    skips restarts.
     """
     revisions = all_revisions(store, job)
     for revision, following in reversed(list(pairwise(revisions))):
@@ -452,7 +454,11 @@ def rollback_spec(store: StateStore, job: JobRecord, version: int | None) -> Res
 
 
 def _carry_over(earlier: ResolvedJob, now: ResolvedJob) -> ResolvedJob:
-    spec = replace(earlier, priority=now.priority, depends_on=now.depends_on)
+    scalable = earlier.workload.kind == "service" and not earlier.gang
+    autoscaling = now.autoscaling if scalable else None
+    if autoscaling is not None and autoscaling.uses_traffic and not earlier.workload.ports:
+        autoscaling = None
+    spec = replace(earlier, priority=now.priority, depends_on=now.depends_on, autoscaling=autoscaling)
     same_kind = spec.workload.kind == now.workload.kind
     if not same_kind and "system" in (spec.workload.kind, now.workload.kind):
         return spec

@@ -1,4 +1,4 @@
-"""Apply job commands: submit, scale, restart, stop, quarantine and start periodic runs.
+"""Apply job commands: submit, scale, autoscale, restart, stop, quarantine and start periodic runs.
 
 Changes to `replicas`, `priority`, the disruption budget or the update strategy take effect in place. A new schedule
 creates a revision but stops nothing. Most other changes create a revision whose rollout replaces the live attempts
@@ -16,7 +16,17 @@ import msgspec
 from msgspec.structs import replace
 
 from scheduler.engine.usage import allocation_usage
-from scheduler.model.commands import QuarantineJob, RestartJob, Run, ScaleJob, StartRuns, StopJob, SubmitJob
+from scheduler.model.autoscaling import AUTOSCALED_JOBS_MAX, DECISIONS_KEPT, Decision
+from scheduler.model.commands import (
+    AutoscaleJob,
+    QuarantineJob,
+    RestartJob,
+    Run,
+    ScaleJob,
+    StartRuns,
+    StopJob,
+    SubmitJob,
+)
 from scheduler.model.lifecycle import BACKOFF_MAX_MS
 from scheduler.model.resources import requests_of
 from scheduler.model.rollout import scaled
@@ -48,7 +58,14 @@ def submit(store: StateStore, index: int, command: SubmitJob) -> JobResult:
         or _kind_conflict(job, command.job, index)
         or check_cycle(store, command.job, index)
     )
-    return rejected or put(store, job, index, command, digest)
+    return rejected or put(store, job, index, replace(command, job=submitted_spec(job, command.job)), digest)
+
+
+def submitted_spec(job: JobRecord | None, spec: ResolvedJob) -> ResolvedJob:
+    """Return what submitting `spec` makes of a job. An autoscaled service keeps its count, within the new bounds."""
+    if spec.autoscaling is None or job is None or job.stopped or job.spec.workload.kind != "service":
+        return spec
+    return scaled(spec, spec.autoscaling.bounded(job.replicas))
 
 
 def scale(store: StateStore, index: int, command: ScaleJob) -> JobResult:
@@ -58,8 +75,36 @@ def scale(store: StateStore, index: int, command: ScaleJob) -> JobResult:
     if job is None:
         return _no_such_job(name, index)
     done = _repeated(job, name, command.request_id, digest, index) or _check_scale(job, index)
+    if done is None and (policy := job.spec.autoscaling) and policy.bounded(command.replicas) != command.replicas:
+        why = f"is autoscaled between {policy.min_replicas} and {policy.max_replicas} replicas"
+        return _unsupported(job, index, why, "change minReplicas or maxReplicas in the job file")
     submission = SubmitJob(scaled(job.spec, command.replicas), command.request_id, -1, command.time_ms)
     return done or put(store, job, index, submission, digest, outcome="scaled")
+
+
+def autoscale(store: StateStore, index: int, command: AutoscaleJob) -> JobResult:
+    """Apply a scaling decision and record it. One that is based on an earlier state of the job changes nothing."""
+    job = store.jobs.get(command.job)
+    policy = job.spec.autoscaling if job is not None and job.number in store.jobs.autoscaled else None
+    if job is None or policy is None or is_outdated(job, command) or policy.bounded(command.replicas) == job.replicas:
+        return JobResult(index=index, job=command.job, outcome="unchanged")
+    before, spec = job.replicas, scaled(job.spec, policy.bounded(command.replicas))
+    submission = SubmitJob(spec, f"autoscale@{index}", -1, command.time_ms)
+    result = put(store, job, index, submission, b"", outcome="scaled")
+    if result.code:
+        return result
+    decision = Decision(command.time_ms, job.version, before, job.replicas, command.reason)
+    store.jobs.decisions[job.number] = (*store.jobs.decisions.get(job.number, ()), decision)[-DECISIONS_KEPT:]
+    change: Change = ("autoscale", {
+        "index": index, "job": job.id, "version": job.version, "before": before, "after": job.replicas,
+        "based_on": command.submitted_index, "why": command.reason,
+    })  # fmt: skip
+    return replace(result, changes=(change, *result.changes))
+
+
+def is_outdated(job: JobRecord, command: AutoscaleJob) -> bool:
+    """Return whether the job has changed since the autoscaler read it."""
+    return (job.version, job.submitted_index) != (command.version, command.submitted_index)
 
 
 def restart(store: StateStore, index: int, command: RestartJob) -> JobResult:
@@ -210,9 +255,10 @@ def _accept(
     store: StateStore, job: JobRecord, index: int, command: SubmitJob | StopJob, digest: bytes, outcome: str,
     rollout_events: Sequence[Change] = (),
 ) -> JobResult:  # fmt: skip
-    job.remember(command.request_id, AcceptedRequest(digest, index, job.version, outcome))
+    if digest:  # the autoscaler has none, so that its decisions do not displace the request IDs of users
+        job.remember(command.request_id, AcceptedRequest(digest, index, job.version, outcome))
     store.jobs.save(job)
-    if outcome != "unchanged":
+    if digest and outcome != "unchanged":  # nor do its decisions beat a user's provisional edit
         store.merges.note_edit(job.id, index, available=job.spec.is_available)
     store.note_finished(job, command.time_ms)
     change: Change = ("job", {
@@ -260,6 +306,13 @@ def _version_conflict(job: JobRecord | None, name: str, expected: int, index: in
 
 
 def _too_many(store: StateStore, job: JobRecord | None, spec: ResolvedJob, index: int) -> JobResult | None:
+    autoscaled = store.jobs.autoscaled
+    if spec.autoscaling and len(autoscaled) >= AUTOSCALED_JOBS_MAX and (job is None or job.number not in autoscaled):
+        return JobResult(
+            index=index, job=job_id(spec.workload.namespace, spec.workload.job), code="too-many-allocations",
+            message=f"the cluster has {AUTOSCALED_JOBS_MAX} autoscaled jobs, which is the limit",
+            hint="stop one of them, or use a fixed number of replicas",
+        )  # fmt: skip
     total = store.jobs.replicas_total - (0 if job is None else job.spec.replicas) + spec.replicas
     if total <= ALLOCATIONS_MAX and (job is not None or len(store.jobs) < JOBS_MAX):
         return None

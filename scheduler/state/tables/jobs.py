@@ -14,6 +14,7 @@ from scheduler.engine.rules.pod_affinity import IncomingWorkload
 from scheduler.engine.rules.resources import Amounts, format_port, port_key
 from scheduler.engine.usage import allocation_usage
 from scheduler.errors import JobError
+from scheduler.model.autoscaling import Decision
 from scheduler.model.resources import capacity_fields, requests_of
 from scheduler.model.task import has_local_volumes
 from scheduler.model.types import JOB_LABEL, NO_CRON, Capacity, ResolvedJob, RestartPolicy, allocation_id, job_id
@@ -343,6 +344,10 @@ class JobTable:
         """Earlier revisions by job number, oldest first."""
         self.quarantined: Objects[str] = Objects(str)
         """Reasons for quarantine, by job number."""
+        self.decisions: Objects[tuple[Decision, ...]] = Objects(tuple[Decision, ...])
+        """The autoscaler's latest decisions by job number, oldest first."""
+        self.autoscaled: dict[int, None] = {}
+        """Numbers of the jobs with `autoscaling` that are neither stopped nor quarantined."""
         self.gangs: dict[int, None] = {}
         """Numbers of the jobs that are gangs."""
         self.available: dict[int, None] = {}
@@ -432,6 +437,8 @@ class JobTable:
         self.gpu_demand.put(record.number, record.spec)
         set_member(self.gangs, record.number, record.spec.gang)
         set_member(self.available, record.number, record.spec.is_available)
+        is_active = not record.stopped and not record.quarantine
+        set_member(self.autoscaled, record.number, is_active and record.spec.autoscaling is not None)
         set_member(self.system, record.number, record.is_system and not record.stopped)
         for name in record.status.awaited:
             self.awaited_by.setdefault(name, {})[record.id] = None
@@ -496,6 +503,8 @@ class JobTable:
         self.budgeted.pop(record.number, None)
         self.with_timed_tolerations.pop(record.number, None)
         self.revisions.discard(record.number)
+        self.decisions.discard(record.number)
+        self.autoscaled.pop(record.number, None)
 
     def spec_of(self, record: JobRecord, version: int) -> ResolvedJob:
         """Return the job's specification at a retained version."""
@@ -527,6 +536,7 @@ class JobTable:
         return {
             "jobs/rows": self.rows,
             "jobs/revisions": self.revisions,
+            "jobs/decisions": self.decisions,
             "jobs/counters": counters,
             "jobs/quarantined": self.quarantined,
         }

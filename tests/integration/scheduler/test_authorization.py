@@ -59,6 +59,7 @@ GET    /v1/jobs                                      read                   any
 GET    /v1/jobs/{namespace}/{name}                   read                   own
 GET    /v1/jobs/{namespace}/{name}/history           read                   own
 GET    /v1/jobs/{namespace}/{name}/autoscaling       read                   own
+POST   /v1/gateways/{gateway}/remove                 operate                none
 POST   /v1/traffic                                   read+traffic           none
 POST   /v1/jobs/{namespace}/{name}/stop              submit                 own
 POST   /v1/jobs/{namespace}/{name}/scale             submit                 own
