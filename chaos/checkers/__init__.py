@@ -67,6 +67,7 @@ from chaos.checkers.raft_log import (
 )
 from chaos.checkers.raft_membership import ConfigurationAgreement, PromotedLearnerCaughtUp
 from chaos.checkers.raft_reads import LeaderLeaseWait, no_stale_read
+from chaos.checkers.scheduler_autoscaling import no_scale_down_without_metrics, scaling_decision_current
 from chaos.checkers.scheduler_placement import (
     AppliedOnce,
     NoSlotLeaked,
@@ -162,6 +163,8 @@ CHECKERS: dict[str, Checker] = {
     "surge-limits": surge_limits,
     "gang-atomicity": gang_atomicity,
     "concurrency-policy": concurrency_policy,
+    "no-scale-down-without-metrics": no_scale_down_without_metrics,
+    "scaling-decision-current": scaling_decision_current,
     "freed-only-by-exit": freed_by_exit,
     "one-bind-per-attempt": one_bind_per_attempt,
     "deterministic-apply": deterministic_apply,

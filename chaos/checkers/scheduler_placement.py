@@ -18,7 +18,10 @@ from scheduler.model.catalog import DYNAMIC_PORTS
 
 Fields = dict[str, Any]
 
-APPLIED_KINDS = ("job", "volume", "status", "place", "node", "preempt", "roll", "pool", "namespace", "address")
+APPLIED_KINDS = (
+    "job", "volume", "status", "place", "node", "preempt", "roll", "pool", "namespace", "address", "autoscale",
+    "gateway",
+)  # fmt: skip
 """Event kinds that a replica traces when it applies an entry."""
 
 _QUOTAS = {"cpu_millicores": "cpu", "memory_bytes": "memory"}
@@ -44,7 +47,7 @@ def _applied(trace: Trace) -> dict[Incarnation, list[Event]]:
     return streams
 
 
-def _applied_streams(trace: Trace, *kinds: str) -> dict[Incarnation, list[Event]]:
+def applied_streams(trace: Trace, *kinds: str) -> dict[Incarnation, list[Event]]:
     """Return the applied changes of these kinds, by incarnation."""
     assert set(APPLIED_KINDS).issuperset(kinds), "these event kinds are not traced on apply"
     found = {
@@ -56,7 +59,7 @@ def _applied_streams(trace: Trace, *kinds: str) -> dict[Incarnation, list[Event]
 
 def applied_from_start(trace: Trace, *kinds: str) -> list[tuple[Incarnation, list[Event]]]:
     """Return each incarnation's applied changes from index 1 until it exits or installs a snapshot."""
-    views = _applied_streams(trace, *kinds).items()
+    views = applied_streams(trace, *kinds).items()
     return sorted((incarnation, events) for incarnation, events in views if "#" not in incarnation[1])
 
 
@@ -322,7 +325,7 @@ def deterministic_apply(trace: Trace) -> Finding:
     verdict = Verdict("deterministic-apply")
     versions = {(event.n, event.inc): event.text("revision") for event in trace.kind("meta")}
     first_seen: dict[int, tuple[Incarnation, list[Event]]] = {}
-    streams = _applied_streams(trace, "place", "node", "job")
+    streams = applied_streams(trace, "place", "node", "job")
     ends = {incarnation: max(event.number("index") for event in events) for incarnation, events in streams.items()}
     for incarnation, events in sorted(streams.items()):
         by_index: dict[int, list[Event]] = {}

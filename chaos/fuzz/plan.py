@@ -19,6 +19,9 @@ WATCH_PERCENT: Final = 25
 """Percentage of seeds that have an event watcher."""
 BACKUP_PERCENT: Final = 15
 """Percentage of seeds that take a backup."""
+AUTOSCALED_PERCENT: Final = 12
+"""Percentage of seeds with an autoscaled service."""
+AUTOSCALED_LEVEL_MS: Final = 3_000
 
 LOCKS_PERCENT: Final = 30
 """Percentage of seeds with lock clients."""
@@ -89,6 +92,30 @@ def draw_backup(profile: Profile) -> BackupRequest | None:
     if rng.randrange(100) >= BACKUP_PERCENT or profile.transport != "direct":
         return None
     return BackupRequest(rng.randint(profile.safety_ms // 3, profile.safety_ms), rng.choice(profile.replica_names))
+
+
+class AutoscaledLoad(Struct, frozen=True):
+    """The load of an autoscaled service."""
+
+    levels: tuple[int, ...]
+    """The replicas that it needs, for `AUTOSCALED_LEVEL_MS` each."""
+    cpu: bool
+    """Whether it also scales on CPU."""
+    silent_ms: tuple[int, int]
+    """The time in which one of its two gateways does not report."""
+    edits_ms: int
+    """When a burst of edits to the job begins."""
+
+
+def draw_autoscaled(profile: Profile, percent: int = AUTOSCALED_PERCENT) -> AutoscaledLoad | None:
+    """Maybe add an autoscaled service."""
+    rng = stream(profile.seed, "autoscaled")
+    if rng.randrange(100) >= percent:
+        return None
+    levels = tuple(rng.choice((0, 0, 1, 4, 6)) for _ in range(profile.safety_ms // AUTOSCALED_LEVEL_MS + 1))
+    silent_ms = rng.randint(2_000, profile.safety_ms)
+    silent = silent_ms, silent_ms + rng.randint(4_000, 8_000)
+    return AutoscaledLoad(levels, rng.random() < 0.6, silent, rng.randint(1_000, profile.safety_ms - 3_000))
 
 
 class LockUse(Struct, frozen=True):
@@ -198,6 +225,7 @@ class Plan(Struct, frozen=True):
     node_loss: NodeLoss | None = None
     watch: Watch | None = None
     backup: BackupRequest | None = None
+    autoscaled: AutoscaledLoad | None = None
 
     @property
     def surviving_agents(self) -> tuple[str, ...]:
@@ -235,6 +263,7 @@ def draw_plan(seed: int, transport: Transport | None = None) -> Plan:
         draw_node_loss(profile),
         draw_watch(profile),
         draw_backup(profile),
+        autoscaled=draw_autoscaled(profile),
     )
 
 

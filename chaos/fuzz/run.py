@@ -18,6 +18,7 @@ from chaos.fuzz.phases import Phases
 from chaos.fuzz.plan import Plan
 from chaos.fuzz.report import Failure, SeedResult
 from chaos.fuzz.workloads.admin import BackupWorkload, NodeLossWorkload, check_backup
+from chaos.fuzz.workloads.autoscaling import AutoscalingWorkload
 from chaos.fuzz.workloads.clients import Clients, FailoverWorkload
 from chaos.fuzz.workloads.generator import DEFRAG_BLOCKED_JOB, job_names
 from chaos.fuzz.workloads.impostor import Impostor
@@ -140,7 +141,7 @@ def _simulate(world: World, plan: Plan) -> Observations:
             injector = Injector(cluster, trace, membership)
             node_loss = NodeLossWorkload(plan.node_loss, api, cluster, trace)
             backups = BackupWorkload(plan.backup, clients, cluster.replicas, _stream_opener(world))
-            workloads = (clients, locks, failover, backups)
+            workloads = (clients, locks, failover, backups, AutoscalingWorkload(plan.autoscaled, api))
             phases = Phases(plan, cluster, clients, workloads, injector, membership, node_loss, trace)
             watcher = EventWatcher(plan.watch, cluster.replicas, _stream_opener(world))
             watching = asyncio.create_task(watcher.run())

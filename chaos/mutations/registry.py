@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from chaos.mutations import consensus, identity, nodes, state
+from chaos.mutations import autoscaling, consensus, identity, nodes, state
 
 
 class Mutation(Struct, frozen=True):
@@ -300,6 +300,24 @@ ALL = (
         "stop-unlisted-allocations",
         "an allocation missing from the desired state must keep running until it is explicitly stopped",
         _AGENT, "agents.reconcile", "stops_of", nodes.stop_unlisted, "no-unrequested-stop",
+    ),
+    Mutation(
+        "silent-gateway-is-idle",
+        "a gateway that is cut off from the replicas still sends its traffic to the service",
+        _REPLICA, "scheduler.autoscaling.measurements", "Measurements.missing_gateways", autoscaling.no_gateway_missing,
+        "no-scale-down-without-metrics",
+    ),
+    Mutation(
+        "silent-allocation-is-idle",
+        "an allocation on a partitioned node may be as busy as before",
+        _REPLICA, "scheduler.autoscaling.measurements", "Measurements.missing_allocations",
+        autoscaling.no_allocation_missing, "no-scale-down-without-metrics",
+    ),
+    Mutation(
+        "stale-scaling-applied",
+        "a job can be edited or scaled between the autoscaler's decision and its commit",
+        _REPLICA, "scheduler.state.apply.job_lifecycle", "is_outdated", autoscaling.never_outdated,
+        "scaling-decision-current",
     ),
     Mutation(
         "hello-trusted",

@@ -456,7 +456,8 @@ class Autoscaler(Controller):
 def _history_key(job: JobRecord) -> str:
     """Identify a job's history. A new job of the same name, another metric or another step starts a new one."""
     policy = job.spec.autoscaling
-    assert policy is not None and policy.predictive is not None, "only predictive jobs have a history"
+    assert policy is not None, "only autoscaled jobs have a history"
+    assert policy.predictive is not None, "only predictive jobs have a history"
     return f"{job.number}/{policy.metrics[0].name}/{policy.predictive.step_seconds}"
 
 

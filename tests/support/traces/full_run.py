@@ -41,6 +41,7 @@ def full_run() -> TraceBuilder:
     evicted(made)
     killed(made)
     periodic_run(made)
+    autoscaled(made)
     status(made, "default/web.0", 1)
     status(made, "default/web.0", 2)
     delivered(made)
@@ -213,6 +214,13 @@ def periodic_run(made: TraceBuilder) -> None:
         made.append_and_commit(ALL, [("roll", run | {"due_ms": due_ms})])
         planned(made, "bind", "default/clock.0", attempt=due_ms // 1_000)
         planned(made, "release", "default/clock.0", attempt=due_ms // 1_000)
+
+
+def autoscaled(made: TraceBuilder) -> None:
+    made.append_and_commit(ALL, [("gateway", {"do": "add", "gateway": "edge"})])
+    change = {"job": "default/elastic", "based_on": made.submit(ALL, "default/elastic", "r30"), "before": 2, "after": 1}
+    made.emit(made.leader, "autoscale-input", metrics=["requests"], gateways=["edge"], measured=[], **change)
+    made.append_and_commit(ALL, [("autoscale", change)])
 
 
 def surplus_stopped(made: TraceBuilder) -> None:

@@ -470,6 +470,15 @@ def surge_exceeded(made: TraceBuilder) -> None:
             line["surge"] = line["surge"] | {"replicas": 0}
 
 
+def scaled_down_blindly(made: TraceBuilder) -> None:
+    made.lines("autoscale-input")[0]["gateways"] = []
+
+
+def scaled_by_an_old_decision(made: TraceBuilder) -> None:
+    for line in made.lines("autoscale"):
+        line["based_on"] -= 1
+
+
 def deadline_restarted(made: TraceBuilder) -> None:
     first(made, "run", "a1", do="timeout")["active_deadline_ms"] = 1_000
 
@@ -611,6 +620,8 @@ FORGERIES: list[tuple[Forge, str]] = [
     (volume_removed_in_use, "local-volumes"),
     (both_displaced, "disruption-budget"),
     (all_replaced, "rollout-limits"),
+    (scaled_down_blindly, "no-scale-down-without-metrics"),
+    (scaled_by_an_old_decision, "scaling-decision-current"),
     (surge_exceeded, "surge-limits"),
     (canaries_passed_by, "rollout-limits"),
     (deadline_restarted, "active-deadline"),
@@ -822,6 +833,8 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "placeable": lambda line: line["k"] == "place",
     "capacity-on-nodes": lambda line: line["k"] == "run",
     "disruption-budget": lambda line: line["k"] == "preempt",
+    "no-scale-down-without-metrics": lambda line: line["k"] == "autoscale-input",
+    "scaling-decision-current": lambda line: line["k"] == "autoscale",
     "surge-limits": lambda line: line["k"] == "job",
     "rollout-limits": lambda line: line["k"] == "roll",
     "active-deadline": lambda line: line["k"] == "run" and line["do"] == "timeout",

@@ -252,6 +252,8 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
     late: tuple[commands.Command, ...] = (
         commands.StopJob("default", "gone", "r", 1),
         commands.ScaleJob("default", "gone", 2, "r", 1),
+        commands.AutoscaleJob("default/gone", 1, 1, 2, "load", 1),
+        commands.RemoveGateway("gone", 1),
         commands.RestartJob("default", "gone", "r", 1),
         commands.QuarantineJob("default/gone", 1, "error", 1),
         commands.PromoteJob("default", "gone", 1, 1),
@@ -290,6 +292,7 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
         ),
     )
     makes = {
+        commands.AddGateway,
         commands.CreateJoinToken,
         commands.PutRoute,
         commands.MergeProvisional,

@@ -1,0 +1,137 @@
+"""The autoscaler on production replicas and agents in virtual time, with gateways whose true load is known."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import cycle
+from typing import Any
+
+import msgspec
+import pytest
+
+from chaos.backends.protocols import NoResponse, NotSent
+from chaos.sim.cluster import SimApi
+from chaos.sim.world import World
+from tests.support.sim.cluster import REPLICAS, SimCluster, quiet
+from tests.support.sim.nodes import sim_run
+
+REQUESTS = {"name": "requests", "averageValue": 10}
+
+
+class Service:
+    """An autoscaled job. `gateways` has the requests per second that each reporting gateway sees."""
+
+    def __init__(self, world: World) -> None:
+        self.world, self.cluster = world, SimCluster(world, nodes=2)
+        self.gateways: dict[str, Callable[[], int]] = {}
+        world.host("gateways").spawn("gateways", self._report)
+
+    async def _report(self, machine: Any) -> None:
+        async with machine.network.client(reuse=False) as client:
+            self.api = SimApi(client, {name: f"{name}:7200" for name in REPLICAS}, "t")
+            async with asyncio.TaskGroup() as group:
+                for replica in cycle(REPLICAS):
+                    for name, load in self.gateways.items():
+                        services = [{"service": "default/web", "requests": load()}]
+                        group.create_task(self._send(replica, gateway=name, interval_ms=1000, services=services))
+                    await asyncio.sleep(1)
+
+    async def _send(self, replica: str, **report: Any) -> None:
+        with suppress(NotSent, NoResponse):
+            await self.api.request(replica, "/v1/traffic", body=report, timeout_s=1)
+
+    def submit(self, metric: dict[str, Any], replicas: int = 1, **more: Any) -> None:
+        policy = {"maxReplicas": 8, "metrics": [metric], "behavior": {"scaleDown": {"stabilizationWindowSeconds": 3}}}
+        self.cluster.submit(
+            "web", *sim_run("forever", 0, "obeys", "alone", "lean", "quiet"), replicas=replicas, on_disconnect="keep",
+            ports=[{"containerPort": 80}], autoscaling=policy | more,
+        )  # fmt: skip
+
+    def post(self, path: str, **body: Any) -> None:
+        async def send(machine: Any) -> None:
+            async with machine.network.client(reuse=False) as client:
+                headers, data = {"Authorization": "Bearer t"}, msgspec.json.encode(body)
+                statuses.append((await client.call("n1:7200", "POST", path, headers=headers, body=data)).status)
+
+        statuses: list[int] = []
+        self.cluster.caller.spawn("post", send)
+        assert self.cluster.until(lambda: statuses) == [200]
+
+    def status(self) -> Any:
+        return self.cluster.call("GET", "/v1/jobs/default/web/autoscaling")
+
+    def reaches(self, replicas: int, within_s: int) -> None:
+        for _ in range(within_s):
+            self.world.run_for(1)
+            if len(self.cluster.running()) == replicas:
+                return
+        raise AssertionError(self.status())
+
+    def change_leader(self) -> None:
+        self.post("/v1/members/transfer")
+
+
+@pytest.fixture
+def service() -> Iterator[Service]:
+    with quiet(), World(1) as world:
+        yield Service(world)
+        assert not world.loop.failures
+
+
+def test_silent_gateway_prevents_scale_down_even_under_a_new_leader(service: Service) -> None:
+    service.gateways = {"idle": lambda: 0, "busy": lambda: 40}
+    service.submit(REQUESTS, minReplicas=0)
+    service.reaches(4, within_s=10)
+    del service.gateways["busy"]
+    service.world.run_for(8)
+    service.change_leader()
+    service.world.run_for(8)
+    assert service.status()["replicas"] == 4
+    assert "no report from gateway busy" in service.status()["reason"]
+
+    service.gateways["idle"] = lambda: 60  # an incomplete reading may still add replicas
+    service.reaches(6, within_s=10)
+    service.gateways["idle"] = lambda: 0
+    service.post("/v1/gateways/busy/remove")
+    service.reaches(0, within_s=15)
+
+
+def test_partitioned_node_prevents_scale_down(service: Service) -> None:
+    service.submit({"name": "cpu", "averageValue": 0.1}, replicas=4)  # what a simulated workload uses
+    service.reaches(4, within_s=10)
+    service.world.run_for(6)
+    service.cluster.isolate(service.cluster.running()[0][2])
+    service.world.run_for(15)
+    assert service.status()["replicas"] >= 4
+    assert "cpu is incomplete" in service.status()["reason"]
+    service.cluster.heal()
+    service.submit({"name": "cpu", "averageValue": 1})
+    service.reaches(1, within_s=30)
+
+
+def test_scale_out_stops_at_the_quota(service: Service) -> None:
+    service.gateways = {"edge": lambda: 80}
+    service.submit(REQUESTS)
+    service.post("/v1/namespaces/default", put={"allocations": "3"})
+    service.reaches(3, within_s=10)
+    assert "limited to 3 by the quota" in service.status()["reason"]
+
+
+def test_new_leader_scales_out_before_a_peak_that_its_predecessor_learned(service: Service) -> None:
+    def phase_s() -> int:
+        return service.world.now_ns // 10**9 % 20
+
+    service.gateways = {"edge": lambda: 40 if phase_s() >= 16 else 10}
+    service.submit(REQUESTS, predictive={"stepSeconds": 1, "seasonSeconds": [20], "leadSeconds": 6})
+    service.world.run_for(85)
+    service.change_leader()
+    service.cluster.until(lambda: phase_s() == 15)
+    service.world.run_for(20)
+    status = service.status()
+    assert status["forecast"]["state"] == "active"
+    assert len(status["forecast"]["history"]) > 100
+    assert status["metrics"][0]["total"] == 10
+    assert status["replicas"] >= 3
+    assert "is forecast at" in status["decisions"][0]["reason"]
