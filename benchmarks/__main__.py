@@ -354,6 +354,23 @@ def gateway(runs: int, seconds: int, docs: Path | None, output: str) -> int:
     return 0
 
 
+@bench.command()
+@click.option("--runs", type=click.IntRange(1, 100), default=5, show_default=True, help="Rounds of about 30 s each.")
+@docs_option
+@output_option
+def autoscale(runs: int, docs: Path | None, output: str) -> int:
+    """Measure the wake-up from zero replicas, and the time from a load step to scale-out. Needs root."""
+    from benchmarks.autoscale import markdown_table, run_bench
+
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
+    result = run_bench(runs)
+    table = markdown_table(result)
+    if docs is not None:
+        rewrite_table(docs, "bench autoscale", table)
+    print_json(result) if output == "json" else print(table)
+    return 0
+
+
 def main(arguments: list[str]) -> int:
     """Run the command line and return its exit code."""
     return root.run(arguments, bench, "python -m benchmarks")

@@ -37,11 +37,12 @@ from scheduler.api.routes import SCHEDULER_STATUSES, make_api, routes
 from scheduler.api.usage import render_node_metrics
 from scheduler.controllers.worker import PlanStats
 from scheduler.jobspec.schema import JobSpec
+from scheduler.model.autoscaling import Autoscaling
 from scheduler.model.catalog import Catalog
 from scheduler.model.commands import RegisterNode, encode
 from scheduler.model.routes import Backend, RouteSpec
 from scheduler.model.types import Capacity, Gpus
-from scheduler.server.metrics import add_metrics
+from scheduler.server.metrics import add_metrics, autoscaler_metrics
 from scheduler.state import FSM
 from skerry.cli.main import root
 from skerry.errors import exit_code
@@ -150,7 +151,7 @@ def describe(text: str, kind: types.Type, default: Any, required: bool = False) 
     if required:
         sentences.append("**Required**")
     elif default not in (None, "", (), {}, msgspec.NODEFAULT, msgspec.UNSET):
-        sentences.append(f"Default: `{json.dumps(default)}`")
+        sentences.append(f"Default: `{json.dumps(msgspec.to_builtins(default))}`")
     return ". ".join(sentences) + "."
 
 
@@ -289,7 +290,7 @@ def job_sections(struct: types.StructType, path: str, seen: dict[type, str]) -> 
         if inner.cls in seen:
             yield f"## {inner_path}"
             yield f"The same fields as `{seen[inner.cls]}`."
-        elif inner.cls.__module__ == JobSpec.__module__:
+        elif inner.cls.__module__ in (JobSpec.__module__, Autoscaling.__module__):
             yield from job_sections(inner, inner_path, seen)
         else:
             yield f"## {inner_path}"
@@ -332,6 +333,7 @@ def metrics_page() -> Iterator[str]:
     )
     config = MagicMock(http=Config().http, trace=Config().trace)
     config.security.api_token = "unused"  # noqa: S105
+    metrics.read_many(lambda: autoscaler_metrics(stub))
     make_api(config, stub, stub, metrics, lambda: None)._observe("GET", "/", 200, 0.0)
     rows = []
     tracker = MetricsTracker(lambda: 0)

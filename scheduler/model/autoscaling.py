@@ -88,10 +88,10 @@ class Predictive(_Fields, frozen=True, kw_only=True):
         86_400,
         604_800,
     )
-    """The periods with which the load may repeat. Default: an hour, a day and a week."""
+    """The periods with which the load may repeat."""
     lead_seconds: Annotated[int, Meta(ge=0, le=86_400)] = 120
     """How long before a forecast load its allocations are started. At most 60 steps."""
-    max_error: Annotated[float, Meta(gt=0, le=10)] = 0.3
+    max_error: Annotated[float, Meta(ge=0, le=10)] = 0.3
     """Ignore the forecast while the 95th percentile of its relative error is above this fraction."""
 
 
@@ -105,7 +105,7 @@ class Autoscaling(_Fields, frozen=True, kw_only=True):
     metrics: Annotated[tuple[MetricTarget, ...], Meta(min_length=1, max_length=4)] = (
         MetricTarget(name="cpu", average_utilization=80),
     )
-    """The metric that needs the most replicas decides. Default: 80% CPU utilisation."""
+    """The metric that needs the most replicas decides."""
     behavior: Behavior = Behavior()
     """Stabilisation windows, rate limits and tolerances."""
     predictive: Predictive | None = None

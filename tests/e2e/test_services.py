@@ -1,4 +1,4 @@
-"""Services, dynamic host ports and the catalog in a real cluster."""
+"""Services, dynamic host ports, the catalog and autoscaling in a real cluster."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.autoscale import deployed, measure_round
 from raft.errors import SkerryError
 from skerry.cli.common import find_target
 from tests.support.dev_cluster import Cluster
@@ -49,3 +50,13 @@ def test_job_with_a_port_becomes_a_service_that_can_be_selected_and_watched(clus
     assert cluster.json("service", "rm", "front")["outcome"] == "removed"
     cluster.json("stop", "web")
     assert cluster.json("service", "ls")["services"] == []
+
+
+def test_service_scales_from_zero_and_back_behind_a_gateway_without_losing_a_request(cluster: Cluster) -> None:
+    with deployed(cluster.directory) as url:
+        _, responses = asyncio.run(measure_round(cluster.directory, url, low_s=0))
+        assert "1 → 0: there is no traffic" in cluster.run("explain", "elastic").stdout
+    assert len(responses) > 1
+    assert all(text.startswith("default/elastic.") for text in responses), responses
+    assert "0 → 1: " in cluster.run("job", "history", "elastic").stdout
+    assert "no gateway edge" in cluster.run("service", "forget-gateway", "edge").stderr, "it left when it stopped"
