@@ -31,6 +31,7 @@ from cluster.auth import Access, Scope
 from cluster.config.settings import Config, all_keys
 from cluster.http.problems import STATUSES, Problem
 from cluster.telemetry.metrics import Metrics
+from cluster.transport.transport import PeerRoute
 from raft.errors import SkerryError
 from raft.node.telemetry import Counters
 from scheduler.api.routes import SCHEDULER_STATUSES, make_api, routes
@@ -328,6 +329,7 @@ def metrics_page() -> Iterator[str]:
         proposals=stub,
         scheduling=MagicMock(stats=stats),
         reservations=stub,
+        links=MagicMock(routes=lambda: [PeerRoute("n2", (), 1, True)], router=MagicMock(outcomes={"any": 1})),
         credentials=stub,
         wall_ms=lambda: 0,
     )

@@ -28,7 +28,7 @@ from chaos.checkers.client_requests import (
     rejected_without_effect,
 )
 from chaos.checkers.harness import internal_assertions, link_cut_silent, trace_complete, weaknesses
-from chaos.checkers.identity import no_impersonation
+from chaos.checkers.identity import no_impersonation, relayed_by_members
 from chaos.checkers.node_leases import (
     Fencing,
     LeaseStartsAtSend,
@@ -171,6 +171,7 @@ CHECKERS: dict[str, Checker] = {
     "start-requires-placement": start_requires_placement,
     "secrets-only-where-needed": secrets_only_where_needed,
     "no-impersonation": no_impersonation,
+    "relayed-by-members": relayed_by_members,
     "at-most-one-process": at_most_one_process,
     "surplus-copy-stops": surplus_copy_stops,
     "no-unrequested-stop": no_unrequested_stop,

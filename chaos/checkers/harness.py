@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 from chaos.checkers.base import Finding, Verdict
 from chaos.trace.events import FLUSH_MS, Event, Incarnation, Trace
 
@@ -81,7 +83,7 @@ def full_cuts(trace: Trace) -> list[tuple[Event, Event | None]]:
 
 
 def link_cut_silent(trace: Trace) -> Finding:
-    """Check that a cut link forwards no bytes and delivers no messages until it is healed."""
+    """Check that a cut link forwards no bytes and delivers no messages until it is healed, not even relayed ones."""
     verdict = Verdict("link-cut-silent")
     cuts = full_cuts(trace)
     if not cuts:
@@ -89,7 +91,8 @@ def link_cut_silent(trace: Trace) -> Finding:
     received = {event.text("m"): event for event in trace.kind("recv")}
     sent: dict[tuple[str, str], list[Event]] = {}
     for event in trace.kind("send"):
-        sent.setdefault((event.n, event.text("to")), []).append(event)
+        for link in pairwise((event.n, *map(str, event.sequence("via")), event.text("to"))):
+            sent.setdefault(link, []).append(event)
     for fault, heal in cuts:
         if heal is None:
             verdict.unknown(f"the heal of {fault.text('target')} is not in the trace")

@@ -11,7 +11,7 @@ from msgspec import Struct
 from chaos.checkers.agent_processes import attempt_of, is_lease_granted, lifecycle_actions
 from chaos.checkers.base import CLOCK_ERROR, Finding, Rule, Verdict
 from chaos.trace.events import Event, Incarnation, Trace
-from chaos.trace.faults import fault_intervals, timing_fault
+from chaos.trace.faults import fault_intervals, separating_fault, timing_fault
 from chaos.trace.raft_state import Configuration, ConfigurationTracker
 
 TRACE_DELAY_S = 0.005
@@ -70,11 +70,7 @@ def lease_by_quorum(trace: Trace) -> Finding:
         witnesses: list[Event] = []
         for voter in config.all_voters:
             last_term = next((e for e in reversed(terms.get(voter, ())) if e.t < since_s - TRACE_DELAY_S), None)
-            cut = (
-                next((each for each in active_faults if each.separates(confirm.n, voter)), None)
-                if voter != confirm.n
-                else None
-            )
+            cut = separating_fault(trace, active_faults, confirm.n, voter) if voter != confirm.n else None
             if last_term is not None and last_term.number("term") > confirm.number("term"):
                 witnesses.append(last_term)
             elif cut is not None:

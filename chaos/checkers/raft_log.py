@@ -10,7 +10,7 @@ from collections.abc import Collection
 
 from chaos.checkers.base import ConfigurationRule, Finding, Rule, Verdict
 from chaos.trace.events import FLUSH_MS, Event, Incarnation, Trace
-from chaos.trace.faults import CLOCK_OR_PAUSE_FAULTS, FaultInterval, fault_intervals
+from chaos.trace.faults import CLOCK_OR_PAUSE_FAULTS, FaultInterval, fault_intervals, separating_fault
 from chaos.trace.raft_state import (
     SNAPSHOT_INSTALL,
     SNAPSHOT_WRITE,
@@ -232,7 +232,7 @@ def _check_leadership(
             for config, after in zip(known, [*known[1:], None], strict=True)
             if config.event.t <= until_s and (after is None or after.event.t >= start_s)
         ]
-        if any(config.has_quorum(_reachable(leader.n, config, active_faults)) for config in in_use):
+        if any(config.has_quorum(_reachable(trace, leader.n, config, active_faults)) for config in in_use):
             continue
         verdict.checked += 1
         if end_s > until_s:
@@ -246,9 +246,9 @@ def _check_leadership(
             )
 
 
-def _reachable(leader: str, config: Configuration, active_faults: list[FaultInterval]) -> set[str]:
+def _reachable(trace: Trace, leader: str, config: Configuration, active_faults: list[FaultInterval]) -> set[str]:
     """Return the voters that no fault separates from the leader."""
-    return {v for v in config.all_voters if v == leader or not any(f.separates(leader, v) for f in active_faults)}
+    return {v for v in config.all_voters if v == leader or not separating_fault(trace, active_faults, leader, v)}
 
 
 class CommitsOwnTerm(Rule):

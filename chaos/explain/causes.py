@@ -7,6 +7,7 @@ majority, or timed out on links that the fault made slow or lossy. A fault that 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import reduce
 from itertools import zip_longest
 
 from msgspec import Struct
@@ -14,7 +15,7 @@ from msgspec import Struct
 from chaos.explain.faults import described_faults
 from chaos.explain.sentence import duration, join_names, join_some
 from chaos.trace.events import Event, Trace
-from chaos.trace.reachability import Phase, phases_between
+from chaos.trace.reachability import LinkState, Phase, phases_between
 
 DETECTION_TIMEOUTS = 3
 """A fault ends a leadership within this many election timeouts. Timers are randomised up to twice the timeout."""
@@ -191,7 +192,7 @@ def leader_impairment(leader: str, phases: Sequence[Phase]) -> Cause | None:
 def quorum_round_trip_ms(phase: Phase, leader: str) -> float:
     """Return the longest delay that faults add to a round trip to the fastest majority."""
     round_trips_ms = sorted(
-        phase.round_trip_ms(leader, voter) + phase.link(leader, voter).jitter_ms + phase.link(voter, leader).jitter_ms
+        phase.round_trip_ms(leader, voter) + sum(phase.link(a, b).jitter_ms for a, b in phase.round_trip(leader, voter))
         for voter in phase.voters
         if phase.connected(leader, voter)
     )
@@ -202,7 +203,7 @@ def _unreliable(phase: Phase, leader: str) -> bool:
     """Return whether every majority of the leader depends on a link with loss, resets or a bandwidth limit."""
 
     def reliable(voter: str) -> bool:
-        state = phase.link(leader, voter).combined(phase.link(voter, leader))
+        state = reduce(LinkState.combined, (phase.link(a, b) for a, b in phase.round_trip(leader, voter)))
         return phase.connected(leader, voter) and not (state.loss or state.reset or state.flapping or state.bytes_per_s)
 
     return 2 * sum(map(reliable, phase.voters)) <= len(phase.voters)

@@ -26,6 +26,7 @@ from chaos.explain.raft import (
     step_downs,
     trace_gaps,
 )
+from chaos.explain.relays import relayed_routes
 from chaos.explain.sentence import Sentence, TimedSentence, duration, sentence_at
 from chaos.explain.users import http_outcomes
 from chaos.explain.workloads import (
@@ -51,6 +52,7 @@ NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
     trace_gaps,
     faults,
     network_states,
+    relayed_routes,
     election_timeouts,
     write_outages,
     side_outages,

@@ -19,6 +19,7 @@ from chaos.fuzz.plan import Plan, draw_plan
 from chaos.fuzz.report import DeterminismCheck, Report, ReportBuilder, SeedResult
 from chaos.fuzz.shrink import shrink
 from chaos.sim.profile import Policy, Transport
+from cluster.config.settings import Topology
 
 PROGRESS_S = 2.0
 RunPlan = Callable[[Plan, bool], SeedResult]
@@ -59,7 +60,7 @@ def defer_interrupt() -> Iterator[Interruption]:
 
 
 class RunOptions:
-    """Command-line options that modify a seed's run: mutations, transport, a subset of faults and scheduling policy."""
+    """Command-line options that modify a seed's run: mutations, transport, faults, scheduling policy and topology."""
 
     def __init__(
         self,
@@ -68,14 +69,16 @@ class RunOptions:
         transport: Transport | None = None,
         faults: tuple[int, ...] | None = None,
         policy: Policy | None = None,
+        topology: Topology | None = None,
     ) -> None:
         self.breaks = tuple(breaks)
         self.transport = transport
         self.faults = faults
         self.policy = policy
+        self.topology = topology
 
     def apply(self, plan: Plan) -> Plan:
-        """Return the plan with the selected faults and scheduling policy.
+        """Return the plan with the selected faults, scheduling policy and topology.
 
         Raises:
             ScenarioInvalid: A fault index is out of range.
@@ -88,6 +91,8 @@ class RunOptions:
                     hint=f"`skerry sim --seed {plan.seed} --plan` lists its {len(plan.faults)} faults, numbered from 0",
                 )
             plan = plan.with_faults(tuple(plan.faults[number] for number in self.faults))
+        if self.topology is not None:
+            plan = plan.with_topology(self.topology)
         return plan.with_policy(self.policy) if self.policy is not None else plan
 
     def repro_command(self, seed: int) -> str:
@@ -101,6 +106,8 @@ class RunOptions:
             arguments += ["--faults", ",".join(map(str, self.faults)) or "none"]
         if self.policy is not None:
             arguments += ["--policy", self.policy]
+        if self.topology is not None:
+            arguments += ["--topology", self.topology]
         return " ".join(arguments)
 
 
@@ -181,6 +188,7 @@ class Campaign:
             transport=self._options.transport,
             faults=_fault_indexes(draw_plan(result.seed, self._options.transport).faults, found.faults),
             policy=found.profile.policy if found.profile.policy != plan.profile.policy else self._options.policy,
+            topology=self._options.topology,
         )
         return smaller.repro_command(result.seed) if found != plan else ""
 

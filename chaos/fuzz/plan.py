@@ -12,6 +12,7 @@ from chaos.faults.registry import FAULTS, Fault
 from chaos.fuzz.faults import draw_faults, replicas_losing_data
 from chaos.fuzz.workloads.generator import START_MS, Call, draw_load
 from chaos.sim.profile import Policy, Profile, Transport, draw_profile, stream
+from cluster.config.settings import Topology
 
 NODE_LOSS_PERCENT: Final = 15
 """Percentage of seeds that lose a node permanently."""
@@ -240,6 +241,10 @@ class Plan(Struct, frozen=True):
     def with_faults(self, faults: tuple[Fault, ...]) -> Plan:
         """Return a copy with a different fault schedule."""
         return msgspec.structs.replace(self, faults=faults)
+
+    def with_topology(self, topology: Topology) -> Plan:
+        """Return a copy with a different topology between the replicas."""
+        return msgspec.structs.replace(self, profile=msgspec.structs.replace(self.profile, topology=topology))
 
     def with_policy(self, policy: Policy) -> Plan:
         """Return a copy with a different task scheduling policy."""

@@ -6,6 +6,7 @@ from collections.abc import Collection
 
 from cluster.identity.principal import Gate, Principal, Role
 from cluster.net.interfaces import UpgradeRequest
+from cluster.transport.framing import Identity, LiveLink, Relayed
 from scheduler.model.agent_protocol import AgentHello
 from scheduler.server.server import Replica
 
@@ -23,3 +24,8 @@ def admit_any_role(self: Gate, request: UpgradeRequest, roles: Collection[Role])
 
 def serve_anyone(self: Replica, sender: str) -> None:
     """`non-member-served`: serve the RPCs of any replica that has opened a link."""
+
+
+def trust_envelope(envelope: Relayed, sender: LiveLink, me: Identity, members: Collection[str]) -> str:
+    """`relay-trusted`: believe the path in an envelope, whoever delivers it."""
+    return ""

@@ -335,6 +335,11 @@ ALL = (
         _REPLICA, "scheduler.server.server", "Replica._require_member", identity.serve_anyone, "no-impersonation",
     ),
     Mutation(
+        "relay-trusted",
+        "an envelope only claims its origin, so anyone who may relay can speak for every member",
+        _REPLICA, "cluster.transport.relay", "check_relayed", identity.trust_envelope, "relayed-by-members",
+    ),
+    Mutation(
         "late-start-past-deadline",
         "a start that was approved during the lease must not happen after the lease expires",
         _SANDBOXER, "agents.sandboxer.fence", "may_run", nodes.may_run_past_deadline, "fencing",

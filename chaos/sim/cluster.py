@@ -339,6 +339,7 @@ class RunningReplica:
     """A read-only view of one running replica, for the fuzzer's oracles."""
 
     def __init__(self, name: str, replica: Replica) -> None:
+        self.incarnation = replica.tracer.incarnation
         self.name = name
         self.leader = replica.driver.leader
         self.term = replica.driver.core.term

@@ -36,6 +36,7 @@ TRACE: Final = "/trace"
 HEARTBEAT_SAMPLE: Final = 20
 DIGEST_EVERY: Final = 64
 PING_MS: Final = 1_000
+"""Rare pings save time in a star. A ring or mesh keeps the production interval, because its routes depend on it."""
 USAGE_MS: Final = 5_000
 
 
@@ -76,7 +77,7 @@ def replica_config(profile: Profile, name: str) -> Config:
         security=SecuritySection(link_token=LINK_TOKEN, api_token=API_TOKEN, audit_bytes_max=0),
         retention=RetentionSection(finished_jobs_s=gc.FINISHED_KEPT_MS // 1000),  # a knob may have changed it
         trace=TraceSection(dir=TRACE, heartbeat_sample=HEARTBEAT_SAMPLE),
-        links=LinksSection(ping_ms=PING_MS),
+        links=LinksSection(ping_ms=PING_MS) if profile.topology == "star" else LinksSection(topology=profile.topology),
     )
 
 
@@ -112,6 +113,8 @@ def agent_settings(profile: Profile, name: str) -> AgentSettings:
 
 def override_config(config: Config, settings: Mapping[str, str]) -> Config:
     """Apply settings, given as on the command line, to a replica's configuration."""
+    if settings.get("links.topology", "star") != "star":
+        config = replace(config, links=LinksSection())  # see `PING_MS`
     for key, text in settings.items():
         section, _, name = key.partition(".")
         value = getattr(getattr(load(None, {}, {key: text}).config, section), name)

@@ -12,12 +12,15 @@ from typing import Final, Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.config.settings import Topology
+
 Transport = Literal["direct", "http"]
 Policy = Literal["fifo", "random", "pct"]
 
 HTTP_ONE_IN: Final = 20
 """One seed in each aligned block of this size uses aiohttp instead of the direct transport."""
 REPLICAS: Final = (*[3] * 12, 4, 5)
+TOPOLOGIES: Final[tuple[Topology, ...]] = ("star",) * 17 + ("ring", "mesh", "mesh")
 AGENTS: Final = (*[4] * 10, 5, 6)
 ZONES: Final = ("east", "west")
 SPECIAL_TAINT: Final = "special=yes:NoSchedule"
@@ -105,6 +108,7 @@ class Profile(Struct, frozen=True):
     """Baseline segment loss on every link, without any fault."""
     safety_ms: int
     """The duration of the safety phase, in which faults are injected."""
+    topology: Topology = "star"
 
     @property
     def replica_names(self) -> tuple[str, ...]:
@@ -146,6 +150,7 @@ def draw_profile(seed: int, transport: Transport | None = None) -> Profile:
         latency_us=Range(5_000, 30_000) if slow else Range(200, 200 + network.randrange(3_000)),
         loss_permille=network.choice((0, 0, 0, 2, 10)),
         safety_ms=stream(seed, "length").randint(13_200, 14_800),
+        topology=stream(seed, "topology").choice(TOPOLOGIES),
     )
 
 

@@ -182,6 +182,7 @@ COVERAGE_POINTS: Final[dict[str, Count]] = {
     "learner-caught-up": _learner_configurations,
     "append-rejected": _count_events("recv", type="append-reply", accepted=False),
     "message-dropped": _count_events("drop"),
+    "message-relayed": lambda trace: sum("via" in event.f for event in trace.kind("recv")),
     "write-during-partition": _completed_during_partition("submit"),
     "read-during-partition": _completed_during_partition("read"),
     "unknown-outcome": _count_events("op", ph="info"),

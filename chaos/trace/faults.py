@@ -12,7 +12,7 @@ Event fields:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
 
@@ -77,6 +77,23 @@ def fault_intervals(trace: Trace) -> tuple[FaultInterval, ...]:
     """Return every fault of the run, in order."""
     heals = {event.text("id"): event for event in reversed(trace.kind("heal"))}  # the first heal counts
     return tuple(_fault_interval(fault, heals.get(fault.text("id"))) for fault in trace.kind("fault"))
+
+
+def separating_fault(trace: Trace, faults: Sequence[FaultInterval], one: str, other: str) -> FaultInterval | None:
+    """Return a fault that prevents round trips between two replicas, unless relays could carry them around `faults`."""
+    direct = next((each for each in faults if each.separates(one, other)), None)
+    relays = trace.derive(_relaying_replicas)
+    if direct is None or one not in relays:
+        return direct
+    reached = [one]
+    for node in reached:
+        reached += [to for to in relays if to not in reached and not any(f.separates(node, to) for f in faults)]
+    return None if other in reached else direct
+
+
+def _relaying_replicas(trace: Trace) -> list[str]:
+    """Return the replicas that are part of a ring or mesh. Only they trace their routes."""
+    return sorted({event.n for event in trace.kind("path")})
 
 
 def timing_fault(trace: Trace, nodes: Iterable[str], since_s: float, until_s: float) -> FaultInterval | None:

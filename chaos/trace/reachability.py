@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Sequence
-from itertools import permutations
+from itertools import pairwise, permutations
 from typing import Any, Literal
 
 from msgspec import Struct
@@ -97,15 +97,16 @@ class Shape(Struct, frozen=True):
 
 
 class Phase(Struct, frozen=True):
-    """A period in which no link or process changed state. Times are `Event.ms`, and `until_ms` is exclusive.
+    """A period in which no link, route or process changed state. Times are `Event.ms`, and `until_ms` is exclusive.
 
     Attributes:
-        began: The fault or heal that started the phase, or the first event of the trace.
+        began: The fault, heal or route change that started the phase, or the first event of the trace.
         voters: The voting replicas.
         links: The impaired links. All others are healthy.
         down: Nodes that were killed and not yet restarted.
         paused: Nodes that were paused.
         faults: All active faults, including disk and clock faults.
+        routes: The relays from one replica to another. All other pairs use their direct link.
     """
 
     since_ms: int
@@ -116,6 +117,7 @@ class Phase(Struct, frozen=True):
     down: Group
     paused: Group
     faults: tuple[FaultInterval, ...]
+    routes: dict[Pair, Group] = {}
 
     def link(self, source: str, target: str) -> LinkState:
         """Return the state of the traffic from `source` to `target`."""
@@ -136,9 +138,13 @@ class Phase(Struct, frozen=True):
         return node not in self.down and node not in self.paused
 
     def connected(self, one: str, other: str) -> bool:
-        """Return whether both nodes are running and can make a round trip."""
-        cut = self.link(one, other).cut or self.link(other, one).cut
-        return not cut and self.is_running(one) and self.is_running(other)
+        """Return whether both nodes are running and can make a round trip on their current routes."""
+        return all(self.is_running(a) and not self.link(a, b).cut for a, b in self.round_trip(one, other))
+
+    def round_trip(self, one: str, other: str) -> list[Pair]:
+        """Return the links that a request from `one` to `other` and its response cross."""
+        there, back = self.routes.get((one, other), ()), self.routes.get((other, one), ())
+        return list(pairwise((one, *there, other, *back, one)))
 
     def reaches_majority(self, node: str) -> bool:
         """Return whether the node can make round trips to a majority of the voters, counting itself."""
@@ -146,7 +152,7 @@ class Phase(Struct, frozen=True):
 
     def round_trip_ms(self, one: str, other: str) -> float:
         """Return the delay that faults add to a round trip."""
-        return self.link(one, other).latency_ms + self.link(other, one).latency_ms
+        return sum(self.link(a, b).latency_ms for a, b in self.round_trip(one, other))
 
 
 def reachability(trace: Trace) -> tuple[Phase, ...]:
@@ -164,8 +170,12 @@ def reachability(trace: Trace) -> tuple[Phase, ...]:
     voters, index = trace.voters, -1
     end_ms = trace.events[-1].ms + 1
     phases = [Phase(trace.events[0].ms, end_ms, trace.events[0], voters, {}, (), (), ())]
-    for event in sorted([*intervals, *heals, *configurations], key=lambda each: each.hlc):
-        if event in configurations:
+    route_changes = _route_changes(trace)
+    routes: dict[Pair, Group] = {}
+    for event in sorted([*intervals, *heals, *configurations, *route_changes], key=lambda each: each.hlc):
+        if event in route_changes:
+            routes = route_changes[event]
+        elif event in configurations:
             config = configurations[event]
             if config.index <= index:
                 continue
@@ -180,8 +190,22 @@ def reachability(trace: Trace) -> tuple[Phase, ...]:
         previous = phases.pop()
         if previous.since_ms < event.ms:
             phases.append(replace(previous, until_ms=event.ms))
-        phases.append(_phase(event, end_ms, voters, tuple(active.values()), network))
+        phases.append(replace(_phase(event, end_ms, voters, tuple(active.values()), network), routes=routes))
     return tuple(phases)
+
+
+def _route_changes(trace: Trace) -> dict[Event, dict[Pair, Group]]:
+    """Return the `path` events that changed a relayed route, each with all relayed routes after it."""
+    changes: dict[Event, dict[Pair, Group]] = {}
+    routes: dict[Pair, Group] = {}
+    incarnations: dict[str, str] = {}
+    for event in trace.kind("path"):
+        restarted, incarnations[event.n] = incarnations.get(event.n) != event.inc, event.inc
+        pair, via = (event.n, event.text("to")), tuple(map(str, event.sequence("path")[1:-1]))
+        kept = {each: old for each, old in routes.items() if each != pair and not (restarted and each[0] == event.n)}
+        if (after := kept | ({pair: via} if via else {})) != routes:
+            routes = changes[event] = after
+    return changes
 
 
 def _phase(

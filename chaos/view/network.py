@@ -61,9 +61,17 @@ def _impaired(phase: Phase) -> dict[Pair, LinkState]:
 def _changes(timeline: Timeline) -> list[Period]:
     """Return a period for every state of the links, including the healthy ones."""
     found: list[Period] = []
+    longest_ms = 0
     for phase in timeline.trace.derive(reachability):
+        lasted_ms = phase.until_ms - phase.since_ms
         if found and _impaired(found[-1].phase) == _impaired(phase):
+            if lasted_ms > longest_ms:  # routes follow a fault with a delay, so keep those that lasted longest
+                found[-1], longest_ms = (
+                    replace(found[-1], phase=replace(found[-1].phase, routes=phase.routes)),
+                    lasted_ms,
+                )
             continue
+        longest_ms = lasted_ms
         start = max(timeline.us(phase.began), found[-1].start if found else 0)
         if found:
             found[-1] = replace(found[-1], end=start)

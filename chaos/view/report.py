@@ -194,6 +194,10 @@ class Report:
             text += f" Cannot reach a majority: {', '.join(without)}."
         elif apart := [a for a in phase.voters if not any(phase.connected(a, b) for b in leaders(period.end) or [a])]:
             text += f" Every replica reaches a majority. Cannot reach the leader: {', '.join(apart)}."
+        if phase.routes:
+            text += (
+                f" Traffic is relayed by {', '.join(sorted({name for via in phase.routes.values() for name in via}))}."
+            )
         start, end = period.start / 1e6, period.end / 1e6
         again = f", and {pluralise(len(found) - 1, 'more time')}" if len(found) > 1 else ""
         return (

@@ -45,6 +45,7 @@ Ipv4Network = Annotated[
 Subnet = Annotated[str, Meta(pattern=SUBNET_PATTERN, extra={"form": "an IPv4 network, /8 to /28"})]
 
 NodePath = Annotated[str, Meta(pattern="^/", max_length=1024, extra={"form": "an absolute path, such as /srv"})]
+Topology = Literal["star", "ring", "mesh"]
 Users = Annotated[str, Meta(pattern=USERS_PATTERN, extra={"form": "FIRST:COUNT, such as 1879048192:65536, or off"})]
 
 
@@ -354,8 +355,12 @@ class HttpSection(_Section, frozen=True):
 
 
 class LinksSection(_Section, frozen=True):
-    """Limits of the links between replicas."""
+    """The links between replicas."""
 
+    topology: Annotated[
+        Topology,
+        Meta(description="star sends directly; ring relays between neighbours; mesh relays around slow or cut links"),
+    ] = "star"
     connections_max: Annotated[
         int, Meta(ge=4, le=100_000, description="limit on open connections to the link port")
     ] = 4096

@@ -20,6 +20,7 @@ import msgspec
 from msgspec import Meta, Raw, Struct
 
 from cluster.config.settings import ADDRESS_PATTERN
+from cluster.transport.topology import HOPS_MAX
 from raft.errors import ProtocolViolation
 from raft.messages import Message, decode_from_peer
 
@@ -34,6 +35,8 @@ BATCH_BYTES = 1 << 20
 REQUEST_BYTES_MAX = 4 << 20
 """Maximum size of a request or response body."""
 HELLO_BYTES_MAX = 2048
+REPORTS_MAX = 64
+"""Maximum number of replicas in a link report or a path. It is well above the size of any cluster."""
 
 WRONG_CLUSTER = "wrong-cluster"
 WRONG_GENERATION = "wrong-generation"
@@ -147,8 +150,45 @@ class Failure(Struct, frozen=True, gc=False, array_like=True, tag=6):
     details: Annotated[bytes, Meta(max_length=65_536)]
 
 
+class LinkReport(Struct, frozen=True, array_like=True):
+    """One replica's description of its own links.
+
+    Attributes:
+        version: Grows with every change; the highest version wins.
+        command_version: See `Hello`.
+        delays_ms: The round-trip time to each member that the replica knows; None if the link is down.
+    """
+
+    version: Counter
+    command_version: int
+    delays_ms: Annotated[dict[Short, Counter | None], Meta(max_length=REPORTS_MAX)]
+
+
+class LinkReports(Struct, frozen=True, array_like=True, tag=7):
+    """The newest report of each replica, as far as the sender knows."""
+
+    reports: Annotated[dict[Short, LinkReport], Meta(max_length=REPORTS_MAX)]
+
+
+class Origin(Struct, frozen=True, gc=False, array_like=True):
+    """What the destination of a relayed item would have learned from the origin's `Hello`."""
+
+    store_id: Short
+    incarnation: Short
+    cluster_id: Short
+    generation: int
+
+
+class Relayed(Struct, frozen=True, gc=False, array_like=True, tag=8):
+    """An envelope that carries an encoded item along `path`, from its first replica to its last."""
+
+    path: Annotated[tuple[Short, ...], Meta(min_length=3, max_length=REPORTS_MAX)]
+    origin: Origin
+    payload: bytes
+
+
 Call = Request | Response | Failure
-Item = Consensus | Ping | Pong | Request | Response | Failure
+Item = Consensus | Ping | Pong | Request | Response | Failure | LinkReports | Relayed
 
 
 def request_id_base(incarnation: str) -> int:
@@ -227,7 +267,7 @@ def decode_frame(data: bytes) -> Frame:
     return decode_from_peer(_frame_decoder, data, "a frame")
 
 
-def decode_item(raw: Raw) -> Item:
+def decode_item(raw: Raw | bytes) -> Item:
     """Decode and validate one item; raises ProtocolViolation."""
     return decode_from_peer(_item_decoder, raw, "an item")
 
@@ -328,6 +368,35 @@ def _check_store(hello: Hello, me: Identity, live: tuple[LiveLink, ...]) -> Reje
             "give each replica its own replica.id, or stop the other process",
         )
     return None
+
+
+def check_relayed(envelope: Relayed, sender: LiveLink, me: Identity, members: Collection[str]) -> str:
+    """Return why an envelope must be dropped, or "" to accept it.
+
+    Every replica on the path makes these checks. The first relay has authenticated the origin, and each later replica
+    the relay before it, so only a member can start or continue a path.
+
+    Args:
+        sender: The authenticated dialer of the link on which the envelope arrived.
+        me: The local replica.
+        members: IDs of the other members.
+    """
+    path, origin = envelope.path, envelope.origin
+    if len(path) - 1 > HOPS_MAX or len(set(path)) < len(path):
+        return "hop-limit"
+    if sender.node not in members:
+        return "not-a-member"
+    if me.node not in path[1:] or path[path.index(me.node) - 1] != sender.node:
+        return "forged"
+    if path[0] == sender.node and (origin.store_id, origin.incarnation) != (sender.store_id, sender.incarnation):
+        return "forged"
+    if path[0] not in members:
+        return "not-a-member"
+    if origin.store_id in me.retired:
+        return RETIRED_STORE
+    if origin.cluster_id and me.cluster_id and (origin.cluster_id, origin.generation) != (me.cluster_id, me.generation):
+        return WRONG_CLUSTER
+    return ""
 
 
 def _wrong_cluster(hello: Hello, me: Identity, theirs: str, ours: str) -> Rejection:

@@ -58,6 +58,10 @@ class InboundLink:
         self.channel = channel
         self.heard_ns = now_ns
 
+    def live(self) -> LiveLink:
+        """Return the dialer's authenticated identity."""
+        return LiveLink(self.peer, self.incarnation, self.store_id)
+
     def cut(self) -> None:
         """Abort the connection, discarding buffered data."""
         self.channel.cut()
@@ -111,6 +115,11 @@ class LinkAcceptor:
     def count(self, peer: str) -> int:
         """Return the number of open links from `peer`."""
         return len(self._links.get(peer, ()))
+
+    def has_other_process(self, peer: str, incarnation: str) -> bool:
+        """Return whether a live process other than `incarnation` is connected as `peer`."""
+        now_ns, links = self._clock.now_ns(), self._links.get(peer, ())
+        return any(link.incarnation != incarnation and now_ns - link.heard_ns < LIVE_NS for link in links)
 
     def command_version(self, peer: str) -> int | None:
         """Return the command version that `peer` advertised on its newest link, or None if it has no link."""
@@ -180,12 +189,7 @@ class LinkAcceptor:
         if len(links) >= LINKS_PER_PEER_MAX:
             return Rejection(TOO_MANY_LINKS, f"{hello.node} has {len(links)} links open", "retry")
         now_ns = self._clock.now_ns()
-        live = tuple(
-            LiveLink(link.peer, link.incarnation, link.store_id)
-            for each in self._links.values()
-            for link in each
-            if now_ns - link.heard_ns < LIVE_NS
-        )
+        live = tuple(link.live() for each in self._links.values() for link in each if now_ns - link.heard_ns < LIVE_NS)
         return check_hello(hello, self._identity(), self._peers, live)
 
     def _reject(self, node: str, rejection: Rejection, request: UpgradeRequest) -> Response:

@@ -36,6 +36,7 @@ from cluster.transport.framing import (
     Failure,
     Hello,
     Identity,
+    LinkReports,
     Ping,
     Pong,
     Request,
@@ -56,6 +57,8 @@ CONSENSUS_MESSAGES_MAX = 1024
 CONSENSUS_BYTES_MAX = 32 << 20
 CALLS_MAX = 2048
 CALLS_BYTES_MAX = 32 << 20
+RELAYED_MAX = 2048
+RELAYED_BYTES_MAX = 32 << 20
 CONTROL_MAX = 64
 
 PING_NS_DEFAULT = 250_000_000
@@ -70,6 +73,8 @@ PINGS_TIMED_MAX = 64
 """Number of recent pings whose send times are kept to measure the round trip."""
 DELAY_FIRST_MS, DELAY_MAX_MS, DELAY_REFUSED_MS = 25, 150, 500
 CALL_BATCH_BYTES = 256 << 10
+CALLS_WAIT_BYTES = 3 << 20
+"""Calls wait for the next frame if this one is already so large that the largest call might not fit."""
 DRIFT_NS = 1_000_000
 """The maximum drift between two clocks from one ping to the next."""
 
@@ -151,21 +156,28 @@ def call_bytes(call: Call) -> int:
     return len(call.details) if isinstance(call, Failure) else len(call.body)
 
 
+def clock_offset_ns(known_ns: int | None, pong: Pong, now_ns: int) -> int:
+    """Update the lower bound on how far a peer's clock is ahead. A delayed pong underestimates it, so keep the best."""
+    ahead_ns = pong.at_ns - now_ns
+    return ahead_ns if known_ns is None else max(ahead_ns, known_ns - DRIFT_NS)
+
+
 class Outbox:
     """Bounded send queues for one peer. Each frame takes from all three, so none starves.
 
     Attributes:
-        control: Pings and pongs. The oldest is dropped on overflow.
-        consensus: Raft messages with their sizes. Remove them only with `next_consensus`.
+        control: Pings, pongs and link reports. The oldest is dropped on overflow.
+        consensus: Raft messages and encoded envelopes, with their sizes. Each kind has its own limits, so that relayed
+            traffic cannot crowd out this replica's own. Remove them only with `next_consensus`.
         calls: Requests and responses. Remove them only with `next_call`.
     """
 
-    __slots__ = ("_calls_bytes", "_consensus_bytes", "calls", "consensus", "control")
+    __slots__ = ("_calls_bytes", "_consensus_bytes", "_relayed", "_relayed_bytes", "calls", "consensus", "control")
 
     def __init__(self) -> None:
-        self.control: deque[Ping | Pong] = deque(maxlen=CONTROL_MAX)
-        self.consensus: deque[tuple[Message, int]] = deque()
-        self._consensus_bytes = 0
+        self.control: deque[Ping | Pong | LinkReports] = deque(maxlen=CONTROL_MAX)
+        self.consensus: deque[tuple[Message | bytes, int]] = deque()
+        self._consensus_bytes = self._relayed = self._relayed_bytes = 0
         self.calls: deque[Call] = deque()
         self._calls_bytes = 0
 
@@ -175,10 +187,20 @@ class Outbox:
     def put_consensus(self, message: Message) -> bool:
         """Queue a Raft message; return False if the queue is full."""
         size = message_bytes(message)
-        if len(self.consensus) >= CONSENSUS_MESSAGES_MAX or self._consensus_bytes + size > CONSENSUS_BYTES_MAX:
+        queued = len(self.consensus) - self._relayed
+        if queued >= CONSENSUS_MESSAGES_MAX or self._consensus_bytes + size > CONSENSUS_BYTES_MAX:
             return False
         self.consensus.append((message, size))
         self._consensus_bytes += size
+        return True
+
+    def put_relayed(self, envelope: bytes) -> bool:
+        """Queue an encoded envelope; return False if too many are queued."""
+        if self._relayed >= RELAYED_MAX or self._relayed_bytes + len(envelope) > RELAYED_BYTES_MAX:
+            return False
+        self.consensus.append((envelope, len(envelope)))
+        self._relayed += 1
+        self._relayed_bytes += len(envelope)
         return True
 
     def put_call(self, call: Call) -> bool:
@@ -190,10 +212,14 @@ class Outbox:
         self._calls_bytes += size
         return True
 
-    def next_consensus(self) -> Message:
-        """Pop the next Raft message. The queue must not be empty."""
+    def next_consensus(self) -> Message | bytes:
+        """Pop the next Raft message or envelope. The queue must not be empty."""
         message, size = self.consensus.popleft()
-        self._consensus_bytes -= size
+        if isinstance(message, bytes):
+            self._relayed -= 1
+            self._relayed_bytes -= size
+        else:
+            self._consensus_bytes -= size
         return message
 
     def next_call(self) -> Call:
@@ -212,11 +238,11 @@ class Outbox:
         return False
 
     def clear_on_disconnect(self) -> list[Message]:
-        """Discard control items and Raft messages after a disconnect, and return the Raft messages."""
-        dropped = [message for message, _ in self.consensus]
+        """Discard everything but calls after a disconnect, and return the Raft messages."""
+        dropped = [message for message, _ in self.consensus if not isinstance(message, bytes)]
         self.control.clear()
         self.consensus.clear()
-        self._consensus_bytes = 0
+        self._consensus_bytes = self._relayed = self._relayed_bytes = 0
         return dropped
 
 
@@ -243,7 +269,7 @@ class PeerLink:
     Args:
         peer: The replica ID.
         address: The ``host:port`` of the peer's link port.
-        on_lost: Called with (peer, reason) when responses to sent requests can no longer be expected.
+        on_lost: Called with (this link, reason) when responses to sent requests can no longer be expected.
         on_absent: Called whenever a dial finds no process listening on the peer's port.
 
     Attributes:
@@ -256,7 +282,7 @@ class PeerLink:
         peer: str,
         address: str,
         *,
-        on_lost: Callable[[str, str], None],
+        on_lost: Callable[[PeerLink, str], None],
         on_absent: Callable[[str], None],
     ) -> None:
         self.peer = peer
@@ -289,6 +315,11 @@ class PeerLink:
 
     # ---- public interface ----
 
+    @property
+    def connected(self) -> bool:
+        """Whether a connection is open."""
+        return self.session is not None
+
     def send(self, message: Message) -> None:
         """Queue a Raft message. Drop it if the link is down, since it would be stale after a reconnect."""
         if self.session is None:
@@ -304,26 +335,36 @@ class PeerLink:
         self._wake_writer()
         return accepted
 
-    def send_pong(self, pong: Pong) -> None:
-        """Queue a pong. It shares a frame with anything else sent in this event loop iteration."""
+    def cancel_request(self, request_id: int) -> bool:
+        """Remove a queued request; return False if it has already been sent."""
+        return self.outbox.cancel_request(request_id)
+
+    def send_relayed(self, envelope: bytes) -> bool:
+        """Queue an encoded envelope on the open connection; return False if the queue is full."""
+        accepted = self.outbox.put_relayed(envelope)
+        self._wake_writer()
+        return accepted
+
+    def send_control(self, item: Pong | LinkReports) -> None:
+        """Queue a pong or reports. It shares a frame with anything else sent in this event loop iteration."""
         if self.session is not None:
-            self.outbox.control.append(pong)
+            self.outbox.control.append(item)
             asyncio.get_running_loop().call_soon(self._wake_writer)
 
-    def on_pong(self, pong: Pong) -> None:
-        """Record a pong: the link is alive, and the peer's clock offset can be updated."""
+    def on_pong(self, pong: Pong) -> bool:
+        """Record a pong, which proves the link alive. Return False if it belongs to an earlier connection."""
         session = self.session
         if session is not None and session.number == pong.link:
             session.last_pong_ns = self._context.clock.now_ns()
-            if pong.at_ns:  # a delayed pong underestimates the offset, so keep the best recent estimate
-                ahead_ns = pong.at_ns - session.last_pong_ns
-                known_ns = session.ahead_ns
-                session.ahead_ns = ahead_ns if known_ns is None else max(ahead_ns, known_ns - DRIFT_NS)
+            if pong.at_ns:
+                session.ahead_ns = clock_offset_ns(session.ahead_ns, pong, session.last_pong_ns)
             self._unresponsive_reported = False
             if 0 <= (later_pings := self._pings - pong.number) < len(self._pings_sent_ns):
                 self.rtt_ns = session.last_pong_ns - self._pings_sent_ns[-1 - later_pings]
             while self._attempts:  # the connection was only slow, and replacing it would lose the messages in flight
                 self._attempts.pop().cancel()
+            return True
+        return False
 
     def peer_clock_ns(self, after_s: float) -> int:
         """Estimate the peer's clock `after_s` seconds from now; 0 if unknown.
@@ -380,7 +421,7 @@ class PeerLink:
         silence_ns = now_ns - session.last_pong_ns
         if silence_ns > UNRESPONSIVE_NS and not self._unresponsive_reported:
             self._unresponsive_reported = True
-            self._on_lost(self.peer, "no pong for 3 s")
+            self._on_lost(self, "no pong for 3 s")
         # A new connection without any pong has just completed a handshake, so the reverse link is the likely culprit.
         suspect = silence_ns > (self._suspect_ns if session.last_pong_ns > session.opened_ns else UNRESPONSIVE_NS)
         if suspect:
@@ -443,7 +484,7 @@ class PeerLink:
         if old is not None:
             self._retire(old)
             if old.welcome.incarnation != welcome.incarnation:
-                self._on_lost(self.peer, "the peer restarted")
+                self._on_lost(self, "the peer restarted")
         current = asyncio.current_task()
         for attempt in self._attempts:
             if attempt is not current:
@@ -508,6 +549,10 @@ class PeerLink:
             items.append(encode_item(outbox.control.popleft()))
         while outbox.consensus and size < BATCH_BYTES:
             message = outbox.next_consensus()
+            if isinstance(message, bytes):
+                items.append(message)
+                size += len(message)
+                continue
             counter = trace.number(message)
             data = encode_item(Consensus(counter, message))
             if counter:
@@ -516,7 +561,7 @@ class PeerLink:
             size += len(data)
             self.sent_messages += 1
         calls = 0
-        while outbox.calls and calls < CALL_BATCH_BYTES:
+        while outbox.calls and calls < CALL_BATCH_BYTES and size < CALLS_WAIT_BYTES:
             call = outbox.next_call()
             data = encode_item(call)
             trace.sent_call(call, len(data))
@@ -547,7 +592,7 @@ class PeerLink:
             self.trace.drop(message, "reset")
         self.trace.connection("closed" if reason == "closed" else "reset", reason)
         self._log.warning("link down", why=reason)
-        self._on_lost(self.peer, reason)
+        self._on_lost(self, reason)
         self._changed.set()
 
     def _retire(self, session: LinkSession) -> None:

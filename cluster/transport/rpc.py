@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
 from cluster.errors import PeerError, PeerNotReached, PeerUnreachable
 from cluster.telemetry.trace import Tracer
-from cluster.transport.framing import REQUEST_BYTES_MAX, Failure, Request, Response, request_id_base
-from cluster.transport.outbound import PeerLink
+from cluster.transport.framing import REQUEST_BYTES_MAX, Call, Failure, Request, Response, request_id_base
+from cluster.transport.tracing import WireTrace
 from raft.errors import Overloaded, SkerryError
 from raft.protocols import Clock
 
@@ -21,10 +21,34 @@ LINK_WAIT_S = 0.5
 """How long a request waits for a link to come up before it fails as not sent."""
 
 
+class Link(Protocol):
+    """A way to send to one peer: a `PeerLink`, whose methods these are, or a `RelayedLink`."""
+
+    peer: str
+    trace: WireTrace
+    down_reason: str
+
+    @property
+    def connected(self) -> bool:
+        """Whether requests can be sent now."""
+
+    async def wait_up(self, timeout_s: float) -> bool:
+        """Wait until the link is connected, and return whether it is."""
+
+    def peer_clock_ns(self, after_s: float) -> int:
+        """Estimate the peer's clock `after_s` seconds from now; 0 if unknown."""
+
+    def send_call(self, call: Call) -> bool:
+        """Queue a request or response; return False if it was not queued."""
+
+    def cancel_request(self, request_id: int) -> bool:
+        """Remove a queued request; return False if it may have been sent."""
+
+
 class PendingRequest(msgspec.Struct):
     """An outgoing request that awaits its response."""
 
-    peer: str
+    link: Link
     method: str
     future: asyncio.Future[bytes]
 
@@ -46,7 +70,7 @@ class Rpc:
         self,
         tracer: Tracer,
         serve: Serve,
-        link_to: Callable[[str], PeerLink | None],
+        link_to: Callable[[str], Link | None],
         *,
         clock: Clock,
         requests_max: int,
@@ -67,17 +91,17 @@ class Rpc:
 
     # ---- client side ----
 
-    async def request(self, link: PeerLink, method: str, body: bytes, *, timeout_s: float) -> bytes:
+    async def request(self, link: Link, method: str, body: bytes, *, timeout_s: float) -> bytes:
         """Send a request and return the response body; raises PeerNotReached, PeerUnreachable or PeerError."""
         assert len(body) <= REQUEST_BYTES_MAX, "the caller must limit the request size"
         loop, left_s = asyncio.get_running_loop(), timeout_s
-        if link.session is None:
+        if not link.connected:
             started_s = loop.time()
             if not await link.wait_up(min(timeout_s, LINK_WAIT_S)):
                 raise not_reached(link.peer, method, link.down_reason or "no link")
             left_s -= loop.time() - started_s
         number = self._first_id + self._tracer.stamp_number()
-        pending = PendingRequest(link.peer, method, loop.create_future())
+        pending = PendingRequest(link, method, loop.create_future())
         self._pending[number] = pending
         try:
             quiet = method in self._sampled_methods and not link.trace.sampled()
@@ -87,7 +111,7 @@ class Rpc:
             async with asyncio.timeout(left_s):
                 return await pending.future
         except TimeoutError:
-            if link.outbox.cancel_request(number):
+            if link.cancel_request(number):
                 raise not_reached(link.peer, method, "it timed out in the send queue") from None
             raise _outcome_unknown(link.peer, method, f"no response within {timeout_s:g} s") from None
         finally:
@@ -96,20 +120,20 @@ class Rpc:
     def on_response(self, peer: str, response: Response | Failure) -> None:
         """Complete a pending request, unless the response is late, from the wrong peer or for an old incarnation."""
         pending = self._pending.get(response.id)
-        if pending is None or pending.peer != peer or pending.future.done():
+        if pending is None or pending.link.peer != peer or pending.future.done():
             return
         if isinstance(response, Response):
             pending.future.set_result(response.body)
         else:
             pending.future.set_exception(_peer_error(peer, response))
 
-    def fail_pending(self, peer: str, reason: str) -> None:
-        """Fail all pending requests to `peer` because its link was lost."""
-        link = self._link_to(peer)
+    def fail_pending(self, link: Link, reason: str) -> None:
+        """Fail the pending requests that were sent on `link`, because it was lost."""
+        peer = link.peer
         for number, pending in self._pending.items():
-            if pending.peer != peer or pending.future.done():
+            if pending.link is not link or pending.future.done():
                 continue
-            if link is not None and link.outbox.cancel_request(number):
+            if link.cancel_request(number):
                 pending.future.set_exception(not_reached(peer, pending.method, reason))
             else:
                 pending.future.set_exception(_outcome_unknown(peer, pending.method, reason))

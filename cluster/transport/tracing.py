@@ -98,15 +98,15 @@ class WireTrace:
             return 0
         return tracer.stamp_number()
 
-    def sent(self, message: Message, counter: int, size_bytes: int) -> None:
-        """Trace an outgoing Raft message."""
+    def sent(self, message: Message, counter: int, size_bytes: int, **more: Any) -> None:
+        """Trace an outgoing Raft message. Here and below, `more` is ``via``, the relays of a relayed message."""
         self._tracer.emit(
-            "send", m=self._tracer.message_id(counter), to=self._peer, bytes=size_bytes, **describe(message)
+            "send", m=self._tracer.message_id(counter), to=self._peer, bytes=size_bytes, **describe(message), **more
         )
 
-    def received(self, message: Message, message_id: str, size_bytes: int) -> None:
+    def received(self, message: Message, message_id: str, size_bytes: int, **more: Any) -> None:
         """Trace an incoming Raft message."""
-        self._tracer.emit("recv", m=message_id, fr=self._peer, bytes=size_bytes, **describe(message))
+        self._tracer.emit("recv", m=message_id, fr=self._peer, bytes=size_bytes, **describe(message), **more)
 
     def drop(self, message: Message, why: str) -> None:
         """Trace a message that was dropped before sending; `why` is ``down``, ``full`` or ``reset``."""
@@ -114,18 +114,20 @@ class WireTrace:
         if self._tracer.enabled:
             self._tracer.emit("drop", to=self._peer, why=why, **describe(message))
 
-    def sent_call(self, call: Call, size_bytes: int) -> None:
+    def sent_call(self, call: Call, size_bytes: int, **more: Any) -> None:
         """Trace an outgoing request or response, if it is sampled."""
         tracer = self._tracer
         counter = counter_of(call)
         if not tracer.enabled or not counter:
             return
-        tracer.emit("send", m=tracer.message_id(counter), to=self._peer, bytes=size_bytes, **_describe_call(call))
+        tracer.emit(
+            "send", m=tracer.message_id(counter), to=self._peer, bytes=size_bytes, **_describe_call(call), **more
+        )
 
-    def received_call(self, call: Call, message_id: str, size_bytes: int) -> None:
+    def received_call(self, call: Call, message_id: str, size_bytes: int, **more: Any) -> None:
         """Trace an incoming request or response."""
         if self._tracer.enabled:
-            self._tracer.emit("recv", m=message_id, fr=self._peer, bytes=size_bytes, **_describe_call(call))
+            self._tracer.emit("recv", m=message_id, fr=self._peer, bytes=size_bytes, **_describe_call(call), **more)
 
     def connection(self, what: str, why: str) -> None:
         """Trace that the link was opened, reset or closed."""

@@ -4,19 +4,33 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import Any
 
 import structlog
 from msgspec import Struct
 
+from cluster.config.settings import Topology
 from cluster.identity.principal import Gate
 from cluster.net.interfaces import Network, UpgradeHandler
 from cluster.runtime.clock import Wakeup
 from cluster.telemetry.trace import Tracer
-from cluster.transport.framing import LINK_PATH, Consensus, Failure, Identity, Item, Ping, Pong, Request, Response
+from cluster.transport.framing import (
+    LINK_PATH,
+    Call,
+    Consensus,
+    Identity,
+    Item,
+    LinkReports,
+    Ping,
+    Pong,
+    Relayed,
+    Request,
+)
 from cluster.transport.inbound import LIVE_NS, InboundLink, LinkAcceptor
 from cluster.transport.outbound import PING_NS_DEFAULT, LinkContext, PeerLink
+from cluster.transport.relay import RelayedLink, Router
 from cluster.transport.rpc import Rpc, not_reached
-from cluster.transport.tracing import counter_of
+from cluster.transport.tracing import WireTrace, counter_of
 from raft.messages import Message
 from raft.protocols import Clock, Rng
 
@@ -56,19 +70,34 @@ class PeerStatus(Struct, frozen=True):
     dropped_messages: int
 
 
+class PeerRoute(Struct, frozen=True):
+    """How a replica reaches one peer.
+
+    Attributes:
+        via: The relays, in order; empty for the direct link.
+        round_trip_ms: Measured end to end; None if the peer does not respond.
+        direct: Whether the direct link works, even if it is not used.
+    """
+
+    to: str
+    via: tuple[str, ...]
+    round_trip_ms: float | None
+    direct: bool
+
+
 class PeerTransport:
     """Carries Raft messages and RPCs between replicas; implements `raft.protocols.Transport`.
 
     Each directed pair of replicas has one WebSocket. A replica sends only on links that it dialed, so each direction
-    can fail independently.
+    can fail independently. In a ring or mesh, `router` may send a peer's traffic through other replicas instead.
 
     Args:
         peers: Maps replica IDs to ``host:port``; see `set_peers`.
         gate: Authenticates dialers. In clear text, this replica presents its link token.
         deliver: Called with (sender, Raft message, sender's store ID). Must not block.
         serve: Handles an RPC: (sender, method, body) -> body. A SkerryError reaches the caller as a PeerError.
-        on_peer_down: Called when a peer's process appears to have exited: its links are closed and its port refuses
-            connections. It may be called repeatedly, and may be wrong.
+        on_peer_down: Called when a peer's process appears to have exited: its links are closed, its port refuses
+            connections and no route to it remains. It may be called repeatedly, and may be wrong.
         requests_max: Limit on concurrent incoming RPCs.
         ping_ns: The interval between pings.
         sampled_methods: Frequent RPC methods, which are traced by sampling.
@@ -92,6 +121,7 @@ class PeerTransport:
         ping_ns: int = PING_NS_DEFAULT,
         sampled_methods: Collection[str] = (),
         on_rejected: Callable[[str, str], None] = lambda peer, code: None,
+        topology: Topology = "star",
     ) -> None:
         self._identity = identity
         self._addresses: dict[str, str] = {}
@@ -105,8 +135,9 @@ class PeerTransport:
             self._current_identity, gate.link_token, clock, rng, tracer, self._log, ping_ns, on_rejected
         )
         self._links: dict[str, PeerLink] = {}
+        self._relayed: dict[str, RelayedLink] = {}
         self._rpc = Rpc(
-            tracer, serve, self._links.get, clock=clock, requests_max=requests_max,
+            tracer, serve, self._link_to, clock=clock, requests_max=requests_max,
             sampled_methods=frozenset(sampled_methods),
             log=self._log,
         )  # fmt: skip
@@ -123,6 +154,13 @@ class PeerTransport:
             on_silent=self._check_peer_down,
             log=self._log,
         )
+        self.router: Router | None = None
+        if topology != "star":
+            self.router = Router(
+                identity.node, topology, self._context, members=self._addresses, links=self._links,
+                acceptor=self._acceptor, relayed=self._relayed, on_item=self._received_relayed,
+                on_broken=self._rpc.fail_pending, on_unreachable=self._check_peer_down,
+            )  # fmt: skip
         self._stopping = Wakeup()
         self._stopped: asyncio.Event = asyncio.Event()
         self._running = False
@@ -140,6 +178,8 @@ class PeerTransport:
         for peer, address in self._addresses.items():
             if address:
                 self._connect(peer, address)
+        if self.router is not None:
+            self.router.wake()
 
     def address(self, peer: str) -> str:
         """Return the address at which a peer is dialed, or "" if unknown."""
@@ -148,7 +188,7 @@ class PeerTransport:
 
     def send(self, to: str, message: Message) -> None:
         """Queue a Raft message without blocking. It is dropped if the link is down or the queue is full."""
-        link = self._links.get(to)
+        link = self._relayed.get(to) or self._links.get(to)
         if link is not None:
             link.send(message)
 
@@ -160,7 +200,7 @@ class PeerTransport:
             PeerUnreachable: The request was sent but no response arrived (outcome ``unknown``).
             PeerError: The peer responded with an error.
         """
-        link = self._links.get(to)
+        link = self._link_to(to)
         if link is None:
             raise not_reached(to, method, "no such peer")
         return await self._rpc.request(link, method, body, timeout_s=timeout_s)
@@ -190,31 +230,50 @@ class PeerTransport:
             await self._stopped.wait()
 
     def linked_peers(self) -> list[str]:
-        """Return the sorted IDs of peers with an open outbound link."""
-        return [peer for peer in self._addresses if peer in self._links and self._links[peer].session is not None]
+        """Return the sorted IDs of peers with an open outbound link or a working route."""
+        return [peer for peer in self._addresses if (link := self._link_to(peer)) is not None and link.connected]
 
     def command_versions(self) -> dict[str, int]:
-        """Return the command version advertised by each peer that has an inbound link."""
+        """Return the command version advertised by each peer that has an inbound link or a route."""
         versions = {peer: self._acceptor.command_version(peer) for peer in self._addresses}
+        if self.router is not None:
+            versions |= {peer: self.router.command_version(peer) for peer in versions if versions[peer] is None}
         return {peer: version for peer, version in versions.items() if version is not None}
 
     def responsive_peers(self, within_ns: int) -> list[str]:
-        """Return the sorted IDs of peers that are linked in both directions and sent a pong in the last `within_ns`."""
-        now_ns, found = self._clock.now_ns(), []
-        for peer in self.linked_peers():
-            session, heard_ns = self._links[peer].session, self._acceptor.heard_ns(peer)
+        """Return the sorted IDs of peers that sent a pong in the last `within_ns`, directly or along their route."""
+        now_ns = self._clock.now_ns()
+        return [
+            peer
+            for peer in self.linked_peers()
             if (
-                session is not None
-                and now_ns - session.last_pong_ns < within_ns
-                and heard_ns is not None
-                and now_ns - heard_ns < LIVE_NS
-            ):
-                found.append(peer)
-        return found
+                now_ns - link.pong_ns < within_ns if (link := self._relayed.get(peer)) else self.direct(peer, within_ns)
+            )
+        ]
+
+    def direct(self, peer: str, within_ns: int) -> bool:
+        """Return whether a peer is linked in both directions and sent a pong on that link in the last `within_ns`."""
+        now_ns, link, heard_ns = self._clock.now_ns(), self._links.get(peer), self._acceptor.heard_ns(peer)
+        if link is None or link.session is None or heard_ns is None:
+            return False
+        return now_ns - link.session.last_pong_ns < within_ns and now_ns - heard_ns < LIVE_NS
 
     def round_trip_s(self, peer: str) -> float:
-        """Return the latest round-trip time to a linked peer."""
-        return self._links[peer].rtt_ns / 1e9
+        """Return the latest end-to-end round-trip time to a linked peer."""
+        return (self._relayed.get(peer) or self._links[peer]).rtt_ns / 1e9
+
+    def routes(self) -> tuple[PeerRoute, ...]:
+        """Return the route to every peer, sorted by ID."""
+        responsive = self.responsive_peers(LIVE_NS)
+        return tuple(
+            PeerRoute(
+                peer,
+                self._relayed[peer].path[1:-1] if peer in self._relayed else (),
+                round(1000 * self.round_trip_s(peer), 2) if peer in responsive else None,
+                self.direct(peer, LIVE_NS),
+            )
+            for peer in self._addresses
+        )
 
     def peers_status(self) -> list[PeerStatus]:
         """Return the status of every peer, sorted by ID."""
@@ -224,12 +283,13 @@ class PeerTransport:
         async with asyncio.TaskGroup() as self._group:
             for link in self._links.values():
                 self._start(link)
+            routing = [self._group.create_task(self.router.run(), name="router")] if self.router else []
             self._acceptor.sweep()
             while not await self._stopping.wait(SWEEP_S):
                 self._acceptor.sweep()
                 self._drop_non_members()
             self._group = None
-            for task in self._tasks.values():
+            for task in (*self._tasks.values(), *routing):
                 task.cancel()
 
     def _connect(self, peer: str, address: str) -> None:
@@ -239,7 +299,7 @@ class PeerTransport:
             link.set_address(address)
             return
         link = self._links[peer] = PeerLink(
-            self._context, peer, address, on_lost=self._rpc.fail_pending, on_absent=self._check_peer_down
+            self._context, peer, address, on_lost=self._link_lost, on_absent=self._check_peer_down
         )
         if self._group is not None:
             self._start(link)
@@ -252,11 +312,11 @@ class PeerTransport:
     def _drop_non_members(self) -> None:
         """Drop the links to non-members that are no longer connected to us."""
         for peer in [peer for peer in self._links if peer not in self._addresses and self._acceptor.count(peer) == 0]:
-            del self._links[peer]
+            link = self._links.pop(peer)
             task = self._tasks.pop(peer, None)
             if task is not None:
                 task.cancel()
-                self._rpc.fail_pending(peer, "it is no longer a member")
+                self._rpc.fail_pending(link, "it is no longer a member")
 
     def _on_hello(self, peer: str, address: str) -> None:
         """Dial a connecting peer back at its advertised address, unless its address is already known."""
@@ -275,26 +335,51 @@ class PeerTransport:
                 link.trace.received(item.message, f"{peer}/{inbound.incarnation}/{item.counter}", size_bytes)
             self._deliver(peer, item.message, inbound.store_id)
         elif isinstance(item, Ping):
-            link.send_pong(Pong(item.link, item.number, self._clock.now_ns()))
+            link.send_control(Pong(item.link, item.number, self._clock.now_ns()))
         elif isinstance(item, Pong):
-            link.on_pong(item)
+            if link.on_pong(item) and self.router is not None:
+                self.router.measured(link)
+        elif isinstance(item, Relayed):
+            if self.router is not None:
+                self.router.on_relayed(inbound, item)
+        elif isinstance(item, LinkReports):
+            if self.router is not None:
+                self.router.on_reports(inbound, item)
         else:
-            self._received_call(link, inbound, item, size_bytes)
+            self._received_call(link.trace, peer, inbound.incarnation, item, size_bytes)
+
+    def _received_relayed(self, trace: WireTrace, envelope: Relayed, item: Consensus | Call) -> None:
+        """Dispatch a relayed item as if its origin had sent it directly."""
+        peer, via, origin, size_bytes = envelope.path[0], envelope.path[1:-1], envelope.origin, len(envelope.payload)
+        if isinstance(item, Consensus):
+            if item.counter:
+                trace.received(item.message, f"{peer}/{origin.incarnation}/{item.counter}", size_bytes, via=via)
+            self._deliver(peer, item.message, origin.store_id)
+        else:
+            self._received_call(trace, peer, origin.incarnation, item, size_bytes, via=via)
 
     def _received_call(
-        self, link: PeerLink, inbound: InboundLink, call: Request | Response | Failure, size_bytes: int
+        self, trace: WireTrace, peer: str, incarnation: str, call: Call, size_bytes: int, **more: Any
     ) -> None:
         if counter := counter_of(call):
-            link.trace.received_call(call, f"{inbound.peer}/{inbound.incarnation}/{counter}", size_bytes)
+            trace.received_call(call, f"{peer}/{incarnation}/{counter}", size_bytes, **more)
         if isinstance(call, Request):
-            self._rpc.serve(inbound.peer, call)
+            self._rpc.serve(peer, call)
         else:
-            self._rpc.on_response(inbound.peer, call)
+            self._rpc.on_response(peer, call)
+
+    def _link_to(self, peer: str) -> PeerLink | RelayedLink | None:
+        return self._relayed.get(peer) or self._links.get(peer)
+
+    def _link_lost(self, link: PeerLink, reason: str) -> None:
+        self._rpc.fail_pending(link, reason)
+        if self.router is not None:
+            self.router.wake()
 
     def _check_peer_down(self, peer: str) -> None:
-        """Report a peer as down if both directions are closed and its port refuses connections."""
+        """Report a peer as down if both directions are closed, its port refuses connections and it has no route."""
         link = self._links.get(peer)
-        if link is not None and link.absent and not self._acceptor.count(peer):
+        if link is not None and link.absent and not self._acceptor.count(peer) and peer not in self._relayed:
             self._on_peer_down(peer)
 
     def _current_identity(self) -> Identity:

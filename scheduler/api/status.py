@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any
 
-from msgspec import Struct
+from msgspec import Struct, to_builtins
 
 from cluster.http.server import Call
 from raft.node.telemetry import LEARNER, ConsistencyStatus
@@ -74,6 +74,7 @@ class StatusHandler:
             "alerts": alerts,
             "warnings": [
                 *(line for row in rows for line in row.warning.splitlines()),
+                *route_warnings(rows),
                 *_quarantine_warnings(self._services.state),
             ],
             "replicas": [_row(row) for row in rows],
@@ -123,6 +124,16 @@ def replica_alerts(rows: Sequence[ReplicaStatus], quorum: QuorumHealth) -> Itera
     yield from dict.fromkeys(line for row in rows for line in row.alert.splitlines())
 
 
+def route_warnings(rows: Sequence[ReplicaStatus]) -> Iterator[str]:
+    """Yield warnings about broken links that relaying hides, and about replicas with different topologies."""
+    relayed = [(row.id, route) for row in rows for route in row.routes if route.via and not route.direct]
+    if pairs := sorted({"~".join(sorted((source, route.to))) for source, route in relayed}):
+        yield alert("link", pairs, "down, traffic is relayed")
+    if len({row.topology for row in rows if row.topology}) > 1:
+        settings = ", ".join(f"{row.id} {row.topology}" for row in rows if row.topology)
+        yield f"links.topology differs between replicas: {settings}"
+
+
 def _quarantine_warnings(state: FSM) -> list[str]:
     jobs = state.store.jobs
     named = islice(jobs.quarantined.items(), NAMES_PER_ALERT_MAX)
@@ -144,6 +155,8 @@ def _row(row: ReplicaStatus) -> dict[str, Any]:
         "state": row.consistency,
         "election_timeout_ms": row.election_timeout_ms,
         "program": row.version,
+        "topology": row.topology,
+        "routes": to_builtins(row.routes),
     }
 
 

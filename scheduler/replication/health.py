@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.transport.transport import PeerRoute
 from raft.core.quorum import majority
 from raft.errors import SkerryError
 from raft.node.telemetry import LEARNER, ConsistencyStatus
@@ -65,6 +66,9 @@ class ReplicaStatus(Struct, frozen=True, array_like=True):
     """Advice that does not make the cluster degraded, such as a slow disk."""
     progress: dict[str, str] = {}
     """What allocations on the connected nodes are waiting for, such as an image pull."""
+    topology: str = ""
+    routes: tuple[PeerRoute, ...] = ()
+    """How this replica reaches each of the others."""
 
 
 class QuorumHealth(Struct, frozen=True):

@@ -9,6 +9,7 @@ from prometheus_client.core import Metric
 
 from cluster.identity.certificates import Credentials
 from cluster.telemetry.metrics import Metrics, family, histogram_family
+from cluster.transport.transport import PeerTransport
 from raft.node.driver import Driver
 from raft.node.telemetry import ConsistencyStatus, Counters
 from scheduler.controllers.autoscaler import Autoscaler
@@ -38,6 +39,7 @@ def add_metrics(
     reservations: ReservationController,
     credentials: Credentials | None,
     wall_ms: Callable[[], int],
+    links: PeerTransport,
 ) -> None:
     """Register a replica's metrics. Their values are read from the given components at each scrape."""
 
@@ -67,6 +69,7 @@ def add_metrics(
     read("entries_applied", "Entries applied", lambda: driver.counters.applied, counts=True)
     read("migrations", "Allocations moved for GPU requests", lambda: reservations.moves, counts=True)
     metrics.read_many(lambda: plan_metrics(scheduling.stats, wall_ms() / 1000))
+    metrics.read_many(lambda: link_metrics(links))
     metrics.read_many(lambda: raft_metrics(driver.counters))
     metrics.read_many(lambda: cluster_metrics(state.store) if driver.leader == node else ())
     if credentials is not None:
@@ -76,6 +79,22 @@ def add_metrics(
             lambda: [(("replica",), credentials.expires_s), (("ca",), credentials.ca_expires_s)],
             labels=("certificate",),
         )
+
+
+def link_metrics(links: PeerTransport) -> Iterator[Metric]:
+    """Yield the routes to the other replicas, and what this replica has relayed."""
+    routes, router = links.routes(), links.router
+    delays = [((each.to,), each.round_trip_ms / 1000) for each in routes if each.round_trip_ms is not None]
+    hops = [((each.to,), 0 if each.round_trip_ms is None else len(each.via) + 1) for each in routes]
+    direct = [((each.to,), int(each.direct)) for each in routes]
+    yield family("peer_round_trip_seconds", "End-to-end round trip to a replica", delays, labels=("peer",))
+    yield family("peer_hops", "Links on the route to a replica; 0 if it does not respond", hops, labels=("peer",))
+    yield family("peer_link_up", "1 while the direct link to a replica works", direct, labels=("peer",))
+    changes = [((), router.changes if router else 0)]
+    yield family("peer_route_changes", "Changes of the routes to other replicas", changes, counts=True)
+    outcomes = [((outcome,), count) for outcome, count in router.outcomes.items()] if router else []
+    description = "Relayed messages received: forwarded, delivered, or why they were dropped"
+    yield family("relayed_messages", description, outcomes, labels=("outcome",), counts=True)
 
 
 def raft_metrics(counters: Counters) -> Iterator[Metric]:

@@ -217,6 +217,7 @@ class Replica:
             ping_ns=config.links.ping_ms * MS_NS,
             sampled_methods=(health.STATUS_RPC, renewals.RENEW, renewals.RENEW_CLIENTS, AUTOSCALER_RPC),
             on_rejected=self._link_rejected,
+            topology=config.links.topology,
         )
         self.driver = Driver(
             config=core_config(config, store.store_id, bootstrap=not store.replaces and not settings.join),
@@ -518,6 +519,7 @@ class Replica:
             reservations=self.reservation_controller,
             credentials=self._credentials,
             wall_ms=self._wall_ms,
+            links=self.links,
         )
         self.metrics.read_many(lambda: autoscaler_metrics(self.autoscaler))
         self.api = make_api(config, self.services, self.events, self.metrics, self._leader)
@@ -755,6 +757,8 @@ class Replica:
             self._host.version,
             describe_slow_disks(self.driver.core.slow_disks),
             progress=self.sessions.progress(),
+            topology=self.config.links.topology,
+            routes=self.links.routes(),
         )
 
     def _disk_alert(self) -> str:
@@ -787,7 +791,9 @@ class Replica:
         return round(SLACK_ROUND_TRIPS * max(map(self.links.round_trip_s, self._linked_peers()), default=0.0), 1)
 
     def _redirect_targets(self) -> list[str]:
-        return [peer for peer in self._linked_peers() if self.links.round_trip_s(peer) <= REDIRECT_ROUND_TRIP_S_MAX]
+        """Return the peers to which agents may be sent. Agents use no relays, so the direct link must work."""
+        direct = [peer for peer in self._linked_peers() if self.links.direct(peer, LINK_HEALTHY_NS)]
+        return [peer for peer in direct if self.links.round_trip_s(peer) <= REDIRECT_ROUND_TRIP_S_MAX]
 
     def _replicating_peers(self) -> list[str]:
         """Return the linked peers to which this leader replicates normally, without probing."""

@@ -48,6 +48,8 @@ def status(target: Target) -> int:
     The cluster is healthy, degraded (it accepts writes but has alerts, such as a replica or node that is down) or
     unavailable (it accepts no writes). Exits 1 when it is unavailable.
 
+    Relayed routes between replicas are listed with their round-trip times. With -o wide, all routes are.
+
     \b
     Examples:
       skerry status
@@ -72,6 +74,7 @@ def status(target: Target) -> int:
         ],
         hide=target.unless_wide("election timeout ms", "digest"),
     )
+    _print_routes(response["replicas"], wide=target.output == "wide")
     print()
     print_table(
         ("node", "state", "ready", "owner", "session", "isolation"),
@@ -84,6 +87,21 @@ def status(target: Target) -> int:
     for why, names in isolation_problems(response["nodes"]).items():
         print_note(f"note: {names}: {why}")
     return OK if response["available"] else FAILED
+
+
+def _print_routes(replicas: list[dict[str, Any]], *, wide: bool) -> None:
+    """Print the routes between replicas: the relayed ones or, if `wide`, all."""
+    rows = [
+        [row["id"], route["to"], ", ".join(route["via"]) or None,
+         "no response" if route["round_trip_ms"] is None else f"{route['round_trip_ms']:.1f} ms",
+         "up" if route["direct"] else "down", row["topology"]]
+        for row in replicas
+        for route in row.get("routes", ())
+        if wide or route["via"]
+    ]  # fmt: skip
+    if rows:
+        print()
+        print_table(("from", "to", "via", "round trip", "direct link", "topology"), rows)
 
 
 def node_state(node: dict[str, Any]) -> str:

@@ -21,6 +21,8 @@ from scheduler.replication.proposals import PROPOSE, ProposeRequest, encode_requ
 NAME: Final = "impostor"
 """The impostor's node, its only allowed pool, its replica ID, and the pool that it tries to create."""
 ATTACK_S: Final = 1.0
+FORGED_ID: Final = 1 << 35
+"""A message number that no replica reaches in a run."""
 
 
 class Impostor:
@@ -99,6 +101,20 @@ class Impostor:
                 request = framing.encode_item(framing.Request(1, PROPOSE, 1_000, body, untraced=True))
                 await channel.send_bytes(framing.encode_frame(0, 0, [request]))
                 self._trace.emit("impostor", replica=leader, attack="proposed without being a member", pool=NAME)
+                if self._cluster.profile.topology != "star":
+                    await self._relay_for_a_member(channel, leader, body)
                 await asyncio.sleep(ATTACK_S / 4)
             finally:
                 await channel.hang_up()
+
+    async def _relay_for_a_member(self, channel: Channel, leader: str, body: bytes) -> None:
+        """Claim to relay a member's proposal. The checker `relayed-by-members` looks for its arrival."""
+        others = self._cluster.views(name for name in self._cluster.profile.replica_names if name != leader)
+        if not others:
+            return
+        victim, incarnation = others[0].name, others[0].incarnation
+        origin = framing.Origin(NAME, incarnation, "", 0)
+        request = framing.encode_item(framing.Request(FORGED_ID, PROPOSE, 1_000, body))
+        envelope = framing.encode_item(framing.Relayed((victim, NAME, leader), origin, request))
+        await channel.send_bytes(framing.encode_frame(0, 0, [envelope]))
+        self._trace.emit("impostor", replica=leader, attack=f"relayed a proposal in the name of {victim}", pool=NAME)

@@ -117,6 +117,7 @@ def dev(
     Examples:
       skerry dev
       skerry dev --replicas 5 --agents 2 --detach
+      skerry dev --replicas 5 --set links.topology=mesh
     """
     if ctx.invoked_subcommand is not None:
         ctx.obj = directory

@@ -37,6 +37,11 @@ def run_options(command: Callable[..., Any]) -> Callable[..., Any]:
             type=click.Choice(["direct", "http"]),
             help="Pass messages directly, or through the real HTTP stack.  [default: http for 5% of seeds]",
         ),
+        click.option(
+            "--topology",
+            type=click.Choice(["star", "ring", "mesh"]),
+            help="Topology between the replicas.  [default: ring or mesh for 15% of seeds]",
+        ),
         click.option("--break", "breaks", multiple=True, help="Enable a deliberate bug; see `skerry sim breaks`."),
     ):
         command = option(command)
@@ -75,6 +80,7 @@ def sim(
     transport: Any,
     faults: str | None,
     policy: Any,
+    topology: Any,
     output: str,
 ) -> int:
     """Fuzz simulated clusters with random faults and check their invariants.
@@ -96,7 +102,9 @@ def sim(
         raise UsageError("give --seeds or --seed, not both", hint="use --from to set the first of --seeds")
     if seed is None and (out is not None or show_plan or faults is not None):
         raise UsageError("--out, --plan and --faults need a single seed", hint="pass --seed")
-    overrides = RunOptions(breaks=breaks, transport=transport, faults=parse_faults(faults), policy=policy)
+    overrides = RunOptions(
+        breaks=breaks, transport=transport, faults=parse_faults(faults), policy=policy, topology=topology
+    )
     if seed is not None and show_plan:
         return _show_plan(overrides, seed, output)
     chosen = range(seed, seed + 1) if seed is not None else range(first, first + (seeds or SEEDS_DEFAULT))
@@ -214,12 +222,16 @@ def exhaustive(scopes: tuple[str, ...], states: int, output: str) -> int:
 @sim.command("digests", hidden=True)
 @click.argument("seeds", nargs=-1, type=click.IntRange(0))
 @run_options
-def digests(seeds: tuple[int, ...], breaks: tuple[str, ...], transport: Any, faults: str | None, policy: Any) -> int:
+def digests(
+    seeds: tuple[int, ...], breaks: tuple[str, ...], transport: Any, faults: str | None, policy: Any, topology: Any
+) -> int:
     """Print the trace digest of each seed, for the determinism check."""
     from chaos.fuzz.campaign import Campaign, RunOptions, defer_interrupt, parse_faults
     from chaos.fuzz.run import runner
 
-    overrides = RunOptions(breaks=breaks, transport=transport, faults=parse_faults(faults), policy=policy)
+    overrides = RunOptions(
+        breaks=breaks, transport=transport, faults=parse_faults(faults), policy=policy, topology=topology
+    )
     found: dict[str, str] = {}
     with runner(breaks) as run, defer_interrupt() as interrupted:
         campaign = Campaign(run, overrides, say=progress)
@@ -281,6 +293,7 @@ def _show_plan(overrides: RunOptions, seed: int, output: str) -> int:
         return OK
     profile = plan.profile
     print(f"seed {seed}: {len(profile.replicas)} replicas, {len(profile.agents)} agents, over {profile.transport}")
+    print(f"{profile.topology} topology")
     print(f"lease {profile.lease.duration_ms} ms, election timeout {profile.raft.election_timeout_ms} ms")
     print(f"fault phase {profile.safety_ms} ms, {len(plan.load)} requests")
     print(f"healthy in the recovery phase: {', '.join(plan.core)}")

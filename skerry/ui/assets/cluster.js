@@ -3,7 +3,7 @@
 import { api } from './api.js';
 import { chart } from './chart.js';
 import { h } from './dom.js';
-import { describeLink, hashRing, impairment, nodeState, replicaState, topology } from './topology.js';
+import { describeLink, describeRoute, hashRing, impairment, nodeState, relayedPaths, replicaState, topology } from './topology.js';
 import {
   badge, button, capital, card, clock, dialog, empty, facts, field, heading, nodeLink, plural, post, redraw, seconds, table, toast,
 } from './widgets.js';
@@ -68,7 +68,8 @@ function linkInspector(state, { from, to }) {
   const delay = () => ({ fault: 'delay', latency: `${number('delay')}ms`, ...(both() ? { from: `${a}+${b}`, to: `${a}+${b}` } : { from: a, to: b }) });
   return card(`Link ${from} → ${to}`,
     h('select', { id: 'direction', 'aria-label': 'Direction of the fault' }, h('option', { value: 'both' }, 'Both directions'), h('option', { value: 'one' }, `Only ${from} → ${to}`)),
-    facts({ [`${from} → ${to}`]: describeLink(impairment(state, from, to)), [`${to} → ${from}`]: describeLink(impairment(state, to, from)) }),
+    facts({ [`${from} → ${to}`]: describeLink(impairment(state, from, to)), [`${to} → ${from}`]: describeLink(impairment(state, to, from)),
+      ...(describeRoute(state, from, to) && { Route: describeRoute(state, from, to) }) }),
     h('div.actions', faultButton(state, 'Cut', () => (both() ? { fault: 'partition', groups: [a, b] } : { fault: 'cut', from: a, to: b }), { kind: 'danger' }),
       faultButton(state, 'Delay by', delay), delayInput()));
 }
@@ -140,6 +141,20 @@ function views(state) {
     h('div', [...(state.status?.alerts ?? []), ...(state.status?.warnings ?? [])].map((alert) => h('p.notice.warn', capital(alert)))));
 }
 
+/** Every replica's route to every other. A star has only direct ones. */
+function routes(state) {
+  const names = [...new Set(state.replicas.map((replica) => replica.topology).filter(Boolean))];
+  if (names.every((name) => name === 'star')) return null;
+  const cell = (replica, to) => {
+    const route = replica.routes?.find((each) => each.to === to);
+    if (!route) return null;
+    if (route.round_trip_ms === null) return h('span.badge.bad', 'no route');
+    return [`${route.round_trip_ms.toFixed(1)} ms `, route.via.length > 0 && h('span.badge.relayed', `via ${route.via.join(', ')}`)];
+  };
+  return card('Routes', h('span.soft', `${names.join(' and ')} topology, ${relayedPaths(state).length} relayed; round trips are measured end to end`),
+    table(['From', ...state.replicas.map(({ id }) => `To ${id}`)], state.replicas.map((replica) => [replica.id, ...state.replicas.map(({ id }) => cell(replica, id))])));
+}
+
 export const clusterPage = {
   /** The ring is large, so it is loaded only when its owners change. */
   load: async (_, before, state) => (before && String(before.owners.map(({ id }) => id)) === String(state?.status?.shard_owners) ? before : api('ring')),
@@ -158,6 +173,7 @@ export const clusterPage = {
           button('Split…', () => splitDialog(state), { unless: state.locked, 'data-key': 's' }), button('More faults…', () => faultDialog(state), { unless: state.locked, 'data-key': 'f' })],
         topology(state, selected, select)),
         h('div.stack', h('div', { key: JSON.stringify(selected) }, inspector(state)), faultList(state))),
+      routes(state),
       loadCard(state),
       h('div.columns.wide', views(state), card('Hash ring', h('span.soft', 'which replica plans for each node'), hashRing(state, ring))),
     ];

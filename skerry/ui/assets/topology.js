@@ -27,6 +27,17 @@ const halted = (process) => ({ paused: 'paused', stopped: 'killed' })[process];
 export const replicaState = (replica) => halted(replica.process) ?? replica.role;
 export const nodeState = (node) => halted(node.process) ?? (node.connected || node.state === 'lost' ? node.state : 'disconnected');
 
+/** Describe how one replica reaches another, as it reports it. */
+export function describeRoute(state, from, to) {
+  const route = state.replicas.find(({ id }) => id === from)?.routes?.find((each) => each.to === to);
+  if (!route) return null;
+  const delay = route.round_trip_ms === null ? 'no response' : `${route.round_trip_ms.toFixed(1)} ms round trip`;
+  return `${route.via.length ? `via ${route.via.join(', ')}` : 'direct'}, ${delay}`;
+}
+
+/** The relayed routes, each as a list of replicas from its origin to its destination. */
+export const relayedPaths = (state) => state.replicas.flatMap(({ id, routes }) => (routes ?? []).filter(({ via }) => via.length).map(({ to, via }) => [id, ...via, to]));
+
 function positions(state, nodes) {
   const at = {};
   const count = state.replicas.length;
@@ -68,6 +79,19 @@ export function topology(state, selected, select) {
       link && !link.cut && h('text', { transform: `translate(${middle} -12) rotate(${Math.abs(degrees) > 90 ? 180 : 0})` }, describeLink(link)));
   }
 
+  /** Draw a route beside the links that it uses, bending past each relay on the side of the centre. */
+  function route(path, n) {
+    const centre = [0, 1].map((axis) => ids.reduce((sum, id) => sum + at[id][axis], 0) / ids.length);
+    const towards = ([x, y], [tx, ty], by) => [x + ((tx - x) * by) / Math.hypot(tx - x, ty - y), y + ((ty - y) * by) / Math.hypot(tx - x, ty - y)];
+    const bends = path.slice(1, -1).map((id) => towards(at[id], centre, RADIUS + 3 + 7 * (n % 4)));
+    const [first, last] = [towards(at[path[0]], bends[0], RADIUS + 4), towards(at[path.at(-1)], bends.at(-1), RADIUS + 4)];
+    const degrees = (Math.atan2(last[1] - bends.at(-1)[1], last[0] - bends.at(-1)[0]) * 180) / Math.PI;
+    return h('g.route', { 'data-path': path.join(' ') },
+      h('path.wire', { d: `M${[first, ...bends, towards(last, bends.at(-1), 8)].join('L')}` }),
+      bends.map(([cx, cy]) => h('circle', { cx, cy, r: 5 })),
+      h('path.head', { d: 'M0 0l-13 -6v12z', transform: `translate(${last}) rotate(${degrees})` }));
+  }
+
   function nodeLink(node, replica) {
     const link = impairment(state, node.id, replica.id) ?? impairment(state, replica.id, node.id);
     if (!link && node.session !== replica.id) return null;
@@ -97,12 +121,17 @@ export function topology(state, selected, select) {
   }
 
   const ids = state.replicas.map((replica) => replica.id);
+  // All routes at once would hide the links, so draw those of the selection, or else those of the leader.
+  const relayed = relayedPaths(state).filter((path) => path.every((id) => ids.includes(id)));
+  const origin = [selected?.from, selected?.id, state.status?.leader, relayed[0]?.[0]].find((id) => ids.includes(id));
+  const shown = relayed.filter((path) => path[0] === origin && (selected?.from !== origin || path.at(-1) === selected.to));
   return [
     h('svg.topology', { viewBox: `0 0 ${WIDTH} ${nodes.length ? 424 : 350}`, role: 'group', 'aria-label': 'Topology' },
       h('g', nodes.map((node) => state.replicas.map((replica) => nodeLink(node, replica)))),
       h('g', ids.map((from) => ids.map((to) => from !== to && replicaLink(from, to)))),
-      h('g', state.replicas.map(replicaShape)), h('g', nodes.map(nodeShape))),
+      h('g', state.replicas.map(replicaShape)), h('g', shown.map(route)), h('g', nodes.map(nodeShape))),
     h('p.legend', h('span.line', 'healthy'), h('span.line.bad', 'cut'), h('span.line.warn', 'impaired'), h('span.line.thin', 'agent session'),
+      shown.length > 0 && h('span.line.relayed', `relayed from ${origin}`),
       state.nodes.length > nodes.length && h('a', { href: '#/nodes' }, `${state.nodes.length - nodes.length} more nodes`)),
   ];
 }

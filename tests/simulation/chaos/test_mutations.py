@@ -61,6 +61,11 @@ def test_lease_read_after_transfer_is_caught() -> None:
     assert "no-stale-read" in _violated(may_read, "lease-read-after-transfer")
 
 
+def test_forged_envelope_is_caught_if_relays_are_trusted() -> None:
+    seed = next(seed for seed in range(100) if draw_plan(seed).profile.topology != "star")
+    assert "relayed-by-members" in _violated([seed], "relay-trusted")
+
+
 def _violated(seeds: Iterable[int], *breaks: str) -> set[str]:
     """What is violated in the first of the seeds in which anything is."""
     with runner(breaks) as run:

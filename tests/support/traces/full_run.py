@@ -294,6 +294,9 @@ def delivered(made: TraceBuilder) -> None:
     sent = {"index": bound["index"], "node": bound["node"], "name": "db", "keys": ["password"]}
     made.emit(made.leader, "secret", do="send", **sent, **attempt)
     made.emit(made.leader, "impostor", replica=made.leader, attack="joined a forbidden pool", accepted=False)
+    relayed = {"m": "n1/relayed/1", "type": "request", "method": "row", "bytes": 9, "via": ["n2"]}
+    made.emit("n1", "send", to="n3", **relayed)
+    made.emit("n3", "recv", fr="n1", **relayed)
 
 
 def begin(made: TraceBuilder, allocation: str, epoch: int) -> None:

@@ -369,6 +369,24 @@ def impostor_accepted(made: TraceBuilder) -> None:
     made.lines("impostor")[0]["accepted"] = True
 
 
+def relayed_message(made: TraceBuilder) -> dict:
+    return next(line for line in made.lines("recv") if "via" in line)
+
+
+def relayed_in_another_name(made: TraceBuilder) -> None:
+    relayed_message(made).update(fr="n2", via=["n1"])
+
+
+def relayed_too_far(made: TraceBuilder) -> None:
+    for line in (*made.lines("send"), *made.lines("recv")):
+        if "via" in line:
+            line["via"] = [f"r{number}" for number in range(8)]
+
+
+def relayed_twice(made: TraceBuilder) -> None:
+    made.emit("n3", "recv", **{key: relayed_message(made)[key] for key in ("m", "fr", "via", "type")})
+
+
 def stranger_signalled(made: TraceBuilder) -> None:
     made.emit("a1", "run", do="harmed", pid=77, name="stranger", signal=9)
 
@@ -602,6 +620,9 @@ FORGERIES: list[tuple[Forge, str]] = [
     (secret_after_the_end, "secrets-only-where-needed"),
     (secret_with_another_key, "secrets-only-where-needed"),
     (impostor_accepted, "no-impersonation"),
+    (relayed_in_another_name, "relayed-by-members"),
+    (relayed_too_far, "relayed-by-members"),
+    (relayed_twice, "relayed-by-members"),
     (stranger_signalled, "no-stray-signals"),
     (old_token_accepted, "at-most-one-effect"),
     (runs_on, "no-orphan"),
@@ -812,6 +833,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "no-stray-signals": lambda line: line["k"] == "run" and line["do"] == "ended",
     "secrets-only-where-needed": lambda line: line["k"] == "secret",
     "no-impersonation": lambda line: line["k"] == "impostor",
+    "relayed-by-members": lambda line: "via" in line,
     "at-most-one-effect": lambda line: line["k"] == "effect",
     "no-slot-leaked": lambda line: line["k"] == "job",
     "lock-exclusive": lambda line: line["k"] == "op",

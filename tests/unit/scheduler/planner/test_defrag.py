@@ -134,6 +134,7 @@ async def test_only_a_move_that_was_made_counts_as_a_migration(fate: str, count:
     add_metrics(
         metrics, node="n1", driver=MagicMock(), state=cluster.state, sessions=MagicMock(), proposals=MagicMock(),
         scheduling=placing, reservations=controller, wall_ms=lambda: cluster.now_ms, credentials=None,
+        links=MagicMock(),
     )  # fmt: skip
     await controller._move(())
     assert metrics.registry.get_sample_value("skerry_migrations_total") == count
