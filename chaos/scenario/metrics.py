@@ -258,6 +258,7 @@ def sometimes(trace: Trace, run: str) -> dict[str, bool]:
         "placed-during-fault": _placed_during_fault(trace, run) > 0,
         "unknown-outcome": bool(_requests(trace, run, "info")),
         "replaced": bool(replacements(trace, run)),
+        "message-relayed": any("via" in event.f for event in trace.kind("recv")),
         "link-cut": any(
             heal is not None for fault, heal in full_cuts(trace) if start is not None and fault.ms >= start - 1
         ),

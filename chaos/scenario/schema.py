@@ -50,6 +50,7 @@ SOMETIMES = (
     "placed-during-fault",
     "unknown-outcome",
     "link-cut",
+    "message-relayed",
     "process-restarted",
     "replaced",
 )

@@ -69,6 +69,23 @@ async def test_login_keyboard_and_forms(browser, tmp_path):
         assert {url.split("/")[2] for url in page.requests} == {f"127.0.0.1:{client.port}"}
 
 
+async def test_relayed_routes_are_drawn_for_the_leader_or_the_selection(browser, tmp_path):
+    cluster = FakeCluster(tmp_path)
+    for name, other in (("n1", "n3"), ("n3", "n1")):
+        row = next(row for row in cluster.views[name]["replicas"] if row["id"] == name)
+        row |= {"topology": "mesh", "routes": [{"to": other, "via": ["n2"], "round_trip_ms": 2.5, "direct": False}]}
+    drawn = "[...document.querySelectorAll('.route')].map((each) => each.dataset.path).join()"
+    async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
+        await page.open(str(client.make_url(f"/?token={TOKEN}")))
+        await page.shows("mesh topology, 2 relayed")
+        assert await page.run(drawn) == "n1 n2 n3"
+        await page.run("""document.querySelector('[aria-label^="Link from n3 to n1"]').focus()""")
+        await enter(page)
+        await page.shows("via n2, 2.5 ms round trip")
+        assert await page.run(drawn) == "n3 n2 n1"
+        assert page.errors == []
+
+
 async def test_untrusted_text_and_reports_cannot_run_in_the_page(browser, tmp_path):
     cluster = FakeCluster(tmp_path)
     job = {"job": "default/web", "state": HOSTILE, "command": [HOSTILE], "counts": {"running": 0}, "allocations": []}
