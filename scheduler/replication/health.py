@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from itertools import combinations
 
 import msgspec
 from msgspec import Struct
@@ -26,6 +27,8 @@ LEADER = "leader"
 POLL_S = 2.0
 POLL_TIMEOUT_S = 0.5
 ABSENT_S = 6.0
+RELAY_FAILURES_MAX = 3
+"""While relays hide broken links, sets of up to this many failures are tried, and no more tolerance is claimed."""
 
 
 class StatusRequest(Struct, frozen=True, array_like=True):
@@ -200,7 +203,30 @@ def quorum_health(rows: Sequence[ReplicaStatus]) -> QuorumHealth:
         return QuorumHealth(
             False, 0, leader.id, term, "the replicas' states differ, no majority agrees: writes are halted"
         )
+    if any(route.via and not route.direct for row in rows for route in row.routes):
+        survives = _survives_with_relays(rows, voter_sets, following, min(survives, RELAY_FAILURES_MAX))
     return QuorumHealth(True, survives, leader.id, term)
+
+
+def _survives_with_relays(
+    rows: Sequence[ReplicaStatus], voter_sets: Sequence[Sequence[str]], following: Sequence[str], limit: int
+) -> int:
+    """Return how many failures, up to `limit`, always leave a connected quorum. A relay can take others with it."""
+    links = {row.id: [route.to for route in row.routes if route.direct] for row in rows if row.role != UNREACHABLE}
+
+    def leads_quorum(start: str, failed: Collection[str]) -> bool:
+        reached = [start]
+        for node in reached:
+            reached += [peer for peer in links[node] if peer in links and peer not in failed and peer not in reached]
+        return all(
+            sum(v in reached and v in following for v in voters) >= majority(len(voters)) for voters in voter_sets
+        )
+
+    for count in range(1, limit + 1):
+        for failed in combinations(links, count):
+            if not any(leads_quorum(start, failed) for start in following if start not in failed):
+                return count - 1
+    return limit
 
 
 def _voter_sets(rows: Sequence[ReplicaStatus], leader: ReplicaStatus | None) -> tuple[tuple[str, ...], ...]:

@@ -80,10 +80,10 @@ export function topology(state, selected, select) {
   }
 
   /** Draw a route beside the links that it uses, bending past each relay on the side of the centre. */
-  function route(path, n) {
+  function route(path) {
     const centre = [0, 1].map((axis) => ids.reduce((sum, id) => sum + at[id][axis], 0) / ids.length);
     const towards = ([x, y], [tx, ty], by) => [x + ((tx - x) * by) / Math.hypot(tx - x, ty - y), y + ((ty - y) * by) / Math.hypot(tx - x, ty - y)];
-    const bends = path.slice(1, -1).map((id) => towards(at[id], centre, RADIUS + 3 + 7 * (n % 4)));
+    const bends = path.slice(1, -1).map((id) => towards(at[id], centre, RADIUS + 3));
     const [first, last] = [towards(at[path[0]], bends[0], RADIUS + 4), towards(at[path.at(-1)], bends.at(-1), RADIUS + 4)];
     const degrees = (Math.atan2(last[1] - bends.at(-1)[1], last[0] - bends.at(-1)[0]) * 180) / Math.PI;
     return h('g.route', { 'data-path': path.join(' ') },

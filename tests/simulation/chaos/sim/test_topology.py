@@ -67,14 +67,20 @@ def test_snapshots_writes_and_reads_reach_a_replica_that_restarted_behind_a_cut(
     async def story(bed: Mesh) -> None:
         leader, relay, far = await bed.bridge()
         bed.cluster.crash(far)
-        await asyncio.sleep(5)  # the leader keeps its log for a follower that was active recently
-        for number in range(40):
+        for number in range(85):  # more than the leader keeps for a follower
             assert await bed.submit(f"j{number}", leader)
         assert bed.replica(leader).driver.core.log.first_index > 16
         bed.cluster.boot(far)
         await bed.alike()
         assert await bed.submit("far", far)
         assert (await bed.api.request(far, "/v1/jobs/default/j39", timeout_s=2)).status == 200
+        await bed.until(lambda: bed.via(leader, far))
+        status = (await bed.api.request(leader, "/v1/status", timeout_s=2)).document
+        assert (status["health"], status["survives"]) == ("healthy", 0), "losing the relay would lose the quorum"
+        assert status["warnings"] == [f"link {'~'.join(sorted((leader, far)))}: down, traffic is relayed"]
+        assert bed.replica(relay).metrics.registry.get_sample_value(
+            "skerry_relayed_messages_total", {"outcome": "forwarded"}
+        )
         assert bed.replica(leader).links.command_versions() == {relay: VERSION, far: VERSION}
 
     run(story)

@@ -404,6 +404,14 @@ def test_a_cut_without_counters_is_judged_by_its_messages(crossed: bool, tmp_pat
     assert finding(made, tmp_path / "silent", "link-cut-silent")[0] is None
 
 
+@pytest.mark.parametrize(("to", "via", "crossed"), [("n2", "n3", False), ("n3", "n2", True)])
+def test_a_relayed_message_may_go_around_a_cut_but_not_through_it(to, via, crossed, tmp_path: Path) -> None:
+    made = good_run()
+    message_crossed(made)
+    next(line for line in made.lines("send") if line["m"] == "n1/00000000/2").update(to=to, via=[via])
+    assert (finding(made, tmp_path, "link-cut-silent")[0] is False) == crossed
+
+
 def test_a_cut_without_a_heal_is_undecided(tmp_path: Path) -> None:
     made = good_run()
     made.remove(lambda line: line["k"] == "heal" and line["n"] == "proxy")
