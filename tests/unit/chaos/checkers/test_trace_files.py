@@ -404,7 +404,7 @@ def test_a_cut_without_counters_is_judged_by_its_messages(crossed: bool, tmp_pat
     assert finding(made, tmp_path / "silent", "link-cut-silent")[0] is None
 
 
-@pytest.mark.parametrize(("to", "via", "crossed"), [("n2", "n3", False), ("n3", "n2", True)])
+@pytest.mark.parametrize(("to", "via", "crossed"), [("n2", "n4", False), ("n4", "n2", True)])
 def test_a_relayed_message_may_go_around_a_cut_but_not_through_it(to, via, crossed, tmp_path: Path) -> None:
     made = good_run()
     message_crossed(made)

@@ -60,6 +60,7 @@ REACHED: dict[str, list[Told]] = {
     "learner-caught-up": [("n1", "note", {"text": "configuration 4", "voters": {"n1": "a"}, "learners": {"n2": "b"}})],
     "append-rejected": [("n1", "recv", {"type": "append-reply", "accepted": False})],
     "message-dropped": [("n1", "drop", {"why": "down"})],
+    "message-relayed": [("n3", "recv", {"fr": "n1", "via": ["n2"]})],
     "write-during-partition": [CUT, op("submit", "ok"), HEAL],
     "read-during-partition": [CUT, op("read", "ok"), HEAL],
     "unknown-outcome": [op("submit", "info")],

@@ -8,7 +8,7 @@ import pytest
 
 from chaos.checkers.agent_processes import at_most_one_process
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import FOREVER, FaultInterval, fault_intervals, timing_fault
+from chaos.trace.faults import FOREVER, FaultInterval, fault_intervals, separating_fault, timing_fault
 
 
 def fault(at_ms: int, id: str, kind: str, target: str, **more: Any) -> Event:
@@ -33,6 +33,16 @@ def test_heal_ends_only_its_own_fault() -> None:
     assert (first.since_s, first.until_s, second.until_s) == (0.01, 0.03, FOREVER)
     assert (first.overlaps(0.03, 9), first.overlaps(0.031, 9)) == (True, False)
     assert (first.lasts_through(0.01, 0.03), first.lasts_through(0.01, 0.04)) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("relays", "cut_from", "separated"),
+    [((), ["n3"], True), (("n1", "n3"), ["n3"], True), (("n1", "n2", "n3"), ["n3"], False), (("n1", "n2", "n3"), ["n2", "n3"], True)],
+)
+def test_replicas_are_separated_only_if_no_relay_connects_them(relays, cut_from, separated) -> None:
+    paths = [Event(1, name, "i", 1, 0, "path", {}) for name in relays]
+    trace = Trace([*paths, fault(1, "f", "partition", "", groups=[["n1"], cut_from])])
+    assert (separating_fault(trace, fault_intervals(trace), "n1", "n3") is not None) == separated
 
 
 def test_fault_is_fully_effective_only_while_all_links_are_cut() -> None:
