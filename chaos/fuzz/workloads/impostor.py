@@ -102,19 +102,20 @@ class Impostor:
                 await channel.send_bytes(framing.encode_frame(0, 0, [request]))
                 self._trace.emit("impostor", replica=leader, attack="proposed without being a member", pool=NAME)
                 if self._cluster.profile.topology != "star":
-                    await self._relay_for_a_member(channel, leader, body)
+                    await self._relay_for_a_member(channel, leader, term)
                 await asyncio.sleep(ATTACK_S / 4)
             finally:
                 await channel.hang_up()
 
-    async def _relay_for_a_member(self, channel: Channel, leader: str, body: bytes) -> None:
+    async def _relay_for_a_member(self, channel: Channel, leader: str, term: int) -> None:
         """Claim to relay a member's proposal. The checker `relayed-by-members` looks for its arrival."""
         others = self._cluster.views(name for name in self._cluster.profile.replica_names if name != leader)
         if not others:
             return
         victim, incarnation = others[0].name, others[0].incarnation
         origin = framing.Origin(NAME, incarnation, "", 0)
+        body = encode_request(ProposeRequest(commands.encode(commands.SetPool("forged", 200, None, 0)), 1_000, term))
         request = framing.encode_item(framing.Request(FORGED_ID, PROPOSE, 1_000, body))
         envelope = framing.encode_item(framing.Relayed((victim, NAME, leader), origin, request))
         await channel.send_bytes(framing.encode_frame(0, 0, [envelope]))
-        self._trace.emit("impostor", replica=leader, attack=f"relayed a proposal in the name of {victim}", pool=NAME)
+        self._trace.emit("note", text=f"an impostor relayed a proposal to {leader} in the name of {victim}")
