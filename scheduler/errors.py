@@ -110,6 +110,25 @@ class JobNotFound(SkerryError):
     code = "no-such-job"
 
 
+class ClockUncertain(SkerryError):
+    """Commit wait is on, and the leader's clock error is unknown or above ``clock.error_max_ms``."""
+
+    code = "clock-uncertain"
+    retryable = True
+
+
+class TimestampTooOld(SkerryError):
+    """The job version at this timestamp is no longer kept. ``details["oldest_us"]`` can still be read."""
+
+    code = "timestamp-too-old"
+
+
+class TimestampInFuture(SkerryError):
+    """The timestamp is more than a second ahead of the leader's clock."""
+
+    code = "timestamp-in-future"
+
+
 class NodeNotFound(SkerryError):
     """No node has this name."""
 

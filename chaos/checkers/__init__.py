@@ -91,6 +91,7 @@ from chaos.checkers.scheduler_policies import (
 from chaos.checkers.scheduler_shards import MinimalShardMovement, NoStaleOwner, OneOwnerPerShard
 from chaos.checkers.scheduler_volumes import local_volumes
 from chaos.checkers.secrets import secrets_only_where_needed
+from chaos.checkers.timestamps import atomic_submission, external_consistency, repeatable_reads, timestamps_increase
 
 _RULES = (
     ElectionSafety,
@@ -151,6 +152,10 @@ CHECKERS: dict[str, Checker] = {
     "one-effect-per-request": one_effect_per_request,
     "rejected-without-effect": rejected_without_effect,
     "idempotent-retry": idempotent_retry,
+    "atomic-submission": atomic_submission,
+    "timestamps-increase": timestamps_increase,
+    "repeatable-reads": repeatable_reads,
+    "external-consistency": external_consistency,
     "capacity": capacity,
     "virtual-ips": virtual_ips,
     "quota": quota,

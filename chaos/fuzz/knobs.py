@@ -48,6 +48,7 @@ KNOBS: Final = (
     Knob("cluster.transport.outbound", "DELAY_MAX_MS", (150, 400, 600, 750), always=True),
     Knob("scheduler.controllers.shards", "POLL_S", (0.1, 0.25, 0.25, 0.25), always=True),
     Knob("scheduler.controllers.deployment", "PAUSE_S", (0.05, 0.15, 0.25, 0.25), always=True),
+    Knob("scheduler.state.tables.history", "VERSIONS_KEPT", (2, 8)),
 )
 FAST_DEFRAG: Final = (
     Knob("scheduler.state.apply.reservation", "WAITED_MS", (1_000,)),

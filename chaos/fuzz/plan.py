@@ -42,6 +42,14 @@ KILL_SUCCESSOR_WRITE_FACTOR: Final = 4
 PROBE_TRANSFER_PERCENT: Final = 30
 """Percentage of probes that also request a leadership transfer."""
 
+TRANSACTIONS_PERCENT: Final = 20
+"""Percentage of seeds with atomic submissions and reads at timestamps."""
+COMMIT_WAIT_PERCENT: Final = 60
+"""Percentage of those that turn commit wait on, if their clock faults allow it."""
+RUN_S_MAX: Final = 300
+"""A configured clock error covers the drift of this long a run."""
+CONFIGURED_ERROR_MS_MAX: Final = 700
+
 Frozen = Literal["off", "cut", "paused", "left"]
 _FROZEN: Final[tuple[Frozen, ...]] = ("off", "cut", "paused", "left")
 SUCCESSOR_PERCENT: Final = 20
@@ -207,6 +215,60 @@ def _draw_probe(rng: Random, profile: Profile, fault: Fault, name: str) -> Failo
     )
 
 
+class Transaction(Struct, frozen=True):
+    """An atomic submission of `jobs`, between reads of the first of them."""
+
+    at_ms: int
+    name: str
+    jobs: tuple[str, ...]
+    checked: tuple[str, ...]
+    """The jobs that must still have their last acknowledged version."""
+    conflicts: bool
+    """Whether the last job expects a version that it never has."""
+    read_ahead_ms: int
+    """The timestamp of the read, relative to its start."""
+    replica: int
+
+
+def draw_transactions(profile: Profile) -> tuple[Transaction, ...]:
+    """Maybe draw atomic submissions of overlapping sets of jobs."""
+    rng = stream(profile.seed, "transactions")
+    if rng.randrange(100) >= TRANSACTIONS_PERCENT:
+        return ()
+    found = []
+    for number in range(1, 9):
+        jobs = tuple(rng.sample(("t1", "t2", "t3"), rng.randint(2, 3)))
+        found.append(
+            Transaction(
+                at_ms=rng.randint(START_MS, profile.safety_ms - 3_000),
+                name=f"x{number}",
+                jobs=jobs,
+                checked=tuple(job for job in jobs if rng.random() < 0.3),
+                conflicts=rng.random() < 0.25,
+                read_ahead_ms=rng.choice((-3_000, 0, 300, 800)),
+                replica=rng.randrange(len(profile.replicas)),
+            )
+        )
+    return tuple(found)
+
+
+def draw_commit_wait(plan: Plan) -> dict[str, bool | int]:
+    """Maybe return the settings for commit wait, with the simulated kernel's error estimate or a configured bound.
+
+    A leader whose clock stays wrong rightly rejects writes. So commit wait stays off if a replica's clock drifts, which
+    leaves an offset, or keeps its fault during recovery. Only the kernel's estimate covers the other clock faults.
+    """
+    rng, profile = stream(plan.seed, "commit-wait"), plan.profile
+    faults = [f for f in plan.faults if FAULTS[f.kind].group == "clock" and f.nodes[0] not in profile.agent_names]
+    lasting = any(fault.kind == "clock-drift" or (fault.nodes[0], "left") in plan.rest for fault in faults)
+    if not plan.transactions or lasting or rng.randrange(100) >= COMMIT_WAIT_PERCENT:
+        return {}
+    clocks = [machine.clock for machine in profile.replicas]
+    bound_ms = 1 + max(abs(clock.offset_ms) + abs(clock.rate_ppm) * RUN_S_MAX // 1000 for clock in clocks)
+    configured = not faults and bound_ms <= CONFIGURED_ERROR_MS_MAX and rng.random() < 0.5
+    return {"clock.commit_wait": True, "clock.error_ms": bound_ms if configured else 0, "clock.error_max_ms": 2_000}
+
+
 class Plan(Struct, frozen=True):
     """The cluster, faults and workloads of one run.
 
@@ -227,6 +289,9 @@ class Plan(Struct, frozen=True):
     watch: Watch | None = None
     backup: BackupRequest | None = None
     autoscaled: AutoscaledLoad | None = None
+    transactions: tuple[Transaction, ...] = ()
+    settings: dict[str, bool | int] = {}
+    """Overrides of the replicas' settings, by ``SECTION.KEY``."""
 
     @property
     def surviving_agents(self) -> tuple[str, ...]:
@@ -256,7 +321,7 @@ def draw_plan(seed: int, transport: Transport | None = None) -> Plan:
     profile = draw_profile(seed, transport)
     faults = draw_faults(profile)
     core = draw_core(profile, faults)
-    return Plan(
+    plan = Plan(
         profile,
         faults,
         draw_load(profile),
@@ -269,7 +334,9 @@ def draw_plan(seed: int, transport: Transport | None = None) -> Plan:
         draw_watch(profile),
         draw_backup(profile),
         autoscaled=draw_autoscaled(profile),
+        transactions=draw_transactions(profile),
     )
+    return msgspec.structs.replace(plan, settings=draw_commit_wait(plan))
 
 
 def draw_core(profile: Profile, faults: tuple[Fault, ...]) -> tuple[str, ...]:

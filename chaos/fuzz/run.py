@@ -23,6 +23,7 @@ from chaos.fuzz.workloads.clients import Clients, FailoverWorkload
 from chaos.fuzz.workloads.generator import DEFRAG_BLOCKED_JOB, job_names
 from chaos.fuzz.workloads.impostor import Impostor
 from chaos.fuzz.workloads.locks import LockWorkload
+from chaos.fuzz.workloads.transactions import TransactionWorkload
 from chaos.fuzz.workloads.watch import EventRange, EventWatcher, OpenStream, check_watch
 from chaos.mutations import apply_mutations
 from chaos.sim.cluster import SimApi, SimCluster, UnexpectedExit
@@ -130,7 +131,7 @@ def _simulate(world: World, plan: Plan) -> Observations:
 
     async def main(machine: ProcessHost) -> None:
         trace = machine.tracer(CLIENT, TRACE, roll_bytes=1 << 30, heartbeat_sample=0, meta={"role": "client"})
-        cluster = SimCluster(world, plan.profile, trace)
+        cluster = SimCluster(world, plan.profile, trace, plan.settings)
         cluster.unexpected_exits = unexpected_exits
         # pooled connections could all be stale after a power loss
         async with machine.network.client(reuse=False) as client:
@@ -141,7 +142,8 @@ def _simulate(world: World, plan: Plan) -> Observations:
             injector = Injector(cluster, trace, membership)
             node_loss = NodeLossWorkload(plan.node_loss, api, cluster, trace)
             backups = BackupWorkload(plan.backup, clients, cluster.replicas, _stream_opener(world))
-            workloads = (clients, locks, failover, backups, AutoscalingWorkload(plan.autoscaled, api))
+            transactions = TransactionWorkload(plan.transactions, api, trace, machine.clock.wall_ns)
+            workloads = (clients, locks, failover, backups, transactions, AutoscalingWorkload(plan.autoscaled, api))
             phases = Phases(plan, cluster, clients, workloads, injector, membership, node_loss, trace)
             watcher = EventWatcher(plan.watch, cluster.replicas, _stream_opener(world))
             watching = asyncio.create_task(watcher.run())

@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from chaos.mutations import autoscaling, consensus, identity, nodes, state
+from chaos.mutations import autoscaling, consensus, identity, nodes, state, timestamps
 
 
 class Mutation(Struct, frozen=True):
@@ -328,6 +328,27 @@ ALL = (
         "role-not-checked",
         "a node that may open a replica's link can send Raft messages",
         _REPLICA, "cluster.identity.principal", "Gate.admit", identity.admit_any_role, "no-impersonation",
+    ),
+    Mutation(
+        "no-commit-wait",
+        "a write that is acknowledged before its timestamp has passed is missed by a read at the current time",
+        _REPLICA, "scheduler.replication.timestamps", "CommitClock.wait_past", timestamps.skip_wait,
+        "external-consistency",
+    ),
+    Mutation(
+        "timestamp-from-clock",
+        "clocks stand still, step back and differ between leaders, so they alone do not order the log",
+        _REPLICA, "scheduler.state.tables.history", "JobHistory.advance", timestamps.trust_stamp, "timestamps-increase",
+    ),
+    Mutation(
+        "read-ahead-of-log",
+        "until the log has reached a timestamp, a later write can still get one below it",
+        _REPLICA, "scheduler.replication.timestamps", "SafeTime.reach", timestamps.barrier_only, "repeatable-reads",
+    ),
+    Mutation(
+        "partial-submission",
+        "if one job of an atomic submission is rejected, the others must not change either",
+        _REPLICA, "scheduler.state.apply.atomic", "first_rejection", timestamps.drop_rejected, "atomic-submission",
     ),
     Mutation(
         "non-member-served",

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
@@ -123,6 +124,10 @@ class LoadGenerator:
     async def _read(self, client: Client, turn: int, _: int) -> None:
         """Read the job that was written last, which a stale replica is most likely to get wrong."""
         key = self._last_written
+        if self._load.timestamp_reads:  # the replica traces the result
+            path = f"/v1/jobs/{key}/version?at_us={time.time_ns() // 1000}"
+            await self._call(client.replica, path, None, self._timeout_s)
+            return
         complete = client.invoke(f"{self._run}.{client.replica}.read{turn}", "read", key)
         phase, value, code = await self._call(client.replica, f"/v1/jobs/{key}", None, self._timeout_s)
         if phase == "ok" or code == "no-such-job":

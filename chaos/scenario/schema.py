@@ -161,6 +161,8 @@ class Load(Struct, frozen=True, forbid_unknown_fields=True):
     """Job submissions per second."""
     reads: str = "0/s"
     """Linearizable reads per second."""
+    timestamp_reads: bool = False
+    """Read at the client's current time instead, like ``skerry job show --at now``."""
     locks: Annotated[int, Meta(ge=0, le=16)] = 0
     """Number of locks that all clients compete for."""
     sides: Annotated[dict[Id, str], Meta(max_length=9)] = field(default_factory=dict)

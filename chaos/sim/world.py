@@ -183,6 +183,10 @@ class ProcessHost:
             DirectNetwork(host.world.network) if host.world.transport == "direct" else AiohttpNetwork()
         )
 
+    def clock_error_us(self) -> int | None:
+        """Return the bound of a time service that is always right: the clock's real error, plus a millisecond."""
+        return abs(self.clock.wall_ns() - self.machine.world.clock.wall_ns()) // 1000 + 1000
+
     def disk(self, directory: str) -> FaultyDisk:
         """Open a directory, creating it if needed."""
         return self.machine.disks.open(directory, self.incarnation)

@@ -284,6 +284,20 @@ class LeaseSection(_Section, frozen=True):
     ] = 500
 
 
+class ClockSection(_Section, frozen=True):
+    """Commit timestamps and the error of the wall clock. Use the same values on all replicas."""
+
+    commit_wait: Annotated[
+        bool, Meta(description="acknowledge a job write only once its timestamp is certainly in the past")
+    ] = False
+    error_ms: Annotated[
+        int, Meta(ge=0, le=2_000, description="bound on the clock's error that you vouch for; 0 = ask the kernel")
+    ] = 0
+    error_max_ms: Annotated[
+        int, Meta(ge=1, le=2_000, description="with commit wait, job writes fail with clock-uncertain above this error")
+    ] = 500
+
+
 class SecuritySection(_Section, frozen=True):
     """Credentials. Give each token either directly or as a file, not both."""
 
@@ -388,6 +402,7 @@ class Config(_Section, frozen=True):
     images: ImagesSection = field(default_factory=ImagesSection)
     raft: RaftSection = field(default_factory=RaftSection)
     lease: LeaseSection = field(default_factory=LeaseSection)
+    clock: ClockSection = field(default_factory=ClockSection)
     security: SecuritySection = field(default_factory=SecuritySection)
     retention: RetentionSection = field(default_factory=RetentionSection)
     trace: TraceSection = field(default_factory=TraceSection)

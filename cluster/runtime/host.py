@@ -14,6 +14,7 @@ from typing import Any, Protocol
 
 from cluster.net.interfaces import Network
 from cluster.net.tcp import AiohttpNetwork
+from cluster.runtime.bounded_clock import kernel_error_us
 from cluster.runtime.clock import SystemClock, WallClock
 from cluster.runtime.rng import SystemRng
 from cluster.runtime.version import build_version
@@ -54,6 +55,10 @@ class Host(Protocol):
         """The version of the running Skerry build."""
         ...
 
+    def clock_error_us(self) -> int | None:
+        """Return the kernel's bound on the wall clock's error, or None if the clock is not synchronised."""
+        ...
+
     def disk(self, directory: str) -> Disk:
         """Open a directory, creating it if needed; raises StoreError."""
         ...
@@ -90,6 +95,10 @@ class SystemHost:
         self.threads: Threads = SystemThreads()
         self.network: Network = AiohttpNetwork(routes, tls)
         self.version = build_version()
+
+    def clock_error_us(self) -> int | None:
+        """Ask the kernel with adjtimex(2)."""
+        return kernel_error_us()
 
     def disk(self, directory: str) -> RealDisk:
         """Open a directory on the local file system."""

@@ -128,6 +128,8 @@ class JobWriteResponse(Struct, frozen=True, omit_defaults=True):
     """The OpenTelemetry trace of a submission, if it is recorded."""
     provisional: bool = False
     """One replica has accepted the change without a quorum. The merge may still reject it, or change its version."""
+    timestamp_us: int = 0
+    """The commit timestamp in Unix microseconds. A read at it sees this write. A promotion has none."""
 
 
 class JobHandlers:
@@ -229,6 +231,8 @@ class JobHandlers:
         if (done := job.requests.get(body.request_id)) is not None:
             spec = job.spec
             response = JobWriteResponse(1, key, done.version, done.index, state.job_state(key) or "", done.outcome)
+            response = replace(response, timestamp_us=done.timestamp_us)
+            await self._services.commit_wait(done.timestamp_us)
         elif (earlier := state.revision(key, body.version)) is not None:
             spec = earlier
             check_workload(call.caller, spec.workload)
@@ -416,7 +420,7 @@ class JobHandlers:
             trace.emit("op", ph="info", value={}, code="cancelled", **fields)
             raise
         value = {"version": applied.result.version, "index": applied.result.index, "term": applied.term}
-        trace.emit("op", ph="ok", value=value, **fields)
+        trace.emit("op", ph="ok", value=value | {"timestamp_us": applied.result.timestamp_us}, **fields)
         return self._response(key, applied, expected)
 
     def _response(self, key: str, applied: Applied, expected: str = "pending") -> JobWriteResponse:
@@ -424,7 +428,9 @@ class JobHandlers:
         result, known = applied.result, self._services.state
         up_to_date = known.index >= result.index or result.outcome == "unchanged"
         state = (known.job_state(key) if up_to_date else None) or expected
-        return JobWriteResponse(1, key, result.version, result.index, state, result.outcome)
+        return JobWriteResponse(
+            1, key, result.version, result.index, state, result.outcome, timestamp_us=result.timestamp_us
+        )
 
 
 def job_path(call: Call) -> tuple[str, str]:

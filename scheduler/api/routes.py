@@ -53,6 +53,7 @@ from scheduler.api.security.tokens import CreateTokenRequest, StoredTokens, Toke
 from scheduler.api.services import IdempotencyQuery, ReadQuery, Services
 from scheduler.api.status import StatusHandler, StatusQuery
 from scheduler.api.trace import TRACE_MEDIA_TYPE, TraceHandlers, TraceQuery
+from scheduler.api.transactions import AtomicRequest, AtomicResponse, AtQuery, TransactionHandlers
 from scheduler.api.usage import UsageQuery
 from scheduler.api.volumes import VolumeHandlers
 from scheduler.errors import (
@@ -72,6 +73,8 @@ from scheduler.errors import (
     SecretsKeyError,
     ServiceNotFound,
     SessionExpired,
+    TimestampInFuture,
+    TimestampTooOld,
     TokenNotFound,
     TraceNotFound,
 )
@@ -120,6 +123,9 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "exec-failed": 409,
     "no-such-trace": 404,
     "version-conflict": 409,
+    "clock-uncertain": 503,
+    "timestamp-too-old": 410,
+    "timestamp-in-future": 422,
     "not-upgraded": 409,
     "request-id-reused": 409,
     "bad-node-state": 409,
@@ -153,7 +159,7 @@ SCHEDULER_STATUSES: dict[str, int] = {
 _REJECTIONS = {
     "/v1/": "not-upgraded log-full disk-full",
     "/v1/jobs": "version-conflict request-id-reused port-taken over-quota too-many-allocations no-free-address "
-    "journal-full dependency-cycle bad-job-change",
+    "journal-full clock-uncertain dependency-cycle bad-job-change",
     "/v1/services": "port-taken no-free-address too-many-services",
     "/v1/routes": "host-taken hosts-required too-many-routes",
     "/v1/nodes": "bad-node-state bad-node-mark node-not-lost serial-reused answer-forgotten",
@@ -213,6 +219,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
     jobs, nodes, members = JobHandlers(services), NodeHandlers(services), MemberHandlers(services.members)
     namespaces, pools, profiles = NamespaceHandlers(services), PoolHandlers(services), ProfileHandlers(services)
     volumes, autoscaling = VolumeHandlers(services), AutoscalingHandlers(services)
+    transactions = TransactionHandlers(services)
     identities, tokens = IdentityHandlers(services), TokenHandlers(services)
     locks, status = LockHandlers(services), StatusHandler(services)
     job, node, member = "/v1/jobs/{namespace}/{name}", "/v1/nodes/{node}", "/v1/members/{member}"
@@ -280,6 +287,10 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             "Create or replace a job; acknowledged once durable on a majority, unless it is provisional.",
             reach=Reach.HANDLER, body=SubmitRequest, schemas=job_schemas, errors=(*_WRITE, JobFileError, NeverFits),
         ),
+        submit(
+            "/v1/jobs/atomic", transactions.submit_all, "Create or replace several jobs: all of them, or none.",
+            reach=Reach.HANDLER, body=AtomicRequest, returns=AtomicResponse, errors=(*_WRITE, JobFileError, NeverFits),
+        ),
         read(
             "/v1/plan", jobs.plan, "Dry-run a job submission.",
             method="POST", reach=Reach.HANDLER, body=DryRunRequest, errors=(*_READ, JobFileError),
@@ -290,6 +301,10 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         edit(
             f"{job}/scale", acting_on_job(fork.write(lambda each: JobHandlers(each).scale), services.state),
             "Change a job's number of replicas.", body=ScaleRequest,
+        ),
+        read(
+            f"{job}/version", transactions.show_at, "Show the version that a job had at a timestamp.",
+            query=AtQuery, errors=(*_READ, JobNotFound, TimestampTooOld, TimestampInFuture),
         ),
         write_job(f"{job}/restart", jobs.restart, "Replace a job's allocations by its strategy.", body=RestartRequest),
         write_job(f"{job}/promote", jobs.promote, "Promote a rollout's canaries.", body=PromoteRequest),

@@ -75,6 +75,7 @@ class Services(Struct, frozen=True, kw_only=True):
         state: The replicated state. Handlers only read it.
         proposer: Proposes commands and takes read barriers.
         wall_ms: Returns Unix time in milliseconds.
+        commit_wait: With commit wait, returns once a timestamp has passed. `proposer` does this for its results.
         check_usable: Raises StateDiverged while the local state must not be used.
         clients: Client sessions and locks.
         keyring: Encrypts and decrypts secrets.
@@ -100,6 +101,7 @@ class Services(Struct, frozen=True, kw_only=True):
     event_broker: EventBroker
     trace: Trace
     wall_ms: Callable[[], int]
+    commit_wait: Callable[[int], Awaitable[None]]
     check_usable: Callable[[], None]
     clients: ClientSessions
     keyring: Keyring

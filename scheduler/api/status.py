@@ -157,6 +157,7 @@ def _row(row: ReplicaStatus) -> dict[str, Any]:
         "program": row.version,
         "topology": row.topology,
         "routes": to_builtins(row.routes),
+        "clock_error_us": row.clock_error_us,
     }
 
 

@@ -67,6 +67,7 @@ TASK_FIELD_VERSIONS = {
 }
 """The command version that introduced each field of `Task`."""
 COMMAND_BYTES_MAX = 1 << 20
+ATOMIC_JOBS_MAX = 64
 
 TimeMs = Annotated[int, Meta(ge=0, le=1 << 47)]
 """Up to the year 6429, which `datetime` can represent."""
@@ -120,6 +121,19 @@ class SubmitJob(Struct, frozen=True, gc=False, array_like=True, tag=2):
     time_ms: TimeMs
     traceparent: ShortText = ""
     """The W3C trace context of the request, if it is being traced."""
+
+
+class SubmitJobs(Struct, frozen=True, gc=False, array_like=True, tag=130):
+    """Create or update all of these jobs, or none. Idempotent like `SubmitJob`."""
+
+    jobs: Annotated[tuple[tuple[ResolvedJob, int], ...], Meta(min_length=1, max_length=ATOMIC_JOBS_MAX)]
+    """(job, expected version) pairs, as in `SubmitJob`."""
+    request_id: ShortText
+    time_ms: TimeMs
+
+
+class AdvanceTime(Struct, frozen=True, gc=False, array_like=True, tag=131):
+    """Change nothing but the log's timestamp, so that all earlier times can be read."""
 
 
 class StopJob(Struct, frozen=True, gc=False, array_like=True, tag=3):
@@ -658,6 +672,8 @@ Command = (
     | Enrol
     | RevokeIdentity
     | SubmitJob
+    | SubmitJobs
+    | AdvanceTime
     | StopJob
     | ScaleJob
     | AutoscaleJob
@@ -705,6 +721,8 @@ class Envelope(Struct, frozen=True, gc=False, array_like=True):
 
     version: int
     command: Command
+    stamp_us: Annotated[int, Meta(ge=0, le=1 << 58)] = 0
+    """The lowest commit timestamp that the entry may get, in Unix microseconds. The leader sets it."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -712,7 +730,7 @@ _decoder = msgspec.msgpack.Decoder(Envelope)
 _version_decoder = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
 
 
-def encode(command: Command, rules: int = 1) -> bytes:
+def encode(command: Command, rules: int = 1, stamp_us: int = 0) -> bytes:
     """Encode a command with the lowest version that can express it, but at least `rules`.
 
     Older replicas can therefore apply every command that uses no new feature. The leader raises `rules` before it
@@ -722,7 +740,7 @@ def encode(command: Command, rules: int = 1) -> bytes:
         BadCommand: A number or string cannot be encoded.
     """
     try:
-        return _encoder.encode(Envelope(max(version_of(command), rules), command))
+        return _encoder.encode(Envelope(max(version_of(command), rules), command, stamp_us))
     except (OverflowError, UnicodeEncodeError) as error:
         raise BadCommand.because(error) from None
 
@@ -730,6 +748,8 @@ def encode(command: Command, rules: int = 1) -> bytes:
 def version_of(command: Command) -> int:
     """Return the lowest version that supports a command. Only commands that use a newer feature need more than 1."""
     inner = command.command if isinstance(command, Once) else command
+    if isinstance(inner, SubmitJobs):
+        return max((version_of(SubmitJob(job, "", -1, 0)) for job, _ in inner.jobs), default=1)
     if isinstance(inner, SubmitJob):
         return max((TASK_FIELD_VERSIONS[name] for name in task_fields(inner.job.workload.task)), default=1)
     return 1

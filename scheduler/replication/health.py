@@ -72,6 +72,8 @@ class ReplicaStatus(Struct, frozen=True, array_like=True):
     topology: str = ""
     routes: tuple[PeerRoute, ...] = ()
     """How this replica reaches each of the others."""
+    clock_error_us: int | None = None
+    """The bound on the wall clock's error, or None if it is unknown."""
 
 
 class QuorumHealth(Struct, frozen=True):

@@ -348,6 +348,7 @@ class Proposals:
         peers: The transport to the other replicas.
         encode_result, decode_result: The codec for apply results.
         slack_s: Returns the time to add to every timeout for network latency.
+        commit_wait: On the leader, delays a result that has a ``timestamp_us``, given that timestamp.
     """
 
     def __init__(
@@ -361,7 +362,9 @@ class Proposals:
         decode_result: Callable[[bytes], Any],
         waiting_max: int = WAITING_MAX,
         slack_s: Callable[[], float] = lambda: 0.0,
+        commit_wait: Callable[[int], Awaitable[None]] | None = None,
     ) -> None:
+        self._commit_wait = commit_wait
         self._slack_s = slack_s
         self._node = node
         self._consensus = consensus
@@ -419,7 +422,7 @@ class Proposals:
             before, in_doubt = in_doubt, True  # until this attempt is known to have had no effect
             try:
                 if leader == self._node:
-                    done = await self._consensus.propose(data, timeout_s=left_s)
+                    done = await self._commit(data, left_s)
                     return Applied(done.index, done.term, done.result, before)
                 body = encode_request(ProposeRequest(data, int(left_s * 1000), self._term()))
                 response = await self.call_leader(leader, PROPOSE, body, left_s)
@@ -451,8 +454,15 @@ class Proposals:
         request = decode_rpc(_propose_decoder.decode, body)
         self.check_term(request.term)
         with self._count_pending():
-            applied = await self._consensus.propose(request.data, timeout_s=timeout_seconds(request.timeout_ms))
+            applied = await self._commit(request.data, timeout_seconds(request.timeout_ms))
         return LeaderResponse(applied.index, applied.term, self._encode_result(applied.result), None)
+
+    async def _commit(self, data: bytes, timeout_s: float) -> Committed:
+        """Commit as the leader. Commit wait happens here, because another replica's clock could double it."""
+        done = await self._consensus.propose(data, timeout_s=timeout_s)
+        if self._commit_wait is not None and (timestamp_us := getattr(done.result, "timestamp_us", 0)):
+            await self._commit_wait(timestamp_us)
+        return done
 
     async def _confirm(self, timeout_s: float) -> int:
         """Get one read point for a batch of readers, waiting for a leader if necessary."""

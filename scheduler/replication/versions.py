@@ -23,6 +23,7 @@ class VersionGate:
         others: Returns the newest command version of each connected replica.
         rules: `commands.RULES`.
         check: Raises a `SkerryError` to reject a well-formed command.
+        stamp: Returns a command's `Envelope.stamp_us`. It may reject the command too.
     """
 
     def __init__(
@@ -32,10 +33,12 @@ class VersionGate:
         *,
         rules: int = commands.RULES,
         check: Callable[[commands.Command], None] = lambda _: None,
+        stamp: Callable[[commands.Command], int] = lambda _: 0,
     ) -> None:
         self._node = node
         self._others = others
         self._check = check
+        self._stamp = stamp
         self._rules = rules
 
     def admit(self, data: bytes) -> bytes:
@@ -54,14 +57,15 @@ class VersionGate:
         except DECODE_ERRORS as error:
             raise BadCommand.because(error) from None
         command = envelope.command
-        if isinstance(command, commands.SubmitJob | commands.Once) and len(data) > commands.COMMAND_BYTES_MAX:
+        holds_jobs = isinstance(command, commands.SubmitJob | commands.SubmitJobs | commands.Once)
+        if holds_jobs and len(data) > commands.COMMAND_BYTES_MAX:
             raise BadCommand.because(f"it is larger than {commands.COMMAND_BYTES_MAX} bytes")
         version = max(envelope.version, commands.version_of(command))
         known = self._others()
         if behind := sorted(node for node, newest in known.items() if newest < version):
             raise _not_upgraded(behind)
         self._check(command)
-        return commands.encode(command, max(version, min([self._rules, *known.values()])))
+        return commands.encode(command, max(version, min([self._rules, *known.values()])), self._stamp(command))
 
 
 def _not_upgraded(replicas: list[str]) -> NotUpgraded:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from math import inf
 from typing import Final
 
 from prometheus_client.core import Metric
@@ -19,6 +20,7 @@ from scheduler.engine.rules.gpus import WHOLE, FragmentationModel, sum_devices
 from scheduler.engine.usage import fragmented, stranded_shares, utilisation
 from scheduler.model.resources import GPU
 from scheduler.replication.proposals import Proposals
+from scheduler.replication.timestamps import CommitClock
 from scheduler.sessions.registry import SessionRegistry
 from scheduler.state import FSM
 from scheduler.state.store import StateStore
@@ -38,6 +40,7 @@ def add_metrics(
     scheduling: SchedulingService,
     reservations: ReservationController,
     credentials: Credentials | None,
+    commit_clock: CommitClock,
     wall_ms: Callable[[], int],
     links: PeerTransport,
 ) -> None:
@@ -58,6 +61,12 @@ def add_metrics(
         labels=("status",),
     )
     read("disk_full", "1 while the disk is full", lambda: driver.status().disk_full)
+    read(
+        "clock_error_seconds",
+        "Bound on the wall clock's error; +Inf if it is unknown",
+        lambda: (commit_clock.error_us or inf) / 1e6,
+    )
+    read("clock_uncertain", "1 while the clock is not good enough for commit wait", lambda: bool(commit_clock.alert))
     read("sessions", "Agent sessions on this replica", lambda: len(sessions.usage()))
     read("client_sessions", "Client sessions open", lambda: len(state.store.clients))
     read("locks_held", "Locks held", lambda: len(state.store.locks.named))

@@ -21,6 +21,7 @@ from cluster.errors import NotAMember, Revoked
 from cluster.identity.enrolment import Renewer, certificate_hosts
 from cluster.identity.principal import Gate, Principal
 from cluster.net.interfaces import Listening, ListenLimits
+from cluster.runtime.bounded_clock import BoundedClock
 from cluster.runtime.host import Host, SystemHost
 from cluster.telemetry.audit import AuditLog
 from cluster.telemetry.metrics import Metrics
@@ -71,6 +72,7 @@ from scheduler.replication.health import ClusterHealth, ReplicaStatus
 from scheduler.replication.members import Members
 from scheduler.replication.proposals import BadRpc, Proposals
 from scheduler.replication.state_machine import RaftStateMachine
+from scheduler.replication.timestamps import CommitClock
 from scheduler.replication.versions import VersionGate
 from scheduler.server.identity import CertificateIssuer, LinkGuard, load_credentials
 from scheduler.server.metrics import add_metrics, autoscaler_metrics
@@ -190,6 +192,7 @@ class Replica:
         audit_directory = Path(settings.data_dir, "audit")
         self.audit_log = AuditLog(audit_directory, settings.id, config.security.audit_bytes_max, self._wall_ms)
         self.state = FSM(profiles)
+        self._add_commit_clock()
         self.event_broker = EventBroker(changes_max=config.retention.events)
         self.machine = RaftStateMachine(self.state, observer=self.tracer, event_broker=self.event_broker, log=log)
         self._gate = Gate(config.cluster.name, config.security.link_token, self._is_revoked)
@@ -228,7 +231,9 @@ class Replica:
             machine=self.machine,
             observer=self.tracer,
             threads=host.threads,
-            admit=VersionGate(settings.id, self.links.command_versions, check=self._check_command).admit,
+            admit=VersionGate(
+                settings.id, self.links.command_versions, check=self._check_command, stamp=self.commit_clock.stamp
+            ).admit,
         )
         self.proposals = Proposals(
             node=settings.id,
@@ -237,6 +242,7 @@ class Replica:
             peers=self.links,
             encode_result=encode_result,
             decode_result=decode_result,
+            commit_wait=self.commit_clock.wait_past,
             slack_s=self._slack_s,
         )
         self.health = ClusterHealth(
@@ -281,6 +287,13 @@ class Replica:
             store=store.store_id,
         )
         self.tracer.emit("note", text=f"{text}; restarting empty as store {store.store_id}")
+
+    def _add_commit_clock(self) -> None:
+        settings = self.config.clock
+        clock = BoundedClock(self._clock.wall_ns, self._host.clock_error_us, settings.error_ms * 1000)
+        self.commit_clock = CommitClock(self.node, clock, settings, self.state)
+        if settings.commit_wait or settings.error_ms:  # tells the checkers what to expect of the timestamps
+            self.tracer.emit("clock", commit_wait=settings.commit_wait, error_ms=settings.error_ms)
 
     def _add_certificates(self) -> None:
         """With TLS, create the components that issue certificates and renew this replica's."""
@@ -496,6 +509,7 @@ class Replica:
             event_broker=self.event_broker,
             trace=self.tracer,
             wall_ms=self._wall_ms,
+            commit_wait=self.commit_clock.wait_past,
             check_usable=self.consistency_guard.check,
             clients=self.clients,
             keyring=self._keyring,
@@ -518,6 +532,7 @@ class Replica:
             scheduling=self.scheduling,
             reservations=self.reservation_controller,
             credentials=self._credentials,
+            commit_clock=self.commit_clock,
             wall_ms=self._wall_ms,
             links=self.links,
         )
@@ -738,6 +753,7 @@ class Replica:
             *self.node_leases.duplicate_alerts(),
             self._disk_alert(),
             self.provisional.alert,
+            self.commit_clock.alert,
             self.audit_log.alert,
             self._renewer.alert if self._renewer else "",
         )
@@ -759,6 +775,7 @@ class Replica:
             progress=self.sessions.progress(),
             topology=self.config.links.topology,
             routes=self.links.routes(),
+            clock_error_us=self.commit_clock.error_us,
         )
 
     def _disk_alert(self) -> str:

@@ -19,6 +19,7 @@ from scheduler.model.commands import Command
 from scheduler.model.types import ResolvedJob
 from scheduler.state import views
 from scheduler.state.apply import (
+    atomic,
     dependencies,
     deployment,
     gc,
@@ -36,7 +37,7 @@ from scheduler.state.apply import (
 )
 from scheduler.state.apply.volumes import remove_volume
 from scheduler.state.evaluations import next_attempt
-from scheduler.state.results import JobResult, Result, StatusResult
+from scheduler.state.results import AtomicResult, JobResult, Result, StatusResult
 from scheduler.state.snapshot import FrozenState, restore_store
 from scheduler.state.store import StateStore
 from scheduler.state.tables import identities, namespaces, secrets, sessions_locks, shards
@@ -87,6 +88,7 @@ class FSM:
             )
         else:
             self.store.command_version = envelope.version
+            self.store.jobs.history.advance(envelope.stamp_us)
             self.command_time_ms = getattr(envelope.command, "time_ms", 0)
             result = self._apply(index, envelope.command)
             self._propagate(index, envelope.command, result)
@@ -105,6 +107,8 @@ class FSM:
                 changed.append(result.job)
             elif isinstance(command, commands.MergeProvisional):
                 changed += [part.job for part in command.jobs]
+            elif isinstance(result, AtomicResult):
+                changed += [each.job for each in result.jobs]
             elif isinstance(result, StatusResult):
                 changed += [report[0].rpartition(".")[0] for report in result.taken]
             timed = command.command if isinstance(command, commands.Once) else command
@@ -128,6 +132,10 @@ class FSM:
                 return status_reports.report(store, index, command)
             case commands.SubmitJob():
                 return job_lifecycle.submit(store, index, command)
+            case commands.SubmitJobs():
+                return atomic.submit_all(store, index, command)
+            case commands.AdvanceTime():
+                return Result(index=index)
             case commands.StopJob():
                 return job_lifecycle.stop(store, index, command)
             case commands.ScaleJob():

@@ -61,6 +61,18 @@ class JobResult(Result, frozen=True, gc=False, kw_only=True):
     version: int = 0
     outcome: str = ""
     repeated: bool = False
+    timestamp_us: int = 0
+    """The commit timestamp of an accepted submit, scale, restart or stop."""
+
+
+class AtomicResult(Result, frozen=True, gc=False, kw_only=True):
+    """The result of SubmitJobs: one result per job, or none if it was rejected.
+
+    In the result of a repeated request, a job that no longer remembers it has the outcome ``forgotten`` and version 0.
+    """
+
+    jobs: tuple[JobResult, ...] = ()
+    timestamp_us: int = 0
 
 
 class RejectedPlacement(Struct, frozen=True, gc=False):
@@ -196,6 +208,7 @@ _RESULT_TYPES: tuple[type[Result], ...] = (
     LossResult,
     NodeResult,
     JobResult,
+    AtomicResult,
     PlanResult,
     StatusResult,
     StopsResult,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import os
 import platform
 import shutil
@@ -29,9 +28,10 @@ from agents.sandboxer.cgroups import detect
 from agents.sandboxer.isolation import CAP_SYS_ADMIN
 from agents.sandboxer.linux import firewall, namespaces, network, seccomp, syscalls, uids
 from cluster.identity.certificates import BACKDATE_S
+from cluster.runtime.bounded_clock import kernel_error_us
 from raft.errors import SkerryError
 from skerry.cli.common import Target, call, connection_options, find_target
-from skerry.cli.monitor import isolation_problems
+from skerry.cli.monitor import format_clock_error, isolation_problems
 from skerry.cli.output import echo, escape_controls, is_terminal, print_json, spinner, styled_state
 from skerry.client.client import Client
 from skerry.client.discovery import NoCluster
@@ -41,10 +41,6 @@ DAY_S = 86_400
 CA_WARNING_S = 90 * DAY_S
 TOKEN_WARNING_S = 7 * DAY_S
 SKEW_S_MAX = 5.0
-TIME_ERROR = 5
-"""What adjtimex(2) returns if the clock is not synchronized."""
-TIMEX_BYTES = 256
-"""At least the size of ``struct timex``."""
 SYNC_CLOCK = "run a time service such as chrony or systemd-timesyncd on every machine"
 
 Result = Literal["ok", "warning", "failed", "skipped"]
@@ -139,9 +135,9 @@ def check_machine(data_dir: Path) -> Iterator[Finding]:
         yield _judge("network", "bridges can be created", network.probe_bridge(), remedy)
         yield _check_firewall()
     yield check_disk(data_dir)
-    state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(TIMEX_BYTES))  # mode 0 only reads
-    problem = {TIME_ERROR: "not synchronized", -1: "its state cannot be read"}.get(state, "")
-    yield _judge("clock", "synchronized", problem and f"{problem}; certificates and schedules rely on it", SYNC_CLOCK)
+    error_us = kernel_error_us()
+    problem = "" if error_us else "not synchronized; certificates, schedules and commit wait rely on it"
+    yield _judge("clock", f"synchronized, error {format_clock_error(error_us)}", problem, SYNC_CLOCK)
 
 
 def _check_cgroups() -> Finding:
@@ -265,6 +261,10 @@ def check_status(status: dict[str, Any], own_version: str) -> Iterator[Finding]:
     mixed = len(programs) > 1 or any(program.partition("+")[0] != own_version for program in programs)
     problem = f"replicas run {', '.join(programs)}; this command is {own_version}" if mixed else ""
     yield _judge("versions", ", ".join(programs), problem, "finish the upgrade, one replica at a time")
+    if errors := [
+        f"{row['id']} {format_clock_error(us)}" for row in status["replicas"] if (us := row.get("clock_error_us"))
+    ]:
+        yield Finding("clock error", "ok", ", ".join(errors))  # an error that is too large for commit wait is an alert
     for alert in (*status["alerts"], *status["warnings"]):
         yield Finding("alert", "warning", alert, "see `skerry events` and the log of the process concerned")
     for why, names in isolation_problems(status["nodes"]).items():

@@ -6,13 +6,14 @@ import asyncio
 import json
 import time
 from collections.abc import Awaitable, Callable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import click
 import msgspec
 
+from cluster.config.quantities import duration
 from scheduler.jobspec import resolve
 from scheduler.jobspec.schema import DEFAULT_MIN_READY_S, JobSpec
 from scheduler.model.autoscaling import format_amount
@@ -35,7 +36,7 @@ from skerry.cli.completion import job_argument
 from skerry.cli.limits import add_kernel_limits, print_limits
 from skerry.cli.manifests import files_argument, put_resource, read_bundle
 from skerry.cli.output import echo, escape_controls, format_age, print_json, print_note, print_table, progress, spinner
-from skerry.client.client import Client, new_request_id
+from skerry.client.client import Client, new_request_id, split_job
 from skerry.errors import JobFailed, NotComplete, NotPlaced, UsageError
 
 ENDED_STATES = {"complete", "failed"}
@@ -46,14 +47,24 @@ FINAL_STATES = {*TERMINAL_STATES, "scheduled"}
 DECISIONS_SHOWN = 5
 STALL_NOTICE_S = 2.0
 """How long a job must make no progress before ``--wait`` prints the reason."""
+EPOCH = datetime.fromtimestamp(0, UTC)
+MICROSECOND = timedelta(microseconds=1)
 
 
 @click.command("run")
 @files_argument
 @click.option("--request-id", help="Idempotency key: retrying with the same ID submits the job only once.")
+@click.option("--atomic", is_flag=True, help="Submit all jobs in one commit, or none of them.")
+@click.option(
+    "--if-version", "conditions", multiple=True, metavar="JOB=N",
+    help="Submit JOB only if it is at version N; 0 means that it must not exist. Repeatable.",
+)  # fmt: skip
 @wait_options("Wait until a service is ready or a batch is complete.", default_s=60.0)
 @target_options
-def run_job(target: Target, files: tuple[Path, ...], request_id: str | None, wait: bool, wait_s: float) -> int:
+def run_job(
+    target: Target, files: tuple[Path, ...], request_id: str | None, atomic: bool, conditions: tuple[str, ...],
+    wait: bool, wait_s: float,
+) -> int:  # fmt: skip
     """Submit the jobs or Kubernetes manifests in FILE (TOML, YAML or JSON); use - for standard input.
 
     A YAML file may hold several documents. All files are validated before anything is submitted.
@@ -73,24 +84,48 @@ def run_job(target: Target, files: tuple[Path, ...], request_id: str | None, wai
     Examples:
       skerry run examples/service.toml --wait
       skerry run database.yaml web.yaml
+      skerry run --atomic api.yaml web.yaml --if-version api=3
     """
     bundle = read_bundle(files)
     request = request_id or new_request_id()
     bodies = [msgspec.to_builtins(resolve.job_from_object(job)) for job in bundle.jobs]
+    by_name = {f"{body['namespace']}/{body['name']}": body for body in bodies}
+    versions = _expected_versions(conditions, list(by_name))
+    if atomic and (bundle.resources or not bodies):
+        hint = "apply Services, ConfigMaps and Secrets first, without --atomic"
+        raise UsageError("--atomic takes one or more jobs, and nothing else", hint=hint)
 
     async def submit_all(client: Client) -> list[dict[str, Any]]:
+        if atomic:
+            committed = await client.submit_all(bodies, request_id=request, expected_versions=versions)
+            progress(f"committed atomically at {_format_timestamp(committed['timestamp_us'])}")
+            return [await _follow(client, each, by_name[each["job"]], wait, wait_s) for each in committed["jobs"]]
+        checked = [(body, versions.get(f"{body['namespace']}/{body['name']}")) for body in bodies]
         for resource in bundle.resources:
             progress(f"{await put_resource(client, resource)} applied")
         if wait and len(bodies) > 1:  # jobs may need each other to become ready, so wait only once all are submitted
-            for body in bodies:
-                await client.submit(body, request_id=request)
-        return [await submit_and_wait(client, body, request, wait, wait_s) for body in bodies]
+            for body, version in checked:
+                await client.submit(body, request_id=request, expected_version=version)
+        return [await submit_and_wait(client, body, request, wait, wait_s, version) for body, version in checked]
 
     with spinner("waiting", shown=wait):
         responses = call(target, submit_all)
     lines = [f"job {r['job']} version {r['version']} committed at index {r['index']}: {r['state']}" for r in responses]
-    result = responses[0] if len(responses) == 1 else {"jobs": responses}
+    result = responses[0] if len(responses) == 1 and not atomic else {"jobs": responses}
     return print_result(target, result | {"request_id": request}, "\n".join(lines) or "no jobs to submit")
+
+
+def _expected_versions(conditions: tuple[str, ...], jobs: list[str]) -> dict[str, int]:
+    """Parse the values of ``--if-version`` into versions by job ID."""
+    versions = {}
+    for condition in conditions:
+        name, _, number = condition.partition("=")
+        name = "/".join(split_job(name))
+        if name not in jobs or not (number.isascii() and number.isdigit() and len(number) < 16):
+            hint = f"write JOB=N, where JOB is one of {', '.join(jobs)}"
+            raise UsageError(f"--if-version {condition} is not a version of a submitted job", hint=hint)
+        versions[name] = int(number)
+    return versions
 
 
 async def submit_and_wait(
@@ -104,6 +139,13 @@ async def submit_and_wait(
         JobFailed: The job failed, is crash-looping, was stopped, or its new revision stalled and was rolled back.
     """
     response = await client.submit(body, request_id=request_id, expected_version=expected_version)
+    return await _follow(client, response, body, wait, wait_s)
+
+
+async def _follow(
+    client: Client, response: dict[str, Any], body: dict[str, Any], wait: bool, wait_s: float
+) -> dict[str, Any]:
+    """Print the notes in the response to a submission and, with `wait`, wait for the job."""
     _print_warnings(response)
     if trace_id := response.get("trace_id"):
         progress(f"OpenTelemetry trace {trace_id}")
@@ -303,18 +345,26 @@ def _format_ready(row: dict[str, Any]) -> str:
 @job.command("show")
 @job_argument
 @click.option("--limits", is_flag=True, help="Show each process's cgroup limits (only on the same machine).")
+@click.option("--at", metavar="TIME", help="Show the version that the job had at this time, without allocations.")
 @target_options
 @watch_option
-def show_job(target: Target, name: str, limits: bool) -> int:
+def show_job(target: Target, name: str, limits: bool, at: str | None) -> int:
     """Show a job and the latest attempt of each of its allocations.
 
     With --limits, exits 1 if a process's cgroup limits differ from the job's.
+
+    TIME is `now`, an age such as 5m, an RFC 3339 time, or Unix microseconds such as a write's timestamp_us.
 
     \b
     Examples:
       skerry job show web --watch
       skerry job show shop/web -o wide
+      skerry job show web --at 5m
     """
+    if at is not None:
+        if limits:
+            raise UsageError("--limits cannot be combined with --at", hint="past versions have no processes")
+        return _show_version(target, name, _parse_timestamp(at))
     response = call(target, lambda client: client.job(name))
     mismatched = add_kernel_limits(response) if limits else []
     if target.output == "json":
@@ -344,6 +394,40 @@ def show_job(target: Target, name: str, limits: bool) -> int:
     if limits:
         print_limits(response)
     return int(bool(mismatched))
+
+
+def _show_version(target: Target, name: str, at_us: int) -> int:
+    found = call(target, lambda client: client.job_at(name, at_us))
+    state = f"version {found['version']}{', stopped' * found['stopped']}"
+    lines = [f"job {found['job']} at {_format_timestamp(at_us)}: {state}"]
+    lines.append(f"  since: {_format_timestamp(found['timestamp_us'])}")
+    lines += [
+        f"  {key}: {_format_value(found[key])}"
+        for key in ("kind", "replicas", "image", "command", "args")
+        if key in found
+    ]
+    return print_result(target, found, "\n".join(lines))
+
+
+def _parse_timestamp(text: str) -> int:
+    """Parse the value of ``--at`` into Unix microseconds. A time without a zone is local."""
+    try:
+        if text.isdigit():
+            at_us = int(text)
+        elif text == "now" or (":" not in text and text[-1:].isalpha()):
+            at_us = time.time_ns() // 1000 - (0 if text == "now" else duration(text, "us"))
+        else:
+            at_us = (datetime.fromisoformat(text).astimezone(UTC) - EPOCH) // MICROSECOND
+        if (EPOCH + at_us * MICROSECOND).year >= 2000:  # a smaller number is probably in another unit
+            return at_us
+    except (ValueError, OverflowError):
+        pass
+    hint = "write now, an age such as 5m, a time such as 2027-01-15T08:00:00Z, or Unix microseconds"
+    raise UsageError(f"--at {text} is not a valid time", hint=hint)
+
+
+def _format_timestamp(time_us: int) -> str:
+    return f"{EPOCH + time_us * MICROSECOND:%Y-%m-%dT%H:%M:%S.%fZ}"
 
 
 def _format_schedule(response: dict[str, Any]) -> str:

@@ -65,14 +65,16 @@ def status(target: Target) -> int:
     for warning in response.get("warnings", ()):
         print_note(f"warning: {warning}")
     print()
-    keys = ("term", "commit_index", "applied_index", "state", "program", "election_timeout_ms", "digest")
+    keys = ("term", "commit_index", "applied_index", "state", "program", "election_timeout_ms", "clock", "digest")
+    wide = ("election timeout ms", "clock error", "digest")
+    replicas = [row | {"clock": format_clock_error(row.get("clock_error_us"))} for row in response["replicas"]]
     print_table(
-        ("replica", "role", "term", "committed", "applied", "state", "version", "election timeout ms", "digest"),
+        ("replica", "role", "term", "committed", "applied", "state", "version", *wide),
         [
             [row["id"], row["role"], *(None if row["role"] == "unreachable" else row.get(key) for key in keys)]
-            for row in response["replicas"]
+            for row in replicas
         ],
-        hide=target.unless_wide("election timeout ms", "digest"),
+        hide=target.unless_wide(*wide),
     )
     _print_routes(response["replicas"], wide=target.output == "wide")
     print()
@@ -114,6 +116,11 @@ def format_isolation(node: dict[str, Any], target: Target) -> str:
     """Return ``full`` or ``degraded``; with ``-o wide``, the features in use."""
     level: str = node["isolation"]["level"]
     return "full" if level.startswith("cgroup") and target.output != "wide" else level
+
+
+def format_clock_error(error_us: int | None) -> str:
+    """Format the bound on a clock's error."""
+    return "unknown" if error_us is None else f"±{error_us / 1000:.1f}ms"
 
 
 def isolation_problems(nodes: list[dict[str, Any]]) -> dict[str, str]:

@@ -164,6 +164,33 @@ class Client:
             body["traceparent"] = traceparent[:512]
         return await self._call("POST", "/v1/jobs", body)
 
+    async def submit_all(
+        self,
+        jobs: Sequence[Mapping[str, Any]],
+        *,
+        request_id: str | None = None,
+        expected_versions: Mapping[str, int] | None = None,
+    ) -> dict[str, Any]:
+        """Create or replace up to 64 jobs atomically: all of them, or none. Retries and errors are as for `submit`.
+
+        `expected_versions` maps ``name`` or ``namespace/name`` to the version that the job must have; 0 means that it
+        must not exist.
+
+        Returns:
+            ``{v, index, timestamp_us, jobs}``, with a response like that of `submit` for each job.
+        """
+        names = [f"{job.get('namespace', 'default')}/{job.get('name')}" for job in jobs]
+        expected = {"/".join(split_job(name)): version for name, version in (expected_versions or {}).items()}
+        if unknown := [name for name in expected if name not in names]:
+            raise ClientMisused(f"{unknown[0]} has an expected version, but is not submitted", hint="check its name")
+        items = [
+            {"job": dict(job), "expected_version": expected.get(name, -1)}
+            for name, job in zip(names, jobs, strict=True)
+        ]
+        return await self._call(
+            "POST", "/v1/jobs/atomic", {"jobs": items, "request_id": request_id or new_request_id()}
+        )
+
     async def stop(self, job: str, *, request_id: str | None = None) -> dict[str, Any]:
         """Stop every allocation of a job."""
         return await self._call("POST", f"{_job_path(job)}/stop", {"request_id": request_id or new_request_id()})
@@ -219,6 +246,19 @@ class Client:
     async def job(self, job: str) -> dict[str, Any]:
         """Get a job with its allocations; `job` is ``name`` or ``namespace/name``."""
         return await self._call("GET", _job_path(job))
+
+    async def job_at(self, job: str, at_us: int) -> dict[str, Any]:
+        """Get the version that a job had at a time in Unix microseconds, such as the ``timestamp_us`` of a write.
+
+        Reads of several jobs at one timestamp are consistent with each other. Allocations are not included.
+
+        Returns:
+            ``{job, at_us, version, timestamp_us, stopped, kind, replicas, …}``.
+
+        Raises:
+            ApiError: With the code ``no-such-job``, ``timestamp-too-old`` or ``timestamp-in-future``.
+        """
+        return await self._call("GET", f"{_job_path(job)}/version", query={"at_us": str(at_us)})
 
     async def explain(self, job: str) -> dict[str, Any]:
         """Explain a job's placement, or why it is pending."""

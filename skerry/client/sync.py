@@ -174,6 +174,8 @@ class SyncClient:
 
     # One line per method of `Client`, so that type checkers and editors see them. A test keeps the list complete.
     submit = _blocking(Client.submit)
+    submit_all = _blocking(Client.submit_all)
+    job_at = _blocking(Client.job_at)
     stop = _blocking(Client.stop)
     scale = _blocking(Client.scale)
     restart = _blocking(Client.restart)

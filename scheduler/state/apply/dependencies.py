@@ -8,7 +8,7 @@ collected before the others are ready.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
@@ -19,15 +19,20 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 
 
-def check_cycle(store: StateStore, spec: ResolvedJob, index: int) -> JobResult | None:
-    """Reject a job that would depend on itself. Stopped jobs do not count: they are checked when they return."""
+def check_cycle(
+    store: StateStore, spec: ResolvedJob, index: int, together: Mapping[str, ResolvedJob] | None = None
+) -> JobResult | None:
+    """Reject a job that would depend on itself. Stopped jobs do not count: they are checked when they return.
+
+    `together` holds the jobs that the same command submits, by ID.
+    """
     name = job_id(spec.workload.namespace, spec.workload.job)
     needed_by, queue = dict.fromkeys(spec.depends_on, name), deque(spec.depends_on)
     while queue and name not in needed_by:
-        job = store.jobs.get(queue.popleft())
-        if job is not None and not job.stopped:
-            new = [each for each in job.spec.depends_on if each not in needed_by]
-            needed_by |= dict.fromkeys(new, job.id)
+        job = store.jobs.get(other := queue.popleft())
+        if found := (together or {}).get(other) or (job and not job.stopped and job.spec):
+            new = [each for each in found.depends_on if each not in needed_by]
+            needed_by |= dict.fromkeys(new, other)
             queue += new
     if name not in needed_by:
         return None

@@ -48,16 +48,12 @@ def submit(store: StateStore, index: int, command: SubmitJob) -> JobResult:
     """Create or replace a job; idempotent by (namespace, job, request id)."""
     workload = command.job.workload
     name = job_id(workload.namespace, workload.job)
-    digest = _digest("submit", [command.job, command.expected_version])
+    digest = request_digest("submit", [command.job, command.expected_version])
     job = store.jobs.get(name)
-    repeated = _repeated(job, name, command.request_id, digest, index)
+    repeated = repeated_result(job, name, command.request_id, digest, index)
     if repeated is not None:
         return repeated
-    rejected = (
-        _version_conflict(job, name, command.expected_version, index)
-        or _kind_conflict(job, command.job, index)
-        or check_cycle(store, command.job, index)
-    )
+    rejected = check_replaces(job, name, command, index) or check_cycle(store, command.job, index)
     return rejected or put(store, job, index, replace(command, job=submitted_spec(job, command.job)), digest)
 
 
@@ -68,13 +64,18 @@ def submitted_spec(job: JobRecord | None, spec: ResolvedJob) -> ResolvedJob:
     return scaled(spec, spec.autoscaling.bounded(job.replicas))
 
 
+def check_replaces(job: JobRecord | None, name: str, command: SubmitJob, index: int) -> JobResult | None:
+    """Reject a submission that expects another version of the job, or cannot follow the current one."""
+    return _version_conflict(job, name, command.expected_version, index) or _kind_conflict(job, command.job, index)
+
+
 def scale(store: StateStore, index: int, command: ScaleJob) -> JobResult:
     """Change the number of replicas in place, and recompute the limits that depend on it."""
     name = job_id(command.namespace, command.name)
-    job, digest = store.jobs.get(name), _digest("scale", [name, command.replicas])
+    job, digest = store.jobs.get(name), request_digest("scale", [name, command.replicas])
     if job is None:
         return _no_such_job(name, index)
-    done = _repeated(job, name, command.request_id, digest, index) or _check_scale(job, index)
+    done = repeated_result(job, name, command.request_id, digest, index) or _check_scale(job, index)
     if done is None and (policy := job.spec.autoscaling) and policy.bounded(command.replicas) != command.replicas:
         why = f"is autoscaled between {policy.min_replicas} and {policy.max_replicas} replicas"
         return _unsupported(job, index, why, "change minReplicas or maxReplicas in the job file")
@@ -110,10 +111,12 @@ def is_outdated(job: JobRecord, command: AutoscaleJob) -> bool:
 def restart(store: StateStore, index: int, command: RestartJob) -> JobResult:
     """Roll out a new revision with the same specification. A batch job runs again from the start."""
     name = job_id(command.namespace, command.name)
-    job, digest = store.jobs.get(name), _digest("restart", [name])
+    job, digest = store.jobs.get(name), request_digest("restart", [name])
     if job is None:
         return _no_such_job(name, index)
-    if (done := _repeated(job, name, command.request_id, digest, index) or _check_not_stopped(job, index)) is not None:
+    if (
+        done := repeated_result(job, name, command.request_id, digest, index) or _check_not_stopped(job, index)
+    ) is not None:
         return done
     if job.spec.cron != NO_CRON:
         return _unsupported(job, index, "is periodic", "each of its runs starts new allocations anyway")
@@ -153,18 +156,34 @@ def put(
     store: StateStore, job: JobRecord | None, index: int, command: SubmitJob, digest: bytes, outcome: str = "replaced"
 ) -> JobResult:
     """Create the job or its next version, within the limits of the cluster and the namespace."""
-    restarts = outcome == "restarted"
-    if job is not None and (objection := deployment.replicas_objection(command.job)):
+    spec, restarts = command.job, outcome == "restarted"
+    rejected = _too_many(store, job, spec, index) or check_limits(store, job, index, spec, restarts=restarts)
+    return rejected or put_checked(store, job, index, command, digest, outcome)
+
+
+def check_limits(
+    store: StateStore, job: JobRecord | None, index: int, spec: ResolvedJob, *, restarts: bool = False
+) -> JobResult | None:
+    """Reject a specification because of its number of replicas, its quota or its ports."""
+    if job is not None and (objection := deployment.replicas_objection(spec)):
         why, hint = objection
-        return _unsupported(job, index, f"cannot have {command.job.replicas} replicas if it {why}", hint)
-    rejected = _too_many(store, job, command.job, index)
-    if rejected is not None:
-        return rejected
-    if job is not None and not job.stopped and not job.quarantine and job.spec == command.job and not restarts:
+        return _unsupported(job, index, f"cannot have {spec.replicas} replicas if it {why}", hint)
+    if job is not None and _is_unchanged(job, spec) and not restarts:
+        return None
+    return _over_quota(store, job, spec, index) or services.check_job_ports(store, spec, index)
+
+
+def _is_unchanged(job: JobRecord, spec: ResolvedJob) -> bool:
+    return not job.stopped and not job.quarantine and job.spec == spec
+
+
+def put_checked(
+    store: StateStore, job: JobRecord | None, index: int, command: SubmitJob, digest: bytes, outcome: str = "replaced"
+) -> JobResult:
+    """Create the job or its next version. The caller has checked every rule."""
+    restarts = outcome == "restarted"
+    if job is not None and _is_unchanged(job, command.job) and not restarts:
         return _accept(store, job, index, command, digest, "unchanged")
-    rejected = _over_quota(store, job, command.job, index) or services.check_job_ports(store, command.job, index)
-    if rejected is not None:
-        return rejected
     outcome = "created" if job is None else outcome
     created, job = job is None, job or store.jobs.create(command.job)
     if job.quarantine:
@@ -180,9 +199,9 @@ def put(
 def stop(store: StateStore, index: int, command: StopJob) -> JobResult:
     """Stop a job and order all its live attempts to stop."""
     name = job_id(command.namespace, command.name)
-    digest = _digest("stop", [name])
+    digest = request_digest("stop", [name])
     job = store.jobs.get(name)
-    repeated = _repeated(job, name, command.request_id, digest, index)
+    repeated = repeated_result(job, name, command.request_id, digest, index)
     if repeated is not None:
         return repeated
     if job is None:
@@ -255,15 +274,16 @@ def _accept(
     store: StateStore, job: JobRecord, index: int, command: SubmitJob | StopJob, digest: bytes, outcome: str,
     rollout_events: Sequence[Change] = (),
 ) -> JobResult:  # fmt: skip
+    now_us = store.jobs.history.now_us
     if digest:  # the autoscaler has none, so that its decisions do not displace the request IDs of users
-        job.remember(command.request_id, AcceptedRequest(digest, index, job.version, outcome))
+        job.remember(command.request_id, AcceptedRequest(digest, index, job.version, outcome, now_us))
     store.jobs.save(job)
     if digest and outcome != "unchanged":  # nor do its decisions beat a user's provisional edit
         store.merges.note_edit(job.id, index, available=job.spec.is_available)
     store.note_finished(job, command.time_ms)
     change: Change = ("job", {
         "do": "submit" if isinstance(command, SubmitJob) else "stop", "index": index, "job": job.id,
-        "version": job.version, "request_id": command.request_id, "outcome": outcome,
+        "version": job.version, "request_id": command.request_id, "outcome": outcome, "timestamp_us": now_us,
         **({"needed": job.spec.available_min} if job.spec.available_min and not job.stopped else {}),
         **({"together": job.replicas} if job.spec.gang and not job.stopped else {}),
         **({"stays_s": job.spec.shortest_toleration_s} if job.spec.shortest_toleration_s else {}),
@@ -273,10 +293,18 @@ def _accept(
         **({"system": True} if job.is_system else {}),
         **({"surge": deployment.rollout_limits(job)} if job.spec.update.surge_max else {}),
     })  # fmt: skip
-    return JobResult(index=index, job=job.id, version=job.version, outcome=outcome, changes=(change, *rollout_events))
+    return JobResult(
+        index=index,
+        job=job.id,
+        version=job.version,
+        outcome=outcome,
+        changes=(change, *rollout_events),
+        timestamp_us=now_us,
+    )
 
 
-def _repeated(job: JobRecord | None, name: str, request_id: str, digest: bytes, index: int) -> JobResult | None:
+def repeated_result(job: JobRecord | None, name: str, request_id: str, digest: bytes, index: int) -> JobResult | None:
+    """Return the first result of a request ID that the job remembers, or an error if the request differs."""
     first = None if job is None else job.requests.get(request_id)
     if first is None:
         return None
@@ -288,7 +316,14 @@ def _repeated(job: JobRecord | None, name: str, request_id: str, digest: bytes, 
             message=f"request id {request_id} was used for another request on {name}, at index {first.index}",
             hint="use a new request id for a new request; repeat an old one with the same body only",
         )
-    return JobResult(index=first.index, job=name, version=first.version, outcome=first.outcome, repeated=True)
+    return JobResult(
+        index=first.index,
+        job=name,
+        version=first.version,
+        outcome=first.outcome,
+        repeated=True,
+        timestamp_us=first.timestamp_us,
+    )
 
 
 def _version_conflict(job: JobRecord | None, name: str, expected: int, index: int) -> JobResult | None:
@@ -351,7 +386,8 @@ def _over_quota(store: StateStore, job: JobRecord | None, spec: ResolvedJob, ind
     return None
 
 
-def _digest(kind: str, body: list[object]) -> bytes:
+def request_digest(kind: str, body: list[object]) -> bytes:
+    """Return the digest by which a retry is told from another request with the same ID."""
     encoded = msgspec.msgpack.encode([kind, body], order="deterministic")
     return blake2b(encoded, digest_size=16).digest()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -70,7 +71,12 @@ def check_job_ports(store: StateStore, spec: ResolvedJob, index: int) -> JobResu
                 index=index, job=name, code="port-taken", message=f"host port {port[0]} is the nodePort of {service}",
                 hint="choose another hostPort, or leave it out to get a dynamic one",
             )  # fmt: skip
-    if store.services.grown(name, spec.replicas) is None:
+    return check_addresses(store, {name: spec.replicas}, index)
+
+
+def check_addresses(store: StateStore, replicas: Mapping[str, int], index: int) -> JobResult | None:
+    """Reject jobs, given as replicas by ID, for which too few virtual IPs are left."""
+    if name := store.services.first_without_room(replicas):
         return JobResult(index=index, job=name, code="no-free-address", message=_EXHAUSTED, hint=_EXHAUSTED_HINT)
     return None
 

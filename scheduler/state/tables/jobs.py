@@ -19,6 +19,7 @@ from scheduler.model.resources import capacity_fields, requests_of
 from scheduler.model.task import has_local_volumes
 from scheduler.model.types import JOB_LABEL, NO_CRON, Capacity, ResolvedJob, RestartPolicy, allocation_id, job_id
 from scheduler.state.pages import Int64s, Objects, Section, Value
+from scheduler.state.tables.history import JobHistory, JobVersion
 from scheduler.state.tables.queue import JobQueue, PendingAllocations
 
 REQUEST_SIZES_MAX: Final = 64
@@ -85,6 +86,7 @@ class AcceptedRequest(Struct, frozen=True, gc=False, array_like=True):
     index: int
     version: int
     outcome: str
+    timestamp_us: int = 0
 
 
 class Revision(Struct, frozen=True, gc=False, array_like=True):
@@ -149,6 +151,12 @@ class JobRow(Struct, frozen=True, gc=False, array_like=True):
     requests: tuple[tuple[str, AcceptedRequest], ...]
     """By request id, oldest first."""
     status: JobStatus = JobStatus()
+    timestamp_us: int = 0
+    """The commit timestamp of the last change of `version` or `stopped`."""
+
+    def as_version(self, job: str) -> JobVersion:
+        """Return the part of the row that reads at a timestamp see."""
+        return JobVersion(job, self.version, self.stopped, self.spec, self.timestamp_us)
 
 
 _NOTHING: Final = Capacity(0, 0, 0)
@@ -332,6 +340,7 @@ class JobTable:
     def __init__(self) -> None:
         self.rows: Objects[JobRow] = Objects(JobRow)
         """The replicated rows, by job number."""
+        self.history = JobHistory()
         self.by_id: dict[str, JobRecord] = {}
         self.by_number: dict[int, JobRecord] = {}
         self.next_number = 1
@@ -389,6 +398,13 @@ class JobTable:
         """Return the job with this id, if any."""
         return self.by_id.get(job)
 
+    def version_at(self, job: str, at_us: int) -> JobVersion | None:
+        """Return what a job was at a commit timestamp. None if it did not exist, or the version is no longer kept."""
+        record = self.by_id.get(job)
+        if record is not None and (row := self.rows[record.number]).timestamp_us <= at_us:
+            return row.as_version(job)
+        return self.history.find(job, at_us)
+
     def create(self, spec: ResolvedJob) -> JobRecord:
         """Add a record with version 0. The caller sets the version and saves it."""
         record = JobRecord(self.next_number, spec)
@@ -419,6 +435,11 @@ class JobTable:
             del self.awaited_by[name][record.id]
             if not self.awaited_by[name]:
                 del self.awaited_by[name]
+        timestamp_us = self.history.now_us
+        if before is not None and (before.version, before.stopped) == (record.version, record.stopped):
+            timestamp_us = before.timestamp_us
+        elif before is not None:
+            self.history.add(before.as_version(record.id))
         self.rows[record.number] = JobRow(
             record.spec,
             record.version,
@@ -427,6 +448,7 @@ class JobTable:
             record.stopped,
             tuple(record.requests.items()),
             record.status,
+            timestamp_us,
         )
         self._update_indexes(record)
 
@@ -485,6 +507,7 @@ class JobTable:
         assert record.live == 0, "a job with live attempts is never forgotten"
         del self.by_id[record.id]
         del self.by_number[record.number]
+        self.history.add(self.rows[record.number].as_version(record.id))
         self.rows.discard(record.number)
         self.replicas_total -= record.spec.replicas
         self.finished.pop(record.number, None)
@@ -539,6 +562,7 @@ class JobTable:
             "jobs/decisions": self.decisions,
             "jobs/counters": counters,
             "jobs/quarantined": self.quarantined,
+            **self.history.sections(),
         }
 
     def _put_counters(self, value: tuple[int, tuple[tuple[int, int], ...]]) -> None:

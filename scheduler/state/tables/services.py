@@ -6,6 +6,8 @@ Both allocators continue after the last value that they handed out, so a freed v
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections.abc import Mapping
+from copy import copy
 from ipaddress import IPv4Network
 from itertools import pairwise
 from typing import Final
@@ -94,6 +96,17 @@ class ServiceTable:
         return replace(
             row, address=row.address or first, blocks=(*row.blocks, (first + own, more)) if more else row.blocks
         )
+
+    def first_without_room(self, allocations: Mapping[str, int]) -> str:
+        """Return the first name that could not be `grown` after those before it, or "". Nothing changes."""
+        trial = copy(self)
+        for name, count in allocations.items():
+            if (row := trial.grown(name, count)) is None:
+                return name
+            held = _blocks(self.named.get(name) or ServiceRow(name))
+            if len(allocations) > 1 and (taken := [block for block in _blocks(row) if block not in held]):
+                trial._taken, trial._cursor = sorted([*trial._taken, *taken]), sum(taken[-1])
+        return ""
 
     def find_block(self, count: int) -> int | None:
         """Return the first offset of `count` consecutive free addresses, or None."""

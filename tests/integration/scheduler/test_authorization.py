@@ -55,6 +55,8 @@ GET    /v1/backup                                    operate+secrets        none
 GET    /v1/audit                                     operate                none
 POST   /v1/jobs                                      submit                 own
 POST   /v1/plan                                      read                   own
+POST   /v1/jobs/atomic                               submit                 own
+GET    /v1/jobs/{namespace}/{name}/version           read                   own
 GET    /v1/jobs                                      read                   any
 GET    /v1/jobs/{namespace}/{name}                   read                   own
 GET    /v1/jobs/{namespace}/{name}/history           read                   own
@@ -145,6 +147,7 @@ AUDITED_GETS = {"/v1/backup", "/v1/secrets/{namespace}/{name}/values"}
 
 JOB = {"name": "web", "namespace": "shop", "command": ["/bin/true"]}
 BODIES: dict[str, Any] = {
+    "/v1/jobs/atomic": {"jobs": [{"job": JOB | {"name": "matrix-all"}}], "request_id": "matrix"},
     "/v1/jobs": {"job": JOB | {"name": "matrix"}, "request_id": "matrix"},
     "/v1/plan": {"job": JOB},
     "/v1/tokens": {"name": "child", "namespaces": ["shop"]},

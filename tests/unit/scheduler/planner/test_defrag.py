@@ -135,6 +135,7 @@ async def test_only_a_move_that_was_made_counts_as_a_migration(fate: str, count:
         metrics, node="n1", driver=MagicMock(), state=cluster.state, sessions=MagicMock(), proposals=MagicMock(),
         scheduling=placing, reservations=controller, wall_ms=lambda: cluster.now_ms, credentials=None,
         links=MagicMock(),
+        commit_clock=MagicMock(),
     )  # fmt: skip
     await controller._move(())
     assert metrics.registry.get_sample_value("skerry_migrations_total") == count

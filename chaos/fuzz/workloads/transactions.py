@@ -1,0 +1,98 @@
+"""Clients that submit jobs atomically and read them at timestamps. The checkers judge the results from the trace."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
+from chaos.fuzz.plan import Transaction
+from chaos.fuzz.workloads.clients import RETRY_S
+from chaos.fuzz.workloads.generator import CLIENT_TIMEOUT_MS
+
+ATTEMPTS_MAX: Final = 3
+TIMEOUT_S: Final = CLIENT_TIMEOUT_MS / 1000
+BATCH_JOB: Final = "t3"
+"""Has no replicas and so finishes at once, which lets garbage collection remove it between two reads."""
+
+
+class TransactionWorkload:
+    """Read a job at about the current time, change it together with others, and repeat the read on another replica.
+
+    Args:
+        wall_ns: The clients' clock, which is exact.
+    """
+
+    def __init__(
+        self, transactions: tuple[Transaction, ...], api: Api, trace: Emitter, wall_ns: Callable[[], int]
+    ) -> None:
+        self._transactions = transactions
+        self._api = api
+        self._trace = trace
+        self._wall_ns = wall_ns
+        self._versions: dict[str, int] = {}
+        """The last acknowledged version of each job."""
+
+    async def run(self) -> None:
+        """Start each transaction at its planned time, and wait for all of them."""
+        async with asyncio.TaskGroup() as group:
+            for transaction in self._transactions:
+                group.create_task(self._run_one(transaction))
+
+    async def _run_one(self, transaction: Transaction) -> None:
+        await asyncio.sleep(transaction.at_ms / 1000)
+        job, at_us = transaction.jobs[0], self._wall_ns() // 1000 + 1000 * transaction.read_ahead_ms
+        await self._read(job, at_us, transaction.replica)
+        expected = {name: self._versions.get(name, 0) for name in transaction.checked}
+        for attempt in range(ATTEMPTS_MAX):
+            if await self._submit(transaction, expected, transaction.replica + attempt) != "info":
+                break
+            await asyncio.sleep(RETRY_S)
+        await self._read(job, at_us, transaction.replica + 1)
+        await self._read(job, self._wall_ns() // 1000, transaction.replica + 2)
+
+    def _replica(self, number: int) -> str:
+        return self._api.replicas[number % len(self._api.replicas)]
+
+    async def _read(self, job: str, at_us: int, replica: int) -> None:
+        with suppress(NotSent, NoResponse):
+            path = f"/v1/jobs/default/{job}/version?at_us={at_us}"
+            await self._api.request(self._replica(replica), path, body=None, timeout_s=TIMEOUT_S)
+
+    async def _submit(self, transaction: Transaction, expected: dict[str, int], replica: int) -> str:
+        """Make one attempt, trace it as a submission of each job, and return its phase."""
+        request, keys = transaction.name, {name: f"default/{name}" for name in transaction.jobs}
+        if transaction.conflicts:
+            expected = expected | {transaction.jobs[-1]: 1_000}
+        common = {"id": request, "client": f"client-{request}", "op": "submit", "replica": self._replica(replica)}
+        for name, key in keys.items():
+            value = {"atomic": list(keys.values())} | ({"expected": expected[name]} if name in expected else {})
+            self._trace.emit("op", ph="invoke", key=key, value=value, **common)
+        jobs = [{"job": _job(name, request), "expected_version": expected.get(name, -1)} for name in keys]
+        phase, document = await self._send(replica, {"jobs": jobs, "request_id": request})
+        results = {each["job"]: each for each in document.get("jobs", ())}
+        for name, key in keys.items():
+            value = {field: results[key][field] for field in ("index", "version", "timestamp_us") if key in results}
+            self._trace.emit("op", ph=phase, key=key, value=value, code=document.get("code", ""), **common)
+            if key in results:
+                self._versions[name] = results[key]["version"]
+        return phase
+
+    async def _send(self, replica: int, body: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+        try:
+            response = await self._api.request(
+                self._replica(replica), "/v1/jobs/atomic", body=body, timeout_s=TIMEOUT_S
+            )
+        except NotSent:
+            return "fail", {"code": "unreachable"}
+        except NoResponse as error:
+            return "info", {"code": error.code}
+        document = response.document if isinstance(response.document, dict) else {}
+        return "ok" if "jobs" in document else "fail" if document.get("outcome") == "not-done" else "info", document
+
+
+def _job(name: str, request: str) -> dict[str, Any]:
+    kind = "batch" if name == BATCH_JOB else "service"
+    return {"name": name, "kind": kind, "replicas": 0, "command": ["/bin/sim-run", "0", "0"], "env": {"BY": request}}
