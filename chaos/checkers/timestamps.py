@@ -53,6 +53,12 @@ def repeatable_reads(trace: Trace) -> Finding:
     return verdict.finding("no job was read at a timestamp")
 
 
+def _integer(event: Event, field: str, name: str) -> int:
+    """Return an integer inside an object field, or 0."""
+    value = event.mapping(field).get(name)
+    return value if isinstance(value, int) else 0
+
+
 def _seen(read: Event) -> str:
     return f"version {read.number('version')}" if "version" in read.f else "no job"
 
@@ -69,10 +75,10 @@ def external_consistency(trace: Trace) -> Finding:
     invoked: dict[tuple[str, str], Event] = {}
     early: list[tuple[Event, float]] = []
     for event in trace.kind("op"):
-        request, timestamp_us = (event.text("key"), event.text("id")), event.mapping("value").get("timestamp_us")
+        request, timestamp_us = (event.text("key"), event.text("id")), _integer(event, "value", "timestamp_us")
         if request not in invoked or event.t < invoked[request].t:
             invoked[request] = event
-        if event.f.get("ph") != "ok" or not isinstance(timestamp_us, int) or not timestamp_us:
+        if event.f.get("ph") != "ok" or not timestamp_us:
             continue
         if event.t >= trusted_until_s:
             verdict.unknown("a replica's clock has been outside clock.error_ms")
@@ -96,7 +102,7 @@ def _report_early(verdict: Verdict, trace: Trace, early: list[tuple[Event, float
 
     def missed_by(ack: Event) -> list[Event]:
         later = (read for read in reads.get(ack.text("key"), ()) if read.number("at_us") / 1e6 > ack.t)
-        return [read for read in later if read.number("version") < ack.mapping("value").get("version", 0)][:1]
+        return [read for read in later if read.number("version") < _integer(ack, "value", "version")][:1]
 
     for ack, timestamp_s in sorted(early, key=lambda each: not missed_by(each[0])):
         text = f"{ack.text('id')} was acknowledged {1000 * (timestamp_s - ack.t):.0f} ms before its timestamp"
@@ -117,7 +123,7 @@ def _bound_exceeded_s(trace: Trace) -> Iterator[float]:
         own = [each for each in faults if each.touches(replica) and bound_ms > 0]
         for fault in own:
             active = [each for each in own if each.overlaps(fault.since_s, fault.since_s)]
-            offset_ms = sum(abs(each.fault.mapping("args").get("amount", inf)) for each in active)
+            offset_ms = sum(abs(_integer(each.fault, "args", "amount")) for each in active)
             if fault.kind == "clock-drift" or offset_ms > bound_ms:
                 yield fault.since_s
 
@@ -128,7 +134,8 @@ def atomic_submission(trace: Trace) -> Finding:
     requested: dict[str, set[frozenset[str]]] = {}
     for event in trace.kind("op"):
         if event.f.get("ph") == "invoke":  # a request ID may also have been used for other jobs
-            jobs = frozenset(event.mapping("value").get("atomic", [event.text("key")]))
+            named = event.mapping("value").get("atomic")
+            jobs = frozenset(map(str, named) if isinstance(named, list) else [event.text("key")])
             requested.setdefault(event.text("id"), set()).add(jobs)
     atomic = {request for request, sets in requested.items() if max(map(len, sets)) > 1}
     entries: dict[tuple[str, str, int], list[Event]] = {}

@@ -14,6 +14,7 @@ tests:
       - {series: 'skerry_gateway_endpoints{route="shop/web", breaker="open"}', values: 1x70}
       - {series: 'skerry_gateway_errors_total{instance="g1", code="overloaded"}', values: 0+1x70}
       - {series: 'skerry_gateway_catalog_age_seconds{instance="g1"}', values: 61x70}
+      - {series: 'skerry_clock_uncertain{instance="n1"}', values: 1x70}
       - {series: 'skerry_certificate_expiry_timestamp_seconds{instance="n1", certificate="replica"}', values: 600000x70}
       - {series: 'skerry_certificate_expiry_timestamp_seconds{instance="n1", certificate="ca"}', values: 7700000x70}
       - {series: 'skerry_node_certificate_expiry_timestamp_seconds{node="a1"}', values: 600000x70}
@@ -52,6 +53,12 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "Lost nodes: 2. See `skerry node ls`."
+      - alertname: SkerryClockUncertain
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: n1}
+            exp_annotations:
+              summary: "The clock of n1 is too uncertain for commit wait. See `skerry status`."
       - alertname: SkerryCertificateExpiring
         eval_time: 65m
         exp_alerts:
@@ -145,6 +152,7 @@ tests:
       - {series: 'skerry_gateway_endpoints{route="shop/web", breaker="open"}', values: 1 1 0x68}
       - {series: 'skerry_gateway_errors_total{instance="g1", code="overloaded"}', values: 0 0 9x68}
       - {series: 'skerry_gateway_catalog_age_seconds{instance="g1"}', values: 59x70}
+      - {series: 'skerry_clock_uncertain{instance="n1"}', values: 0 1 0x70}
       - {series: 'skerry_certificate_expiry_timestamp_seconds{instance="n1", certificate="replica"}', values: 620000x70}
       - {series: 'skerry_certificate_expiry_timestamp_seconds{instance="n1", certificate="ca"}', values: 7800000x70}
       - {series: 'skerry_node_certificate_expiry_timestamp_seconds{node="a1"}', values: 620000x70}

@@ -20,6 +20,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Lost nodes: {{ $value }}. See `skerry node ls`."
+      - alert: SkerryClockUncertain
+        expr: skerry_clock_uncertain == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The clock of {{ $labels.instance }} is too uncertain for commit wait. See `skerry status`.
       # With the default lifetime, certificates renew themselves when 15 days are left.
       - alert: SkerryCertificateExpiring
         expr: >-

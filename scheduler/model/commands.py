@@ -716,7 +716,7 @@ Command = (
 )
 
 
-class Envelope(Struct, frozen=True, gc=False, array_like=True):
+class Envelope(Struct, frozen=True, gc=False, array_like=True, omit_defaults=True):
     """The data of a log entry: a command and its version."""
 
     version: int
@@ -725,9 +725,16 @@ class Envelope(Struct, frozen=True, gc=False, array_like=True):
     """The lowest commit timestamp that the entry may get, in Unix microseconds. The leader sets it."""
 
 
+class _Versioned(Struct, array_like=True):
+    """The part of an `Envelope` that every version can decode."""
+
+    version: int
+    command: msgspec.Raw
+
+
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Envelope)
-_version_decoder = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
+_version_decoder = msgspec.msgpack.Decoder(_Versioned)
 
 
 def encode(command: Command, rules: int = 1, stamp_us: int = 0) -> bytes:
@@ -779,7 +786,7 @@ def decode_envelope(data: bytes) -> Envelope:
 def _version_in(data: bytes) -> int:
     """Return the version of an undecodable command, or 0 if the data is not a command."""
     try:
-        return _version_decoder.decode(data)[0]
+        return _version_decoder.decode(data).version
     except DECODE_ERRORS:
         return 0
 

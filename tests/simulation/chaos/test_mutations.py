@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Iterable
+from itertools import islice
 
 import pytest
 
@@ -105,3 +106,15 @@ def test_some_seeds_shrink_limits_and_restore_them() -> None:
     with override_knobs(seed):
         assert getattr(importlib.import_module(KNOBS[0].module), KNOBS[0].name) == draw_knobs(seed)[KNOBS[0]]
     assert [getattr(importlib.import_module(knob.module), knob.name) for knob in KNOBS] == before
+
+
+def test_timestamp_and_atomicity_bugs_are_caught() -> None:
+    """The bugs are independent, so one run shows them all."""
+    names = ("no-commit-wait", "timestamp-from-clock", "read-ahead-of-log", "partial-submission")
+    seeds = (seed for seed in range(1_000) if draw_plan(seed).settings.get("clock.commit_wait"))
+    expected = {MUTATIONS[name].checker for name in names}
+    found: set[str] = set()
+    for seed in islice(seeds, 5):
+        if (found := found | _violated([seed], *names)) >= expected:
+            return
+    pytest.fail(f"not violated: {expected - found}")

@@ -63,10 +63,27 @@ def full_run() -> TraceBuilder:
     collect(made, "default/ring", rows=1)
     made.ms += 20_000
     made.submit(ALL, "default/late", "r9")
+    timestamped(made)
     learned(made)
     for node in ALL:
         made.emit(node, "note", text="end")
     return made
+
+
+def timestamped(made: TraceBuilder) -> None:
+    """Two atomic submissions with commit wait, and a read at the timestamp of the first."""
+    made.emit("n1", "clock", commit_wait=True, error_ms=5)
+    jobs = ["default/one", "default/two"]
+    for version, outcome in ((1, "created"), (2, "replaced")):
+        common = {"id": f"all{version}", "client": "client-1", "op": "submit"}
+        for job in jobs:
+            made.emit("client", "op", ph="invoke", key=job, value={"atomic": jobs}, **common)
+        result = {"version": version, "timestamp_us": made.ms * 1000}
+        fields = {"do": "submit", "request_id": common["id"], "outcome": outcome, **result}
+        index = made.append_and_commit(ALL, [("job", {"job": job, **fields}) for job in jobs])
+        for job in jobs:
+            made.emit("client", "op", ph="ok", key=job, value={"index": index, **result}, **common)
+        made.emit("n1", "version", job=jobs[0], at_us=result["timestamp_us"], **result)
 
 
 def transfer_leadership(made: TraceBuilder) -> None:

@@ -11,11 +11,13 @@ from msgspec.structs import replace
 from chaos.explain.summary import explain_directory
 from chaos.scenario.schema import builtin_scenarios, load_scenario
 from chaos.sim.scenarios import run_scenario
+from chaos.trace.reader import read_trace
 
 RANGES = {
     "agent-killed": {"replaced": (0, 0)},
     "broken-fencing": {"double_run_ms": (1, inf)},
     "clock-drift": {"double_run_ms": (1, inf)},
+    "commit-wait": {"leader_write_p50_ms": (100, 102), "write_p50_ms": (100, 103)},
     "isolated-agent": {"gap_ms": (1, inf)},
     "isolated-agent-keep": {"replaced": (0, 0)},
     "isolated-agent-replace": {"double_run_ms": (1, inf)},
@@ -66,3 +68,18 @@ def test_partial_partition_deposes_the_leader_without_pre_vote(tmp_path):
     result = run_scenario(replace(load_scenario("cloudflare-2020"), breaks=("no-pre-vote",)), out=tmp_path)
     assert result.verdict == "fail"
     assert result.metrics["elections"] > 0
+
+
+def test_read_misses_an_acknowledged_job_without_commit_wait(tmp_path):
+    result = run_scenario(load_scenario("commit-wait", {"wait": "false"}), out=tmp_path)
+    [violated] = [finding for finding in result.invariants if finding.ok is False]
+    assert (result.verdict, violated.name) == ("fail", "external-consistency")
+    assert "later found no job" in violated.detail
+
+
+def test_leader_with_an_uncertain_clock_rejects_writes_until_it_recovers(tmp_path):
+    scenario = load_scenario("commit-wait", {"error_ms": "0"})  # the simulated kernel reports the offset of 40 ms
+    result = run_scenario(replace(scenario, settings=scenario.settings | {"clock.error_max_ms": 10}), out=tmp_path)
+    assert "clock-uncertain" in {event.text("code") for event in read_trace(tmp_path).kind("op")}
+    assert all(finding.ok is not False for finding in result.invariants)
+    assert 3000 <= result.metrics["unavailable_ms"] <= 3500

@@ -564,7 +564,43 @@ def test_gang_member_may_be_replaced_alone_after_an_unchanged_resubmit() -> None
     assert finding(made, "gang-atomicity").ok is True
 
 
+def half_submitted(made: TraceBuilder) -> None:
+    made.remove(lambda line: line["k"] == "job" and (line["job"], line.get("request_id")) == ("default/two", "all1"))
+
+
+def timestamp_goes_back(made: TraceBuilder) -> None:
+    for line in made.lines("job"):
+        if line.get("request_id") == "all2":
+            line["timestamp_us"] = 1
+
+
+def committed_below_a_read(made: TraceBuilder) -> None:
+    first(made, "version", "n1")["at_us"] += 1_000_000
+
+
+def acknowledged_before_its_timestamp(made: TraceBuilder) -> None:
+    first(made, "op", "client", id="all1", ph="ok")["value"]["timestamp_us"] += 1_000_000
+
+
+def timestamp_before_the_request(made: TraceBuilder) -> None:
+    first(made, "op", "client", id="all1", ph="ok")["value"]["timestamp_us"] -= 1_000_000
+
+
+@pytest.mark.parametrize(("offset_ms", "ok"), [(5, False), (6, None)])
+def test_timestamps_are_judged_only_while_clocks_keep_their_bound(offset_ms: int, ok: bool | None) -> None:
+    made = full_run()
+    acknowledged_before_its_timestamp(made)
+    fault = {"id": "skew", "kind": "clock-offset", "target": "n1", "args": {"amount": offset_ms}}
+    made.insert("n1", "fault", first(made, "clock", "n1"), **fault)
+    assert finding(made, "external-consistency").ok is ok
+
+
 FORGERIES: list[tuple[Forge, str]] = [
+    (half_submitted, "atomic-submission"),
+    (timestamp_goes_back, "timestamps-increase"),
+    (committed_below_a_read, "repeatable-reads"),
+    (acknowledged_before_its_timestamp, "external-consistency"),
+    (timestamp_before_the_request, "external-consistency"),
     (vote_forgotten, "vote-durability"),
     (term_forgotten, "vote-durability"),
     (learner_votes, "only-voters-vote"),
@@ -799,6 +835,10 @@ def test_every_checker_has_a_forgery_that_it_finds() -> None:
 
 EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "election-safety": lambda line: line["k"] == "role",
+    "atomic-submission": lambda line: line["k"] == "op",
+    "timestamps-increase": lambda line: line["k"] == "job",
+    "repeatable-reads": lambda line: line["k"] == "version",
+    "external-consistency": lambda line: line["k"] == "clock",
     "vote-once": lambda line: line["k"] == "vote",
     "votes-up-to-date": lambda line: line["k"] == "vote",
     "vote-durability": lambda line: line["k"] == "store",

@@ -88,7 +88,7 @@ def test_rollback_stops_the_canaries_of_the_abandoned_revision() -> None:
         pass
 
     services: Any = SimpleNamespace(
-        node="n1", state=world.state, wall_ms=lambda: world.now_ms,
+        node="n1", state=world.state, wall_ms=lambda: world.now_ms, commit_wait=lambda _: asyncio.sleep(0),
         proposer=SimpleNamespace(propose=propose, barrier=confirm), trace=SimpleNamespace(emit=lambda *_, **__: None),
     )  # fmt: skip
     call: Any = api_call(path={"namespace": "default", "name": "web"}, body=RollbackRequest("back"))

@@ -85,6 +85,8 @@ def cluster() -> tuple[World, list[commands.Command]]:
         commands.StopUnknown("a1", (("default/other.0", 3),), now),
         commands.SubmitJob(update, "r", -1, now),
         commands.MergeProvisional("n1/s", 5, first + 9, (merged,), True, now),
+        commands.SubmitJobs(((job("other"), 0), (job(replicas=3), -1)), "all", now),
+        commands.AdvanceTime(),
         commands.StopJob("default", "web", "r", now),
         commands.ScaleJob("default", "web", 3, "scale", now),
         commands.AutoscaleJob("default/web", 1, 2, 3, "load", now),

@@ -1,0 +1,114 @@
+"""Atomic submissions change all jobs or none, and the history returns what a job was at any recent timestamp."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from scheduler.model import commands
+from scheduler.state import FSM
+from scheduler.state.apply import atomic
+from scheduler.state.tables import history, services
+from tests.support.scheduler_world import World, job
+
+
+def submit_all(world: World, *specs, request: str = "all", **expected: int):
+    jobs = tuple((spec, expected.get(spec.workload.job, -1)) for spec in specs)
+    return world.apply(commands.SubmitJobs(jobs, request, world.now_ms))
+
+
+def pages(world: World) -> dict[str, list[bytes]]:
+    sections = world.state.store.sections()
+    return {
+        name: [page.digest() for page in each.freeze()] for name, each in sections.items() if name != "history/counters"
+    }
+
+
+def collect(world: World) -> None:
+    world.apply(commands.Collect(world.now_ms + 1, 0, 100, world.now_ms))
+
+
+def test_jobs_share_one_index_and_timestamp_and_a_retry_gets_the_first_result() -> None:
+    world = World("a1")
+    world.submit(job("api"))
+    specs = job("api", replicas=2), job("web")
+    first = submit_all(world, *specs, api=1, web=0)
+    assert [(each.version, each.outcome) for each in first.jobs] == [(2, "replaced"), (1, "created")]
+    assert {(each.index, each.timestamp_us) for each in first.jobs} == {(first.index, first.timestamp_us)}
+    world.submit(job("api", replicas=3))
+    again = submit_all(world, *specs, api=1, web=0)
+    assert (again.index, again.timestamp_us, again.jobs[0].version) == (first.index, first.timestamp_us, 2)
+    assert submit_all(world, specs[0], job("new"), api=1).code == "request-id-reused"
+    assert world.state.job_version("default/new") == 0
+
+
+def test_retry_does_not_recreate_a_job_that_was_collected() -> None:
+    world, specs = World("a1"), (job("once", kind="batch", replicas=0), job("web"))
+    submit_all(world, *specs)
+    collect(world)
+    assert [each.outcome for each in submit_all(world, *specs).jobs] == ["forgotten", "created"]
+    assert world.state.job_version("default/once") == 0
+
+
+@pytest.mark.parametrize(
+    ("code", "first", "last", "expected"),
+    [
+        ("version-conflict", job("a"), job("b"), {"b": 1}),
+        ("over-quota", job("a"), job("b", cpu_millicores=1100), {}),
+        ("over-quota", job("a", cpu_millicores=600), job("b", cpu_millicores=600), {}),
+        ("dependency-cycle", job("a", depends_on=("default/b",)), job("b", depends_on=("default/a",)), {}),
+        ("too-many-allocations", job("a", replicas=5), job("b", replicas=4), {}),
+        ("no-free-address", job("a", replicas=3, ports=(80,)), job("b", replicas=3, ports=(81,)), {}),
+        ("bad-command", job("a"), job("a"), {}),
+    ],
+)
+def test_rejection_changes_nothing(code, first, last, expected, monkeypatch) -> None:
+    monkeypatch.setattr(atomic, "ALLOCATIONS_MAX", 8)
+    monkeypatch.setattr(services, "ADDRESSES", 8)
+    world = World("a1")
+    world.apply(commands.SetNamespace("default", {"cpu": 1000}, (), 0, 1))
+    before = pages(world)
+    result = submit_all(world, first, last, **expected)
+    assert (result.code, result.changes) == (code, ())
+    assert pages(world) == before
+    assert submit_all(world, first).ok
+
+
+def test_one_submission_can_reverse_a_dependency() -> None:
+    world = World("a1")
+    submit_all(world, job("a"), job("b", depends_on=("default/a",)), request="first")
+    assert submit_all(world, job("a", depends_on=("default/b",)), job("b")).ok
+
+
+def test_dependency_that_is_complete_at_once_releases_its_dependent() -> None:
+    world = World("a1")
+    submit_all(world, job("web", depends_on=("default/init",)), job("init", kind="batch", replicas=0))
+    assert len(world.schedule().placed) == 1
+
+
+@pytest.mark.parametrize("kept", [5, 1000])
+def test_history_agrees_with_every_earlier_state_back_to_its_horizon(kept: int, monkeypatch) -> None:
+    monkeypatch.setattr(history, "VERSIONS_KEPT", kept)
+    world, rng, seen = World("a1"), Random(kept), {}
+    for _ in range(150):
+        name = rng.choice("ab")
+        match rng.randrange(5):
+            case 0:
+                world.stop(name)
+            case 1:
+                collect(world)
+            case _:
+                world.submit(job(name, replicas=rng.randint(1, 2), env={"A": rng.choice("xy")}))
+        jobs = world.state.store.jobs
+        for key in ("default/a", "default/b"):
+            record = jobs.get(key)
+            seen[key, jobs.history.now_us] = record and (record.version, record.stopped, record.spec)
+    restored = FSM()
+    restored.restore(world.state.index, 1, world.state.freeze().chunks())
+    jobs = restored.store.jobs
+    assert bool(jobs.history.horizon_us) == (kept == 5)
+    for (key, at_us), expected in seen.items():
+        found = jobs.version_at(key, at_us)
+        if found or at_us >= jobs.history.horizon_us:
+            assert (found and (found.version, found.stopped, found.spec)) == expected
