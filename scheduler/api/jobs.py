@@ -129,7 +129,7 @@ class JobWriteResponse(Struct, frozen=True, omit_defaults=True):
     provisional: bool = False
     """One replica has accepted the change without a quorum. The merge may still reject it, or change its version."""
     timestamp_us: int = 0
-    """The commit timestamp in Unix microseconds. A read at it sees this write. A promotion has none."""
+    """The commit timestamp in Unix microseconds. Promotions and provisional writes have none."""
 
 
 class JobHandlers:

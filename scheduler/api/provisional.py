@@ -71,7 +71,7 @@ class ForkDispatcher:
             check_existing_job(call.caller, service.state.store, key)
             services = replace(self._forked, proposer=_CallerProposer(service, call.caller.id))
             response: JobWriteResponse = await bind(services)(call)
-            return replace(response, provisional=True)
+            return replace(response, provisional=True, timestamp_us=0)  # only the merge commits it
 
         return handle
 

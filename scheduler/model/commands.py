@@ -716,7 +716,7 @@ Command = (
 )
 
 
-class Envelope(Struct, frozen=True, gc=False, array_like=True, omit_defaults=True):
+class Envelope(Struct, frozen=True, gc=False, array_like=True):
     """The data of a log entry: a command and its version."""
 
     version: int

@@ -31,7 +31,7 @@ def submit_all(store: StateStore, index: int, command: SubmitJobs) -> AtomicResu
         for spec, version in command.jobs
     }
     if len(submissions) < len(command.jobs):
-        return AtomicResult(index=index, code="bad-command", message="a job is named twice", hint="name each job once")
+        return AtomicResult(index=index, code="bad-job", message="a job is named twice", hint="name each job once")
     digest = job_lifecycle.request_digest("submit-all", [command.jobs])
     earlier = {
         name: job_lifecycle.repeated_result(store.jobs.get(name), name, command.request_id, digest, index)
@@ -50,7 +50,8 @@ def submit_all(store: StateStore, index: int, command: SubmitJobs) -> AtomicResu
     if rejection := first_rejection(store, index, submissions):
         return _rejected(rejection)
     results = [
-        job_lifecycle.put_checked(store, store.jobs.get(name), index, each, digest) for name, each in submissions.items()
+        job_lifecycle.put_checked(store, store.jobs.get(name), index, each, digest)
+        for name, each in submissions.items()
     ]
     return AtomicResult(
         index=index,

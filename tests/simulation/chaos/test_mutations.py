@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Iterable
-from itertools import islice
 
 import pytest
 
@@ -108,13 +107,12 @@ def test_some_seeds_shrink_limits_and_restore_them() -> None:
     assert [getattr(importlib.import_module(knob.module), knob.name) for knob in KNOBS] == before
 
 
-def test_timestamp_and_atomicity_bugs_are_caught() -> None:
-    """The bugs are independent, so one run shows them all."""
-    names = ("no-commit-wait", "timestamp-from-clock", "read-ahead-of-log", "partial-submission")
-    seeds = (seed for seed in range(1_000) if draw_plan(seed).settings.get("clock.commit_wait"))
-    expected = {MUTATIONS[name].checker for name in names}
-    found: set[str] = set()
-    for seed in islice(seeds, 5):
-        if (found := found | _violated([seed], *names)) >= expected:
-            return
-    pytest.fail(f"not violated: {expected - found}")
+def test_partial_submission_and_read_ahead_of_the_log_are_caught() -> None:
+    """The bugs are independent, so one run shows both."""
+    plans = (draw_plan(seed) for seed in range(1_000))
+    suitable = (
+        plan.seed for plan in plans
+        if not plan.settings and sum(each.conflicts for each in plan.transactions) >= 3
+        and sum(each.read_ahead_ms > 0 and not each.conflicts for each in plan.transactions) >= 3
+    )  # fmt: skip
+    assert {"atomic-submission", "repeatable-reads"} <= _violated(suitable, "partial-submission", "read-ahead-of-log")

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from chaos.explain.summary import explain_directory
+from chaos.mutations import MUTATIONS
 from chaos.scenario.schema import builtin_scenarios, load_scenario
 from chaos.sim.scenarios import run_scenario
 from chaos.trace.reader import read_trace
@@ -83,3 +84,9 @@ def test_leader_with_an_uncertain_clock_rejects_writes_until_it_recovers(tmp_pat
     assert "clock-uncertain" in {event.text("code") for event in read_trace(tmp_path).kind("op")}
     assert all(finding.ok is not False for finding in result.invariants)
     assert 3000 <= result.metrics["unavailable_ms"] <= 3500
+
+
+@pytest.mark.parametrize(("name", "bug"), [("commit-wait", "no-commit-wait"), ("clock-jump", "timestamp-from-clock")])
+def test_timestamp_bug_is_caught_by_its_checker(name, bug, tmp_path):
+    result = run_scenario(replace(load_scenario(name), breaks=(bug,)), out=tmp_path)
+    assert [finding.name for finding in result.invariants if finding.ok is False] == [MUTATIONS[bug].checker]

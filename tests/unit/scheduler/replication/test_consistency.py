@@ -106,6 +106,7 @@ async def test_only_requests_that_use_the_state_are_rejected() -> None:
         members=None,
         clients=None,
         node="n1",
+        proposer=None,
         usage=SimpleNamespace(show=None, metrics=None),
         audit=SimpleNamespace(show=None),
     )

@@ -60,7 +60,7 @@ def test_retry_does_not_recreate_a_job_that_was_collected() -> None:
         ("dependency-cycle", job("a", depends_on=("default/b",)), job("b", depends_on=("default/a",)), {}),
         ("too-many-allocations", job("a", replicas=5), job("b", replicas=4), {}),
         ("no-free-address", job("a", replicas=3, ports=(80,)), job("b", replicas=3, ports=(81,)), {}),
-        ("bad-command", job("a"), job("a"), {}),
+        ("bad-job", job("a"), job("a"), {}),
     ],
 )
 def test_rejection_changes_nothing(code, first, last, expected, monkeypatch) -> None:

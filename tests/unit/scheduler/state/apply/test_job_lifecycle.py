@@ -26,12 +26,8 @@ def test_new_job_has_version_one_and_all_allocations_pending() -> None:
     done = world.submit(job(replicas=3, grace_s=0))
     assert (done.ok, done.job, done.version, done.outcome, done.index) == (True, "default/web", 1, "created", 2)
     assert waiting(world) == ["default/web.0", "default/web.1", "default/web.2"]
-    assert done.changes == (
-        (
-            "job",
-            {"do": "submit", "index": 2, "job": "default/web", "version": 1, "request_id": "r1", "outcome": "created"},
-        ),
-    )
+    fields = {"do": "submit", "index": 2, "job": "default/web", "version": 1, "request_id": "r1", "outcome": "created"}
+    assert done.changes == (("job", fields | {"timestamp_us": done.timestamp_us}),)
 
 
 def test_the_same_request_id_again_gets_the_first_result_and_changes_nothing() -> None:
