@@ -38,7 +38,7 @@ WRITES_PER_BUCKET = 10
 
 _TONES = {"pass": "good", "fail": "bad"}
 _TILES = (
-    ("http_failed", "Failed HTTP requests"),
+    ("http_failed", "HTTP failures"),
     ("http_p99_ms", "HTTP p99"),
     ("unavailable_ms", "Longest gap in acks"),
     ("recovery_ms", "Recovery after heal"),
@@ -157,8 +157,9 @@ class Report:
         if (result := self._result) is None:
             return ""
         tiles = []
+        hidden = ("write_p50_ms", "write_p99_ms") if result.metrics.get("http_requests") else ()  # keep to one row
         for name, label in _TILES:
-            if (value := result.metrics.get(name)) is not None:
+            if name not in hidden and (value := result.metrics.get(name)) is not None:
                 limit = result.budget.get(name)
                 budget = "" if limit is None else f"<small>budget {_quantity(name, limit)}</small>"
                 tone = "bad" if limit is not None and value > limit else "plain"
