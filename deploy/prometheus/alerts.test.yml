@@ -34,6 +34,7 @@ tests:
       - {series: 'skerry_workload_cpu_periods_total{namespace="shop", workload="web"}', values: 0+100x70}
       - {series: 'skerry_workload_cpu_throttled_periods_total{namespace="shop", workload="web"}', values: 0+6x70}
       - {series: 'skerry_node_oom_kills_total{node="a1"}', values: 0x60 _ _ 1x8}
+      - {series: 'skerry_autoscaler_metric_missing{namespace="shop", workload="web"}', values: 1x70}
     alert_rule_test:
       - alertname: SkerryNoLeader
         eval_time: 65m
@@ -134,6 +135,12 @@ tests:
           - exp_labels: {severity: warning, instance: g1}
             exp_annotations:
               summary: "Gateway g1 cannot read the catalog, and uses old endpoints."
+      - alertname: SkerryAutoscalerMetricMissing
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, workload: web}
+            exp_annotations:
+              summary: "shop/web lacks metrics to scale down. See `skerry explain`."
       - alertname: SkerryOomKill
         eval_time: 65m
         exp_alerts:
@@ -172,5 +179,6 @@ tests:
       - {series: 'skerry_workload_cpu_periods_total{namespace="shop", workload="web"}', values: 0+100x70}
       - {series: 'skerry_workload_cpu_throttled_periods_total{namespace="shop", workload="web"}', values: 0+4x70}
       - {series: 'skerry_node_oom_kills_total{node="a1"}', values: 3x60 0x10}
+      - {series: 'skerry_autoscaler_metric_missing{namespace="shop", workload="web"}', values: 1x10 0x60}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[70m])', eval_time: 69m, exp_samples: []}

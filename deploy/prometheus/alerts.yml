@@ -124,6 +124,12 @@ groups:
           summary: >-
             {{ $labels.namespace }}/{{ $labels.workload }} reaches its CPU limit in
             {{ $value | humanizePercentage }} of periods.
+      - alert: SkerryAutoscalerMetricMissing
+        expr: max by (namespace, workload) (skerry_autoscaler_metric_missing) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.namespace }}/{{ $labels.workload }} lacks metrics to scale down. See `skerry explain`."
       - alert: SkerryOomKill
         expr: sum by (node) (increase(skerry_node_oom_kills_total[10m])) > 0
         labels: {severity: warning}

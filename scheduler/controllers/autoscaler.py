@@ -191,15 +191,12 @@ class Autoscaler(Controller):
         if not jobs.autoscaled:
             return
         self._catalog.refresh()
-        services, kept = self._catalog.catalog.services, []
-        for each in report.services:
-            service = services.get(each.service)
-            selected = filter(None, map(jobs.get, service.jobs if service else ()))
-            if scaled := [job for job in selected if job.number in jobs.autoscaled]:
-                kept.append(each)
-                if (each.queued or each.requests) and not all(job.replicas for job in scaled):
-                    self._woken.set()
+        services = self._catalog.catalog.services
+        kept = [each for each in report.services if each.service in services]  # their jobs may be autoscaled next
         self._measurements.add_report(self._now_s(), report.gateway, report.interval_ms / 1000, kept)
+        called = (jobs.get(job) for each in kept if each.queued or each.requests for job in services[each.service].jobs)
+        if any(job is not None and not job.replicas and job.number in jobs.autoscaled for job in called):
+            self._woken.set()
 
     def _status(self, job: JobRecord) -> AutoscalingStatus:
         jobs, policy = self._state.store.jobs, job.spec.autoscaling

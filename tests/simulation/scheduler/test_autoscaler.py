@@ -42,11 +42,11 @@ class Service:
         with suppress(NotSent, NoResponse):
             await self.api.request(replica, "/v1/traffic", body=report, timeout_s=1)
 
-    def submit(self, metric: dict[str, Any], replicas: int = 1, **more: Any) -> None:
+    def submit(self, metric: dict[str, Any], replicas: int = 1, autoscaled: bool = True, **more: Any) -> None:
         policy = {"maxReplicas": 8, "metrics": [metric], "behavior": {"scaleDown": {"stabilizationWindowSeconds": 3}}}
         self.cluster.submit(
             "web", *sim_run("forever", 0, "obeys", "alone", "lean", "quiet"), replicas=replicas, on_disconnect="keep",
-            ports=[{"containerPort": 80}], autoscaling=policy | more,
+            ports=[{"containerPort": 80}], autoscaling=policy | more if autoscaled else None,
         )  # fmt: skip
 
     def post(self, path: str, **body: Any) -> None:
@@ -109,6 +109,16 @@ def test_partitioned_node_prevents_scale_down(service: Service) -> None:
     service.cluster.heal()
     service.submit({"name": "cpu", "averageValue": 1})
     service.reaches(1, within_s=30)
+
+
+def test_job_that_becomes_autoscaled_sees_the_traffic_that_was_reported_before(service: Service) -> None:
+    service.gateways = {"edge": lambda: 40}
+    service.cluster.submit("other", *sim_run("forever", 0, "quiet"), autoscaling={"maxReplicas": 1})
+    service.submit(REQUESTS, replicas=4, autoscaled=False)
+    service.world.run_for(5)
+    service.submit(REQUESTS, behavior={"scaleDown": {"stabilizationWindowSeconds": 0}})
+    service.world.run_for(3)
+    assert service.status()["decisions"] == []
 
 
 def test_scale_out_stops_at_the_quota(service: Service) -> None:
