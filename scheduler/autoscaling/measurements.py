@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 from msgspec import Struct
 
@@ -53,7 +53,8 @@ class Measurements:
         """Drop what is outside the window, and the sources that are no longer fresh. Call this before reading."""
         self._reports = {name: each for name, each in self._reports.items() if each[-1][0] > now_s - FRESH_S}
         self._samples = {name: each for name, each in self._samples.items() if each[-1][0] > now_s - FRESH_S}
-        for rows in (*self._reports.values(), *self._samples.values()):
+        sources: list[deque[Any]] = [*self._reports.values(), *self._samples.values()]
+        for rows in sources:
             while rows[0][0] <= now_s - WINDOW_S:
                 rows.popleft()
 

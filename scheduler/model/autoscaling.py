@@ -191,7 +191,7 @@ class AutoscalingStatus(Struct, frozen=True, kw_only=True):
     """Why the latest evaluation kept or changed the count."""
     metrics: tuple[MetricStatus, ...] = ()
     series: tuple[Point, ...] = ()
-    """Recent evaluations, oldest first. They are in the leader's memory, so they begin anew after an election."""
+    """Recent evaluations, oldest first. They are in the leader's memory, so an election clears them."""
     forecast: ForecastStatus | None = None
     """None without predictive scaling."""
     decisions: tuple[Decision, ...] = ()
