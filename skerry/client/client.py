@@ -12,7 +12,7 @@ import os
 import secrets
 import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager, nullcontext
+from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 from urllib.parse import quote, urlencode
@@ -25,6 +25,7 @@ from cluster.runtime.clock import SystemClock
 from raft.errors import OutcomeUnknown, SkerryError
 from scheduler.errors import LockLost
 from scheduler.leases.lock_client import RELEASE_SERIAL, Lock, lock_path
+from scheduler.model.provisional import is_provisional
 from scheduler.model.traffic import TrafficReport
 from skerry.client.connection import Connection
 from skerry.client.discovery import discover, split_addresses
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from scheduler.model.routes import RouteSpec
     from skerry.client.stream import Stream, StreamPool
 
+QUORUM_SEARCH_S = 1.0
 CHECK_HINT = "is the cluster running, and is the address right?"
 TLS_HINT = "pass the cluster's ca.pem as --ca-file (SKERRY_CA_FILE), and use a host name that is in security.hosts"
 
@@ -479,10 +481,31 @@ class Client:
         """Get the whole catalog, after waiting up to `wait_s` (at most 30) for a change after `index`.
 
         Returns:
-            ``{generation, index, service_range, services, endpoints, policies, nodes, routes}``.
+            ``{generation, index, provisional, service_range, services, endpoints, policies, nodes, routes}``. A
+            provisional catalog includes the changes of a replica without a quorum. When its index is passed back,
+            the client first looks for a replica that has one.
         """
+        if is_provisional(index) and (committed := await self._catalog_of_quorum()) is not None:
+            return committed
         query = {"index": str(index), "wait_ms": str(int(wait_s * 1000))}
         return await self._call("GET", "/v1/catalog", query=query, extra_s=wait_s)
+
+    async def _catalog_of_quorum(self) -> dict[str, Any] | None:
+        """Briefly ask all other replicas for the catalog, and move to one that has a quorum."""
+
+        async def ask(address: str) -> dict[str, Any] | None:
+            with suppress(SkerryError, TimeoutError):
+                async with asyncio.timeout(QUORUM_SEARCH_S):
+                    query = {"prefer_quorum": "true"}
+                    return await self._attempt("GET", address, "/v1/catalog", None, query, long_poll=True)
+            return None
+
+        others = self._addresses[1:]
+        for address, response in zip(others, await asyncio.gather(*map(ask, others)), strict=True):
+            if response is not None:
+                self._addresses.sort(key=address.__ne__)
+                return response
+        return None
 
     # --- secrets and config maps ------------------------------------------------------------
 

@@ -27,8 +27,9 @@ Running = dict[str, tuple[str, int, int]]
 class Splittable(Cluster):
     dev: DevCluster
 
-    def client(self, replica: str, timeout_s: float = 10.0) -> Client:
-        return Client([self.dev.apis[replica]], token=self.dev.token, ca_file=self.dev.ca_file, timeout_s=timeout_s)
+    def client(self, *replicas: str, timeout_s: float = 10.0) -> Client:
+        addresses = [self.dev.apis[replica] for replica in replicas]
+        return Client(addresses, token=self.dev.token, ca_file=self.dev.ca_file, timeout_s=timeout_s)
 
     @contextlib.asynccontextmanager
     async def split(self, *sides: str) -> AsyncIterator[None]:
@@ -108,12 +109,16 @@ async def assert_adopted(cluster: Splittable, name: str, before: Running) -> Non
 
 
 async def test_minority_runs_an_available_job_through_restarts_and_the_merge_adopts_it(cluster: Splittable) -> None:
+    async def is_strong_job_refused() -> bool:
+        async with cluster.client("n3", timeout_s=1) as impatient:
+            with pytest.raises(SkerryError) as refusal:
+                await impatient.submit(job("ledger", consistency="strong"))
+        return refusal.value.code == "no-quorum" and "consistency: strong" in refusal.value.message
+
     async with cluster.client("n3") as client, cluster.split("n3 a1 a2", "n1 n2 a3"):
         first = await start_provisionally(client, "edge", 2)
         assert {node for node, _, _ in first.values()} <= {"a1", "a2"}
-        async with cluster.client("n3", timeout_s=1) as impatient:
-            with pytest.raises(SkerryError):
-                await impatient.submit(job("ledger", consistency="strong"))
+        await eventually(is_strong_job_refused)
 
         restarted = ("n3", first["default/edge.0"][0])
         await asyncio.gather(*map(cluster.dev.kill, restarted))
@@ -122,7 +127,14 @@ async def test_minority_runs_an_available_job_through_restarts_and_the_merge_ado
         assert (await eventually(lambda: client.scale("edge", 3, request_id="grow")))["provisional"]
         second = await running(client, "edge", 3, provisional=True)
         assert first.items() < second.items()
-        assert (await client.catalog())["provisional"]
+        async with cluster.client("n3", "n1") as gateway:
+            catalog = await gateway.catalog()
+            assert catalog["provisional"]
+
+            async def has_moved_to_the_quorum() -> bool:
+                return not (await gateway.catalog(catalog["index"]))["provisional"]
+
+            await eventually(has_moved_to_the_quorum)
 
     await assert_adopted(cluster, "edge", second)
     async with cluster.client("n3") as client:

@@ -1,0 +1,115 @@
+"""A fork's catalog, as an agent combines it with the committed one before, during and after the merge."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from agents.network.overlay import NodeCatalog
+from scheduler.model.catalog import CatalogUpdate, ServicePort, ServiceSpec, paginate
+from scheduler.model.commands import PutService
+from scheduler.provisional.catalog import ForkFeed
+from scheduler.state.catalog import CatalogFeed
+from tests.support.scheduler_world import STOPPED, World, job
+from tests.unit.scheduler.provisional.test_merge import WEB, WEB_0, Side, available
+
+
+class Node(NodeCatalog):
+    """An agent's catalog, fed by `world` and by a fork of it."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__()
+        self.world, self.feed = world, CatalogFeed(world.state)
+        self.hear_quorum()
+
+    def fork(self, *nodes: str) -> Side:
+        side = Side(self.world, 1, *nodes)
+        self.fork_feed = ForkFeed(side.state, lambda: self.feed)
+        self.fork_feed.refresh()
+        return side
+
+    def hear_quorum(self) -> None:
+        for page in self.feed.updates(0, 0, 0):
+            self.on_committed(page)
+
+    def hear_fork(self) -> None:
+        (overlay,) = self.fork_feed.updates(0, 0, 0)
+        for page in paginate(overlay, 100):
+            self.on_provisional(page)
+
+    def resolve(self, name: str = WEB) -> list[str] | None:
+        service = self.current.services.get(name)
+        return service and [each.node for each in self.current.members(service)]
+
+
+def run_committed(world: World, spec) -> None:
+    world.submit(spec)
+    allocation = f"default/{spec.workload.job}.0"
+    world.plan(world.at(allocation, "a1"))
+    world.runs(allocation)
+
+
+def test_name_resolves_without_a_gap_until_the_committed_catalog_takes_over() -> None:
+    world = World("a1", "a2")
+    selector = {"skerry/job": "web"}
+    world.apply(PutService(ServiceSpec(name="front", selector=selector, ports=(ServicePort(port=80),))))
+    node = Node(world)
+    side = node.fork("a2")
+    side.submit(available(ports=(80,)))
+    side.start(WEB_0)
+    for step in (node.hear_fork, node.hear_quorum, side.merge, node.hear_quorum):
+        step()
+        assert node.resolve() == node.resolve("default/front") == ["a2"]
+    world.stop()
+    node.hear_quorum()
+    assert node.resolve() is None
+
+
+def test_name_that_is_never_merged_disappears_with_the_overlay() -> None:
+    node = Node(World("a1"))
+    side = node.fork("a1")
+    side.submit(available(ports=(80,)))
+    node.hear_fork()
+    assert node.resolve() == []
+    node.drop_overlay()
+    assert node.resolve() is None
+
+
+def test_lost_node_stays_listed_for_strong_jobs_and_until_an_available_one_is_replaced() -> None:
+    world = World("a1", "a2")
+    run_committed(world, job("db", ports=(81,)))
+    run_committed(world, available(ports=(80,)))
+    node = Node(world)
+    side = node.fork("a2")
+    side.lose("a1")
+    side.start()
+    node.hear_fork()
+    assert node.resolve() == node.resolve("default/db") == ["a1"]
+    side.runs(WEB_0)
+    node.hear_fork()
+    assert (node.resolve(), node.resolve("default/db")) == (["a2"], ["a1"])
+    node.hear_quorum()
+    assert node.resolve() == ["a1"]
+
+
+def test_stale_fork_overrides_only_what_it_changed() -> None:
+    world = World("a1")
+    run_committed(world, available("old", ports=(81,)))
+    world.submit(available(ports=(80,)))
+    node = Node(world)
+    side = node.fork("a1")
+    world.schedule()
+    world.runs(WEB_0)
+    node.hear_quorum()
+    side.stop("old")
+    side.ends("default/old.0", STOPPED)
+    node.hear_fork()
+    assert (node.resolve(), node.resolve("default/old"), list(node.current.endpoints)) == (["a1"], None, [WEB])
+
+
+def test_overlay_never_takes_a_committed_virtual_ip() -> None:
+    world = World("a1")
+    run_committed(world, job("db", ports=(81,)))
+    node = Node(world)
+    thief = replace(node.current.services["default/db"], name="web", jobs=(WEB,))
+    node.on_provisional(CatalogUpdate(0, 1, services=(thief,)))
+    assert node.resolve() is None
