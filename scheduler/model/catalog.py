@@ -271,7 +271,7 @@ class Catalog(Struct, eq=False):
         for each in overlay.services:
             known = self.services.get(each.id)
             if known is not None and not known.is_own:
-                services.append(replace(known, jobs=tuple(sorted({*known.jobs, *each.jobs}))))
+                services.append(replace(known, jobs=tuple(sorted(dict.fromkeys(known.jobs + each.jobs)))))
             elif owners.get(each.address, each.id) == each.id:
                 services.append(each)
         endpoints = tuple(
