@@ -215,6 +215,7 @@ def _jobs(load: Load, run: str) -> dict[str, dict[str, Any]]:
         "command": list(load.command),
         "on_disconnect": load.on_disconnect,
         "terminationGracePeriodSeconds": load.grace,
+        "consistency": load.consistency,
     }
     jobs = {}
     count = load.jobs or len(templates) or JOBS_DEFAULT

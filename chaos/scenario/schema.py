@@ -168,7 +168,7 @@ class Load(Struct, frozen=True, forbid_unknown_fields=True):
     sides: Annotated[dict[Id, str], Meta(max_length=9)] = field(default_factory=dict)
     """Replica selectors by side name, resolved when the load starts. A replica in no side gets no client."""
     files: Annotated[tuple[str, ...], Meta(max_length=64)] = ()
-    """Job files, relative to the scenario. They replace `replicas`, `command`, `kind`, `on_disconnect` and `grace`."""
+    """Job files, relative to the scenario. They replace the fields from `replicas` to `grace`, and `consistency`."""
     jobs: Annotated[int, Meta(ge=1, le=1000)] | None = None
     """Number of distinct jobs: by default one per file, or 32. Each is resubmitted repeatedly with new request IDs."""
     order: Literal["round-robin", "sequential"] = "round-robin"
@@ -182,6 +182,8 @@ class Load(Struct, frozen=True, forbid_unknown_fields=True):
     """Seconds between SIGTERM and SIGKILL."""
     timeout: str = "2s"
     http: HttpLoad | None = None
+    consistency: Literal["strong", "available"] = "strong"
+    """With `available`, replicas without a quorum acknowledge submissions provisionally."""
 
     @property
     def per_second(self) -> float:
@@ -386,6 +388,8 @@ def _check_load(load: Load, source: str) -> None:
         raise ScenarioInvalid(f"{source}: load.timeout must be longer than zero")
     if not load.command:
         raise ScenarioInvalid(f"{source}: load.command is empty")
+    if load.consistency == "available" and load.on_disconnect == "stop":
+        raise ScenarioInvalid(f"{source}: an available load cannot have on_disconnect = stop", hint="use replace")
     for side, selector in load.sides.items():
         check_selector(selector, f"{source}: load.sides.{side}")
     if len(load.read_files()) > (load.jobs or len(load.files)):
