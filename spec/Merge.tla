@@ -120,7 +120,8 @@ Covered(state, x) == x.id <= state.merged[x.origin]
 Decide(state, e) ==
     IF Has("skip-covered") /\ Covered(state, e) THEN "none"
     ELSE IF Has("committed-wins") /\ state.committedAt > e.base THEN "conflict"
-    ELSE IF Has("clock-order") /\ state.appliedAt > e.base /\ Later(state.job, e) THEN "conflict"
+    ELSE IF Has("clock-order") /\ state.job.origin # e.origin /\ state.appliedAt > e.base /\ Later(state.job, e)
+         THEN "conflict"
     ELSE "applied"
 
 RECURSIVE MergeEdits(_, _, _)
@@ -138,12 +139,13 @@ Adoptable(a, job, wanted) ==
     /\ Has("adopt-if-room") => On(wanted \ Copies(wanted), a.node) = {}
     /\ \A copy \in Copies(wanted) : a.id < copy.id      \* the older copy survives
 
-MergeFork(o) ==
+\* The code has more reasons to evict, such as taints and quotas. So it adopts any subset, `accepted`.
+MergeFork(o, accepted) ==
     LET fork    == forks[o]
         result  == MergeEdits(Now, {}, fork.edits)
         wanted  == StillWanted(result.state.job)
         offered == {a \in fork.attempts : Has("skip-covered") => ~Covered(Now, a)}
-        adopted == {a \in offered : Adoptable(a, result.state.job, wanted)}
+        adopted == {a \in offered \cap accepted : Adoptable(a, result.state.job, wanted)}
         ids     == {x.id : x \in fork.attempts} \cup {fork.edits[i].id : i \in DOMAIN fork.edits}
         last    == CHOOSE id \in ids : \A other \in ids : other <= id
         state   == [result.state EXCEPT !.merged[o] = last]
@@ -192,7 +194,7 @@ Next ==
     \/ DeleteWithoutTombstone
     \/ \E node \in Nodes, spec \in {Strong, Now.job.id} : Place(node, spec)
     \/ \E o \in Origins :
-          \/ MergeFork(o)
+          \/ \E accepted \in SUBSET forks[o].attempts : MergeFork(o, accepted)
           \/ \E fork \in ForksOf(o) :
                 \/ \E hlc \in 1..Clock, stop \in BOOLEAN : EditInFork(o, fork, hlc, stop)
                 \/ \E node \in Nodes : PlaceInFork(o, fork, node)

@@ -49,10 +49,9 @@ MODELS: dict[str, tuple[str, dict[str, str]]] = {
         {
             "adopt-current-only": "OneCurrentCopy",
             "adopt-if-room": "NoNodeOverfilled",
-            "agent-admission": "NoNodeOverfilled",
-            "stop-records": "NoOrphans",
         },
     ),
+    "MergeForks": ("Merge", {"agent-admission": "NoNodeOverfilled", "stop-records": "NoOrphans"}),
 }
 """For each configuration file: its module, and the invariant that must fail without each rule."""
 

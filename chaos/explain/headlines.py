@@ -11,6 +11,7 @@ from chaos.checkers.runner import check_trace
 from chaos.explain.availability import outage_causes, partial_outages, side_name, split_by_faults
 from chaos.explain.causes import leader_losses, leaders, timeout_growths
 from chaos.explain.faults import describe_state, described_faults
+from chaos.explain.provisional import provisional_summary
 from chaos.explain.sentence import duration, elapsed, join_names, join_some, pluralise
 from chaos.explain.users import describe_requests
 from chaos.explain.workloads import disruption
@@ -100,7 +101,7 @@ def _availability(trace: Trace, since_s: float) -> str:
     if sides:
         told = [f"{side_name(trace, side)} for {duration(ms)}" for side, ms in sorted(sides.items())]
         text += f" Unable to write: {join_some(told, ITEMS_MAX, ', ')}."
-    return text
+    return f"{text} {provisional_summary(trace, since_s)}".rstrip()
 
 
 def _latency(trace: Trace, since_s: float) -> str:

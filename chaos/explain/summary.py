@@ -15,6 +15,7 @@ from chaos.checkers.client_requests import acknowledged_writes
 from chaos.checkers.runner import check_trace
 from chaos.explain.availability import side_outages, slow_writes, stranded_followers, write_outages
 from chaos.explain.faults import described_faults, faults, network_states
+from chaos.explain.provisional import forks, merges, node_refusals
 from chaos.explain.raft import (
     election_timeouts,
     elections,
@@ -63,6 +64,9 @@ NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
     workloads,
     lease_expiries,
     node_losses,
+    forks,
+    merges,
+    node_refusals,
     replacements,
     write_outcomes,
     http_outcomes,

@@ -8,6 +8,7 @@ from chaos.checkers.client_requests import WRITES
 from chaos.explain.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
 from chaos.trace.attempts import Attempt, gap_ms, overlap_ms, successions
 from chaos.trace.events import Event, Trace
+from chaos.trace.provisional import is_provisional_ack
 
 EXIT_REASONS = {"lease": "the node's lease expired", "timeout": "the deadline was exceeded"}
 """Descriptions of the exit reasons that are not self-explanatory."""
@@ -51,8 +52,10 @@ def write_outcomes(trace: Trace) -> list[TimedSentence]:
     kinds = Counter(str(event.f.get("ph")) for event in outcome.values())
     codes = Counter(e.text("code") or "no code" for e in outcome.values() if e.f.get("ph") == "fail")
     rejections = f" ({', '.join(f'{code} {count}' for code, count in sorted(codes.items()))})" if codes else ""
+    provisional = sum(map(is_provisional_ack, outcome.values()))
     text = (
-        f"{pluralise(len(sent), 'write')} {'was' if len(sent) == 1 else 'were'} sent: {kinds['ok']} acknowledged, "
+        f"{pluralise(len(sent), 'write')} {'was' if len(sent) == 1 else 'were'} sent: {kinds['ok']} acknowledged"
+        f"{f' ({provisional} of them provisionally)' if provisional else ''}, "
         f"{kinds['fail']} rejected{rejections}, {kinds['info']} with an unknown outcome"
     )
     resolved = [id for id in was_unknown if outcome.get(id) is not None and outcome[id].f.get("ph") == "ok"]

@@ -31,14 +31,14 @@ class StatusReader:
         self._known: Roles | None = None
 
     async def get(self, path: str, *, replica: str | None = None) -> dict[str, Any] | None:
-        """Return the document from the first replica that serves it, or None."""
+        """Return the document from the first replica that serves it, or None. Provisional answers do not count."""
         for name in [replica] if replica is not None else self._api.replicas:
             try:
                 result = await self._api.request(name, path, timeout_s=REQUEST_TIMEOUT_S)
             except ConnectionError:
                 continue
-            if result.status == 200:
-                return result.document if isinstance(result.document, dict) else None
+            if result.status == 200 and isinstance(result.document, dict) and not result.document.get("provisional"):
+                return result.document
         return None
 
     async def status(self) -> dict[str, Any] | None:

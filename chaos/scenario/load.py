@@ -19,6 +19,7 @@ from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
 from chaos.scenario.clients import Client, LockClient
 from chaos.scenario.metrics import LOAD_STARTED, LOAD_STOPPED
 from chaos.scenario.schema import Load, parse_seconds
+from scheduler.model.provisional import is_provisional
 
 RESOLVE_TIMEOUT_S = 10.0
 """Time allowed for resolving unknown outcomes after the last heal."""
@@ -39,7 +40,7 @@ class LoadGenerator:
     """Run one client per replica. Together they send requests at the load's rates.
 
     Attributes:
-        acknowledged: (loop time, log index) of every acknowledged write, in order.
+        acknowledged: (loop time, log index) of every write that a quorum acknowledged, in order.
         unknown: The job and first client of each write with an unknown outcome, by request ID.
         accepted: IDs of the jobs with an acknowledged submission.
 
@@ -156,7 +157,8 @@ class LoadGenerator:
         phase, value, code = await self._call(client.replica, "/v1/jobs", body, self._timeout_s)
         complete(phase, value, code)
         if phase == "ok":
-            self.acknowledged.append((asyncio.get_running_loop().time(), value["index"]))
+            if not is_provisional(value["index"]):
+                self.acknowledged.append((asyncio.get_running_loop().time(), value["index"]))
             self.accepted.add(key)
             self._last_written = key
             self.unknown.pop(request, None)
@@ -174,7 +176,8 @@ class LoadGenerator:
         if not isinstance(document, dict):
             return "info", {}, "not-understood"
         if response.status in (200, 201) and isinstance(document.get("index"), int):
-            return "ok", {"index": document["index"], "version": document.get("version", 0)}, ""
+            value = {"index": document["index"], "version": document.get("version", 0)}
+            return "ok", value | ({"provisional": True} if document.get("provisional") else {}), ""
         phase = "fail" if document.get("outcome") == "not-done" else "info"
         return phase, {}, str(document.get("code", response.status))
 

@@ -14,6 +14,7 @@ from chaos.trace.attempts import Attempt, attempts, gap_ms, overlap_candidates, 
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.http_requests import http_requests
+from chaos.trace.provisional import dropped_requests, is_provisional_ack, merge_decisions
 
 LOAD_STARTED, LOAD_STOPPED = "load started", "load stopped"
 """Texts of the trace notes that delimit the load period."""
@@ -66,7 +67,9 @@ def metrics(trace: Trace, run: str) -> dict[str, int | None]:
     acks = list(_requests(trace, run, "ok").values())
     start = _start_ms(trace, run)
     elected = [e for e in _elections(trace) if start is not None and e.ms >= start]
-    lost = [e for e in lost_writes(trace) if e.text("id").startswith(f"{run}.")]
+    provisional = [ack for ack in acks if is_provisional_ack(ack)]
+    lost = [e for e in lost_writes(trace) if e.text("id").startswith(f"{run}.") and not is_provisional_ack(e)]
+    lost += dropped_requests(trace, provisional)
     return {
         **_write_metrics(trace, run, None),
         "leader_write_p50_ms": percentile_ms(_leader_write_latencies_s(trace, run), 50),
@@ -76,6 +79,7 @@ def metrics(trace: Trace, run: str) -> dict[str, int | None]:
         "elect_ms": elected[0].ms - start if elected and start is not None else None,
         "acked": len(acks),
         "acked_lost": len(lost) if acks and trace.voters else None,
+        **_merge_metrics(trace, run, provisional),
         "placed_during_fault": _placed_during_fault(trace, run),
         "double_run_ms": double_run_ms(trace, run),
         **_replacement_metrics(trace, run, start),
@@ -87,6 +91,18 @@ def metrics(trace: Trace, run: str) -> dict[str, int | None]:
             for name, value in _write_metrics(trace, run, side).items()
         },
     }
+
+
+def _merge_metrics(trace: Trace, run: str, provisional: Sequence[Event]) -> dict[str, int | None]:
+    """Count the provisional acknowledgements, and the merges' decisions about the load's jobs."""
+    decisions = [e.text("do") for e in trace.derive(merge_decisions) if _belongs_to_run(e.text("job"), run)]
+    counts = {
+        "acked_provisional": len(provisional),
+        "merge_conflicts": decisions.count("conflict") + decisions.count("rejected"),
+        "merge_adopted": decisions.count("adopted"),
+        "merge_evicted": decisions.count("evicted"),
+    }
+    return {name: count if provisional or decisions else None for name, count in counts.items()}
 
 
 def percentile_ms(samples_s: Sequence[float], percent: int) -> int | None:
@@ -125,9 +141,11 @@ def _write_metrics(trace: Trace, run: str, side: str | None) -> dict[str, int | 
     completed = _completed(trace, run)
     writes = [(first, ack) for first, ack in completed if on_side(first)]
     at_first_attempt = sum(not ack.f.get("retry") for _, ack in writes)
+    provisional = sum(is_provisional_ack(ack) and not ack.f.get("retry") for _, ack in writes)
     return {
         "unavailable_ms": _unavailable_ms(trace, run, [ack for _, ack in completed if on_side(ack)]),
         "availability_pct": 100 * at_first_attempt // sent if sent else None,
+        "committed_pct": 100 * (at_first_attempt - provisional) // sent if provisional else None,
         **_percentiles("write", [ack.t - first.t for first, ack in writes]),
     }
 
@@ -168,7 +186,7 @@ def recovery(trace: Trace, run: str) -> Recovery | None:
     start_ms, end_ms = _note_ms(trace, run, LOAD_STARTED), _note_ms(trace, run, LOAD_STOPPED)
     if healed_ms is None or start_ms is None or end_ms is None:
         return None
-    acks = _requests(trace, run, "ok").values()
+    acks = [ack for ack in _requests(trace, run, "ok").values() if not is_provisional_ack(ack)]
     replicas = [replica for each in sides(trace, run).values() for replica in each]
     by_replica = {replica: [ack for ack in acks if ack.text("replica") == replica] for replica in replicas}
     return measure_recovery(trace, healed_ms, (start_ms, end_ms), by_replica, lambda name: _belongs_to_run(name, run))
@@ -236,8 +254,8 @@ def _during_fault(trace: Trace, run: str, spans: list[tuple[Event, Event]]) -> i
 def _placed_during_fault(trace: Trace, run: str) -> int:
     """Count the load's allocations that were both placed and started during a fault."""
     binds: dict[tuple[str, int], Event] = {}
-    for event in trace.kind("place"):
-        if event.f.get("do") == "bind" and _belongs_to_run(event.text("allocation"), run):
+    for event in trace.kind("place", "provisional"):
+        if event.f.get("do") in ("bind", "place") and _belongs_to_run(event.text("allocation"), run):
             binds.setdefault((event.text("allocation"), event.number("epoch")), event)
     starts = {(each.allocation, each.epoch): each.started for found in attempts(trace).values() for each in found}
     return _during_fault(trace, run, [(bind, starts[key]) for key, bind in binds.items() if key in starts])

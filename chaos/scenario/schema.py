@@ -77,7 +77,18 @@ BUDGET = (
 """The metrics whose budget is an upper limit."""
 MINIMUMS = ("availability_pct",)
 """The metrics whose budget is a lower limit."""
-UNBUDGETED = ("acked", "placed_during_fault", "replaced", "gap_ms", "http_requests")
+UNBUDGETED = (
+    "acked",
+    "acked_provisional",
+    "committed_pct",
+    "merge_conflicts",
+    "merge_adopted",
+    "merge_evicted",
+    "placed_during_fault",
+    "replaced",
+    "gap_ms",
+    "http_requests",
+)
 """The metrics that take no budget."""
 PER_SIDE = ("unavailable_ms", "availability_pct", "write_p50_ms", "write_p99_ms")
 """The metrics that also exist for each side, as ``METRIC.SIDE``."""

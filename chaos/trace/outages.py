@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 
 from chaos.trace.events import Event, Trace
+from chaos.trace.provisional import is_provisional_ack
 from chaos.trace.reachability import phases_between
 
 WRITES = ("submit", "stop")
@@ -161,6 +162,8 @@ def _is_outage(trace: Trace, gap: Outage, served: Write | None) -> bool:
     phases = phases_between(trace, gap.since_ms, gap.until_ms)
     if any(phase.voters and not any(map(phase.reaches_majority, phase.voters)) for phase in phases):
         return True
+    if not gap.side and served is not None and served.ended is not None and is_provisional_ack(served.ended):
+        return False  # a cut-off replica served it, which says nothing about the majority
     early = [each.replica for each in gap.writes if gap.until_ms - each.sent.ms >= OUTAGE_MIN_MS]
     return (served is None or served.replica in early) and not _only_slow(trace, gap, served)
 

@@ -47,6 +47,8 @@ _TILES = (
     ("elections", "Elections"),
     ("acked", "Writes acknowledged"),
     ("acked_lost", "Of those, lost"),
+    ("acked_provisional", "Of those, provisional"),
+    ("merge_conflicts", "Merge conflicts"),
 )
 
 

@@ -23,10 +23,11 @@ from raft.errors import SkerryError
 from scheduler.api.profiles import check_profile
 from scheduler.api.security.access import HIDDEN, admitted_job, check_workload, hide_others
 from scheduler.api.security.secrets import missing_objects
-from scheduler.api.services import WRITE_S, ReadQuery, Services, encode_in_chunks
+from scheduler.api.services import WRITE_S, JobReadQuery, Services, encode_in_chunks
 from scheduler.controllers.periodic import next_run_ms
 from scheduler.errors import CommandRejected, JobError, JobNotFound, NeverFits
 from scheduler.explain.dry_run import dry_run
+from scheduler.explain.merges import losing_spec, lost_edit, merge_history
 from scheduler.explain.placement import (
     check_feasible,
     explain,
@@ -43,7 +44,6 @@ from scheduler.model.lifecycle import JobState
 from scheduler.model.task import Task
 from scheduler.model.types import NAME_PATTERN, NO_CRON, REPLICAS_MAX, RequestId, ResolvedJob, job_id
 from scheduler.replication.proposals import Applied
-from scheduler.state.apply.merge import merge_history
 from scheduler.state.views import counts, describe_drain, job_summary
 
 ANY_VERSION = -1
@@ -66,7 +66,7 @@ class SubmitRequest(Struct, forbid_unknown_fields=True):
     """The W3C trace context, instead of the header of that name."""
 
 
-class JobsQuery(ReadQuery, frozen=True):
+class JobsQuery(JobReadQuery, frozen=True):
     """Filters for listing jobs."""
 
     namespace: Annotated[str, Meta(max_length=253)] = ""
@@ -111,6 +111,13 @@ class RollbackRequest(Struct, forbid_unknown_fields=True):
 
     request_id: RequestId
     version: Annotated[int, Meta(ge=1, le=1 << 53)] | None = None
+
+
+class RecoverRequest(Struct, forbid_unknown_fields=True):
+    """Submit the specification of a provisional edit that a merge did not apply. `edit` is from the job's history."""
+
+    request_id: RequestId
+    edit: Annotated[str, Meta(max_length=64)]
 
 
 class JobWriteResponse(Struct, frozen=True, omit_defaults=True):
@@ -247,11 +254,25 @@ class JobHandlers:
             await self._services.proposer.propose(promote, timeout_s=WRITE_S)
         return response
 
+    async def recover(self, call: Call) -> JobWriteResponse:
+        """Submit the specification of a provisional edit that lost, with the caller's own permissions."""
+        body: RecoverRequest = call.body
+        key = job_id(*job_path(call))
+        await self._services.proposer.barrier(timeout_s=WRITE_S / 2)
+        store = self._services.state.store
+        if (spec := losing_spec(store, key, body.edit)) is None:
+            raise CommandRejected("no-such-version", f"{key} has no lost edit {body.edit}", "see `skerry job history`")
+        command = SubmitJob(
+            admitted_job(call.caller, store, spec), body.request_id, ANY_VERSION, self._services.wall_ms()
+        )
+        proposal = self._services.proposer.propose(command, timeout_s=WRITE_S)
+        return await self._traced_write("submit", key, body.request_id, proposal)
+
     async def history(self, call: Call) -> dict[str, Any]:
         """List a job's revisions, merge decisions and scaling decisions, newest first."""
         await self._services.read_barrier(call.query)
         key, state = job_id(*job_path(call)), self._services.state
-        revisions, merges = state.history(key), merge_history(state.store, key)
+        revisions, merges = state.history(key), hide_others(call.caller, state.store, merge_history(state.store, key))
         if revisions is None and not merges:
             raise self._services.job_not_found(key)
         job = state.store.jobs.get(key)
@@ -265,7 +286,9 @@ class JobHandlers:
         await self._services.read_barrier(query)
         index = self._services.state.index
         found = self._services.state.jobs(query.namespace)
-        if query.stale and self._services.provisional.fork is not None:
+        if self._services.forked is None:  # the fork's copies of strong jobs are stale
+            found = (job for job in found if job.get("consistency") == "available")
+        if (query.stale or self._services.forked is None) and self._services.provisional.fork is not None:
             found = self._with_provisional(found, query.namespace)
         if call.caller.namespaces:
             found = (job for job in found if call.caller.sees(job["job"].partition("/")[0]))
@@ -313,6 +336,8 @@ class JobHandlers:
             raise self._services.job_not_found(key)
         job, now_ms, failure = state.store.jobs.by_id[key], self._services.wall_ms(), None
         head = {"v": 1, "index": state.index, **found, "rollout": None}
+        if lost := lost_edit(state.store, key):
+            head["lost_edit"] = lost
         try:
             with state.store.jobs.guard(job, "explaining"):
                 head["rollout"] = state.rollout(key, now_ms)

@@ -15,7 +15,7 @@ from msgspec import Meta
 
 from cluster.errors import BadRequest
 from cluster.http.server import Call
-from scheduler.api.services import ReadQuery, Services
+from scheduler.api.services import JobReadQuery, Services
 from scheduler.errors import AllocationNotFound
 from scheduler.model.lifecycle import LIVE
 from scheduler.model.task import Name
@@ -27,7 +27,7 @@ RESTART_POLL_MS = 250
 """How long a long poll is held while there is no running attempt to wait on."""
 
 
-class LogsQuery(ReadQuery, frozen=True):
+class LogsQuery(JobReadQuery, frozen=True):
     """Query parameters for reading logs."""
 
     cursor: Annotated[str, Meta(max_length=CURSOR_BYTES_MAX)] = ""

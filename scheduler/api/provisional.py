@@ -84,10 +84,29 @@ class ForkDispatcher:
             if service.fork is not None and not call.query.stale and self._is_unmerged(key):
                 await service.settle(timeout_s=WRITE_S)
             if service.is_active and service.fork is not None and service.fork.is_available(key):
-                return {**await in_fork(call), "provisional": True}
+                return await self._read_fork(in_fork, call)
             return await with_quorum(call)
 
         return handle
+
+    def listing(self, bind: Bind) -> Handler:
+        """Wrap the handler that lists jobs. The fork lists only the available ones."""
+        with_quorum, in_fork = bind(self._committed), bind(self._forked)
+
+        async def handle(call: Call) -> Any:
+            if self._service.is_active and not call.query.stale:
+                return await self._read_fork(in_fork, call)
+            return await with_quorum(call)
+
+        return handle
+
+    async def _read_fork(self, in_fork: Handler, call: Call) -> dict[str, Any]:
+        """Answer from the fork. The attempts that it has placed have at least the epoch `provisional_epoch`."""
+        if call.query.prefer_quorum:
+            raise self._no_quorum("")
+        assert self._service.fork is not None, "the fork is active"
+        marks = {"provisional": True, "provisional_epoch": self._service.fork.ledger.first}
+        return {**await in_fork(call), **marks}
 
     def _is_available(self, call: Call) -> bool:
         job = self._committed.state.store.jobs.get(_job_in_path(call)) if call.path else None

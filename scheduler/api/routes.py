@@ -31,6 +31,7 @@ from scheduler.api.jobs import (
     JobsQuery,
     JobWriteResponse,
     PromoteRequest,
+    RecoverRequest,
     RestartRequest,
     RollbackRequest,
     ScaleRequest,
@@ -50,7 +51,7 @@ from scheduler.api.security.audit import AuditResponse
 from scheduler.api.security.identities import CreateJoinTokenRequest, IdentityHandlers, RevokeCertificateRequest
 from scheduler.api.security.secrets import ObjectHandlers, ObjectsQuery, PutObjectRequest, RemoveObjectRequest
 from scheduler.api.security.tokens import CreateTokenRequest, StoredTokens, TokenHandlers
-from scheduler.api.services import IdempotencyQuery, ReadQuery, Services
+from scheduler.api.services import IdempotencyQuery, JobReadQuery, ReadQuery, Services
 from scheduler.api.status import StatusHandler, StatusQuery
 from scheduler.api.trace import TRACE_MEDIA_TYPE, TraceHandlers, TraceQuery
 from scheduler.api.transactions import AtomicRequest, AtomicResponse, AtQuery, TransactionHandlers
@@ -235,6 +236,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
     download = partial(get, returns=None, stream=True)
     read = partial(get, query=ReadQuery, errors=_READ)
     read_job = partial(read, errors=(*_READ, JobNotFound))
+    read_fork = partial(read_job, query=JobReadQuery)
     write = partial(_route, method="POST", scope=Scope.OPERATE, audited=True, returns=_JSON_OBJECT, errors=_WRITE)
     listing = partial(read, reach=Reach.HANDLER)
     submit = partial(write, scope=Scope.SUBMIT, returns=JobWriteResponse, errors=(*_WRITE, JobNotFound))
@@ -295,8 +297,8 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             "/v1/plan", jobs.plan, "Dry-run a job submission.",
             method="POST", reach=Reach.HANDLER, body=DryRunRequest, errors=(*_READ, JobFileError),
         ),
-        listing("/v1/jobs", jobs.ls, "List jobs.", query=JobsQuery),
-        read_job(job, fork.read(lambda each: JobHandlers(each).show), "Show a job and its allocations."),
+        listing("/v1/jobs", fork.listing(lambda each: JobHandlers(each).ls), "List jobs.", query=JobsQuery),
+        read_fork(job, fork.read(lambda each: JobHandlers(each).show), "Show a job and its allocations."),
         edit(f"{job}/stop", fork.write(lambda each: JobHandlers(each).stop), "Stop a job.", body=StopRequest),
         edit(
             f"{job}/scale", acting_on_job(fork.write(lambda each: JobHandlers(each).scale), services.state),
@@ -309,7 +311,8 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         write_job(f"{job}/restart", jobs.restart, "Replace a job's allocations by its strategy.", body=RestartRequest),
         write_job(f"{job}/promote", jobs.promote, "Promote a rollout's canaries.", body=PromoteRequest),
         write_job(f"{job}/rollback", jobs.rollback, "Roll a job back to an earlier revision.", body=RollbackRequest),
-        read_job(
+        submit(f"{job}/recover", jobs.recover, "Submit a provisional edit that lost in a merge.", body=RecoverRequest),
+        read_fork(
             f"{job}/history", fork.read(lambda each: JobHandlers(each).history),
             "List a job's revisions and merge decisions, newest first.",
         ),
@@ -322,7 +325,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             "/v1/gateways/{gateway}/remove", autoscaling.forget, "Stop waiting for a gateway's traffic reports.",
             errors=(*_WRITE, NotFound),
         ),
-        read_job(
+        read_fork(
             "/v1/explain/{namespace}/{name}", fork.read(lambda each: JobHandlers(each).explain),
             "Explain a job's placement.",
         ),

@@ -17,6 +17,7 @@ from scheduler.api.usage import UsageHandlers
 from scheduler.controllers.autoscaler import Autoscaler
 from scheduler.encryption import Keyring
 from scheduler.errors import JobError, JobNotFound
+from scheduler.explain.merges import lost_edit
 from scheduler.explain.placement import quarantine_reason
 from scheduler.leases.clients import ClientSessions
 from scheduler.model.commands import Command, NodeChange, Serial
@@ -47,6 +48,13 @@ class ReadQuery(Struct, frozen=True):
 
     stale: bool = False
     """Read this replica's applied state without a quorum check."""
+
+
+class JobReadQuery(ReadQuery, frozen=True):
+    """Query parameters of a read that a replica without a quorum answers provisionally, for available jobs."""
+
+    prefer_quorum: bool = False
+    """Fail with `no-quorum` instead of answering provisionally, so that another replica can be tried."""
 
 
 class IdempotencyQuery(Struct, frozen=True):
@@ -127,6 +135,8 @@ class Services(Struct, frozen=True, kw_only=True):
         hint = (
             f"there is one in namespace {', '.join(others[:HINT_NAMESPACES_MAX])}" if others else "see `skerry job ls`"
         )
+        if lost_edit(self.state.store, key):
+            hint = f"a provisional edit of it was not applied; see `skerry job history {key}`"
         return JobNotFound(f"there is no job {key}", hint=hint, job=key)
 
     async def quarantine(self, error: JobError, key: str) -> tuple[JobRecord, str]:

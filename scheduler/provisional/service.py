@@ -143,7 +143,8 @@ class ProvisionalService:
             return self._damage
         doing = "has no quorum and schedules available jobs provisionally" if self.is_active else "is merging"
         replica = origin_replica(self.fork.ledger.origin)
-        return f"replica {replica} {doing}; provisional edits: {self.fork.edit_count}"
+        nodes = f"; nodes with a provisional session: {len(self._connected())}" if self.is_active else ""
+        return f"replica {replica} {doing}; provisional edits: {self.fork.edit_count}{nodes}"
 
     def applied(self, index: int) -> None:
         """Start to watch the quorum once the replicated state has an available job."""

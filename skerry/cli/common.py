@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from cluster.errors import ClearText
 from cluster.identity.tls import is_loopback
-from skerry.cli.output import echo, format_age, print_json, print_table, watch
+from skerry.cli.output import echo, format_age, print_json, print_table, progress, watch
 from skerry.client.client import Client
 from skerry.client.connection import CA_VARIABLE, CLEAR_TEXT_VARIABLE, Connection
 from skerry.client.discovery import DEV_DIRECTORY, discover
@@ -288,12 +288,23 @@ def _format_port(port: dict[str, Any]) -> str:
     return f"{port['hostPort']}->{port['containerPort']}/{port['protocol']}"
 
 
+def format_state(item: dict[str, Any]) -> str:
+    """Return the state of a job or allocation, with a mark if no quorum has confirmed it."""
+    return f"{item['state']} (provisional)" if item.get("provisional") else str(item["state"])
+
+
+def note_provisional(response: dict[str, Any]) -> None:
+    """Say so on standard error if a replica without a quorum answered a read."""
+    if response.get("provisional"):
+        progress("provisional: a replica without a quorum answered, and shows only its own view of available jobs")
+
+
 def print_allocations(target: Target, allocations: Sequence[dict[str, Any]], hide: Collection[str] = ()) -> None:
     """Print a table of the allocations' latest attempts. The age is that of the attempt."""
     wide = ("attempt", "epoch", "pid")
     columns = ("allocation", "node", "state", "ready", "restarts", "age", "last exit", "host ports", *wide)
     rows = [
-        [a["id"], a["node"], a["state"], "yes" if a["ready"] else "no", a["restarts"], format_age(a["placed_ms"]),
+        [a["id"], a["node"], format_state(a), "yes" if a["ready"] else "no", a["restarts"], format_age(a["placed_ms"]),
          last_exit(a), ", ".join(map(_format_port, a.get("ports", ()))), a["attempt"], a["epoch"], a["pid"]]
         for a in allocations
     ]  # fmt: skip

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -24,8 +25,10 @@ from skerry.cli.common import (
     POLL_S,
     Target,
     call,
+    format_state,
     last_exit,
     namespace_filter,
+    note_provisional,
     print_allocations,
     print_result,
     target_options,
@@ -49,6 +52,10 @@ STALL_NOTICE_S = 2.0
 """How long a job must make no progress before ``--wait`` prints the reason."""
 EPOCH = datetime.fromtimestamp(0, UTC)
 MICROSECOND = timedelta(microseconds=1)
+PROVISIONAL_WRITE = (
+    "the replica that accepted this has no quorum. It merges the change when the quorum returns, and a concurrent "
+    "change may win; `skerry job history {job}` will show the decision"
+)
 
 
 @click.command("run")
@@ -110,7 +117,7 @@ def run_job(
 
     with spinner("waiting", shown=wait):
         responses = call(target, submit_all)
-    lines = [f"job {r['job']} version {r['version']} committed at index {r['index']}: {r['state']}" for r in responses]
+    lines = [f"job {r['job']} version {r['version']} {_format_acceptance(r)}: {r['state']}" for r in responses]
     result = responses[0] if len(responses) == 1 and not atomic else {"jobs": responses}
     return print_result(target, result | {"request_id": request}, "\n".join(lines) or "no jobs to submit")
 
@@ -126,6 +133,11 @@ def _expected_versions(conditions: tuple[str, ...], jobs: list[str]) -> dict[str
             raise UsageError(f"--if-version {condition} is not a version of a submitted job", hint=hint)
         versions[name] = int(number)
     return versions
+
+
+def _format_acceptance(response: dict[str, Any], verb: str = "committed") -> str:
+    """Say how a write was accepted. A provisional write has no log index."""
+    return "accepted provisionally" if response.get("provisional") else f"{verb} at index {response['index']}"
 
 
 async def submit_and_wait(
@@ -153,12 +165,15 @@ async def _follow(
         progress(
             f"job {response['job']} has ended and is unchanged: to run it again, `skerry stop {response['job']}` first"
         )
-    return await _wait_for(client, response, body, wait_s) if wait else response
+    return await _wait_for(client, response, body, request_id, wait_s) if wait else response
 
 
-async def _wait_for(client: Client, response: dict[str, Any], body: dict[str, Any], wait_s: float) -> dict[str, Any]:
+async def _wait_for(
+    client: Client, response: dict[str, Any], body: dict[str, Any], request_id: str, wait_s: float
+) -> dict[str, Any]:
     """Poll until the change in `response` has taken effect. `body` is the job file. Raises like `submit_and_wait`."""
-    progress(f"job {response['job']} accepted at index {response['index']}; waiting for it")
+    accepted = _format_acceptance(response, "accepted")
+    progress(f"job {response['job']} {accepted}; waiting for it")
     last, since, reason_printed = "", time.monotonic(), False
     attempts: list[int | None] = []
     try:
@@ -166,6 +181,7 @@ async def _wait_for(client: Client, response: dict[str, Any], body: dict[str, An
             while True:
                 current = await client.job(response["job"])
                 response["state"] = current["state"]
+                _check_not_lost(current, request_id)
                 if current["state"] == "quarantined" or current["rollout"] is None:
                     raise JobFailed(
                         current["reason"], hint="this is a bug in Skerry; a replica's log has the traceback"
@@ -188,7 +204,7 @@ async def _wait_for(client: Client, response: dict[str, Any], body: dict[str, An
         explained = await client.explain(response["job"])
         error_type = NotComplete if body["kind"] == "batch" and response["state"] == "running" else NotPlaced
         raise error_type(
-            f"job {response['job']} was accepted at index {response['index']}, but after {wait_s:g} s it is {last}",
+            f"job {response['job']} was {accepted}, but after {wait_s:g} s it is {last}",
             hint=f"{explained.get('reason')}; see `skerry explain {response['job']}`",
             job=response["job"],
             index=response["index"],
@@ -212,6 +228,15 @@ async def _wait_for(client: Client, response: dict[str, Any], body: dict[str, An
                 hint=f"see `skerry job history {response['job']}`",
             )
     return response
+
+
+def _check_not_lost(current: dict[str, Any], request_id: str) -> None:
+    """Raise JobFailed if a merge has decided against the provisional change that is being waited for."""
+    if (lost := current.get("lost_edit")) and lost["subject"].endswith(f"(request {request_id})"):
+        raise JobFailed(
+            f"the provisional change of job {current['job']} was not applied: {lost['reason']}",
+            hint=f"see `skerry job history {current['job']}`",
+        )
 
 
 def _wait_is_over(current: dict[str, Any], body: dict[str, Any], *, unchanged_s: float) -> bool:
@@ -251,6 +276,7 @@ def _format_progress(current: dict[str, Any]) -> str:
     parts += [failure for failure in failures if failure][:1]
     suffix = "" if rollout["phase"] == "done" else f"; {format_rollout(current)}"
     suffix += "".join(f"; {text}" for text in _format_waiting(current)[:1])
+    suffix += "; provisional" if current.get("provisional") else ""
     return f"{current['state']} ({', '.join(parts) or 'nothing placed yet'}){suffix}"
 
 
@@ -289,7 +315,8 @@ def stop_job(target: Target, name: str, request_id: str | None) -> int:
       skerry stop -n shop web
     """
     response = call(target, lambda client: client.stop(name, request_id=request_id))
-    return print_result(target, response, f"job {response['job']}: stop committed at index {response['index']}")
+    _print_warnings(response)
+    return print_result(target, response, f"job {response['job']}: stop {_format_acceptance(response)}")
 
 
 @click.group()
@@ -325,14 +352,15 @@ def list_jobs(target: Target, namespace: str, state: str | None) -> int:
     else:
         wide = ("version", "failures", "pool", "priority")
         rows = [
-            [row["job"], row["kind"], row["state"], _format_ready(row), row["restarts"], format_age(row["created_ms"]),
-             *(row[key] for key in wide)]
+            [row["job"], row["kind"], format_state(row), _format_ready(row), row["restarts"],
+             format_age(row["created_ms"]), *(row[key] for key in wide)]
             for row in response["jobs"]
         ]  # fmt: skip
         print_table(("job", "kind", "state", "ready", "restarts", "age", *wide), rows, hide=target.unless_wide(*wide))
         for row in response["jobs"]:
             if "quarantine" in row:
                 echo(f"{row['job']} is quarantined: {row['quarantine']}")
+        note_provisional(response)
     return 0
 
 
@@ -370,7 +398,13 @@ def show_job(target: Target, name: str, limits: bool, at: str | None) -> int:
     if target.output == "json":
         print_json(response)
         return int(bool(mismatched))
-    echo(f"job {response['job']}: {response['state']}")
+    echo(f"job {response['job']}: {format_state(response)}")
+    note_provisional(response)
+    if lost := response.get("lost_edit"):
+        print_note(
+            f"warning: a provisional {lost['subject']} on {lost['replica']} was not applied: {lost['reason']}; "
+            f"see `skerry job history {name}`"
+        )
     if response["rollout"] and response["rollout"]["phase"] != "done":
         echo(format_rollout(response))
     if "schedule" in response:
@@ -387,7 +421,8 @@ def show_job(target: Target, name: str, limits: bool, at: str | None) -> int:
     for text in _format_waiting(response):
         echo(text)
     print()
-    print_allocations(target, response["allocations"])
+    first = response.get("provisional_epoch", math.inf)
+    print_allocations(target, [a | {"provisional": (a["epoch"] or 0) >= first} for a in response["allocations"]])
     for allocation in response["allocations"]:
         if failure := allocation.get("probe_failure"):
             print_note(f"last probe failure of {allocation['id']}: {failure}")
@@ -468,6 +503,8 @@ def plan_job(target: Target, file: Path) -> int:
 def _print_warnings(response: dict[str, Any]) -> None:
     for warning in response.get("warnings", ()):
         progress(f"warning: {warning}")
+    if response.get("provisional"):
+        progress(f"provisional: {PROVISIONAL_WRITE.format(job=response['job'])}")
 
 
 def _print_plan(response: dict[str, Any]) -> None:
@@ -572,12 +609,13 @@ def _change_job(
 ) -> int:
     async def change_and_wait(client: Client) -> dict[str, Any]:
         response = await change(client)
+        _print_warnings(response)
         if not wait:
             return response
         body = await client.job(response["job"])
         body["strategy"] = {"auto_rollback": body["auto_rollback"], "type": "" if body["rolling"] else "Recreate"}
         body["minReadySeconds"] = body["ready_ms"] // 1000 if body["rolling"] else None
-        return await _wait_for(client, response, body, wait_s)
+        return await _wait_for(client, response, body, request_id, wait_s)
 
     with spinner("waiting", shown=wait):
         response = call(target, change_and_wait)
@@ -591,6 +629,9 @@ def job_history(target: Target, name: str) -> int:
     """List a job's revisions, newest first.
 
     Only retained revisions are listed, each with what it changed. The autoscaler's latest decisions follow.
+
+    For a job with `consistency: available`, this also lists what each merge decided about provisional edits and
+    allocations, even if the job was never created.
 
     \b
     Examples:
@@ -606,9 +647,43 @@ def job_history(target: Target, name: str) -> int:
         rollback = f"rolled back from {revision['rolled_back_from']}" if revision["rolled_back_from"] else ""
         changed = ["restarted"] * revision["restarted"] + [format_change(change) for change in revision["changes"]]
         rows.append([revision["version"], when, "yes" if revision["stable"] else "", rollback or "; ".join(changed)])
-    print_table(("version", "since", "stable", "change"), rows)
+    if rows:
+        print_table(("version", "since", "stable", "change"), rows)
+    else:
+        echo(f"job {response['job']} does not exist")
     _print_decisions(response.get("scaling", []))
+    _print_merges(response.get("merges", ()), name)
+    note_provisional(response)
     return 0
+
+
+def _print_merges(merges: Sequence[dict[str, Any]], name: str) -> None:
+    if merges:
+        echo("\nmerge decisions, newest first:")
+    for merge in merges:
+        when = _format_time(merge["time_ms"])
+        echo(f"{when}  {merge['decision']:9}  {merge['subject']}, from {merge['replica']}: {merge['reason']}")
+        for change in merge.get("changes", ()):
+            echo(f"    would change {format_change(change)}")
+        if edit := merge.get("edit"):
+            echo(f"    to apply it: skerry job recover {name} {edit}")
+
+
+@job.command("recover")
+@job_argument
+@click.argument("edit")
+@click.option("--request-id", help="Idempotency key: retrying with the same ID submits the job only once.")
+@target_options
+def recover_job(target: Target, name: str, edit: str, request_id: str | None) -> int:
+    """Submit the specification of a provisional edit that a merge did not apply.
+
+    EDIT is an ID from `skerry job history`. The specification replaces the current one, as with `skerry run`.
+
+    \b
+    Examples:
+      skerry job recover web 5c1e07a2
+    """
+    return _print_job_result(target, call(target, lambda client: client.recover(name, edit, request_id=request_id)))
 
 
 def _print_decisions(decisions: list[dict[str, Any]]) -> None:
@@ -673,11 +748,9 @@ def rollback_job(target: Target, name: str, version: int | None, request_id: str
 
 
 def _print_job_result(target: Target, response: dict[str, Any]) -> int:
-    return print_result(
-        target,
-        response,
-        f"job {response['job']} version {response['version']}, index {response['index']}: {response['outcome']}",
-    )
+    where = "provisional" if response.get("provisional") else f"index {response['index']}"
+    text = f"job {response['job']} version {response['version']}, {where}: {response['outcome']}"
+    return print_result(target, response, text)
 
 
 @click.command()
@@ -698,6 +771,7 @@ def explain(target: Target, name: str) -> int:
         print_json(response)
         return 0
     print_note(response["reason"])
+    note_provisional(response)
     if response["state"] not in TERMINAL_STATES and response["allocation"] is not None:
         _print_placement(response)
     if (status := response.get("autoscaling")) and status["enabled"]:

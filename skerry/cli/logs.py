@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 
 import click
 
-from skerry.cli.common import Target, call, namespaced_argument, target_options
+from skerry.cli.common import Target, call, namespaced_argument, note_provisional, target_options
 from skerry.cli.completion import complete_jobs
 from skerry.cli.output import escape_controls, print_json, progress
 from skerry.client.client import Client
@@ -109,6 +109,8 @@ async def _read(
             if not (follow and cursor and error.retryable):
                 raise
             response = {"cursor": cursor, "lines": [], "ended": False, "errors": {name: error.code}}
+        if not cursor and response["cursor"]:
+            note_provisional(response)
         cursor, new, ended = response["cursor"], response["lines"], response["ended"]
         all_read = not new or ended or response.get("current", False)  # a busy allocation always has new lines
         for allocation, reason in response["errors"].items():

@@ -48,6 +48,10 @@ TLS_HINT = "pass the cluster's ca.pem as --ca-file (SKERRY_CA_FILE), and use a h
 RETRY_PAUSE_S = 0.1
 ATTEMPT_S_MIN = 0.5
 """The minimum timeout of one attempt. A request's timeout is divided among the replicas."""
+PROVISIONAL_AFTER_S = 2.0
+"""How long the other replicas are tried, in all, once one has offered a provisional answer."""
+PREFER_QUORUM = {"prefer_quorum": "true"}
+"""The query of a request that a replica without a quorum may answer provisionally."""
 CONCURRENT_CALLS_MAX = 128
 """The limit on concurrent requests per client; more are queued.
 
@@ -65,6 +69,9 @@ class Client:
     """An async client for a Skerry cluster.
 
     Without `addresses` or `token`, it finds the cluster as the command line does; see `skerry.client.discovery`.
+
+    For a job with ``consistency: available``, a replica without a quorum may answer with ``provisional: true``. The
+    client accepts that only if no other address has a quorum, and then stays with that replica until it has merged.
 
     Args:
         addresses: Base URLs of replica APIs, such as ``https://10.0.0.1:7200``, as a sequence or a comma-separated
@@ -104,6 +111,8 @@ class Client:
             raise ClientMisused("the token contains control characters", hint="pass the token as a single line")
         self._timeout_s = timeout_s
         self._nodes: dict[str, str] = {}
+        self._provisional = ""
+        """The replica that last answered provisionally. Only it knows that work, so job requests go there first."""
         self._calls = 0
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop that the client and the attributes below belong to; None while it is closed."""
@@ -152,7 +161,7 @@ class Client:
         The job's OpenTelemetry trace continues `traceparent`, by default the variable ``TRACEPARENT``.
 
         Returns:
-            ``{v, job, version, index, state}``.
+            ``{v, job, version, index, state}``. With ``provisional: true``, the job is durable on one replica only.
 
         Raises:
             ApiError: The request was rejected; ``outcome`` says whether it may still take effect.
@@ -164,7 +173,7 @@ class Client:
             body["expected_version"] = expected_version
         if traceparent := traceparent or os.environ.get("TRACEPARENT", ""):
             body["traceparent"] = traceparent[:512]
-        return await self._call("POST", "/v1/jobs", body)
+        return await self._call("POST", "/v1/jobs", body, query=PREFER_QUORUM)
 
     async def submit_all(
         self,
@@ -195,12 +204,13 @@ class Client:
 
     async def stop(self, job: str, *, request_id: str | None = None) -> dict[str, Any]:
         """Stop every allocation of a job."""
-        return await self._call("POST", f"{_job_path(job)}/stop", {"request_id": request_id or new_request_id()})
+        body = {"request_id": request_id or new_request_id()}
+        return await self._call("POST", f"{_job_path(job)}/stop", body, query=PREFER_QUORUM)
 
     async def scale(self, job: str, replicas: int, *, request_id: str | None = None) -> dict[str, Any]:
         """Change a job's number of replicas. The remaining allocations keep running."""
         body = {"replicas": replicas, "request_id": request_id or new_request_id()}
-        return await self._call("POST", f"{_job_path(job)}/scale", body)
+        return await self._call("POST", f"{_job_path(job)}/scale", body, query=PREFER_QUORUM)
 
     async def restart(self, job: str, *, request_id: str | None = None) -> dict[str, Any]:
         """Replace a job's allocations according to its update strategy."""
@@ -219,9 +229,14 @@ class Client:
         body = {"request_id": request_id or new_request_id(), "version": version}
         return await self._call("POST", f"{_job_path(job)}/rollback", body)
 
+    async def recover(self, job: str, edit: str, *, request_id: str | None = None) -> dict[str, Any]:
+        """Submit the specification of a provisional edit that a merge did not apply. `history` gives its ID."""
+        body = {"request_id": request_id or new_request_id(), "edit": edit}
+        return await self._call("POST", f"{_job_path(job)}/recover", body)
+
     async def history(self, job: str) -> dict[str, Any]:
-        """List the retained revisions of a job, newest first."""
-        return await self._call("GET", f"{_job_path(job)}/history")
+        """List a job's retained ``revisions`` and the decisions of its ``merges``, both newest first."""
+        return await self._call("GET", f"{_job_path(job)}/history", query=PREFER_QUORUM)
 
     async def autoscaling(self, job: str) -> dict[str, Any]:
         """Get a job's metrics, forecast and scaling decisions: a `scheduler.model.autoscaling.AutoscalingStatus`."""
@@ -242,12 +257,12 @@ class Client:
 
     async def jobs(self, *, namespace: str = "", state: str = "") -> dict[str, Any]:
         """List jobs, optionally filtered by namespace and state."""
-        filters = {"namespace": namespace, "state": state}
+        filters = {"namespace": namespace, "state": state, **PREFER_QUORUM}
         return await self._call("GET", "/v1/jobs", query={key: value for key, value in filters.items() if value})
 
     async def job(self, job: str) -> dict[str, Any]:
         """Get a job with its allocations; `job` is ``name`` or ``namespace/name``."""
-        return await self._call("GET", _job_path(job))
+        return await self._call("GET", _job_path(job), query=PREFER_QUORUM)
 
     async def job_at(self, job: str, at_us: int) -> dict[str, Any]:
         """Get the version that a job had at a time in Unix microseconds, such as the ``timestamp_us`` of a write.
@@ -265,7 +280,7 @@ class Client:
     async def explain(self, job: str) -> dict[str, Any]:
         """Explain a job's placement, or why it is pending."""
         namespace, name = split_job(job)
-        return await self._call("GET", f"/v1/explain/{namespace}/{name}")
+        return await self._call("GET", f"/v1/explain/{namespace}/{name}", query=PREFER_QUORUM)
 
     # --- nodes and the cluster --------------------------------------------------------------
 
@@ -666,7 +681,7 @@ class Client:
         `container` selects an init container, and `previous` the attempt before the last restart. With `raw`, each
         line is a piece of a stream: base64 ``data``, and the number of trimmed bytes before it as ``skipped``.
         """
-        query = {"cursor": cursor, "lines_max": str(lines_max), "wait_ms": str(wait_ms)}
+        query = {"cursor": cursor, "lines_max": str(lines_max), "wait_ms": str(wait_ms), **PREFER_QUORUM}
         query |= {"container": container} if container else {}
         query |= {name: "true" for name, is_set in (("previous", previous), ("raw", raw)) if is_set}
         path = "/v1/logs/" + quote(target if "/" in target else f"default/{target}", safe="/.")
@@ -798,6 +813,7 @@ class Client:
     ) -> dict[str, Any]:
         budget_s = timeout_s + extra_s
         attempt_s = max(ATTEMPT_S_MIN, timeout_s / len(self._addresses)) + extra_s
+        search_s = max(ATTEMPT_S_MIN, PROVISIONAL_AFTER_S / max(1, len(self._addresses) - 1)) + extra_s
         last: SkerryError | None = None
         api_error: ApiError | None = None  # more informative than a connection error
         in_doubt = False  # a write may have reached a replica, and has no final response
@@ -808,13 +824,20 @@ class Client:
             async with asyncio.timeout(budget_s):
                 while unreachable_rounds < UNREACHABLE_ROUNDS_MAX and self._loop is not None:
                     unreachable_rounds += 1
-                    for address in tuple(self._addresses):
+                    order, fallback = self._order(query), ""
+                    while order:
+                        address = order.pop(0)
+                        limit_s = min(attempt_s, search_s) if fallback not in ("", address) else attempt_s
                         before, in_doubt, began = in_doubt, method != "GET", clock()
                         try:
-                            async with asyncio.timeout(attempt_s):
-                                return await self._attempt(method, address, path, body, query, long_poll=extra_s > 0)
+                            async with asyncio.timeout(limit_s):
+                                sent = self._query_for(address, query, fallback)
+                                response = await self._attempt(method, address, path, body, sent, long_poll=extra_s > 0)
+                            if PREFER_QUORUM.items() <= query.items():
+                                self._follow(address, provisional=bool(response.get("provisional")))
+                            return response
                         except TimeoutError:
-                            last = Unreachable(f"no response from {address} within {attempt_s:g} s", hint=CHECK_HINT)
+                            last = Unreachable(f"no response from {address} within {limit_s:g} s", hint=CHECK_HINT)
                         except (ApiError, Unreachable, OutcomeUnknown) as error:
                             # During an upgrade, another version may normalize the same job differently and report a
                             # reused ID. Keep trying: a replica of the original version knows the outcome.
@@ -823,10 +846,15 @@ class Client:
                                     error.repeated = before
                                 raise
                             last, in_doubt = error, before or (error.outcome == "unknown" and method != "GET")
-                        if isinstance(last, ApiError):
+                        if not isinstance(last, ApiError):
+                            self._follow(address, provisional=False)
+                        elif last.details.get("provisional") and not fallback:
+                            fallback = address
+                            order.append(address)  # its provisional answer is accepted if all others fail
+                        else:
                             unreachable_rounds, api_error = 0, last
                             now = clock()
-                            if not (in_doubt or extra_s) and now + RETRY_PAUSE_S + (now - began) > deadline:
+                            if not (in_doubt or extra_s or fallback) and now + RETRY_PAUSE_S + (now - began) > deadline:
                                 raise last  # another attempt would time out and make a known outcome unknown
                         self._nodes.setdefault(address, "")
                         self._addresses.remove(address)
@@ -845,6 +873,22 @@ class Client:
         raise last or Unreachable(
             f"no response within {budget_s:g} s from {', '.join(self._addresses)}", hint=CHECK_HINT
         )
+
+    def _order(self, query: Mapping[str, str]) -> list[str]:
+        """Return the addresses in the order in which a request tries them."""
+        first = self._provisional if PREFER_QUORUM.items() <= query.items() else ""
+        return sorted(self._addresses, key=lambda address: address != first)
+
+    def _query_for(self, address: str, query: Mapping[str, str], fallback: str) -> Mapping[str, str]:
+        """Remove `PREFER_QUORUM` from a query if a provisional answer from `address` is acceptable."""
+        if len(self._addresses) > 1 and address not in (self._provisional, fallback):
+            return query
+        return {key: value for key, value in query.items() if key not in PREFER_QUORUM}
+
+    def _follow(self, address: str, *, provisional: bool) -> None:
+        """Stay with a replica that answers provisionally, until it has merged or cannot be reached."""
+        if provisional or address == self._provisional:
+            self._provisional = address if provisional else ""
 
     async def _attempt(
         self,

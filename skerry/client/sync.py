@@ -182,6 +182,7 @@ class SyncClient:
     plan = _blocking(Client.plan)
     promote = _blocking(Client.promote)
     rollback = _blocking(Client.rollback)
+    recover = _blocking(Client.recover)
     history = _blocking(Client.history)
     autoscaling = _blocking(Client.autoscaling)
     report_traffic = _blocking(Client.report_traffic)

@@ -148,6 +148,20 @@ class Monitor(StatusReader):
             raise ApiError(response.document, response.status)
         return response.document
 
+    async def provisional(self, path: str) -> list[Document]:
+        """Send a read to every replica without a quorum. Return the successful responses, each with its `replica`."""
+
+        async def ask(replica: str) -> list[Document]:
+            try:
+                response = await self._api.request(replica, path, timeout_s=STATUS_TIMEOUT_S)
+            except ConnectionError:
+                return []
+            return [response.document | {"replica": replica}] if response.status == 200 else []
+
+        await self._refresh()
+        answers = await asyncio.gather(*(ask(id) for id, view in self._live_views().items() if not view["available"]))
+        return [document for answer in answers for document in answer]
+
 
 def _own_view(id: str, view: Document | None) -> Document:
     """Return what a replica says about itself and the cluster."""

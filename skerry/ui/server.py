@@ -136,8 +136,9 @@ class Dashboard:
             ("GET", "/api/state", self._state),
             ("GET", "/api/ring", self._ring),
             ("GET", f"/api/nodes/{{node:{_NAME}}}", self._read("/v1/nodes/{node}")),
-            ("GET", "/api/jobs", self._read("/v1/jobs")),
-            ("GET", _JOB, self._read("/v1/jobs/{job}")),
+            ("GET", "/api/jobs", self._list_jobs),
+            ("GET", _JOB, self._show_job),
+            ("GET", f"{_JOB}/history", self._read("/v1/jobs/{job}/history")),
             ("GET", f"{_JOB}/explain", self._read("/v1/explain/{job}")),
             ("GET", f"{_JOB}/logs", self._read("/v1/logs/{job}")),
             ("POST", "/api/jobs", self._submit_job),
@@ -228,9 +229,30 @@ class Dashboard:
 
         async def read(request: web.Request) -> Any:
             query = f"&cursor={quote(cursor, safe='')}" if (cursor := request.query.get("cursor")) else ""
-            return await self._monitor.request(f"{template.format_map(request.match_info)}?stale=true{query}")
+            path = f"{template.format_map(request.match_info)}?stale=true{query}"
+            try:
+                return await self._monitor.request(path)
+            except ApiError as error:  # a provisional job may exist only on the other side of a partition
+                if error.code != "no-such-job" or not (answers := await self._monitor.provisional(path)):
+                    raise
+                return answers[0]
 
         return read
+
+    async def _list_jobs(self, request: web.Request) -> Any:
+        """List the jobs. `provisional` has those that replicas without a quorum have changed, with the `replica`."""
+        listed = await self._read("/v1/jobs")(request)
+        answers = await self._monitor.provisional("/v1/jobs?stale=true")
+        rows = [job | {"replica": each["replica"]} for each in answers for job in each["jobs"] if "provisional" in job]
+        return listed | {"jobs": [job for job in listed["jobs"] if "provisional" not in job], "provisional": rows}
+
+    async def _show_job(self, request: web.Request) -> Any:
+        """Show a job. `sides` has the provisional views of replicas without a quorum."""
+        job = await self._read("/v1/jobs/{job}")(request)
+        if job.get("consistency") != "available":
+            return job
+        answers = await self._monitor.provisional(f"/v1/jobs/{request.match_info['job']}?stale=true")
+        return job | {"sides": [each for each in answers if each.get("provisional")]}
 
     async def _submit_job(self, request: web.Request) -> Any:
         job = msgspec.to_builtins(parse_job((await _body(request, _Job)).text))

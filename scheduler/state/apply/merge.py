@@ -113,6 +113,11 @@ def check_capacity(store: StateStore, job: JobRecord, attempt: ProvisionalAttemp
     return rejection and (rejection[0], f"committed work needs the node: {rejection[1]}")
 
 
+def _subject(edit: Edit) -> str:
+    amount = f" to {edit.spec.replicas}" if edit.action == "scale" else ""
+    return f"{edit.action}{amount} (request {edit.request_id})"
+
+
 def _never_ran(attempt: ProvisionalAttempt) -> bool:
     """Return whether an attempt ended before it started through no fault of its own, as when its node refused it."""
     blameless = (ExitReason.LOST, ExitReason.STOPPED, ExitReason.EVICTED)
@@ -160,10 +165,14 @@ class _JobMerger:
         job = self._store.jobs.get(self._part.job)
         first = None if job is None or edit.action != "submit" else job.requests.get(edit.request_id)
         if first is not None and first.digest == edit.digest:
-            self._base = max(self._base, first.index)
+            # If another fork merged it, that fork's later edits have the same index. They are still concurrent.
+            winner = self._vector.winner
+            is_overtaken = winner.index == first.index and winner.subject != _subject(edit)
+            self._base = max(self._base, first.index - is_overtaken)
 
     def _merge_edit(self, edit: Edit) -> None:
         job, origin, winner = self._store.jobs.get(self._part.job), self._command.origin, self._vector.winner
+        in_force = None if job is None or job.stopped else job.spec
         decision, reason = (
             self._check_request(job, edit)
             or check_tokens(self._store, edit)
@@ -171,12 +180,11 @@ class _JobMerger:
             or check_provisional(winner, edit, origin, self._base)
             or self._apply_edit(job, edit)
         )
-        amount = f" to {edit.spec.replicas}" if edit.action == "scale" else ""
-        subject = f"{edit.action}{amount} (request {edit.request_id})"
+        subject = _subject(edit)
         if decision == "applied":
             if _is_concurrent(winner, origin, self._base):
                 why = f"the concurrent {subject} on {self._replica} was later, and replaces it"
-                self._record(winner.subject, "conflict", why, replica=origin_replica(winner.origin))
+                self._record(winner.subject, "conflict", why, replica=origin_replica(winner.origin), spec=in_force)
                 self._trace(winner.subject, "conflict", why, origin=winner.origin, overridden=True)
             self._vector = replace(self._vector, winner=Winner(edit.hlc, origin, self._index, subject))
         is_lost = decision in ("conflict", "rejected") and edit.action != "stop"
@@ -296,9 +304,3 @@ class _JobMerger:
         command = self._command
         head = {"do": decision, "index": self._index, "job": self._part.job, "origin": command.origin}
         self._changes.append(("merge", head | {"base": command.base, "subject": subject, "why": reason} | fields))
-
-
-def merge_history(store: StateStore, job: str) -> list[dict[str, Any]]:
-    """Describe a job's merge decisions, newest first. `spec` is the resolved specification of an edit that lost."""
-    vector = store.merges.vectors.get(job)
-    return [msgspec.structs.asdict(each) for each in reversed(vector.decisions)] if vector else []

@@ -4,10 +4,10 @@ import { api } from './api.js';
 import { h, patch } from './dom.js';
 
 const TONES = {
-  good: ['healthy', 'ready', 'running', 'pass', 'complete', 'ok'],
+  good: ['healthy', 'ready', 'running', 'pass', 'complete', 'ok', 'applied', 'adopted'],
   warn: ['degraded', 'pending', 'waiting', 'placed', 'stopping', 'unknown', 'paused', 'cordoned', 'draining', 'candidate',
-    'pre-candidate', 'unready', 'disconnected'],
-  bad: ['unavailable', 'lost', 'failed', 'fail', 'crash-looping', 'quarantined', 'killed', 'unreachable', 'error'],
+    'pre-candidate', 'unready', 'disconnected', 'provisional', 'evicted'],
+  bad: ['unavailable', 'lost', 'failed', 'fail', 'crash-looping', 'quarantined', 'killed', 'unreachable', 'error', 'conflict', 'rejected'],
   accent: ['leader'],
 };
 export const ROWS_MAX = 200;

@@ -24,6 +24,7 @@ requests = { cpu = "100m", memory = "32Mi" }
 const cpuMeter = (node) => meter(node.allocated.cpu_millicores, node.offered.cpu_millicores, cpu);
 const memoryMeter = (node) => meter(node.allocated.memory_bytes, node.offered.memory_bytes, memory);
 const readyMeter = (job) => job.kind === 'batch' ? h('span', meter(job.counts.complete, job.replicas, String), ' done') : meter(job.counts.ready, job.replicas, String);
+const marked = (state, provisional) => h('span', badge(state), provisional && [' ', badge('provisional')]);
 const crumb = (href, parent, name) => [h('a', { href }, parent), h('span.soft', ' / '), name];
 const staleNotice = (state) => !state.status?.available && h('p.notice.warn', 'The cluster has no quorum. This is one replica’s copy of the state, which may be out of date.');
 
@@ -79,11 +80,14 @@ let filter = '';
 export const jobsPage = {
   load: () => api('jobs'),
   size: ({ jobs }) => jobs.length,
-  view(state, { jobs }) {
+  view(state, { jobs, provisional }) {
     const shown = jobs.filter((job) => `${job.job} ${job.state}`.includes(filter)).sort((a, b) => ENDED.includes(a.state) - ENDED.includes(b.state) || !a.replicas - !b.replicas);
     const oninput = (event) => { filter = event.target.value; redraw(); };
     return [
       heading('Jobs', 'Service, batch and system jobs in all namespaces.', button('Submit a job', submitJob, { kind: 'primary' })), staleNotice(state),
+      provisional.length > 0 && card(plural(provisional.length, 'provisional job'), h('span.soft', 'changed without a quorum, and not merged yet'),
+        table(['Job', 'State', 'On replica', 'Kind', 'Ready', '#Pending'], provisional.map((job) => [
+          jobLink(job.job), marked(job.state, true), job.replica, job.kind, readyMeter(job), job.counts.waiting]))),
       card(plural(shown.length, 'job'), h('input', { type: 'search', placeholder: 'Filter by name or state', 'aria-label': 'Filter jobs', value: filter, oninput }),
         table(['Job', 'State', 'Kind', 'Ready', '#Pending', '#Failures', '#Version', ''], shown.map((job) => [
           jobLink(job.job), badge(job.state), job.kind, readyMeter(job), job.counts.waiting, job.failures, job.version,
@@ -123,25 +127,38 @@ function placement(explained) {
     explained.replaced?.length > 0 && table(['Moved or restarted', 'From', 'To', 'Why'], explained.replaced.map((row) => [row.allocation, nodeLink(row.from), nodeLink(row.to), row.why])));
 }
 
+function allocations(job) {
+  return table(['Allocation', 'State', 'Node', '#Attempt', '#PID', 'Exit or probe failure'], job.allocations.map((each) => [
+    each.id, h('span', marked(each.state === 'running' && !each.ready ? 'unready' : each.state, each.epoch >= job.provisional_epoch),
+      job.progress?.[each.id] && h('span.soft', ` ${job.progress[each.id]}`)),
+    nodeLink(each.node), each.attempt, each.pid || null, exitText(each.exit) || each.probe_failure]), 'This job has no allocations.');
+}
+
 export const jobPage = {
   async load(id, before) {
     const [job, explained, logs] = await Promise.all([api(`jobs/${id}`), api(`jobs/${id}/explain`), readLogs(id, before?.logs)]);
-    return { job, explained, logs };
+    const { merges } = job.consistency === 'available' ? await api(`jobs/${id}/history`) : { merges: [] };
+    return { job, explained, logs, merges };
   },
   size: ({ job, explained }) => job.allocations.length + (explained.nodes?.length ?? 0),
-  view: (state, { job, explained, logs }) => [
+  view: (state, { merges, job, explained, logs }) => [
     heading(crumb('#/jobs', 'Jobs', job.job), h('code', [...job.command ?? [], ...job.args ?? []].join(' ')), stopButton(job)), staleNotice(state),
-    card('Job', badge(job.state), facts({
+    job.lost_edit && h('p.notice.warn', `A provisional ${job.lost_edit.subject} on ${job.lost_edit.replica} was not applied: ${job.lost_edit.reason}.`),
+    card('Job', marked(job.state, job.provisional), facts({
       Kind: job.kind, Version: job.version, Ready: readyMeter(job), Pool: job.pool, Priority: job.priority,
       Requests: job.requests && `${cpu(job.requests.cpu_millicores)} CPU, ${memory(job.requests.memory_bytes)}`,
+      ...(job.consistency && { Consistency: job.consistency }),
       ...(job.image && { Image: job.image }),
       ...(job.address && { Service: job.ports.map((port) => `${job.address}:${port.containerPort}/${port.protocol}`).join(', ') }),
     })),
     h('div.columns',
-      card('Allocations', null, table(['Allocation', 'State', 'Node', '#Attempt', '#PID', 'Exit or probe failure'], job.allocations.map((each) => [
-        each.id, h('span', badge(each.state === 'running' && !each.ready ? 'unready' : each.state), job.progress?.[each.id] && h('span.soft', ` ${job.progress[each.id]}`)),
-        nodeLink(each.node), each.attempt, each.pid || null, exitText(each.exit) || each.probe_failure]), 'This job has no allocations.')),
+      card('Allocations', null, allocations(job)),
       placement(explained)),
+    (job.sides ?? []).filter(() => !job.provisional || job.sides.length > 1).map((side) => card(`On ${side.replica}, without a quorum`,
+      [h('span.soft', `version ${side.version}`), marked(side.state, true)], allocations(side))),
+    merges.length > 0 && card('Merge decisions', null, table(['Time', 'Decision', 'About', 'From', 'Why'], merges.map((each) => [
+      clock(each.time_ms / 1000), badge(each.decision), each.subject, each.replica,
+      h('span', capital(each.reason), each.edit && h('div', 'To apply it: ', h('code', `skerry job recover ${job.job} ${each.edit}`)))]))),
     card('Logs', h('span.soft', `last ${LOG_LINES_MAX} lines`), h('div', logs.errors.map((error) => h('p.notice.warn', error))),
       logs.lines.length ? h('div.log', { tabindex: 0, role: 'region', 'aria-label': 'Log lines' }, h('div', logs.lines.map((line) => h('div', { class: line.stream },
         h('span.soft', `${clock(line.t)} ${line.allocation.split('/').pop()} `), line.text)))) : !logs.errors.length && empty('No output yet.')),

@@ -69,6 +69,7 @@ POST   /v1/jobs/{namespace}/{name}/restart           submit                 own
 POST   /v1/exec/{namespace}/{name}/{session}         submit+exec            own
 POST   /v1/exec/{namespace}/{name}/{session}/io      submit+exec            own
 POST   /v1/jobs/{namespace}/{name}/promote           submit                 own
+POST   /v1/jobs/{namespace}/{name}/recover           submit                 own
 POST   /v1/jobs/{namespace}/{name}/rollback          submit                 own
 GET    /v1/explain/{namespace}/{name}                read                   own
 GET    /v1/logs/{namespace}/{name}                   read                   own

@@ -17,6 +17,8 @@ from chaos.trace.reader import read_trace
 RANGES = {
     "agent-killed": {"replaced": (0, 0)},
     "broken-fencing": {"double_run_ms": (1, inf)},
+    "cap-available": {"acked_provisional": (20, inf), "committed_pct.minority": (0, 50), "double_run_ms": (1, inf)},
+    "cap-strong": {"unavailable_ms.minority": (13000, inf), "double_run_ms": (0, 0)},
     "clock-drift": {"double_run_ms": (1, inf)},
     "commit-wait": {"leader_write_p50_ms": (100, 102), "write_p50_ms": (100, 103)},
     "isolated-agent": {"gap_ms": (1, inf)},
@@ -37,6 +39,7 @@ RANGES = {
 STORIES = {
     "agent-killed": "The agent of a1 adopted",
     "broken-fencing": "VIOLATED at-most-one-process",
+    "cap-available": "n3 had no quorum(?s:.*)found a conflict(?=(?s:.*) adopted )(?s:.*) evicted ",
     "clock-drift": "The lease of a1 expired",
     "cloudflare-2020": "rejected it while following",
     "failing-disk": "n1 restarted",

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from chaos.scenario.metrics import double_run_ms, metrics, percentile_ms, sometimes
 from chaos.scenario.recovery import Recovery, measure_recovery
+from scheduler.model.provisional import PROVISIONAL_BASE
 from tests.support.traces.builder import ALL, TraceBuilder, good_run
 
 
@@ -129,3 +132,18 @@ def test_recovery_waits_for_every_replica_and_lost_node(tmp_path: Path) -> None:
     made.ms += 100
     last = made.emit("n3", "apply", first=9, index=11)
     assert measure().elapsed_ms == (last["hlc"] >> 16) - healed_ms
+
+
+@pytest.mark.parametrize(("fate", "lost"), [("conflict", 0), ("unmerged", 0), ("forgotten", 1)])
+def test_provisional_write_is_lost_only_if_its_merge_has_no_decision(tmp_path: Path, fate: str, lost: int) -> None:
+    made, fork, job = run_of(), {"origin": "n1/store", "base": 10}, "default/c1-0"
+    made.emit("n1", "provisional", do="fork", **fork)
+    made.emit("n1", "provisional", do="edit", job=job, request_id="c1.p", **fork)
+    made.emit("client", "op", ph="ok", op="submit", id="c1.p", key=job, value={"index": PROVISIONAL_BASE + 1})
+    if fate == "conflict":
+        for replica in ALL:
+            made.emit(replica, "merge", do=fate, index=11, job=job, request_id="c1.p", subject="submit", **fork)
+    if fate != "unmerged":
+        made.emit("n1", "provisional", do="merged", **fork)
+    found = metrics(made.trace(tmp_path), "c1")
+    assert (found["acked_provisional"], found["acked_lost"], found["merge_conflicts"]) == (1, lost, fate == "conflict")

@@ -1,0 +1,56 @@
+"""Describe what merges decided about a job, and find the provisional edits that they did not apply."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Any
+
+from scheduler.jobspec.diff import diff_jobs
+from scheduler.model.provisional import MergeDecision
+from scheduler.model.types import ResolvedJob
+from scheduler.state.store import StateStore
+
+
+def merge_history(store: StateStore, job: str) -> list[dict[str, Any]]:
+    """Describe a job's merge decisions, newest first: ``{index, time_ms, replica, subject, decision, reason}``.
+
+    An edit that lost also has the ID `edit` by which it can be recovered, and the `changes` that this would make.
+    """
+    vector = store.merges.vectors.get(job)
+    return [_describe(store, job, each) for each in reversed(vector.decisions)] if vector else []
+
+
+def lost_edit(store: StateStore, job: str) -> dict[str, Any] | None:
+    """Describe the newest edit that a merge did not apply, unless the job has been edited since or already matches."""
+    vector = store.merges.vectors.get(job)
+    if vector is None:
+        return None
+    since = max(vector.edited_index, vector.winner.index)
+    for each in reversed(vector.decisions):
+        if each.index >= since and each.decision in ("conflict", "rejected"):
+            is_moot = each.spec == _running_spec(store, job) and (each.spec is not None or job in store.jobs.by_id)
+            return None if is_moot else _describe(store, job, each)
+    return None
+
+
+def losing_spec(store: StateStore, job: str, edit: str) -> ResolvedJob | None:
+    """Return the specification of the lost edit with this ID, if it is still kept."""
+    vector = store.merges.vectors.get(job)
+    return next((each.spec for each in (vector.decisions if vector else ()) if _edit_id(each) == edit), None)
+
+
+def _edit_id(decision: MergeDecision) -> str:
+    return blake2b(f"{decision.index} {decision.decision} {decision.subject}".encode(), digest_size=4).hexdigest()
+
+
+def _running_spec(store: StateStore, job: str) -> ResolvedJob | None:
+    record = store.jobs.get(job)
+    return None if record is None or record.stopped else record.spec
+
+
+def _describe(store: StateStore, job: str, decision: MergeDecision) -> dict[str, Any]:
+    described = {name: getattr(decision, name) for name in decision.__struct_fields__ if name != "spec"}
+    if decision.spec is not None and decision.spec != _running_spec(store, job):
+        record = store.jobs.get(job)
+        described |= {"edit": _edit_id(decision), "changes": diff_jobs(record.spec, decision.spec) if record else []}
+    return described

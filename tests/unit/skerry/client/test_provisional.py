@@ -1,0 +1,65 @@
+"""The client accepts a provisional answer only if no replica has a quorum, and then stays with that replica."""
+
+from __future__ import annotations
+
+from aiohttp import web
+
+from skerry.client.client import Client
+from tests.unit.skerry.client.test_outcomes import JOB, hangs, replica
+
+
+class Replica:
+    """Answers with or without a quorum, and counts its requests."""
+
+    def __init__(self, name: str, *, has_quorum: bool) -> None:
+        self.name, self.has_quorum, self.requests = name, has_quorum, 0
+
+    async def answer(self, request: web.Request) -> web.StreamResponse:
+        self.requests += 1
+        if self.has_quorum:
+            return web.json_response({"by": self.name})
+        if request.query.get("prefer_quorum"):
+            problem = {"code": "no-quorum", "retryable": True, "details": {"provisional": True}}
+            return web.json_response(problem, status=503)
+        return web.json_response({"by": self.name, "provisional": True})
+
+
+async def test_replica_with_a_quorum_is_preferred():
+    minority, majority = Replica("n1", has_quorum=False), Replica("n2", has_quorum=True)
+    async with replica(minority.answer) as first, replica(majority.answer) as second:
+        for request in (lambda client: client.submit(JOB), lambda client: client.job("hello")):
+            async with Client([first, second], token="t") as client:
+                assert await request(client) == {"by": "n2"}
+
+
+async def test_only_replica_is_asked_once():
+    minority = Replica("n1", has_quorum=False)
+    async with replica(minority.answer) as address, Client([address], token="t") as client:
+        assert (await client.submit(JOB))["provisional"]
+    assert minority.requests == 1
+
+
+async def test_silent_replicas_get_only_a_short_time(monkeypatch):
+    monkeypatch.setattr("skerry.client.client.PROVISIONAL_AFTER_S", 0)
+    async with (
+        replica(Replica("n1", has_quorum=False).answer) as first,
+        replica(hangs) as second,
+        Client([first, second], token="t", timeout_s=3600) as client,
+    ):
+        assert (await client.submit(JOB))["provisional"]
+
+
+async def test_client_follows_its_job_until_the_replica_has_merged():
+    one, other = Replica("n1", has_quorum=False), Replica("n2", has_quorum=False)
+    async with (
+        replica(one.answer) as first,
+        replica(other.answer) as second,
+        Client([first, second], token="t") as client,
+    ):
+        assert await client.submit(JOB) == {"by": "n1", "provisional": True}
+        other.has_quorum = True  # but it does not know the job
+        assert await client.job("hello") == {"by": "n1", "provisional": True}
+        one.has_quorum = True
+        assert await client.job("hello") == {"by": "n1"}
+        one.has_quorum = False
+        assert await client.job("hello") == {"by": "n2"}
