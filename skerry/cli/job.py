@@ -106,7 +106,9 @@ def run_job(
         if atomic:
             committed = await client.submit_all(bodies, request_id=request, expected_versions=versions)
             progress(f"committed atomically at {_format_timestamp(committed['timestamp_us'])}")
-            return [await _follow(client, each, by_name[each["job"]], wait, wait_s) for each in committed["jobs"]]
+            return [
+                await _follow(client, each, by_name[each["job"]], request, wait, wait_s) for each in committed["jobs"]
+            ]
         checked = [(body, versions.get(f"{body['namespace']}/{body['name']}")) for body in bodies]
         for resource in bundle.resources:
             progress(f"{await put_resource(client, resource)} applied")
@@ -151,11 +153,11 @@ async def submit_and_wait(
         JobFailed: The job failed, is crash-looping, was stopped, or its new revision stalled and was rolled back.
     """
     response = await client.submit(body, request_id=request_id, expected_version=expected_version)
-    return await _follow(client, response, body, wait, wait_s)
+    return await _follow(client, response, body, request_id, wait, wait_s)
 
 
 async def _follow(
-    client: Client, response: dict[str, Any], body: dict[str, Any], wait: bool, wait_s: float
+    client: Client, response: dict[str, Any], body: dict[str, Any], request_id: str, wait: bool, wait_s: float
 ) -> dict[str, Any]:
     """Print the notes in the response to a submission and, with `wait`, wait for the job."""
     _print_warnings(response)
