@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from scheduler.errors import JobFileError
+from scheduler.explain.merges import losing_spec, merge_history
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired
@@ -20,7 +21,6 @@ from scheduler.model.types import ResolvedJob
 from scheduler.provisional import fork as fork_module
 from scheduler.provisional.fork import Entry, next_index, start_fork
 from scheduler.state import FSM
-from scheduler.state.apply.merge import merge_history
 from scheduler.state.tables import merges
 from tests.support.scheduler_world import STOPPED, World, job
 
@@ -117,7 +117,7 @@ def test_committed_stop_beats_a_provisional_update_even_after_garbage_collection
     side.merge()
     assert spec_of(world) is None
     assert decisions(world) == ["conflict", "evicted"]
-    assert merge_history(world.state.store, WEB)[1]["spec"].replicas == 2
+    assert losing_spec(world.state.store, WEB, merge_history(world.state.store, WEB)[1]["edit"]).replicas == 2
 
 
 def test_job_does_not_revive_after_its_tombstone_was_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
