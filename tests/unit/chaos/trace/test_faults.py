@@ -37,7 +37,12 @@ def test_heal_ends_only_its_own_fault() -> None:
 
 @pytest.mark.parametrize(
     ("relays", "cut_from", "separated"),
-    [((), ["n3"], True), (("n1", "n3"), ["n3"], True), (("n1", "n2", "n3"), ["n3"], False), (("n1", "n2", "n3"), ["n2", "n3"], True)],
+    [
+        ((), ["n3"], True),
+        (("n1", "n3"), ["n3"], True),
+        (("n1", "n2", "n3"), ["n3"], False),
+        (("n1", "n2", "n3"), ["n2", "n3"], True),
+    ],
 )
 def test_replicas_are_separated_only_if_no_relay_connects_them(relays, cut_from, separated) -> None:
     paths = [Event(1, name, "i", 1, 0, "path", {}) for name in relays]
