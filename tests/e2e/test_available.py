@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import signal
 import subprocess
 import sys
@@ -14,7 +15,7 @@ import pytest
 
 from raft.errors import SkerryError
 from scheduler.model.provisional import is_provisional
-from skerry.client.client import Client
+from skerry.client.client import PREFER_QUORUM, Client
 from skerry.dev.control import DevCluster
 from tests.integration.sandbox_rig import alive
 from tests.support.dev_cluster import COMMAND_S, Cluster
@@ -157,3 +158,29 @@ async def test_every_side_of_a_three_way_split_keeps_its_work(cluster: Splittabl
     for side, before in enumerate(started, 1):
         assert before[f"default/side{side}.0"][0] == f"a{side}"
         await assert_adopted(cluster, f"side{side}", before)
+
+
+async def test_command_line_marks_provisional_work_and_recovers_the_edit_that_lost(cluster: Splittable) -> None:
+    def skerry(*arguments: str) -> Awaitable[str]:
+        return asyncio.to_thread(lambda: cluster.run(*arguments).stdout)
+
+    minority = f"--address={cluster.dev.apis['n3']}"
+    async with cluster.client("n3") as cut_off, cluster.split("n3 a1", "n1 n2 a2 a3"):
+        await start_provisionally(cut_off, "both", 2)
+        assert re.search(r"both\.1 +a1 +running \(provisional\)", await skerry("job", "show", "both", minority))
+        with pytest.raises(SkerryError) as refusal:
+            await cut_off._attempt("GET", cluster.dev.apis["n3"], "/v1/jobs", None, PREFER_QUORUM, long_poll=False)
+        assert refusal.value.details["provisional"]
+        async with cluster.client("n1") as majority:
+            await eventually(lambda: majority.submit(job("both", 1), request_id="committed"))
+
+    async with cluster.client("n3") as client:
+
+        async def lost_edit() -> dict[str, Any] | None:
+            return (await client.job("both")).get("lost_edit")
+
+        edit = (await eventually(lost_edit))["edit"]
+        assert f"skerry job recover both {edit}" in await skerry("job", "history", "both")
+        await skerry("job", "recover", "both", edit)
+        await running(client, "both", 2, provisional=False)
+        assert await lost_edit() is None

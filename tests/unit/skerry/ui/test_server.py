@@ -166,6 +166,14 @@ async def test_jobs_are_validated_submitted_and_stopped(client, cluster):
     assert (await call(client, "jobs/default/absent", status=404))["code"] == "no-such-job"
 
 
+async def test_provisional_jobs_come_from_replicas_without_a_quorum(client, cluster):
+    cluster.views["n3"] = cluster.view("n3", "", 1, ["n3"])
+    cluster.documents["/v1/jobs"] = {"jobs": [{"job": "default/db"}, {"job": "default/web", "provisional": True}]}
+    listed = await call(client, "jobs")
+    assert listed["jobs"] == [{"job": "default/db"}]
+    assert listed["provisional"] == [{"job": "default/web", "provisional": True, "replica": "n3"}]
+
+
 async def test_forms_come_from_the_registry(client):
     supported = {each["name"]: each["supported"] for each in (await call(client, "faults"))["faults"]}
     assert list(supported) == list(FAULTS)
