@@ -1,4 +1,4 @@
-"""Run a benchmark: ``python -m benchmarks raft|state|place|submit|openb|cli|gateway|soak``.
+"""Run a benchmark: ``python -m benchmarks raft|state|place|submit|openb|forecast|cli|gateway|soak``.
 
 Results go to ``out/bench/*.json`` and, with ``--docs``, into the generated tables of ``docs/benchmarks.md``.
 """
@@ -367,6 +367,27 @@ def autoscale(runs: int, docs: Path | None, output: str) -> int:
     table = markdown_table(result)
     if docs is not None:
         rewrite_table(docs, "bench autoscale", table)
+    print_json(result) if output == "json" else print(table)
+    return 0
+
+
+@bench.command()
+@click.option(
+    "--traces",
+    type=click.Path(path_type=Path, exists=True, file_okay=False),
+    required=True,
+    help="Directory with the subdirectories nyc_taxi and azure_cpu.",
+)
+@docs_option
+@output_option
+def forecast(traces: Path, docs: Path | None, output: str) -> int:
+    """Measure the load forecaster's error, and compare predictive with reactive scaling, on recorded traces."""
+    from benchmarks.forecast import markdown_table, run_bench
+
+    result = run_bench(traces, progress)
+    table = markdown_table(result)
+    if docs is not None:
+        rewrite_table(docs, "bench forecast", table)
     print_json(result) if output == "json" else print(table)
     return 0
 

@@ -130,7 +130,7 @@ def run_bench(directory: Path, say: Callable[[str], None]) -> dict[str, Any]:
         result["accuracy"][trace.name] = accuracy(load, trace)
     for shape, smooth in (("steps", False), ("interpolated", True)):
         say(f"replaying {TAXI.name} ({shape})")
-        predictive = Predictive(step_seconds=TAXI.step_s, lead_seconds=LEAD_S)
+        predictive = Predictive(step_seconds=TAXI.step_s)
         result["replay"][shape] = {
             "reactive": replay(loads[TAXI], TAXI, smooth=smooth),
             "predictive": replay(loads[TAXI], TAXI, smooth=smooth, predictive=predictive),

@@ -146,36 +146,39 @@ def forecast(
 
 
 class _Model:
-    """The regression. Row t of every input depends only on values up to t."""
+    """The regression. An input at time t depends only on values up to t."""
 
     def __init__(self, logs: _Series, periods: Sequence[int]) -> None:
         self._logs = logs
         self._first_row = max(periods)  # earlier rows have no previous season
         changes = logs - _shift(logs, 1)
-        self._inputs = [_shift(changes, lag) for lag in range(_LAGS)]
+        inputs = [_shift(changes, lag) for lag in range(_LAGS)]
         self._usual_changes: list[tuple[int, _Series]] = []
         padded = np.concatenate([changes, np.full(MAX_FORECAST_STEPS, np.nan)])
         for period in periods:
             usual = np.nan_to_num(_seasonal_median(padded, period))
             self._usual_changes.append((period, np.cumsum(usual)))
             comparable = np.where(np.isnan(changes), np.nan, usual[: len(logs)])
-            self._inputs += [_shift(comparable, lag) for lag in range(_LAGS)]
-            self._inputs.append(logs - _seasonal_median(logs, period))
+            inputs += [_shift(comparable, lag) for lag in range(_LAGS)]
+            inputs.append(logs - _seasonal_median(logs, period))
+        self._inputs = np.nan_to_num(np.array(inputs))
 
     def predict(self, ahead: int, fit_before: int) -> _Series:
         """Return, for every t, the forecast for ``t + ahead``. Only values before `fit_before` set the coefficients."""
         size = len(self._logs)
         # Further ahead than one period, the previous season is still in the future.
         usual = [total[ahead : size + ahead] - total[:size] for period, total in self._usual_changes if ahead <= period]
-        inputs = np.nan_to_num(np.column_stack(self._inputs + usual))
+        inputs = np.vstack([self._inputs, *usual])
         target = self._logs[ahead:fit_before] - self._logs[: max(0, fit_before - ahead)]
         rows = np.flatnonzero(np.isfinite(target))
         rows = rows[rows >= self._first_row]
-        known = inputs[rows]
-        gram = known.T @ known
+        known = np.ascontiguousarray(inputs[:, rows])
+        # `@` would start BLAS threads, which spin: it took ten times as long on a busy machine.
+        gram, moments = np.einsum("it,jt->ij", known, known), np.einsum("it,t->i", known, target[rows])
         penalty = _RIDGE * np.trace(gram) / max(1, len(rows)) + 1e-9
-        coefficients = np.linalg.solve(gram + penalty * np.eye(len(gram)), known.T @ target[rows])
-        result: _Series = np.minimum(self._logs + inputs @ coefficients, np.nanmax(self._logs) + math.log(2))
+        coefficients = np.linalg.solve(gram + penalty * np.eye(len(gram)), moments)
+        expected = self._logs + np.einsum("i,it->t", coefficients, inputs)
+        result: _Series = np.minimum(expected, np.nanmax(self._logs) + math.log(2))  # at most twice the highest load
         return result
 
 

@@ -141,6 +141,8 @@ class Dashboard:
             ("GET", f"{_JOB}/history", self._read("/v1/jobs/{job}/history")),
             ("GET", f"{_JOB}/explain", self._read("/v1/explain/{job}")),
             ("GET", f"{_JOB}/logs", self._read("/v1/logs/{job}")),
+            ("GET", f"{_JOB}/autoscaling", self._read("/v1/jobs/{job}/autoscaling")),
+            ("GET", "/api/routes", self._read("/v1/routes")),
             ("POST", "/api/jobs", self._submit_job),
             ("POST", f"{_JOB}/stop", self._stop_job),
             ("GET", "/api/faults", self._registry),

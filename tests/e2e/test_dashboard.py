@@ -61,7 +61,7 @@ async def test_login_keyboard_and_forms(browser, tmp_path):
         await page.key("s")
         await page.press("Split")
         await page.until("document.querySelectorAll('.faults li').length === 3")
-        for key, text in (("2", "Shard owner"), ("4", "minority-leader"), ("5", "No runs yet")):
+        for key, text in (("2", "Shard owner"), ("5", "minority-leader"), ("6", "No runs yet")):
             await page.until("!document.querySelector('dialog[open]')")
             await page.key(key)
             await page.shows(text)

@@ -1,9 +1,11 @@
-// A line chart of the load, with a band for each fault.
+// Line charts over time.
 
 import { h } from './dom.js';
 
 const [WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM] = [640, 150, 46, 630, 8, 128];
-const WINDOWS_S = [20, 40, 60, 120];
+const LOAD_WINDOWS_S = [20, 40, 60, 120];
+const TICKS_S = [5, 10, 15, 30, 60, 120, 300, 600, 1800, 3600, 3 * 3600, 6 * 3600, 12 * 3600, 86400, 2 * 86400, 7 * 86400];
+const UNITS = [[86400, 'd'], [3600, 'h'], [60, 'min'], [1, 's']];
 
 /** Round up to 1, 2, 4, 6 or 8 times a power of ten, so that half of it is a round number too. */
 function ceiling(value) {
@@ -11,27 +13,49 @@ function ceiling(value) {
   return power * [1, 2, 4, 6, 8, 10].find((step) => step * power >= value);
 }
 
-/** Draw `series`, a list of {key, label, colour}, from the load's samples. A null value leaves a gap. */
-export function chart(title, series, state, { logarithmic = false } = {}) {
-  const now = state.time_s;
-  const windowS = WINDOWS_S.find((each) => each > now - (state.load.samples[0]?.time_s ?? now)) ?? WINDOWS_S.at(-1);
-  const samples = state.load.samples.filter((sample) => sample.time_s > now - windowS);
-  const highest = Math.max(2, ...samples.flatMap((sample) => series.map(({ key }) => 1.05 * (sample[key] ?? 0))));
+export const rounded = (value) => (value >= 100 ? Math.round(value) : +value.toPrecision(3));
+
+/** Return [seconds from now, label] for the time axis. */
+function timeTicks(pastS, futureS) {
+  const least = (pastS + futureS) / 5;
+  const stepS = TICKS_S.find((each) => each >= least) ?? 86400 * Math.ceil(least / 86400);
+  const [unitS, unit] = UNITS.find(([each]) => stepS % each === 0);
+  const first = -Math.floor(pastS / stepS);
+  return Array.from({ length: Math.floor(futureS / stepS) - first + 1 }, (_, n) => (first + n) * stepS)
+    .map((offset) => [offset, offset ? `${offset < 0 ? '−' : '+'}${Math.abs(offset) / unitS} ${unit}` : 'now']);
+}
+
+/**
+ * Draw `series`, a list of {label, colour, points, latest, stepped, dashed}. Points are [Unix seconds, value].
+ * A null value leaves a gap, and so do points that are more than `gapS` apart. The y axis reaches at least `least`.
+ * `bands` are {start_s, end_s, description}, and `marks` are {time_s, description}.
+ */
+export function chart(title, series, { now, pastS, futureS = 0, gapS, least = 2, bands = [], marks = [], logarithmic = false }) {
+  const shown = series.map(({ points }) => points.filter(([time]) => time > now - pastS));
+  const highest = Math.max(least, ...shown.flat().map(([, value]) => 1.05 * (value ?? 0)));
   const scale = logarithmic ? (value) => Math.log10(Math.max(1, value)) : (value) => value;
   const ticks = logarithmic ? Array.from({ length: Math.ceil(scale(highest)) + 1 }, (_, n) => 10 ** n) : [0, 0.5, 1].map((part) => part * ceiling(highest));
-  const x = (time) => +(RIGHT - ((RIGHT - LEFT) * Math.min(windowS, Math.max(0, now - time))) / windowS).toFixed(1);
+  const x = (time) => +(LEFT + (RIGHT - LEFT) * Math.min(1, Math.max(0, (time - now + pastS) / (pastS + futureS)))).toFixed(1);
   const y = (value) => +(BOTTOM - ((BOTTOM - TOP) * scale(value)) / scale(ticks.at(-1))).toFixed(1);
-  const line = (key) => samples.map((sample, n) => {
-    if (sample[key] === null) return '';
-    const joined = samples[n - 1]?.[key] != null && sample.time_s - samples[n - 1].time_s < 1.5;
-    return `${joined ? 'L' : 'M'}${x(sample.time_s)} ${y(sample[key])}h0`;
+  const line = (points, stepped) => points.map(([time, value], n) => {
+    if (value === null) return '';
+    if (points[n - 1]?.[1] == null || time - points[n - 1][0] > gapS) return `M${x(time)} ${y(value)}h0`;
+    return stepped ? `H${x(time)}V${y(value)}` : `L${x(time)} ${y(value)}`;
   }).join('');
-  const latest = state.load.running ? samples.at(-1) : null;
   return h('figure.chart',
-    h('figcaption', h('strong', title), series.map(({ key, label, colour }) => h('span.swatch', { class: colour }, `${label} `, h('b', latest?.[key] ?? '–')))),
-    h('svg', { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: 'img', 'aria-label': `${title} over the last ${windowS} seconds` },
-      h('g', state.faults.map((fault) => h('rect.band', { x: x(fault.start_s), width: x(fault.end_s ?? now) - x(fault.start_s), y: TOP, height: BOTTOM - TOP }, h('title', fault.description)))),
-      ticks.map((value) => [h('path.grid', { d: `M${LEFT} ${y(value)}H${RIGHT}` }), h('text.y', { x: LEFT - 8, y: y(value) }, value)]),
-      [4, 3, 2, 1, 0].map((quarters) => (quarters * windowS) / 4).map((ago) => h('text', { x: x(now - ago) - (ago ? 0 : 6), y: HEIGHT - 8 }, ago ? `−${ago} s` : 'now')),
-      series.map(({ key, colour }) => h('path.series', { class: colour, d: line(key) })).reverse()));
+    h('figcaption', h('strong', title), series.map(({ label, colour, latest }) => h('span.swatch', { class: colour }, `${label} `, latest !== undefined && h('b', latest ?? '–')))),
+    h('svg', { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: 'img', 'aria-label': `${title} over the last ${Math.round(pastS)} seconds` },
+      h('g', bands.map((band) => h('rect.band', { x: x(band.start_s), width: x(band.end_s ?? now) - x(band.start_s), y: TOP, height: BOTTOM - TOP }, h('title', band.description)))),
+      ticks.map((value) => [h('path.grid', { d: `M${LEFT} ${y(value)}H${RIGHT}` }), h('text.y', { x: LEFT - 8, y: y(value) }, rounded(value))]),
+      timeTicks(pastS, futureS).map(([offset, label]) => h('text', { x: Math.min(x(now + offset), RIGHT - (offset > 0 ? 14 : 6)), y: HEIGHT - 8 }, label)),
+      h('g', marks.filter((mark) => mark.time_s > now - pastS).map((mark) => h('path.mark', { d: `M${x(mark.time_s)} ${TOP}V${BOTTOM}` }, h('title', mark.description)))),
+      series.map(({ colour, stepped, dashed }, n) => h('path.series', { class: dashed ? `${colour} dashed` : colour, d: line(shown[n], stepped) })).reverse()));
+}
+
+/** Chart the dashboard's own load, with a band for each fault. `series` is a list of {key, label, colour}. */
+export function loadChart(title, series, { time_s: now, load, faults }, options) {
+  const pastS = LOAD_WINDOWS_S.find((each) => each > now - (load.samples[0]?.time_s ?? now)) ?? LOAD_WINDOWS_S.at(-1);
+  const latest = load.running ? load.samples.at(-1) : null;
+  return chart(title, series.map((each) => ({ ...each, points: load.samples.map((sample) => [sample.time_s, sample[each.key]]), latest: latest?.[each.key] ?? null })),
+    { now, pastS, gapS: 1.5, bands: faults, ...options });
 }

@@ -1,7 +1,7 @@
 // The main page: topology, faults, load, each replica's own view and the hash ring.
 
 import { api } from './api.js';
-import { chart } from './chart.js';
+import { loadChart } from './chart.js';
 import { h } from './dom.js';
 import { describeLink, describeRoute, hashRing, impairment, nodeState, relayedPaths, replicaState, topology } from './topology.js';
 import {
@@ -128,8 +128,8 @@ function loadCard(state) {
     [h('label.soft', h('input', { id: 'rate', type: 'number', min: 1, max: 1000, value: rate, disabled: running }), ' writes per second'),
       button(running ? 'Stop load' : 'Start load', toggle, { 'data-key': 'l', unless: !running && state.run?.running && state.locked })],
     running || state.load.samples.length ? h('div.columns',
-      chart('Throughput, writes/s', [{ key: 'ok', label: 'acknowledged', colour: 'good' }, { key: 'failed', label: 'failed or unknown', colour: 'bad' }], state),
-      chart('Write latency, ms (log scale)', [{ key: 'p50_ms', label: 'median', colour: 'series-0' }, { key: 'p99_ms', label: '99th percentile', colour: 'series-1' }], state, { logarithmic: true }))
+      loadChart('Throughput, writes/s', [{ key: 'ok', label: 'acknowledged', colour: 'good' }, { key: 'failed', label: 'failed or unknown', colour: 'bad' }], state),
+      loadChart('Write latency, ms (log scale)', [{ key: 'p50_ms', label: 'median', colour: 'series-0' }, { key: 'p99_ms', label: '99th percentile', colour: 'series-1' }], state, { logarithmic: true }))
       : empty('Start a load to see what faults do to throughput and latency. One client writes to each replica.'));
 }
 

@@ -24,6 +24,7 @@ export const seconds = (s) => (s < 60 ? `${Math.max(0, Math.round(s))} s` : `${M
 export const clock = (unixS) => new Date(unixS * 1000).toLocaleTimeString('en-GB');
 export const jobLink = (id, label = id.replace(/^default\//, '')) => h('a', { href: `#/jobs/${id}` }, label);
 export const nodeLink = (id) => (id ? h('a', { href: `#/nodes/${id}` }, id) : '–');
+export const staleNotice = (state) => !state.status?.available && h('p.notice.warn', 'The cluster has no quorum. This is one replica’s copy of the state, which may be out of date.');
 
 export function card(title, tools, ...body) {
   return h('section.card', { 'aria-label': title }, h('header', h('h2', title), h('div.tools', tools)), body);

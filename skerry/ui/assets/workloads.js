@@ -3,9 +3,10 @@
 import { api } from './api.js';
 import { h } from './dom.js';
 import { nodeState } from './topology.js';
+import { autoscalingCards } from './traffic.js';
 import {
   badge, button, capital, card, clock, cpu, dialog, empty, facts, field, heading, jobLink, memory, meter, nodeLink, plural, post, redraw,
-  table, toast,
+  staleNotice, table, toast,
 } from './widgets.js';
 
 const LOG_LINES_MAX = 500;
@@ -26,7 +27,6 @@ const memoryMeter = (node) => meter(node.allocated.memory_bytes, node.offered.me
 const readyMeter = (job) => job.kind === 'batch' ? h('span', meter(job.counts.complete, job.replicas, String), ' done') : meter(job.counts.ready, job.replicas, String);
 const marked = (state, provisional) => h('span', badge(state), provisional && [' ', badge('provisional')]);
 const crumb = (href, parent, name) => [h('a', { href }, parent), h('span.soft', ' / '), name];
-const staleNotice = (state) => !state.status?.available && h('p.notice.warn', 'The cluster has no quorum. This is one replica’s copy of the state, which may be out of date.');
 
 function exitText(exit) {
   if (!exit) return null;
@@ -138,10 +138,11 @@ export const jobPage = {
   async load(id, before) {
     const [job, explained, logs] = await Promise.all([api(`jobs/${id}`), api(`jobs/${id}/explain`), readLogs(id, before?.logs)]);
     const { merges } = job.consistency === 'available' ? await api(`jobs/${id}/history`) : { merges: [] };
-    return { job, explained, logs, merges };
+    const scaling = job.autoscaling && await api(`jobs/${id}/autoscaling`).catch((error) => error);
+    return { job, explained, logs, merges, scaling };
   },
   size: ({ job, explained }) => job.allocations.length + (explained.nodes?.length ?? 0),
-  view: (state, { merges, job, explained, logs }) => [
+  view: (state, { merges, job, explained, logs, scaling }) => [
     heading(crumb('#/jobs', 'Jobs', job.job), h('code', [...job.command ?? [], ...job.args ?? []].join(' ')), stopButton(job)), staleNotice(state),
     job.lost_edit && h('p.notice.warn', `A provisional ${job.lost_edit.subject} on ${job.lost_edit.replica} was not applied: ${job.lost_edit.reason}.`),
     card('Job', marked(job.state, job.provisional), facts({
@@ -151,6 +152,7 @@ export const jobPage = {
       ...(job.image && { Image: job.image }),
       ...(job.address && { Service: job.ports.map((port) => `${job.address}:${port.containerPort}/${port.protocol}`).join(', ') }),
     })),
+    scaling && autoscalingCards(state, scaling),
     h('div.columns',
       card('Allocations', null, allocations(job)),
       placement(explained)),
