@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator
 
 import pytest
 
 from chaos.scenario.results import RunResult, write_result
+from scheduler.model.autoscaling import AutoscalingStatus, Decision, ForecastStatus, MetricStatus, Point
+from scheduler.model.routes import Backend, Match, RouteSpec
 from tests.support.browser import Page, chromium, tab
 from tests.support.dashboard import TOKEN, FakeCluster, dashboard
 
@@ -110,3 +113,45 @@ async def test_untrusted_text_and_reports_cannot_run_in_the_page(browser, tmp_pa
         await page.shows(f"Runs / {HOSTILE}")
         await page.open(await page.run("document.querySelector('iframe').src"))
         await page.shows("denied")
+
+
+async def test_routes_lead_to_a_job_with_its_charts_and_scaling_decisions(browser, tmp_path):
+    now_ms = int(time.time()) * 1000
+    points = tuple(
+        Point(now_ms - 2000 * age, 2, 2, load, 18.0, load, 0.0, 1.0, 0)
+        for age, load in ((4, 5.0), (3, 9.0), (2, None), (1, 12.0), (0, 17.0))
+    )
+    status = AutoscalingStatus(
+        job="default/web", enabled=True, replicas=2, max_replicas=9, reason="steady", series=points,
+        metrics=(MetricStatus("requests", "requests/s", 17.0, 10.0, ""),),
+        forecast=ForecastStatus("poor", 0.42, 0.3, 5, ((now_ms - 5000, 12.0),), ((now_ms, 18.0),)),
+        decisions=(Decision(now_ms, 2, 1, 2, HOSTILE),),
+    )  # fmt: skip
+    job = {"job": "default/web", "counts": {}, "allocations": [], "autoscaling": {"maxReplicas": 9}}
+    spec = RouteSpec(name="shop", match=Match(hosts=("shop.example.com",)), backends=(Backend(service="web"),))
+    route = {"route": spec.id, "spec": spec, "backends": [{"service": "web", "percent": 100, "ready": 2}]}
+    cluster = FakeCluster(tmp_path)
+    cluster.documents = {
+        "/v1/routes": {"routes": [route | {"warnings": []}]},
+        "/v1/jobs": {"jobs": [job]},
+        "/v1/jobs/default/web": job,
+        "/v1/jobs/default/web/autoscaling": status,
+        "/v1/explain/default/web": {"reason": "placed"},
+        "/v1/logs/default/web": {"lines": [], "cursor": "", "current": True},
+    }
+    async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
+        await page.open(str(client.make_url(f"/?token={TOKEN}#/routes")))
+        await page.shows("shop.example.com/")
+        await page.run("document.querySelector('td a').click()")
+        for text in ("P95 error 42%", "measured 17", "capacity 20", "errors/s 0", "History and forecast", HOSTILE):
+            await page.shows(text)
+        paths = await page.run("[...document.querySelectorAll('.series')].map((path) => path.getAttribute('d'))")
+        assert all(path and "NaN" not in path for path in paths)
+        measured = await page.run("document.querySelector('.series.series-0').getAttribute('d')")
+        assert measured.count("M") == 2, "a missing measurement is a gap"
+        assert await page.run("document.querySelector('.mark').textContent") == f"1 → 2: {HOSTILE}"
+        assert page.errors == []
+
+        del cluster.documents["/v1/jobs/default/web/autoscaling"]
+        await page.until("document.querySelector('[aria-label=Autoscaling] [role=alert]')")
+        await page.shows("Placement")

@@ -1,0 +1,28 @@
+"""The forecast benchmark, on a square wave whose results can be computed by hand."""
+
+import pytest
+
+from benchmarks.__main__ import main
+from benchmarks.forecast import START_S, Trace, accuracy, replay
+from scheduler.model.autoscaling import Predictive
+
+TRACE = Trace("square", step_s=600, season=6, first=48)
+LOAD = [90.0, 90.0, 90.0, 130.0, 130.0, 130.0] * 10
+
+
+def test_reactive_scaling_is_late_by_the_start_time_and_predictive_scaling_is_not():
+    reactive = replay(LOAD, TRACE, smooth=False)
+    assert reactive["under_provisioned_h"] == pytest.approx(2 * START_S / 3600)
+    predictive = replay(LOAD, TRACE, smooth=False, predictive=Predictive(step_seconds=600))
+    assert predictive["under_provisioned_h"] == 0
+    assert predictive["instance_h"] > reactive["instance_h"]
+
+
+def test_forecasts_cannot_see_the_value_that_they_are_scored_on():
+    assert accuracy(LOAD, TRACE)["forecaster"] < 1
+    assert accuracy([*LOAD[:48], 900.0], TRACE)["forecaster"] == pytest.approx(90, abs=1)
+
+
+def test_missing_trace_is_a_usage_error(tmp_path, capsys):
+    assert main(["forecast", "--traces", str(tmp_path)]) == 2
+    assert "nyc_taxi must contain" in capsys.readouterr().err
