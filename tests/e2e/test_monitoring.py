@@ -154,9 +154,14 @@ def test_prometheus_and_a_collector_see_what_happens(cluster: Cluster, query: An
     panels = json.loads((DEPLOY / "grafana" / "skerry.json").read_text())["panels"]
     rules = yaml.safe_load((DEPLOY / "prometheus" / "alerts.yml").read_text())["groups"]
     words = "".join(char if char.isalnum() or char == "_" else " " for char in str(rules)).split()
+    queries = [each["expr"].replace("$__rate_interval", "5m") for panel in panels for each in panel.get("targets", ())]
+    # This cluster has no traffic and no autoscaled job. Those queries must only be valid and name existing metrics.
+    idle = re.compile(r"skerry_((?:gateway|autoscaler)_\w+?)(?:_total|_bucket)?\b")
+    reference = (EXAMPLES.parent / "docs" / "reference" / "metrics.md").read_text()
+    assert [name for name in idle.findall(str(queries)) if not re.search(rf"{name}(_total)?\b", reference)] == []
     expressions = [
         *(f"sum(increase(skerry_{name}[5m])) > 0" for name in moved),
-        *(target["expr"].replace("$__rate_interval", "5m") for panel in panels for target in panel.get("targets", ())),
+        *(f"{each} or vector(1)" if idle.search(each) else each for each in queries),
         *{word for word in words if word.startswith("skerry_") and "_gateway_" not in word} - RARE,
         'ALERTS{alertname="SkerryOomKill", alertstate="firing"}',
         "sum(skerry_node_oom_kills_total) == 1",
