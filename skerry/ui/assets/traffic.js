@@ -5,7 +5,7 @@ import { chart, rounded } from './chart.js';
 import { h } from './dom.js';
 import { capital, card, clock, empty, facts, heading, jobLink, plural, problem, staleNotice, table } from './widgets.js';
 
-const WINDOWS_S = [60, 120, 300, 600, 1200];
+const WINDOWS_S = [60, 120, 180, 300, 450, 600, 900, 1200];
 const GAP_S = 10;
 const FORECAST_TONES = { active: 'good', learning: 'plain', poor: 'warn' };
 
