@@ -98,7 +98,7 @@ export function autoscalingCards(state, status) {
       h('p.text', capital(status.reason)),
       series.length && metrics.length
         ? h('div.columns', recentCharts(state.time_s, status), forecast?.history.length > 0 && historyChart(state.time_s, metrics[0], forecast))
-        : empty('No measurements yet. The charts begin anew after an election.')),
+        : empty('No measurements yet. The charts start empty after an election.')),
     card('Scaling decisions', h('span.soft', 'newest first'), h('div.decisions', { tabindex: 0, role: 'region', 'aria-label': 'List of scaling decisions' },
       table(['Time', 'Replicas', 'Why'], decisions.map((each) => [time(each.time_ms), `${each.before}\u00a0→\u00a0${each.after}`, capital(each.reason)]), 'The replica count has not changed yet.'))),
   ];
