@@ -300,7 +300,7 @@ class ProvisionalWork:
         self._pending.pop(key, None)
         self._trace("reject", item, why)
         detail = f"the node did not admit it: {why}"
-        self._rejected[key] = self._reconciler.exit_report(key, ExitReason.START_FAILED, detail)
+        self._rejected[key] = self._reconciler.exit_report(key, ExitReason.EVICTED, detail)
         self._send(self._rejected[key])
         if len(self._rejected) > UNDECIDED_MAX:
             del self._rejected[next(iter(self._rejected))]
