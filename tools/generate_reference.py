@@ -37,6 +37,7 @@ from raft.node.telemetry import Counters
 from scheduler.api.routes import SCHEDULER_STATUSES, make_api, routes
 from scheduler.api.usage import render_node_metrics
 from scheduler.controllers.worker import PlanStats
+from scheduler.jobspec.routes import RouteDocument
 from scheduler.jobspec.schema import JobSpec
 from scheduler.model.autoscaling import Autoscaling
 from scheduler.model.catalog import Catalog
@@ -212,6 +213,7 @@ def api_page() -> Iterator[str]:
     """Document the route table."""
 
     def parameters(label: str, struct: type | None) -> str:
+        struct = RouteSpec if struct is RouteDocument else struct
         fields = msgspec.structs.fields(struct) if struct else ()
         names = (f"**`{each.encode_name}`**" if each.required else f"`{each.encode_name}`" for each in fields)
         return f" {label}: {', '.join(names)}." if fields else ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 import structlog
@@ -102,6 +103,8 @@ async def test_only_requests_that_use_the_state_are_rejected() -> None:
     services: Any = SimpleNamespace(
         check_usable=refuse,
         state=FSM(),
+        forked=MagicMock(),
+        provisional=None,
         health=None,
         members=None,
         clients=None,
