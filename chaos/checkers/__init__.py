@@ -39,6 +39,13 @@ from chaos.checkers.node_leases import (
     no_early_node_loss,
     no_start_after_lease_expiry,
 )
+from chaos.checkers.provisional import (
+    committed_edit_wins,
+    edit_decided_once,
+    fork_only_available,
+    later_edit_wins,
+    revoked_edit_rejected,
+)
 from chaos.checkers.raft_elections import (
     ElectedByQuorum,
     ElectionSafety,
@@ -184,6 +191,11 @@ CHECKERS: dict[str, Checker] = {
     "lease-by-quorum": lease_by_quorum,
     "no-early-node-loss": no_early_node_loss,
     "no-start-after-lease-expiry": no_start_after_lease_expiry,
+    "edit-decided-once": edit_decided_once,
+    "committed-edit-wins": committed_edit_wins,
+    "later-edit-wins": later_edit_wins,
+    "revoked-edit-rejected": revoked_edit_rejected,
+    "fork-only-available": fork_only_available,
     "link-cut-silent": link_cut_silent,
     "internal-assertions": internal_assertions,
     "trace-complete": trace_complete,

@@ -13,6 +13,8 @@ from chaos.trace.attempts import Attempt, attempts, overlap_candidates, overlap_
 from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals, timing_fault
+from chaos.trace.provisional import NOT_ADOPTED, fork_events, log_position
+from scheduler.model.provisional import is_provisional
 
 SHUTDOWN_NOTE = "sandboxer stops its workloads"
 """The note that a sandboxer traces before it stops all workloads on shutdown."""
@@ -39,7 +41,8 @@ def at_most_one_process(trace: Trace) -> Finding:
     """Check that two attempts of an allocation never run at once, unless an operator declared the older node off.
 
     An `on_disconnect: keep` allocation runs without a lease, so it is not replaced until its node returns.
-    An `on_disconnect: replace` attempt may overlap with one that was placed after its node was declared lost.
+    An `on_disconnect: replace` attempt may overlap with one that was placed after its node was declared lost. A
+    provisional attempt may overlap with those on other nodes that were placed before it was adopted.
     """
     verdict = Verdict("at-most-one-process")
     declared_off = _declared_off(trace)
@@ -79,10 +82,13 @@ def _node_changes(trace: Trace) -> dict[tuple[str, str], list[Event]]:
 
 
 def _replaced_after_loss(trace: Trace, one: Attempt, other: Attempt) -> bool:
-    # Order by epoch: a disconnected node may start its copy after the replacement has started.
-    old, new = sorted((one, other), key=lambda attempt: attempt.epoch)
+    # Order by placement: a disconnected node may start its copy after the replacement has started.
+    old, new = sorted((one, other), key=lambda attempt: log_position(trace, attempt.allocation, attempt.epoch))
+    if is_provisional(new.epoch):
+        return old.node != new.node
+    since = 0 if is_provisional(old.epoch) else old.epoch  # it may have been adopted on a lost node
     losses = trace.derive(_node_changes).get((old.node, "lost"), ())
-    return old.replaceable and any(old.epoch < loss.number("index") < new.epoch for loss in losses)
+    return old.replaceable and any(since < loss.number("index") < new.epoch for loss in losses)
 
 
 def surplus_copy_stops(trace: Trace) -> Finding:
@@ -100,11 +106,12 @@ def surplus_copy_stops(trace: Trace) -> Finding:
     for event in trace.kind("job"):
         grace_s[event.text("job")] = max(event.number("grace_s"), grace_s.get(event.text("job"), 0))
     for old in (attempt for found in attempts(trace).values() for attempt in found if attempt.replaceable):
-        bind = next((each for each in binds.get(old.allocation, ()) if each.number("epoch") > old.epoch), None)
+        placed = log_position(trace, old.allocation, old.epoch)
+        bind = next((each for each in binds.get(old.allocation, ()) if _bound_at(each) > placed), None)
         if bind is None:
             continue
         registrations = trace.derive(_node_changes).get((old.node, "register"), ())
-        back = next((each for each in registrations if each.number("index") > bind.number("epoch")), None)
+        back = next((each for each in registrations if each.number("index") > _bound_at(bind)), None)
         if back is None or old.end_ms < back.ms:
             continue
         allowed_s = SURPLUS_STOP_S + grace_s.get(old.allocation.rpartition(".")[0], 0)
@@ -118,6 +125,11 @@ def surplus_copy_stops(trace: Trace) -> Finding:
             text = f"{old.allocation} (epoch {old.epoch}) was replaced, but still ran on {old.node}"
             verdict.violated(f"{text} {deadline_s - back.t:.0f} s after it reconnected", old.started, bind, back)
     return verdict.finding("no node reconnected with a surplus copy")
+
+
+def _bound_at(bind: Event) -> int:
+    """Return the log index of a placement or adoption."""
+    return bind.number("index" if is_provisional(bind.number("epoch")) else "epoch")
 
 
 def _fault_free_until(trace: Trace, node: str, since_s: float, length_s: float) -> float:
@@ -145,7 +157,11 @@ def _voiding_fault(trace: Trace, older: Attempt, newer: Attempt) -> FaultInterva
 
 
 def no_unrequested_stop(trace: Trace) -> Finding:
-    """Check that a node stops a workload only for a committed change, limit, probe, lease expiry or shutdown."""
+    """Check that a node stops a workload only for a committed change, limit, probe, lease expiry or shutdown.
+
+    A fork may also stop the attempts of available jobs. A provisional attempt may be evicted for committed work, or
+    stopped because the merge did not adopt it. Adoption itself is no reason, so an adopted attempt is not restarted.
+    """
     verdict = Verdict("no-unrequested-stop")
     causes = _stop_causes(trace)
     expired: dict[str, Event] = {}
@@ -165,7 +181,9 @@ def no_unrequested_stop(trace: Trace) -> Finding:
         if event.f.get("do") not in ("stop", "fenced"):
             continue
         requested = event.f.get("do") == "stop" and (
-            _was_requested(event, causes)
+            _was_requested(trace, event, causes)
+            or _was_requested_by_fork(trace, event)
+            or _was_not_adopted(trace, event)
             or _is_shutting_down(event, shutdowns)
             or (event.f.get("reason") == "unhealthy" and attempt in unready)
             or event.f.get("reason") == "evicted"
@@ -228,13 +246,64 @@ def _stop_causes(trace: Trace) -> dict[str, list[Event]]:
     return found
 
 
-def _was_requested(stop: Event, causes: dict[str, list[Event]]) -> bool:
+def _was_requested(trace: Trace, stop: Event, causes: dict[str, list[Event]]) -> bool:
     """Return whether a change committed after the placement and before the stop explains it."""
     allocation, epoch = stop.text("allocation"), stop.number("epoch")
     job = allocation.rpartition(".")[0]
     keys = [f"job {job}", f"node {stop.n}", f"allocation {allocation}"]
     candidates = [event for key in keys for event in causes.get(key, [])]
-    return any(event.number("index") > epoch and event.hlc <= stop.hlc for event in candidates)
+    placed = log_position(trace, allocation, epoch)
+    return any(event.number("index") > placed and event.hlc <= stop.hlc for event in candidates)
+
+
+def _was_requested_by_fork(trace: Trace, stop: Event) -> bool:
+    """Return whether a fork changed the attempt's job or replaced the attempt, or its agent evicted it."""
+    allocation, epoch = attempt_of(stop)
+    job = allocation.rpartition(".")[0]
+    for event in fork_events(trace, "edit", "roll", "place", "evict"):
+        if event.hlc > stop.hlc:
+            break
+        if event.text("do") == "evict":
+            if attempt_of(event) == (allocation, epoch):
+                return True
+        elif (event.text("job"), event.f.get("allocation", allocation)) == (job, allocation) and _fork_knows(
+            trace, event, allocation, epoch
+        ):
+            return True
+    return False
+
+
+def _fork_knows(trace: Trace, event: Event, allocation: str, epoch: int) -> bool:
+    """Return whether a fork had the attempt before this event: it was committed at its base, or is its own."""
+    if log_position(trace, allocation, epoch) <= event.number("base"):
+        return True
+    placed = trace.derive(_fork_placements).get((allocation, epoch))
+    return placed is not None and placed.text("origin") == event.text("origin") and placed.hlc < event.hlc
+
+
+def _fork_placements(trace: Trace) -> dict[AttemptId, Event]:
+    """Return, for each provisional attempt, its `place` event or else its `admit` event."""
+    return {attempt_of(event): event for event in reversed(fork_events(trace, "place", "admit"))}
+
+
+def _was_not_adopted(trace: Trace, stop: Event) -> bool:
+    """Return whether a provisional attempt's fork was merged without it, or can no longer be merged."""
+    placed = trace.derive(_fork_placements).get(attempt_of(stop))
+    if placed is None or log_position(trace, *attempt_of(stop)) != NOT_ADOPTED:
+        return False
+    origin = placed.text("origin")
+    return any(
+        event.text("origin") == origin and event.number("upto") >= stop.number("epoch") and event.hlc <= stop.hlc
+        for event in trace.kind("merge")
+    ) or _has_left(trace, origin, stop)
+
+
+def _has_left(trace: Trace, origin: str, stop: Event) -> bool:
+    """Return whether an origin's store had been replaced or removed from the cluster by the time of a stop."""
+    replica, _, store = origin.partition("/")
+    notes = [event for event in trace.kind("note") if "voters" in event.f and event.hlc <= stop.hlc]
+    newest = max(notes, key=lambda event: event.number("index"), default=None)
+    return newest is not None and (newest.mapping("learners") | newest.mapping("voters")).get(replica) != store
 
 
 def _is_shutting_down(stop: Event, shutdowns: list[Event]) -> bool:
@@ -261,13 +330,13 @@ def capacity_on_nodes(trace: Trace) -> Finding:
     requests: dict[AttemptId, dict[str, Any]] = {}
     running: dict[str, dict[AttemptId, Event]] = {}
     off = {id(fault): node for node, faults in trace.derive(powered_off).items() for fault in faults}
-    for event in trace.kind("node", "pool", "place", "run", "fault"):
+    for event in trace.kind("node", "pool", "place", "provisional", "run", "fault"):
         if event.k in ("node", "pool"):
             for node in allocatable.update(event):
                 limits = peak.setdefault(node, {})
                 limits |= {name: max(limits.get(name, 0), value) for name, value in allocatable.of(node).items()}
-        elif event.k == "place":
-            if event.f.get("do") == "bind":
+        elif event.k in ("place", "provisional"):
+            if event.f.get("do") in ("bind", "place"):
                 requests.setdefault(attempt_of(event), event.mapping("requests"))
         elif event.k == "fault":
             if id(event) in off:
@@ -360,7 +429,8 @@ def _trace_is_complete(trace: Trace, start: Event) -> bool:
 def no_orphan(trace: Trace) -> Finding:
     """Check that no unwanted attempt still runs two leases and a grace period after the last heal.
 
-    An attempt is unwanted if its capacity was freed, its job was stopped or its allocation was placed again.
+    An attempt is unwanted if its capacity was freed, its job was stopped, its allocation was placed again or a merge
+    evicted it.
     """
     verdict = Verdict("no-orphan")
     found = trace.derive(fault_intervals)
@@ -375,7 +445,7 @@ def no_orphan(trace: Trace) -> Finding:
     unhealed = {node for each in found if each.heal is None for node in each.nodes}
     terminations, running = _Terminations(), dict[AttemptId, Event]()
     begin, end = trace.derive(lifecycle_actions)
-    for event in trace.kind("run", "place", "job"):
+    for event in trace.kind("run", "place", "job", "merge"):
         if event.k != "run":
             terminations.update(event)
         elif event.f.get("do") == begin:
@@ -387,7 +457,7 @@ def no_orphan(trace: Trace) -> Finding:
         if start.n in unhealed or any(start.hlc < fault.hlc for fault in off.get(start.n, ())):
             continue
         verdict.checked += 1
-        termination = terminations.of(attempt)
+        termination = terminations.of(attempt, log_position(trace, *attempt))
         if termination is not None and termination.t < settled_s:
             verdict.violated(f"{attempt[0]} (epoch {attempt[1]}) still runs on {start.n}", termination, start)
     verdict.checked += len(terminations.freed)
@@ -405,20 +475,20 @@ class _Terminations:
     def update(self, event: Event) -> None:
         """Process an applied change."""
         do = event.f.get("do")
-        if event.k == "place" and do == "release":
+        if (event.k, do) in (("place", "release"), ("merge", "evicted")):
             self.freed.setdefault(attempt_of(event), event)
         elif event.k == "place" and do == "bind":
             before = self._bound.get(event.text("allocation"))
-            if before is None or before.number("epoch") < event.number("epoch"):
+            if before is None or _bound_at(before) < _bound_at(event):
                 self._bound[event.text("allocation")] = event
         elif event.k == "job" and event.f.get("outcome") == "stopped":
             before = self._stopped.get(event.text("job"))
             if before is None or before.number("index") < event.number("index"):
                 self._stopped[event.text("job")] = event
 
-    def of(self, attempt: AttemptId) -> Event | None:
-        """Return the change that made the attempt unwanted, if any."""
-        allocation, epoch = attempt
+    def of(self, attempt: AttemptId, placed: int) -> Event | None:
+        """Return the change that made the attempt unwanted, if any. `placed` is its position in the log."""
+        allocation = attempt[0]
         later = [self._bound.get(allocation), self._stopped.get(allocation.rpartition(".")[0])]
-        newer = [event for event in later if event is not None and event.number("index") > epoch]
+        newer = [event for event in later if event is not None and event.number("index") > placed]
         return self.freed.get(attempt) or (newer[0] if newer else None)

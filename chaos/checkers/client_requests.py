@@ -13,6 +13,7 @@ from chaos.history.operations import job_history, lock_history
 from chaos.trace.events import FLUSH_MS, Event, IncarnationInfo, Trace
 from chaos.trace.faults import replica_clock_drifted
 from chaos.trace.raft_state import AppliedRanges, snapshot_installs
+from scheduler.model.provisional import is_provisional
 
 WRITES = ("submit", "stop")
 
@@ -38,9 +39,9 @@ def acknowledged_writes(trace: Trace) -> list[Event]:
 
 
 def acknowledged_index(event: Event) -> int:
-    """Return the log index in a response, or -1 if it has none."""
+    """Return the log index in a response, or -1 if it has none. A provisional response has none."""
     index = event.mapping("value").get("index")
-    return index if isinstance(index, int) else -1
+    return index if isinstance(index, int) and not is_provisional(index) else -1
 
 
 class _Applied:
@@ -49,6 +50,7 @@ class _Applied:
     def __init__(self, trace: Trace) -> None:
         self.jobs: dict[int, list[Event]] = {}
         self.reached: dict[tuple[str, str], int] = {}
+        self.merges = {event.number("index") for event in trace.kind("merge")}
         self._installs = snapshot_installs(trace)
         self._ranges = trace.derive(AppliedRanges)
         for event in trace.kind("job"):
@@ -162,7 +164,10 @@ def _may_miss_commit(info: IncarnationInfo, response: Event) -> bool:
 def _check_applied(verdict: Verdict, trace: Trace, applied: _Applied, response: Event) -> None:
     index, request = acknowledged_index(response), response.text("id")
     holders: list[str] = []
-    for event in applied.jobs.get(index, []):
+    events = applied.jobs.get(index, [])
+    if index in applied.merges:  # one merge applies many requests
+        events = [event for event in events if event.text("request_id") == request] or events
+    for event in events:
         if event.text("request_id") == request:
             if event.n not in holders:
                 holders.append(event.n)

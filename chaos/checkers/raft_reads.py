@@ -6,6 +6,7 @@ from operator import attrgetter
 
 from chaos.checkers.base import Finding, Rule, Verdict
 from chaos.trace.events import Event, Incarnation, Trace
+from scheduler.model.provisional import is_provisional
 
 _BY_TIME = attrgetter("t", "hlc", "n", "i")
 
@@ -93,7 +94,7 @@ def no_stale_read(trace: Trace) -> Finding:
     """Check that a read reflects at least the index of every operation that completed before it began.
 
     Operations are ordered by wall clock, which is exact in the simulator and on one machine. Reads that explicitly
-    allow stale data are skipped.
+    allow stale data are skipped, and so are provisional responses.
     """
     verdict = Verdict("no-stale-read")
     newest: Event | None = None
@@ -107,7 +108,7 @@ def no_stale_read(trace: Trace) -> Finding:
                 pending_reads[key] = newest if newest is None or newest.t < event.t else None
             continue
         index = event.mapping("value").get("index")
-        if phase != "ok" or not isinstance(index, int):
+        if phase != "ok" or not isinstance(index, int) or is_provisional(index):
             continue
         if key in pending_reads:
             before = pending_reads.pop(key)

@@ -13,8 +13,10 @@ from chaos.checkers.agent_processes import AttemptId, attempt_of
 from chaos.checkers.base import REFS_MAX, Finding, Rule, Verdict
 from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event, Incarnation, Trace
+from chaos.trace.provisional import fork_events
 from chaos.trace.raft_state import STATE_REPLACED, AppliedRanges, snapshot_installs
 from scheduler.model.catalog import DYNAMIC_PORTS
+from scheduler.model.provisional import is_provisional
 
 Fields = dict[str, Any]
 
@@ -204,7 +206,10 @@ def virtual_ips(trace: Trace) -> Finding:
 
 
 def placeable(trace: Trace) -> Finding:
-    """Check that, at the index of each placement, the job is not stopped and the node is ready."""
+    """Check that, at the index of each placement, the job is not stopped and the node is ready.
+
+    A provisional attempt already runs, so it may be adopted on a node that is not ready.
+    """
     verdict = Verdict("placeable")
     for incarnation, events in applied_from_start(trace, "place", "node", "job"):
         ineligible: dict[str, Event] = {}
@@ -214,7 +219,8 @@ def placeable(trace: Trace) -> Finding:
                 if do != "bind":
                     continue
                 verdict.checked += 1
-                for cause in [ineligible[name] for name in (subject, event.text("node")) if name in ineligible]:
+                names = (subject,) if is_provisional(event.number("epoch")) else (subject, event.text("node"))
+                for cause in [ineligible[name] for name in names if name in ineligible]:
                     verdict.violated(
                         f"{event.text('allocation')} was placed on {event.text('node')} at index "
                         f"{event.number('index')} (as applied by {incarnation[0]}), though {_ineligible_reason(cause)}",
@@ -275,8 +281,9 @@ def _quota_usage(bound: Event) -> dict[str, int]:
 def one_bind_per_attempt(trace: Trace) -> Finding:
     """Check that each attempt is bound once, and that an allocation has one live attempt at a time.
 
-    An attempt on a lost node keeps its resources but may be replaced. Attempt numbers restart when a job is garbage
-    collected, when a submission restores allocations that a scale-down removed, and when a surge allocation returns.
+    An attempt on a lost node keeps its resources but may be replaced, and an adoption replaces a live attempt. Attempt
+    numbers restart when a job is garbage collected, when a submission restores allocations that a scale-down removed,
+    and when a surge allocation returns.
     """
     verdict = Verdict("one-bind-per-attempt")
     for _, events in applied_from_start(trace, "place", "node", "job", "roll"):
@@ -311,7 +318,7 @@ def one_bind_per_attempt(trace: Trace) -> Finding:
             verdict.checked += 1
             if attempt in bound:
                 verdict.violated(f"{attempt} was bound twice", bound[attempt], event)
-            elif allocation in live:
+            elif allocation in live and not is_provisional(event.number("epoch")):
                 verdict.violated(f"{allocation} was bound again while an attempt is live", live[allocation], event)
             bound[attempt] = live[allocation] = event
     return verdict.finding("nothing was placed")
@@ -378,13 +385,16 @@ def start_requires_placement(trace: Trace) -> Finding:
     for event in trace.kind("place"):
         if event.f.get("do") == "bind":
             bound.setdefault((event.text("allocation"), event.number("epoch")), event)
+    bound |= {attempt_of(event): event for event in fork_events(trace, "place")}
     for event in trace.kind("run"):
         if event.f.get("do") not in ("start", "began"):
             continue
         epoch = event.number("epoch")
         placement = bound.get((event.text("allocation"), epoch))
         if placement is None:
-            if not applied.applied_by_any(epoch):
+            if not (
+                all(map(trace.is_complete, trace.voters)) if is_provisional(epoch) else applied.applied_by_any(epoch)
+            ):
                 verdict.unknown(f"no replica's trace covers index {epoch}")
                 continue
             verdict.checked += 1
@@ -456,8 +466,16 @@ class NoSlotLeaked(Rule):
     def on_place(self, event: Event) -> None:
         """Count the row of a new attempt."""
         if event.f.get("do") == "bind":
-            by_job = self._bound.setdefault((event.n, event.inc), {})
-            by_job.setdefault(event.text("job"), set()).add(attempt_of(event))
+            self._add(event)
+
+    def on_merge(self, event: Event) -> None:
+        """Count the row of an adopted attempt, which is not bound if it has already exited."""
+        if event.f.get("do") == "adopted":
+            self._add(event)
+
+    def _add(self, event: Event) -> None:
+        by_job = self._bound.setdefault((event.n, event.inc), {})
+        by_job.setdefault(event.text("job"), set()).add(attempt_of(event))
 
     def on_job(self, event: Event) -> None:
         """Check the row count after a collection. Only the last event of a batch reports it."""

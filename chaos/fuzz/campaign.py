@@ -69,13 +69,19 @@ class RunOptions:
         transport: Transport | None = None,
         faults: tuple[int, ...] | None = None,
         policy: Policy | None = None,
+        available: bool | None = None,
         topology: Topology | None = None,
     ) -> None:
         self.breaks = tuple(breaks)
         self.transport = transport
         self.faults = faults
         self.policy = policy
+        self.available = available
         self.topology = topology
+
+    def draw(self, seed: int) -> Plan:
+        """Draw a seed's plan with all its faults."""
+        return draw_plan(seed, self.transport, self.available)
 
     def apply(self, plan: Plan) -> Plan:
         """Return the plan with the selected faults, scheduling policy and topology.
@@ -108,6 +114,8 @@ class RunOptions:
             arguments += ["--policy", self.policy]
         if self.topology is not None:
             arguments += ["--topology", self.topology]
+        if self.available is not None:
+            arguments.append("--available" if self.available else "--no-available")
         return " ".join(arguments)
 
 
@@ -167,7 +175,7 @@ class Campaign:
 
     def run_seed(self, seed: int, *, digest: bool = False) -> SeedResult:
         """Run one seed with the garbage collector disabled."""
-        plan = self._options.apply(draw_plan(seed, self._options.transport))
+        plan = self._options.apply(self._options.draw(seed))
         return without_gc(lambda: self._run(plan, digest))
 
     def _compare(self, again: Rerun) -> DeterminismCheck:
@@ -179,14 +187,15 @@ class Campaign:
         """Shrink the first failure and return the command that reproduces it, or "" if there is no smaller plan."""
         if self._trials <= 0 or self._report.failures:
             return ""
-        plan = self._options.apply(draw_plan(result.seed, self._options.transport))
+        plan = self._options.apply(self._options.draw(result.seed))
         self._say(f"seed {result.seed} fails {result.failures[0].checker}; shrinking its {len(plan.faults)} faults")
         checker = result.failures[0].checker
         found = shrink_plan(plan, lambda each: self._still_fails(each, checker), self._trials)
         smaller = RunOptions(
             breaks=self._options.breaks,
             transport=self._options.transport,
-            faults=_fault_indexes(draw_plan(result.seed, self._options.transport).faults, found.faults),
+            available=self._options.available,
+            faults=_fault_indexes(self._options.draw(result.seed).faults, found.faults),
             policy=found.profile.policy if found.profile.policy != plan.profile.policy else self._options.policy,
             topology=self._options.topology,
         )

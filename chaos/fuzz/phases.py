@@ -235,6 +235,7 @@ class Phases:
             return problem
         state = views[0].state
         checks: list[Callable[[], str]] = [
+            lambda: convergence.check_forks_merged(views),
             lambda: convergence.check_sessions([*views, *cluster.views(left)], agents),
             lambda: convergence.check_acknowledged_writes(state, self._clients.acknowledged, self._clients.job_files()),
             lambda: convergence.check_no_transient_attempts(state, agents),
@@ -247,6 +248,8 @@ class Phases:
             no_clock_steps = all(fault.kind != "clock-offset" for fault in self._plan.faults)
             checks += [
                 lambda: convergence.check_processes(state, cluster.processes()),
+                lambda: convergence.check_attempts_decided(views),
+                lambda: convergence.check_adopted_revisions(state, cluster.processes()),
                 lambda: convergence.check_drains(state),
                 lambda: convergence.check_out_of_service(state),
                 lambda: convergence.check_accounting(state),

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from chaos.faults.registry import FAULTS, Fault
 from chaos.fuzz.faults import draw_faults, replicas_losing_data
+from chaos.fuzz.splits import AvailableLoad, draw_available, has_available_jobs
 from chaos.fuzz.workloads.generator import START_MS, Call, draw_load
 from chaos.sim.profile import Policy, Profile, Transport, draw_profile, stream
 from cluster.config.settings import Topology
@@ -288,6 +289,7 @@ class Plan(Struct, frozen=True):
     node_loss: NodeLoss | None = None
     watch: Watch | None = None
     backup: BackupRequest | None = None
+    available: AvailableLoad | None = None
     autoscaled: AutoscaledLoad | None = None
     transactions: tuple[Transaction, ...] = ()
     settings: dict[str, bool | int] = {}
@@ -316,8 +318,8 @@ class Plan(Struct, frozen=True):
         return msgspec.structs.replace(self, profile=msgspec.structs.replace(self.profile, policy=policy))
 
 
-def draw_plan(seed: int, transport: Transport | None = None) -> Plan:
-    """Draw the plan for a seed."""
+def draw_plan(seed: int, transport: Transport | None = None, available: bool | None = None) -> Plan:
+    """Draw the plan for a seed. `available` overrides whether it has available jobs and the splits that test them."""
     profile = draw_profile(seed, transport)
     faults = draw_faults(profile)
     core = draw_core(profile, faults)
@@ -336,6 +338,10 @@ def draw_plan(seed: int, transport: Transport | None = None) -> Plan:
         autoscaled=draw_autoscaled(profile),
         transactions=draw_transactions(profile),
     )
+    if has_available_jobs(seed) if available is None else available:
+        load, splits = draw_available(profile)
+        faults = tuple(sorted((*faults, *splits), key=lambda fault: fault.at_ms))
+        plan = msgspec.structs.replace(plan, available=load, faults=faults)
     return msgspec.structs.replace(plan, settings=draw_commit_wait(plan))
 
 

@@ -6,6 +6,7 @@ import asyncio
 import gc
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -135,7 +136,8 @@ def _simulate(world: World, plan: Plan) -> Observations:
         cluster.unexpected_exits = unexpected_exits
         # pooled connections could all be stale after a power loss
         async with machine.network.client(reuse=False) as client:
-            api = SimApi(client, {name: api_address(name) for name in cluster.replicas}, API_TOKEN)
+            with_token = partial(SimApi, client, {name: api_address(name) for name in cluster.replicas})
+            api = with_token(API_TOKEN)
             clients, membership = Clients(plan.load, api, trace), Membership(api, cluster)
             locks = LockWorkload(plan.locks, api, trace, machine.clock.now_ns)
             failover = FailoverWorkload(plan.failover_probes, clients, cluster.replicas, cluster.leader)
@@ -143,7 +145,9 @@ def _simulate(world: World, plan: Plan) -> Observations:
             node_loss = NodeLossWorkload(plan.node_loss, api, cluster, trace)
             backups = BackupWorkload(plan.backup, clients, cluster.replicas, _stream_opener(world))
             transactions = TransactionWorkload(plan.transactions, api, trace, machine.clock.wall_ns)
-            workloads = (clients, locks, failover, backups, transactions, AutoscalingWorkload(plan.autoscaled, api))
+            available = AvailableWorkload(plan.available, api, with_token, cluster, injector, trace)
+            autoscaling = AutoscalingWorkload(plan.autoscaled, api)
+            workloads = (clients, locks, failover, backups, transactions, autoscaling, available)
             phases = Phases(plan, cluster, clients, workloads, injector, membership, node_loss, trace)
             watcher = EventWatcher(plan.watch, cluster.replicas, _stream_opener(world))
             watching = asyncio.create_task(watcher.run())

@@ -8,6 +8,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from chaos.trace.events import Event, Trace
+from chaos.trace.provisional import provisionally_edited
 
 NEVER: Final = float("inf")
 """The return time of an operation that got no response."""
@@ -76,6 +77,7 @@ def job_history(trace: Trace) -> list[Operation]:
     excluded = {event.text("job") for event in trace.kind("job") if event.f.get("do") == "collect"}
     excluded |= {event.text("job") for event in trace.kind("roll") if "back_to" in event.f}
     excluded |= {event.text("job") for event in trace.kind("autoscale")}
+    excluded |= provisionally_edited(trace)
     created = _created_jobs(trace)
     calls: dict[tuple[str, str, str], _Request] = {}
     in_flight: dict[tuple[str, str, str], int] = {}

@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from chaos.mutations import autoscaling, consensus, identity, nodes, state, timestamps
+from chaos.mutations import autoscaling, consensus, identity, nodes, provisional, state, timestamps
 
 
 class Mutation(Struct, frozen=True):
@@ -359,6 +359,56 @@ ALL = (
         "relay-trusted",
         "an envelope only claims its origin, so anyone who may relay can speak for every member",
         _REPLICA, "cluster.transport.relay", "check_relayed", identity.trust_envelope, "relayed-by-members",
+    ),
+    Mutation(
+        "provisional-not-journaled",
+        "an edit that only one replica knows is lost when that replica restarts",
+        _REPLICA, "scheduler.provisional.journal", "Journal.append", provisional.skip_journal, "edit-decided-once",
+    ),
+    Mutation(
+        "merge-not-idempotent",
+        "a replica that loses the quorum during its merge proposes the same edits again",
+        _REPLICA, "scheduler.state.apply.merge", "is_decided", provisional.never_decided, "edit-decided-once",
+    ),
+    Mutation(
+        "merge-overrides-committed",
+        "a replica that missed a committed stop would revive the job",
+        _REPLICA, "scheduler.state.apply.merge", "check_committed", provisional.ignore_committed, "committed-edit-wins",
+    ),
+    Mutation(
+        "last-merge-wins",
+        "the outcome of concurrent edits must not depend on the order in which partitions heal",
+        _REPLICA, "scheduler.state.apply.merge", "check_provisional", provisional.ignore_clocks, "later-edit-wins",
+    ),
+    Mutation(
+        "merge-ignores-revocation",
+        "a replica without a quorum cannot know that a token was revoked",
+        _REPLICA, "scheduler.state.apply.merge", "check_tokens", provisional.ignore_tokens, "revoked-edit-rejected",
+    ),
+    Mutation(
+        "merge-ignores-capacity",
+        "both sides of a partition may have given away the same capacity",
+        _REPLICA, "scheduler.state.apply.merge", "check_capacity", provisional.ignore_capacity, "capacity",
+    ),
+    Mutation(
+        "agent-admits-everything",
+        "only the agent knows all the committed and provisional work on its node",
+        _AGENT, "agents.provisional", "Ledger.shortages", provisional.only_exclusive_shortages, "capacity-on-nodes",
+    ),
+    Mutation(
+        "stop-before-merge",
+        "an agent may reach the quorum long before the replica that placed its provisional work",
+        _REPLICA, "scheduler.sessions.session", "is_past_merge", provisional.always_past_merge, "no-unrequested-stop",
+    ),
+    Mutation(
+        "adoption-restarts",
+        "work that was started during a partition must keep running when it heals",
+        _REPLICA, "scheduler.state.store", "StateStore.adopt", provisional.adopt_with_new_epoch, "no-unrequested-stop",
+    ),
+    Mutation(
+        "fork-schedules-strong-jobs",
+        "a strong job could run on both sides of a partition",
+        _REPLICA, "scheduler.provisional.fork", "Fork.is_available", provisional.any_job, "fork-only-available",
     ),
     Mutation(
         "late-start-past-deadline",

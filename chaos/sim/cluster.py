@@ -348,7 +348,15 @@ class RunningReplica:
         self.state = replica.state
         self.sessions = tuple(replica.sessions.usage())
         self.voters = replica.driver.status().voters
+        self.fork = replica.provisional.fork and replica.provisional.fork.ledger
+        self.is_provisional = replica.provisional.is_active
         self._replica = replica
+
+    @property
+    def undecided(self) -> list[tuple[str, str]]:
+        """The (node, allocation) of each provisional attempt that a connected agent reports as undecided."""
+        heartbeats = {node: session.last_heartbeat for node, session in self._replica.sessions.by_node().items()}
+        return [(node, each[0]) for node, last in heartbeats.items() if last for each in last.undecided]
 
     @property
     def digest(self) -> str:

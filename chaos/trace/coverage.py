@@ -6,11 +6,14 @@ A clean fuzzing campaign says nothing about a situation that it never reached, s
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import combinations
 from typing import Final
 
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals
+from chaos.trace.provisional import fork_events
 from chaos.trace.raft_state import SNAPSHOT_INSTALL, SNAPSHOT_WRITE
+from scheduler.model.provisional import is_provisional
 
 Count = Callable[[Trace], int]
 LINK_KINDS: Final = (
@@ -163,6 +166,70 @@ def _count_reasons(kind: str, start: str) -> Count:
     return lambda trace: sum(event.text("why").startswith(start) for event in trace.kind(kind))
 
 
+def _provisional_starts(trace: Trace) -> int:
+    return sum(event.text("do") == "start" and is_provisional(event.number("epoch")) for event in trace.kind("run"))
+
+
+def _count_conflicts(*phrases: str) -> Count:
+    """Return a function that counts the merge conflicts whose reason has one of these phrases."""
+    return lambda trace: sum(
+        event.text("do") == "conflict" and any(phrase in event.text("why") for phrase in phrases)
+        for event in trace.kind("merge")
+    )
+
+
+def _stops_against_updates(trace: Trace) -> int:
+    """Count the conflicts in which exactly one of the two edits was a stop."""
+    conflicts = [event for event in trace.kind("merge") if event.text("do") == "conflict"]
+    return sum(
+        event.text("subject").startswith("stop") != any(each in event.text("why") for each in ("stop (", "stopped"))
+        for event in conflicts
+    )
+
+
+def _count_forks(wanted: Callable[[Trace, Event, dict[str, Event]], bool]) -> Count:
+    """Return a function that counts `fork` events. `wanted` also gets the unmerged forks before it, by replica."""
+
+    def count(trace: Trace) -> int:
+        unmerged, found = dict[str, Event](), 0
+        for event in fork_events(trace, "fork", "merged"):
+            if event.text("do") == "fork":
+                found += wanted(trace, event, unmerged)
+                unmerged[event.n] = event
+            else:
+                unmerged.pop(event.n, None)
+        return found
+
+    return count
+
+
+def _is_third_side(trace: Trace, fork: Event, unmerged: dict[str, Event]) -> bool:
+    cuts = [cut for cut in _cuts(trace) if cut.overlaps(fork.t, fork.t)]
+    return any(
+        all(any(cut.separates(*pair) for cut in cuts) for pair in combinations((fork.n, *others), 2))
+        for others in combinations(unmerged, 2)
+    )
+
+
+def _is_resumed(fork: Event, unmerged: dict[str, Event], *, restarted: bool) -> bool:
+    before = unmerged.get(fork.n)
+    return before is not None and fork.number("edits") > 0 and (before.inc != fork.inc) == restarted
+
+
+def _early_agents(trace: Trace) -> int:
+    """Count the provisional attempts whose node had a lease again more than a second before their fork was merged."""
+    grants = [event for event in trace.kind("lease") if event.text("do") in ("grant", "renew")]
+    return sum(
+        any(grant.n == admit.n and admit.t < grant.t < merged.t - 1 for grant in grants)
+        for admit in fork_events(trace, "admit")
+        for merged in [
+            each
+            for each in fork_events(trace, "merged")
+            if each.text("origin") == admit.text("origin") and each.t > admit.t
+        ][:1]
+    )
+
+
 COVERAGE_POINTS: Final[dict[str, Count]] = {
     "leader-changed": _leader_changes,
     "elected-under-partition": _elected_under_partition,
@@ -217,5 +284,17 @@ COVERAGE_POINTS: Final[dict[str, Count]] = {
     "stale-token-rejected": _count_events("effect", accepted=False),
     "lock-contended": _count_events("lock", do="wait"),
     "lock-expired": _count_events("lock", do="expired"),
+    "provisional-start": _provisional_starts,
+    "provisional-adopted": _count_events("merge", do="adopted"),
+    "provisional-evicted-by-merge": _count_events("merge", do="evicted"),
+    "provisional-evicted-by-agent": _count_events("provisional", do="evict"),
+    "provisional-edit-rejected": _count_events("merge", do="rejected"),
+    "conflict-with-committed-edit": _count_conflicts("with a quorum"),
+    "conflict-between-forks": _count_conflicts("the concurrent"),
+    "stop-against-update": _stops_against_updates,
+    "three-way-split": _count_forks(_is_third_side),
+    "restart-during-split": _count_forks(lambda _, fork, unmerged: _is_resumed(fork, unmerged, restarted=True)),
+    "split-during-merge": _count_forks(lambda _, fork, unmerged: _is_resumed(fork, unmerged, restarted=False)),
+    "agent-back-before-merge": _early_agents,
     "digests-compared": _count_events("digest"),
 }

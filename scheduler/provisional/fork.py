@@ -118,11 +118,15 @@ class Fork:
             if jobs.by_id[name].version != version
         ]
         for kind, fields in result.changes:
-            if kind == "place" and fields["do"] in ("bind", "release") and self.is_available(fields["job"]):
+            if kind == "place" and (
+                fields["do"] == "bind" or (fields["do"] == "release" and self.is_available(fields["job"]))
+            ):
                 if fields["do"] == "bind":
                     self.ledger.changed.setdefault(fields["job"], True)
                 shown = {key: fields[key] for key in ("job", "allocation", "epoch", "node", "requests", "why")}
                 events.append(self.event("place" if fields["do"] == "bind" else "release", **shown))
+            elif kind == "roll" and fields.get("replaced"):
+                events.append(self.event("roll", job=fields["job"], replaced=fields["replaced"]))
         if isinstance(result, LossResult):
             events += [self.event("lost", node=node) for node in result.lost]
         return result, events
@@ -175,7 +179,7 @@ class Fork:
         self._edit_bytes += len(msgspec.msgpack.encode(edit))
         return self.event(
             "edit", job=job.id, action=action, request_id=request_id, edit=entry.index, edit_hlc=hlc,
-            replicas=job.replicas, version=job.version,
+            replicas=job.replicas, version=job.version, available=job.spec.is_available, tokens=edit.tokens,
         )  # fmt: skip
 
     def event(self, do: str, **fields: Any) -> Change:

@@ -16,6 +16,7 @@ from chaos.fuzz.oracles.affinity import NO_AFFINITY, AffinityModel
 from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, PASSWORD, Call, plan_name, qualified_name
 from chaos.sim.os.kernel import Workload
 from chaos.sim.profile import EVICTING_TAINT, SPECIAL_TAINT, NodeProfile
+from scheduler.model.provisional import is_provisional
 from scheduler.model.resources import capacity_fields
 from scheduler.model.task import has_local_volumes
 from scheduler.model.types import OUT_OF_SERVICE, AllocationState, NodeState, format_taint
@@ -81,6 +82,40 @@ class ReplicaView(Protocol):
     def sessions(self) -> Collection[str]:
         """The nodes that have a session with this replica."""
         ...
+
+    @property
+    def fork(self) -> object | None:
+        """The replica's unmerged fork, if it has one."""
+        ...
+
+    @property
+    def undecided(self) -> Sequence[tuple[str, str]]:
+        """The (node, allocation) of each provisional attempt that a connected agent reports as undecided."""
+        ...
+
+
+def check_forks_merged(views: Sequence[ReplicaView]) -> str:
+    """Check that no replica has a fork."""
+    return next((f"{view.name} has not merged its fork" for view in views if view.fork is not None), "")
+
+
+def check_attempts_decided(views: Sequence[ReplicaView]) -> str:
+    """Check that no agent waits for the decision about a provisional attempt."""
+    return next((f"{name} on {node} is still undecided" for view in views for node, name in view.undecided), "")
+
+
+def check_adopted_revisions(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Workload]]) -> str:
+    """Check that an adopted attempt that counts as up to date has the environment of its job's committed version."""
+    store = state.store
+    for node, running in sorted(processes.items()):
+        for key, program in sorted(running.items()):
+            row = store.find(*key)
+            if is_provisional(key[1]) and store.is_live(row):
+                record = store.job_of(row)
+                wanted = dict(record.spec.workload.task.env)
+                if store.attempts.version[row] >= record.revision_start and not wanted.items() <= program.env.items():
+                    return f"{key[0]} was adopted on {node}, but does not run with {wanted}"
+    return ""
 
 
 def check_leader(views: Sequence[ReplicaView], wanted: int, others: Collection[str] = ()) -> str:

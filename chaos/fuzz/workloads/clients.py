@@ -109,22 +109,16 @@ class Clients:
     async def _attempt(self, call: Call, replica: str) -> tuple[str, bool]:
         """Make one attempt and return (phase, whether to retry)."""
         write = call.kind in ("submit", "stop")
-        key = key_of(call)
-        operation = "read" if call.kind == "list" else call.kind
-        common = {"id": call.request, "client": f"client-{call.request}", "op": operation, "key": key}
-        value: dict[str, Any] = {} if call.expected is None else {"expected": call.expected}
-        self._trace.emit("op", ph="invoke", value=value, replica=replica, **common)
-        phase, value, code = await self._send(call, replica)
-        self._trace.emit("op", ph=phase, value=value, code=code, replica=replica, **common)
+        phase, value, code = await traced_call(self._api, self._trace, call, replica)
         if write:
             self._record_write(call, phase, value)
         elif call.kind == "put-secret" and phase == "ok":
             self.unknown.pop(call.request, None)
         elif call.kind == "put-secret":  # a job waits for it, so it is repeated after the faults
             self.unknown[call.request] = call
-        elif key == f"node/{call.target}":
+        elif key_of(call) == f"node/{call.target}":
             self._record_node_operation(call, phase, value)
-        return phase, phase == "info" or (phase == "fail" and code in RETRYABLE_CODES)
+        return phase, should_retry(phase, code)
 
     def _record_write(self, call: Call, phase: str, value: dict[str, Any]) -> None:
         if phase == "ok":
@@ -139,20 +133,37 @@ class Clients:
         elif phase == "ok":
             self._node_operations.setdefault(call.target, []).append((value["index"], call))
 
-    async def _send(self, call: Call, replica: str) -> Outcome:
-        path, body = request_of(call)
-        try:
-            response = await self._api.request(replica, path, body=body, timeout_s=CLIENT_TIMEOUT_MS / 1000)
-        except NotSent:
-            return "fail", {}, "unreachable"
-        except NoResponse as error:
-            return "info", {}, error.code
-        return classify_response(call, response.status, response.document)
+
+def should_retry(phase: str, code: str) -> bool:
+    """Return whether a client repeats a call after this outcome."""
+    return phase == "info" or (phase == "fail" and code in RETRYABLE_CODES)
+
+
+async def traced_call(api: Api, trace: Emitter, call: Call, replica: str) -> Outcome:
+    """Make one attempt of a call, and record it in the history."""
+    operation = "read" if call.kind == "list" else call.kind
+    common = {"id": call.request, "client": f"client-{call.request}", "op": operation, "key": key_of(call)}
+    value: dict[str, Any] = {} if call.expected is None else {"expected": call.expected}
+    trace.emit("op", ph="invoke", value=value, replica=replica, **common)
+    phase, value, code = await _send(api, call, replica)
+    trace.emit("op", ph=phase, value=value, code=code, replica=replica, **common)
+    return phase, value, code
+
+
+async def _send(api: Api, call: Call, replica: str) -> Outcome:
+    path, body = request_of(call)
+    try:
+        response = await api.request(replica, path, body=body, timeout_s=CLIENT_TIMEOUT_MS / 1000)
+    except NotSent:
+        return "fail", {}, "unreachable"
+    except NoResponse as error:
+        return "info", {}, error.code
+    return classify_response(call, response.status, response.document)
 
 
 def key_of(call: Call) -> str:
     """Return the key under which a call appears in the history."""
-    if call.kind in ("submit", "stop", "promote", "read", "list"):
+    if call.kind in ("submit", "scale", "stop", "promote", "read", "list"):
         return qualified_name(call.target)
     if call.kind == "put-secret":
         return f"secret/{call.target}"
@@ -170,6 +181,8 @@ def request_of(call: Call) -> tuple[str, dict[str, Any] | None]:
             return "/v1/jobs", {"job": call.job, "request_id": call.request, **condition}
         case "stop":
             return f"/v1/jobs/{qualified_name(call.target)}/stop", {"request_id": call.request}
+        case "scale":
+            return f"/v1/jobs/{qualified_name(call.target)}/scale", {"replicas": call.limit, "request_id": call.request}
         case "promote":
             return f"/v1/jobs/{qualified_name(call.target)}/promote", {"version": PROMOTED}
         case "read":

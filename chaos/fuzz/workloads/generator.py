@@ -164,13 +164,14 @@ class Call(Struct, frozen=True, omit_defaults=True):
     """One planned API call.
 
     Attributes:
-        kind: submit, stop, promote, read, list, cordon, drain, uncordon, label, taint, untaint, evict, unevict, quota,
-            unquota, overcommit, reset-overcommit, put-secret or transfer-leader. `list` reads one job from the listing.
+        kind: submit, scale, stop, promote, read, list, cordon, drain, uncordon, label, taint, untaint, evict, unevict,
+            quota, unquota, overcommit, reset-overcommit, put-secret or transfer-leader. `list` reads one job from the
+            listing.
         target: The job, node, namespace, secret or pool. For transfer-leader, the new leader, or "" for any.
         request: The request id.
         replica: The replica to try first.
         job: The job file of a submit.
-        limit: The allocation limit of a quota, or the CPU overcommit factor of a pool.
+        limit: The allocation limit of a quota, the CPU overcommit factor of a pool, or the replicas of a scale.
     """
 
     at_ms: int

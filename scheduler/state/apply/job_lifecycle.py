@@ -290,6 +290,7 @@ def _accept(
         **({"grace_s": grace_s} if (grace_s := job.spec.workload.task.termination_grace_period_seconds) else {}),
         **({"overlap": job.spec.cron.overlap} if job.spec.cron != NO_CRON else {}),
         **({"rolls": deployment.rollout_limits(job)} if job.status.rolling_out and not job.is_system else {}),
+        **({"available": True} if job.spec.is_available else {}),
         **({"system": True} if job.is_system else {}),
         **({"surge": deployment.rollout_limits(job)} if job.spec.update.surge_max else {}),
     })  # fmt: skip

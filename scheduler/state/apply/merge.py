@@ -40,6 +40,7 @@ def merge(store: StateStore, index: int, command: MergeProvisional) -> Result:
     if command.last:
         store.merges.origins.put((command.origin, command.upto))
         store.merges.prune(store.jobs.by_id)
+        changes.append(("merge", {"do": "complete", "index": index, "origin": command.origin, "upto": command.upto}))
     return Result(index=index, changes=tuple(changes))
 
 

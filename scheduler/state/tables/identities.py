@@ -110,7 +110,7 @@ def revoke_api_token(table: IdentityTable, index: int, command: RevokeApiToken) 
         if token.id in revoked or (token.parent and token.parent in revoked):
             revoked[token.id] = None
             table.api_tokens.remove(token.id)
-    return Result(index=index)
+    return Result(index=index, changes=(("token", {"index": index, "revoked": list(revoked)}),))
 
 
 def create_token(table: IdentityTable, index: int, command: CreateJoinToken) -> Result:

@@ -31,6 +31,11 @@ def run_options(command: Callable[..., Any]) -> Callable[..., Any]:
             type=click.Choice(["fifo", "random", "pct"]),
             help="Order in which ready asyncio tasks run.  [default: chosen by the seed]",
         ),
+        click.option(
+            "--available/--no-available",
+            default=None,
+            help="Add available jobs and long splits.  [default: for a third of the seeds]",
+        ),
         click.option("--faults", help="Inject only these of the seed's faults, such as 0,3 or none."),
         click.option(
             "--transport",
@@ -81,6 +86,7 @@ def sim(
     faults: str | None,
     policy: Any,
     topology: Any,
+    available: bool | None,
     output: str,
 ) -> int:
     """Fuzz simulated clusters with random faults and check their invariants.
@@ -103,7 +109,12 @@ def sim(
     if seed is None and (out is not None or show_plan or faults is not None):
         raise UsageError("--out, --plan and --faults need a single seed", hint="pass --seed")
     overrides = RunOptions(
-        breaks=breaks, transport=transport, faults=parse_faults(faults), policy=policy, topology=topology
+        breaks=breaks,
+        transport=transport,
+        faults=parse_faults(faults),
+        policy=policy,
+        topology=topology,
+        available=available,
     )
     if seed is not None and show_plan:
         return _show_plan(overrides, seed, output)
@@ -223,14 +234,25 @@ def exhaustive(scopes: tuple[str, ...], states: int, output: str) -> int:
 @click.argument("seeds", nargs=-1, type=click.IntRange(0))
 @run_options
 def digests(
-    seeds: tuple[int, ...], breaks: tuple[str, ...], transport: Any, faults: str | None, policy: Any, topology: Any
+    seeds: tuple[int, ...],
+    breaks: tuple[str, ...],
+    transport: Any,
+    faults: str | None,
+    policy: Any,
+    topology: Any,
+    available: bool | None,
 ) -> int:
     """Print the trace digest of each seed, for the determinism check."""
     from chaos.fuzz.campaign import Campaign, RunOptions, defer_interrupt, parse_faults
     from chaos.fuzz.run import runner
 
     overrides = RunOptions(
-        breaks=breaks, transport=transport, faults=parse_faults(faults), policy=policy, topology=topology
+        breaks=breaks,
+        transport=transport,
+        faults=parse_faults(faults),
+        policy=policy,
+        topology=topology,
+        available=available,
     )
     found: dict[str, str] = {}
     with runner(breaks) as run, defer_interrupt() as interrupted:
@@ -285,9 +307,9 @@ def _print_report(report: Report, output: str) -> int:
 
 
 def _show_plan(overrides: RunOptions, seed: int, output: str) -> int:
-    from chaos.fuzz.plan import draw_plan, plan_to_builtins
+    from chaos.fuzz.plan import plan_to_builtins
 
-    plan = overrides.apply(draw_plan(seed, overrides.transport))
+    plan = overrides.apply(overrides.draw(seed))
     if output == "json":
         print_json({"plan": plan_to_builtins(plan)})
         return OK

@@ -1,0 +1,183 @@
+"""Checkers for available mode: what a replica may do without a quorum, and how its edits are merged.
+
+`capacity`, `capacity-on-nodes`, `placeable` and `no-unrequested-stop` cover provisional attempts as well.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from chaos.checkers.agent_processes import SETTLED_NOTE
+from chaos.checkers.base import Finding, Verdict
+from chaos.trace.events import Event, Trace
+from chaos.trace.provisional import edit_decisions, fork_events, is_provisional_response
+from chaos.trace.raft_state import AppliedRanges
+from scheduler.model.provisional import origin_replica
+
+EDITS = ("submit", "scale", "stop")
+
+
+def edit_decided_once(trace: Trace) -> Finding:
+    """Check that a provisionally acknowledged edit is decided exactly once, unless its replica loses its disk."""
+    verdict = Verdict("edit-decided-once")
+    decided: dict[tuple[str, int], Event] = {}
+    for event in trace.derive(edit_decisions):
+        verdict.checked += 1
+        first = decided.setdefault((event.text("origin"), event.number("edit")), event)
+        if first is not event:
+            text = f"{_describe(event)} was decided at index {first.number('index')}"
+            verdict.violated(f"{text} and again at {event.number('index')}", first, event)
+    requests = {(each.text("job"), each.text("request_id"), each.number("edit")) for each in decided.values()}
+    for response in trace.kind("op"):
+        if response.n in trace.voters and response.text("op") in EDITS and is_provisional_response(response):
+            index = response.mapping("value")["index"]
+            if (response.text("key"), response.text("id"), index) not in requests:
+                _check_undecided(verdict, trace, response, index)
+    return verdict.finding("no provisional edit was merged")
+
+
+def _check_undecided(verdict: Verdict, trace: Trace, response: Event, index: int) -> None:
+    """Report an acknowledged edit without a decision, if its replica has merged since or the run has converged."""
+    replica = response.n
+    ends = [each for each in fork_events(trace, "merged") if each.n == replica and each.number("upto") >= index]
+    ends += [each for each in trace.kind("note") if each.text("text") == SETTLED_NOTE]
+    text = f"{replica} acknowledged {response.text('id')} provisionally"
+    stores = [each for each in trace.kind("store") if each.n == replica]
+    before = [each.text("id") for each in stores if each.hlc <= response.hlc][-1:]
+    has_new_store = any(each.hlc > response.hlc and each.text("id") not in before for each in stores)
+    # A damaged log is replaced too, but the journal beside it survives.
+    rotted = any(each.text("kind") == "bit-rot" and each.text("target") == replica for each in trace.kind("fault"))
+    if not ends:
+        verdict.unknown(f"{text}, and the trace ends before the merge")
+    elif has_new_store and not rotted:
+        verdict.unknown(f"{text}, and then lost its disk")
+    elif any(info.gap for info in trace.incarnations_of(replica)):
+        verdict.unknown(f"the trace of {replica} has gaps")
+    else:
+        verdict.checked += 1
+        verdict.violated(f"{text}, but no merge decided it", response, ends[0])
+
+
+def _describe(decision: Event) -> str:
+    replica = origin_replica(decision.text("origin"))
+    return f"the provisional {decision.text('action')} of {decision.text('job')} on {replica}"
+
+
+def _job_changes(trace: Trace) -> dict[str, list[Event]]:
+    """Return the `job` events of each job in log order, each as first applied by any replica."""
+    found: dict[str, dict[tuple[int, str], Event]] = {}
+    for event in trace.kind("job"):
+        found.setdefault(event.text("job"), {}).setdefault((event.number("index"), event.text("request_id")), event)
+    return {job: sorted(events.values(), key=lambda each: each.number("index")) for job, events in found.items()}
+
+
+def _rivals(trace: Trace) -> Iterator[tuple[Event, list[Event], list[Event]]]:
+    """Yield each decision, with the committed edits and the applied edits of other forks that its fork had not seen.
+
+    A fork has seen everything up to its base. If one of its submissions also reached the log by another way, its later
+    edits follow that submission.
+    """
+    decisions, changes = trace.derive(edit_decisions), trace.derive(_job_changes)
+    merges = {event.number("index") for event in decisions}
+    seen: dict[tuple[str, str, int], int] = {}
+    applied: dict[str, list[Event]] = {}
+    for event in decisions:
+        job, origin, index = event.text("job"), event.text("origin"), event.number("index")
+        fork = (job, origin, event.number("base"))
+        earlier = [each for each in changes.get(job, ()) if each.number("index") < index]
+        if event.text("do") == "duplicate" and event.text("action") == "submit":
+            same = [each.number("index") for each in earlier if each.text("request_id") == event.text("request_id")]
+            seen[fork] = max(seen.get(fork, 0), *same, 0)
+        base = max(event.number("base"), seen.get(fork, 0))
+        committed = [
+            each
+            for each in earlier
+            if each.number("index") > base and each.number("index") not in merges
+            if each.text("do") != "collect" and each.text("outcome") != "unchanged"
+        ]
+        others = [
+            each for each in applied.get(job, ()) if each.number("index") > base and each.text("origin") != origin
+        ]
+        yield event, committed, others
+        if event.text("do") == "applied":
+            applied.setdefault(job, []).append(event)
+
+
+def committed_edit_wins(trace: Trace) -> Finding:
+    """Check that a provisional edit never overrides a concurrent committed one, so a stopped job does not revive."""
+    verdict = Verdict("committed-edit-wins")
+    for decision, committed, _ in _rivals(trace):
+        verdict.checked += bool(committed)
+        if committed and decision.text("do") == "applied":
+            what = f"the {committed[-1].text('do')} that was committed at index {committed[-1].number('index')}"
+            verdict.violated(f"{_describe(decision)} overrode {what}", committed[-1], decision)
+    return verdict.finding("no provisional edit was concurrent with a committed one")
+
+
+def later_edit_wins(trace: Trace) -> Finding:
+    """Check that of two concurrent provisional edits, the one with the later hybrid logical clock wins."""
+    verdict = Verdict("later-edit-wins")
+    for decision, committed, others in _rivals(trace):
+        if committed or not others or decision.text("do") not in ("applied", "conflict"):
+            continue
+        verdict.checked += 1
+        latest = max(others, key=_clock)
+        if decision.text("do") == "applied" and _clock(latest) > _clock(decision):
+            verdict.violated(f"{_describe(decision)} overrode {_describe(latest)}, which was later", latest, decision)
+        elif decision.text("do") == "conflict" and _clock(latest) < _clock(decision):
+            if not _is_covered(trace, decision):
+                verdict.retract("a committed edit may be missing from the trace")
+            else:
+                verdict.violated(f"{_describe(decision)} lost, although it was the latest", latest, decision)
+    return verdict.finding("no two provisional edits were concurrent")
+
+
+def _clock(decision: Event) -> tuple[int, str]:
+    return decision.number("edit_hlc"), decision.text("origin")
+
+
+def _is_covered(trace: Trace, decision: Event) -> bool:
+    """Return whether the trace has every entry between a fork's base and its merge."""
+    applied = trace.derive(AppliedRanges)
+    return all(map(applied.applied_by_any, range(max(decision.number("base"), 0) + 1, decision.number("index"))))
+
+
+def revoked_edit_rejected(trace: Trace) -> Finding:
+    """Check that a provisional edit is not applied if its token was revoked before the merge."""
+    verdict = Verdict("revoked-edit-rejected")
+    revoked = {str(token): event for event in trace.kind("token") for token in event.sequence("revoked")}
+    tokens = {
+        (each.text("origin"), each.number("edit")): each.sequence("tokens") for each in fork_events(trace, "edit")
+    }
+    for decision in trace.derive(edit_decisions):
+        for token in map(str, tokens.get((decision.text("origin"), decision.number("edit")), ())):
+            if token in revoked and revoked[token].number("index") < decision.number("index"):
+                verdict.checked += 1
+                if decision.text("do") == "applied":
+                    text = f"{_describe(decision)} was applied, although token {token} had been revoked"
+                    verdict.violated(text, revoked[token], decision)
+    return verdict.finding("no provisional edit had a revoked token")
+
+
+def fork_only_available(trace: Trace) -> Finding:
+    """Check that a replica without a quorum never edits, places or answers for a strong job.
+
+    A job counts as strong if it was at the fork's base. `no-unrequested-stop` covers stops.
+    """
+    verdict = Verdict("fork-only-available")
+    changes, bases = trace.derive(_job_changes), dict[str, int]()
+    for event in trace.kind("provisional", "op"):
+        if event.k == "provisional" and event.text("do") == "fork":
+            bases[event.n] = event.number("base")
+        if event.k == "op" and event.n in bases and is_provisional_response(event):
+            job, base, did = event.text("key"), bases[event.n], f"answered a {event.text('op')} of"
+        elif event.k == "provisional" and event.text("do") in ("edit", "place"):
+            job, base, did = event.text("job"), event.number("base"), "edited" if "edit" in event.f else "placed"
+        else:
+            continue
+        verdict.checked += 1
+        known = [each for each in changes.get(job, ()) if each.number("index") <= base][-1:]
+        was_strong = any(each.text("do") != "collect" and not each.f.get("available") for each in known)
+        if was_strong or event.f.get("available") is False:
+            verdict.violated(f"{event.n} {did} the strong job {job} without a quorum", *known, event)
+    return verdict.finding("no replica worked without a quorum")
