@@ -13,6 +13,7 @@ from chaos.checkers.base import CLOCK_ERROR, Finding, Rule, Verdict
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import fault_intervals, separating_fault, timing_fault
 from chaos.trace.raft_state import Configuration, ConfigurationTracker
+from scheduler.model.provisional import is_provisional
 
 TRACE_DELAY_S = 0.005
 """Maximum delay between an action and its trace event, including rounding to milliseconds."""
@@ -288,7 +289,7 @@ class Fencing(Rule):
     """On a node, an allocation's fencing tokens only increase, and no attempt that needs a lease starts without one.
 
     A node with a new data directory has forgotten its tokens. An attempt that was admitted just before a deadline or a
-    stop, and is already being terminated, may trace its start slightly later.
+    stop, and is already being terminated, may trace its start slightly later. A provisional epoch fences only itself.
     """
 
     name = "fencing"
@@ -296,7 +297,7 @@ class Fencing(Rule):
 
     def __init__(self) -> None:
         super().__init__()
-        self._highest: dict[tuple[str, str], Event] = {}
+        self._highest: dict[tuple[str, str, int], Event] = {}
         self._granted: dict[str, Event] = {}
         self._expired: dict[str, Event] = {}
         self._admitted: set[tuple[str, str, int]] = set()
@@ -328,17 +329,18 @@ class Fencing(Rule):
         do = event.f.get("do")
         if do in KERNEL_ACTIONS:
             return
-        key = (event.n, event.text("allocation"))
+        key, epoch = (event.n, event.text("allocation")), event.number("epoch")
+        floor = (*key, epoch if is_provisional(epoch) else 0)
         if do == "fenced":
-            self._admitted.add((*key, event.number("epoch")))
+            self._admitted.add((*key, epoch))
         elif do == "start":
             self.verdict.checked += 1
-            self._check_token(key, event)
+            self._check_token(floor, event)
             self._check_lease(key, event)
-        if event.number("epoch") >= self._highest.get(key, event).number("epoch"):
-            self._highest[key] = event
+        if epoch >= self._highest.get(floor, event).number("epoch"):
+            self._highest[floor] = event
 
-    def _check_token(self, key: tuple[str, str], event: Event) -> None:
+    def _check_token(self, key: tuple[str, str, int], event: Event) -> None:
         before = self._highest.get(key)
         if before is None or before.number("epoch") < event.number("epoch") or _is_terminating(before, event):
             return

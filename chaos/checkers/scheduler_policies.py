@@ -15,6 +15,8 @@ from chaos.checkers.scheduler_placement import applied_from_start
 from chaos.trace.attempts import attempts
 from chaos.trace.events import Event, Trace, is_row
 from chaos.trace.faults import fault_intervals
+from chaos.trace.provisional import log_position
+from scheduler.model.provisional import is_provisional
 
 CLOCK_SKEW_S = 1.1
 CLOCK_DRIFT = 0.01
@@ -55,6 +57,8 @@ def disruption_budget(trace: Trace) -> Finding:
 class RunningAllocations:
     """The allocations that are running and ready according to one replica's applied changes.
 
+    The epoch of an adopted attempt is replaced by the index of its adoption, so that all epochs are ordered.
+
     Attributes:
         needed: By job, the submission that set its minimum number of running allocations.
         running: (epoch, node) by job and allocation.
@@ -69,6 +73,7 @@ class RunningAllocations:
         """The newest epoch of each allocation."""
         self._stopped: dict[str, int] = {}
         """The last epoch of each allocation that was stopped or exited. Its "running" report may arrive later."""
+        self._adopted: dict[tuple[str, int], int] = {}
 
     def apply(self, event: Event) -> list[str]:
         """Apply a change and return the running allocations that it preempted or moved."""
@@ -76,7 +81,8 @@ class RunningAllocations:
             case "job":
                 self._submitted(event)
             case "status":
-                for allocation, epoch, _, state in event.rows("reports", str, int, int, str):
+                for allocation, reported, _, state in event.rows("reports", str, int, int, str):
+                    epoch = self._position(allocation, reported)
                     surplus = epoch < self._placed.get(allocation, 0)
                     if state == "unready":
                         self.probed[allocation] = epoch
@@ -84,6 +90,8 @@ class RunningAllocations:
                             del self.running[_job(allocation)][allocation]
                     elif state == "running" and epoch > self._stopped.get(allocation, 0) and not surplus:
                         self.running.setdefault(_job(allocation), {})[allocation] = epoch, event.text("node")
+            case "place" if event.f.get("do") == "bind" and is_provisional(event.number("epoch")):
+                self._adopt(event)
             case "place" if event.f.get("do") == "bind":
                 self._placed[event.text("allocation")] = event.number("epoch")
             case "place" if event.f.get("do") == "release":
@@ -105,6 +113,16 @@ class RunningAllocations:
                 return self._stop([f"{job}.{ordinal}" for ordinal in moved])
         return []
 
+    def _position(self, allocation: str, epoch: int) -> int:
+        return self._adopted.get((allocation, epoch), 0) if is_provisional(epoch) else epoch
+
+    def _adopt(self, event: Event) -> None:
+        allocation, index = event.text("allocation"), event.number("index")
+        self._stop([allocation])
+        self._placed[allocation] = self._adopted[allocation, event.number("epoch")] = index
+        if event.f.get("running"):
+            self.running.setdefault(_job(allocation), {})[allocation] = index, event.text("node")
+
     def _submitted(self, event: Event) -> None:
         job = event.text("job")
         if event.number("needed") > 0:
@@ -113,7 +131,8 @@ class RunningAllocations:
             self.needed.pop(job, None)
 
     def _ended(self, event: Event) -> None:
-        allocation, epoch = event.text("allocation"), event.number("epoch")
+        allocation = event.text("allocation")
+        epoch = self._position(allocation, event.number("epoch"))
         self._stopped[allocation] = max(epoch, self._stopped.get(allocation, 0))
         job_allocations = self.running.get(_job(allocation), {})
         if allocation in job_allocations and job_allocations[allocation][0] == epoch:
@@ -260,7 +279,9 @@ def surge_limits(trace: Trace) -> Finding:
             limits, seen = submitted[job].mapping("surge"), f"(as applied by {incarnation[0]})"
             allowed = [f"{job}.{ordinal}" for ordinal in range(limits["replicas"] + limits["surge_max"])]
             since = submitted[job].number("index")
-            count = sum(epoch > since or name in allowed for name, epoch in live.get(job, {}).items())
+            count = sum(
+                log_position(trace, name, epoch) > since or name in allowed for name, epoch in live.get(job, {}).items()
+            )
             left = len(running.running.get(job, ()))
             if count > len(allowed):
                 verdict.violated(

@@ -20,6 +20,7 @@ from chaos.fuzz.plan import Plan
 from chaos.fuzz.report import Failure, SeedResult
 from chaos.fuzz.workloads.admin import BackupWorkload, NodeLossWorkload, check_backup
 from chaos.fuzz.workloads.autoscaling import AutoscalingWorkload
+from chaos.fuzz.workloads.available import AvailableWorkload
 from chaos.fuzz.workloads.clients import Clients, FailoverWorkload
 from chaos.fuzz.workloads.generator import DEFRAG_BLOCKED_JOB, job_names
 from chaos.fuzz.workloads.impostor import Impostor

@@ -72,7 +72,7 @@ def job_history(trace: Trace) -> list[Operation]:
 
     A request and its retries form one operation, from the first invocation to the first successful response. A request
     that every replica rejected is omitted. So are the jobs that the model cannot follow: jobs that were garbage
-    collected, rolled back automatically, autoscaled or created before the trace began.
+    collected, rolled back automatically, autoscaled, edited without a quorum or created before the trace began.
     """
     excluded = {event.text("job") for event in trace.kind("job") if event.f.get("do") == "collect"}
     excluded |= {event.text("job") for event in trace.kind("roll") if "back_to" in event.f}

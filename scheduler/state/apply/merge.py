@@ -289,7 +289,8 @@ class _JobMerger:
             self._changes += services.assign_addresses(store, job, attempt.ordinal + 1, index)
             placement = _placement(job, attempt, attempts.attempt[row])
             kind, fields = plan_apply.bind_event(store, plan, placement, job, row, index)
-            self._changes.append((kind, fields | {"epoch": attempt.epoch}))
+            is_running = attempts.state(row) is AllocationState.RUNNING
+            self._changes.append((kind, fields | {"epoch": attempt.epoch, "running": is_running}))
             if attempts.state(row) is AllocationState.UNKNOWN:
                 reason = "its node is lost, so the job's on_disconnect policy applies"
         return reason

@@ -64,10 +64,35 @@ def full_run() -> TraceBuilder:
     made.ms += 20_000
     made.submit(ALL, "default/late", "r9")
     timestamped(made)
+    merged(made)
     learned(made)
     for node in ALL:
         made.emit(node, "note", text="end")
     return made
+
+
+def merged(made: TraceBuilder) -> None:
+    """Two forks edit available jobs. One edit is applied, and three lose to it, a committed stop and a revocation."""
+    job = {"version": 1, "available": True}
+    base = made.append_and_commit(
+        ALL, [("job", {"do": "submit", "job": "default/old", "request_id": "p0", "outcome": "created", **job})]
+    )
+    made.append_and_commit(
+        ALL, [("job", {"do": "stop", "job": "default/old", "request_id": "p1", "outcome": "stopped", **job})]
+    )
+    made.append_and_commit(ALL, [("token", {"revoked": ["t1"]})])
+    edits = (
+        ("n2", "default/new", "applied", ()), ("n3", "default/new", "conflict", ()),
+        ("n3", "default/old", "conflict", ()), ("n3", "default/other", "rejected", ("t1",)),
+    )  # fmt: skip
+    for number, (replica, name, decision, tokens) in enumerate(edits):
+        fork, index, request = {"origin": f"{replica}/{replica:0>32}", "base": base}, (1 << 52) + number, f"e{number}"
+        edit = {"job": name, "action": "submit", "request_id": request, "edit": index, "edit_hlc": 9 - number, **fork}
+        made.emit(replica, "provisional", do="fork", edits=0, **fork)
+        made.emit(replica, "provisional", do="edit", available=True, tokens=tokens, **edit)
+        made.emit(replica, "op", id=request, ph="ok", client="api", op="submit", key=name, value={"index": index})
+        made.append_and_commit(ALL, [("merge", {"do": decision, "subject": "submit", "why": "", **edit})])
+        made.emit(replica, "provisional", do="merged", edits=1, upto=index, **fork)
 
 
 def timestamped(made: TraceBuilder) -> None:

@@ -595,7 +595,99 @@ def test_timestamps_are_judged_only_while_clocks_keep_their_bound(offset_ms: int
     assert finding(made, "external-consistency").ok is ok
 
 
+def _decide(made: TraceBuilder, request: str, **changed: object) -> None:
+    for line in made.lines("merge"):
+        if line["request_id"] == request:
+            line.update(changed)
+
+
+def provisional_edit_dropped(made: TraceBuilder) -> None:
+    made.remove(lambda line: line["k"] == "merge" and line["request_id"] == "e2")
+
+
+def provisional_edit_decided_twice(made: TraceBuilder) -> None:
+    again = {name: first(made, "merge", "n1")[name] for name in ("job", "origin", "base", "request_id", "edit")}
+    made.append_and_commit(ALL, [("merge", {"do": "duplicate", **again})])
+
+
+def stopped_job_revives(made: TraceBuilder) -> None:
+    _decide(made, "e2", do="applied")
+
+
+def earlier_edit_wins(made: TraceBuilder) -> None:
+    _decide(made, "e1", do="applied")
+
+
+def later_edit_loses(made: TraceBuilder) -> None:
+    _decide(made, "e1", edit_hlc=99)
+
+
+def revoked_token_edits(made: TraceBuilder) -> None:
+    _decide(made, "e3", do="applied")
+
+
+def fork_edits_strong_job(made: TraceBuilder) -> None:
+    first(made, "provisional", "n2", do="edit")["available"] = False
+
+
+def fork_answers_for_strong_job(made: TraceBuilder) -> None:
+    first(made, "op", "n2", id="e0")["key"] = "default/late"
+
+
+def _start_provisionally(made: TraceBuilder, job: str = "default/new", cpu: int = 0) -> dict[str, Any]:
+    attempt = {"allocation": f"{job}.0", "epoch": (1 << 52) + 9}
+    fork = {name: first(made, "provisional", "n2")[name] for name in ("origin", "base")}
+    made.emit("n2", "provisional", do="place", job=job, node="a1", requests={"cpu_millicores": cpu}, **attempt, **fork)
+    made.emit("a1", "run", do="began", **attempt)
+    made.emit("a1", "lease", do="grant", node="a1", left_ms=1_000)
+    return attempt
+
+
+def fork_places_strong_job(made: TraceBuilder) -> None:
+    _start_provisionally(made, "default/late")
+
+
+def provisional_attempt_overfills_node(made: TraceBuilder) -> None:
+    _start_provisionally(made, cpu=1_000_000)
+
+
+def provisional_attempt_was_not_placed(made: TraceBuilder) -> None:
+    _start_provisionally(made)
+    made.remove(lambda line: line["k"] == "provisional" and line["do"] == "place")
+
+
+def undecided_attempt_stopped(made: TraceBuilder) -> None:
+    made.emit("a1", "run", do="stop", **_start_provisionally(made))
+
+
+def adopted_attempt_stopped(made: TraceBuilder) -> None:
+    attempt, origin = _start_provisionally(made), first(made, "provisional", "n2")["origin"]
+    decisions = [{"do": "adopted", **attempt}, {"do": "complete", "origin": origin, "upto": attempt["epoch"]}]
+    made.append_and_commit(ALL, [("merge", each) for each in decisions])
+    made.emit("a1", "run", do="stop", **attempt)
+
+
+def test_provisional_attempt_may_be_stopped_if_it_was_not_adopted() -> None:
+    made = full_run()
+    adopted_attempt_stopped(made)
+    made.remove(lambda line: line["k"] == "merge" and line["do"] == "adopted")
+    assert finding(made, "no-unrequested-stop").ok is True
+
+
 FORGERIES: list[tuple[Forge, str]] = [
+    (provisional_edit_dropped, "edit-decided-once"),
+    (provisional_edit_decided_twice, "edit-decided-once"),
+    (stopped_job_revives, "committed-edit-wins"),
+    (earlier_edit_wins, "later-edit-wins"),
+    (later_edit_loses, "later-edit-wins"),
+    (revoked_token_edits, "revoked-edit-rejected"),
+    (fork_edits_strong_job, "fork-only-available"),
+    (fork_answers_for_strong_job, "fork-only-available"),
+    (fork_places_strong_job, "fork-only-available"),
+    (provisional_attempt_overfills_node, "capacity-on-nodes"),
+    (provisional_attempt_was_not_placed, "start-requires-placement"),
+    (undecided_attempt_stopped, "no-unrequested-stop"),
+    (adopted_attempt_stopped, "no-unrequested-stop"),
     (half_submitted, "atomic-submission"),
     (timestamp_goes_back, "timestamps-increase"),
     (committed_below_a_read, "repeatable-reads"),
@@ -920,6 +1012,11 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "lease-by-quorum": lambda line: line["k"] == "note",
     "no-start-after-lease-expiry": lambda line: line["k"] == "lease",
     "no-early-node-loss": lambda line: line["k"] == "lease" and line["do"] == "lost",
+    "edit-decided-once": lambda line: line["k"] in ("merge", "provisional"),
+    "committed-edit-wins": lambda line: line["k"] == "job",
+    "later-edit-wins": lambda line: line["k"] == "merge",
+    "revoked-edit-rejected": lambda line: line["k"] == "token",
+    "fork-only-available": lambda line: line["k"] == "provisional",
     "link-cut-silent": lambda line: line["k"] == "fault",
 }
 

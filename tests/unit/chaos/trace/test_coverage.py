@@ -25,6 +25,14 @@ def follows(why: str) -> Told:
     return "n1", "role", {"role": "follower", "term": 1, "leader": None, "why": why}
 
 
+def fork(process: str) -> Told:
+    return process, "provisional", {"do": "fork", "edits": 1}
+
+
+def conflict(subject: str, why: str) -> Told:
+    return "n1", "merge", {"do": "conflict", "subject": subject, "why": why}
+
+
 def op(op: str, phase: str) -> Told:
     return "c", "op", {"id": "r", "client": "client-r", "op": op, "ph": phase, "key": "k", "value": {}}
 
@@ -89,6 +97,27 @@ REACHED: dict[str, list[Told]] = {
     "stale-token-rejected": [("a1", "effect", {"key": "j.0", "token": "1:3", "accepted": False})],
     "lock-contended": [("n1", "lock", {"do": "wait"})],
     "lock-expired": [("n1", "lock", {"do": "expired"})],
+    "provisional-start": [("a1", "run", {"do": "start", "epoch": 1 << 52})],
+    "provisional-adopted": [("n1", "merge", {"do": "adopted"})],
+    "provisional-evicted-by-merge": [("n1", "merge", {"do": "evicted"})],
+    "provisional-evicted-by-agent": [("a1", "provisional", {"do": "evict"})],
+    "provisional-edit-rejected": [("n1", "merge", {"do": "rejected"})],
+    "conflict-with-committed-edit": [conflict("submit", "the job was changed with a quorum")],
+    "conflict-between-forks": [conflict("submit", "the concurrent scale to 2 on n2 was later")],
+    "stop-against-update": [conflict("submit", "the job was stopped with a quorum")],
+    "three-way-split": [
+        CUT,
+        ("c", "fault", {"id": "g", "kind": "isolate", "target": "n3"}),
+        *map(fork, ("n1", "n2", "n3")),
+    ],
+    "restart-during-split": [fork("n1"), fork("n1/again")],
+    "split-during-merge": [fork("n1"), fork("n1")],
+    "agent-back-before-merge": [
+        ("a1", "provisional", {"do": "admit"}),
+        ("a1", "lease", {"do": "grant"}),
+        *[ALIVE] * 1_000,
+        ("n1", "provisional", {"do": "merged"}),
+    ],
     "digests-compared": [("n1", "digest", {"index": 4, "digest": "x"})],
 }
 
@@ -98,7 +127,8 @@ def trace(told: list[Told]) -> Trace:
     events = []
     for at, (node, kind, fields) in enumerate(told, 1):
         numbers[node] = numbers.get(node, 0) + 1
-        events.append(Event((1000 + at) << 16, node, "x", numbers[node], 1.0 + at / 1000, kind, fields))
+        name, _, incarnation = node.partition("/")
+        events.append(Event((1000 + at) << 16, name, incarnation or "x", numbers[node], 1.0 + at / 1000, kind, fields))
     return Trace(events)
 
 
@@ -111,6 +141,10 @@ def test_coverage_point_is_counted_once(name: str) -> None:
     ("name", "told"),
     [
         ("leader-changed", [LEADS]),
+        ("three-way-split", [CUT, *map(fork, ("n1", "n2", "n3"))]),
+        ("restart-during-split", REACHED["split-during-merge"]),
+        ("split-during-merge", [fork("n1"), ("n1", "provisional", {"do": "merged"}), fork("n1")]),
+        ("stop-against-update", [conflict("stop (request r)", "the job was stopped with a quorum")]),
         ("elected-under-partition", [CUT, LEADS, HEAL]),
         ("elected-under-partition", [LEADS, CUT, HEAL, LEADS_TOO]),
         ("stale-leader-overlap", [LEADS, follows("x"), LEADS_TOO]),
