@@ -206,6 +206,8 @@ class ProvisionalWork:
             key = (order.allocation, order.epoch)
             self._pending.pop(key, None)
             if key in present:
+                if not reconciler.is_stopping(key):
+                    self._emit("provisional", do="stop", allocation=key[0], epoch=key[1], replica=self._replica)
                 reconciler.stop(key)
             else:
                 self._send(reconciler.record(key) or reconciler.exit_report(key, ExitReason.STOPPED, NEVER_STARTED))

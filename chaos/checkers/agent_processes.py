@@ -13,7 +13,7 @@ from chaos.trace.attempts import Attempt, attempts, overlap_candidates, overlap_
 from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals, timing_fault
-from chaos.trace.provisional import NOT_ADOPTED, fork_events, log_position
+from chaos.trace.provisional import NOT_ADOPTED, fork_events, is_adopted_between, log_position
 from scheduler.model.provisional import is_provisional
 
 SHUTDOWN_NOTE = "sandboxer stops its workloads"
@@ -42,7 +42,7 @@ def at_most_one_process(trace: Trace) -> Finding:
 
     An `on_disconnect: keep` allocation runs without a lease, so it is not replaced until its node returns.
     An `on_disconnect: replace` attempt may overlap with one that was placed after its node was declared lost. A
-    provisional attempt may overlap with those on other nodes that were placed before it was adopted.
+    provisional attempt and its successors may overlap with attempts on other nodes from before its adoption.
     """
     verdict = Verdict("at-most-one-process")
     declared_off = _declared_off(trace)
@@ -84,7 +84,8 @@ def _node_changes(trace: Trace) -> dict[tuple[str, str], list[Event]]:
 def _replaced_after_loss(trace: Trace, one: Attempt, other: Attempt) -> bool:
     # Order by placement: a disconnected node may start its copy after the replacement has started.
     old, new = sorted((one, other), key=lambda attempt: log_position(trace, attempt.allocation, attempt.epoch))
-    if is_provisional(new.epoch):
+    placed = log_position(trace, old.allocation, old.epoch)
+    if is_provisional(new.epoch) or is_adopted_between(trace, old.allocation, placed, new.epoch):
         return old.node != new.node
     since = 0 if is_provisional(old.epoch) else old.epoch  # it may have been adopted on a lost node
     losses = trace.derive(_node_changes).get((old.node, "lost"), ())
@@ -167,6 +168,8 @@ def no_unrequested_stop(trace: Trace) -> Finding:
     expired: dict[str, Event] = {}
     timed_out: set[tuple[str, str, int]] = set()
     unready: set[tuple[str, str, int]] = set()
+    ran = (each for found in attempts(trace).values() for each in found)
+    leaseless = {(each.node, each.allocation, each.epoch) for each in ran if each.keeps or each.replaceable}
     shutdowns = [event for event in trace.kind("note") if event.text("text") == SHUTDOWN_NOTE]
     reached = max((event.number("index") for event in trace.kind("apply")), default=0)
     for event in trace.kind("run", "lease"):
@@ -188,7 +191,7 @@ def no_unrequested_stop(trace: Trace) -> Finding:
             or (event.f.get("reason") == "unhealthy" and attempt in unready)
             or event.f.get("reason") == "evicted"
         )
-        if requested or event.n in expired or attempt in timed_out:
+        if requested or (event.n in expired and attempt not in leaseless) or attempt in timed_out:
             verdict.checked += 1
             continue
         if trace.incarnations[event.n, event.inc].gap:
@@ -197,7 +200,7 @@ def no_unrequested_stop(trace: Trace) -> Finding:
         verdict.checked += 1
         verdict.violated(
             f"{event.n} stopped {event.text('allocation')} (epoch {event.number('epoch')}), but up to index {reached} "
-            "no committed change requested it, and its lease had not expired",
+            "no committed change requested it, and no lease that it needs had expired",
             event,
         )
     return verdict.finding("nothing was stopped")

@@ -32,14 +32,14 @@ def edit_decided_once(trace: Trace) -> Finding:
         if response.n in trace.voters and response.text("op") in EDITS and is_provisional_response(response):
             index = response.mapping("value")["index"]
             if (response.text("key"), response.text("id"), index) not in requests:
-                _check_undecided(verdict, trace, response, index)
+                _check_undecided(verdict, trace, response)
     return verdict.finding("no provisional edit was merged")
 
 
-def _check_undecided(verdict: Verdict, trace: Trace, response: Event, index: int) -> None:
+def _check_undecided(verdict: Verdict, trace: Trace, response: Event) -> None:
     """Report an acknowledged edit without a decision, if its replica has merged since or the run has converged."""
     replica = response.n
-    ends = [each for each in fork_events(trace, "merged") if each.n == replica and each.number("upto") >= index]
+    ends = [each for each in fork_events(trace, "merged") if each.n == replica and each.hlc > response.hlc]
     ends += [each for each in trace.kind("note") if each.text("text") == SETTLED_NOTE]
     text = f"{replica} acknowledged {response.text('id')} provisionally"
     stores = [each for each in trace.kind("store") if each.n == replica]
@@ -160,9 +160,9 @@ def revoked_edit_rejected(trace: Trace) -> Finding:
 
 
 def fork_only_available(trace: Trace) -> Finding:
-    """Check that a replica without a quorum never edits, places or answers for a strong job.
+    """Check that a replica without a quorum never edits, places, stops or answers for a strong job.
 
-    A job counts as strong if it was at the fork's base. `no-unrequested-stop` covers stops.
+    A job counts as strong if it was at the fork's base.
     """
     verdict = Verdict("fork-only-available")
     changes, bases = trace.derive(_job_changes), dict[str, int]()
@@ -173,6 +173,8 @@ def fork_only_available(trace: Trace) -> Finding:
             job, base, did = event.text("key"), bases[event.n], f"answered a {event.text('op')} of"
         elif event.k == "provisional" and event.text("do") in ("edit", "place"):
             job, base, did = event.text("job"), event.number("base"), "edited" if "edit" in event.f else "placed"
+        elif event.k == "provisional" and event.text("do") == "stop" and event.text("replica") in bases:
+            job, base, did = event.text("allocation").rpartition(".")[0], bases[event.text("replica")], "stopped"
         else:
             continue
         verdict.checked += 1

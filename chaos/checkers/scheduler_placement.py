@@ -13,7 +13,7 @@ from chaos.checkers.agent_processes import AttemptId, attempt_of
 from chaos.checkers.base import REFS_MAX, Finding, Rule, Verdict
 from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event, Incarnation, Trace
-from chaos.trace.provisional import fork_events
+from chaos.trace.provisional import fork_events, is_adopted_between, log_position
 from chaos.trace.raft_state import STATE_REPLACED, AppliedRanges, snapshot_installs
 from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.provisional import is_provisional
@@ -318,7 +318,9 @@ def one_bind_per_attempt(trace: Trace) -> Finding:
             verdict.checked += 1
             if attempt in bound:
                 verdict.violated(f"{attempt} was bound twice", bound[attempt], event)
-            elif allocation in live and not is_provisional(event.number("epoch")):
+            elif allocation in live and not is_adopted_between(
+                trace, allocation, log_position(trace, *attempt_of(live[allocation])), event.number("index")
+            ):
                 verdict.violated(f"{allocation} was bound again while an attempt is live", live[allocation], event)
             bound[attempt] = live[allocation] = event
     return verdict.finding("nothing was placed")

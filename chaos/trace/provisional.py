@@ -74,6 +74,12 @@ def log_position(trace: Trace, allocation: str, epoch: int) -> int:
     return NOT_ADOPTED if adoption is None else adoption.number("index")
 
 
+def is_adopted_between(trace: Trace, allocation: str, since: int, until: int) -> bool:
+    """Return whether a provisional attempt became the allocation's newest after index `since`, up to `until`."""
+    found = trace.derive(adoptions).items()
+    return any(name == allocation and since < event.number("index") <= until for (name, _), event in found)
+
+
 def provisionally_edited(trace: Trace) -> set[str]:
     """Return the jobs that a fork edited or answered for. `fork-only-available` checks that none of them was strong."""
     jobs = {event.text("job") for event in (*fork_events(trace, "edit"), *trace.derive(edit_decisions))}

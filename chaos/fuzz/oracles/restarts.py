@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from scheduler.model.lifecycle import LIVE
+from scheduler.model.provisional import is_provisional
 from scheduler.model.types import AllocationState, RestartPolicy
 from scheduler.state import FSM
 from scheduler.state.tables.jobs import JobRecord
@@ -31,6 +32,8 @@ class AttemptRecord(Struct, frozen=True):
     placed_ms: int
     started_ms: int
     ended_ms: int
+    inherited_failures: int = 0
+    """For an adopted attempt, the failures before it. The state does not have the attempts of its fork."""
 
 
 class RestartCounters(Struct, frozen=True):
@@ -67,24 +70,32 @@ def check_restarts(state: FSM, *, check_backoff: bool = True) -> str:
 
 
 def _history(state: FSM, record: JobRecord, ordinal: int) -> tuple[list[AttemptRecord], bool]:
-    """Return the attempts of the current revision and run, oldest first, and whether the list is complete."""
+    """Return the attempts of the current revision and run, oldest first, and whether the list is complete.
+
+    The list begins at the newest adopted attempt, if there is one.
+    """
     attempts = state.store.attempts
     chain = attempts.chain(record.newest_row(ordinal))
     rows = [row for row in chain if record.is_current(attempts.version[row], attempts.epoch[row])]
+    adopted = next((row for row in rows if is_provisional(attempts.epoch[row])), None)
+    if adopted is not None:
+        rows = rows[: rows.index(adopted) + 1]
     history = [
         AttemptRecord(
             attempts.epoch[row], attempts.state(row), attempts.stop_index[row],
             attempts.placed_ms[row], attempts.started_ms[row], attempts.ended_ms[row],
+            attempts.failures[row] - (attempts.state(row) is AllocationState.FAILED) if row == adopted else 0,
         )
         for row in reversed(rows)
     ]  # fmt: skip
-    return history, len(rows) < len(chain) or (len(chain) > 0 and attempts.attempt[chain[-1]] == 1)
+    is_first = len(chain) > 0 and attempts.attempt[chain[-1]] == 1
+    return history, adopted is not None or len(rows) < len(chain) or is_first
 
 
 def _check_history(
     record: JobRecord, ordinal: int, history: list[AttemptRecord], *, complete: bool, check_backoff: bool
 ) -> str:
-    count, policy, limit = RestartCounters(), record.policy, record.spec.backoff_limit
+    count, policy, limit = RestartCounters(history[0].inherited_failures), record.policy, record.spec.backoff_limit
     for before, after in pairwise(history):
         if before.stopped_index == after.epoch:  # replaced because its node was lost
             continue

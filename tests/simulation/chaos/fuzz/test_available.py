@@ -41,11 +41,11 @@ def submit(at_ms: int, replica: str, name: str, cpu: str = "100m", **fields: Any
         "name": name, "kind": "service", "consistency": "available", "replicas": 1, "terminationGracePeriodSeconds": 0,
         "command": ["/bin/sim-run", "forever", "0"], "resources": {"requests": {"cpu": cpu, "memory": "16Mi"}},
     }  # fmt: skip
-    return Call(at_ms, "submit", name, f"{name}@{replica}.{at_ms}", replica, job | fields)
+    return Call(at_ms, "submit", name, f"{name}.{replica}.{at_ms}", replica, job | fields)
 
 
 def edit(at_ms: int, replica: str, kind: str, name: str, replicas: int = 0) -> Call:
-    return Call(at_ms, kind, name, f"{name}@{replica}.{at_ms}", replica, limit=replicas)
+    return Call(at_ms, kind, name, f"{name}.{replica}.{at_ms}", replica, limit=replicas)
 
 
 def on(node: str) -> dict[str, Any]:
@@ -62,7 +62,7 @@ ONE_SIDE = plan_of(
         edit(FORKED_MS + 500, "n1", "scale", "old", 1),
         submit(FORKED_MS, "n1", "secret", replicas=0),
     ],
-    with_token=(f"secret@n1.{FORKED_MS}",),
+    with_token=(f"secret.n1.{FORKED_MS}",),
     revoke_ms=4_000,
 )
 THREE_SIDES = plan_of(
@@ -86,7 +86,7 @@ RESTART = plan_of(
 )
 SECOND_SPLIT = plan_of(
     [SPLIT],
-    [submit(0, "n2", "old", replicas=0), submit(FORKED_MS, "n1", "web")],
+    [submit(0, "n2", "old", replicas=0), submit(FORKED_MS, "n1", "web", on_disconnect="keep")],
     interruption=Interruption("n1", HEAL_MS, replace(SPLIT, for_ms=12_000), committed=True),
 )
 LATE_MERGE = plan_of(
@@ -152,7 +152,7 @@ def test_agent_evicts_only_what_committed_work_needs_before_the_merge(tmp_path: 
 
 
 CAUGHT_IN = {
-    "provisional-not-journaled": RESTART,
+    "provisional-not-journaled": plan_of(list(RESTART.faults), [submit(FORKED_MS - 3_000, "n1", "web", replicas=0)]),
     "merge-not-idempotent": SECOND_SPLIT,
     "merge-overrides-committed": ONE_SIDE,
     "merge-ignores-revocation": ONE_SIDE,

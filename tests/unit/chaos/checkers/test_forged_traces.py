@@ -647,6 +647,10 @@ def fork_places_strong_job(made: TraceBuilder) -> None:
     _start_provisionally(made, "default/late")
 
 
+def fork_stops_strong_job(made: TraceBuilder) -> None:
+    made.emit("a1", "provisional", do="stop", allocation="default/late.0", epoch=5, replica="n2")
+
+
 def provisional_attempt_overfills_node(made: TraceBuilder) -> None:
     _start_provisionally(made, cpu=1_000_000)
 
@@ -683,6 +687,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (revoked_token_edits, "revoked-edit-rejected"),
     (fork_edits_strong_job, "fork-only-available"),
     (fork_answers_for_strong_job, "fork-only-available"),
+    (fork_stops_strong_job, "fork-only-available"),
     (fork_places_strong_job, "fork-only-available"),
     (provisional_attempt_overfills_node, "capacity-on-nodes"),
     (provisional_attempt_was_not_placed, "start-requires-placement"),
