@@ -28,26 +28,27 @@ def edit_decided_once(trace: Trace) -> Finding:
             text = f"{_describe(event)} was decided at index {first.number('index')}"
             verdict.violated(f"{text} and again at {event.number('index')}", first, event)
     requests = {(each.text("job"), each.text("request_id"), each.number("edit")) for each in decided.values()}
-    for response in trace.kind("op"):
-        if response.n in trace.voters and response.text("op") in EDITS and is_provisional_response(response):
-            index = response.mapping("value")["index"]
-            if (response.text("key"), response.text("id"), index) not in requests:
-                _check_undecided(verdict, trace, response)
+    for event in fork_events(trace, "edit"):  # traced just before the response, which not every client traces
+        if (event.text("job"), event.text("request_id"), event.number("edit")) not in requests:
+            _check_undecided(verdict, trace, event, event.n, event.text("request_id"))
+    for event in filter(is_provisional_response, trace.kind("op")):
+        request = (event.text("key"), event.text("id"), event.mapping("value")["index"])
+        if event.text("op") in EDITS and request not in requests:
+            _check_undecided(verdict, trace, event, event.text("replica"), event.text("id"))
     return verdict.finding("no provisional edit was merged")
 
 
-def _check_undecided(verdict: Verdict, trace: Trace, response: Event) -> None:
+def _check_undecided(verdict: Verdict, trace: Trace, response: Event, replica: str, request: str) -> None:
     """Report an acknowledged edit without a decision, if its replica has merged since or the run has converged."""
-    replica = response.n
-    ends = [each for each in fork_events(trace, "merged") if each.n == replica and each.hlc > response.hlc]
+    ends = [each for each in fork_events(trace, "merged") if each.n == replica and each.t > response.t]
     ends += [each for each in trace.kind("note") if each.text("text") == SETTLED_NOTE]
-    text = f"{replica} acknowledged {response.text('id')} provisionally"
+    text = f"{replica} acknowledged {request} provisionally"
     stores = [each for each in trace.kind("store") if each.n == replica]
-    before = [each.text("id") for each in stores if each.hlc <= response.hlc][-1:]
-    has_new_store = any(each.hlc > response.hlc and each.text("id") not in before for each in stores)
+    before = [each.text("id") for each in stores if each.t <= response.t][-1:]
+    has_new_store = any(each.t > response.t and each.text("id") not in before for each in stores)
     # A damaged log is replaced too, but the journal beside it survives.
     rotted = any(each.text("kind") == "bit-rot" and each.text("target") == replica for each in trace.kind("fault"))
-    if not ends:
+    if not ends or not stores:
         verdict.unknown(f"{text}, and the trace ends before the merge")
     elif has_new_store and not rotted:
         verdict.unknown(f"{text}, and then lost its disk")
@@ -169,8 +170,8 @@ def fork_only_available(trace: Trace) -> Finding:
     for event in trace.kind("provisional", "op"):
         if event.k == "provisional" and event.text("do") == "fork":
             bases[event.n] = event.number("base")
-        if event.k == "op" and event.n in bases and is_provisional_response(event):
-            job, base, did = event.text("key"), bases[event.n], f"answered a {event.text('op')} of"
+        if event.k == "op" and event.text("replica") in bases and is_provisional_response(event):
+            job, base, did = event.text("key"), bases[event.text("replica")], f"answered a {event.text('op')} of"
         elif event.k == "provisional" and event.text("do") in ("edit", "place"):
             job, base, did = event.text("job"), event.number("base"), "edited" if "edit" in event.f else "placed"
         elif event.k == "provisional" and event.text("do") == "stop" and event.text("replica") in bases:
@@ -181,5 +182,7 @@ def fork_only_available(trace: Trace) -> Finding:
         known = [each for each in changes.get(job, ()) if each.number("index") <= base][-1:]
         was_strong = any(each.text("do") != "collect" and not each.f.get("available") for each in known)
         if was_strong or event.f.get("available") is False:
-            verdict.violated(f"{event.n} {did} the strong job {job} without a quorum", *known, event)
+            verdict.violated(
+                f"{event.text('replica') or event.n} {did} the strong job {job} without a quorum", *known, event
+            )
     return verdict.finding("no replica worked without a quorum")

@@ -90,7 +90,7 @@ def merged(made: TraceBuilder) -> None:
         edit = {"job": name, "action": "submit", "request_id": request, "edit": index, "edit_hlc": 9 - number, **fork}
         made.emit(replica, "provisional", do="fork", edits=0, **fork)
         made.emit(replica, "provisional", do="edit", available=True, tokens=tokens, **edit)
-        made.emit(replica, "op", id=request, ph="ok", client="api", op="submit", key=name, value={"index": index})
+        made.emit("client", "op", id=request, ph="ok", replica=replica, op="submit", key=name, value={"index": index})
         made.append_and_commit(ALL, [("merge", {"do": decision, "subject": "submit", "why": "", **edit})])
         made.emit(replica, "provisional", do="merged", edits=1, upto=index, **fork)
 

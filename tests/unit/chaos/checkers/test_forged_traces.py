@@ -605,6 +605,10 @@ def provisional_edit_dropped(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "merge" and line["request_id"] == "e2")
 
 
+def provisional_response_without_edit(made: TraceBuilder) -> None:
+    made.remove(lambda line: line.get("request_id") == "e2")
+
+
 def provisional_edit_decided_twice(made: TraceBuilder) -> None:
     again = {name: first(made, "merge", "n1")[name] for name in ("job", "origin", "base", "request_id", "edit")}
     made.append_and_commit(ALL, [("merge", {"do": "duplicate", **again})])
@@ -631,7 +635,7 @@ def fork_edits_strong_job(made: TraceBuilder) -> None:
 
 
 def fork_answers_for_strong_job(made: TraceBuilder) -> None:
-    first(made, "op", "n2", id="e0")["key"] = "default/late"
+    first(made, "op", "client", id="e0")["key"] = "default/late"
 
 
 def _start_provisionally(made: TraceBuilder, job: str = "default/new", cpu: int = 0) -> dict[str, Any]:
@@ -680,6 +684,7 @@ def test_provisional_attempt_may_be_stopped_if_it_was_not_adopted() -> None:
 
 FORGERIES: list[tuple[Forge, str]] = [
     (provisional_edit_dropped, "edit-decided-once"),
+    (provisional_response_without_edit, "edit-decided-once"),
     (provisional_edit_decided_twice, "edit-decided-once"),
     (stopped_job_revives, "committed-edit-wins"),
     (earlier_edit_wins, "later-edit-wins"),

@@ -13,6 +13,7 @@ import pytest
 from chaos.faults.registry import FAULTS, Fault
 from chaos.fuzz.faults import DATA_LOSS_KINDS, make_survivable, replicas_losing_data
 from chaos.fuzz.plan import draw_plan, plan_from_builtins, plan_to_builtins
+from chaos.fuzz.splits import has_available_jobs
 from chaos.fuzz.workloads.generator import TEAM, job_names, qualified_name
 from chaos.sim.profile import draw_profile
 from scheduler.jobspec.resolve import resolve_object
@@ -22,7 +23,7 @@ SEEDS = range(400)
 
 @pytest.fixture(scope="module")
 def plans():
-    return [draw_plan(seed) for seed in SEEDS]
+    return [draw_plan(seed, available=False) for seed in SEEDS]
 
 
 def test_a_seed_is_the_same_plan_in_every_process(plans):
@@ -95,6 +96,16 @@ def test_every_kind_of_fault_is_drawn_and_no_seed_has_them_all(plans):
     drawn = {fault.kind for plan in plans for fault in plan.faults}
     assert set(FAULTS) - drawn == {"jitter", "pause"}, "the fuzzer's delay and stall include them"
     assert max(len({fault.kind for fault in plan.faults}) for plan in plans) <= 9
+
+
+def test_available_jobs_only_add_to_a_plan(plans):
+    for plan in plans[:20]:
+        more = draw_plan(plan.seed, available=True)
+        assert tuple(fault for fault in more.faults if fault in plan.faults) == plan.faults != more.faults
+        assert msgspec.structs.replace(more, available=None, faults=plan.faults) == plan
+        assert draw_plan(plan.seed) in (plan, more)
+        assert plan_from_builtins(json.loads(json.dumps(plan_to_builtins(more)))) == more
+    assert 0.2 < sum(map(has_available_jobs, range(300))) / 300 < 0.45
 
 
 def test_faults_lie_within_the_safety_phase(plans):
