@@ -39,6 +39,7 @@ from scheduler.model.agent_protocol import (
 from scheduler.model.catalog import CatalogUpdate
 from scheduler.model.commands import AllocationStatus, Identity
 from scheduler.model.provisional import ProvisionalIndex, is_provisional, origin_replica
+from scheduler.model.resources import capacity_fields
 from scheduler.model.types import Capacity, ExitReason, PortMapping
 from scheduler.protocols import Trace
 
@@ -366,7 +367,8 @@ class ProvisionalWork:
 
     def _trace(self, action: str, item: Entry | Assignment, why: str = "") -> None:
         facts = {"allocation": item.allocation, "epoch": item.epoch, "origin": item.origin, "why": why}
-        self._emit("provisional", do=action, requests=_amounts(item.requests), **facts)
+        capacity = capacity_fields(self._capacity)  # it may have changed since the node last reached a quorum
+        self._emit("provisional", do=action, requests=_amounts(item.requests), capacity=capacity, **facts)
         log.info("provisional attempt", action=action, **facts)
 
 

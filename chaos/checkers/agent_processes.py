@@ -336,11 +336,12 @@ def capacity_on_nodes(trace: Trace) -> Finding:
     for event in trace.kind("node", "pool", "place", "provisional", "run", "fault"):
         if event.k in ("node", "pool"):
             for node in allocatable.update(event):
-                limits = peak.setdefault(node, {})
-                limits |= {name: max(limits.get(name, 0), value) for name, value in allocatable.of(node).items()}
+                _raise_limits(peak.setdefault(node, {}), allocatable.of(node))
         elif event.k in ("place", "provisional"):
             if event.f.get("do") in ("bind", "place"):
                 requests.setdefault(attempt_of(event), event.mapping("requests"))
+            elif event.f.get("do") == "admit":  # a node can grow while it has no quorum to register with
+                _raise_limits(peak.setdefault(event.n, {}), event.mapping("capacity"))
         elif event.k == "fault":
             if id(event) in off:
                 running.pop(off[id(event)], None)
@@ -355,6 +356,10 @@ def capacity_on_nodes(trace: Trace) -> Finding:
             verdict.checked += 1
             _check_fit(verdict, event, node_attempts, peak.get(event.n, {}), requests)
     return verdict.finding("nothing ran")
+
+
+def _raise_limits(limits: dict[str, int], amounts: dict[str, Any]) -> None:
+    limits |= {name: max(limits.get(name, 0), value) for name, value in amounts.items() if isinstance(value, int)}
 
 
 def _check_fit(

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from chaos.checkers.agent_processes import SETTLED_NOTE
 from chaos.checkers.base import Finding, Verdict
 from chaos.trace.events import Event, Trace
-from chaos.trace.provisional import edit_decisions, fork_events, is_provisional_response
+from chaos.trace.provisional import edit_decisions, fork_events, is_provisional_ack
 from chaos.trace.raft_state import AppliedRanges
 from scheduler.model.provisional import origin_replica
 
@@ -31,7 +31,7 @@ def edit_decided_once(trace: Trace) -> Finding:
     for event in fork_events(trace, "edit"):  # traced just before the response, which not every client traces
         if (event.text("job"), event.text("request_id"), event.number("edit")) not in requests:
             _check_undecided(verdict, trace, event, event.n, event.text("request_id"))
-    for event in filter(is_provisional_response, trace.kind("op")):
+    for event in filter(is_provisional_ack, trace.kind("op")):
         request = (event.text("key"), event.text("id"), event.mapping("value")["index"])
         if event.text("op") in EDITS and request not in requests:
             _check_undecided(verdict, trace, event, event.text("replica"), event.text("id"))
@@ -81,6 +81,7 @@ def _rivals(trace: Trace) -> Iterator[tuple[Event, list[Event], list[Event]]]:
     decisions, changes = trace.derive(edit_decisions), trace.derive(_job_changes)
     merges = {event.number("index") for event in decisions}
     seen: dict[tuple[str, str, int], int] = {}
+    own: dict[tuple[str, str, int], set[str]] = {}
     applied: dict[str, list[Event]] = {}
     for event in decisions:
         job, origin, index = event.text("job"), event.text("origin"), event.number("index")
@@ -89,6 +90,7 @@ def _rivals(trace: Trace) -> Iterator[tuple[Event, list[Event], list[Event]]]:
         if event.text("do") == "duplicate" and event.text("action") == "submit":
             same = [each.number("index") for each in earlier if each.text("request_id") == event.text("request_id")]
             seen[fork] = max(seen.get(fork, 0), *same, 0)
+            own.setdefault(fork, set()).add(event.text("request_id"))
         base = max(event.number("base"), seen.get(fork, 0))
         committed = [
             each
@@ -96,9 +98,11 @@ def _rivals(trace: Trace) -> Iterator[tuple[Event, list[Event], list[Event]]]:
             if each.number("index") > base and each.number("index") not in merges
             if each.text("do") != "collect" and each.text("outcome") != "unchanged"
         ]
-        others = [
-            each for each in applied.get(job, ()) if each.number("index") > base and each.text("origin") != origin
-        ]
+        others = [each for each in applied.get(job, ()) if each.text("origin") != origin]
+        shared = [at for at, each in enumerate(others) if each.text("request_id") in own.get(fork, ())]
+        # One merge applies many edits, so those after a shared submission may have its index.
+        unseen = others[shared[-1] + 1 :] if shared and others[shared[-1]].number("index") == base > fork[2] else None
+        others = [each for each in others if each.number("index") > base] if unseen is None else unseen
         yield event, committed, others
         if event.text("do") == "applied":
             applied.setdefault(job, []).append(event)
@@ -170,7 +174,7 @@ def fork_only_available(trace: Trace) -> Finding:
     for event in trace.kind("provisional", "op"):
         if event.k == "provisional" and event.text("do") == "fork":
             bases[event.n] = event.number("base")
-        if event.k == "op" and event.text("replica") in bases and is_provisional_response(event):
+        if event.k == "op" and event.text("replica") in bases and is_provisional_ack(event):
             job, base, did = event.text("key"), bases[event.text("replica")], f"answered a {event.text('op')} of"
         elif event.k == "provisional" and event.text("do") in ("edit", "place"):
             job, base, did = event.text("job"), event.number("base"), "edited" if "edit" in event.f else "placed"

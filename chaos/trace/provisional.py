@@ -16,11 +16,11 @@ def is_provisional_ack(event: Event) -> bool:
 
 
 def merge_decisions(trace: Trace) -> list[Event]:
-    """Return each `merge` event once, although every replica emits it."""
+    """Return each decision once, although every replica emits it."""
     found: dict[tuple[int, str, str, str], Event] = {}
     for event in trace.kind("merge"):
         found.setdefault((event.number("index"), event.text("job"), event.text("subject"), event.text("do")), event)
-    return list(found.values())
+    return [event for event in found.values() if event.text("do") != "complete"]
 
 
 def dropped_requests(trace: Trace, acks: list[Event]) -> list[Event]:
@@ -43,12 +43,6 @@ def dropped_requests(trace: Trace, acks: list[Event]) -> list[Event]:
 def fork_events(trace: Trace, *actions: str) -> list[Event]:
     """Return the `provisional` events with these actions, in order."""
     return [event for event in trace.kind("provisional") if event.text("do") in actions]
-
-
-def is_provisional_response(event: Event) -> bool:
-    """Return whether an `op` event is a response from a fork."""
-    index = event.mapping("value").get("index")
-    return type(index) is int and is_provisional(index)
 
 
 def edit_decisions(trace: Trace) -> list[Event]:
@@ -83,4 +77,4 @@ def is_adopted_between(trace: Trace, allocation: str, since: int, until: int) ->
 def provisionally_edited(trace: Trace) -> set[str]:
     """Return the jobs that a fork edited or answered for. `fork-only-available` checks that none of them was strong."""
     jobs = {event.text("job") for event in (*fork_events(trace, "edit"), *trace.derive(edit_decisions))}
-    return jobs | {event.text("key") for event in trace.kind("op") if is_provisional_response(event)}
+    return jobs | {event.text("key") for event in trace.kind("op") if is_provisional_ack(event)}
