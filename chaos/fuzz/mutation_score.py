@@ -67,20 +67,20 @@ def run_until_caught(each: Mutation, start: int, runner: Runner, seeds_max: int)
     found: SeedResult | None = None
     with runner((each.name,)) as run:
         for seed in range(start, start + seeds_max):
-            result = _run(run, seed)
+            result = _run(run, each, seed)
             if each.checker in _violated(result):
                 found = result
                 break
     if found is None:
         return Detection(start, None, seeds_max)
     with runner(()) as run:
-        clean = not _run(run, found.seed).failed
+        clean = not _run(run, each, found.seed).failed
     also = tuple(sorted({name for name in _violated(found) if name != each.checker}))
     return Detection(start, found.seed, found.seed - start + 1, also, clean)
 
 
-def _run(run: RunPlan, seed: int) -> SeedResult:
-    plan = draw_plan(seed, None)
+def _run(run: RunPlan, mutation: Mutation, seed: int) -> SeedResult:
+    plan = draw_plan(seed, None, mutation.needs_available)
     return without_gc(lambda: run(plan, False))
 
 

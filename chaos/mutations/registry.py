@@ -28,6 +28,11 @@ class Mutation(Struct, frozen=True):
     replacement: Callable[..., Any]
     checker: str
 
+    @property
+    def needs_available(self) -> bool:
+        """Whether it shows only in seeds with available jobs."""
+        return self.replacement.__module__ == provisional.__name__
+
 
 _REPLICA, _AGENT, _SANDBOXER = "replica", "agent", "sandboxer"
 

@@ -217,6 +217,8 @@ def classify_response(call: Call, status: int, document: Any) -> Outcome:
     """Classify a response as `ok`, `fail` or `info`."""
     if not isinstance(document, dict):
         return "info", {}, "not-understood"
+    if status == 200 and call.kind == "list" and document.get("provisional"):  # it omits the strong jobs
+        return "fail", {}, "no-quorum"
     if status == 200 and call.kind == "list":
         found = (each for each in document["jobs"] if each["job"] == qualified_name(call.target))
         return "ok", {"version": next(found, {"version": 0})["version"]}, ""

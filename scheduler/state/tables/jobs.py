@@ -530,10 +530,15 @@ class JobTable:
         self.autoscaled.pop(record.number, None)
 
     def spec_of(self, record: JobRecord, version: int) -> ResolvedJob:
-        """Return the job's specification at a retained version."""
+        """Return the job's specification at a version, or at the next one that is retained.
+
+        A stopping attempt can outlive its revision: that may have dropped out of the history, or was never archived
+        because the job was stopped and resubmitted unchanged.
+        """
         if version >= record.revision_start:
             return record.spec
-        return next(r.spec for r in self.revisions[record.number] if r.version <= version <= r.last_version)
+        revisions = self.revisions.get(record.number) or ()
+        return next((each.spec for each in revisions if version <= each.last_version), record.spec)
 
     def load_record(self, number: int, row: JobRow) -> JobRecord:
         """Rebuild a record from a loaded row. Its attempts are counted later."""

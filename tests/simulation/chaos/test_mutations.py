@@ -70,7 +70,7 @@ def _violated(seeds: Iterable[int], *breaks: str) -> set[str]:
     """What is violated in the first of the seeds in which anything is."""
     with runner(breaks) as run:
         for seed in seeds:
-            plan = draw_plan(seed, "direct")
+            plan = draw_plan(seed, "direct", available=False)
             failures = without_gc(lambda plan=plan: run(plan, False)).failures
             if failures:
                 return {failure.checker for failure in failures}
@@ -109,7 +109,7 @@ def test_some_seeds_shrink_limits_and_restore_them() -> None:
 
 def test_partial_submission_and_read_ahead_of_the_log_are_caught() -> None:
     """The bugs are independent, so one run shows both."""
-    plans = (draw_plan(seed) for seed in range(1_000))
+    plans = (draw_plan(seed, available=False) for seed in range(1_000))
     suitable = (
         plan.seed for plan in plans
         if not plan.settings and sum(each.conflicts for each in plan.transactions) >= 3

@@ -15,7 +15,9 @@ from chaos.trace.reader import read_trace
 
 def test_service_is_moved_and_both_jobs_run_on_reserved_capacity(tmp_path: Path) -> None:
     plan = next(
-        plan for seed in range(200) if DEFRAG_BLOCKED_JOB in job_names((plan := draw_plan(seed, "direct")).load)
+        plan
+        for seed in range(200)
+        if DEFRAG_BLOCKED_JOB in job_names((plan := draw_plan(seed, "direct", available=False)).load)
     )
     load = tuple(call for call in plan.load if call.target in (DEFRAG_MOVABLE_JOB, DEFRAG_BLOCKED_JOB))
     with runner(out=tmp_path) as run:

@@ -29,7 +29,7 @@ def plans():
 def test_a_seed_is_the_same_plan_in_every_process(plans):
     script = (
         "import json; from chaos.fuzz.plan import draw_plan, plan_to_builtins;"
-        "print(json.dumps([plan_to_builtins(draw_plan(seed)) for seed in range(20)]))"
+        "print(json.dumps([plan_to_builtins(draw_plan(seed, available=seed > 9)) for seed in range(20)]))"
     )
     said = [
         subprocess.run(
@@ -38,7 +38,7 @@ def test_a_seed_is_the_same_plan_in_every_process(plans):
         for hash_seed in ("0", "1")
     ]
     assert said[0] == said[1]
-    assert json.loads(said[0]) == json.loads(json.dumps([plan_to_builtins(plan) for plan in plans[:20]]))
+    assert json.loads(said[0])[:10] == json.loads(json.dumps([plan_to_builtins(plan) for plan in plans[:10]]))
 
 
 def test_plan_round_trips_through_json(plans):
