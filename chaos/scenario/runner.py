@@ -111,8 +111,8 @@ class Run:
         try:
             if self._http is not None:
                 self._say("starting the service for the HTTP load")
-                if error := await self._http.deploy():
-                    self.unknowns.append(error)
+                if problem := await self._http.deploy():
+                    self.unknowns.append(problem)
                     return
             await self._run_load()
             await self._settle()

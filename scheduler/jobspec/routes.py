@@ -62,4 +62,4 @@ def _schema_at(path: str, *, key: bool) -> dict[str, Any]:
     for step in re.findall(r"\[[^\]]*\]|\w+", path):
         inner = schema.get("properties", {}).get(step) or schema.get("items") or schema.get("additionalProperties")
         schema = resolved(inner or {})
-    return schema.get("propertyNames", {}) if key else schema
+    return dict(schema.get("propertyNames", {}) if key else schema)
