@@ -16,7 +16,7 @@ function runDialog(state, scenario) {
   const notLive = scenario.not_live || (tooSmall && `It needs ${plural(replicas, 'replica')} and ${plural(agents, 'node')}, more than this cluster has.`);
   const body = () => [
     h('p.soft', scenario.lesson),
-    field('Run on', h('select', { name: 'backend' }, Object.entries(BACKENDS).map(([value, label]) => h('option', { value, disabled: !!(value === 'proxy' ? notLive : scenario.not_simulated) }, label))), notLive || scenario.not_simulated),
+    field('Run on', h('select', { name: 'backend', required: true }, Object.entries(BACKENDS).map(([value, label]) => h('option', { value, disabled: !!(value === 'proxy' ? notLive : scenario.not_simulated) }, label))), [notLive, scenario.not_simulated].filter(Boolean).join(' ')),
     field('Seed', h('input', { name: 'seed', value: scenario.seed, required: true, pattern: '[0-9]{1,15}' })),
     Object.entries(scenario.params).map(([name, value]) => field(name, h('input', { name: `param.${name}`, value: String(value), required: true }))),
     h('details', h('summary', 'Scenario file'), h('pre', { tabindex: 0 }, scenario.text)),
