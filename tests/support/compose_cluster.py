@@ -101,7 +101,7 @@ class ComposeCluster:
 
     def health(self) -> dict[str, str]:
         """Service → what Docker says of its health."""
-        wanted = [service for service in SERVICES if service not in ("cli", "ui")]
+        wanted = [service for service in SERVICES if service not in ("cli", "ui", "gateway")]
         ids = [self.container(service) for service in wanted]
         said = self.command("docker", "inspect", "--format", "{{.State.Health.Status}}", *ids).split()
         return dict(zip(wanted, said, strict=True))
