@@ -48,7 +48,6 @@ _TILES = (
     ("acked", "Writes acknowledged"),
     ("acked_lost", "Of those, lost"),
     ("acked_provisional", "Of those, provisional"),
-    ("merge_conflicts", "Merge conflicts"),
 )
 
 
