@@ -348,7 +348,7 @@ class RunningReplica:
         self.state = replica.state
         self.sessions = tuple(replica.sessions.usage())
         self.voters = replica.driver.status().voters
-        self.fork = replica.provisional.fork and replica.provisional.fork.ledger
+        self.fork = replica.provisional.fork.ledger if replica.provisional.fork else None
         self.is_provisional = replica.provisional.is_active
         self._replica = replica
 

@@ -136,6 +136,19 @@ def test_a_preferred_taint_is_avoided_but_not_at_any_price() -> None:
     assert parts["untainted"] == 1 << 15
 
 
+@pytest.mark.parametrize("revisions", [0, 15])
+def test_no_execute_accepts_a_stopping_attempt_whose_revision_is_not_retained(revisions: int) -> None:
+    world, spec = World("a1"), job()
+    world.submit(spec)
+    world.schedule()
+    world.stop()
+    world.submit(spec)
+    for number in range(revisions):
+        world.submit(replace(spec, node_selector=(("revision", str(number)),)))
+    assert not taint(world, "a1", Taint("gone", "", EVICT)).code
+    assert world.state_of("default/web.0") == "stopping"
+
+
 def test_no_execute_stops_what_does_not_tolerate_it_and_places_it_elsewhere_after_its_exit() -> None:
     world = World("a1", "a2")
     world.submit(job(node_selector=()))
