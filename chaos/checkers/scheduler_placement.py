@@ -292,6 +292,7 @@ def one_bind_per_attempt(trace: Trace) -> Finding:
         first_surge: dict[str, int] = {}
         """The ordinal of each job's first surge allocation."""
         live: dict[str, Event] = {}
+        lost: set[str] = set()
         for event in events:
             bound = bound_of.setdefault(event.text("job"), {})
             if event.k in ("job", "roll"):
@@ -310,6 +311,9 @@ def one_bind_per_attempt(trace: Trace) -> Finding:
             if event.k == "node":
                 if event.f.get("do") == "lost":
                     live = {name: each for name, each in live.items() if each.text("node") != event.text("node")}
+                    lost.add(event.text("node"))
+                elif event.f.get("do") == "register":
+                    lost.discard(event.text("node"))
                 continue
             if event.f.get("do") == "release" and allocation in live and _attempt(live[allocation]) == attempt:
                 del live[allocation]
@@ -323,6 +327,8 @@ def one_bind_per_attempt(trace: Trace) -> Finding:
             ):
                 verdict.violated(f"{allocation} was bound again while an attempt is live", live[allocation], event)
             bound[attempt] = live[allocation] = event
+            if event.text("node") in lost and is_provisional(event.number("epoch")):
+                del live[allocation]
     return verdict.finding("nothing was placed")
 
 

@@ -23,6 +23,17 @@ SECOND_SPLIT_MS: Final = (2_000, 12_000, 14_000)
 """A replica needs about eight seconds to give up on a merge and continue with its fork."""
 EDITS: Final = (10, 20)
 SHARED_JOBS: Final = ("av0", "av1", "av2", "av3")
+SERVICE_FEATURES: Final[tuple[dict[str, Any], ...]] = (
+    {},
+    {"minReadySeconds": 0},
+    {"strategy": {"type": "Recreate"}, "disruptionBudget": {"maxUnavailable": 1}},
+    {"strategy": {"auto_rollback": True}, "minReadySeconds": 1, "progressDeadlineSeconds": 3},
+    {
+        "strategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}},
+        "command": ["/bin/sim-run", "forever", "0", "unhealthy=0-1200"],
+        "readinessProbe": {"tcpSocket": {"port": 80}, "periodSeconds": 1, "failureThreshold": 1},
+    },
+)
 STRONG_JOB: Final = "av-strong"
 
 
@@ -103,6 +114,8 @@ def _draw_job(rng: Random, name: str) -> dict[str, Any]:
     if rng.random() < 0.25:
         job |= {"kind": "batch", "command": ["/bin/sim-run", rng.choice(("200", "3000")), rng.choice("001")]}
         job["backoffLimit"] = rng.choice((0, 2))
+    else:
+        job |= rng.choice(SERVICE_FEATURES)
     if rng.random() < 0.4:
         job["ports"] = [rng.choice(({"containerPort": 80}, {"name": "fixed", "hostPort": 8090}))]
     return job | ({"consistency": "strong"} if name == STRONG_JOB else {})
@@ -121,6 +134,8 @@ def _draw_edits(rng: Random, replicas: list[str], split_ms: int, heal_ms: int) -
         kind = "submit" if is_first else rng.choice(("submit", "submit", "scale", "scale", "stop"))
         request, count = f"{name}.{number}", rng.randint(1, 3)
         job = jobs[name] | {"replicas": count, "env": {"REVISION": rng.choice("112")}}
+        if job.get("strategy", {}).get("auto_rollback") and job["env"]["REVISION"] == "2":
+            job["command"] = ["/bin/sim-run", "50", "1"]
         if rng.random() < 0.03:
             job["consistency"] = "strong"
         replica, twice = rng.choice(editors[name]), rng.random() < 0.1

@@ -13,6 +13,7 @@ leader decides when a lease has expired; nothing here reads a clock.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 from msgspec.structs import replace
@@ -20,6 +21,7 @@ from msgspec.structs import replace
 from scheduler.engine.capacity import NAMES_MAX
 from scheduler.model.commands import Loss, NodeSettled, NodesLost, RegisterNode, RemoveNode, SetNodeState
 from scheduler.model.lifecycle import AttemptEvent, next_state
+from scheduler.model.provisional import is_provisional
 from scheduler.model.resources import capacity_fields
 from scheduler.model.types import AllocationState, Exit, NodeState
 from scheduler.state.apply.labels_taints import evict, labels_taints_event, no_such_node, with_taint_times
@@ -171,7 +173,7 @@ def register(store: StateStore, index: int, command: RegisterNode) -> NodeResult
     slot = nodes.slot_of[command.node]
     changes: list[Change] = []
     if outcome == "rebooted":
-        changes = _end_all_attempts(store, slot, index, command.time_ms)
+        changes = _end_attempts(store, slot, index, command.time_ms, kept=_unreported_adoptions(store, slot))
     elif outcome == "replaced":
         for row in nodes.rows[slot]:
             store.attempts.sequence[row] = NONE
@@ -229,7 +231,7 @@ def remove(store: StateStore, index: int, command: RemoveNode) -> NodeResult:
             message=f"{command.node} is not lost, and may run work",
             hint="stop its agent and its workloads first; it is declared lost a few seconds later",
         )  # fmt: skip
-    changes = _end_all_attempts(store, slot, index, command.time_ms, replace(LOST_EXIT, detail="the node was removed"))
+    changes = _end_attempts(store, slot, index, command.time_ms, replace(LOST_EXIT, detail="the node was removed"))
     entry = store.nodes.remove(slot, index)
     store.identities.revoke("node", command.node, command.time_ms)
     event = _node_event("removed", entry, index)
@@ -314,10 +316,18 @@ def _registration(
     )
 
 
-def _end_all_attempts(store: StateStore, slot: int, index: int, time_ms: int, end: Exit = LOST_EXIT) -> list[Change]:
+def _unreported_adoptions(store: StateStore, slot: int) -> dict[int, None]:
+    """Return the adopted attempts that a reboot need not have ended: a fork may have started them after it."""
+    rows, attempts = store.nodes.rows[slot], store.attempts
+    return {row: None for row, epoch in rows.items() if is_provisional(epoch) and attempts.sequence[row] == NONE}
+
+
+def _end_attempts(
+    store: StateStore, slot: int, index: int, time_ms: int, end: Exit = LOST_EXIT, *, kept: Collection[int] = ()
+) -> list[Change]:
     rows = sorted(store.nodes.rows[slot])  # the order decides which rows are reused, so it must survive a restart
-    changes = [store.end(row, end, index=index, time_ms=time_ms) for row in rows]
-    assert not store.nodes.rows[slot], "nothing is left there"
+    changes = [store.end(row, end, index=index, time_ms=time_ms) for row in rows if row not in kept]
+    assert len(store.nodes.rows[slot]) == len(kept), "nothing else is left there"
     store.nodes.stops.clear(slot)
     return changes
 

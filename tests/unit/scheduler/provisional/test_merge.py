@@ -87,6 +87,17 @@ def test_running_allocation_is_adopted_with_its_epoch_port_and_address() -> None
     assert not world.schedule().placed
 
 
+def test_reboot_ends_an_adopted_attempt_only_if_the_earlier_boot_reported_it() -> None:
+    world = World("a1")
+    side = Side(world, 1, "a1")
+    side.submit(available(replicas=2))
+    side.start(WEB_0, "default/web.1")
+    side.merge()
+    world.runs(WEB_0)
+    world.register("a1", incarnation="after-reboot", boot="second")
+    assert (world.state_of(WEB_0) == "running", world.state_of("default/web.1")) == (False, "running")
+
+
 def test_repeated_and_extended_merges_decide_everything_once() -> None:
     world = World("a1")
     side = Side(world, 1, "a1")
