@@ -183,6 +183,13 @@ class Connection(web.RequestHandler):
         super().connection_made(transport)
         self._own_transport = self.transport
 
+    def data_received(self, data: bytes) -> None:
+        """Fail a body that turns out to be malformed. aiohttp only queues the error, and leaves the reader waiting."""
+        super().data_received(data)
+        request = self._current_request
+        if request is not None and self._messages and not request.content.is_eof():  # only an error can follow it
+            request.content.set_exception(ConnectionError("the request body is malformed"))
+
     def handle_error(
         self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
     ) -> web.StreamResponse:

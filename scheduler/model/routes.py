@@ -19,6 +19,13 @@ TENANTS_MAX: Final = 256
 WEIGHT_MAX: Final = 1_000_000
 DURATION_MS_MAX: Final = 86_400_000
 
+REWRITTEN_HEADERS: Final = (
+    "connection", "content-length", "expect", "host", "keep-alive", "proxy", "proxy-authenticate",
+    "proxy-authorization", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade", "x-forwarded-for",
+    "x-forwarded-host", "x-forwarded-proto",
+)  # fmt: skip
+"""The gateway removes or replaces these before it looks at a route."""
+
 _LABEL: Final = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 Host = Annotated[
     str,
@@ -45,6 +52,13 @@ Balancer = Literal["round-robin", "weighted", "least-connections", "consistent-h
 Priority = Literal["low", "normal", "high"]
 
 
+def _check_visible(*headers: str | None) -> None:
+    """Raise ValueError for a header that would always appear to be absent."""
+    for name in headers:
+        if name and name.lower() in REWRITTEN_HEADERS:
+            raise ValueError(f"a route cannot use the header {name}, because the gateway rewrites it")
+
+
 class Match(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """The conditions that a request must all meet.
 
@@ -62,7 +76,8 @@ class Match(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_
     """Headers that the request must have, with exactly these values. Names are case-insensitive."""
 
     def __post_init__(self) -> None:
-        """Raise ValueError if a header is listed twice."""
+        """Raise ValueError if a header is listed twice, or cannot be matched."""
+        _check_visible(*self.headers)
         if len(dict.fromkeys(name.lower() for name in self.headers)) < len(self.headers):
             raise ValueError("a route cannot match the same header twice")
 
@@ -110,7 +125,7 @@ class Retries(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omi
 
 
 class Breaker(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A circuit breaker for each endpoint. Connection errors, timeouts and the statuses 500 to 599 are failures."""
+    """A circuit breaker for each endpoint. Connection errors, timeouts and 5xx other than 501 and 505 count."""
 
     failure_percent: Annotated[int, Meta(ge=1, le=100)] = 50
     """The breaker opens when at least this percentage of the requests in the window failed."""
@@ -149,6 +164,7 @@ class RateLimit(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
 
     def __post_init__(self) -> None:
         """Raise ValueError if the fields contradict each other."""
+        _check_visible(self.header)
         if (self.per == "header") != (self.header is not None):
             raise ValueError("a rate limit needs both `per: header` and `header`, or neither")
         if self.shares and self.per != "header":
@@ -200,6 +216,7 @@ class RouteSpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         """Raise ValueError if the fields contradict each other."""
+        _check_visible(self.hash_header)
         if not any(backend.weight for backend in self.backends):
             raise ValueError("a route needs a backend with a weight above 0")
         targets = [(backend.service, backend.port, backend.revision) for backend in self.backends]

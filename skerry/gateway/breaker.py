@@ -13,6 +13,11 @@ Outcome = Literal["success", "failure", "unreachable", "abandoned"]
 """How an attempt ended. It is `unreachable` without a connection, and `abandoned` if the client ended it."""
 
 
+def outcome_of(status: int) -> Outcome:
+    """Judge a response. 501 and 505 are no failures, because any client can provoke them from a healthy server."""
+    return "failure" if status >= 500 and status not in (501, 505) else "success"
+
+
 class CircuitBreaker:
     """Stops requests to a failing endpoint, and lets a few through later to see whether it has recovered.
 
@@ -29,15 +34,17 @@ class CircuitBreaker:
         self._reset()
 
     def allows(self, now_s: float) -> bool:
-        """Return whether a request may start."""
-        if self.state == "open":
-            return now_s >= self.open_until_s
-        return self.state == "closed" or self._trials < self.spec.half_open_requests
+        """Return whether a request may start. A trial request, which may be a slow upload, blocks for `open_ms`."""
+        if self.state == "closed" or now_s >= self.open_until_s:
+            return True
+        return self.state == "half-open" and self._trials < self.spec.half_open_requests
 
-    def start(self) -> int:
+    def start(self, now_s: float) -> int:
         """Start a request that `allows` has just allowed, and return the ticket to pass to `finish`."""
         if self.state == "open":
             self._change("half-open", f"it was open for {self.spec.open_ms} ms")
+        if self.state == "half-open":
+            self.open_until_s = now_s + self.spec.open_ms / 1000
         self._trials += 1
         return self._period
 

@@ -34,7 +34,7 @@ class Body:
     @property
     def replayable(self) -> bool:
         """Whether `chunks` can start from the beginning."""
-        return self._size <= REPLAY_BYTES_MAX
+        return self._size <= min(REPLAY_BYTES_MAX, self._bytes_max)
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """Yield the body from its beginning. Raises Rejected if it is too large or malformed."""

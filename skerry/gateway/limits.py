@@ -15,6 +15,8 @@ BUDGET_WINDOW_S: Final = 10.0
 OTHER_TENANTS: Final = "*"
 ADMITTED_PERCENT: Final[dict[Priority, int]] = {"low": 50, "normal": 90, "high": 100}
 """A request is admitted while less than this percentage of the gateway's capacity is in use."""
+OWN_SURCHARGE: Final = 0.25
+"""A route's own requests count this much extra against it, so one route fills at most 80% of what is left to it."""
 _ROUNDING: Final = 1e-9
 
 
@@ -176,15 +178,18 @@ class RetryBudget:
 
 
 class Shedder:
-    """Limits the requests in progress to `capacity`, and keeps part of it for the higher priorities."""
+    """Limits the requests in progress to `capacity`, and keeps part of it for higher priorities and for other routes.
+
+    The second rule is a dynamic threshold (Choudhury and Hahne, 1998): the busiest route is rejected first.
+    """
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
         self.active = 0
 
-    def admit(self, priority: Priority) -> bool:
-        """Count a request and return True, or return False if it must be rejected."""
-        if self.active * 100 >= self.capacity * ADMITTED_PERCENT[priority]:
+    def admit(self, priority: Priority, held: int = 0) -> bool:
+        """Count a request and return True, or return False to reject it. Its route has `held` requests in progress."""
+        if (self.active + held * OWN_SURCHARGE) * 100 >= self.capacity * ADMITTED_PERCENT[priority]:
             return False
         self.active += 1
         return True

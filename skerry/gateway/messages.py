@@ -17,6 +17,7 @@ from msgspec import Struct
 Headers = Sequence[tuple[bytes, bytes]]
 Networks = Sequence[IPv4Network | IPv6Network]
 
+HEAD_BYTES_MAX: Final = 64 << 10
 IDEMPOTENT: Final = frozenset(("GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"))
 HOP_BY_HOP: Final = frozenset((
     b"connection", b"keep-alive", b"proxy-connection", b"proxy-authenticate", b"proxy-authorization", b"te",
@@ -146,6 +147,8 @@ def read_request(
         authority, target = absolute[1].encode(errors="replace"), f"/{absolute[2]}"
     if not target.startswith("/") or "#" in target or method == "CONNECT" or version[0] != 1:
         raise Rejected("bad-request", "the request line is not supported")
+    if target.startswith(("//", "/\\")):  # URL parsers read //public/admin as the path /admin of the host public
+        target = "/" + target.lstrip("/\\")
     if (host := _AUTHORITY.fullmatch(authority)) is None:
         raise Rejected("bad-request", "the host is not valid")
     length, options = _body_length(fields, version), _connection_options(fields)
@@ -178,6 +181,8 @@ def read_request(
         _lines(each for each in headers if each[0].lower() in fields), framing, UPGRADE if websocket else b"",
         chain, scheme, public_host, version[1],
     )  # fmt: skip
+    if len(head) > HEAD_BYTES_MAX:
+        raise Rejected("bad-request", f"the request line and headers are larger than {HEAD_BYTES_MAX} bytes")
     path = routing_path(target.partition("?")[0])
     return Incoming(method, host[1].decode().lower().removesuffix("."), path, fields, client, length, websocket, head)
 

@@ -17,7 +17,7 @@ from cluster.http.problems import PROBLEM_TYPE
 from cluster.runtime.clock import Wakeup
 from cluster.telemetry.trace import Tracer
 from scheduler.model.catalog import Catalog
-from skerry.gateway.breaker import Outcome, State
+from skerry.gateway.breaker import Outcome, State, outcome_of
 from skerry.gateway.exchange import Body, Exchange
 from skerry.gateway.limits import Shedder
 from skerry.gateway.messages import IDEMPOTENT, Incoming, Networks, Rejected, read_request
@@ -48,7 +48,7 @@ class Call:
         self.started_s = monotonic()
         self.tried: list[Target] = []
         self.service = ""
-        self.admitted = False
+        self.admitted = self.holds_websocket = False
         self.status = 0
 
 
@@ -57,6 +57,7 @@ class Proxy:
 
     Args:
         requests_max: The most requests in progress, including queued ones but not open WebSockets.
+        websockets_max: The most WebSockets. They are shed like requests, so that they leave connections for those.
         trusted: The networks of proxies whose forwarding headers are believed.
 
     Attributes:
@@ -66,9 +67,10 @@ class Proxy:
         errors: The responses that the gateway made itself, by route and code. The route is "" if none matched.
     """
 
-    def __init__(self, tracer: Tracer, *, requests_max: int, trusted: Networks = ()) -> None:
+    def __init__(self, tracer: Tracer, *, requests_max: int, websockets_max: int, trusted: Networks = ()) -> None:
         self.table = Table(self._breaker_changed)
         self.shedder = Shedder(requests_max)
+        self._websockets = Shedder(websockets_max)
         self.traffic = TrafficMeter(monotonic())
         self.pool = Pool()
         self.catalog: Catalog | None = None
@@ -128,6 +130,9 @@ class Proxy:
             if call is not None:
                 self._record(call, CLIENT_CLOSED)
                 self._leave(call)
+                if call.holds_websocket:
+                    call.route.websockets -= 1
+                    self._websockets.release()
 
     async def _serve(self, call: Call) -> web.StreamResponse:
         route, spec = call.route, call.spec
@@ -137,9 +142,15 @@ class Proxy:
         backend = route.split(call.key)
         call.service = backend.service
         self.traffic.services[call.service].requests += 1
-        call.admitted = self.shedder.admit(spec.priority)
+        call.admitted = self.shedder.admit(spec.priority, route.admitted)
         if not call.admitted:
-            raise Rejected("overloaded", f"the gateway has no capacity for requests of {spec.priority} priority")
+            raise Rejected("overloaded", f"the gateway has no capacity for this route's {spec.priority} priority")
+        route.admitted += 1
+        if call.incoming.websocket:
+            call.holds_websocket = self._websockets.admit(spec.priority, route.websockets)
+            if not call.holds_websocket:
+                raise Rejected("overloaded", "the gateway has no capacity for more WebSockets of this route")
+            route.websockets += 1
         if delay_s:
             await asyncio.sleep(delay_s)
         route.budget.count_request(monotonic())
@@ -179,7 +190,7 @@ class Proxy:
     async def _attempt(self, call: Call, backend: Backend, target: Target) -> web.StreamResponse | None:
         """Send the request to one endpoint. Return the response, or None if the request is to be retried."""
         started_s, breaker, meter = monotonic(), target.breaker, self.traffic.services[backend.service]
-        ticket = breaker.start() if breaker else 0
+        ticket = breaker.start(started_s) if breaker else 0
         outcome: Outcome = "abandoned"
         exchange = error = None
         call.tried.append(target)
@@ -189,7 +200,7 @@ class Proxy:
             try:
                 exchange = await self._connect(call, target)
                 await exchange.send(call.body)
-                outcome = "failure" if exchange.upstream.status >= 500 else "success"
+                outcome = outcome_of(exchange.upstream.status)
             except Rejected as failure:
                 if failure.status < 500:
                     raise
@@ -226,7 +237,7 @@ class Proxy:
         repeatable = call.repeatable and call.incoming.length == 0
         try:
             upstream = await self.pool.connect(target.address, timeouts.connect_ms / 1000, repeatable=repeatable)
-        except OSError:
+        except (OSError, ValueError):  # the latter if a node's address is no valid host name
             raise Rejected("endpoint-unreachable", "the gateway could not connect to an endpoint") from None
         return Exchange(call.request, call.incoming, upstream, timeouts)
 
@@ -255,6 +266,7 @@ class Proxy:
     def _leave(self, call: Call) -> None:
         if call.admitted:
             call.admitted = False
+            call.route.admitted -= 1
             self.shedder.release()
 
     def _reject(self, request: web.BaseRequest, call: Call | None, error: Rejected) -> web.Response:

@@ -71,7 +71,7 @@ class Route:
         self.backends: list[Backend] = []
         self.targets: dict[tuple[str, int, str, int], Target] = {}
         """By allocation, epoch, node address and host port."""
-        self.queued = 0
+        self.admitted = self.websockets = self.queued = 0
         self.responses: Counter[int] = Counter()
         self.retries: Counter[str] = Counter()
         self.durations = Histogram(DURATION_BOUNDS_NS)

@@ -37,6 +37,7 @@ from skerry.gateway.proxy import Proxy
 
 WATCH_S: Final = 5.0
 RETRY_S: Final = 0.5
+REPORT_TIMEOUT_S: Final = 3.0
 REPORT_GAP_S: Final = 0.05
 """The least time between two traffic reports."""
 LINGER_S: Final = 1.0
@@ -96,7 +97,9 @@ class Gateway:
     """Serves the routes of the cluster that `client` reaches. `listeners` holds the open ports by option name."""
 
     def __init__(self, options: Options, client: Client, tracer: Tracer) -> None:
-        self.proxy = Proxy(tracer, requests_max=options.requests_max, trusted=options.trusted)
+        self.proxy = Proxy(
+            tracer, requests_max=options.requests_max, websockets_max=options.connections_max, trusted=options.trusted
+        )
         self.listeners: dict[str, Listener] = {}
         self._options = options
         self._client = client
@@ -105,6 +108,7 @@ class Gateway:
         self._tls = load_certificate(options.tls_cert, options.tls_key) if options.tls_cert else None
         self._confirmed_s = monotonic()
         self._failing: dict[str, str] = {}
+        self._reporting = asyncio.Lock()
         self._metrics = Metrics()
         self._metrics.read_many(
             lambda: gateway_metrics(
@@ -125,8 +129,9 @@ class Gateway:
                 tasks = [group.create_task(each()) for each in (self._watch_catalog, self._report, self._tidy)]
                 await stop.wait()
                 await self._drain()
-                for task in tasks:
-                    task.cancel()
+                async with self._reporting:  # a report that arrived after the final one would register the name again
+                    for task in tasks:
+                        task.cancel()
         self.proxy.trace_decisions()
         await self._send_report(final=True)
 
@@ -218,15 +223,20 @@ class Gateway:
     async def _report(self) -> None:
         while True:
             await self.proxy.report_now.wait(REPORT_INTERVAL_S - REPORT_GAP_S)
-            await self._send_report()
+            async with self._reporting:
+                await self._send_report()
             await asyncio.sleep(REPORT_GAP_S)
 
     async def _send_report(self, *, final: bool = False) -> None:
         report = self.proxy.traffic.report(self._options.name, monotonic(), final=final)
         try:
-            await self._client.report_traffic(report, timeout_s=1.0 if final else 3.0)
+            await self._client.report_traffic(report, timeout_s=REPORT_TIMEOUT_S)
         except SkerryError as error:
-            self._note("reporting traffic", error)
+            if final:
+                hint = f"start it again with the same --id, or run `skerry service forget-gateway {report.gateway}`"
+                self._log.warning("the autoscaler may keep waiting for this gateway", why=str(error), hint=hint)
+            else:
+                self._note("reporting traffic", error)
         else:
             self._note("reporting traffic", None)
 

@@ -12,9 +12,8 @@ from typing import Final, cast
 
 import httptools
 
-from skerry.gateway.messages import join_fields
+from skerry.gateway.messages import HEAD_BYTES_MAX, join_fields
 
-HEAD_BYTES_MAX: Final = 64 << 10
 BUFFER_BYTES: Final = 256 << 10
 """Reading from an endpoint pauses while this much of its response waits for the client."""
 IDLE_S_MAX: Final = 30.0
@@ -189,7 +188,7 @@ class Upstream(asyncio.Protocol):
         if 100 <= status < 200 and status != 101:
             return
         fields = join_fields(self.headers)
-        _require(100 <= status < 600 and fields.get(b"transfer-encoding", b"chunked").strip().lower() == b"chunked")
+        _require(100 <= status < 600 and fields.get(b"transfer-encoding", b"chunked").strip(b" ").lower() == b"chunked")
         self.length = int(fields[b"content-length"]) if b"content-length" in fields and status != 101 else None
         self.status, self.fields, self._unparsed = status, fields, 0
         self._keep_alive = status != 101 and self._parser.should_keep_alive()

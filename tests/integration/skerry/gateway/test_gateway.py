@@ -71,6 +71,7 @@ class Rig(AsyncExitStack):
         self.stop.set()
         await self.task
         assert (self.proxy.active, self.proxy.shedder.active) == (0, 0)
+        assert not any(r.admitted or r.queued or r.websockets for r in self.proxy.table.routes.values())
 
     async def route(self, *ports, more=(), **route):
         before = self.proxy.catalog
@@ -191,19 +192,43 @@ async def test_messages_pass_unchanged_except_for_hop_by_hop_and_forwarding_head
         POST + b"Host: b\r\n\r\n",
         POST + b"X: " + b"x" * 9000 + b"\r\n\r\n",
         POST + b"X: x\r\n" * 101 + b"\r\n",
+        POST + b"X: %b\r\n" % (b"x" * 8000) * 9 + b"\r\n",
         CHUNKED + b"1\nx\r\n0\r\n\r\n",
         CHUNKED.replace(b"1.1", b"1.0") + b"0\r\n\r\n",
         GET.replace(b"Host: a", b"Host: a@b/c"),
         b"CONNECT a:1 HTTP/1.1\r\nHost: a\r\n\r\n",
         b"GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: websocket\r\nContent-Length: 1\r\n\r\nx",
     ],
-    ids=range(16),
+    ids=range(17),
 )
 async def test_ambiguous_or_oversized_request_reaches_no_endpoint(rig, data):
     await rig.route(await rig.script(OK))
     reader, _ = await rig.connect(data + GET)
     assert b" 400 " in await reader.readline()
     assert rig.received == []
+
+
+async def test_body_that_turns_malformed_gets_400_at_once(rig):
+    await rig.route(await rig.script(OK))
+    reader, writer = await rig.connect(CHUNKED + b"1\r\nx\r\n")
+    await until(lambda: rig.proxy.active)
+    writer.write(b"zz\r\n")
+    assert b" 400 " in await asyncio.wait_for(reader.readline(), 30)
+
+
+@pytest.mark.parametrize("path", [b"//public/admin", b"/\\public/admin", b"http://a//public/admin"])
+async def test_matched_prefix_cannot_be_mistaken_for_a_host(rig, path):
+    await rig.route(await rig.script(OK), match={"path": "/public"})
+    assert await rig.status(GET.replace(b"/", path, 1)) == 200
+    assert rig.received[0].startswith(b"GET /public/admin ")
+
+
+async def test_connection_stays_usable_after_an_offer_of_h2c(rig):
+    await rig.route(await rig.script(OK))
+    reader, writer = await rig.connect(b"")
+    for _ in range(2):  # as Java's HttpClient does
+        writer.write(b"POST / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: h2c\r\nContent-Length: 1\r\n\r\nx")
+        await asyncio.wait_for(reader.readuntil(b"ok"), 30)
 
 
 async def test_declined_upgrade_opens_no_tunnel(rig):
@@ -222,8 +247,10 @@ async def test_declined_upgrade_opens_no_tunnel(rig):
         b"HTTP/1.1 101 Switch\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n",
         b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\no<close>",
         b"SSH-2.0\r\n",
+        b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\t\r\n\r\n0\r\n\r\n<close>",
+        b"HTTP/1.1 100 Continue\r\n\r\n" * 30_000,
     ],
-    ids=range(6),
+    ids=range(8),
 )
 async def test_invalid_response_becomes_502(rig, response):
     await rig.route(await rig.script(response), retries={"attempts": 0})
@@ -429,6 +456,49 @@ async def test_overloaded_gateway_sheds_low_priority_first(bare):
     response = await bare.send(GET.replace(b"/", b"/low", 1))
     assert all(each in response for each in (b" 503 ", b"Retry-After: 1", b"overloaded"))
     assert await bare.status() == 200
+
+
+async def test_route_whose_service_hangs_leaves_room_for_other_routes(bare):
+    await bare.start(requests_max=20)
+    hangs = {"name": "hangs", "match": {"path": "/hangs"}, "backends": [{"service": "absent"}]}
+    await bare.route(await bare.script(OK), more=[hangs])
+    for _ in range(20):
+        await bare.connect(GET.replace(b"/", b"/hangs", 1))
+    await until(lambda: bare.proxy.active + bare.proxy.errors.total() == 20)
+    assert await bare.status() == 200
+
+
+async def test_websockets_cannot_take_all_connections(bare):
+    await bare.start(connections_max=4)
+    upgrade = b"\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n"
+    await bare.route(await bare.script(b"HTTP/1.1 101 Switch" + upgrade))
+    for status in (b"101", b"101", b"101", b"503"):
+        reader, _ = await bare.connect(b"GET / HTTP/1.1\r\nHost: a" + upgrade)
+        assert status in await reader.readline()
+
+
+async def test_unsupported_method_cannot_open_the_breaker(rig):
+    await rig.route(await rig.script(FAILED.replace(b"503", b"501"), OK), breaker={"min_requests": 1})
+    assert (await rig.status(GET.replace(b"GET", b"PURGE")), await rig.status()) == (501, 200)
+
+
+async def test_final_report_does_not_overtake_an_earlier_one(rig):
+    sent, arrive = [], asyncio.Event()
+
+    async def report_slowly(report, timeout_s):
+        sent.append(report)
+        await (asyncio.sleep(0) if report.final else arrive.wait())
+        rig.reports.append(report)
+
+    rig.report_traffic = report_slowly
+    rig.reports.clear()
+    rig.proxy.report_now.set()
+    await until(lambda: sent)
+    rig.stop.set()
+    await until(lambda: rig.proxy.draining)
+    arrive.set()
+    await rig.task
+    assert rig.reports == sent
 
 
 async def test_requests_wait_in_a_bounded_queue_until_an_endpoint_is_ready(rig):

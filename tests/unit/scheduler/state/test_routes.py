@@ -34,6 +34,8 @@ def put(world: World, namespace: str, *hosts: str, operator: bool = False, path:
         ({"backends": [{"service": "web", "revision": "new"}]}, "backends[0].revision", "canary, stable"),
         ({"match": {"hosts": ["a:80"]}}, "match.hosts[0]", "without a port"),
         ({"match": {"headers": {"a b": "c"}}}, "match.headers", "header name"),
+        ({"match": {"headers": {"Host": "a"}}}, "match", "gateway.md"),
+        ({"rate_limits": [{"requests": 1, "per": "header", "header": "X-Forwarded-For"}]}, "rate_limits[0]", "gateway"),
         ({"rate_limits": [{"requests": 1, "per": "header"}]}, "rate_limits[0]", "gateway.md"),
     ],
 )

@@ -164,7 +164,7 @@ def breaker_after(*outcomes, now_s=0.0, **spec):
     changes = []
     breaker = CircuitBreaker(Breaker(**{"min_requests": 4, **spec}), lambda state, reason: changes.append(state))
     for outcome in outcomes:
-        breaker.finish(breaker.start(), outcome, now_s)
+        breaker.finish(breaker.start(now_s), outcome, now_s)
     return breaker, changes
 
 
@@ -187,23 +187,23 @@ def test_breaker_opens_on_the_share_of_failures_or_on_failed_connections(outcome
 
 def test_breaker_forgets_failures_outside_its_window():
     breaker, _ = breaker_after(*["failure"] * 3)
-    breaker.finish(breaker.start(), "failure", 10.0)
+    breaker.finish(breaker.start(10.0), "failure", 10.0)
     assert breaker.state == "closed"
 
 
 def test_half_open_breaker_allows_only_its_trials_and_follows_their_outcome():
     breaker, changes = breaker_after(*["failure"] * 4, half_open_requests=2)
     assert (breaker.allows(4.9), breaker.allows(5.0)) == (False, True)
-    first, late = breaker.start(), breaker.start()
-    assert not breaker.allows(5.0)
+    first, late = breaker.start(5.0), breaker.start(5.0)
+    assert (breaker.allows(9.9), breaker.allows(10.0)) == (False, True), "slow trials block others only for open_ms"
     breaker.finish(first, "failure", 6.0)
     assert (breaker.allows(10.9), breaker.allows(11.0)) == (False, True)
-    first, second = breaker.start(), breaker.start()
+    first, second = breaker.start(11.0), breaker.start(11.0)
     breaker.finish(late, "success", 11.0)
     breaker.finish(first, "success", 11.0)
     breaker.finish(second, "abandoned", 11.0)
     assert (breaker.state, breaker.allows(11.0)) == ("half-open", True)
-    breaker.finish(breaker.start(), "success", 11.0)
+    breaker.finish(breaker.start(11.0), "success", 11.0)
     assert changes == ["open", "half-open", "open", "half-open", "closed"]
 
 

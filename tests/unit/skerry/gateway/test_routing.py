@@ -97,7 +97,7 @@ def test_route_change_resets_neither_limiters_nor_breakers():
     table = table_of([route])
     table.match(incoming()).limit(incoming(), 0.0)
     (target,) = table.match(incoming()).targets.values()
-    target.breaker.finish(target.breaker.start(), "unreachable", 0.0)
+    target.breaker.finish(target.breaker.start(0.0), "unreachable", 0.0)
     table_of([route | {"priority": "high"}], {"web": [1, 2]}, table=table)
     assert {port_for(table, incoming()) for _ in range(4)} == {2}
     with pytest.raises(Rejected, match="rate limit"):
