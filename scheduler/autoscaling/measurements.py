@@ -30,6 +30,16 @@ class Traffic(Struct, frozen=True):
     concurrency: float = 0.0
     queued: int = 0
 
+    @property
+    def in_use(self) -> bool:
+        """Whether there is any request. The rate misses long ones, and the concurrency very short ones."""
+        return bool(self.requests_per_s or self.concurrency or self.queued)
+
+    @property
+    def mostly_fails(self) -> bool:
+        """Whether most requests fail. Rejected ones are never in flight, so the concurrency understates the demand."""
+        return self.errors_per_s * 2 > self.requests_per_s
+
 
 class Measurements:
     """Reports by gateway, and CPU and memory samples by attempt."""

@@ -92,7 +92,7 @@ class Recommender:
         metrics: Sequence[MetricStatus],
         *,
         forecast: float | None = None,
-        queued: int = 0,
+        in_use: bool = False,
         hold: str = "",
     ) -> Recommendation:
         """Return the count that the job should have now.
@@ -102,11 +102,11 @@ class Recommender:
             replicas: The current count.
             metrics: The reading of each metric of the policy, in its order. There must be at least one.
             forecast: The highest total of the first metric that is expected within the lead time, if it is trusted.
-            queued: How many requests wait in gateways for the job.
+            in_use: Whether a request has arrived recently, is queued or is in flight, whatever the metrics are.
             hold: A reason not to scale down now, such as a rollout.
         """
         self._note_count(now_s, replicas)
-        wanted, reason = self._wanted(replicas, metrics, forecast, queued)
+        wanted, reason = self._wanted(replicas, metrics, forecast, in_use)
         hold = next((f"{each.name} is incomplete: {each.missing}" for each in metrics if each.missing), hold)
         if hold and wanted < replicas:
             wanted, reason = replicas, f"not scaling down, because {hold}"
@@ -125,7 +125,7 @@ class Recommender:
             self._changes.popleft()
 
     def _wanted(
-        self, replicas: int, metrics: Sequence[MetricStatus], forecast: float | None, queued: int
+        self, replicas: int, metrics: Sequence[MetricStatus], forecast: float | None, in_use: bool
     ) -> tuple[int, str]:
         """Return the count that the load needs, before any limit."""
         counts = [self._count_for(replicas, each) for each in metrics]
@@ -135,8 +135,8 @@ class Recommender:
         traffic = [each.total for each in metrics if each.name in TRAFFIC_METRICS]
         if wanted <= 1 and traffic and not any(traffic):  # an idle process still uses some CPU and memory
             wanted, reason = 0, "there is no traffic"
-        if queued and not wanted:
-            wanted, reason = 1, "a request is queued"
+        if in_use and not wanted:
+            wanted, reason = 1, "the service has requests"
         first = metrics[0]
         expected = (forecast or 0.0) / first.target
         if expected >= NEGLIGIBLE_FORECAST and (count := ceil(expected - _EPSILON)) > wanted:

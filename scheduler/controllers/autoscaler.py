@@ -380,7 +380,7 @@ class Autoscaler(Controller):
 
         found = tracked.recommender.recommend(
             now_s, job.replicas, tracked.metrics, forecast=predictor.expected(now_ms) if predictor else None,
-            queued=traffic.queued, hold="a rollout is in progress" if job.status.rolling_out else "",
+            in_use=traffic.in_use, hold="a rollout is in progress" if job.status.rolling_out else "",
         )  # fmt: skip
         found = self._feasible(job, found, [store.is_live(row) and store.attempts.is_ready(row) for row in rows])
         until_s, refused, message = tracked.rejected
@@ -414,7 +414,8 @@ class Autoscaler(Controller):
         name, target = metric.name, float(metric.average_value or 0)
         if name in TRAFFIC_METRICS:
             total = traffic.requests_per_s if name == "requests" else traffic.concurrency + traffic.queued
-            return MetricStatus(name, UNITS[name], total, target, self._missing_gateways())
+            failing = "most requests fail" if name == "concurrency" and traffic.mostly_fails else ""
+            return MetricStatus(name, UNITS[name], total, target, self._missing_gateways() or failing)
         cores, memory_bytes = self._measurements.usage(ready)  # unready allocations may be busy starting
         total, request = (
             (cores, job.need.cpu_millicores / 1000) if name == "cpu" else (memory_bytes, job.need.memory_bytes)

@@ -37,8 +37,8 @@ def resolve_autoscaling(spec: JobSpec) -> Autoscaling | None:
     if not policy.min_replicas and not policy.uses_traffic:
         hint = "add the metric requests or concurrency, so that a request can wake the service"
         raise _invalid(".minReplicas", "cannot be 0 with only cpu and memory", hint)
-    if policy.uses_traffic and not spec.ports:
-        raise _invalid(".metrics", "measures traffic, but the job has no ports", "declare the port that it listens on")
+    if policy.uses_traffic and not any(port.protocol == "TCP" for port in spec.ports):
+        raise _invalid(".metrics", "measures HTTP traffic, but the job has no TCP port", "declare its port")
     if len(dict.fromkeys(metric.name for metric in policy.metrics)) < len(policy.metrics):
         raise _invalid(".metrics", "lists a metric twice", "give each metric one target")
     if policy.predictive is not None:

@@ -295,6 +295,10 @@ def _check_available(job: ResolvedJob) -> None:
             job.replicas > AVAILABLE_REPLICAS_MAX,
             f"a merge can hold at most {AVAILABLE_REPLICAS_MAX} replicas of one job",
         ),
+        "autoscaling.maxReplicas": (
+            job.autoscaling is not None and job.autoscaling.max_replicas > AVAILABLE_REPLICAS_MAX,
+            f"a merge can hold at most {AVAILABLE_REPLICAS_MAX} replicas of one job",
+        ),
     }
     for name, (applies, why) in conflicts.items():
         if applies:

@@ -26,6 +26,8 @@ class Service:
     def __init__(self, world: World) -> None:
         self.world, self.cluster = world, SimCluster(world, nodes=2)
         self.gateways: dict[str, Callable[[], int]] = {}
+        self.more: dict[str, float] = {}
+        """Further fields of each report's `ServiceTraffic`."""
         world.host("gateways").spawn("gateways", self._report)
 
     async def _report(self, machine: Any) -> None:
@@ -34,7 +36,7 @@ class Service:
             async with asyncio.TaskGroup() as group:
                 for replica in cycle(REPLICAS):
                     for name, load in self.gateways.items():
-                        services = [{"service": "default/web", "requests": load()}]
+                        services = [{"service": "default/web", "requests": load(), **self.more}]
                         group.create_task(self._send(replica, gateway=name, interval_ms=1000, services=services))
                     await asyncio.sleep(1)
 
@@ -47,6 +49,7 @@ class Service:
         self.cluster.submit(
             "web", *sim_run("forever", 0, "obeys", "alone", "lean", "quiet"), replicas=replicas, on_disconnect="keep",
             ports=[{"containerPort": 80}], autoscaling=policy | more if autoscaled else None,
+            resources={"requests": {"cpu": "100m", "memory": "64Mi"}, "limits": {"memory": "64Mi"}},
         )  # fmt: skip
 
     def post(self, path: str, **body: Any) -> None:
@@ -119,6 +122,36 @@ def test_job_that_becomes_autoscaled_sees_the_traffic_that_was_reported_before(s
     service.submit(REQUESTS, behavior={"scaleDown": {"stabilizationWindowSeconds": 0}})
     service.world.run_for(3)
     assert service.status()["decisions"] == []
+
+
+def test_concurrency_counts_queued_requests_and_is_not_trusted_while_requests_are_rejected(service: Service) -> None:
+    service.gateways, service.more = {"edge": lambda: 5}, {"concurrency": 20, "queued": 10}
+    service.submit({"name": "concurrency", "averageValue": 10}, minReplicas=0)
+    service.reaches(3, within_s=10)
+    service.more = {"errors": 5}  # all circuit breakers are open
+    service.world.run_for(10)
+    assert (service.status()["replicas"], "most requests fail" in service.status()["reason"]) == (3, True)
+    service.more = {}  # the requests are too quick for a measurable concurrency
+    service.world.run_for(10)
+    assert [each["after"] for each in service.status()["decisions"]] == [1, 3]
+
+
+def test_open_websocket_prevents_scaling_to_zero(service: Service) -> None:
+    service.gateways, service.more = {"edge": lambda: 0}, {"concurrency": 1}
+    service.submit(REQUESTS, minReplicas=0)
+    service.world.run_for(8)
+    assert service.status()["decisions"] == []
+    service.more = {}
+    service.reaches(0, within_s=15)
+
+
+def test_memory_is_measured_against_a_quantity_or_the_request(service: Service) -> None:
+    service.submit({"name": "memory", "averageValue": "8Mi"}, maxReplicas=3)
+    service.reaches(3, within_s=10)
+    service.submit({"name": "memory", "averageUtilization": 200})
+    service.reaches(1, within_s=15)
+    [metric] = service.status()["metrics"]
+    assert (metric["total"], metric["target"]) == (32 << 20, 128 << 20)  # a simulated workload uses half its limit
 
 
 def test_scale_out_stops_at_the_quota(service: Service) -> None:

@@ -74,7 +74,7 @@ def test_count_set_by_hand_is_kept_for_one_window() -> None:
 def test_idle_service_scales_to_zero_and_a_queued_request_wakes_it_at_once() -> None:
     made = recommender(0, up={"stabilizationWindowSeconds": 60, "selectPolicy": "Disabled"})
     assert made.recommend(0, 1, [reading(0), reading(0.1, "cpu")]).replicas == 0
-    assert made.recommend(1, 0, [reading(0), reading(0, "cpu")], queued=1).replicas == 1
+    assert made.recommend(1, 0, [reading(0), reading(0, "cpu")], in_use=True).replicas == 1
 
 
 def test_forecast_adds_replicas_but_never_removes_any() -> None:

@@ -42,9 +42,13 @@ def decide(world: World, replicas: int) -> commands.AutoscaleJob:
         ({"metrics": [{"name": "disk"}]}, {}, "autoscaling.metrics[0].name"),
         ({"metrics": [{"name": "cpu", "averageValue": "0"}]}, {}, "autoscaling.metrics[0].averageValue"),
         ({"predictive": {"stepSeconds": 11}}, {}, "autoscaling.predictive.seasonSeconds"),
+        ({"metrics": [{"name": "cpu", "averageValue": float("nan")}]}, {}, "autoscaling.metrics[0].averageValue"),
+        ({"maxReplicas": 5000}, {"consistency": "available"}, "autoscaling.maxReplicas"),
+        ({"minReplicas": 0, "metrics": [{"name": "requests", "averageValue": 5}]},
+         {"ports": [{"containerPort": 53, "protocol": "UDP"}]}, "autoscaling.metrics"),
         ({"maxReplica": 3}, {}, "autoscaling.maxReplica"),
     ],
-)
+)  # fmt: skip
 def test_invalid_section_names_its_field(policy: dict[str, Any], more: dict[str, Any], field: str) -> None:
     with pytest.raises(JobFileError) as caught:
         spec(policy, **more)
