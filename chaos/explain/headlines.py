@@ -93,7 +93,7 @@ def _availability(trace: Trace, since_s: float) -> str:
         causes = join_some([cause.text for cause in outage_causes(trace, longest)], ITEMS_MAX)
         text = f"{total if len(found) > 1 else 'One outage, which'} lasted {duration(longest.duration_ms)}"
         text += f": {causes}." if causes else "; its cause is unknown."
-        text += "" if found[-1].recovered else " Writes did not resume."
+        text += "" if found[-1].recovered else " Writes had not resumed when the last one was sent."
     sides: dict[str, int] = {}
     for each in trace.derive(partial_outages):
         if each.began.t >= since_s:

@@ -1,6 +1,6 @@
-# Sends a tenth of the requests to the canary of `web`, while it has one.
+# Sends a tenth of the requests to the canary of `web`, while it has one. In a root shell:
 #
-#   sudo skerry dev --gateway-port 8080
+#   skerry dev --detach --gateway-port 8080
 #   skerry run examples/gateway/web.yaml --wait
 #   skerry route apply examples/gateway/route.yaml
 #   sed s/v1/v2/ examples/gateway/web.yaml | skerry run - --wait

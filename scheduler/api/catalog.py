@@ -175,6 +175,8 @@ def _warnings(catalog: Catalog, route: RouteSpec) -> list[str]:
             warnings.append(f"there is no service {service}; run a job of that name with ports")
         elif catalog.port_of(route.namespace, backend) is None:
             warnings.append(f"service {service} has no TCP port {backend.port or 'at all'}")
+    if "*" in route.match.path:
+        warnings.append("* in a path is not a wildcard; the path /api also matches everything below /api")
     return list(dict.fromkeys(warnings))
 
 

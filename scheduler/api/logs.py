@@ -109,6 +109,8 @@ class LogsHandler:
         job = state.job(key)
         if job is None:
             raise self._services.job_not_found(key)
+        if not job["allocations"]:
+            raise AllocationNotFound(f"{key} has no allocations", hint=f"see `skerry explain {key}`")
         if all(entry["node"] is None for entry in job["allocations"]):
             raise AllocationNotFound(f"no allocation of {key} has been placed yet", hint=f"see `skerry explain {key}`")
         return list(job["allocations"])

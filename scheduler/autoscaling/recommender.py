@@ -164,7 +164,10 @@ class Recommender:
             count, limit = int(least), f"limited to {int(least)} by the scale-down policies"
         if wanted and not count:  # waking up is never delayed
             count, limit = 1, "" if wanted == 1 else "starting with 1"
-        if (bounded := policy.bounded(count)) != count:
+        bounded = policy.bounded(count)
+        if bounded == policy.bounded(wanted):  # only a bound can be in the way, whatever else applied
+            count, limit = wanted, ""
+        if bounded != count:
             limit = f"{'maxReplicas' if bounded < count else 'minReplicas'} is {bounded}"
         return bounded, limit
 

@@ -67,7 +67,8 @@ def reason(
     if job.is_system and not job.desired:
         return f"no node is eligible: {describe_failures(nodes)}"
     if not len(job.pending):
-        placed = "" if job.live == counts["running"] else f", {job.live} attempts are placed"
+        attempts = "1 attempt is" if job.live == 1 else f"{job.live} attempts are"
+        placed = "" if job.live == counts["running"] else f", {attempts} placed"
         unready = f", {counts['ready']} ready" if counts["ready"] < counts["running"] else ""
         failure = _probe_failure(store, job) if job.live > counts["ready"] else ""
         live = f"{counts['running']} of {job.desired} allocations run{unready}{placed}{failure}{notes}"

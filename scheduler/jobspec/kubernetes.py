@@ -160,6 +160,9 @@ def _convert_manifest(document: Json, bundle: Bundle, links: _Links) -> list[str
     if kind in _IGNORED_KINDS:
         root.warn("kind", f"ignored; {_IGNORED_KINDS[kind]}")
         return []
+    if kind in ("Ingress", "HTTPRoute"):
+        root.refuse("kind", "not supported; write a route instead, see docs/guides/gateway.md")
+        return []
     if kind not in KINDS:
         root.refuse("kind", f"not supported; Skerry reads {', '.join(KINDS)}")
         return []

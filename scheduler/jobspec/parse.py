@@ -202,6 +202,8 @@ def _unknown_field_hint(field: str, path: str) -> str:
     folded = {name.lower().replace("_", ""): name for name in known}
     if "/" in field and path == "resources.limits":
         return "extended resources can only be requested, not limited: write it under resources.requests"
+    if path == "autoscaling.metrics" and field in ("type", "resource", "target", "pods", "object", "external"):
+        return "metrics are shorter than in Kubernetes: write [{name: cpu, averageUtilization: 70}]"
     if path and (children := [name for name in known if field in _known_fields().get(f"{path}.{name}", ())]):
         return f"{field} belongs under {' or '.join(children)}"
     if field in ALIASES:
@@ -315,7 +317,7 @@ def _parse(plain: str, name: str | None, format: str | None) -> list[dict[str, A
 
 
 def reject_foreign(document: object) -> None:
-    """Raise JobFileError if the document is a Kubernetes manifest, a Compose file or a Nomad job."""
+    """Raise JobFileError if the document is a Kubernetes manifest, a Compose file, a Nomad job or a route."""
     if not isinstance(document, Mapping) or "command" in document:
         return
     if "apiVersion" in document:
@@ -324,6 +326,8 @@ def reject_foreign(document: object) -> None:
             hint="submit it with `skerry run`, or translate it with `skerry convert`",
             field="",
         )
+    if "backends" in document:
+        raise JobFileError("this looks like a route, not a job", hint="apply it with `skerry route apply`", field="")
     if "services" in document:
         raise _foreign("a Compose file")
     if "Job" in document or "TaskGroups" in document:

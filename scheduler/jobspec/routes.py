@@ -13,6 +13,11 @@ from scheduler.model.routes import RouteSpec
 
 _FIELD = re.compile(r"Object (contains unknown|missing required) field `(.*)`", re.DOTALL)
 _HINT = "see docs/guides/gateway.md for the fields of a route"
+_OTHER_FILES = {
+    "apiVersion": "Kubernetes manifests are not routes; see docs/guides/gateway.md for the format",
+    **dict.fromkeys(("command", "image", "replicas"), "this looks like a job; submit it with `skerry run`"),
+}
+"""Hints for the top-level fields by which another kind of file is recognised."""
 
 _COMPONENT = "#/components/schemas/{name}"
 
@@ -40,6 +45,7 @@ def parse_route(document: object) -> RouteSpec:
             raise RouteInvalid(f"{field} is missing", hint="add it", field=field)
         close = difflib.get_close_matches(name, known, n=1)
         hint = f"did you mean {close[0]}?" if close else f"known fields here: {', '.join(known)}"
+        hint = _OTHER_FILES.get(field, hint)
         raise RouteInvalid(f"{field} is not a route field", hint=hint, field=field)
     hint = _HINT
     if "enum" in schema:

@@ -104,6 +104,9 @@ def read_cluster_info(directory: Path) -> dict[str, Any] | None:
         info: dict[str, Any] = json.loads(file.read_text(encoding="utf-8"))
     except (FileNotFoundError, NotADirectoryError):
         return None
+    except PermissionError:
+        hint = "run this command as the user who started `skerry dev`, for example with sudo"
+        raise DevError(f"{file} cannot be read: permission denied", hint=hint) from None
     except (OSError, ValueError) as error:
         raise DevError(f"{file} cannot be read: {error}", hint="is it a `skerry dev` directory?") from None
     return info if lock_is_held(directory) else None

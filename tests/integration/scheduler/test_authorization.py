@@ -309,8 +309,9 @@ async def test_a_namespace_cannot_take_or_see_the_routes_of_another(cluster: Rep
             with pytest.raises(ApiError) as caught:
                 await user.put_route(ours | change)
             assert caught.value.code == code
-        created = await user.put_route(ours | {"match": {"hosts": ["mine.test"]}})
+        created = await user.put_route(ours | {"match": {"hosts": ["mine.test"], "path": "/api/*"}})
         assert "no service mine/web" in created["warnings"][0]
+        assert "not a wildcard" in created["warnings"][1]
         assert [each["route"] for each in (await user.routes())["routes"]] == ["mine/web"]
         catalog = await admin.catalog()
         assert list(catalog["routes"]) == ["default/web", "mine/web"]

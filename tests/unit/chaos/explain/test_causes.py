@@ -78,7 +78,7 @@ def test_outage_that_lasts_to_the_end_has_no_recovery(tmp_path: Path) -> None:
     text = story(made, tmp_path)
     assert "no write was acknowledged for at least 3.0 s" in text
     assert "The trace does not show a recovery" in text
-    assert headlines(made.trace(tmp_path))[2].text.endswith("Writes did not resume.")
+    assert headlines(made.trace(tmp_path))[2].text.endswith("when the last one was sent.")
     assert "No writes were sent" in headlines(made.trace(tmp_path), since_s=made.ms / 1000 + 1)[2].text
 
 

@@ -40,6 +40,11 @@ def test_count_is_the_load_over_the_target_outside_the_tolerance(load: float, co
     assert follow(recommender(), 10, [load]) == [count]
 
 
+def test_reason_names_the_bound_rather_than_a_window_that_changes_nothing() -> None:
+    assert recommender(2, down={}).recommend(0, 2, [reading(5)]).reason.endswith("minReplicas is 2")
+    assert "stabilisation window" in recommender(2, down={}).recommend(0, 3, [reading(5)]).reason
+
+
 def test_metric_that_needs_most_decides() -> None:
     found = recommender().recommend(0, 4, [reading(20), reading(60, "cpu")])
     assert (found.replicas, found.reason[:3]) == (6, "cpu")

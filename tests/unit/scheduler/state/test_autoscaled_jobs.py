@@ -29,6 +29,12 @@ def decide(world: World, replicas: int) -> commands.AutoscaleJob:
     return commands.AutoscaleJob("default/web", web(world).version, web(world).submitted_index, replicas, "load", 1)
 
 
+def test_metric_in_the_form_of_kubernetes_gets_an_example() -> None:
+    with pytest.raises(JobFileError) as caught:
+        spec({"metrics": [{"type": "Resource", "resource": {"name": "cpu"}}]})
+    assert "{name: cpu, averageUtilization: 70}" in (caught.value.hint or "")
+
+
 @pytest.mark.parametrize(
     ("policy", "more", "field"),
     [

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from scheduler.errors import RouteInvalid
+from scheduler.errors import JobFileError, RouteInvalid
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.routes import parse_route
 from scheduler.model import commands
@@ -28,6 +28,8 @@ def put(world: World, namespace: str, *hosts: str, operator: bool = False, path:
     ("change", "field", "hint"),
     [
         ({"backend": []}, "backend", "did you mean backends?"),
+        ({"command": ["x"]}, "command", "skerry run"),
+        ({"apiVersion": "v1"}, "apiVersion", "Kubernetes"),
         ({"backends": [{}]}, "backends[0].service", "add it"),
         ({"backends": [{"service": "other/web"}]}, "backends[0].service", "DNS label"),
         ({"backends": [{"service": "web", "weight": -1}]}, "backends[0].weight", "gateway.md"),
@@ -45,6 +47,11 @@ def test_invalid_route_is_reported_with_its_field_and_a_hint(change: dict[str, A
     assert caught.value.details["field"] == field
     assert caught.value.message.startswith(field)
     assert hint in (caught.value.hint or "")
+
+
+def test_route_that_is_submitted_as_a_job_is_recognised() -> None:
+    with pytest.raises(JobFileError, match="looks like a route"):
+        resolve_object(ROUTE)
 
 
 @pytest.mark.parametrize(
