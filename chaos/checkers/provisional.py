@@ -76,10 +76,11 @@ def _rivals(trace: Trace) -> Iterator[tuple[Event, list[Event], list[Event]]]:
     """Yield each decision, with the committed edits and the applied edits of other forks that its fork had not seen.
 
     A fork has seen everything up to its base. If one of its submissions also reached the log by another way, its later
-    edits follow that submission.
+    edits follow that submission. An automatic rollback counts as a committed edit.
     """
     decisions, changes = trace.derive(edit_decisions), trace.derive(_job_changes)
     merges = {event.number("index") for event in decisions}
+    rollbacks = [event for event in trace.kind("roll") if "back_to" in event.f]
     seen: dict[tuple[str, str, int], int] = {}
     own: dict[tuple[str, str, int], set[str]] = {}
     applied: dict[str, list[Event]] = {}
@@ -98,6 +99,7 @@ def _rivals(trace: Trace) -> Iterator[tuple[Event, list[Event], list[Event]]]:
             if each.number("index") > base and each.number("index") not in merges
             if each.text("do") != "collect" and each.text("outcome") != "unchanged"
         ]
+        committed += [each for each in rollbacks if each.text("job") == job and base < each.number("index") < index]
         others = [each for each in applied.get(job, ()) if each.text("origin") != origin]
         shared = [at for at, each in enumerate(others) if each.text("request_id") in own.get(fork, ())]
         # One merge applies many edits, so those after a shared submission may have its index.
@@ -114,7 +116,7 @@ def committed_edit_wins(trace: Trace) -> Finding:
     for decision, committed, _ in _rivals(trace):
         verdict.checked += bool(committed)
         if committed and decision.text("do") == "applied":
-            what = f"the {committed[-1].text('do')} that was committed at index {committed[-1].number('index')}"
+            what = f"the {committed[-1].text('do') or 'rollback'} that was committed at index {committed[-1].number('index')}"
             verdict.violated(f"{_describe(decision)} overrode {what}", committed[-1], decision)
     return verdict.finding("no provisional edit was concurrent with a committed one")
 

@@ -105,6 +105,8 @@ def create_api_token(table: IdentityTable, index: int, command: CreateApiToken) 
 
 def revoke_api_token(table: IdentityTable, index: int, command: RevokeApiToken) -> Result:
     """Delete an API token and its descendants, if they exist."""
+    if command.id not in table.api_tokens and all(token.parent != command.id for token in table.api_tokens):
+        return Result(index=index)
     revoked = {command.id: None}
     for token in sorted(table.api_tokens, key=lambda token: token.index):  # parents come first
         if token.id in revoked or (token.parent and token.parent in revoked):

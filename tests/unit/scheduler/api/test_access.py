@@ -31,7 +31,9 @@ class LaggingReplica:
 
     def __init__(self) -> None:
         self.world, self.unapplied = World(), list[Any]()
-        self.services: Any = SimpleNamespace(state=self.world.state, proposer=self, wall_ms=lambda: 1_000)
+        self.services: Any = SimpleNamespace(
+            state=self.world.state, proposer=self, wall_ms=lambda: 1_000, provisional=SimpleNamespace(is_active=False)
+        )
         self.authorizer = Authorizer({}, StoredTokens(self.services))
 
     async def barrier(self, *, timeout_s: float) -> None:
