@@ -116,7 +116,8 @@ def committed_edit_wins(trace: Trace) -> Finding:
     for decision, committed, _ in _rivals(trace):
         verdict.checked += bool(committed)
         if committed and decision.text("do") == "applied":
-            what = f"the {committed[-1].text('do') or 'rollback'} that was committed at index {committed[-1].number('index')}"
+            action = committed[-1].text("do") or "rollback"
+            what = f"the {action} that was committed at index {committed[-1].number('index')}"
             verdict.violated(f"{_describe(decision)} overrode {what}", committed[-1], decision)
     return verdict.finding("no provisional edit was concurrent with a committed one")
 
