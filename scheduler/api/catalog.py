@@ -106,6 +106,7 @@ class CatalogHandlers:
             "v": 1, "generation": services.generation(), "index": index, "provisional": overlay is not None,
             "service_range": full.service_range, "services": full.services, "endpoints": full.endpoints,
             "policies": full.policies, "nodes": dict(full.nodes), "routes": feed.catalog.routes,
+            **({} if overlay is None else {"committed_index": services.state.index, "overlay": overlay}),
         }  # fmt: skip
 
     def _overlay(self) -> CatalogUpdate | None:

@@ -498,7 +498,8 @@ class Client:
         Returns:
             ``{generation, index, provisional, service_range, services, endpoints, policies, nodes, routes}``. A
             provisional catalog includes the changes of a replica without a quorum. When its index is passed back,
-            the client first looks for a replica that has one.
+            the client first looks for a replica that has one. It also has those changes alone as `overlay`, and the
+            `committed_index` of the rest, which may be older than a catalog that the caller already has.
         """
         if is_provisional(index) and (committed := await self._catalog_of_quorum()) is not None:
             return committed

@@ -79,6 +79,22 @@ def read_catalog(response: Mapping[str, Any]) -> Catalog:
     return catalog
 
 
+def newest_catalog(known: dict[str, Any], response: dict[str, Any]) -> dict[str, Any]:
+    """Return `response`, unless it is from a replica without a quorum that knows less than the response `known`.
+
+    Only its provisional changes are used then. Raises msgspec.ValidationError.
+    """
+    if not known or "overlay" not in response or _position(response) >= _position(known):
+        return response
+    combined = read_catalog(known).combined(msgspec.convert(response["overlay"], CatalogUpdate)).full()
+    lists = msgspec.json.encode({"services": combined.services, "endpoints": combined.endpoints})
+    return {**known, **msgspec.json.decode(lists)}
+
+
+def _position(response: Mapping[str, Any]) -> tuple[int, int]:
+    return response["generation"], response.get("committed_index", response["index"])
+
+
 def load_certificate(certificate: Path, key: Path | None) -> ssl.SSLContext:
     """Create a context for TLS 1.2 and 1.3. Raises UsageError."""
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
@@ -107,6 +123,8 @@ class Gateway:
         self._log = structlog.get_logger("gateway")
         self._tls = load_certificate(options.tls_cert, options.tls_key) if options.tls_cert else None
         self._confirmed_s = monotonic()
+        self._known: dict[str, Any] = {}
+        """The catalog response with the newest committed state."""
         self._failing: dict[str, str] = {}
         self._reporting = asyncio.Lock()
         self._metrics = Metrics()
@@ -121,7 +139,7 @@ class Gateway:
         self._load_catalog()
         if self._options.listen_fd is not None:  # the request that caused this start is waiting; do not reject it
             with suppress(SkerryError):
-                self.proxy.update(read_catalog(await self._client.catalog()))
+                self.proxy.update(read_catalog(newest_catalog(self._known, await self._client.catalog())))
         async with AsyncExitStack() as stack:
             stack.callback(self.proxy.pool.prune, 0)
             await self._listen(stack)
@@ -188,7 +206,9 @@ class Gateway:
     def _load_catalog(self) -> None:
         if (file := self._options.catalog_file) is not None and file.exists():
             try:
-                self.proxy.update(read_catalog(msgspec.json.decode(file.read_bytes(), type=dict[str, Any])))
+                saved = msgspec.json.decode(file.read_bytes(), type=dict[str, Any])
+                self.proxy.update(read_catalog(saved))
+                self._known = saved
             except (OSError, msgspec.DecodeError) as error:
                 self._log.warning("ignored the saved catalog", file=str(file), why=str(error))
 
@@ -198,8 +218,9 @@ class Gateway:
         while True:
             try:
                 response = await self._client.catalog(index, WATCH_S if index else 0)
-                received = [response.get(name) for name in ("services", "endpoints", "routes")]
-                changed = read_catalog(response) if received != content else None
+                newest = newest_catalog(self._known, response)
+                received = [newest.get(name) for name in ("services", "endpoints", "routes")]
+                changed = read_catalog(newest) if received != content else None
             except (SkerryError, msgspec.ValidationError) as error:
                 self._note("reading the catalog", error)
                 index = 0  # a restored cluster may be at a lower index
@@ -207,9 +228,11 @@ class Gateway:
                 continue
             self._note("reading the catalog", None)
             index, content, self._confirmed_s = max(1, response["index"]), received, monotonic()
+            if newest is response:
+                self._known = response
             if changed is not None:
                 self.proxy.update(changed)
-                await self._save_catalog(response)
+                await self._save_catalog(newest)
 
     async def _save_catalog(self, response: Mapping[str, Any]) -> None:
         if (file := self._options.catalog_file) is not None:

@@ -7,9 +7,10 @@ from ipaddress import ip_network
 
 import pytest
 
+from scheduler.model.catalog import CatalogUpdate
 from skerry.gateway.messages import Rejected, read_request
 from skerry.gateway.routing import Table
-from skerry.gateway.server import read_catalog
+from skerry.gateway.server import newest_catalog, read_catalog
 from tests.support.gateway import catalog_response, incoming
 
 SPLIT = [{"service": "web", "revision": "stable", "weight": 90}, {"service": "web", "revision": "canary", "weight": 10}]
@@ -128,3 +129,13 @@ def test_forwarding_headers_are_believed_only_from_a_trusted_proxy(peer, client,
     assert request.client == client
     assert expected in request.head
     assert request.head.lower().count(b"forwarded") == 3
+
+
+@pytest.mark.parametrize(("committed_index", "routes"), [(0, ["default/web"]), (9, [])])
+def test_replica_without_a_quorum_cannot_roll_the_catalog_back(committed_index: int, routes: list[str]) -> None:
+    known, forked = catalog_response([{}], {"web": [1]}) | {"index": 9}, catalog_response([], {"kiosk": [2]})
+    overlay = [CatalogUpdate.__struct_config__.tag, 0, 0, 0, forked["services"], forked["endpoints"]]
+    forked |= {"index": 1 << 52, "committed_index": committed_index, "overlay": overlay}
+    catalog = read_catalog(newest_catalog(known, forked))
+    assert list(catalog.routes) == routes
+    assert sorted(catalog.endpoints) == ["default/kiosk", *routes]
