@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from cluster.http.server import Call, Handler
 from raft.errors import NoQuorum
-from scheduler.api.jobs import JobWriteResponse, SubmitRequest
+from scheduler.api.jobs import JobWriteResponse, StopRequest, SubmitRequest
 from scheduler.api.security.access import check_existing_job
 from scheduler.api.services import WRITE_S, Services
 from scheduler.jobspec.resolve import resolve_object
@@ -68,7 +68,10 @@ class ForkDispatcher:
                 return await with_quorum(call)
             if objection or call.query.prefer_quorum or not service.is_active:
                 raise self._no_quorum(objection)
-            check_existing_job(call.caller, service.state.store, key)
+            if call.caller.id and call.caller.id not in service.state.store.identities.api_tokens:
+                raise self._no_quorum("the token is revoked or too new for it")
+            if not isinstance(call.body, StopRequest):  # as with a quorum
+                check_existing_job(call.caller, service.state.store, key)
             services = replace(self._forked, proposer=_CallerProposer(service, call.caller.id))
             response: JobWriteResponse = await bind(services)(call)
             return replace(response, provisional=True, timestamp_us=0)  # only the merge commits it

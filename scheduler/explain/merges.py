@@ -52,5 +52,13 @@ def _describe(store: StateStore, job: str, decision: MergeDecision) -> dict[str,
     described = {name: getattr(decision, name) for name in decision.__struct_fields__ if name != "spec"}
     if decision.spec is not None and decision.spec != _running_spec(store, job):
         record = store.jobs.get(job)
-        described |= {"edit": _edit_id(decision), "changes": diff_jobs(record.spec, decision.spec) if record else []}
+        changes = diff_jobs(record.spec, decision.spec) if record else []
+        described |= {"edit": _edit_id(decision), "changes": [_without_env_values(each) for each in changes]}
     return described
+
+
+def _without_env_values(change: dict[str, Any]) -> dict[str, Any]:
+    """Hide the values of environment variables, as `job show` does. They may hold secrets."""
+    if not change["field"].startswith("env."):
+        return change
+    return change | {side: "(hidden)" for side in ("before", "after") if change[side] is not None}

@@ -46,7 +46,7 @@ class Edit(Struct, frozen=True, gc=False, array_like=True):
     digest: Annotated[bytes, Meta(max_length=16)]
     """The digest of the request, by which a retry is recognised."""
     tokens: tuple[Annotated[str, Meta(max_length=64)], ...] = ()
-    """The IDs of the issued tokens that authorised it and, for a scale, the provisional submission before it."""
+    """The IDs of the issued tokens that authorised it, and the provisional edits that it builds on."""
 
 
 class ProvisionalAttempt(Struct, frozen=True, gc=False, array_like=True):

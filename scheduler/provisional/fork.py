@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 from zlib import crc32
 
@@ -10,14 +10,16 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from raft import messages
 from scheduler.engine.rules.resources import port_number
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired
 from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import COMMAND_BYTES_MAX, Command, MergeProvisional, RollOut, ScaleJob, StopJob, SubmitJob
 from scheduler.model.provisional import PROVISIONAL_BASE, Action, Edit, JobMerge, ProvisionalAttempt
-from scheduler.model.types import job_id
+from scheduler.model.types import Exit, job_id
 from scheduler.state import FSM
+from scheduler.state.apply.job_lifecycle import quarantine
 from scheduler.state.apply.merge import runtime_digest
 from scheduler.state.results import Change, JobResult, LossResult, Result
 from scheduler.state.store import StateStore
@@ -35,7 +37,9 @@ INDEX_STEP: Final = 1 << 10
 TIME_MS_MAX: Final = (1 << 42) - (1 << 36)
 ADDRESS_SLICES: Final = 64
 """The upper half of the virtual IPs is divided among this many replicas."""
-DETAIL_CHARS_MAX: Final = 64
+EXIT_TEXT_BYTES_MAX: Final = 64
+"""Agents choose the text of an exit, and all attempts of a job must fit in one merge command."""
+OUTDATED: Final = "this replica restarted without a quorum, and cannot confirm the job's latest state"
 
 
 class Entry(Struct, frozen=True, array_like=True):
@@ -66,6 +70,30 @@ def next_index(origin: str, previous: int, now_ms: int) -> int:
     """Return a provisional index above `previous`. Indexes of different origins are unlikely to be equal."""
     step = max(PROVISIONAL_BASE // INDEX_STEP + min(now_ms, TIME_MS_MAX), previous // INDEX_STEP + 1)
     return step * INDEX_STEP + crc32(origin.encode()) % INDEX_STEP
+
+
+def drop_outdated(state: FSM, unapplied: Sequence[messages.Entry]) -> None:
+    """Keep a private copy of the state from acting on what the rest of the log has superseded.
+
+    A replica that restarts without a quorum has applied only its snapshot, which may be days old. Nearly all later
+    entries are committed, but it cannot tell which. They therefore decide only about credentials and secrets, and
+    quarantine the jobs that they affect. Blocks while it replays them.
+
+    Raises:
+        CommandTooNew: An entry needs a newer version.
+    """
+    if not unapplied:
+        return
+    ahead, store = FSM(state.profiles), state.store
+    ahead.restore(state.index, state.term, state.freeze().chunks())
+    for entry in unapplied:
+        if entry.kind == messages.COMMAND:
+            ahead.apply(entry.index, entry.term, entry.data)
+    store.identities, store.objects = ahead.store.identities, ahead.store.objects
+    for job in [store.jobs.by_number[number] for number in store.jobs.available]:
+        later = ahead.store.jobs.get(job.id)
+        if later is None or later.stopped or later.spec != job.spec or job.spec.workload.kind == "batch":
+            quarantine(store, state.index, commands.QuarantineJob(job.id, job.version, OUTDATED, 0))
 
 
 def start_fork(state: FSM, origin: str, cluster_id: str, *, previous: int, position: int, now_ms: int) -> Fork:
@@ -167,13 +195,16 @@ class Fork:
         # An edit is later than those that the replica knows of, even if its clock is behind.
         hlc = max(entry.hlc, edits[-1].hlc + 1 if edits else 0, vector.winner.hlc + 1 if vector else 0)
         tokens = [entry.token]
-        if action == "scale" or not digest:  # it carries a specification that someone else submitted
+        if not digest:  # an automatic rollback follows from all the edits before it
+            tokens += [token for each in edits for token in each.tokens]
+        elif action == "scale":  # it carries a specification that someone else submitted
             submissions = [
                 each for each in edits if each.action == "submit" and each.spec.workload == job.spec.workload
             ]
             tokens += submissions[-1].tokens if submissions else ()
         time_ms = getattr(entry.command, "time_ms", 0)
-        edit = Edit(entry.index, hlc, time_ms, action, job.spec, request_id, digest, tuple(filter(None, tokens)))
+        distinct = tuple(dict.fromkeys(filter(None, tokens)))
+        edit = Edit(entry.index, hlc, time_ms, action, job.spec, request_id, digest, distinct)
         edits.append(edit)
         self.edit_count += 1
         self._edit_bytes += len(msgspec.msgpack.encode(edit))
@@ -272,6 +303,10 @@ class Fork:
             ordinal=attempts.ordinal[row], epoch=attempts.epoch[row], node=store.nodes.names[attempts.node[row]],
             placed_ms=attempts.placed_ms[row], started_ms=attempts.started_ms[row], ready_ms=attempts.ready_ms[row],
             host_ports=tuple(port for port in held if port in DYNAMIC_PORTS), wanted=wanted,
-            exit=end and replace(end, detail=end.detail[:DETAIL_CHARS_MAX]), ended_ms=attempts.ended_ms[row],
-            failures=attempts.failures[row],
+            exit=end and _shortened(end), ended_ms=attempts.ended_ms[row], failures=attempts.failures[row],
         )  # fmt: skip
+
+
+def _shortened(end: Exit) -> Exit:
+    reason, detail = (text.encode()[:EXIT_TEXT_BYTES_MAX].decode(errors="ignore") for text in (end.reason, end.detail))
+    return replace(end, reason=reason, detail=detail)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Final
 from zlib import crc32
 
@@ -34,6 +34,8 @@ class Checkpoint(Struct, frozen=True, array_like=True):
     term: int = 0
     ledger: Ledger | None = None
     snapshot: bytes = b""
+    has_orphans: bool = False
+    """Whether agents may still run the work of a journal that was damaged."""
 
 
 class Journal:
@@ -60,6 +62,7 @@ class Journal:
 
         Raises:
             ValueError: Something that had been synced is damaged.
+            OSError: The file cannot be read.
         """
         with closing(self._disk.open(FILE_NAME)) as file:
             data = file.read_at(0, file.size())
@@ -82,9 +85,14 @@ class Journal:
         record = _record(checkpoint)
         if _TEMPORARY_NAME in self._disk.names():
             self._disk.remove(_TEMPORARY_NAME)
-        with closing(self._disk.open(_TEMPORARY_NAME, create=True)) as file:
-            file.write_at(0, record)
-            file.sync()
+        try:
+            with closing(self._disk.open(_TEMPORARY_NAME, create=True)) as file:
+                file.write_at(0, record)
+                file.sync()
+        except OSError:
+            with suppress(OSError):  # a partial checkpoint would take the space that the Raft log needs
+                self._disk.remove(_TEMPORARY_NAME)
+            raise
         self._disk.rename(_TEMPORARY_NAME, FILE_NAME)
         self._disk.sync_directory()
         self._end = self._checkpoint_bytes = len(record)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from math import inf
 from typing import Final
 
@@ -12,8 +12,8 @@ from msgspec import Struct
 
 from cluster.runtime.clock import Wakeup
 from cluster.telemetry.log import Logger
+from raft import messages
 from raft.errors import NoQuorum, OutcomeUnknown, Overloaded, SkerryError
-from raft.messages import DECODE_ERRORS
 from scheduler.errors import BadCommand, JobError
 from scheduler.leases.renewals import GRANTED, Grant, Renewal
 from scheduler.model import commands
@@ -22,7 +22,7 @@ from scheduler.model.commands import Command, Loss, NodesLost, Plan, QuarantineJ
 from scheduler.model.provisional import origin_replica
 from scheduler.planner.planner import Planner
 from scheduler.protocols import Trace
-from scheduler.provisional.fork import Entry, Fork, next_index, start_fork
+from scheduler.provisional.fork import Entry, Fork, drop_outdated, next_index, start_fork
 from scheduler.provisional.journal import Checkpoint, Journal
 from scheduler.replication.proposals import Applied, Proposer
 from scheduler.state import FSM
@@ -66,6 +66,7 @@ class ProvisionalService:
         proposer: Commits commands and takes read barriers.
         journal: Stores the fork.
         membership: Returns this replica's place in the cluster.
+        unapplied: Returns the entries that were in the log at startup and have not been applied since.
         is_usable: Returns False while the replicated state has diverged.
         connected: Returns the nodes that have a provisional session.
         lease_s: The duration of node leases.
@@ -84,6 +85,7 @@ class ProvisionalService:
         proposer: Proposer,
         journal: Journal,
         membership: Callable[[], Membership],
+        unapplied: Callable[[], Sequence[messages.Entry]],
         is_usable: Callable[[], bool],
         connected: Callable[[], list[str]],
         lease_s: float,
@@ -100,6 +102,7 @@ class ProvisionalService:
         self._proposer = proposer
         self._journal = journal
         self._membership = membership
+        self._unapplied = unapplied
         self._is_usable = is_usable
         self._connected = connected
         self._lease_s = lease_s
@@ -119,15 +122,20 @@ class ProvisionalService:
         try:
             if journal.exists:
                 self._load()
-        except ValueError as error:  # the replica must still vote
-            where = journal.set_aside()
-            self._damage = f"the provisional journal is damaged, and its work is lost ({error}); see {where}"
-            self._has_orphans = True
-            log.error(self._damage, hint="submit the work again; restart the replica to clear this alert")
+        except Exception as error:  # the replica must still vote, even if a journaled command cannot be applied
+            self._discard_journal(error)
+
+    def _discard_journal(self, error: Exception) -> None:
+        self.fork, self.state.store, self._has_orphans = None, StateStore(), True
+        self._damage = f"the provisional journal is damaged, and its work is lost ({error})"
+        with contextlib.suppress(OSError):
+            self._damage += f"; see {self._journal.set_aside()}"
+            self._journal.rewrite(Checkpoint(self._last_index, has_orphans=True))
+        self._log.error(self._damage, hint="submit the work again; restart the replica to clear this alert")
 
     def _load(self) -> None:
         checkpoint, entries = self._journal.load()
-        self._last_index = checkpoint.index
+        self._last_index, self._has_orphans = checkpoint.index, checkpoint.has_orphans
         if checkpoint.ledger is not None:
             self.state.restore(checkpoint.index, checkpoint.term, [checkpoint.snapshot])
             self.fork = Fork(self.state, checkpoint.ledger)
@@ -240,8 +248,13 @@ class ProvisionalService:
         member = self._membership()
         if not member.cluster_id or not self._is_usable():
             raise NoQuorum("this replica has no state from which it could schedule alone")
-        frozen = self._committed.freeze()
-        await asyncio.to_thread(self.state.restore, frozen.index, frozen.term, frozen.chunks())
+        frozen, unapplied = self._committed.freeze(), self._unapplied()
+
+        def copy() -> None:
+            self.state.restore(frozen.index, frozen.term, frozen.chunks())
+            drop_outdated(self.state, unapplied)
+
+        await asyncio.to_thread(copy)
         return start_fork(
             self.state, member.origin, member.cluster_id, previous=self._last_index, position=member.position,
             now_ms=self._wall_ms(),
@@ -260,9 +273,7 @@ class ProvisionalService:
                 (await self._proposer.propose(command, timeout_s=PROPOSE_S)).checked_result()
             await self._proposer.barrier(timeout_s=PROPOSE_S)  # so that the next fork starts after the merge
         self._last_index = self.state.index
-        if self._journal.exists:
-            with contextlib.suppress(OutcomeUnknown):  # a restart would only repeat the merge
-                await self._on_disk(lambda: self._journal.rewrite(Checkpoint(self._last_index)))
+        await self._clear_journal()
         self._log.info("merged provisional work", jobs=len(fork.ledger.changed), edits=fork.edit_count)
         self._emit(fork, "merged", edits=fork.edit_count, upto=self._last_index)
         self.fork, self.state.store, self._disk_error = None, StateStore(), ""
@@ -274,6 +285,14 @@ class ProvisionalService:
         command = commands.MergeProvisional(origin, 0, self._last_index, (), True, now_ms)
         await self._proposer.propose(command, timeout_s=PROPOSE_S)
         self._has_orphans = False
+        await self._clear_journal()
+        self._disk_error = ""
+
+    async def _clear_journal(self) -> None:
+        checkpoint = Checkpoint(self._last_index, has_orphans=self._has_orphans)
+        if self._journal.exists:
+            with contextlib.suppress(OutcomeUnknown):  # a restart would only repeat the merge
+                await self._on_disk(lambda: self._journal.rewrite(checkpoint))
 
     def _emit(self, fork: Fork, do: str, **fields: int) -> None:
         kind, event = fork.event(do, **fields)
@@ -301,7 +320,7 @@ class ProvisionalService:
             raise Overloaded("too many provisional commands are waiting for the disk", hint="retry later")
         try:
             commands.decode(commands.encode(command))  # it must be readable after a restart
-        except DECODE_ERRORS as error:
+        except messages.DECODE_ERRORS as error:
             raise BadCommand.because(error) from None
         applied: asyncio.Future[Applied] = asyncio.get_running_loop().create_future()
         self._queue.append((command, token, applied))
@@ -365,7 +384,8 @@ class ProvisionalService:
 
         def write() -> None:
             if frozen is not None:
-                self._journal.rewrite(Checkpoint(frozen.index, frozen.term, fork.ledger, b"".join(frozen.chunks())))
+                snapshot = b"".join(frozen.chunks())
+                self._journal.rewrite(Checkpoint(frozen.index, frozen.term, fork.ledger, snapshot, self._has_orphans))
             self._journal.append(entries)
 
         await self._on_disk(write)

@@ -31,7 +31,7 @@ from raft.core import confchange
 from raft.core.events import Role, RoleChanged
 from raft.core.state import CoreConfig
 from raft.errors import Removed, SkerryError, StoreCorrupt
-from raft.messages import Message
+from raft.messages import Entry, Message
 from raft.node.driver import Driver
 from raft.node.telemetry import describe_slow_disks
 from raft.storage.log_store import LogStore
@@ -399,6 +399,7 @@ class Replica:
             proposer=self.proposals,
             journal=Journal(self._disk),
             membership=self._membership,
+            unapplied=partial(self._unapplied, self.driver.core.log.last_index),
             is_usable=lambda: not self.consistency_guard.alert,
             connected=lambda: sorted(self.provisional_sessions.by_node()),
             lease_s=self.config.lease.duration_ms / 1000,
@@ -651,6 +652,11 @@ class Replica:
         position = sorted({*self._replicas(), self.node}).index(self.node)
         return Membership(self._cluster_id(), f"{self.node}/{self._store_id}", position)
 
+    def _unapplied(self, upto: int) -> tuple[Entry, ...]:
+        log, applied = self.driver.core.log, self.state.index
+        last = min(upto, log.last_index)
+        return log.slice(applied + 1, last) if log.base_index <= applied < last else ()
+
     def _is_member_origin(self, origin: str) -> bool:
         replica, _, store = origin.partition("/")
         return self._joined_replicas().get(replica) == store
@@ -674,7 +680,10 @@ class Replica:
             raise NotAMember(f"{sender} is not a member of the cluster", hint="see `skerry member ls`")
 
     def _is_revoked(self, principal: Principal) -> bool:
-        return self.state.store.identities.is_revoked(principal.role, principal.name, principal.enrolled_ms)
+        stores = [self.state.store]
+        if principal.role == "node" and self.provisional.fork is not None:  # after a restart, the fork knows more
+            stores.append(self.provisional.state.store)
+        return any(each.identities.is_revoked(principal.role, principal.name, principal.enrolled_ms) for each in stores)
 
     def _deliver(self, sender: str, message: Message, store: str) -> None:
         self.driver.receive(sender, message, store)
@@ -738,8 +747,10 @@ class Replica:
     def _link_rejected(self, peer: str, code: str) -> None:
         """Stop if a peer reports that this replica was removed from the cluster (Raft dissertation §4.2.3)."""
         if code in (RETIRED_STORE, Revoked.code) and self._removed is None:
+            changed = self.provisional.fork.ledger.changed if self.provisional.fork else ()
+            lost = f"; its provisional work on {', '.join(changed)} cannot be merged" if changed else ""
             self._removed = Removed(
-                f"{peer} reports that this store of {self.node} was removed from the cluster",
+                f"{peer} reports that this store of {self.node} was removed from the cluster{lost}",
                 hint="to rejoin, start with an empty directory; unless the ID is still a member, add --join and, "
                 "with TLS, an empty --tls-dir and a --join-token",
             )

@@ -53,7 +53,7 @@ class StoredTokens:
         if (parts := _TOKEN.fullmatch(token)) is None:
             return None
         state, index, digest = self._services.state, int(parts[1]), _digest(parts[2])
-        if index > state.index:
+        if index > state.index and self._stored(digest[:12]) is None:
             if self._lookups >= LOOKUPS_MAX:
                 raise TooManyRequests("too many requests have a token that this replica does not know", hint="retry")
             self._lookups += 1
@@ -61,7 +61,7 @@ class StoredTokens:
                 await self.catch_up()
             finally:
                 self._lookups -= 1
-        row = state.store.identities.api_tokens.get(digest[:12])
+        row = self._stored(digest[:12])
         return _holder(row) if row is not None and tokens_equal(digest, row.digest) and row.index == index else None
 
     def check(self, caller: Caller) -> None:
@@ -69,8 +69,16 @@ class StoredTokens:
         hint = "ask for a new one, which `skerry token create` makes"
         if caller.expires_ms is not None and caller.expires_ms <= self._services.wall_ms():
             raise Unauthorized(f"the token {caller.name} has expired", hint=hint)
-        if caller.id not in self._services.state.store.identities.api_tokens:
+        if self._stored(caller.id) is None:
             raise Unauthorized(f"the token {caller.name} was revoked", hint=hint)
+
+    def _stored(self, token_id: str) -> ApiToken | None:
+        """Look a token up. After a restart without a quorum, the fork knows newer ones than the applied state does."""
+        state, fork = self._services.state, self._services.provisional.fork
+        forked = None if fork is None else fork.state.store.identities.api_tokens.get(token_id)
+        if forked is not None and forked.index > state.index:
+            return forked
+        return state.store.identities.api_tokens.get(token_id)
 
     async def catch_up(self) -> None:
         """Take a read barrier. It fails at once while the quorum is known to be lost."""

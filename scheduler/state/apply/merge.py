@@ -234,7 +234,8 @@ class _JobMerger:
                 verdict = "evicted", objection
             else:
                 verdict = "adopted", self._adopt(job, attempt)
-            if verdict[0] == "adopted" or attempt.exit is None:
+            is_wasted_run = job is not None and job.spec.workload.kind == "batch" and attempt.started_ms > 0
+            if verdict[0] == "adopted" or attempt.exit is None or is_wasted_run:
                 subject = f"{allocation} on {attempt.node}"
                 subjects.setdefault(verdict, []).append(subject)
                 self._trace(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import permutations
 from typing import Any
 
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -16,11 +17,12 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired
 from scheduler.model.commands import COMMAND_BYTES_MAX, ApiToken, Collect, CreateApiToken, RevokeApiToken, ScaleJob
-from scheduler.model.provisional import is_provisional
-from scheduler.model.types import ResolvedJob
+from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX, is_provisional
+from scheduler.model.types import PORTS_MAX, ResolvedJob, RestartPolicy
 from scheduler.provisional import fork as fork_module
 from scheduler.provisional.fork import Entry, next_index, start_fork
 from scheduler.state import FSM
+from scheduler.state.apply.deployment import rollout_due
 from scheduler.state.tables import merges
 from tests.support.scheduler_world import STOPPED, World, job
 
@@ -320,3 +322,58 @@ def test_features_that_need_a_quorum_are_refused_with_the_reason(fields: dict[st
     resolve_object(strong)
     with pytest.raises(JobFileError, match="conflicts with consistency: available, because"):
         resolve_object(strong | {"consistency": "available"})
+
+
+def test_automatic_rollback_does_not_launder_the_edit_of_a_revoked_token() -> None:
+    world = World("a1")
+    token = ApiToken(digest="d" * 64, name="ci", scope="submit")
+    world.apply(CreateApiToken(token, world.now_ms))
+    file = {"name": "web", "command": ["/bin/a"], "consistency": "available", "strategy": {"auto_rollback": True}}
+    world.submit(resolve_object(file))
+    world.schedule()
+    world.runs(WEB_0)
+    world.now_ms += 3_600_000
+    side = Side(world, 1, "a1")
+    world.apply(RevokeApiToken(token.id))
+    side.token = token.id
+    side.submit(resolve_object(file | {"command": ["/bin/b"], "replicas": 30}))
+    side.token = ""
+    for _ in range(3):
+        side.now_ms += 3_600_000
+        if step := rollout_due(side.state.store, side.now_ms, list(side.state.store.jobs.rolling))[0]:
+            side.apply(step)
+    side.merge()
+    assert decisions(world) == ["rejected", "rejected"]
+    assert spec_of(world).replicas == 1
+
+
+def test_exit_text_from_an_agent_cannot_make_the_merge_too_large() -> None:
+    world = World("a1")
+    side = Side(world, 1, "a1")
+    side.submit(available())
+    side.start(WEB_0)
+    side.ends(WEB_0, replace(STOPPED, reason="\U0001f600" * 64, detail="\U0001f600" * 1_024))
+    (attempt,) = side.fork.merge_commands(world.now_ms)[0].jobs[0].attempts
+    largest = replace(attempt, node="n" * 63, host_ports=(65_535,) * PORTS_MAX)
+    assert 2 * AVAILABLE_REPLICAS_MAX * len(msgspec.msgpack.encode(largest)) < fork_module.MERGE_BYTES_MAX
+
+
+def test_finished_batch_attempt_that_is_not_adopted_is_in_the_history() -> None:
+    world = World("a1", "a2")
+    world.submit(available(kind="batch", restart_policy=RestartPolicy.NEVER))
+    side = Side(world, 1, "a2")
+    side.start(WEB_0)
+    side.ends(WEB_0)
+    world.schedule(absent=["a2"])
+    side.merge()
+    assert decisions(world) == ["evicted"]
+
+
+def test_history_does_not_show_the_values_of_environment_variables() -> None:
+    world = World()
+    side = Side(world, 1)
+    side.submit(available(env={"KEY": "hunter1"}))
+    world.submit(available(env={"KEY": "hunter2"}))
+    side.merge()
+    (change,) = merge_history(world.state.store, WEB)[0]["changes"]
+    assert change == {"field": "env.KEY", "before": "(hidden)", "after": "(hidden)"}

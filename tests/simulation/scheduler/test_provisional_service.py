@@ -1,0 +1,168 @@
+"""Tokens, restarts and disk faults on a simulated replica that has no quorum."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import Iterator
+from itertools import count
+from typing import Any
+
+import msgspec
+import pytest
+import structlog
+
+from chaos.sim.net.links import CUT
+from chaos.sim.os.disk import FaultyDisk
+from chaos.sim.world import World
+from scheduler.provisional.fork import Fork
+from scheduler.provisional.journal import FILE_NAME
+from scheduler.server.server import Replica
+from tests.support.sim import cluster as sim
+from tests.support.sim.cluster import SimCluster, config_of, quiet
+
+
+class Split(SimCluster):
+    """A cluster with one node, whose replica n3 can be cut off together with that node."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.live: dict[str, Replica] = {}
+        self._numbers = count()
+        monkeypatch.setattr(sim, "_replica", self._replica)
+        super().__init__(World(1), 1)
+        self.call("GET", "/v1/jobs")
+
+    async def _replica(self, machine: Any) -> None:
+        config = config_of(machine.machine.name)
+        replica = self.live[config.replica.id] = Replica(config, structlog.get_logger(), host=machine)
+        await replica.run()
+
+    @property
+    def disk(self) -> FaultyDisk:
+        return self.world.hosts["n3"].disks.handle("data")
+
+    def cut(self) -> None:
+        self.world.run_for(0.5)
+        pairs = [pair for a in ("n3", "a1") for b in ("n1", "n2") for pair in ((a, b), (b, a))]
+        self.world.network.impair("split", pairs, CUT)
+
+    def restart(self) -> None:
+        self.replicas["n3"].crash()
+        self.replicas["n3"] = self.world.hosts["n3"].spawn("replica", self._replica)
+        self.world.run_for(0.5)
+
+    def ask(self, path: str, body: Any = None, *, token: str = "t", via: str = "n3") -> dict[str, Any]:
+        """Make one request, and return the response or the problem."""
+        found = []
+
+        async def call(machine: Any) -> None:
+            method, data = ("GET", None) if body is None else ("POST", msgspec.json.encode(body))
+            async with machine.network.client(connections_max=1, reuse=False) as client:
+                headers = {"Authorization": f"Bearer {token}"}
+                found.append(await client.call(f"{via}:7200", method, path, headers=headers, body=data))
+
+        async def ended(process: Any) -> None:
+            await asyncio.wait_for(process.exited, 60)
+
+        self.world.run(ended(self.caller.spawn("caller", call)))
+        return msgspec.json.decode(found[0].body, type=dict[str, Any])
+
+    def run(self, name: str, token: str = "t", **fields: Any) -> dict[str, Any]:
+        job = {"name": name, "command": ["/bin/sleep", "1000"], "consistency": "available", **fields}
+        return self.ask("/v1/jobs", {"job": job, "request_id": f"q{next(self._numbers)}"}, token=token)
+
+    def token(self, **fields: Any) -> dict[str, Any]:
+        return self.ask("/v1/tokens", {"name": "ci", "scope": "submit", "permissions": ["host-network"], **fields})
+
+    def revoke(self, token: dict[str, Any]) -> None:
+        self.until(lambda: "index" in self.ask(f"/v1/tokens/{token['id']}/revoke", {}, via="n1"))
+
+    def merge(self) -> None:
+        self.heal()
+        self.until(lambda: self.live["n3"].provisional.fork is None)
+
+    def jobs_running(self) -> list[str]:
+        return [allocation.removeprefix("default/")[:-2] for allocation, _, _ in self.running()]
+
+
+@pytest.fixture
+def split(monkeypatch: pytest.MonkeyPatch) -> Iterator[Split]:
+    with quiet():
+        yield Split(monkeypatch)
+
+
+def test_unconfirmed_token_keeps_its_limits_and_commits_nothing_once_revoked(split: Split) -> None:
+    good, revoked, other, expired = split.token(), split.token(), split.token(namespaces=["x"]), split.token(ttl_s=1)
+    secret = {"KEY": {"secretKeyRef": {"name": "db", "key": "k"}}}
+    split.run("private", replicas=0, env=secret)
+    split.cut()
+    split.revoke(revoked)
+    assert split.run("good", good["token"])["provisional"]
+    assert split.run("bad", revoked["token"])["provisional"]
+    refused = [
+        split.run("web", other["token"]),
+        split.run("web", expired["token"]),
+        split.run("web", good["token"], env=secret),
+        split.run("private", good["token"]),
+        split.ask("/v1/jobs/default/private/scale", {"replicas": 1, "request_id": "s"}, token=good["token"]),
+        split.run("web", good["token"], consistency="strong"),
+        split.ask("/v1/jobs/default/bad/recover", {"edit": "0", "request_id": "r"}, token=good["token"]),
+    ]
+    assert [each["code"] for each in refused] == ["forbidden", "unauthorized", *["forbidden"] * 3, *["no-quorum"] * 2]
+    assert split.ask("/v1/jobs/default/private/stop", {"request_id": "s"}, token=good["token"])["provisional"]
+    assert split.ask("/v1/catalog")["committed_index"] == split.live["n3"].state.index
+    split.restart()
+    assert split.run("later", good["token"])["provisional"], "the fork still knows the token"
+    split.until(lambda: split.jobs_running() == ["bad", "good", "later"])
+    split.merge()
+    split.until(lambda: split.jobs_running() == ["good", "later"])
+    assert split.ask("/v1/jobs/default/bad")["code"] == "no-such-job"
+
+
+def test_restart_without_a_quorum_revives_no_token_or_job_from_the_snapshot(split: Split) -> None:
+    token, replica = split.token(), split.live["n3"]
+    split.run("old")
+    split.until(split.running)
+    split.world.run(replica.driver.snapshot(replica.state.index, timeout_s=5))[1].close()
+    split.revoke(token)
+    split.call("POST", "/v1/jobs/default/old/stop")
+    split.until(lambda: not split.running())
+    split.cut()
+    split.restart()
+    assert "revoked" in split.run("bad", token["token"]).get("detail", "")
+    split.run("new")
+    split.until(split.running)
+    split.world.run_for(3)
+    assert split.jobs_running() == ["new"]
+
+
+def test_failing_disk_acknowledges_nothing_and_leaves_no_partial_file(split: Split) -> None:
+    split.run("web", replicas=0)
+    split.cut()
+    split.until(lambda: split.live["n3"].provisional.is_active)
+    names = split.disk.names()
+    split.disk.fail("write", errno.ENOSPC)
+    assert split.run("first")["outcome"] == "unknown"
+    assert split.disk.names() == names
+    assert "cannot be written" in split.live["n3"].provisional.alert
+    assert split.run("second")["provisional"]
+    split.merge()
+    assert [job["job"] for job in split.ask("/v1/jobs")["jobs"]] == ["default/second", "default/web"]
+
+
+@pytest.mark.parametrize("damage", ["checksum", "command"])
+def test_work_of_a_damaged_journal_is_stopped_even_after_another_restart(
+    split: Split, damage: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    split.cut()
+    split.run("web")
+    split.until(split.running)
+    if damage == "checksum":
+        split.disk.rot(FILE_NAME, 20)
+    with monkeypatch.context() as patch:
+        patch.setattr(Fork, "apply", lambda *_: {}["a bug"])
+        split.restart()
+    assert "damaged" in split.live["n3"].provisional.alert
+    split.restart()
+    split.heal()
+    split.until(lambda: not split.running())
