@@ -25,11 +25,11 @@ from tests.support.sim.cluster import SimCluster, config_of, quiet
 class Split(SimCluster):
     """A cluster with one node, whose replica n3 can be cut off together with that node."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, world: World, monkeypatch: pytest.MonkeyPatch) -> None:
         self.live: dict[str, Replica] = {}
         self._numbers = count()
         monkeypatch.setattr(sim, "_replica", self._replica)
-        super().__init__(World(1), 1)
+        super().__init__(world, 1)
         self.call("GET", "/v1/jobs")
 
     async def _replica(self, machine: Any) -> None:
@@ -87,8 +87,8 @@ class Split(SimCluster):
 
 @pytest.fixture
 def split(monkeypatch: pytest.MonkeyPatch) -> Iterator[Split]:
-    with quiet():
-        yield Split(monkeypatch)
+    with quiet(), World(1) as world:
+        yield Split(world, monkeypatch)
 
 
 def test_unconfirmed_token_keeps_its_limits_and_commits_nothing_once_revoked(split: Split) -> None:
