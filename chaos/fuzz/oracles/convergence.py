@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 from msgspec import UNSET
 
 from chaos.fuzz.oracles.affinity import NO_AFFINITY, AffinityModel
-from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, PASSWORD, Call, plan_name, qualified_name
+from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, NEVER_READY, PASSWORD, Call, plan_name, qualified_name
 from chaos.sim.os.kernel import Workload
 from chaos.sim.profile import EVICTING_TAINT, SPECIAL_TAINT, NodeProfile
 from scheduler.model.provisional import is_provisional
@@ -400,8 +400,9 @@ def check_job_specs(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Work
     for node, running in sorted(processes.items()):
         for key, program in sorted(running.items()):
             record, file = state.store.jobs.get(_job_of(key)), _file_of(key, files)
-            # A rollout that waits for capacity keeps its surge allocations.
-            surge = record.status.surge if record is not None and len(record.pending) else 0
+            # A rollout that waits for capacity, or for a revision that is never ready, keeps its surge allocations.
+            is_stuck = file is not None and NEVER_READY in file["command"]
+            surge = record.status.surge if record is not None and (len(record.pending) or is_stuck) else 0
             if file is not None and "replicas" in file and int(key[0].rpartition(".")[2]) >= file["replicas"] + surge:
                 return f"{key[0]} of epoch {key[1]} runs on {node}, but its job file specifies {file['replicas']}"
             if (

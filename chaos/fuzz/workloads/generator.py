@@ -60,6 +60,8 @@ ROLLOUT_PERCENT: Final = 40
 """Percentage of seeds with a rolling update."""
 PROBED_PERCENT: Final = 35
 """Percentage of seeds that update or drain a service with probes and `maxSurge`."""
+NEVER_READY: Final = "unhealthy=0-86400000"
+"""The argument of a workload that never passes its probes."""
 STOPPED_SHARE: Final = 0.3
 """Fraction of unchanged affinity services that are stopped, which frees their place for others."""
 SECRET_PERCENT: Final = 30
@@ -381,7 +383,7 @@ def _probed_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
         return calls
     second = job | {"env": {"VERSION": "2"}}
     if variant in ("unready", "killed"):
-        second["command"] = [*command, "unhealthy=0-86400000"]
+        second["command"] = [*command, NEVER_READY]
         second |= {"livenessProbe": probe} if variant == "killed" else {}
     calls.append(_call(rng, profile, then_ms, "submit", "probed", 2, job=second))
     if variant == "stopped":
