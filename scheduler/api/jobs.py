@@ -261,7 +261,8 @@ class JobHandlers:
         await self._services.proposer.barrier(timeout_s=WRITE_S / 2)
         store = self._services.state.store
         if (spec := losing_spec(store, key, body.edit)) is None:
-            raise CommandRejected("no-such-version", f"{key} has no lost edit {body.edit}", "see `skerry job history`")
+            hint = f"`skerry job history {key}` shows the ID of each edit that can be recovered"
+            raise CommandRejected("no-such-version", f"{key} has no lost edit {body.edit}", hint)
         command = SubmitJob(
             admitted_job(call.caller, store, spec), body.request_id, ANY_VERSION, self._services.wall_ms()
         )

@@ -43,8 +43,11 @@ class StatusHandler:
         rows = await self._services.replica_statuses(digest=call.query.digest)
         found = quorum_health(rows)
         affected: dict[str, list[str]] = {}
+        provisional = {node: row.id for row in rows for node in row.provisional_sessions}
 
         def checked(node: dict[str, Any]) -> dict[str, Any]:
+            if node["id"] in provisional:
+                node["provisional_session"] = provisional[node["id"]]
             for problem in node_problems(node):
                 affected.setdefault(problem, []).append(node["id"])
             return node
@@ -101,7 +104,9 @@ def alert(noun: str, names: Sequence[str], problem: str) -> str:
 
 def node_problems(node: dict[str, Any]) -> Iterator[str]:
     """Yield the problems of one node, given its API document. Nodes with the same problem share an alert."""
-    if node["state"] == "lost":
+    if replica := node.get("provisional_session"):
+        yield f"connected provisionally to {replica}, which places only available jobs"
+    elif node["state"] == "lost":
         yield "lost (if gone for good, use `skerry node rm`)"
     elif not node["connected"]:
         yield "disconnected"

@@ -129,7 +129,8 @@ class TransactionHandlers(JobHandlers):
         seen = {} if found is None else {"version": found.version, "timestamp_us": found.timestamp_us}
         self._services.trace.emit("version", job=key, at_us=at_us, **seen)
         if found is None:
-            raise JobNotFound(f"there was no job {key} at that time", hint="see `skerry job history`", job=key)
+            hint = f"try a later time; `skerry job history {key}` shows when its revisions began"
+            raise JobNotFound(f"there was no job {key} at that time", hint=hint, job=key)
         spec = found.spec
         return {
             "v": 1,

@@ -74,6 +74,8 @@ class ReplicaStatus(Struct, frozen=True, array_like=True):
     """How this replica reaches each of the others."""
     clock_error_us: int | None = None
     """The bound on the wall clock's error, or None if it is unknown."""
+    provisional_sessions: tuple[str, ...] = ()
+    """The nodes on which this replica schedules available jobs while it has no quorum."""
 
 
 class QuorumHealth(Struct, frozen=True):

@@ -787,6 +787,7 @@ class Replica:
             topology=self.config.links.topology,
             routes=self.links.routes(),
             clock_error_us=self.commit_clock.error_us,
+            provisional_sessions=tuple(self.provisional_sessions.by_node()),
         )
 
     def _disk_alert(self) -> str:

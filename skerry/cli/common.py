@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from cluster.errors import ClearText
 from cluster.identity.tls import is_loopback
+from raft.errors import NoQuorum, NotLeader, SkerryError
 from skerry.cli.output import echo, format_age, print_json, print_table, progress, watch
 from skerry.client.client import Client
 from skerry.client.connection import CA_VARIABLE, CLEAR_TEXT_VARIABLE, Connection
@@ -48,9 +49,11 @@ class Target(Struct, frozen=True):
         """Return the table columns to hide: these, or none with ``-o wide``."""
         return () if self.output == "wide" else columns
 
-    def client(self) -> Client:
+    def client(self, on_retry: Callable[[SkerryError], None] | None = None) -> Client:
         """Create a client for this cluster."""
-        return Client(self.addresses, token=self.token, ca_file=self.ca_file, timeout_s=self.timeout_s)
+        return Client(
+            self.addresses, token=self.token, ca_file=self.ca_file, timeout_s=self.timeout_s, on_retry=on_retry
+        )
 
 
 def output_option(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -145,10 +148,16 @@ def find_target(
 
 
 def call(target: Target, action: Callable[[Client], Awaitable[T]]) -> T:
-    """Open a client, run `action` with it and return the result."""
+    """Open a client, run `action` with it and return the result. A missing quorum is reported while it retries."""
+    shown: set[str] = set()
+
+    def show_retry(error: SkerryError) -> None:
+        if error.code in (NoQuorum.code, NotLeader.code) and error.code not in shown and target.output != "json":
+            shown.add(error.code)
+            progress(f"{error.message}; retrying for up to {target.timeout_s:g} s")
 
     async def run_action() -> T:
-        async with target.client() as client:
+        async with target.client(show_retry) as client:
             return await action(client)
 
     return asyncio.run(run_action())

@@ -325,6 +325,8 @@ def stop_job(target: Target, name: str, request_id: str | None) -> int:
 def job() -> None:
     """Inspect, update, scale, restart and roll back jobs. JOB is a name, or namespace/name.
 
+    To submit or stop a job, use `skerry run` and `skerry stop`.
+
     \b
     Examples:
       skerry job ls

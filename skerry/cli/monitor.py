@@ -8,11 +8,12 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, get_args
 
 import click
 
 from raft.errors import SkerryError
+from scheduler.model.provisional import Decision
 from skerry.cli.common import Target, call, namespace_filter, target_options, watch_option
 from skerry.cli.completion import complete_jobs, complete_nodes
 from skerry.cli.output import WATCH_INTERVAL_S, echo, escape_controls, print_json, print_note, print_table, progress
@@ -46,7 +47,8 @@ def status(target: Target) -> int:
     """Show the health of the cluster, its replicas and its nodes.
 
     The cluster is healthy, degraded (it accepts writes but has alerts, such as a replica or node that is down) or
-    unavailable (it accepts no writes). Exits 1 when it is unavailable.
+    unavailable (it has no quorum, so only jobs with consistency: available can be changed). Exits 1 when it is
+    unavailable. A node is provisional while it takes such jobs from a replica without a quorum.
 
     Relayed routes between replicas are listed with their round-trip times. With -o wide, all routes are.
 
@@ -81,8 +83,8 @@ def status(target: Target) -> int:
     print_table(
         ("node", "state", "ready", "owner", "session", "isolation"),
         [
-            [n["id"], node_state(n), f"{n['ready']}/{n['allocations']}", n.get("owner"), n.get("session"),
-             format_isolation(n, target)]
+            [n["id"], node_state(n), f"{n['ready']}/{n['allocations']}", n.get("owner"),
+             n.get("provisional_session") or n.get("session"), format_isolation(n, target)]
             for n in response["nodes"]
         ],
     )  # fmt: skip
@@ -107,7 +109,9 @@ def _print_routes(replicas: list[dict[str, Any]], *, wide: bool) -> None:
 
 
 def node_state(node: dict[str, Any]) -> str:
-    """Return a node's state, or ``disconnected`` if it has no session and is not lost yet."""
+    """Return a node's state, ``provisional``, or ``disconnected`` if it has no session and is not lost yet."""
+    if node.get("provisional_session"):
+        return "provisional"
     state: str = node["state"]
     return state if node["connected"] or state == "lost" else "disconnected"
 
@@ -234,6 +238,8 @@ _MESSAGES = {
     ("place", "refuse"): "placement on {node} rejected ({why})",
     ("roll", None): "version {version}: {phase}",
     ("autoscale", None): "autoscaled from {before} to {after}: {why}",
+    **{("merge", do): f"merge, {do}: {{subject}}: {{why}}" for do in get_args(Decision)},
+    ("merge", "complete"): "merged the provisional work of {origin}",
     ("preempt", None): "preempts {victims}",
     ("quarantine", None): "quarantined: {why}",
     ("lock", "grant"): "granted to session {session}",

@@ -36,7 +36,9 @@ _UNESCAPED_BY_JSON = re.compile(r"[\x7f-\x9f]")
 _STATE_COLUMNS = ("STATE", "ROLE", "RESULT")
 _COLOURS = {
     **dict.fromkeys(("running", "ready", "complete", "leader", "ok"), "green"),
-    **dict.fromkeys(("pending", "placed", "restarting", "stopping", "cordoned", "draining", "warning"), "yellow"),
+    **dict.fromkeys(
+        ("pending", "placed", "restarting", "stopping", "cordoned", "draining", "provisional", "warning"), "yellow"
+    ),
     **dict.fromkeys(
         ("failed", "crash-looping", "quarantined", "lost", "unknown", "disconnected", "unreachable"), "red"
     ),

@@ -11,7 +11,7 @@ import importlib
 import os
 import secrets
 import socket
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
@@ -82,6 +82,7 @@ class Client:
         allow_clear_text: Allow sending the token without TLS to addresses other than loopback.
         timeout_s: The timeout of one call, including retries but excluding time queued behind
             `CONCURRENT_CALLS_MAX` others.
+        on_retry: Called with each error response after which the call continues, for example to show progress.
 
     Example:
         >>> async with Client(["https://10.0.0.1:7200"], token="…", ca_file="ca.pem") as client:
@@ -97,6 +98,7 @@ class Client:
         directory: str | os.PathLike[str] | None = None,
         allow_clear_text: bool = False,
         timeout_s: float = 10.0,
+        on_retry: Callable[[ApiError], None] | None = None,
     ) -> None:
         if addresses is None or token is None:
             found = discover(addresses, token, ca_file, directory)
@@ -110,6 +112,7 @@ class Client:
         if not self._token.isprintable():
             raise ClientMisused("the token contains control characters", hint="pass the token as a single line")
         self._timeout_s = timeout_s
+        self._on_retry = on_retry
         self._nodes: dict[str, str] = {}
         self._provisional = ""
         """The replica that last answered provisionally. Only it knows that work, so job requests go there first."""
@@ -857,6 +860,8 @@ class Client:
                             now = clock()
                             if not (in_doubt or extra_s or fallback) and now + RETRY_PAUSE_S + (now - began) > deadline:
                                 raise last  # another attempt would time out and make a known outcome unknown
+                            if self._on_retry and not last.details.get("provisional"):
+                                self._on_retry(last)
                         self._nodes.setdefault(address, "")
                         self._addresses.remove(address)
                         self._addresses.append(address)

@@ -17,7 +17,7 @@ from scheduler.errors import LockLost
 from scheduler.leases.lock_client import Lock
 from skerry.client.client import Client
 from skerry.client.exec import ExecSession
-from skerry.errors import ClientMisused
+from skerry.errors import ApiError, ClientMisused
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -114,10 +114,11 @@ class SyncClient:
         directory: str | os.PathLike[str] | None = None,
         allow_clear_text: bool = False,
         timeout_s: float = 10.0,
+        on_retry: Callable[[ApiError], None] | None = None,
     ) -> None:
         self._client = Client(
             addresses, token=token, ca_file=ca_file, directory=directory, allow_clear_text=allow_clear_text,
-            timeout_s=timeout_s,
+            timeout_s=timeout_s, on_retry=on_retry,
         )  # fmt: skip
         self._thread = _LoopThread(self._client)
         self._finalize = weakref.finalize(self, self._thread.close)

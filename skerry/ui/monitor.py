@@ -109,21 +109,28 @@ class Monitor(StatusReader):
                 replica["lag"] = committed - replica["commit_index"]
         # A node may have its session with a replica on the other side of a partition.
         sessions = {node["id"]: id for id, view in views.items() for node in view["nodes"] if node["session"] == id}
+        provisional = {
+            node["id"]: id
+            for id, view in views.items()
+            for node in view["nodes"]
+            if node.get("provisional_session") == id
+        }
         return {
             "status": best and {key: value for key, value in best.items() if key not in ("nodes", "replicas")},
             "replicas": replicas,
-            "nodes": [self._node(node, sessions) for node in (best["nodes"] if best else ())],
+            "nodes": [self._node(node, sessions, provisional) for node in (best["nodes"] if best else ())],
             "links": self._links,
             "chaos_error": self._chaos_error,
         }
 
-    def _node(self, node: Document, sessions: dict[str, str]) -> Document:
+    def _node(self, node: Document, sessions: dict[str, str], provisional: dict[str, str]) -> Document:
         id = node["id"]
         kept = {key: node[key] for key in ("id", "state", "connected", "owner", "pool", "allocations")}
         return kept | {
             "offered": node["offered"],
             "allocated": node["allocated"],
-            "session": node["session"] or sessions.get(id),
+            "session": provisional.get(id) or node["session"] or sessions.get(id),
+            "provisional": id in provisional,
             "position": position(id) / SPACE,
             "process": self._processes.get(id),
         }

@@ -168,6 +168,9 @@ async def test_command_line_marks_provisional_work_and_recovers_the_edit_that_lo
     async with cluster.client("n3") as cut_off, cluster.split("n3 a1", "n1 n2 a2 a3"):
         await start_provisionally(cut_off, "both", 2)
         assert re.search(r"both\.1 +a1 +running \(provisional\)", await skerry("job", "show", "both", minority))
+        status = await cut_off.status()
+        assert [node.get("provisional_session") for node in status["nodes"] if node["id"] == "a1"] == ["n3"]
+        assert not any("a1" in alert and "disconnected" in alert for alert in status["alerts"])
         with pytest.raises(SkerryError) as refusal:
             await cut_off._attempt("GET", cluster.dev.apis["n3"], "/v1/jobs", None, PREFER_QUORUM, long_poll=False)
         assert refusal.value.details["provisional"]

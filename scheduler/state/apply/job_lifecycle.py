@@ -337,7 +337,7 @@ def _version_conflict(job: JobRecord | None, name: str, expected: int, index: in
         version=version,
         code="version-conflict",
         message=f"{name} is at version {version}, not {expected}",
-        hint="read the job again and repeat with its version, or leave expected_version out",
+        hint="read the job again and repeat with its current version, or leave out the version check",
     )
 
 

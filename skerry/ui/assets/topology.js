@@ -25,7 +25,8 @@ export function describeLink(link) {
 const linkTone = (link) => (!link ? 'plain' : link.cut ? 'bad' : 'warn');
 const halted = (process) => ({ paused: 'paused', stopped: 'killed' })[process];
 export const replicaState = (replica) => halted(replica.process) ?? replica.role;
-export const nodeState = (node) => halted(node.process) ?? (node.connected || node.state === 'lost' ? node.state : 'disconnected');
+export const nodeState = (node) => halted(node.process)
+  ?? (node.provisional ? 'provisional' : node.connected || node.state === 'lost' ? node.state : 'disconnected');
 
 /** Describe how one replica reaches another, as it reports it. */
 export function describeRoute(state, from, to) {

@@ -87,6 +87,8 @@ def test_events_are_readable_even_if_unknown():
     granted = {"k": "lock", "do": "grant", "index": 1, "lock": "l", "session": "s", "request": {"serial": 1}}
     assert format_event(granted).endswith("granted to session s")
     assert format_event(PLACED | {"attempt": 2}).endswith("allocation shop/web.0        attempt 2 placed on a1")
+    merged = {"k": "merge", "do": "conflict", "index": 9, "job": "a/b", "subject": "stop", "why": "late", "edit": 1}
+    assert format_event(merged).endswith("merge, conflict: stop: late")
     assert format_event({"k": "new", "index": 1, "pool": "p", "x": HOSTILE}).endswith(f"new x={ESCAPED}")
 
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from aiohttp import web
 
+from skerry.cli.common import Target, call
 from skerry.client.client import Client
 from tests.unit.skerry.client.test_outcomes import JOB, hangs, replica
 
@@ -63,3 +66,14 @@ async def test_client_follows_its_job_until_the_replica_has_merged():
         assert await client.job("hello") == {"by": "n1"}
         one.has_quorum = False
         assert await client.job("hello") == {"by": "n2"}
+
+
+async def test_command_line_says_once_why_it_retries(capsys):
+    refusals = [{"code": "no-quorum", "retryable": True, "detail": "n3 has no quorum"}] * 3
+
+    async def answer(request: web.Request) -> web.StreamResponse:
+        return web.json_response(refusals.pop(), status=503) if refusals else web.json_response({})
+
+    async with replica(answer) as address:
+        await asyncio.to_thread(call, Target((address,), "t", "table", 60, None), lambda client: client.submit(JOB))
+    assert capsys.readouterr() == ("", "n3 has no quorum; retrying for up to 60 s\n")
