@@ -17,6 +17,7 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
+from cluster.auth import Scope
 from cluster.http.server import Call
 from cluster.telemetry import spans
 from raft.errors import SkerryError
@@ -38,6 +39,7 @@ from scheduler.explain.placement import (
     why_not_placed,
 )
 from scheduler.jobspec.cron import check_fires
+from scheduler.jobspec.diff import without_env_values
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import PromoteJob, RestartJob, ScaleJob, StopJob, SubmitJob
 from scheduler.model.lifecycle import JobState
@@ -187,6 +189,8 @@ class JobHandlers:
                 stop if call.caller.sees(stop["allocation"].partition("/")[0]) else stop | {"allocation": HIDDEN}
                 for stop in response["stops"]
             ]
+        if call.caller.scope is Scope.READ:
+            response["changes"] = without_env_values(response["changes"])
         response = hide_others(call.caller, services.state.store, response)
         return {"v": 1, "index": frozen.index, **response, "warnings": await missing_objects(services, job.workload)}
 
@@ -276,6 +280,8 @@ class JobHandlers:
         revisions, merges = state.history(key), hide_others(call.caller, state.store, merge_history(state.store, key))
         if revisions is None and not merges:
             raise self._services.job_not_found(key)
+        for revision in revisions if revisions and call.caller.scope is Scope.READ else ():
+            revision["changes"] = without_env_values(revision["changes"])
         job = state.store.jobs.get(key)
         decisions = () if job is None else state.store.jobs.decisions.get(job.number, ())
         scaling = {"scaling": msgspec.to_builtins(decisions[::-1])} if decisions else {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Any
 
-from scheduler.jobspec.diff import diff_jobs
+from scheduler.jobspec.diff import diff_jobs, without_env_values
 from scheduler.model.provisional import MergeDecision
 from scheduler.model.types import ResolvedJob
 from scheduler.state.store import StateStore
@@ -53,12 +53,5 @@ def _describe(store: StateStore, job: str, decision: MergeDecision) -> dict[str,
     if decision.spec is not None and decision.spec != _running_spec(store, job):
         record = store.jobs.get(job)
         changes = diff_jobs(record.spec, decision.spec) if record else []
-        described |= {"edit": _edit_id(decision), "changes": [_without_env_values(each) for each in changes]}
+        described |= {"edit": _edit_id(decision), "changes": without_env_values(changes)}
     return described
-
-
-def _without_env_values(change: dict[str, Any]) -> dict[str, Any]:
-    """Hide the values of environment variables, as `job show` does. They may hold secrets."""
-    if not change["field"].startswith("env."):
-        return change
-    return change | {side: "(hidden)" for side in ("before", "after") if change[side] is not None}

@@ -69,6 +69,16 @@ def diff_jobs(before: ResolvedJob, after: ResolvedJob) -> list[dict[str, Any]]:
     return list(_diff("", before, after))
 
 
+def without_env_values(changes: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Hide the values of environment variables, as `job show` does. They may hold secrets."""
+    return [
+        change | {side: "(hidden)" for side in ("before", "after") if change[side] is not None}
+        if change["field"].startswith("env.")
+        else change
+        for change in changes
+    ]
+
+
 def _diff(path: str, before: Any, after: Any) -> Iterator[dict[str, Any]]:
     if before == after or path == "proportions.":  # the resulting counts are compared instead
         return

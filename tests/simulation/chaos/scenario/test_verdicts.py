@@ -21,7 +21,8 @@ from skerry.cli import main
 SPLIT = 'fault = "partition", groups = ["replica:n1", "replica:n2", "replica:n3"]'
 KILL_ALL = 'fault = "kill", target = "replicas"'
 SERVICE = 'jobs = 1, replicas = 2, kind = "service", command = ["/bin/sleep", "3600"], grace = 1'
-ZERO_BUDGETS = "expect.budget = {" + ", ".join(f"{name} = 0" for name in BUDGET) + "}"
+SIMULATED_BUDGETS = [name for name in BUDGET if not name.startswith("http_")]  # HTTP load needs real processes
+ZERO_BUDGETS = "expect.budget = {" + ", ".join(f"{name} = 0" for name in SIMULATED_BUDGETS) + "}"
 REAL_ASK = SimApi.request
 
 
@@ -79,7 +80,7 @@ def test_situation_that_is_not_reached_does_not_pass(run, name):
     assert f"the run never reached: {name}" in result.reasons
 
 
-@pytest.mark.parametrize("name", BUDGET)
+@pytest.mark.parametrize("name", SIMULATED_BUDGETS)
 def test_every_budget_can_be_exceeded(run, name):
     text = f"""
         duration = "24s"
@@ -96,7 +97,7 @@ def test_every_budget_can_be_exceeded(run, name):
     assert f"{name} is {result.metrics[name]}, over its budget of 0" in result.reasons
 
 
-@pytest.mark.parametrize("name", BUDGET)
+@pytest.mark.parametrize("name", SIMULATED_BUDGETS)
 def test_budget_without_a_measurement_does_not_pass(run, name):
     result = run(f'at = [{{ t = "1s", for = "1s", fault = "kill", target = "agent:b7" }}]\n{ZERO_BUDGETS}')
     assert f"{name} has a budget, but the run produced nothing to measure" in result.reasons

@@ -32,7 +32,10 @@ class LaggingReplica:
     def __init__(self) -> None:
         self.world, self.unapplied = World(), list[Any]()
         self.services: Any = SimpleNamespace(
-            state=self.world.state, proposer=self, wall_ms=lambda: 1_000, provisional=SimpleNamespace(is_active=False)
+            state=self.world.state,
+            proposer=self,
+            wall_ms=lambda: 1_000,
+            provisional=SimpleNamespace(is_active=False, fork=None),
         )
         self.authorizer = Authorizer({}, StoredTokens(self.services))
 

@@ -29,7 +29,12 @@ async def _nothing(*_: object, **__: object) -> list[Any]:
 
 def _services(world: World) -> Any:
     return SimpleNamespace(
-        node="n1", state=world.state, read_barrier=_nothing, replica_statuses=_nothing, wall_ms=lambda: 0
+        node="n1",
+        state=world.state,
+        read_barrier=_nothing,
+        replica_statuses=_nothing,
+        wall_ms=lambda: 0,
+        forked=SimpleNamespace(),
     )
 
 
