@@ -294,6 +294,16 @@ async def test_a_privileged_job_cannot_be_run_or_changed_without_its_permission(
         await denied.stop(key)
 
 
+async def test_a_read_token_sees_no_env_values(cluster: ReplicaCluster) -> None:
+    job = {"name": "with-env", "replicas": 0, "command": ["true"]}
+    async with client(cluster) as admin, client(cluster, (await issue(cluster, "read"))["token"]) as reader:
+        await admin.submit(job | {"env": {"KEY": "first-value"}})
+        await admin.submit(job | {"env": {"KEY": "second-value"}})
+        for caller, sees in ((admin, True), (reader, False)):
+            assert ("second-value" in str(await caller.plan(job))) == sees
+            assert ("second-value" in str(await caller.history("default/with-env"))) == sees
+
+
 async def test_a_namespace_cannot_take_or_see_the_routes_of_another(cluster: ReplicaCluster) -> None:
     theirs = {"name": "web", "match": {"hosts": ["bank.test"]}, "backends": [{"service": "web"}]}
     ours = theirs | {"namespace": "mine"}
