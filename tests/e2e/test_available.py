@@ -86,15 +86,15 @@ async def running(client: Client, name: str, count: int, *, provisional: bool) -
 
     async def look() -> Running:
         shown = await client.job(name)
-        rows = [row for row in shown["allocations"] if row["state"] == "running" and row["pid"]]
+        rows = [row for row in shown["allocations"] if row["state"] == "running" and row["ready"] and row["pid"]]
         is_settled = len(rows) == count and shown.get("provisional", False) == provisional
         return {row["id"]: (row["node"], row["epoch"], row["pid"]) for row in rows if is_settled}
 
     return await eventually(look)
 
 
-async def start_provisionally(client: Client, name: str, count: int) -> Running:
-    response = await eventually(lambda: client.submit(job(name, count), request_id=name))
+async def start_provisionally(client: Client, name: str, count: int, **fields: Any) -> Running:
+    response = await eventually(lambda: client.submit(job(name, count) | fields, request_id=name))
     assert response["provisional"]
     started = await running(client, name, count, provisional=True)
     assert all(is_provisional(epoch) for _, epoch, _ in started.values())
@@ -116,8 +116,19 @@ async def test_minority_runs_an_available_job_through_restarts_and_the_merge_ado
                 await impatient.submit(job("ledger", consistency="strong"))
         return refusal.value.code == "no-quorum" and "consistency: strong" in refusal.value.message
 
+    async with cluster.client("n3") as client:
+        await client.put_secret("default", "edge", {"key": b"value"})
+        await client.jobs()  # a read barrier, so that n3 has the secret
+    check = ["sh", "-c", 'test "$KEY" = value']
+    env = {"KEY": {"secretKeyRef": {"name": "edge", "key": "key"}}}
+    prepared = {
+        "env": env,
+        "initContainers": [{"name": "check", "command": check, "env": env}],
+        "readinessProbe": {"exec": {"command": check}, "periodSeconds": 1},
+    }
+
     async with cluster.client("n3") as client, cluster.split("n3 a1 a2", "n1 n2 a3"):
-        first = await start_provisionally(client, "edge", 2)
+        first = await start_provisionally(client, "edge", 2, **prepared)
         assert {node for node, _, _ in first.values()} <= {"a1", "a2"}
         await eventually(is_strong_job_refused)
 

@@ -460,6 +460,14 @@ async def test_the_audit_log_names_callers_on_all_replicas_and_holds_no_secrets(
         assert not any(text.encode() in data for data in stored)
 
 
+async def test_atomic_submission_needs_the_permissions_of_every_job(cluster: ReplicaCluster) -> None:
+    allowed = JOB | {"name": "together"}
+    async with client(cluster, (await issue(cluster, "submit", namespaces=["shop"]))["token"]) as limited:
+        assert "bank" in await refusal(limited.submit_all([allowed, JOB | {"namespace": "bank"}]))
+        assert "host-network" in await refusal(limited.submit_all([allowed, JOB | {"network": "host"}]))
+        assert (await limited.submit_all([allowed], expected_versions={"shop/together": 0}))["jobs"]
+
+
 async def test_a_lagging_replica_knows_new_and_revoked_tokens_and_serves_stale_reads(cluster: ReplicaCluster) -> None:
     lagging, *_ = cluster.followers(leader := await cluster.whole())
     processes = {name: replica.process for name, replica in cluster.replicas.items() if replica.process}
@@ -483,11 +491,3 @@ async def test_a_lagging_replica_knows_new_and_revoked_tokens_and_serves_stale_r
     assert len((await cluster.call("GET", "/v1/audit", via=lagging))["missing"]) == 2
     with pytest.raises(ProblemResponse, match="401"):
         await cluster.call("POST", "/v1/jobs", body, via=lagging, token=old["token"])
-
-
-async def test_atomic_submission_needs_the_permissions_of_every_job(cluster: ReplicaCluster) -> None:
-    allowed = JOB | {"name": "together"}
-    async with client(cluster, (await issue(cluster, "submit", namespaces=["shop"]))["token"]) as limited:
-        assert "bank" in await refusal(limited.submit_all([allowed, JOB | {"namespace": "bank"}]))
-        assert "host-network" in await refusal(limited.submit_all([allowed, JOB | {"network": "host"}]))
-        assert (await limited.submit_all([allowed], expected_versions={"shop/together": 0}))["jobs"]
