@@ -140,8 +140,10 @@ class RunningAllocations:
         allocation, index = event.text("allocation"), event.number("index")
         self._stop([allocation])
         self._placed[allocation] = self._adopted[allocation, event.number("epoch")] = index
-        if event.f.get("running"):
+        if event.text("state") == "running":
             self.running.setdefault(_job(allocation), {})[allocation] = index, event.text("node")
+        elif event.text("state") == "unready":
+            self.probed[allocation] = index
 
     def _submitted(self, event: Event) -> None:
         job = event.text("job")

@@ -18,6 +18,7 @@ from scheduler.model.commands import MergeProvisional, Placement, Plan, StopJob,
 from scheduler.model.provisional import Decision, Edit, JobMerge, MergeDecision, ProvisionalAttempt, origin_replica
 from scheduler.model.types import ALL_POOLS, AllocationState, ExitReason, ResolvedJob, TaintEffect, format_taint, job_id
 from scheduler.state.apply import deployment, job_lifecycle, plan_apply, preemption, services
+from scheduler.state.apply.status_reports import RUNNING, UNREADY
 from scheduler.state.results import Change, JobResult, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -290,8 +291,10 @@ class _JobMerger:
             self._changes += services.assign_addresses(store, job, attempt.ordinal + 1, index)
             placement = _placement(job, attempt, attempts.attempt[row])
             kind, fields = plan_apply.bind_event(store, plan, placement, job, row, index)
-            is_running = attempts.state(row) is AllocationState.RUNNING
-            self._changes.append((kind, fields | {"epoch": attempt.epoch, "running": is_running}))
+            fields = fields | {"epoch": attempt.epoch}
+            if attempts.state(row) is AllocationState.RUNNING:  # no status report may follow, so trace it like one
+                fields["state"] = RUNNING if attempts.is_ready(row) else UNREADY
+            self._changes.append((kind, fields))
             if attempts.state(row) is AllocationState.UNKNOWN:
                 reason = "its node is lost, so the job's on_disconnect policy applies"
         return reason

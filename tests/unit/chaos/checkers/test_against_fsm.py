@@ -11,9 +11,12 @@ from msgspec.structs import replace
 from chaos.checkers import CHECKERS
 from chaos.checkers.base import Finding
 from chaos.trace.events import Event, Trace
+from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
+from scheduler.model.provisional import PROVISIONAL_BASE, JobMerge, ProvisionalAttempt
 from scheduler.model.resources import Overcommit
 from scheduler.state.apply import status_reports
+from scheduler.state.apply.merge import runtime_digest
 from scheduler.state.apply.status_reports import is_news
 from scheduler.state.pages import Table
 from tests.support.scheduler_world import BAD, OK, World, job
@@ -131,3 +134,24 @@ def test_reordered_reports_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     assert is_news is status_reports.is_news
     monkeypatch.setattr(status_reports, "is_news", lambda *anything: True)
     assert lived(1).finding("status-in-order").ok is False
+
+
+@pytest.mark.parametrize("is_ready", [False, True])
+def test_adopted_attempt_counts_in_a_rollout_only_if_it_is_ready(is_ready: bool) -> None:
+    """A rollout may replace both allocations at once only if they are not ready."""
+    world, now_ms = Told("a1"), 1_000_000
+    file = {"name": "web", "command": ["/bin/a"], "replicas": 2, "consistency": "available"}
+    world.submit(resolve_object(file))
+    attempts = tuple(
+        ProvisionalAttempt(ordinal, PROVISIONAL_BASE, "a1", now_ms, now_ms, now_ms * is_ready) for ordinal in (0, 1)
+    )
+    digest = runtime_digest(world.state.store.jobs.by_id["default/web"].spec)
+    part = JobMerge("default/web", False, attempts=attempts, runtime_digest=digest)
+    world.apply(commands.MergeProvisional("n2/s", world.state.index, PROVISIONAL_BASE, (part,), True, now_ms))
+    world.submit(resolve_object(file | {"command": ["/bin/b"]}))
+    step = next(event for event in world.events if event.k == "roll")
+    assert step.f["replaced"] == ([0] if is_ready else [0, 1])
+    found = world.finding("rollout-limits")
+    assert (found.ok, found.checked) == (True, 1)
+    step.f["replaced"] = [0, 1]
+    assert world.finding("rollout-limits").ok is not is_ready
