@@ -375,6 +375,7 @@ class Agent:
             self._heartbeat_number, self._metrics.by_allocation(), self._metrics.node(),
             metrics=self._metrics.report(int(self._credentials.expires_s) if self._credentials else 0),
             progress=self._runner.progress() if self._runner is not None else {},
+            unsteady=self._metrics.unsteady(),
         )  # fmt: skip
 
     def on_heartbeat_confirmed(self, message: HeartbeatConfirmed, sent_ns: int) -> None:

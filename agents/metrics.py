@@ -55,6 +55,15 @@ class _Job:
     last_ns: int
 
 
+@dataclass(slots=True)
+class _Readiness:
+    epoch: int
+    settled_ns: int
+    """When the attempt's start-up is over: some time after it first became ready."""
+    since_ns: int | None
+    """Since when it is ready without a break, or None."""
+
+
 class MetricsTracker:
     """Turn samples of the workloads' cgroups into rates and into counters that never decrease.
 
@@ -71,6 +80,9 @@ class MetricsTracker:
         self._counters: dict[str, tuple[int, int, int]] = {}
         """The last (cpu_ns, periods, throttled periods) of each allocation."""
         self._usage: dict[str, AllocationUsage] = {}
+        self._readiness: dict[str, _Readiness] = {}
+        """Of the attempts that have been ready and have not exited, by allocation."""
+        self._steady: set[str] = set()
         self._jobs: dict[str, _Job] = {}
         self._cpu_ns = self._memory_bytes = self._oom_kills = 0
         self._probe_failures = dict.fromkeys(PROBES, 0)
@@ -91,6 +103,7 @@ class MetricsTracker:
         """
         now_ns, before, first = self._now_ns(), self._counters, self._sampled_ns is None
         elapsed_ns = self._elapsed_ns = max(1, now_ns - (self._sampled_ns or 0))
+        self._steady = {name for name in sample if name in before and self._is_steady(name, now_ns - elapsed_ns)}
         self._sampled_ns, self._counters, self._usage, self._memory_bytes = now_ns, {}, {}, 0
         self._jobs = {key: job for key, job in self._jobs.items() if now_ns - job.last_ns < RETAIN_NS}
         for each in self._jobs.values():
@@ -108,6 +121,34 @@ class MetricsTracker:
             job.periods += periods
             job.throttled_periods += throttled
             job.memory_bytes += memory_bytes
+
+    def set_ready(self, allocation: str, epoch: int, is_ready: bool, startup_ms: int) -> None:
+        """Record whether a running attempt is ready. Its start-up lasts for `startup_ms` after it first is."""
+        now_ns, known = self._now_ns(), self._readiness.get(allocation)
+        if known is None or known.epoch != epoch:
+            if is_ready:
+                self._readiness[allocation] = _Readiness(epoch, now_ns + startup_ms * 10**6, now_ns)
+        elif not is_ready:
+            known.since_ns = None
+        elif known.since_ns is None:
+            known.since_ns = now_ns
+
+    def set_ended(self, allocation: str, epoch: int) -> None:
+        """Record that an attempt is stopping or has exited."""
+        if (known := self._readiness.get(allocation)) is not None and known.epoch == epoch:
+            del self._readiness[allocation]
+
+    def forget_readiness(self) -> None:
+        """Forget all attempts. Those that ended while the sandboxer was disconnected have no event."""
+        self._readiness.clear()
+
+    def _is_steady(self, allocation: str, began_ns: int) -> bool:
+        known = self._readiness.get(allocation)
+        return known is not None and known.since_ns is not None and max(known.since_ns, known.settled_ns) <= began_ns
+
+    def unsteady(self) -> tuple[str, ...]:
+        """Return the allocations in `by_allocation` that were starting or not ready at any time during their sample."""
+        return tuple(name for name in islice(self._usage, ALLOCATIONS_MAX) if name not in self._steady)
 
     def update_pressure(self, allocations: Mapping[str, Stalled], node: Stalled) -> None:
         """Record the cumulative stall times that belong to the sample of the last `update`."""

@@ -163,8 +163,10 @@ class AllocRunner:
             async with asyncio.TaskGroup() as tasks:
                 self._tasks = tasks
                 self._health = HealthMonitor(self._client, tasks, self._clock, self._run_action, self._metrics)
+                self._metrics.forget_readiness()
                 while self._adopted:
                     self._health.observe(record := self._adopted.pop())
+                    self._note_readiness(record)
                     self._migrator.observe(record)
                 self.follow_migrations()
                 self.submit(self._pending)
@@ -410,7 +412,18 @@ class AllocRunner:
             if event.kind == "exited" and event.record.oom_kills:
                 self._metrics.oom_killed(split_name(event.record.allocation)[0])
             if not self._inits.observe(event.record):
+                self._note_readiness(event.record)
                 self.submit(self._reconciler.observe(to_status(event.record)))
+
+    def _note_readiness(self, record: WorkloadRecord) -> None:
+        """Tell the metrics whether an attempt's usage shows demand. Saving or restoring it for a migration does not."""
+        key, health = (record.allocation, record.epoch), health_of(record)
+        if record.state != events.RUNNING:
+            self._metrics.set_ended(*key)
+            return
+        assignment = self._reconciler.assignment(key)  # a restarted agent has none yet for the attempts that it adopts
+        startup_ms = 0 if assignment is None else assignment.min_ready_ms
+        self._metrics.set_ready(*key, health.ready and not health.migration, startup_ms)
 
     async def _collect(self, collector: DiskCollector) -> None:
         while True:

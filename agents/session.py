@@ -296,7 +296,7 @@ class Session:
             heartbeat = self._handler.next_heartbeat()
             now_ns = self._sent_ns[heartbeat.number] = self._handler.now_ns()
             if required_s and now_ns < usage_due_ns:
-                heartbeat = replace(heartbeat, usage={}, metrics=None, usage_omitted=True)
+                heartbeat = replace(heartbeat, usage={}, unsteady=(), metrics=None, usage_omitted=True)
             else:  # half an interval early, so that an early timer does not cost a whole interval
                 usage_due_ns = now_ns + (INTERVALS_PER_USAGE - 0.5) * required_s * 1e9
             await self._send(heartbeat, confirm_timeout_s)

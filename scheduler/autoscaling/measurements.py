@@ -110,7 +110,7 @@ class Measurements:
     def missing_allocations(self, ready: Sequence[Attempt], unready: Sequence[str]) -> str:
         """Say why the usage is incomplete, or return "" if every live allocation is ready and was measured."""
         silent = [attempt[0] for attempt in ready if attempt not in self._samples]
-        return _without("no usage from", silent) or _without("waiting for the readiness of", unready)
+        return _without("no steady usage from", silent) or _without("waiting for the readiness of", unready)
 
 
 def _without(problem: str, names: Sequence[str]) -> str:

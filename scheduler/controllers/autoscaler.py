@@ -229,8 +229,12 @@ class Autoscaler(Controller):
     # --- usage and histories ------------------------------------------------------------------
 
     async def _local_samples(self) -> list[tuple[Attempt, int, int]]:
-        """Return the usage of the autoscaled attempts on this replica's nodes. A node reports only for its own."""
+        """Return the steady usage of the autoscaled attempts on this replica's nodes. A node reports only its own.
+
+        The agent decides what is steady. Only it knows when a sample began, and its answer survives a leader change.
+        """
         heartbeats = self._heartbeats()
+        unsteady = {node: frozenset(beat.unsteady) for node, beat in heartbeats.items() if beat.unsteady}
         samples, examined = [], 0
         for position, job in enumerate(self._jobs(), 1):
             store, policy = self._state.store, job.spec.autoscaling
@@ -239,11 +243,9 @@ class Autoscaler(Controller):
                     if (examined := examined + 1) % ALLOCATIONS_PER_BATCH == 0:
                         await asyncio.sleep(0)
                     if store.is_live(row := job.newest_row(ordinal)):
-                        beat, name = (
-                            heartbeats.get(store.nodes.names[store.attempts.node[row]]),
-                            job.allocation(ordinal),
-                        )
-                        if beat is not None and (usage := beat.usage.get(name)) is not None:
+                        node, name = store.nodes.names[store.attempts.node[row]], job.allocation(ordinal)
+                        usage = heartbeats[node].usage.get(name) if node in heartbeats else None
+                        if usage is not None and name not in unsteady.get(node, ()):
                             samples.append(((name, store.attempts.epoch[row]), usage[0], usage[1]))
             if position % JOBS_PER_BATCH == 0:
                 await asyncio.sleep(0)
@@ -426,7 +428,7 @@ class Autoscaler(Controller):
             total = traffic.requests_per_s if name == "requests" else traffic.concurrency + traffic.queued
             failing = "most requests fail" if name == "concurrency" and traffic.mostly_fails else ""
             return MetricStatus(name, UNITS[name], total, target, self._missing_gateways() or failing)
-        cores, memory_bytes = self._measurements.usage(ready)  # unready allocations may be busy starting
+        cores, memory_bytes = self._measurements.usage(ready)  # the others may be busy starting or stopping
         total, request = (
             (cores, job.need.cpu_millicores / 1000) if name == "cpu" else (memory_bytes, job.need.memory_bytes)
         )

@@ -38,6 +38,7 @@ from scheduler.model.types import (
     Percentage,
     PodAffinityTerm,
     PortNumber,
+    ResolvedJob,
     RestartPolicy,
     SpreadConstraint,
     Toleration,
@@ -295,6 +296,11 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
 def default_min_ready_s(task: Task) -> int:
     """Return the default of ``minReadySeconds``. Without a readiness probe, only time shows that a workload works."""
     return 0 if task.readiness_probe else DEFAULT_MIN_READY_S
+
+
+def min_ready_ms(job: ResolvedJob) -> int:
+    """Return a job's ``minReadySeconds`` in milliseconds. A job without rolling updates has the default."""
+    return job.update.ready_ms if job.update.is_rolling else default_min_ready_s(job.workload.task) * 1000
 
 
 def job_schemas() -> dict[str, Any]:

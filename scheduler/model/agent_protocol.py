@@ -17,7 +17,7 @@ from scheduler.model.catalog import CatalogUpdate
 from scheduler.model.commands import AllocationStatus, Epoch, Identity, Labels, Serial, ShortText, Taints
 from scheduler.model.images import ImageNames
 from scheduler.model.migration import REPORTS_MAX, Migration, MigrationReport
-from scheduler.model.node_metrics import NodeMetrics, UsageByAllocation
+from scheduler.model.node_metrics import ALLOCATIONS_MAX, NodeMetrics, UsageByAllocation
 from scheduler.model.secrets import Kind
 from scheduler.model.task import ObjectName
 from scheduler.model.types import DEFAULT_POOL, NO_CPUS, NO_GPUS, Capacity, Cpus, Gpus, PoolName, PortMapping, Workload
@@ -113,6 +113,8 @@ class Heartbeat(Struct, frozen=True, gc=False, array_like=True, tag=4):
     """The provisional attempts that no committed `Desired` has listed yet, as (allocation, epoch, origin)."""
     usage_omitted: bool = False
     """Whether `usage` and `metrics` were left out to save CPU. The previous ones of this session then still apply."""
+    unsteady: Annotated[tuple[Identity, ...], Meta(max_length=ALLOCATIONS_MAX)] = ()
+    """The allocations that were starting or not ready during their sample in `usage`. It is left out with `usage`."""
 
 
 class HeartbeatConfirmed(Struct, frozen=True, gc=False, array_like=True, tag=5):
@@ -159,6 +161,8 @@ class Assignment(Struct, frozen=True, gc=False, array_like=True):
     """The IDs of its exclusive CPUs."""
     priority: int = 0
     """Its job's priority, which protects it from the OOM killer."""
+    min_ready_ms: int = 0
+    """Its job's ``minReadySeconds``. Until it has been ready for this long, its usage counts as start-up work."""
 
 
 class StopOrder(Struct, frozen=True, gc=False, array_like=True):

@@ -344,7 +344,7 @@ class AgentSession:
         match body:
             case Heartbeat():
                 if body.usage_omitted and (last := self.last_heartbeat) is not None:
-                    body = replace(body, usage=last.usage, metrics=last.metrics)
+                    body = replace(body, usage=last.usage, unsteady=last.unsteady, metrics=last.metrics)
                 self._heartbeat = body.number
                 self.last_heartbeat, self.heard_s = body, asyncio.get_running_loop().time()
                 self.node_usage = body.node_usage

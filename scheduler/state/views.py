@@ -15,7 +15,7 @@ from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.engine.rules import pod_affinity
 from scheduler.engine.rules.resources import Amounts, format_port
 from scheduler.engine.usage import UNIT, dominant_share, total_capacity
-from scheduler.jobspec.schema import default_min_ready_s
+from scheduler.jobspec.schema import default_min_ready_s, min_ready_ms
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.drivers import AUTO, PROCESS
 from scheduler.model.images import full_name
@@ -649,6 +649,7 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
         migration=store.migrations.of(name, epoch) if store.migrations.active else None,
         cpus=attempts.cpus.get(row, ()),
         priority=spec.priority,
+        min_ready_ms=min_ready_ms(spec),
         traceparent=traceparent_of(store, row) if job.traceparent else "",
     )
 

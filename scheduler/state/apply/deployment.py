@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from scheduler.errors import JobError
 from scheduler.jobspec.diff import diff_jobs
-from scheduler.jobspec.schema import default_min_ready_s
+from scheduler.jobspec.schema import min_ready_ms
 from scheduler.model.commands import PromoteJob, RollOut, RolloutTarget
 from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
 from scheduler.model.rollout import NO_STEP, Fleet, Phase, Step, next_step, scaled
@@ -147,8 +147,7 @@ def mark_stable(store: StateStore, job: JobRecord, index: int, time_ms: int) -> 
     """
     if job.status.stable or job.stopped or job.spec.workload.kind == "batch" or not 0 < job.desired <= job.live:
         return []
-    fleet, update = _fleet(store, job), job.spec.update
-    ready_ms = update.ready_ms if update.is_rolling else default_min_ready_s(job.spec.workload.task) * 1000
+    fleet, ready_ms = _fleet(store, job), min_ready_ms(job.spec)
     old, since_ms = fleet.old[: job.replicas], fleet.since_ms[: job.replicas]
     if old.any() or not since_ms.all() or (ready_ms and int(since_ms.max()) + ready_ms > time_ms):
         return []

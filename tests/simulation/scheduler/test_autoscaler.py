@@ -13,12 +13,14 @@ import pytest
 
 from chaos.backends.protocols import NoResponse, NotSent
 from chaos.sim.cluster import SimApi
+from chaos.sim.os import kernel
 from chaos.sim.world import World
 from tests.support.models import seasonal_lstm
 from tests.support.sim.cluster import REPLICAS, SimCluster, quiet
 from tests.support.sim.nodes import sim_run
 
 REQUESTS = {"name": "requests", "averageValue": 10}
+PROBE = {"tcpSocket": {"port": 80}, "periodSeconds": 1, "failureThreshold": 1}
 
 
 class Service:
@@ -29,6 +31,10 @@ class Service:
         self.gateways: dict[str, Callable[[], int]] = {}
         self.more: dict[str, float] = {}
         """Further fields of each report's `ServiceTraffic`."""
+        self.fields: dict[str, Any] = {"minReadySeconds": 0}
+        """Further fields of the job."""
+        self.arguments: tuple[str, ...] = ()
+        """Further arguments of its program."""
         world.host("gateways").spawn("gateways", self._report)
 
     async def _report(self, machine: Any) -> None:
@@ -48,9 +54,9 @@ class Service:
     def submit(self, metric: dict[str, Any], replicas: int = 1, autoscaled: bool = True, **more: Any) -> None:
         policy = {"maxReplicas": 8, "metrics": [metric], "behavior": {"scaleDown": {"stabilizationWindowSeconds": 3}}}
         self.cluster.submit(
-            "web", *sim_run("forever", 0, "obeys", "alone", "lean", "quiet"), replicas=replicas, on_disconnect="keep",
-            ports=[{"containerPort": 80}], autoscaling=policy | more if autoscaled else None,
-            resources={"requests": {"cpu": "100m", "memory": "64Mi"}, "limits": {"memory": "64Mi"}},
+            "web", *sim_run("forever", 0, "obeys", "alone", "lean", "quiet"), *self.arguments, replicas=replicas,
+            on_disconnect="keep", ports=[{"containerPort": 80}], autoscaling=policy | more if autoscaled else None,
+            resources={"requests": {"cpu": "100m", "memory": "64Mi"}, "limits": {"memory": "64Mi"}}, **self.fields,
         )  # fmt: skip
 
     def status(self) -> Any:
@@ -138,11 +144,48 @@ def test_open_websocket_prevents_scaling_to_zero(service: Service) -> None:
 
 def test_memory_is_measured_against_a_quantity_or_the_request(service: Service) -> None:
     service.submit({"name": "memory", "averageValue": "8Mi"}, maxReplicas=3)
-    service.reaches(3, within_s=10)
+    service.reaches(3, within_s=15)
     service.submit({"name": "memory", "averageUtilization": 200})
-    service.reaches(1, within_s=15)
+    service.reaches(1, within_s=25)
     [metric] = service.status()["metrics"]
     assert (metric["total"], metric["target"]) == (32 << 20, 128 << 20)  # a simulated workload uses half its limit
+
+
+@pytest.mark.parametrize(
+    ("fields", "unready", "busy_s"),
+    [
+        ({"readinessProbe": PROBE}, "0-4000", (0, 4)),
+        ({"readinessProbe": PROBE}, "3000-6000", (4.5, 6)),
+        ({"minReadySeconds": 4}, "", (0, 4)),
+    ],
+    ids=["start", "readiness-flap", "no-probe"],
+)
+def test_only_steady_usage_counts(
+    service: Service, monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any], unready: str, busy_s: tuple[float, float]
+) -> None:
+    def usage(cgroups: Any, name: str) -> tuple[int, int, int]:
+        """Use a core and a lot of memory while the program's age is within `busy_s`, and nothing otherwise."""
+        age_s, (first_s, last_s) = real_usage(cgroups, name)[0] * kernel.CPU_SHARE / 1e9, busy_s
+        return int(max(0, min(age_s, last_s) - first_s) * 1e9), 1 << 30 if first_s <= age_s < last_s else 0, 1
+
+    real_usage = kernel.SimCgroups.usage
+    monkeypatch.setattr(kernel.SimCgroups, "usage", usage)
+    service.fields, service.arguments = fields, (f"unhealthy={unready}",) if unready else ()
+    metrics = [{"name": name, "averageUtilization": 80} for name in ("cpu", "memory")]
+    service.submit({}, metrics=metrics, predictive={"stepSeconds": 1, "seasonSeconds": [20], "leadSeconds": 1})
+    service.world.run_for(18)  # these agents take a sample every 5 s
+    status = service.status()
+    assert (status["decisions"], [each["missing"] for each in status["metrics"]]) == ([], ["", ""])
+    assert {load for _, load in status["forecast"]["history"]} - {None} == {0}
+
+
+def test_memory_of_a_surge_allocation_is_not_demand(service: Service) -> None:
+    service.fields = {"minReadySeconds": 12, "strategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}}
+    service.submit({"name": "memory", "averageUtilization": 50}, replicas=2)  # exactly what a simulated workload uses
+    service.world.run_for(20)
+    service.cluster.post("/v1/jobs/default/web/restart", request_id="restart")
+    service.world.run_for(20)
+    assert service.status()["decisions"] == []
 
 
 def test_scale_out_stops_at_the_quota(service: Service) -> None:

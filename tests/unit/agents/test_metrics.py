@@ -68,3 +68,27 @@ def test_jobs_are_bounded_and_ended_ones_make_room() -> None:
     assert (len(node.jobs()), node.node()[1]) == (JOBS_MAX, 100 * (JOBS_MAX + 6))
     node.sample({"default/new.0": 1}, after_ns=ZERO_FIRST_NS)
     assert "new" in node.jobs()
+
+
+def test_sample_is_steady_only_if_its_attempt_was_ready_throughout() -> None:
+    node, web = Node(), "default/web.0"
+
+    def steady(samples: int) -> list[bool]:
+        found = []
+        for _ in range(samples):
+            node.sample({web: 0})
+            found.append(node.unsteady() == ())
+        node.time_ns += 1
+        return found
+
+    assert steady(2) == [False, False]
+    node.set_ready(web, 1, True, startup_ms=1_500)
+    assert steady(3) == [False, False, True]
+    node.set_ready(web, 1, False, startup_ms=1_000)
+    node.set_ready(web, 1, True, startup_ms=1_000)
+    assert steady(2) == [False, True], "a break between two samples counts, but is not another start-up"
+    node.set_ready(web, 2, True, startup_ms=0)
+    node.set_ended(web, 1)
+    assert steady(2) == [False, True]
+    node.set_ended(web, 2)
+    assert steady(1) == [False]
