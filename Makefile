@@ -88,16 +88,17 @@ bench: $(STAMP)
 catalogue: $(STAMP)
 	@$(BIN)/python tools/run_catalogue.py $(SCENARIOS)
 
-# Takes hours: SIM_SEEDS whole-cluster seeds, the Raft model checker, SEEDS Raft schedules, JOB_EXAMPLES generated jobs,
-# FUZZ_S seconds of fuzzing per decoder, the Dask example, the live catalogue, and SOAK_MINUTES of live job churn.
+# Takes hours: SIM_SEEDS whole-cluster seeds, the Raft model checker, both test suites with the tests marked `soak`,
+# SEEDS Raft schedules and JOB_EXAMPLES generated jobs, FUZZ_S seconds of fuzzing per decoder, the Dask example,
+# the live catalogue, and SOAK_MINUTES of live job churn.
 # An interrupted run resumes; the results are in out/soak/COMMIT/report.txt.
 soak: $(STAMP)
 	@mkdir -p out/soak
 	$(BIN)/python -m chaos.fuzz.soak out/soak/$(COMMIT) $(SIM_SEEDS)
 	@$(BIN)/python -m chaos.modelcheck > out/soak/exhaustive.json
-	@SKERRY_SEEDS=$(SEEDS) $(BIN)/python -m pytest tests/simulation -o timeout=0 $(PYTEST_FLAGS)
-	@SKERRY_ALL_EXAMPLES=1 $(BIN)/python -m pytest tests/unit -o timeout=0 $(PYTEST_FLAGS)
-	@SKERRY_JOB_EXAMPLES=$(JOB_EXAMPLES) $(BIN)/python -m pytest tests/unit/scheduler/jobspec/test_schema.py -o timeout=0 $(PYTEST_FLAGS)
+	@SKERRY_SOAK=1 SKERRY_SEEDS=$(SEEDS) SKERRY_JOB_EXAMPLES=$(JOB_EXAMPLES) \
+		$(MAKE) --no-print-directory test PYTEST_FLAGS="-o timeout=0 $(PYTEST_FLAGS)"
+	@SKERRY_SOAK=1 $(MAKE) --no-print-directory test-system
 	@SKERRY_FUZZ_S=$(FUZZ_S) $(BIN)/python -m pytest tests/unit/test_decoders_fuzzed.py -o timeout=0 $(PYTEST_FLAGS)
 	@$(BIN)/python tools/fuzz_api.py out/soak/api $(API_FUZZ_S)
 	@$(BIN)/python -m pytest tests/e2e/soak_dask.py -o timeout=900 $(PYTEST_FLAGS)

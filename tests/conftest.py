@@ -1,8 +1,10 @@
-"""Skip tests whose requirements are missing, and group tests for parallel runs.
+"""Select tests, skip those whose requirements are missing, and group tests for parallel runs.
 
 A test marked `root`, `netns`, `qemu`, `browser` or `docker` is skipped, with the reason, where that is unavailable.
 With SKERRY_NO_SKIPS=1, as in CI, a skip is a failure. Only tests marked `external_data` may still skip, because
 their input is not in the repository.
+
+A test marked `soak` is deselected unless SKERRY_SOAK=1, as in `make soak`. See `tests.support.budget`.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ import structlog
 
 from chaos.backends.netns.namespaces import check_requirements
 from chaos.errors import NetnsUnavailable
+from tests.support.budget import SOAK
 from tests.support.compose_cluster import why_no_docker
 
 NO_SKIPS = os.environ.get("SKERRY_NO_SKIPS") == "1"
@@ -28,6 +31,9 @@ HEAVY = ("test_compose.py", "test_cgroup_v2_in_qemu.py")
 
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 """Without cached bytecode, every process that a test starts would take twice as long to start."""
+
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+"""Otherwise importing NumPy starts a thread for each CPU, which spins for longer than the import takes."""
 
 gc.set_threshold(20_000)
 """At the default of 700, full collections keep scanning the thousands of collected tests."""
@@ -89,7 +95,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Under `--dist loadgroup`, keep each file on one worker. The `HEAVY` files share a worker and start first."""
+    """Deselect soak tests. Under `--dist loadgroup`, keep each file on one worker, and start with the `HEAVY` files."""
+    if not SOAK:
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("soak")])
+        items[:] = [item for item in items if not item.get_closest_marker("soak")]
     if config.getoption("loadgroup", False):
         for item in items:
             group = "heavy" if item.path.name in HEAVY else item.nodeid.partition("::")[0]

@@ -1,12 +1,29 @@
-"""How many examples a property test runs."""
+"""How much of a long campaign runs: a sample in CI, and everything with ``SKERRY_SOAK=1``, as in ``make soak``."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Collection, Iterable
+from typing import Any
 
-SOAK = os.environ.get("SKERRY_ALL_EXAMPLES") == "1"
+import pytest
+
+SOAK = os.environ.get("SKERRY_SOAK") == "1"
 
 
 def examples(in_soak: int) -> int:
-    """Return the number of Hypothesis examples: all in `make soak`, otherwise a third. Each run draws new ones."""
-    return in_soak if SOAK else in_soak // 3
+    """Return the number of Hypothesis examples: all in a soak run, otherwise an eighth. Each run draws new ones."""
+    return in_soak if SOAK else max(in_soak // 8, 10)
+
+
+def sample(cases: Iterable[Any], in_ci: Collection[Any]) -> list[Any]:
+    """Return `cases` for a `parametrize` with one argument. Those that are not in `in_ci` are marked `soak`."""
+    cases = list(cases)
+    unknown = [case for case in in_ci if case not in cases]
+    assert not unknown, f"these are not among the cases: {unknown}"
+    return [case if case in in_ci else pytest.param(case, marks=pytest.mark.soak) for case in cases]
+
+
+def seeds(count: int, in_ci: int = 1) -> list[Any]:
+    """Return `count` seeds for `parametrize`. All but the first `in_ci` are marked `soak`."""
+    return sample(range(count), range(in_ci))

@@ -51,9 +51,10 @@ from raft.core.events import (
 )
 from raft.core.state import CoreConfig, Recovered
 from raft.messages import Entry, HardState, Message
+from tests.support.budget import sample
 from tests.support.raft import mutations
 
-SOAK = int(os.environ.get("SKERRY_SEEDS", "0")) > 500
+EXHAUSTIVE = int(os.environ.get("SKERRY_SEEDS", "0")) > 500
 
 #: Scope → how many states it has, and what is reached in them, at least.
 COMPLETE = {
@@ -73,7 +74,7 @@ BEGUN = {
 }
 
 
-@pytest.mark.parametrize("name", COMPLETE)
+@pytest.mark.parametrize("name", sample(COMPLETE, in_ci=["figure-8"]))
 def test_no_state_of_a_scope_breaks_an_invariant(name: str) -> None:
     least, reached = COMPLETE[name]
     report = explore(name, SCOPES[name], 5_000_000)
@@ -83,14 +84,15 @@ def test_no_state_of_a_scope_breaks_an_invariant(name: str) -> None:
     _is_not_weak(report, reached)
 
 
-@pytest.mark.parametrize("name", [*BEGUN, DEFAULT_SCOPE] if SOAK else [*BEGUN])
+@pytest.mark.parametrize("name", [*BEGUN, DEFAULT_SCOPE] if EXHAUSTIVE else [*BEGUN])
+@pytest.mark.soak
 def test_no_state_of_a_large_scope_breaks_an_invariant(name: str) -> None:
     """Their first levels; in a soak all of them, more than a million states in one."""
     least, reached = BEGUN.get(name, (1_000_000, {OVERWRITTEN: 100, REELECTED: 1_000, LOST: 10_000}))
-    report = explore(name, SCOPES[name], 5_000_000 if SOAK else least)
+    report = explore(name, SCOPES[name], 5_000_000 if EXHAUSTIVE else least)
     _is_sound(report)
     assert report.states >= least
-    assert report.complete or not SOAK
+    assert report.complete or not EXHAUSTIVE
     _is_not_weak(report, reached)
 
 
@@ -98,6 +100,7 @@ def _is_not_weak(report: Report, least: dict[str, int]) -> None:
     assert {fact: report.reached[fact] for fact in least if report.reached[fact] < least[fact]} == {}
 
 
+@pytest.mark.soak
 def test_first_levels_of_the_open_scope_hold_invariants() -> None:
     report = explore("open", SCOPES["open"], 60_000)
     _is_sound(report)
@@ -309,6 +312,7 @@ class Real:
 _NAMES = tuple(STORES)
 
 
+@pytest.mark.soak
 def test_random_walk_matches_three_real_cores() -> None:
     """Copying, freezing, mirroring, looking up and taking time out change nothing that a core decides."""
     reached: Counter[str] = Counter()

@@ -1,6 +1,7 @@
 """In simulated clusters, each mutation is caught by its checker, and the same seed is clean without it.
 
-This covers a sample. To run all mutations: ``skerry sim breaks --docs docs/reference/mutations.md``.
+This covers a sample, most of it only in `make soak`. In CI, forged traces show that each checker can fail.
+To run all mutations: ``skerry sim breaks --docs docs/reference/mutations.md``.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from chaos.fuzz.run import runner
 from chaos.mutations import MUTATIONS
 from raft.core import quorum
 from scheduler.state.apply import plan_apply
+from tests.support.budget import sample
 
 QUICK = (
     "no-pre-vote",
@@ -35,7 +37,7 @@ SEEDS_MAX = 25
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("name", QUICK)
+@pytest.mark.parametrize("name", sample(QUICK, in_ci=["no-pre-vote"]))
 def test_mutation_is_caught_by_its_checker_and_seed_is_clean_without_it(name: str) -> None:
     found = run_until_caught(MUTATIONS[name], 0, runner, SEEDS_MAX)
     assert found.seed is not None, f"{SEEDS_MAX} seeds did not show {MUTATIONS[name].checker}"
@@ -43,6 +45,7 @@ def test_mutation_is_caught_by_its_checker_and_seed_is_clean_without_it(name: st
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.soak
 def test_unregistered_minority_quorum_bug_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quorum, "majority", lambda voters: max(1, voters // 2))
     # In seed 0 either of two parted states is agreed on by such a majority: leaders hand over to each other for ever.
@@ -50,12 +53,14 @@ def test_unregistered_minority_quorum_bug_is_caught(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.soak
 def test_plan_without_pod_affinity_recheck_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plan_apply, "check_constraints", lambda store, job, node: None)
     assert "affinity-rules" in _violated(range(5_017, 5_017 + SEEDS_MAX))
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.soak
 def test_lease_read_after_transfer_is_caught() -> None:
     plans = {seed: draw_plan(seed) for seed in range(1_000, 1_300)}
     cut_off = [seed for seed, plan in plans.items() if any(fault.kind == "interrupt-transfer" for fault in plan.faults)]
@@ -63,6 +68,7 @@ def test_lease_read_after_transfer_is_caught() -> None:
     assert "no-stale-read" in _violated(may_read, "lease-read-after-transfer")
 
 
+@pytest.mark.soak
 def test_forged_envelope_is_caught_if_relays_are_trusted() -> None:
     seed = next(seed for seed in range(100) if draw_plan(seed).profile.topology != "star")
     assert "relayed-by-members" in _violated([seed], "relay-trusted")
@@ -109,6 +115,7 @@ def test_some_seeds_shrink_limits_and_restore_them() -> None:
     assert [getattr(importlib.import_module(knob.module), knob.name) for knob in KNOBS] == before
 
 
+@pytest.mark.soak
 def test_partial_submission_and_read_ahead_of_the_log_are_caught() -> None:
     """The bugs are independent, so one run shows both."""
     plans = (draw_plan(seed, available=False) for seed in range(1_000))
@@ -120,6 +127,7 @@ def test_partial_submission_and_read_ahead_of_the_log_are_caught() -> None:
     assert {"atomic-submission", "repeatable-reads"} <= _violated(suitable, "partial-submission", "read-ahead-of-log")
 
 
+@pytest.mark.soak
 def test_forgotten_lease_bound_is_caught_when_a_node_is_cut_off_as_the_leader_dies() -> None:
     plan = draw_plan(65, "direct", available=False)  # its elections are much shorter than its leases
     assert plan.profile.lease.scaled

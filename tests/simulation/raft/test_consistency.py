@@ -13,16 +13,17 @@ import pytest
 from raft.core.events import Role
 from raft.messages import Entry
 from raft.node.telemetry import ConsistencyStatus
+from tests.support.budget import SOAK
 from tests.support.raft.power_loss_cluster import NAMES, PowerCluster, Replica
 
-SEEDS = int(os.environ.get("SKERRY_SEEDS", "30"))
+SEEDS = int(os.environ.get("SKERRY_SEEDS", "30" if SOAK else "5"))
 FAILED_ONCE = (237,)
 """A digest that was asked for had been passed over once, and was refused for ever."""
 EVERY = 16
 ROT = b"rot"
 _ONE = os.environ.get("SKERRY_SEED")
 
-#: What must have happened in the campaign, and how often at least, or its silence would prove nothing.
+#: What must have happened in 30 runs, and how often at least, or their silence would prove nothing.
 AT_LEAST = {
     "a leader's state rotted": 25,
     "a follower's state rotted": 15,
@@ -129,6 +130,6 @@ def test_corrupt_state_is_detected_and_replaced() -> None:
         except Exception as error:
             repeat = f"SKERRY_SEED={seed} python -m pytest tests/simulation/raft/test_consistency.py"
             pytest.fail(f"{type(error).__name__} {error} | repeat: {repeat}", pytrace=_ONE is not None)
-    if _ONE is None:
+    if _ONE is None and SEEDS >= 30:
         weak = {what: sometimes[what] for what, least in AT_LEAST.items() if sometimes[what] < least}
         assert not weak, f"these happened too seldom: {weak} in {dict(sometimes)}"

@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 
 from raft.errors import StoreError
+from tests.support.budget import seeds
 from tests.support.raft.power_loss_cluster import NAMES, LostWrite, PowerCluster, Stuck
 
 CRASH_POINTS = 400
@@ -29,7 +30,7 @@ def crash_point(seed: int, *, lying: bool = False) -> PowerCluster:
     return cluster
 
 
-@pytest.mark.parametrize("chunk", range(CHUNKS))
+@pytest.mark.parametrize("chunk", seeds(CHUNKS))
 def test_no_acknowledged_write_is_lost(chunk: int) -> None:
     share, restored = CRASH_POINTS // CHUNKS, 0
     for seed in range(chunk * share, (chunk + 1) * share):

@@ -12,14 +12,15 @@ from collections import Counter
 from chaos.sim.os.disk import FaultyDisk
 from raft.core.confchange import AddMember, Change, PromoteMember, RemoveMember, members
 from raft.core.events import ChangeMembers, ChangeRefused, Effect, MembersChanged, Role
+from tests.support.budget import SOAK
 from tests.support.raft.faults import MS, Node
 from tests.support.raft.invariants import DiskView, Violation
 from tests.support.raft.schedule import World
 
-SEEDS = 60
+SEEDS = 60 if SOAK else 10
 _ONE = os.environ.get("SKERRY_SEED")
 
-#: What must have happened in the campaign, and how often at least.
+#: What must have happened in the whole campaign, and how often at least.
 AT_LEAST = {
     "change asked for: RemoveMember": 60,
     "change asked for: AddMember": 50,
@@ -105,6 +106,6 @@ def test_membership_changes_under_faults_break_no_invariant() -> None:
             Operated(seed, sometimes).run()
         except Violation as violation:
             raise AssertionError(f"SKERRY_SEED={seed}: {violation}") from violation
-    if not _ONE:
+    if SOAK and not _ONE:
         weak = {what: sometimes[what] for what, least in AT_LEAST.items() if sometimes[what] < least}
         assert not weak, "the campaign proves little"

@@ -1,4 +1,4 @@
-"""250 seeded fault schedules over the core and the real log store, with invariants checked at every step.
+"""Seeded fault schedules over the core and the real log store, with invariants checked at every step.
 
 Set ``SKERRY_SEED=123`` to repeat one schedule.
 """
@@ -13,18 +13,19 @@ from collections.abc import Callable, Iterable
 
 import pytest
 
+from tests.support.budget import SOAK
 from tests.support.raft.invariants import Violation
 from tests.support.raft.mutations import MUTATIONS
 from tests.support.raft.schedule import World
 
-SEEDS = int(os.environ.get("SKERRY_SEEDS", "250"))
+SEEDS = int(os.environ.get("SKERRY_SEEDS", "250" if SOAK else "25"))
 BREAK_SEEDS = 500
 """The rarest bug shows in one schedule of about 65; the search ends with the first."""
 BEGINS = {"chunk_from_deposed_leader": 150}
 """Where a search begins that would take minutes from 0."""
 _ONE = os.environ.get("SKERRY_SEED")
 
-#: What must have happened in the campaign, and how often at least, or its silence would prove nothing.
+#: What must have happened in 250 schedules, and how often at least, or their silence would prove nothing.
 AT_LEAST = {
     "leader elected": 500,
     "leader elected during a partition": 100,
@@ -88,7 +89,7 @@ def test_schedules_hold_invariants_and_meet_coverage_targets() -> None:
     sometimes: Counter[str] = Counter()
     for seed in [int(_ONE)] if _ONE else range(SEEDS):
         _run(seed, sometimes)
-    if _ONE is None:
+    if _ONE is None and SEEDS >= 250:
         weak = {what: sometimes[what] for what, least in AT_LEAST.items() if sometimes[what] < least}
         assert not weak, f"these happened too seldom: {weak}"
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from cluster.sharding import MOVE_PAUSE_MS
+from tests.support.budget import sample
 from tests.support.shard_cluster import ShardCluster
 from tests.support.virtual_loop import run_virtually
 
@@ -69,7 +70,9 @@ async def scenario(killed: str, seed: int) -> Run:
     return run
 
 
-@pytest.fixture(scope="module", params=[("n2", 1), ("n1", 2)], ids=["a follower dies", "the leader dies"])
+@pytest.fixture(
+    scope="module", params=sample([("n2", 1), ("n1", 2)], in_ci=[("n1", 2)]), ids=["a follower dies", "the leader dies"]
+)
 def run(request: pytest.FixtureRequest) -> tuple[str, Run]:
     killed, seed = request.param
     return killed, run_virtually(scenario(killed, seed))

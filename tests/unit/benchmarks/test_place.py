@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from benchmarks.place.run import markdown_table, run_bench
 
 
+@pytest.mark.soak
 def test_small_run_reports_plausible_figures() -> None:
     found = run_bench(nodes=60, allocations=1000, classes=20, runs=1, say=lambda _: None)
     results = {name: value["median"] for name, value in found["results"].items()}

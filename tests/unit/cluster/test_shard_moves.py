@@ -16,6 +16,7 @@ from cluster.sharding import (
     positions,
     ring_of,
 )
+from tests.support.budget import seeds
 
 ALL = ("n1", "n2", "n3")
 
@@ -65,7 +66,7 @@ def test_one_replica_joining_and_leaving_moves_the_same_shards() -> None:
     assert moved_share(ALL, ALL) == 0.0
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", seeds(8, in_ci=2))
 def test_no_shard_moves_twice_in_ten_seconds_under_any_failures(seed: int) -> None:
     rng = random.Random(seed)
     names = ["n1", "n2", "n3", "n4", "n5"]

@@ -18,6 +18,7 @@ from scheduler.model.commands import SetNodeTaints
 from scheduler.model.types import GPU_LABEL, Gpus, Taint, TaintEffect
 from scheduler.planner.planner import make_plan
 from scheduler.state import FSM
+from tests.support.budget import seeds
 from tests.support.scheduler_world import STOPPED, World, job
 from tests.support.state_views import whole
 
@@ -184,7 +185,7 @@ def check(state: FSM) -> None:
         assert free == [1000 * (device < count) - booked[slot, device] for device in range(len(free))]
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(12, in_ci=3))
 def test_devices_are_never_overbooked_whatever_comes_and_goes(seed: int) -> None:
     rng, world = Random(seed), cluster(a1=1, a2=3, a3=4)
     names = [f"j{number}" for number in range(8)]

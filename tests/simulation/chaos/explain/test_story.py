@@ -15,6 +15,7 @@ from chaos.scenario.schema import parse_scenario
 from chaos.sim.injector import Injector
 from chaos.sim.scenarios import run_scenario
 from chaos.trace.reader import damage, read_trace
+from tests.support.budget import sample
 
 
 def step(at: str, fault: str, lasting: str, **values: Any) -> str:
@@ -109,7 +110,7 @@ def test_overlapping_faults_are_each_told_and_explain_a_stall(tmp_path: Path) ->
     assert "only n4 could reach a majority, but with too old a log to be elected" in lines["Availability"]
 
 
-@pytest.mark.parametrize("latency_ms", [450, 800])
+@pytest.mark.parametrize("latency_ms", sample([450, 800], in_ci=[800]))
 def test_high_latency_shows_the_outage_the_latency_and_the_growing_timeout(tmp_path: Path, latency_ms: int) -> None:
     delay = step("1s", "delay", "16s", from_="replicas", to="replicas", latency=f"{latency_ms}ms")
     story, lines = told(tmp_path, delay, seconds=18, load='timeout = "15s"')

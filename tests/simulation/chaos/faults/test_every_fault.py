@@ -11,6 +11,7 @@ from chaos.scenario.schema import parse_scenario
 from chaos.sim.backend import sim_backend
 from chaos.sim.scenarios import run_scenario
 from chaos.trace.reader import read_trace
+from tests.support.budget import sample
 
 
 class Outcome:
@@ -115,7 +116,11 @@ EFFECTS = {
 }
 
 
-@pytest.mark.parametrize("name", FAULTS)
+IN_CI = ("partition", "flap", "power-all", "wipe", "kill-sandboxer", "full-disk", "clock-drift", "add-member")
+"""One fault of each family. `test_fault_effects.py` measures every fault in CI."""
+
+
+@pytest.mark.parametrize("name", sample(FAULTS, IN_CI))
 def test_example_has_its_effect_and_the_cluster_recovers(name, tmp_path):
     example = FAULTS[name].example_step().replace('"2s"', '"1s"').replace('"5s"', '"2.5s"')
     extra = "settings.raft.snapshot_entries = 16" if name == "full-disk" else ""

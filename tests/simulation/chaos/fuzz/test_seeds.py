@@ -1,6 +1,7 @@
 """Fuzzer runs pass all checkers and are deterministic.
 
 A failure prints the command that reproduces it. Plans that once failed are saved in tests/simulation/seeds.
+Only `make soak` runs those in its folder `soak`.
 """
 
 from __future__ import annotations
@@ -18,12 +19,13 @@ from chaos.checkers.runner import check_directory
 from chaos.fuzz.campaign import Campaign, RunOptions
 from chaos.fuzz.plan import draw_plan, plan_from_builtins
 from chaos.fuzz.run import run_plan, runner
+from tests.support.budget import SOAK, sample
 
-SEEDS = int(os.environ.get("SKERRY_SIM_SEEDS", "6"))
+SEEDS = int(os.environ.get("SKERRY_SIM_SEEDS", "6" if SOAK else "2"))
 """`make soak` runs thousands."""
 FIRST = 5_000
 ROOT = Path(__file__).parents[4]
-KEPT = sorted((ROOT / "tests" / "simulation" / "seeds").glob("*.json"))
+SAVED = ROOT / "tests" / "simulation" / "seeds"
 EVENTS_MIN = 10_000
 BUSY = 1
 
@@ -48,7 +50,9 @@ def test_fresh_seeds_pass_all_checkers_and_leak_no_memory():
     assert objects[:4][-1] - objects[0] < 15_000, "a seed that is not freed leaves about 20,000 objects"
 
 
-@pytest.mark.parametrize("kept", KEPT, ids=lambda path: path.stem)
+@pytest.mark.parametrize(
+    "kept", sample(sorted(SAVED.rglob("*.json")), in_ci=list(SAVED.glob("*.json"))), ids=lambda path: path.stem
+)
 def test_saved_regression_plan_passes(kept):
     plan = plan_from_builtins(json.loads(kept.read_text(encoding="utf-8")))
     with runner():
@@ -78,6 +82,7 @@ def elsewhere(seed: int, transport: str, hash_seed: str) -> tuple[str, int, bool
 
 
 @pytest.mark.parametrize("transport", ["direct", "http"])
+@pytest.mark.soak
 def test_trace_depends_on_the_seed_and_not_on_the_process(transport):
     first, events, clean = elsewhere(BUSY, transport, "1")
     assert clean
@@ -85,6 +90,27 @@ def test_trace_depends_on_the_seed_and_not_on_the_process(transport):
     assert elsewhere(BUSY, transport, "2")[0] == first
     if transport == "direct":  # the faster one; both compute the digest in the same way
         assert elsewhere(BUSY + 1, transport, "1")[0] != first
+
+
+REPLAY = """
+import json, sys
+from chaos.fuzz.plan import plan_from_builtins
+from chaos.fuzz.run import runner
+with runner() as run:
+    print(run(plan_from_builtins(json.load(sys.stdin)), True).digest)
+"""
+
+
+def test_trace_of_a_short_plan_does_not_depend_on_the_process():
+    plan = (SAVED / "removed-before-it-was-out.json").read_bytes()
+    digests = {
+        subprocess.check_output(
+            [sys.executable, "-c", REPLAY], input=plan, env={**os.environ, "PYTHONHASHSEED": hash_seed}, timeout=120
+        ).strip()
+        for hash_seed in ("1", "2")
+    }
+    assert len(digests) == 1
+    assert b"" not in digests
 
 
 def test_a_seeds_trace_can_be_written_and_checked_by_itself(tmp_path):

@@ -15,6 +15,7 @@ from chaos.sim.world import World
 from raft.errors import OutcomeUnknown
 from skerry.client.stream import StreamPool
 from skerry.errors import Unreachable
+from tests.support.budget import seeds
 from tests.support.sim.cluster import REPLICAS, SimCluster, quiet
 
 JOBS, AT_ONCE = 120, 12
@@ -63,7 +64,7 @@ class Submitter:
             await asyncio.sleep(0.05)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_each_write_is_applied_once_despite_leader_loss(seed: int) -> None:
     with World(seed, loss=0.01) as world:
         cluster = SimCluster(world, 0)

@@ -13,6 +13,7 @@ from chaos.mutations import MUTATIONS
 from chaos.scenario.schema import builtin_scenarios, load_scenario
 from chaos.sim.scenarios import run_scenario
 from chaos.trace.reader import read_trace
+from tests.support.budget import sample
 
 RANGES = {
     "agent-killed": {"replaced": (0, 0)},
@@ -56,7 +57,11 @@ STORIES = {
 """The lessons' claims about events, as patterns in the run's story."""
 
 
-@pytest.mark.parametrize("name", [scenario.name for scenario in builtin_scenarios() if "sim" in scenario.backends])
+SIMULATED = [scenario.name for scenario in builtin_scenarios() if "sim" in scenario.backends]
+IN_CI = ("broken-fencing", "cap-available", "commit-wait", "hung-disk", "two-sites", "wiped-replica")
+
+
+@pytest.mark.parametrize("name", sample(SIMULATED, IN_CI))
 def test_scenario_has_its_documented_verdict_and_shows_its_lesson(name, tmp_path):
     scenario = load_scenario(name)
     result = run_scenario(scenario, out=tmp_path)

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.budget import SOAK, sample
 from tests.support.sim.traffic import digest_of_traffic
 
 ROOT = Path(__file__).resolve().parents[4]
@@ -31,13 +32,14 @@ def elsewhere(hash_seed: str, names: list[str]) -> dict[str, dict[str, Any]]:
 
 
 def test_both_transports_are_deterministic_under_every_policy_and_hash_seed() -> None:
-    one, other = elsewhere("0", TRAFFIC), elsewhere("1", list(reversed(TRAFFIC)))
+    names = TRAFFIC if SOAK else ["pct/direct", "random/http"]
+    one, other = elsewhere("0", names), elsewhere("1", list(reversed(names)))
     assert one == other
     assert all(each["events"] > 300 for each in one.values())
-    assert len({each["digest"] for each in one.values()}) == len(TRAFFIC)
+    assert len({each["digest"] for each in one.values()}) == len(names)
 
 
-@pytest.mark.parametrize("transport", ["direct", "http"])
+@pytest.mark.parametrize("transport", sample(["direct", "http"], in_ci=["direct"]))
 def test_same_seed_repeats_in_one_process_and_different_seeds_differ(transport: str) -> None:
     first = digest_of_traffic(1, "random", transport)
     assert digest_of_traffic(1, "random", transport) == first

@@ -13,6 +13,7 @@ import pytest
 
 from raft.errors import SkerryError
 from scheduler.replication.proposals import PROPOSE, ProposeRequest, encode_request
+from tests.support.budget import sample
 from tests.support.sim.cluster import quiet
 from tests.support.sim.failovers import FailoverCluster, failovers
 
@@ -26,7 +27,10 @@ def silence() -> Iterator[None]:
         yield
 
 
-@pytest.mark.parametrize(("round_trip_ms", "minutes"), [(1, 1), (10, 1), (100, 2)])
+@pytest.mark.parametrize(
+    ("round_trip_ms", "minutes"),
+    [(10, 1), *(pytest.param(*case, marks=pytest.mark.soak) for case in [(1, 1), (100, 2)])],
+)
 def test_healthy_cluster_elects_once_at_any_latency(round_trip_ms: int, minutes: int) -> None:
     trio = FailoverCluster(round_trip_ms, seed=round_trip_ms)
     with trio.world:
@@ -36,7 +40,7 @@ def test_healthy_cluster_elects_once_at_any_latency(round_trip_ms: int, minutes:
         assert {replica.driver.core.term for replica in trio.live.values()} == {2}, "nobody even stood"
 
 
-@pytest.mark.parametrize("round_trip_ms", [1, 10, 100])
+@pytest.mark.parametrize("round_trip_ms", sample([1, 10, 100], in_ci=[10]))
 def test_killed_leader_is_replaced_quickly_and_writes_resume(round_trip_ms: int) -> None:
     found = failovers(round_trip_ms, range(3))
     assert median([each.elected_ms for each in found]) <= ELECTED_MS + round_trip_ms

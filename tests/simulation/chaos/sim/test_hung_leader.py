@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from chaos.sim.world import World
+from tests.support.budget import seeds
 from tests.support.sim.cluster import LEASE_MS, REPLICAS, SimCluster, quiet
 from tests.support.sim.nodes import sim_run
 
@@ -37,7 +38,7 @@ def leader_of(world: World) -> str:
     return max(roles)[1]
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4))
 def test_leader_with_a_hung_disk_renews_no_lease_and_workloads_keep_running(seed: int) -> None:
     with World(seed, policy="random") as world:
         cluster = SimCluster(world, nodes=3)

@@ -11,6 +11,7 @@ import pytest
 
 from chaos.sim.net.links import CUT
 from chaos.sim.world import World
+from tests.support.budget import sample
 from tests.support.sim.cluster import REPLICAS, SimCluster, quiet
 from tests.support.sim.nodes import events_of
 
@@ -94,8 +95,9 @@ def test_counter_continues_on_the_destination() -> None:
         assert (node, after >= before > 1, most_copies(world)) == (nodes["destination"], True, 1)
 
 
-@pytest.mark.parametrize(("step", "fault"), CASES)
-def test_fault_at_any_step_never_leaves_two_running_copies(step: str, fault: str) -> None:
+@pytest.mark.parametrize("case", sample(CASES, in_ci=CASES[::5]), ids="-".join)
+def test_fault_at_any_step_never_leaves_two_running_copies(case: tuple[str, str]) -> None:
+    step, fault = case
     with World(1) as world:
         cluster = start(world)
         nodes = begin(cluster)

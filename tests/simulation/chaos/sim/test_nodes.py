@@ -13,6 +13,7 @@ from chaos.mutations import MUTATIONS
 from chaos.sim.net.links import CUT
 from chaos.sim.os.syscalls import CRASH_POINTS
 from chaos.sim.world import World
+from tests.support.budget import seeds
 from tests.support.sim.cluster import REPLICAS, SimCluster, quiet
 from tests.support.sim.nodes import events_of, sim_run, truth_spans
 
@@ -141,7 +142,7 @@ def overlaps_ms(world: World) -> int:
     return total
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4))
 def test_an_isolated_nodes_singleton_is_fenced_before_its_replacement_starts(seed: int) -> None:
     with World(seed, policy="random") as world:
         cluster = SimCluster(world, nodes=3)
@@ -186,7 +187,7 @@ def test_a_paused_machine_may_run_two_processes_but_has_no_second_effect() -> No
         assert {fields["node"] for fields in refused} == {name}
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", seeds(8, in_ci=2))
 def test_a_sandboxer_and_a_session_lost_at_the_same_moment_are_both_replaced(seed: int) -> None:
     with World(seed, policy="random") as world:
         cluster = SimCluster(world, nodes=3)

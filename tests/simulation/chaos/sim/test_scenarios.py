@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from chaos.explain.summary import explain_directory
 from chaos.scenario.schema import load_scenario, parse_scenario
 from chaos.sim.scenarios import run_scenario
@@ -36,6 +38,7 @@ def test_fault_without_a_target_is_reported(tmp_path):
     assert any(reason.startswith("cut at 1 s could not be injected") for reason in result.reasons)
 
 
+@pytest.mark.soak
 def test_verdict_is_reproducible_and_holds_on_both_transports(tmp_path):
     scenario = load_scenario("minority-leader")
     first = run_scenario(scenario, seed=5, out=tmp_path / "a")

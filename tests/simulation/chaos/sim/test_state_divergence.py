@@ -12,6 +12,7 @@ from chaos.sim.loop.incarnation import INCARNATION
 from chaos.sim.world import World
 from cluster.config.settings import RaftSection
 from scheduler.state.apply import job_lifecycle
+from tests.support.budget import seeds
 from tests.support.sim.cluster import REPLICAS, SimCluster, quiet
 from tests.support.sim.nodes import sim_run
 
@@ -60,7 +61,7 @@ def settings(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 @pytest.mark.parametrize("whose", ["the leader's", "a follower's"])
 def test_diverged_state_is_replaced_and_its_agents_reconnect_elsewhere(
     seed: int, whose: str, monkeypatch: pytest.MonkeyPatch

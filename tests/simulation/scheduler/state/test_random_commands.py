@@ -46,6 +46,7 @@ from scheduler.state import FSM
 from scheduler.state.apply import labels_taints
 from scheduler.state.evaluations import due_ms
 from scheduler.state.snapshot import FrozenState
+from tests.support.budget import SOAK, examples
 from tests.support.scheduler_world import BAD, LOST, OK, OOM, STOPPED, job
 from tests.support.state_queries import pending
 from tests.support.state_views import whole
@@ -477,7 +478,7 @@ def test_random_histories_keep_the_invariants() -> None:
     run_state_machine_as_test(
         RandomCommands,
         settings=settings(
-            max_examples=30, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
+            max_examples=examples(30), stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
         ),
     )
 
@@ -565,7 +566,7 @@ OUTCOMES = ("bind", "release", "restart", "collect", "reserve", "evict", "run", 
 
 def test_long_seeded_walks_keep_the_invariants_and_reach_every_outcome() -> None:
     seen: Counter[str] = Counter()
-    for seed in range(32):
+    for seed in range(32 if SOAK else 4):
         rng = random.Random(seed)
         walk = RandomCommands()
         walk.begin(cpu=rng.randrange(300, 900), replicas=4, ask=rng.randrange(50, 250))
@@ -574,4 +575,5 @@ def test_long_seeded_walks_keep_the_invariants_and_reach_every_outcome() -> None
             for holds in INVARIANTS:
                 holds(walk)
         seen += walk.seen
-    assert [outcome for outcome in OUTCOMES if not seen[outcome]] == [], seen
+    if SOAK:
+        assert [outcome for outcome in OUTCOMES if not seen[outcome]] == [], seen

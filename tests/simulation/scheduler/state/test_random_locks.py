@@ -14,6 +14,7 @@ import pytest
 from scheduler.model import commands
 from scheduler.state import FSM
 from scheduler.state.tables import sessions_locks
+from tests.support.budget import seeds
 from tests.support.scheduler_world import job
 
 LOCKS = ("a", "b", "c")
@@ -132,7 +133,7 @@ class Walk:
             assert newest_first == self.sessions[::-1], "or a new leader would not find all that it has to end"
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4))
 def test_locks_have_one_holder_and_retried_requests_apply_once(seed: int) -> None:
     walk = Walk(seed)
     for _ in range(STEPS):

@@ -17,6 +17,7 @@ from scheduler.model import commands
 from scheduler.model.types import Capacity, Exit
 from scheduler.state.evaluations import due_ms
 from tests.simulation.scheduler.state.test_random_commands import ENDS, RandomCommands, jobs, nodes
+from tests.support.budget import examples
 from tests.support.scheduler_world import job
 from tests.support.state_queries import unknown_attempts_on
 
@@ -162,8 +163,10 @@ def test_random_node_losses_keep_the_invariants() -> None:
             for name in ("lost", "replaced", "removed"):
                 seen[name] = seen.get(name, 0) + self.seen[name]
 
-    options = settings(max_examples=40, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck))
-    for _ in range(10):  # histories are random, so one batch may miss a situation
+    options = settings(
+        max_examples=examples(40), stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
+    )
+    for _ in range(40):  # histories are random, so one batch may miss a situation
         run_state_machine_as_test(Counted, settings=options)
         if all(seen.values()):
             return

@@ -27,6 +27,7 @@ from scheduler.planner.planner import Planner, make_plan
 from scheduler.planner.preemption import JOB_LABEL
 from scheduler.state import FSM
 from scheduler.state.apply import deployment, reservation
+from tests.support.budget import seeds
 from tests.support.scheduler_world import BAD, OK, STOPPED, World, job
 from tests.support.state_views import whole
 
@@ -165,7 +166,7 @@ class Cluster(World):
 
 
 @pytest.mark.parametrize("ruled", [False, True])
-@pytest.mark.parametrize("seed", [*range(8), 1165])  # the last one once found a draft that was refused
+@pytest.mark.parametrize("seed", [*seeds(8), 1165])  # the last one once found a draft that was refused
 def test_preemption_causes_no_rejections_or_invariant_violations(seed: int, ruled: bool) -> None:
     cluster = Cluster(seed, ruled=ruled)
     acts = (

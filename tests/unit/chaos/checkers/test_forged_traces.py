@@ -13,6 +13,7 @@ from chaos.checkers import CHECKERS, Finding
 from chaos.checkers.runner import check_trace
 from chaos.explain.summary import explain_trace
 from chaos.trace.events import Event, Trace, trace_of
+from tests.support.budget import sample
 from tests.support.traces.builder import ALL, Line, TraceBuilder
 from tests.support.traces.full_run import (
     LEASE_MS,
@@ -941,7 +942,7 @@ def test_renewal_numbers_of_an_earlier_agent_incarnation_are_ignored() -> None:
     assert finding(made, "lease-starts-at-send").ok is True
 
 
-@pytest.mark.parametrize("value", [None, 7, "x", [[]], [["x", None]], {"x": [1]}])
+@pytest.mark.parametrize("value", sample([None, 7, "x", [[]], [["x", None]], {"x": [1]}], in_ci=[[["x", None]]]))
 def test_wrongly_typed_field_crashes_no_checker_or_narrator(value: Any) -> None:
     """A trace may come from anywhere."""
     good = trace_of(records(full_run()))

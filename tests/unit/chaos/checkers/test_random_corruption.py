@@ -11,11 +11,12 @@ import pytest
 
 from chaos.checkers import CHECKERS
 from chaos.trace.events import Trace, trace_of
+from tests.support.budget import SOAK
 from tests.support.traces.builder import ALL, Line, TraceBuilder
 from tests.support.traces.full_run import full_run
 from tests.support.traces.long_run import long_run, records
 
-SEEDS = 20
+SEEDS = 20 if SOAK else 3
 Mutation = Callable[[Random, TraceBuilder], None]
 
 
@@ -190,8 +191,9 @@ def test_violation_is_found_at_any_position(spoil: Mutation, run: str, invariant
 
 def test_unmodified_runs_pass() -> None:
     for name in ("full", "long"):
+        trace = _trace(good(name))
         for invariant, checker in CHECKERS.items():
-            assert checker(_trace(good(name))).ok is not False, invariant
+            assert checker(trace).ok is not False, invariant
 
 
 def _trace(made: TraceBuilder) -> Trace:

@@ -106,6 +106,7 @@ def test_the_page_holds_the_whole_run(page):
     assert data["summary"]["events"] == data["events"]["count"] > 100
 
 
+@pytest.mark.soak
 def test_fifty_thousand_events_fit_into_six_megabytes():
     trace = long_run(50_000)
     assert len(trace.events) >= 50_000

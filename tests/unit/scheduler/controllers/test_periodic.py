@@ -25,6 +25,7 @@ from scheduler.model.commands import Run, StartRuns, SubmitJob, decode
 from scheduler.model.types import CronSchedule
 from scheduler.planner.planner import make_plan
 from scheduler.state import FSM
+from tests.support.budget import SOAK
 from tests.support.scheduler_world import BAD, OK, World, job
 from tests.support.state_views import whole
 from tests.support.virtual_loop import VirtualLoop
@@ -393,7 +394,7 @@ def test_schedules_match_a_ticking_clock_across_offset_changes(zone: str, day: s
             latest = max(latest, now)
             if any(each.hour in hours and each.minute in minutes for each in passed):
                 expected.append(time)
-        for time in times[192:-192]:
+        for time in times[192 : -192 : 1 if SOAK else 7]:
             assert next_ms(CronSchedule(schedule, zone), time) == min(each for each in expected if each > time)
             assert last_ms(CronSchedule(schedule, zone), time) == max(each for each in expected if each <= time)
 

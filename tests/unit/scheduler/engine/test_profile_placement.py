@@ -52,6 +52,7 @@ def given_away(profile: str, seed: int) -> int:
     return 20 * 10_000 - int(free.sum())
 
 
+@pytest.mark.soak
 def test_fragmentation_profile_allocates_the_most_gpus() -> None:
     by = {name: sum(given_away(name, seed) for seed in (1, 2)) for name in ("spread", "binpack", "fragmentation")}
     assert by["fragmentation"] > by["binpack"] > by["spread"], by

@@ -180,17 +180,16 @@ def test_every_command_type_is_covered() -> None:
 
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: type(command).__name__)
 def test_boundary_values_are_rejected_or_harmless(command: commands.Command) -> None:
-    # These two consist mostly of the job fields that SubmitJob covers in full. Only `make soak` repeats them all.
-    step = 4 if isinstance(command, commands.MergeProvisional | commands.SubmitJobs) and not SOAK else 1
     admitted = {}
-    for variant in islice(variants(msgspec.msgpack.decode(commands.encode(command))[1]), 0, None, step):
+    for variant in variants(msgspec.msgpack.decode(commands.encode(command))[1]):
         try:
             admitted[VersionGate("n1", dict).admit(msgspec.msgpack.encode((1, variant)))] = variant
         except BadCommand:
             continue
     assert admitted
     failures = []
-    for data, variant in admitted.items():
+    # The step shares no factor with the lengths of NUMBERS and TEXTS, so that the sample has each of their values.
+    for data, variant in islice(admitted.items(), 0, None, 1 if SOAK else 11):
         try:
             apply_and_use(data)
         except Exception as error:

@@ -19,6 +19,7 @@ from scheduler.server.metrics import cluster_metrics
 from scheduler.state import FSM
 from scheduler.state.apply import deadlines
 from scheduler.state.apply.reservation import WAITED_MS, reservation_due
+from tests.support.budget import seeds
 from tests.support.dev_cluster import EXAMPLES
 from tests.support.scheduler_world import STOPPED, World, job
 
@@ -317,7 +318,7 @@ def test_delay_ends_when_its_booking_keeps_a_service_off_an_idle_node():
     assert placed(world) == ["web.0"]
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4))
 def test_admitted_jobs_meet_their_deadlines_if_no_estimate_is_exceeded(seed: int):
     rng, world = random.Random(seed), World("a1", "a2", "a3", cpu=2000)
     planner, ends, admitted, events = Planner(world.state), dict[str, int](), list[str](), list[tuple[str, str]]()

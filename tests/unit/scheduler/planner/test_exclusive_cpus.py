@@ -15,6 +15,7 @@ from scheduler.explain.placement import check_feasible, explain
 from scheduler.model.types import NO_CPUS, Cpus, Gpus, Limits, ResolvedJob
 from scheduler.planner.planner import Planner, make_plan
 from scheduler.state import FSM
+from tests.support.budget import seeds
 from tests.support.scheduler_world import MIB, STOPPED, World, job
 
 POLICIES = ("none", "best-effort", "restricted", "single-numa-node")
@@ -173,7 +174,7 @@ def test_cpus_stay_allocated_when_the_policy_is_turned_off_and_on() -> None:
     assert run(world, pinned("b", 1)) == [1]
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(12, in_ci=3))
 def test_random_jobs_get_disjoint_cpus_that_the_policy_allows(seed: int) -> None:
     rng, world = Random(seed), World()
     for node in ("a1", "a2"):

@@ -6,9 +6,10 @@ from random import Random
 
 from scheduler.planner.planner import make_plan
 from scheduler.planner.repack import WAITED_MS
+from tests.support.budget import SOAK
 from tests.support.scheduler_world import GIB, World, job
 
-WORLDS = 1_000
+WORLDS = 1_000 if SOAK else 100
 WORTH = {0: 1, 5: 2, 10: 4}
 """Of one allocation, by priority."""
 Task = tuple[int, int, int]

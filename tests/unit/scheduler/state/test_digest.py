@@ -18,6 +18,7 @@ from scheduler.model.types import NodeState
 from scheduler.planner.planner import make_plan
 from scheduler.state import FSM
 from scheduler.state.pages import Objects
+from tests.support.budget import sample
 from tests.support.scheduler_world import BAD, OOM, World, job
 from tests.support.state_queries import pending
 
@@ -182,7 +183,7 @@ def test_an_entry_out_of_order_is_a_bug_and_stops_the_replica() -> None:
         world.state.advance(world.state.index + 1, 2)
 
 
-@pytest.mark.parametrize("hash_seed", ["0", "1", "4242"])
+@pytest.mark.parametrize("hash_seed", sample(["0", "1", "4242"], in_ci=["1"]))
 def test_digest_and_next_plan_do_not_depend_on_the_process(hash_seed: str) -> None:
     """Iterating a set anywhere would show here: string hashes differ from process to process."""
     world = busy()

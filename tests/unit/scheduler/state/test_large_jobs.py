@@ -19,6 +19,7 @@ from scheduler.state.apply import system_jobs
 from scheduler.state.apply.gc import COLLECTED_AT_ONCE, gc_due
 from scheduler.state.evaluations import due_ms
 from scheduler.state.pages import PAGE_ROWS, Column
+from tests.support.budget import seeds
 from tests.support.scheduler_world import BAD, OK, World, job
 from tests.support.state_views import whole
 
@@ -129,7 +130,7 @@ def test_rollout_batch_ends_at_a_large_job(states: dict[str, FSM], monkeypatch: 
     assert list(deployment.batches(states["running"].store, [7, 1, 8, 9])) == [[7, 1], [8, 9]]
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(12, in_ci=3))
 def test_array_code_agrees_with_the_scalar_rules(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "BULK_MIN", 1)
     rng, world = Random(seed), World("a1", "a2", "a3")

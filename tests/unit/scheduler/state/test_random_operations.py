@@ -25,6 +25,7 @@ from scheduler.planner.planner import Planner
 from scheduler.state import FSM
 from scheduler.state.apply import dependencies, deployment, reservation
 from scheduler.state.catalog import CatalogFeed
+from tests.support.budget import seeds
 from tests.support.scheduler_world import BAD, OK, STOPPED, World
 
 SEEDS = int(os.environ.get("SKERRY_OPERATION_SEEDS", "6"))
@@ -178,7 +179,7 @@ class Cluster(World):
             assert not is_stalled or len(job.pending) or job.quarantine, f"{job.id} is healthy, but stays stalled"
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", seeds(SEEDS, in_ci=2))
 def test_replicas_agree_and_jobs_settle(seed: int) -> None:
     cluster = Cluster(seed)
     for _ in range(50):

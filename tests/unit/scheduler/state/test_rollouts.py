@@ -23,6 +23,7 @@ from scheduler.model.types import (
 )
 from scheduler.state.apply.deployment import REVISIONS_KEPT, rollout_due
 from scheduler.state.results import JobResult
+from tests.support.budget import seeds
 from tests.support.scheduler_world import BAD, OK, STOPPED, World, job
 from tests.support.state_views import whole
 from tests.unit.chaos.checkers.test_against_fsm import Told
@@ -400,7 +401,7 @@ def test_allocations_of_a_dropped_revision_are_stopped() -> None:
     assert set(cluster.versions().values()) == {str(REVISIONS_KEPT + 3)}
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(12, in_ci=3))
 def test_any_submission_sequence_converges_within_max_unavailable(seed: int) -> None:
     """Random sizes, revisions, canaries, drains and restarts; a state that was read back decides the same."""
     rng = Random(seed)

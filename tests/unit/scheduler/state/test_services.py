@@ -17,6 +17,7 @@ from scheduler.planner.planner import Planner
 from scheduler.state import FSM, catalog
 from scheduler.state.catalog import CatalogFeed, Cursor
 from scheduler.state.tables import services
+from tests.support.budget import seeds
 from tests.support.scheduler_world import World
 
 
@@ -178,7 +179,7 @@ def test_catalog_ignores_older_updates_and_detects_gaps() -> None:
     assert received.apply(CatalogUpdate(2, 1))
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4))
 def test_deltas_add_up_to_the_catalog_of_a_restored_snapshot(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catalog, "PAGE_BYTES_MAX", 600)
     monkeypatch.setattr(catalog, "DELTAS_KEPT", 3)

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from chaos.mutations import apply_mutations
 from scheduler.model.types import ResolvedJob
+from tests.support.budget import seeds
 from tests.support.scheduler_world import STOPPED
 from tests.unit.chaos.checkers.test_against_fsm import Told
 from tests.unit.scheduler.state.test_rollouts import WEB, Cluster, web
@@ -104,7 +105,7 @@ def test_unready_allocation_uses_up_the_disruption_budget() -> None:
     assert cluster.shown()["disruptionBudget"]["allowed"] == 0
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", seeds(8, in_ci=2))
 def test_no_surge_is_left_after_any_sequence_of_changes(seed: int) -> None:
     rng, cluster = Random(seed), Probed(surging("1", 3))
     for _ in range(8):
