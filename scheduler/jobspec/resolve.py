@@ -45,8 +45,8 @@ from scheduler.jobspec.storage import check_storage
 from scheduler.jobspec.timing import check_realtime_cpu, realtime_millicores, resolve_timing, times_as_text
 from scheduler.jobspec.variables import check_variables
 from scheduler.model.drivers import AUTO, AVAILABLE, PROCESS, driver_label, drivers_of
+from scheduler.model.proportions import scaled
 from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
-from scheduler.model.rollout import scaled
 from scheduler.model.task import Task, has_local_volumes
 from scheduler.model.types import (
     AT_ONCE,

@@ -17,8 +17,9 @@ from scheduler.errors import JobError
 from scheduler.jobspec.diff import diff_jobs
 from scheduler.jobspec.schema import min_ready_ms
 from scheduler.model.commands import PromoteJob, RollOut, RolloutTarget
+from scheduler.model.proportions import scaled
 from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
-from scheduler.model.rollout import NO_STEP, Fleet, Phase, Step, next_step, scaled
+from scheduler.model.rollout import NO_STEP, Fleet, Phase, Step, next_step
 from scheduler.model.task import has_local_volumes
 from scheduler.model.types import AT_ONCE, GANG_MAX, NO_CRON, Proportions, ResolvedJob, job_id
 from scheduler.state.apply import isolation

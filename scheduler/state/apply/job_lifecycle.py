@@ -28,8 +28,8 @@ from scheduler.model.commands import (
     SubmitJob,
 )
 from scheduler.model.lifecycle import BACKOFF_MAX_MS
+from scheduler.model.proportions import scaled
 from scheduler.model.resources import requests_of
-from scheduler.model.rollout import scaled
 from scheduler.model.types import NO_CRON, ResolvedJob, job_id
 from scheduler.state.apply import deadlines, deployment, isolation, services, sites
 from scheduler.state.apply.dependencies import check_cycle

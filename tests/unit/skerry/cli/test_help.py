@@ -44,7 +44,11 @@ def test_help_groups_commands_by_topic(capsys):
 
 @pytest.mark.parametrize(
     ("arguments", "unwanted"),
-    [("status", "aiohttp structlog rich.console numpy cryptography"), ("agent --help", "rich.console pygments")],
+    [
+        ("status", "aiohttp structlog rich.console numpy cryptography"),
+        ("job --help", "aiohttp numpy"),
+        ("agent --help", "rich.console pygments"),
+    ],
 )
 def test_commands_do_not_import_slow_packages(arguments, unwanted):
     program = """
