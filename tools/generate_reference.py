@@ -497,7 +497,7 @@ def scenarios_page() -> Iterator[str]:
         "violation. Change a parameter with `--param NAME=VALUE`, or vary it with `skerry chaos sweep`."
     )
     yield (
-        "`make test` checks the `sim` column. `make catalogue` runs each live scenario once, on `proxy` if it can and\n"
+        "`make soak` checks the `sim` column. `make catalogue` runs each live scenario once, on `proxy` if it can and\n"
         "otherwise on `netns`. An overloaded machine can cause extra elections and exceed a latency budget."
     )
     rows = []
