@@ -20,7 +20,7 @@ class JobFileError(SkerryError):
 
 
 class JobError(Exception):
-    """An unexpected exception while processing one job. The caller quarantines the job.
+    """An unexpected exception while processing one job. A planner or controller then quarantines the job.
 
     This is a bug in Skerry, not a `SkerryError`: handlers of expected failures must not swallow it.
     """

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
@@ -22,6 +23,8 @@ HOST_NETWORK_ADDRESS: Final = "127.0.0.1"
 BODY_BYTES_MAX: Final = 10 << 10
 OUTPUT_BYTES_MAX: Final = 200
 PIPE_BYTES: Final = 64 << 10
+_QUERY = re.compile(r"\?\S*")
+"""The query of a URL. It may hold a secret, and every read token sees why a probe failed."""
 
 
 async def run_action(client: SandboxClient, record: WorkloadRecord, action: Action) -> str:
@@ -39,6 +42,7 @@ async def run_action(client: SandboxClient, record: WorkloadRecord, action: Acti
     except (OSError, aiohttp.ClientError, ValueError) as error:
         cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
         reason = "connection refused" if isinstance(cause, ConnectionRefusedError) else _printable(str(cause))
+        reason = _QUERY.sub("", reason)
         if checks.confidential and not isinstance(cause, OSError):
             reason = ""  # it can quote a malformed response
         return f"port {port}: {reason or type(cause).__name__}"
@@ -62,7 +66,7 @@ async def _get(action: HttpGetAction, host: str, port: int) -> str:
     ):
         with contextlib.suppress(asyncio.IncompleteReadError):  # closing unread would reset the server's connection
             await response.content.readexactly(BODY_BYTES_MAX)
-        return "" if 200 <= response.status < 400 else f"GET {path} returned {response.status}"
+        return "" if 200 <= response.status < 400 else f"GET {path.partition('?')[0]} returned {response.status}"
 
 
 async def _execute(client: SandboxClient, record: WorkloadRecord, command: Sequence[str], confidential: bool) -> str:

@@ -272,6 +272,8 @@ class BufferedRequest:
     def __init__(self, method: str, target: str, headers: Mapping[str, str], body: bytes) -> None:
         self.method = method
         self.remote: str | None = None
+        self.is_disconnected = False
+        """A stream cancels the handlers of a client that has gone instead."""
         self.path, _, self._query = target.partition("?")
         self._headers = headers
         self._body = body

@@ -136,6 +136,11 @@ class Request(Protocol):
         """The Content-Length, if given."""
         ...
 
+    @property
+    def is_disconnected(self) -> bool:
+        """Whether the client is known to have gone. Handlers that work for long should check this."""
+        ...
+
     def header(self, name: str) -> str:
         """Return a header, or "" if it is absent."""
         ...

@@ -99,6 +99,11 @@ class SocketRequest:
         """The Content-Length, if given."""
         return self._request.content_length
 
+    @property
+    def is_disconnected(self) -> bool:
+        """Whether the client has closed the connection."""
+        return self._request.transport is None or self._request.transport.is_closing()
+
     def header(self, name: str) -> str:
         """Return a request header, or "" if it is absent."""
         return self._request.headers.get(name, "")

@@ -16,7 +16,7 @@ from raft.messages import StoreId
 from raft.protocols import Disk, Rng
 from raft.storage.segments import create_segment, planned_bytes
 
-FORMAT_VERSION = 2
+FORMAT_VERSION = 3
 IDENTITY_NAME = "identity.json"
 _NEW_NAME = "identity.new"
 _BYTES_MAX = 1 << 16

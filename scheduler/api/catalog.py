@@ -13,6 +13,7 @@ from cluster.errors import BadRequest
 from cluster.http.server import Call
 from raft.errors import NoQuorum
 from scheduler.api.exports import export
+from scheduler.api.security.access import check_serves_routes, shown_route
 from scheduler.api.services import ReadQuery, Services, read_page, visible
 from scheduler.errors import RouteNotFound, ServiceNotFound
 from scheduler.jobspec.routes import parse_route
@@ -128,6 +129,8 @@ class CatalogHandlers:
                 break
             await asyncio.sleep(POLL_S)
         services.check_usable()
+        if query.routed:
+            check_serves_routes(call.caller, feed.catalog.routes.values())
         head = {
             "v": 1, "generation": services.generation(), "provisional": overlay is not None,
             "index": services.state.index if overlay is None else changed_at,
@@ -138,7 +141,8 @@ class CatalogHandlers:
             full = (catalog if overlay is None else catalog.combined(overlay)).full()
             return head | {
                 "service_range": full.service_range, "services": full.services, "endpoints": full.endpoints,
-                "policies": full.policies, "nodes": dict(full.nodes), "routes": catalog.routes,
+                "policies": full.policies, "nodes": dict(full.nodes),
+                "routes": {name: shown_route(call.caller, route) for name, route in catalog.routes.items()},
             }  # fmt: skip
 
         return await export(_routed(feed.catalog) if query.routed else feed.catalog, document)
@@ -168,7 +172,7 @@ class RouteHandlers:
             return 1 + sum(len(each[0].jobs) for each in found if each) // JOBS_PER_COST
 
         names = visible(call, routes)
-        page = await read_page(call.query, "routes", names, lambda name: _describe(feed, routes[name]), cost)
+        page = await read_page(call.query, "routes", names, lambda name: _describe(call, feed, routes[name]), cost)
         return {"v": 1, "index": index, **page}
 
     async def show(self, call: Call) -> dict[str, Any]:
@@ -178,7 +182,7 @@ class RouteHandlers:
         catalog = await self._catalog()
         if (route := catalog.routes.get(name)) is None:
             raise RouteNotFound(f"there is no route {name}", hint="see `skerry route ls`", route=name)
-        return {"v": 1, "index": self._services.state.index, **_describe(self._services.catalog.feed, route)}
+        return {"v": 1, "index": self._services.state.index, **_describe(call, self._services.catalog.feed, route)}
 
     async def put(self, call: Call) -> dict[str, Any]:
         """Create or replace a route. Its services need not exist yet."""
@@ -205,7 +209,7 @@ def _routed(catalog: Catalog) -> Catalog:
     return Catalog(catalog.generation, catalog.index, catalog.service_range, services, endpoints, routes=catalog.routes)
 
 
-def _describe(feed: CatalogFeed, route: RouteSpec) -> dict[str, Any]:
+def _describe(call: Call, feed: CatalogFeed, route: RouteSpec) -> dict[str, Any]:
     total = sum(each.weight for each in route.backends)
     backends = [
         {
@@ -214,7 +218,8 @@ def _describe(feed: CatalogFeed, route: RouteSpec) -> dict[str, Any]:
         }
         for each in route.backends
     ]  # fmt: skip
-    return {"route": route.id, "spec": route, "backends": backends, "warnings": _warnings(feed.catalog, route)}
+    spec = shown_route(call.caller, route)
+    return {"route": route.id, "spec": spec, "backends": backends, "warnings": _warnings(feed.catalog, route)}
 
 
 def _warnings(catalog: Catalog, route: RouteSpec) -> list[str]:

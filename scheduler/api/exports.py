@@ -5,7 +5,6 @@ These formats have no pages. A large export is therefore built from a copy of th
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
 from collections.abc import Callable, Iterator
@@ -16,6 +15,8 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.http.server import Call
+from scheduler.api.heavy_reads import encode_in_thread
+from scheduler.api.security.access import check_serves_routes
 from scheduler.api.services import Services
 from scheduler.model.catalog import Catalog, Endpoint
 from scheduler.model.routes import Match, RouteSpec
@@ -35,7 +36,14 @@ class ExportHandlers:
 
     async def traefik(self, call: Call) -> bytes:
         """Return the routes and services as Traefik's dynamic configuration."""
-        return await self._export(call, traefik_config)
+
+        def build(catalog: Catalog, includes: Includes) -> dict[str, Any]:
+            # Of a route's sensitive values, only those of its match are exported.
+            matching = (route for route in catalog.routes.values() if route.match.headers and includes(route.namespace))
+            check_serves_routes(call.caller, matching)
+            return traefik_config(catalog, includes)
+
+        return await self._export(call, build)
 
     async def prometheus(self, call: Call) -> bytes:
         """Return the endpoints as Prometheus target groups."""
@@ -56,7 +64,7 @@ async def export(catalog: Catalog, build: Callable[[Catalog], Any]) -> bytes:
     if size <= CHUNK_ENTRIES:
         return b"".join(_encoded(build(catalog)))
     copy = catalog.copy()
-    return await asyncio.to_thread(lambda: b"".join(_encoded(build(copy))))
+    return await encode_in_thread(lambda: b"".join(_encoded(build(copy))))
 
 
 def _encoded(value: Any) -> Iterator[bytes]:

@@ -6,22 +6,22 @@ events with the outcome ``ok``, ``fail`` (definitely not applied) or ``info`` (u
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import re
-from collections.abc import Awaitable
+import time
+from collections.abc import Awaitable, Callable
 from typing import Annotated, Any
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
-from cluster.auth import Scope
 from cluster.http.server import Call
 from cluster.telemetry import spans
-from raft.errors import SkerryError
+from raft.errors import Overloaded, SkerryError
+from scheduler.api.heavy_reads import encode_in_thread, run_cancellable
 from scheduler.api.profiles import check_profile
-from scheduler.api.security.access import HIDDEN, admitted_job, check_workload, hide_others
+from scheduler.api.security.access import HIDDEN, admitted_job, check_workload, hide_others, sees_values
 from scheduler.api.security.secrets import missing_objects
 from scheduler.api.services import (
     WRITE_S,
@@ -47,16 +47,18 @@ from scheduler.explain.placement import (
     why_not_placed,
 )
 from scheduler.jobspec.cron import check_fires
-from scheduler.jobspec.diff import without_env_values
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import PromoteJob, RestartJob, ScaleJob, StopJob, SubmitJob
 from scheduler.model.lifecycle import JobState
 from scheduler.model.task import Task
 from scheduler.model.types import NAME_PATTERN, NO_CRON, REPLICAS_MAX, RequestId, ResolvedJob, job_id
 from scheduler.replication.proposals import Applied
+from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.views import AllocationListing, counts, describe_drain, job_summary
 
 ANY_VERSION = -1
+DRY_RUN_S = 5.0
+"""The CPU time after which a dry run simulates no further round."""
 INLINE_MAX = 256
 """Pages with more allocations than this are serialised in a thread."""
 SUMMARY_ALLOCATIONS = 200
@@ -193,22 +195,40 @@ class JobHandlers:
 
     async def plan(self, call: Call) -> dict[str, Any]:
         """Report what submitting a job would do, without changing anything."""
+        await self._services.read_barrier(call.query)
+        disconnected = await self._services.disconnected_nodes()
+        async with self._services.dry_runs.take(call):
+            return await self._plan(call, disconnected)
+
+    async def _plan(self, call: Call, disconnected: list[str]) -> dict[str, Any]:
         services = self._services
         job = self._admit(call)
         check_fires(job.cron, services.wall_ms())
         check_profile(job, services.state.profiles)
         command = SubmitJob(job, "plan", ANY_VERSION, services.wall_ms())
-        await services.read_barrier(call.query)
-        disconnected = await services.disconnected_nodes()
         frozen = services.state.freeze()
-        response = await asyncio.to_thread(dry_run, frozen, command, disconnected, services.state.profiles)
+
+        def simulate(checkpoint: Callable[[], None]) -> dict[str, Any]:
+            deadline_s = time.thread_time() + DRY_RUN_S
+            return dry_run(
+                frozen,
+                command,
+                disconnected,
+                services.state.profiles,
+                reveal=sees_values(call.caller),
+                checkpoint=checkpoint,
+                is_late=lambda: time.thread_time() > deadline_s,
+            )
+
+        try:
+            response = await run_cancellable(call, simulate)
+        except JobError as error:
+            raise SkerryError(services.report_bug(error), hint="nothing was changed; see the replica's log") from None
         if "stops" in response:  # victims of preemption may be in any namespace
             response["stops"] = [
                 stop if call.caller.sees(stop["allocation"].partition("/")[0]) else stop | {"allocation": HIDDEN}
                 for stop in response["stops"]
             ]
-        if call.caller.scope is Scope.READ:
-            response["changes"] = without_env_values(response["changes"])
         response = hide_others(call.caller, services.state.store, response)
         return {"v": 1, "index": frozen.index, **response, "warnings": await missing_objects(services, job.workload)}
 
@@ -295,11 +315,10 @@ class JobHandlers:
         """List a job's revisions, merge decisions and scaling decisions, newest first."""
         await self._services.read_barrier(call.query)
         key, state = job_id(*job_path(call)), self._services.state
-        revisions, merges = state.history(key), hide_others(call.caller, state.store, merge_history(state.store, key))
+        revisions = state.history(key, reveal=sees_values(call.caller))
+        merges = hide_others(call.caller, state.store, merge_history(state.store, key))
         if revisions is None and not merges:
             raise self._services.job_not_found(key)
-        for revision in revisions if revisions and call.caller.scope is Scope.READ else ():
-            revision["changes"] = without_env_values(revision["changes"])
         job = state.store.jobs.get(key)
         decisions = () if job is None else state.store.jobs.decisions.get(job.number, ())
         scaling = {"scaling": msgspec.to_builtins(decisions[::-1])} if decisions else {}
@@ -355,7 +374,7 @@ class JobHandlers:
         except SkerryError as error:
             trace.emit("op", ph="fail", op="read", key=key, value={}, code=error.code, **operation)
             raise
-        found = state.job_head(key)
+        found = state.job_head(key, reveal=sees_values(call.caller))
         listing = None if found is None else state.listing(key, call.query.limit)
         value = {"version": state.job_version(key), "index": state.index, "term": state.term}
         trace.emit("op", ph="ok", op="read", key=key, value=value, **operation)
@@ -374,12 +393,11 @@ class JobHandlers:
             failure = error
         page = await _allocation_page(listing)
         try:
-            head["reason"] = quarantine_reason(job) if job.quarantine else await self._reason(found)
+            head["reason"] = quarantine_reason(job) if job.quarantine else await self._reason(call, job, found)
         except JobError as error:
             failure = error
         if failure is not None:
-            job, head["reason"] = await self._services.quarantine(failure, key)
-            head |= job_summary(state.store, job)
+            head["reason"] = self._services.report_bug(failure)
         if found["counts"]["placed"] and _may_take_long(job.spec.workload.task):
             head["progress"] = await self._progress(key)
         return {**hide_others(call.caller, state.store, head), **page}
@@ -395,13 +413,14 @@ class JobHandlers:
         disconnected = await self._services.disconnected_nodes()
         state = self._services.state
         key = job_id(*job_path(call))
-        try:
-            found = explain(state, key, self._services.wall_ms(), disconnected)
-        except JobError as error:
-            found = reason_only(state, *await self._services.quarantine(error, key))
-        if found is None:
+        async with self._services.explanations.take(call):
+            index, job = state.index, state.store.jobs.get(key)
+            try:
+                found = explain(state, key, self._services.wall_ms(), disconnected)
+            except JobError as error:
+                found = None if job is None else reason_only(state, job, self._services.report_bug(error))
+        if job is None or found is None:
             raise self._services.job_not_found(key)
-        index, job = state.index, state.store.jobs.by_id[key]
         if _may_take_long(job.spec.workload.task) and counts(state.store, job)["placed"]:
             for name, text in sorted((await self._progress(key)).items())[:1]:
                 found["reason"] += f"; {name}: {text}"
@@ -411,14 +430,18 @@ class JobHandlers:
             found["autoscaling"] = msgspec.to_builtins(replace(status, series=(), forecast=forecast))
         return {"v": 1, "index": index, **hide_others(call.caller, state.store, found)}
 
-    async def _reason(self, job: dict[str, Any]) -> str:
+    async def _reason(self, call: Call, record: JobRecord, job: dict[str, Any]) -> str:
         """Explain in one line why allocations are pending or remain on a draining node. Return "" if none are."""
         state = self._services.state
-        record = state.store.jobs.by_id[job["job"]]
         if not job["counts"]["waiting"] and not is_held_back(record):
-            return describe_drain(state.store, record)
+            current = state.store.jobs.get(record.id)  # it may have been collected while its page was encoded
+            return "" if current is None else describe_drain(state.store, current)
         disconnected = await self._services.disconnected_nodes()
-        return why_not_placed(state, job["job"], self._services.wall_ms(), disconnected)
+        try:
+            async with self._services.explanations.take(call):
+                return why_not_placed(state, job["job"], self._services.wall_ms(), disconnected)
+        except Overloaded as error:  # the job can still be shown
+            return f"not explained: {error.message}"
 
     async def _reject_infeasible(self, job: ResolvedJob, name: str, request_id: str) -> None:
         """Reject a job that no registered node could ever run.
@@ -487,7 +510,7 @@ async def _allocation_page(listing: AllocationListing) -> dict[str, Any]:
         allocations = listing.json()
     else:
         listing.freeze()
-        allocations = await asyncio.to_thread(listing.json)
+        allocations = await encode_in_thread(listing.json)
     more = {} if listing.cut_after is None else {"next_token": page_token("allocations", listing.cut_after)}
     return {"allocations": msgspec.Raw(allocations), **more}
 

@@ -70,7 +70,8 @@ class PoolHandlers:
     async def plan_round(self, call: Call) -> dict[str, Any]:
         """Return the moves that a round would make now, whether or not the pool has opted in."""
         await self._services.read_barrier(ReadQuery())
-        plan = await self._services.rebalancer.plan(self._existing(call), call.query.strategy)
+        async with self._services.dry_runs.take(call):
+            plan = await self._services.rebalancer.plan(self._existing(call), call.query.strategy)
         return {"v": 1, **msgspec.to_builtins(plan)}
 
     async def start_round(self, call: Call) -> dict[str, Any]:

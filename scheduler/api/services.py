@@ -10,12 +10,14 @@ from itertools import islice
 from typing import Annotated, Any, Protocol, TypeVar
 
 import msgspec
+import structlog
 from msgspec import Meta, Struct
 
 from cluster.errors import BadRequest
 from cluster.http.server import Call
 from raft.messages import Snapshot
 from raft.protocols import File
+from scheduler.api.heavy_reads import Turns, dry_run_turns, explanation_turns
 from scheduler.api.security.audit import AuditReader
 from scheduler.api.usage import UsageHandlers
 from scheduler.controllers.autoscaler import Autoscaler
@@ -23,7 +25,6 @@ from scheduler.controllers.rebalancer import Rebalancer
 from scheduler.encryption import Keyring
 from scheduler.errors import JobError, JobNotFound
 from scheduler.explain.merges import lost_edit
-from scheduler.explain.placement import quarantine_reason
 from scheduler.leases.clients import ClientSessions
 from scheduler.model.commands import Command, NodeChange, Serial
 from scheduler.protocols import Trace
@@ -37,10 +38,9 @@ from scheduler.sessions.catalog import CatalogPublisher
 from scheduler.sessions.logs import LogReader
 from scheduler.sessions.relay import AgentRelay
 from scheduler.state import FSM
-from scheduler.state.apply.job_lifecycle import can_quarantine
-from scheduler.state.tables.jobs import JobRecord
 
 K = TypeVar("K", str, int)
+_log = structlog.get_logger("api")
 
 READ_S = 3.0
 WRITE_S = 6.0
@@ -127,10 +127,10 @@ class Services(Struct, frozen=True, kw_only=True):
         keyring: Encrypts and decrypts secrets.
         audit: The audit log.
         ca_pem: The certificate of the CA, or "" without TLS.
-        commit_quarantine: Commits the quarantine of a job.
         generation: Returns the cluster generation, which every restore increments.
         provisional: Available mode.
         submissions: Rejects job submissions under overload.
+        dry_runs, explanations: Limit these reads.
         forked: The same services for the fork, whose own `forked` is None.
     """
 
@@ -155,10 +155,11 @@ class Services(Struct, frozen=True, kw_only=True):
     keyring: Keyring
     audit: AuditReader
     ca_pem: str = ""
-    commit_quarantine: Callable[[JobError], Awaitable[None]]
     generation: Callable[[], int]
     provisional: ProvisionalService
     submissions: SubmissionLimiter
+    dry_runs: Turns = msgspec.field(default_factory=dry_run_turns)
+    explanations: Turns = msgspec.field(default_factory=explanation_turns)
     forked: Services | None = None
 
     async def read_barrier(self, query: ReadQuery) -> None:
@@ -180,19 +181,13 @@ class Services(Struct, frozen=True, kw_only=True):
             hint = f"a provisional edit of it was not applied; see `skerry job history {key}`"
         return JobNotFound(f"there is no job {key}", hint=hint, job=key)
 
-    async def quarantine(self, error: JobError, key: str) -> tuple[JobRecord, str]:
-        """Quarantine the job that raised `error` while job `key` was read. Return job `key` and the reason to show.
+    def report_bug(self, error: JobError) -> str:
+        """Log an internal error that a read ran into, and return the reason to show.
 
-        Raises:
-            JobNotFound: job `key` has been garbage collected.
+        The job is not quarantined: a read changes nothing. If the error affects scheduling, the planner will meet it.
         """
-        failed = self.state.store.jobs.get(error.job)
-        if failed is not None and can_quarantine(self.state.store, failed):
-            await self.commit_quarantine(error)
-        job = self.state.store.jobs.get(key)
-        if job is None:
-            raise self.job_not_found(key)
-        return job, quarantine_reason(job) if job.quarantine else str(error)
+        _log.error("a read failed on a job", job=error.job, why=error.reason, exc_info=error)
+        return str(error)
 
     async def change(self, query: IdempotencyQuery, command: NodeChange) -> Applied:
         """Propose a node change and wait until it is applied. With a session in `query`, it applies at most once.

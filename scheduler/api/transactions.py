@@ -12,7 +12,7 @@ from cluster.http.server import Call
 from raft.errors import SkerryError
 from scheduler.api.jobs import ANY_VERSION, JobHandlers, JobObject, JobWriteResponse, job_path
 from scheduler.api.profiles import check_profile
-from scheduler.api.security.access import admitted_job
+from scheduler.api.security.access import admitted_job, sees_values
 from scheduler.api.security.secrets import missing_objects
 from scheduler.api.services import READ_S, WRITE_S, Services
 from scheduler.errors import CommandRejected, JobFileError, JobNotFound, TimestampTooOld
@@ -20,7 +20,7 @@ from scheduler.jobspec.cron import check_fires
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import ATOMIC_JOBS_MAX, SubmitJobs
 from scheduler.model.resources import capacity_fields, requests_of
-from scheduler.model.task import task_fields
+from scheduler.model.task import shown_task_fields
 from scheduler.model.types import NO_CRON, RequestId, ResolvedJob, job_id
 from scheduler.replication.timestamps import SafeTime
 from scheduler.state.results import AtomicResult
@@ -124,9 +124,9 @@ class TransactionHandlers(JobHandlers):
         await self._safe_time.reach(at_us, timeout_s=READ_S)
         jobs = self._services.state.store.jobs
         found = jobs.version_at(key, at_us)
-        if found is None and at_us < (horizon_us := jobs.history.horizon_us):
+        if found is None and at_us < (horizon_us := jobs.history.horizon_us(call.path["namespace"])):
             raise TimestampTooOld(
-                f"the history of jobs begins {(horizon_us - at_us) / 1e6:.3f} s after the timestamp",
+                f"the namespace's history of jobs begins {(horizon_us - at_us) / 1e6:.3f} s after the timestamp",
                 hint="use a later timestamp, or see `skerry job history`",
                 oldest_us=horizon_us,
             )
@@ -147,5 +147,5 @@ class TransactionHandlers(JobHandlers):
             "priority": spec.priority,
             "pool": spec.pool,
             "requests": capacity_fields(requests_of(spec)),
-            **{name: value for name, value in task_fields(spec.workload.task).items() if name != "env"},  # as `show`
+            **shown_task_fields(spec.workload.task, reveal=sees_values(call.caller)),
         }

@@ -295,7 +295,7 @@ class Autoscaler(Controller):
                 row = self._state.store.objects.get(CONFIG_MAP, job.namespace, source.name)
                 predictor.model = None if row is None else _config_map_values(row.payload).get(source.key)
             if (fit := predictor.due(self._wall_ms())) is not None:
-                predictor.forecast = await asyncio.to_thread(fit)
+                await self._forecast(predictor, fit)
 
     # --- the leader's loop --------------------------------------------------------------------
 

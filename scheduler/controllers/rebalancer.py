@@ -284,7 +284,7 @@ class Rebalancer(Controller):
         self._scores = {}
         for pool, tracker in self._trackers.items():
             for predictor, fit in tracker.fits_due(self._wall_ms()):
-                predictor.forecast = await asyncio.to_thread(fit)
+                await self._forecast(predictor, fit)
             if tracker.policy.scores_load:
                 loads = await self._loads(tracker)
                 self._scores[pool] = load_scores(self._state, pool, tracker.policy, loads, self._wall_ms())

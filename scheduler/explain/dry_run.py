@@ -1,4 +1,4 @@
-"""Dry-run a job submission (``skerry job plan``) on a copy of the state.
+"""Dry-run a job submission (``skerry job plan``) on a copy-on-write copy of the state.
 
 The dry run uses the real state machine and planner, because a separate estimate would drift from them. Simulated nodes
 obey at once, started workloads keep running, and nothing else happens in the cluster.
@@ -6,7 +6,8 @@ obey at once, started workloads keep running, and nothing else happens in the cl
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
 from typing import Any, Final
 
 from scheduler.engine.inputs import Profile
@@ -17,21 +18,30 @@ from scheduler.jobspec.cron import next_ms
 from scheduler.jobspec.diff import diff_jobs
 from scheduler.model import commands
 from scheduler.model.commands import AllocationStatus, Command, Plan, ReportStatus, Run, StartRuns, SubmitJob
-from scheduler.model.types import NO_CRON, Exit, ExitReason, job_id
+from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, job_id
 from scheduler.planner.planner import Planner
 from scheduler.state import FSM
-from scheduler.state.apply.deployment import rollout_due
+from scheduler.state.apply.deployment import candidates, rollout_due
 from scheduler.state.apply.job_lifecycle import submitted_spec
 from scheduler.state.results import JobResult, Result, StatusResult
 from scheduler.state.snapshot import FrozenState
 
 ROUNDS_MAX: Final = 1_000
-"""Enough to replace this many allocations one at a time. A larger rollout is reported as far as it got."""
+"""Enough to replace this many allocations one at a time."""
+REPORTS_MAX: Final = 10_000
+"""No further round begins once this many starts and exits have been simulated."""
 _STOPPED: Final = Exit(code=None, signal=15, reason=ExitReason.STOPPED, status_known=True)
 
 
 def dry_run(
-    frozen: FrozenState, command: SubmitJob, absent: Sequence[str] = (), profiles: Mapping[str, Profile] = BUILT_IN
+    frozen: FrozenState,
+    command: SubmitJob,
+    absent: Sequence[str] = (),
+    profiles: Mapping[str, Profile] = BUILT_IN,
+    *,
+    reveal: bool = False,
+    checkpoint: Callable[[], None] = lambda: None,
+    is_late: Callable[[], bool] = lambda: False,
 ) -> dict[str, Any]:
     """Return what would happen if `command` were committed next.
 
@@ -40,6 +50,9 @@ def dry_run(
         command: The submission. Its time is the start of the dry run.
         absent: The nodes without a session, which get no allocations.
         profiles: The available scheduling profiles.
+        reveal: Show sensitive values in the changes.
+        checkpoint: Called between steps. It may raise an exception to abandon the dry run.
+        is_late: Called between rounds. If it returns True, the dry run is reported as far as it got.
 
     Returns:
         outcome, version: As for a real submission.
@@ -47,28 +60,35 @@ def dry_run(
         steps: The number of rounds in which allocations of the job were stopped.
         stops, places: [{allocation, node}]. A replaced allocation is in both, and stops include preemption victims.
         waiting, reason: How many allocations stay pending, and why.
+        truncated: Whether a limit ended the simulation early. The four fields above then describe how far it got.
         deadline: Only for a job with a deadline: its forecast, as in `Bookings.describe`.
         next_run_ms: Only for a periodic job, whose places describe a run starting now.
         code, reason, hint: Set instead of the simulation's results if the submission would be rejected.
 
     Raises:
-        ValueError: The snapshot cannot be restored.
+        JobError: An internal error occurred.
     """
-    return _DryRun(frozen, absent, profiles).run(command)
+    state = FSM(profiles)
+    state.thaw(frozen, checkpoint)
+    return _DryRun(state, absent, checkpoint, is_late).run(command, reveal=reveal)
 
 
 class _DryRun:
     """A private copy of the state, with simulated nodes."""
 
-    def __init__(self, frozen: FrozenState, absent: Sequence[str], profiles: Mapping[str, Profile]) -> None:
-        self.state = FSM(profiles)
-        self.state.restore(frozen.index, frozen.term, frozen.chunks())
+    def __init__(
+        self, state: FSM, absent: Sequence[str], checkpoint: Callable[[], None], is_late: Callable[[], bool]
+    ) -> None:
+        self.state = state
+        self._checkpoint = checkpoint
+        self._is_late = is_late
+        self._reports = 0
         self._planner = Planner(self.state)
         self._absent = absent
         self._preempted: dict[str, str] = {}
         """Preempted allocations of other jobs, mapped to their nodes."""
 
-    def run(self, command: SubmitJob) -> dict[str, Any]:
+    def run(self, command: SubmitJob, *, reveal: bool) -> dict[str, Any]:
         job, now_ms = job_id(command.job.workload.namespace, command.job.workload.job), command.time_ms
         record = self.state.store.jobs.get(job)
         before, spec = self._placed(job), None if record is None else record.spec
@@ -78,7 +98,7 @@ class _DryRun:
         assert isinstance(result, JobResult), "a submission returns a JobResult"
         summary: dict[str, Any] = {
             "job": job, "outcome": result.outcome, "version": result.version, "code": result.code,
-            "changes": [] if spec is None else diff_jobs(spec, submitted),
+            "changes": [] if spec is None else diff_jobs(spec, submitted, reveal=reveal),
         }  # fmt: skip
         if result.code:
             return summary | {"reason": result.message, "hint": result.hint}
@@ -87,44 +107,55 @@ class _DryRun:
             # Only a time after the schedule's cursor is due, and a new schedule has its cursor at `now_ms`.
             due_ms = max(now_ms, self.state.store.jobs.by_id[job].status.cursor_ms + 1)
             self._apply(StartRuns((Run(job, result.version, due_ms),), now_ms))
-        steps = self._simulate(job, now_ms, max(1, command.job.update.ready_ms))
+        steps, truncated = self._simulate(job, now_ms, max(1, command.job.update.ready_ms))
         after, store = self._placed(job), self.state.store
         record = store.jobs.by_id[job]
+        stops = [(name, node) for name, (node, epoch) in before.items() if after.get(name) != (node, epoch)]
+        stops += self._preempted.items()
         return summary | {
             "steps": steps,
-            "stops": [
-                *(_pair(name, node) for name, (node, epoch) in before.items() if after.get(name) != (node, epoch)),
-                *(_pair(name, node) for name, node in self._preempted.items()),
-            ],
+            "truncated": truncated or len(stops) > REPORTS_MAX,
+            "stops": [_pair(name, node) for name, node in stops[:REPORTS_MAX]],
             "places": [_pair(name, node) for name, (node, epoch) in after.items() if before.get(name) != (node, epoch)],
             **({"deadline": store.bookings.describe(record)} if record.status.deadline_ms else {}),
             "waiting": len(record.pending),
             "reason": why_not_placed(self.state, job, now_ms, self._absent),
         }
 
-    def _simulate(self, job: str, now_ms: int, ready_ms: int) -> int:
-        """Simulate nodes and rollouts until nothing changes. Returns the number of rounds that stopped allocations."""
+    def _simulate(self, job: str, now_ms: int, ready_ms: int) -> tuple[int, bool]:
+        """Simulate nodes and rollouts until nothing changes.
+
+        Returns:
+            The number of rounds that stopped allocations, and whether a limit was reached first.
+        """
         steps = 0
         for _ in range(ROUNDS_MAX):
+            self._checkpoint()
             ended = self._finish_stops(job, now_ms)
             placed = self._place(job, now_ms)
             steps += ended > 0
             now_ms += ready_ms
             rolled = self._advance_rollout(job, now_ms)
             if not (ended or placed or rolled):
+                return steps, False
+            if self._reports >= REPORTS_MAX or self._is_late():
                 break
-        return steps
+        return steps, True
 
     def _finish_stops(self, job: str, now_ms: int) -> int:
         """Report the job's stopping attempts as exited."""
         store, record = self.state.store, self.state.store.jobs.by_id[job]
-        reports: dict[str, list[AllocationStatus]] = {}
-        for slot in sorted(record.per_node):
-            node = store.nodes.names[slot]
-            stops = self.state.desired_for(node)[1]
-            for stop in stops:
-                if stop.allocation.rpartition(".")[0] == job and store.is_live(store.find(stop.allocation, stop.epoch)):
-                    reports.setdefault(node, []).append(self._report(stop.allocation, stop.epoch, "exited", _STOPPED))
+        attempts, reports = store.attempts, dict[str, list[AllocationStatus]]()
+        stopping = (
+            row
+            for slot in sorted(record.per_node)
+            if not store.nodes.entries[slot].lost_index
+            for row in sorted(store.nodes.rows[slot])
+            if attempts.job[row] == record.number and attempts.effective_state(row) is AllocationState.STOPPING
+        )
+        for row in islice(stopping, REPORTS_MAX):
+            report = self._report(store.allocation_of(row), attempts.epoch[row], "exited", _STOPPED)
+            reports.setdefault(store.nodes.names[attempts.node[row]], []).append(report)
         return self._apply_reports(reports, now_ms)
 
     def _place(self, job: str, now_ms: int) -> int:
@@ -149,8 +180,9 @@ class _DryRun:
         return self._apply_reports(reports, now_ms)
 
     def _advance_rollout(self, job: str, now_ms: int) -> bool:
-        command, _ = rollout_due(self.state.store, now_ms)
-        if command is None or all(named.job != job for named in command.jobs):
+        store, number = self.state.store, self.state.store.jobs.by_id[job].number
+        command, _ = rollout_due(store, now_ms, [number] if number in candidates(store) else [])
+        if command is None:
             return False
         self._apply(command)
         return True
@@ -163,6 +195,8 @@ class _DryRun:
         """Apply status reports and return how many took effect. Those of a lost node do not."""
         counted = 0
         for node, statuses in reports.items():
+            self._checkpoint()
+            self._reports += len(statuses)
             entry = self.state.registration(node)
             assert entry is not None, "a placed attempt has a registered node"
             result = self._apply(ReportStatus(node, entry.incarnation, tuple(statuses), now_ms))

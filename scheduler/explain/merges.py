@@ -5,7 +5,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Any
 
-from scheduler.jobspec.diff import diff_jobs, without_env_values
+from scheduler.jobspec.diff import diff_jobs
 from scheduler.model.provisional import MergeDecision
 from scheduler.model.types import ResolvedJob
 from scheduler.state.store import StateStore
@@ -53,5 +53,5 @@ def _describe(store: StateStore, job: str, decision: MergeDecision) -> dict[str,
     if decision.spec is not None and decision.spec != _running_spec(store, job):
         record = store.jobs.get(job)
         changes = diff_jobs(record.spec, decision.spec) if record else []
-        described |= {"edit": _edit_id(decision), "changes": without_env_values(changes)}
+        described |= {"edit": _edit_id(decision), "changes": changes}
     return described

@@ -88,7 +88,7 @@ def explain(state: FSM, job: str, now_ms: int, absent: Sequence[str] = ()) -> di
             [{driver, isolation, security, start_ms, memory_kib, performance, score, excluded}].
 
     Raises:
-        JobError: An internal error occurred. The caller quarantines the job.
+        JobError: An internal error occurred.
     """
     record = state.store.jobs.get(job)
     if record is None:
@@ -212,9 +212,10 @@ def _driver_choice(state: FSM, record: JobRecord, row: int, best: str | None) ->
     """Score the drivers of an ``auto`` job on the node of its live attempt, or else on the `best` node."""
     store, task, rules = state.store, record.spec.workload.task, record.spec.rules
     is_live = store.is_live(row)
-    if not rules.drivers or not (is_live or best):
+    # The nearest node is that of the job's volume, even if it was removed.
+    entry = store.nodes.entries[store.attempts.node[row]] if is_live else store.nodes.entry(best or "")
+    if not rules.drivers or entry is None:
         return {}
-    entry = store.nodes.entries[store.attempts.node[row] if is_live else store.nodes.slot_of[str(best)]]
     labels, rows = entry.all_labels(), []
     offered = drivers.node_drivers(labels)
     for name, excluded in rules.drivers:
@@ -423,14 +424,17 @@ def _nearest(
 ) -> dict[str, Any] | None:
     """Return the node that comes closest to fitting, and the changes that would make it fit."""
     known = list(state.store.nodes.slot_of.values())
+    rule = request.volumes
+    if rule is not None and rule.node:
+        first = rule.conflict or f"volume {rule.volume} is on {rule.node}"
+        pinned = state.store.nodes.slot_of.get(rule.node)
+        gone = ["that node was removed: register it again, or remove the volume"]
+        changes = gone if pinned is None else _changes(state, view, request, pinned, if_empty=if_empty)
+        return {"node": rule.node, "change": "; ".join((first, *changes))}
     if not known:
         return None
-    if (rule := request.volumes) is not None and (rule.node or rule.conflict):
-        pinned = state.store.nodes.slot_of.get(rule.node)
-        gone = "" if pinned is not None else "that node was removed: register it again, or remove the volume"
-        changes = [] if pinned is None else _changes(state, view, request, pinned, if_empty=if_empty)
-        first = rule.conflict or f"volume {rule.volume} is on {rule.node}"
-        return {"node": rule.node or view.names[known[0]], "change": "; ".join(filter(None, (first, gone, *changes)))}
+    if rule is not None and rule.conflict:
+        return {"node": view.names[known[0]], "change": rule.conflict}
     gpu_penalty = np.where(_gpus_enough(state, view, request), 0, _COST_UNFIXABLE)
     slot = known[int(np.argmin((_distance(view, request) + gpu_penalty)[known]))]
     changes = _changes(state, view, request, slot, if_empty=if_empty)

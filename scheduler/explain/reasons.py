@@ -87,14 +87,15 @@ def reason(
     if job.status.not_before_ms > now_ms:
         until = f"{format_time(job.status.not_before_ms)}: {job.status.not_before_reason}"
         return f"{len(job.pending)} of {wanted} allocations are delayed until {until}"
-    if not job.pending.ready_count():
-        wait_s = max(0, (job.pending.next_due_ms() or now_ms) - now_ms) / 1000
+    # A backoff that has ended stays in the queue until this replica plans, which it does not while it has no nodes.
+    if not job.pending.ready_count() and (due_ms := job.pending.next_due_ms() or 0) > now_ms:
+        wait_s = (due_ms - now_ms) / 1000
         backoff_note = f"{counts['backing_off']} of {wanted} allocations back off, the next for {wait_s:.1f} s more"
         return f"{backoff_note}{_last_exit(state, row)}"
     fitting = nodes["fit"]
     reserved = _reservation_note(state, job, now_ms) + _booking_note(store, job, now_ms)
     others = f"{_priority_note(state, job)}{reserved}{_held_for_gang(state, job)}{eviction_note}"
-    waiting = f"{job.pending.ready_count()} of {wanted} allocations wait{others}"
+    waiting = f"{job.pending.ready_count() or len(job.pending)} of {wanted} allocations wait{others}"
     held = f"; {blocking_budgets}" if blocking_budgets else ""
     if leaving := _preemption_note(state, job):
         return f"{waiting}; {leaving}"

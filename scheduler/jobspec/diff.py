@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from scheduler.model.redaction import redacted
 from scheduler.model.types import ResolvedJob, Workload
 from scheduler.model.units import format_cpu, format_duration, format_gpu, format_memory, format_time
 
@@ -71,38 +72,35 @@ _FORMATTED: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
 """Fields with another name or unit in the job file: (name, formatter)."""
 
 
-def diff_jobs(before: ResolvedJob, after: ResolvedJob) -> list[dict[str, Any]]:
-    """Return ``{field, before, after}`` for each changed field, in declaration order."""
-    return list(_diff("", before, after))
+def diff_jobs(before: ResolvedJob, after: ResolvedJob, *, reveal: bool = False) -> list[dict[str, Any]]:
+    """Return ``{field, before, after}`` for each changed field, in declaration order.
+
+    Unless `reveal` is set, a sensitive value that changed is listed, but hidden.
+    """
+    shown = (before, after) if reveal else (redacted(before), redacted(after))
+    return list(_diff("", before, after, *shown))
 
 
-def without_env_values(changes: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Hide the values of environment variables, as `job show` does. They may hold secrets."""
-    return [
-        change | {side: "(hidden)" for side in ("before", "after") if change[side] is not None}
-        if change["field"].startswith("env.")
-        else change
-        for change in changes
-    ]
-
-
-def _diff(path: str, before: Any, after: Any) -> Iterator[dict[str, Any]]:
+def _diff(path: str, before: Any, after: Any, shown_before: Any, shown_after: Any) -> Iterator[dict[str, Any]]:
+    """Compare `before` with `after`, and describe the differences with the values to be shown in their place."""
     if before == after or path in ("proportions.", "drivers."):  # they follow from fields that are compared
         return
     if isinstance(before, Workload):
         if (old := _ports(before)) != (new := _ports(after)):
             yield {"field": "ports", "before": old, "after": new}
         before, after = (replace(each, ports=(), protocols=(), container_ports=()) for each in (before, after))
+    values = before, after, shown_before, shown_after
     if isinstance(before, Struct) and type(before) is type(after):
         for field, name in zip(before.__struct_fields__, before.__struct_encode_fields__, strict=True):
             inner = path if field in _INLINE else f"{path}{name}."
-            yield from _diff(inner, getattr(before, field), getattr(after, field))
+            yield from _diff(inner, *(getattr(value, field) for value in values))
     elif isinstance(before, dict) and isinstance(after, dict):
         for key in sorted({**before, **after}):
-            yield from _diff(f"{path}{key}.", before.get(key), after.get(key))
+            yield from _diff(f"{path}{key}.", *(value.get(key) for value in values))
     else:
         name, formatter = _FORMATTED.get(path.rstrip("."), ("", msgspec.to_builtins))
-        yield {"field": name or _renamed(path.rstrip(".")), "before": formatter(before), "after": formatter(after)}
+        field = name or _renamed(path.rstrip("."))
+        yield {"field": field, "before": formatter(shown_before), "after": formatter(shown_after)}
 
 
 def _ports(workload: Workload) -> list[dict[str, Any]]:

@@ -10,6 +10,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
+from scheduler.model.redaction import SENSITIVE
 from scheduler.model.task import DataKey, ObjectName
 from scheduler.model.types import Name, PortNumber
 
@@ -46,7 +47,7 @@ UrlPath = Annotated[
 ]
 HeaderName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,128}$(?!\n)", description="header name, such as X-Tenant")]
 HeaderValue = Annotated[
-    str, Meta(pattern=r"^[!-~]([ -~]*[!-~])?$(?!\n)", max_length=256, description="printable ASCII text")
+    str, Meta(pattern=r"^[!-~]([ -~]*[!-~])?$(?!\n)", max_length=256, description="printable ASCII text"), SENSITIVE
 ]
 DurationMs = Annotated[int, Meta(ge=1, le=DURATION_MS_MAX)]
 Balancer = Literal["round-robin", "weighted", "least-connections", "consistent-hash", "least-response-time"]
@@ -199,7 +200,7 @@ class Filter(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit
         ],
         Meta(max_length=HEADERS_MAX),
     ] = {}
-    """Further variables for the module. Whoever can read routes can read them."""
+    """Further variables for the module. Their values are hidden from the scope `read`."""
     timeout_ms: Annotated[int, Meta(ge=1, le=1_000)] = 100
     """How long it may run."""
     memory_bytes_max: Annotated[int, Meta(ge=1 << 16, le=64 << 20)] = 8 << 20

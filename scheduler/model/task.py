@@ -12,6 +12,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta, Struct, field
 
+from scheduler.model.redaction import SENSITIVE, SENSITIVE_QUERY, redacted
 from scheduler.model.units import parse_memory_bytes
 
 COMMAND_ARGUMENTS_MAX = 256
@@ -44,6 +45,7 @@ DataKey = Annotated[
 Quantity = Annotated[str, Meta(max_length=32, description="Kubernetes quantity, such as 250m or 64Mi")]
 PortNumber = Annotated[int, Meta(ge=1, le=65535)]
 Text = Annotated[str, Meta(max_length=32_768)]
+SensitiveText = Annotated[Text, SENSITIVE]
 Arguments = Annotated[tuple[Text, ...], Meta(max_length=COMMAND_ARGUMENTS_MAX)]
 AbsolutePath = Annotated[
     str, Meta(pattern="^/", max_length=1024, description="an absolute path of at most 1024 characters, such as /srv")
@@ -233,7 +235,7 @@ class VolumeMount(_Fields, frozen=True):
 class ExecAction(_Fields, frozen=True):
     """Run a command inside the workload. Exit status 0 is success."""
 
-    command: Annotated[tuple[Text, ...], Meta(min_length=1, max_length=COMMAND_ARGUMENTS_MAX)]
+    command: Annotated[tuple[SensitiveText, ...], Meta(min_length=1, max_length=COMMAND_ARGUMENTS_MAX)]
     """The program and its arguments."""
 
 
@@ -242,7 +244,7 @@ class HttpHeader(_Fields, frozen=True):
 
     name: Annotated[str, Meta(pattern=r"^[-A-Za-z0-9_]+$(?!\n)", max_length=128)]
     """The header's name."""
-    value: Annotated[str, Meta(pattern=r"^[ -~]*$(?!\n)", max_length=1024)]
+    value: Annotated[str, Meta(pattern=r"^[ -~]*$(?!\n)", max_length=1024), SENSITIVE]
     """The header's value."""
 
 
@@ -251,7 +253,7 @@ class HttpGetAction(_Fields, frozen=True):
 
     port: PortNumber | Name
     """A container port, or the name of an entry in `ports`."""
-    path: Annotated[str, Meta(max_length=1024)] = "/"
+    path: Annotated[str, Meta(max_length=1024), SENSITIVE_QUERY] = "/"
     """The path and query."""
     scheme: Literal["HTTP", "HTTPS"] = "HTTP"
     """With `HTTPS`, the certificate is not verified."""
@@ -362,7 +364,7 @@ class Container(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The program and its arguments. It replaces the image's entrypoint, and is required without an image."""
     args: Arguments = ()
     """Arguments to append to the command or entrypoint. They replace the image's default arguments."""
-    env: Annotated[dict[str, Text | EnvSource], Meta(max_length=ENVIRONMENT_MAX)] = field(default_factory=dict)
+    env: Annotated[dict[str, SensitiveText | EnvSource], Meta(max_length=ENVIRONMENT_MAX)] = field(default_factory=dict)
     """Environment variables. Each is a string, or a `secretKeyRef`, `configMapKeyRef` or `fieldRef`."""
     env_from: Annotated[tuple[EnvFrom, ...], Meta(max_length=VOLUMES_MAX)] = field(default=(), name="envFrom")
     """Secrets and config maps whose keys all become variables. `env` overrides them."""
@@ -430,6 +432,13 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
 def task_fields(task: Task) -> dict[str, Any]:
     """Return the fields that differ from their defaults, as JSON values under the job file's names."""
     return msgspec.json.decode(msgspec.json.encode(task), type=dict[str, Any])
+
+
+def shown_task_fields(task: Task, *, reveal: bool) -> dict[str, Any]:
+    """Return `task_fields` for a description of a job: without `env`, and redacted unless `reveal` is set."""
+    fields = task_fields(task if reveal else redacted(task))
+    fields.pop("env", None)
+    return fields
 
 
 def capability_name(text: str) -> str:

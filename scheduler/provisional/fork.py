@@ -85,7 +85,7 @@ def drop_outdated(state: FSM, unapplied: Sequence[messages.Entry]) -> None:
     if not unapplied:
         return
     ahead, store = FSM(state.profiles), state.store
-    ahead.restore(state.index, state.term, state.freeze().chunks())
+    ahead.thaw(state.freeze())
     for entry in unapplied:
         if entry.kind == messages.COMMAND:
             ahead.apply(entry.index, entry.term, entry.data)

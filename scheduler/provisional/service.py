@@ -251,10 +251,16 @@ class ProvisionalService:
         frozen, unapplied = self._committed.freeze(), self._unapplied()
 
         def copy() -> None:
-            self.state.restore(frozen.index, frozen.term, frozen.chunks())
+            self.state.thaw(frozen)
             drop_outdated(self.state, unapplied)
 
-        await asyncio.to_thread(copy)
+        try:
+            await asyncio.to_thread(copy)
+        except SkerryError:
+            raise
+        except Exception as error:  # the committed state is untouched, and the replica must still vote
+            self._log.error("cannot copy the state for a fork", error=repr(error), exc_info=error)
+            raise NoQuorum("this replica could not copy its state to schedule alone") from None
         return start_fork(
             self.state, member.origin, member.cluster_id, previous=self._last_index, position=member.position,
             now_ms=self._wall_ms(),

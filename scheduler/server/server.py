@@ -452,7 +452,7 @@ class Replica:
         )
         return replace(
             self.services, state=service.state, catalog=sessions.publisher, proposer=service, health=local,
-            agents=agents, log_reader=LogReader(agents), trace=NoTrace(), commit_quarantine=service.quarantine,
+            agents=agents, log_reader=LogReader(agents), trace=NoTrace(),
             submissions=SubmissionLimiter(backlog=int),
         )  # fmt: skip
 
@@ -542,7 +542,6 @@ class Replica:
             keyring=self._keyring,
             audit=audit.AuditReader(self.node, self.audit_log, self._peer_ids, self.links),
             ca_pem=self._credentials.ca_pem if self._credentials else "",
-            commit_quarantine=self.scheduling.quarantine,
             generation=self._generation,
             provisional=self.provisional,
             submissions=SubmissionLimiter(self.scheduling.backlog),

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, assert_never
 
 from msgspec.structs import replace
@@ -302,6 +302,12 @@ class FSM:
         self.index, self.term = index, term
         self._digest = None
 
+    def thaw(self, frozen: FrozenState, checkpoint: Callable[[], None] = lambda: None) -> None:
+        """Replace the state with a copy-on-write copy of `frozen`. See `FrozenState.thaw`."""
+        self.store = frozen.thaw(checkpoint)
+        self.index, self.term = frozen.index, frozen.term
+        self._digest = None
+
     def digest(self) -> str:
         """Return the digest of all replicated data. Only pages that changed since the last call are hashed."""
         if self._digest is None or self._digest[0] != self.index:
@@ -368,19 +374,19 @@ class FSM:
         record = self.store.jobs.get(job)
         return None if record is None else views.job_detail(self.store, record)
 
-    def job_head(self, job: str) -> dict[str, Any] | None:
-        """Describe a job without its allocations, or return None."""
+    def job_head(self, job: str, *, reveal: bool = False) -> dict[str, Any] | None:
+        """Describe a job without its allocations, or return None. `reveal` shows sensitive values."""
         record = self.store.jobs.get(job)
-        return None if record is None else views.job_head(self.store, record)
+        return None if record is None else views.job_head(self.store, record, reveal=reveal)
 
     def rollout(self, job: str, now_ms: int) -> dict[str, Any]:
         """Describe the rollout of an existing job at `now_ms` (Unix milliseconds)."""
         return deployment.rollout_status(self.store, self.store.jobs.by_id[job], now_ms)
 
-    def history(self, job: str) -> list[dict[str, Any]] | None:
-        """Describe a job's revisions, newest first, or return None."""
+    def history(self, job: str, *, reveal: bool = False) -> list[dict[str, Any]] | None:
+        """Describe a job's revisions, newest first, or return None. `reveal` shows sensitive values."""
         record = self.store.jobs.get(job)
-        return None if record is None else deployment.history(self.store, record)
+        return None if record is None else deployment.history(self.store, record, reveal=reveal)
 
     def revision(self, job: str, version: int | None) -> ResolvedJob | None:
         """Return the specification for a rollback to a retained version, by default the previous revision."""

@@ -11,19 +11,19 @@ from __future__ import annotations
 import heapq
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import lru_cache
-from hashlib import blake2b
+from functools import lru_cache, partial
 from typing import Any, Final, Generic, Protocol, TypeVar, overload
 
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from scheduler.state.sharing import Loader, RowType, SharedValue, digest_of, encode, encode_page
+
 OBJECTS_SHIFT: Final = 8
-"""256 objects per page, so that encoding a page holds the GIL for less than a millisecond."""
-PAGE_BYTES_MAX: Final = 704 << 20
-"""Must hold the largest valid page: 256 jobs with 10 revisions of 256 KiB each."""
-DIGEST_BYTES: Final = 16
+"""256 objects per page, so that copying a page on its first write takes microseconds."""
+PAGE_BYTES_MAX: Final = 256 << 20
+"""Must hold the largest page, and the largest row: see `scheduler.state.sharing`."""
 
 _COMPRESSION: Final = 1
 T = TypeVar("T")
@@ -37,27 +37,36 @@ GENERATION: Final = "row_generation"
 
 
 class Page:
-    """An immutable page."""
+    """An immutable page.
 
-    __slots__ = ("_digest", "_encode")
+    Attributes:
+        value: The data in memory, which several stores may share.
+    """
 
-    def __init__(self, encode: Callable[[], bytes], content: bytes | None = None) -> None:
-        """`content` is the result of `encode`, if it is already known."""
+    __slots__ = ("_digest", "_encode", "value")
+
+    def __init__(
+        self, value: Any, encode: Callable[[Any], Iterable[SharedValue | bytes]], content: bytes | None = None
+    ) -> None:
+        """`encode` returns the `parts` of the value. `content` is the last of them, if it is already known."""
+        self.value = value
         self._encode = encode
         self._digest = None if content is None else digest_of(content)
 
     def digest(self) -> bytes:
-        """Return the digest of the content, computed once."""
+        """Return the digest of the content, computed once. It covers the shared values through their references."""
         if self._digest is None:
-            self._digest = digest_of(self._encode())
+            for _ in self.parts():
+                pass
+        assert self._digest is not None, "the last part is the content"
         return self._digest
 
-    def packed(self) -> bytes:
-        """Return the compressed content, and cache its digest."""
-        content = self._encode()
-        if self._digest is None:
-            self._digest = digest_of(content)
-        return zlib.compress(content, _COMPRESSION)
+    def parts(self) -> Iterator[SharedValue | bytes]:
+        """Yield the shared values that the page refers to, and last its content. Caches the digest."""
+        for part in self._encode(self.value):
+            if self._digest is None and isinstance(part, bytes):
+                self._digest = digest_of(part)
+            yield part
 
 
 class Section(Protocol):
@@ -67,18 +76,22 @@ class Section(Protocol):
         """Return the current pages."""
         ...
 
-    def load(self, content: bytes) -> None:
+    def load(self, content: bytes, loader: Loader) -> None:
         """Append a page from a snapshot. Raise ValueError or msgspec.DecodeError if it is invalid."""
         ...
 
+    def adopt(self, page: Page) -> None:
+        """Append a frozen page of the same section of another store, without copying it."""
+        ...
 
-def digest_of(content: bytes) -> bytes:
-    """Return the digest of a page's content."""
-    return blake2b(content, digest_size=DIGEST_BYTES).digest()
+
+def packed(content: bytes) -> bytes:
+    """Compress data for a snapshot."""
+    return zlib.compress(content, _COMPRESSION)
 
 
 def unpacked(data: bytes) -> bytes:
-    """Invert `Page.packed`. Raise ValueError if the data is invalid or too large."""
+    """Invert `packed`. Raise ValueError if the data is invalid or too large."""
     inflate = zlib.decompressobj()
     try:
         content = inflate.decompress(data, PAGE_BYTES_MAX)
@@ -94,13 +107,14 @@ class Objects(Generic[T]):
 
     Args:
         kind: The value type, for decoding.
+        loaded: Returns an equal value for one that was decoded, whose parts it may share with other values.
     """
 
-    def __init__(self, kind: Any) -> None:
+    def __init__(self, kind: Any, loaded: Callable[[T], T] | None = None) -> None:
         self._pages: list[dict[int, T]] = []
         self._frozen: list[Page | None] = []
         self._count = 0
-        self._decoder = msgspec.msgpack.Decoder(list[tuple[int, kind]])
+        self._type = RowType(kind, loaded)
 
     def __len__(self) -> int:
         return self._count
@@ -154,26 +168,33 @@ class Objects(Generic[T]):
         copy: Objects[T] = object.__new__(Objects)
         self.freeze()
         copy._pages, copy._frozen = list(self._pages), list(self._frozen)
-        copy._count, copy._decoder = self._count, self._decoder
+        copy._count, copy._type = self._count, self._type
         return copy
 
     def freeze(self) -> list[Page]:
         """Return the current pages."""
         for number, page in enumerate(self._frozen):
             if page is None:
-                self._frozen[number] = _objects_page(self._pages[number])
+                self._frozen[number] = self._page(self._pages[number])
         return [page for page in self._frozen if page is not None]
 
-    def load(self, content: bytes) -> None:
+    def load(self, content: bytes, loader: Loader) -> None:
         """Append a page from a snapshot. Raise ValueError or msgspec.DecodeError if it is invalid."""
         first = len(self._pages) << OBJECTS_SHIFT
-        values = dict(self._decoder.decode(content))
+        values = loader.rows(content, self._type)
         if any(not first <= number < first + (1 << OBJECTS_SHIFT) for number in values):
             raise ValueError(f"page {len(self._pages)} holds the number of another page")
-        self._pages.append(values)
         # Not the digest of `content`: if another version wrote it, the values now encode with other fields.
-        self._frozen.append(_objects_page(values))
-        self._count += len(values)
+        self.adopt(self._page(values))
+
+    def adopt(self, page: Page) -> None:
+        """Append a frozen page of another store."""
+        self._pages.append(page.value)
+        self._frozen.append(page)
+        self._count += len(page.value)
+
+    def _page(self, values: dict[int, T]) -> Page:
+        return Page(values, partial(encode_page, row_type=self._type))
 
     def _make_writable(self, page: int) -> None:
         self._pages[page] = dict(self._pages[page])
@@ -196,23 +217,15 @@ class Value(Generic[T]):
 
     def freeze(self) -> list[Page]:
         """Return the current pages."""
-        return [_value_page(self._get())]
+        return [Page(self._get(), lambda value: (encode(value),))]
 
-    def load(self, content: bytes) -> None:
+    def load(self, content: bytes, loader: Loader) -> None:
         """Append a page from a snapshot. Raise ValueError or msgspec.DecodeError if it is invalid."""
         self._put(self._decoder.decode(content))
 
-
-def _objects_page(values: dict[int, Any]) -> Page:
-    return Page(lambda: _encoded(sorted(values.items())))
-
-
-def _value_page(value: Any) -> Page:
-    return Page(lambda: _encoded(value))
-
-
-def _encoded(value: Any) -> bytes:
-    return msgspec.msgpack.encode(value, order="deterministic")
+    def adopt(self, page: Page) -> None:
+        """Take the value of a frozen page of another store."""
+        self._put(page.value)
 
 
 Int64s = NDArray[np.int64]
@@ -322,7 +335,7 @@ class Column:
                 self._cells[number] = self._cells[number].toreadonly()
         return [page for page in self._frozen if page is not None]
 
-    def load(self, content: bytes) -> None:
+    def load(self, content: bytes, loader: Loader) -> None:
         """Append a page from a snapshot."""
         if len(content) != PAGE_ROWS * 8:
             raise ValueError(f"a page of a column has {len(content)} bytes instead of {PAGE_ROWS * 8}")
@@ -332,6 +345,10 @@ class Column:
             self._add(values, _page(values, content))
         else:
             self._add(*_blank(PAGE_ROWS))
+
+    def adopt(self, page: Page) -> None:
+        """Append a frozen page of another store."""
+        self._add(page.value, page)
 
 
 def fill(columns: Iterable[Column], row: int, values: Iterable[int]) -> None:
@@ -354,7 +371,7 @@ def _blank(rows: int) -> tuple[Int64s, Page]:
 
 
 def _page(values: Int64s, content: bytes | None = None) -> Page:
-    return Page(lambda: values.astype("<i8", copy=False).tobytes(), content)
+    return Page(values, lambda cells: (cells.astype("<i8", copy=False).tobytes(),), content)
 
 
 class Table:

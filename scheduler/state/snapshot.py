@@ -3,7 +3,9 @@
 A snapshot is a stream of MessagePack objects:
 
 - head: [format, index, term, [[section, pages], ...]]
-- one binary per page, in the order of the head: its compressed content
+- for each page, in the order of the head:
+  - any number of [binary]: a compressed list of the shared values that it is the first to refer to (see `sharing`)
+  - a binary: its compressed content
 - tail: [digest]
 
 The digest covers the index, the term and each section's name and page digests. A section that is missing from the
@@ -12,7 +14,8 @@ stream stays empty. An unknown section is an error, since dropping it would lose
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
 from hashlib import blake2b
 from typing import Any, Final, TypeVar
 
@@ -24,7 +27,8 @@ from msgspec.structs import astuple
 
 from raft.messages import DECODE_ERRORS
 from scheduler.errors import SnapshotTooNew
-from scheduler.state.pages import PAGE_BYTES_MAX, Int64s, Objects, Page, unpacked
+from scheduler.state.pages import PAGE_BYTES_MAX, Int64s, Objects, Page, packed, unpacked
+from scheduler.state.sharing import Loader, SharedValue, digest_of, encode
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_HOLDING, IS_LIVE, NONE
 
@@ -33,12 +37,13 @@ T = TypeVar("T")
 _NO_ROWS: Final = np.zeros(0, dtype=np.int64)
 
 
-def rebuild(store: StateStore, index: int) -> None:
+def rebuild(store: StateStore, index: int, checkpoint: Callable[[], None] = lambda: None) -> None:
     """Rebuild all derived data after loading: newest attempts, counts, ports, indexes and queues.
 
     Args:
         store: The freshly loaded store.
         index: The log index of the snapshot.
+        checkpoint: Called for each job. It may raise an exception to abandon the work.
 
     Raises:
         ValueError: The sections contradict each other.
@@ -60,7 +65,9 @@ def rebuild(store: StateStore, index: int) -> None:
     store.namespaces.named.rebuild()
     store.objects.rebuild()
     for number, row in store.jobs.rows.items():
+        checkpoint()
         store.jobs.load_record(number, row)
+    store.jobs.history.rebuild()
     rows = store.attempts.used_rows()
     store.attempts.dropped = len(store.attempts.dropped_rows())
     _check_references(store, rows)
@@ -70,6 +77,7 @@ def rebuild(store: StateStore, index: int) -> None:
     store.bookings.rebuild()
     held = _count_holding(store)
     for job in store.jobs:
+        checkpoint()
         if held.get(job.number, 0) < job.wanted:
             store.update_pending_many(job)  # by ordinal: the original order is not replicated
 
@@ -160,7 +168,7 @@ def _count_holding(store: StateStore) -> dict[int, int]:
     return dict(zip(numbers.tolist(), counts.tolist(), strict=True))
 
 
-FORMAT: Final = 6
+FORMAT: Final = 7
 """The version of the stream and the digest. Raise it whenever the bytes of a page change."""
 CHUNK_BYTES: Final = 256 << 10
 _OBJECT_BYTES_MAX: Final = PAGE_BYTES_MAX
@@ -169,6 +177,8 @@ _LENGTH_MAX: Final = 1024
 
 
 Sections = tuple[tuple[str, Sequence[Page]], ...]
+_Digests = list[tuple[str, list[bytes]]]
+"""Each section's name and page digests."""
 
 
 class Head(Struct, frozen=True, array_like=True):
@@ -190,6 +200,7 @@ class Tail(Struct, frozen=True, array_like=True):
 # Restoring runs in a thread, where msgspec must not meet a struct type for the first time.
 _HEAD = msgspec.msgpack.Decoder(Head)
 _TAIL = msgspec.msgpack.Decoder(Tail)
+_SHARED_VALUES = msgspec.msgpack.Decoder(list[bytes])
 
 
 class FrozenState:
@@ -216,7 +227,8 @@ class FrozenState:
 
     def _content_hash(self) -> str:
         if self._hash is None:
-            self._hash = _digest(self.index, self.term, self._sections)
+            digests = [(name, [page.digest() for page in pages]) for name, pages in self._sections]
+            self._hash = _digest(self.index, self.term, digests)
         return self._hash
 
     def chunks(self) -> Iterator[bytes]:
@@ -229,6 +241,19 @@ class FrozenState:
                 pending.clear()
         yield bytes(pending)
 
+    def thaw(self, checkpoint: Callable[[], None] = lambda: None) -> StateStore:
+        """Return a private store that shares the pages until it changes them. See `rebuild` for `checkpoint`.
+
+        Nothing is encoded or decoded. Only the derived data is built anew, in O(jobs + nodes + attempts).
+        """
+        store = StateStore()
+        sections = store.sections()
+        for name, pages in self._sections:
+            for page in pages:
+                sections[name].adopt(page)
+        rebuild(store, self.index, checkpoint)
+        return store
+
     def release(self) -> None:
         """Release the pages."""
         self._sections = ()
@@ -236,10 +261,26 @@ class FrozenState:
     def _objects(self) -> Iterator[object]:
         named = tuple((name, len(pages)) for name, pages in self._sections)
         yield astuple(Head(FORMAT, self.index, self.term, named))
+        written: dict[bytes, None] = {}
         for _, pages in self._sections:
             for page in pages:
-                yield page.packed()
+                yield from _page_objects(page, written)
         yield astuple(Tail(self._content_hash()))
+
+
+def _page_objects(page: Page, written: dict[bytes, None]) -> Iterator[object]:
+    """Yield a page after those of its shared values whose digests are not in `written`, and add these."""
+    batch, size = list[bytes](), 0
+    for part in page.parts():
+        if isinstance(part, SharedValue) and part.digest not in written:
+            written[part.digest] = None
+            batch.append(part.data)
+            size += len(part.data)
+        if batch and (size >= CHUNK_BYTES or isinstance(part, bytes)):
+            yield [packed(encode(batch))]
+            batch, size = [], 0
+        if isinstance(part, bytes):
+            yield packed(part)
 
 
 def restore_store(index: int, term: int, chunks: Iterable[bytes]) -> StateStore:
@@ -260,7 +301,8 @@ def restore_store(index: int, term: int, chunks: Iterable[bytes]) -> StateStore:
         if (head.index, head.term) != (index, term):
             raise ValueError(f"this is the state at {head.index} of term {head.term}, not {index} of {term}")
         store = StateStore()
-        found = _load(store, head, objects)
+        with closing(Loader()) as loader:
+            found = _load(store, head, objects, loader)
         tail = _TAIL.decode(msgpack.packb(_next(objects)))
         for _ in objects:
             raise ValueError("something follows the end of the state")
@@ -272,12 +314,12 @@ def restore_store(index: int, term: int, chunks: Iterable[bytes]) -> StateStore:
     return store
 
 
-def _digest(index: int, term: int, sections: Sections) -> str:
+def _digest(index: int, term: int, sections: _Digests) -> str:
     summary = blake2b(f"{index}:{term}".encode(), digest_size=16)
     for name, pages in sections:
         summary.update(f"/{name}:{len(pages)}".encode())
-        for page in pages:
-            summary.update(page.digest())
+        for digest in pages:
+            summary.update(digest)
     return summary.hexdigest()
 
 
@@ -289,12 +331,12 @@ def _head(first: Any) -> Head:
             hint="use the version that wrote it, or a newer one",
         )
     if version < FORMAT:
-        raise ValueError(f"the snapshot is damaged or older than format {FORMAT}")
+        raise ValueError(f"the snapshot is damaged or older than format {FORMAT}; use the version that wrote it")
     return _HEAD.decode(msgpack.packb(first))
 
 
-def _load(store: StateStore, head: Head, objects: Iterator[Any]) -> Sections:
-    """Load the pages into `store`, and return them with the digests of their stored bytes."""
+def _load(store: StateStore, head: Head, objects: Iterator[Any], loader: Loader) -> _Digests:
+    """Load the pages into `store`, and return the digests of their stored bytes."""
     sections, found = store.sections(), []
     for name, pages in head.sections:
         section = sections.get(name)
@@ -305,14 +347,24 @@ def _load(store: StateStore, head: Head, objects: Iterator[Any]) -> Sections:
             )
         stored = []
         for _ in range(pages):
-            packed = _next(objects)
-            if not isinstance(packed, bytes):
-                raise ValueError(f"a page of {name!r} is not a byte string")
-            content = unpacked(packed)
-            section.load(content)
-            stored.append(Page(bytes, content))  # only its digest is used
+            content = _next_page(objects, loader)
+            section.load(content, loader)
+            stored.append(digest_of(content))
         found.append((name, stored))
-    return tuple(found)
+    return found
+
+
+def _next_page(objects: Iterator[Any], loader: Loader) -> bytes:
+    """Return the content of the next page, and pass the shared values before it to `loader`."""
+    while True:
+        match _next(objects):
+            case bytes(content):
+                return unpacked(content)
+            case [bytes(batch)]:
+                for data in _SHARED_VALUES.decode(unpacked(batch)):
+                    loader.add(data)
+            case _:
+                raise ValueError("a page is not a byte string")
 
 
 def _next(objects: Iterator[Any]) -> Any:

@@ -23,7 +23,7 @@ from scheduler.model.lifecycle import JobState, job_state
 from scheduler.model.provisional import PROVISIONAL_BASE
 from scheduler.model.resources import amounts_of, capacity_fields, vector
 from scheduler.model.sites import SITE_LABEL
-from scheduler.model.task import task_fields
+from scheduler.model.task import shown_task_fields
 from scheduler.model.types import (
     DEFAULT_POOL,
     NO_CRON,
@@ -404,12 +404,12 @@ def job_detail(store: StateStore, job: JobRecord) -> dict[str, Any]:
     return {**job_head(store, job), "allocations": AllocationListing(store, job).all()}
 
 
-def job_head(store: StateStore, job: JobRecord) -> dict[str, Any]:
-    """Describe a job in full, without its allocations."""
+def job_head(store: StateStore, job: JobRecord, *, reveal: bool = False) -> dict[str, Any]:
+    """Describe a job in full, without its allocations. Sensitive values are hidden unless `reveal` is set."""
     workload = job.spec.workload
     return {
         **job_summary(store, job),
-        **{name: value for name, value in task_fields(workload.task).items() if name != "env"},  # env may hold secrets
+        **shown_task_fields(workload.task, reveal=reveal),
         "requests": capacity_fields(job.need) | ({"gpu_thousandths": gpu} if (gpu := job.spec.gpu_thousandths) else {}),
         "limits": limits(job),
         "nodeSelector": dict(job.spec.node_selector),

@@ -504,7 +504,8 @@ def plan_job(target: Target, file: Path) -> int:
 
     Shows what would change and where allocations would be placed.
 
-    Exits 1 if the job would be rejected, and 3 if some allocations would stay pending.
+    Exits 1 if the job would be rejected, and 3 if some allocations would stay pending or the job is too large to
+    preview completely.
 
     \b
     Examples:
@@ -516,7 +517,7 @@ def plan_job(target: Target, file: Path) -> int:
     else:
         _print_plan(response)
     _print_warnings(response)
-    return 1 if response["code"] else 3 if response["waiting"] else 0
+    return 1 if response["code"] else 3 if response["waiting"] or response["truncated"] else 0
 
 
 def _print_warnings(response: dict[str, Any]) -> None:
@@ -545,7 +546,11 @@ def _print_plan(response: dict[str, Any]) -> None:
         print_table(("allocation", "stops on", "starts on"), rows)
     if response["steps"] > 1:
         echo(f"\nin {response['steps']} steps, each after the previous one is ready")
-    if response["waiting"]:
+    if response["truncated"]:
+        echo(
+            f"\nthe preview reached its limit, so this is only the beginning; {response['waiting']} were still pending"
+        )
+    elif response["waiting"]:
         echo(f"\n{response['waiting']} would stay pending: {response['reason']}")
 
 

@@ -15,4 +15,5 @@ def api_call(
     *, path: dict[str, str] | None = None, body: Any = None, query: Any = None, caller: Caller = BOOTSTRAP
 ) -> Call:
     """Return an authorised call whose request has no headers."""
-    return Call(SimpleNamespace(header=lambda name: ""), path or {}, body, query, Admission(caller))  # type: ignore[arg-type]
+    request = SimpleNamespace(header=lambda name: "", is_disconnected=False)
+    return Call(request, path or {}, body, query, Admission(caller))  # type: ignore[arg-type]

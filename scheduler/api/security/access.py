@@ -6,16 +6,18 @@ The rules that depend only on the route are in the route table, and `cluster.aut
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.auth import Caller, Permission
+from cluster.auth import Caller, Permission, Scope
 from cluster.http.server import Call, Handler
 from raft.errors import SkerryError
 from scheduler.errors import JobNotFound
 from scheduler.model.images import LAYOUT
+from scheduler.model.redaction import redacted
+from scheduler.model.routes import RouteSpec
 from scheduler.model.secrets import SECRET, needs_of
 from scheduler.model.types import ResolvedJob, Workload, job_id
 from scheduler.state import FSM
@@ -103,6 +105,28 @@ def acting_on_job(handler: Handler, state: FSM) -> Handler:
         return await handler(call)
 
     return checked
+
+
+def sees_values(caller: Caller) -> bool:
+    """Return whether the caller may see the sensitive values of jobs; see `scheduler.model.redaction`."""
+    return caller.scope is not Scope.READ
+
+
+def sees_route_values(caller: Caller) -> bool:
+    """Return whether the caller may see the sensitive values of routes, as a gateway must."""
+    return sees_values(caller) or Permission.TRAFFIC in caller.permissions
+
+
+def shown_route(caller: Caller, route: RouteSpec) -> RouteSpec:
+    """Return the route as the caller may see it."""
+    return route if sees_route_values(caller) else redacted(route)
+
+
+def check_serves_routes(caller: Caller, routes: Iterable[RouteSpec]) -> None:
+    """Raise Forbidden if a route has values that the caller may not see. A proxy must never serve a redacted route."""
+    for route in () if sees_route_values(caller) else routes:
+        if redacted(route) != route:
+            caller.require_permission(Permission.TRAFFIC, f"serving route {route.id}, which has hidden values,")
 
 
 def hide_others(caller: Caller, store: StateStore, value: Any, *, prose: bool = False) -> Any:

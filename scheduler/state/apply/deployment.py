@@ -103,12 +103,11 @@ def rollout_status(store: StateStore, job: JobRecord, now_ms: int) -> dict[str, 
     return {"phase": phase.value, "revision": revision, "updated": step.updated, "ready": ready}
 
 
-def history(store: StateStore, job: JobRecord) -> list[dict[str, Any]]:
-    """Describe the retained revisions, newest first."""
+def history(store: StateStore, job: JobRecord, *, reveal: bool = False) -> list[dict[str, Any]]:
+    """Describe the retained revisions, newest first. Sensitive values are hidden unless `reveal` is set."""
     revisions = all_revisions(store, job)
-    return [
-        _describe_revision(*pair) for pair in zip(reversed(revisions), [*reversed(revisions[:-1]), None], strict=True)
-    ]
+    pairs = zip(reversed(revisions), [*reversed(revisions[:-1]), None], strict=True)
+    return [_describe_revision(*pair, reveal=reveal) for pair in pairs]
 
 
 def all_revisions(store: StateStore, job: JobRecord) -> tuple[Revision, ...]:
@@ -156,14 +155,14 @@ def mark_stable(store: StateStore, job: JobRecord, index: int, time_ms: int) -> 
     return [("roll", {"index": index, "job": job.id, "version": job.version, "phase": "stable"})]
 
 
-def _describe_revision(revision: Revision, before: Revision | None) -> dict[str, Any]:
+def _describe_revision(revision: Revision, before: Revision | None, *, reveal: bool) -> dict[str, Any]:
     return {
         "version": revision.version,
         "time_ms": revision.time_ms,
         "stable": revision.stable,
         "rolled_back_from": revision.rolled_back_from or None,
         "restarted": revision.restarted,
-        "changes": [] if before is None else diff_jobs(before.spec, revision.spec),
+        "changes": [] if before is None else diff_jobs(before.spec, revision.spec, reveal=reveal),
     }
 
 

@@ -9,6 +9,7 @@ first *dropped*: they lose their epoch but keep their job number. `Collect` then
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final
@@ -72,6 +73,14 @@ IS_STOPPABLE: Final = _state_mask(
 )
 
 
+def _share_names(ports: tuple[PortMapping, ...]) -> tuple[PortMapping, ...]:
+    """Let loaded attempts share the names of their ports, as attempts that were placed here do."""
+    return tuple(
+        PortMapping(sys.intern(port.name), sys.intern(port.protocol), port.container_port, port.host_port)
+        for port in ports
+    )
+
+
 class AttemptTable:
     """All retained attempts. Each column is an attribute. The `previous` column holds row + 1."""
 
@@ -101,7 +110,7 @@ class AttemptTable:
         """How many attempts in a row before this one ended or were lost without being stopped, in this revision."""
         self._placed = tuple(c[name] for name in _PLACED)
         self.ports: Objects[tuple[int, ...]] = Objects(tuple[int, ...])
-        self.mappings: Objects[tuple[PortMapping, ...]] = Objects(tuple[PortMapping, ...])
+        self.mappings: Objects[tuple[PortMapping, ...]] = Objects(tuple[PortMapping, ...], _share_names)
         """The ports of live attempts. A stopping attempt can outlive its job's revision, so they are kept here."""
         self.extended: Objects[dict[str, int]] = Objects(dict[str, int])
         """Extended resources, for the attempts that have any."""

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from collections import Counter, OrderedDict, deque
 from typing import Final
 
 from msgspec import Struct
 
 from scheduler.model.types import ResolvedJob
-from scheduler.state.pages import Objects, Section, Value
+from scheduler.state.pages import NamedRows, Section, Value
+from scheduler.state.sharing import encode
 
-VERSIONS_KEPT: Final = 4096
-"""How many replaced or removed job versions the whole cluster keeps."""
+HISTORY_BYTES_MAX: Final = 16 << 20
+NAMESPACE_BYTES_MAX: Final = 2 << 20
+ENTRY_BYTES: Final = 256
+"""What a version counts in addition to its encoded specification."""
 
 
 class JobVersion(Struct, frozen=True, gc=False, array_like=True):
@@ -23,20 +27,49 @@ class JobVersion(Struct, frozen=True, gc=False, array_like=True):
     timestamp_us: int
 
 
+class PastVersion(Struct, frozen=True, gc=False, array_like=True):
+    """A job version that was replaced or removed at `until_us`."""
+
+    serial: int
+    """Its position among all versions that were ever added."""
+    version: JobVersion
+    until_us: int
+    horizon_us: int
+    """The horizon of its namespace once it is the oldest version there."""
+    size_bytes: int
+
+    @property
+    def name(self) -> str:
+        """The name of its row."""
+        return str(self.serial)
+
+    @property
+    def namespace(self) -> str:
+        """The namespace of its job."""
+        return self.version.spec.workload.namespace
+
+
 class JobHistory:
-    """A ring of past job versions. The current versions are in the job table.
+    """Past job versions, within a limit in bytes. The current versions are in the job table.
+
+    A namespace that exceeds its share drops its own oldest versions. Only if all namespaces together exceed the limit
+    are the oldest versions of any namespace dropped. So one namespace never displaces more than its share.
 
     Attributes:
         now_us: The commit timestamp of the last applied command, in Unix microseconds.
-        horizon_us: Versions that ended at or before this time may have been dropped.
+        size_bytes: The size of all kept versions.
     """
 
     def __init__(self) -> None:
         self.now_us = 0
-        self.horizon_us = 0
+        self.size_bytes = 0
+        self._horizon_us = 0
+        """The horizon of the namespaces that have no kept version."""
         self._added = 0
-        self._ring: Objects[tuple[JobVersion, int]] = Objects(tuple[JobVersion, int])
-        """Each version with the timestamp at which it ended."""
+        self._named: NamedRows[PastVersion] = NamedRows(PastVersion, lambda past: past.name)
+        self._by_age: OrderedDict[int, PastVersion] = OrderedDict()
+        self._by_namespace: dict[str, deque[PastVersion]] = {}
+        self._namespace_bytes = Counter[str]()
 
     def advance(self, stamp_us: int) -> None:
         """Set the timestamp of the next command: the leader's stamp, but always above the previous timestamp."""
@@ -44,25 +77,58 @@ class JobHistory:
 
     def add(self, ended: JobVersion) -> None:
         """Keep a version that the current command replaces or removes."""
-        slot = self._added % VERSIONS_KEPT
-        if (dropped := self._ring.get(slot)) is not None:
-            self.horizon_us = dropped[1]
-        self._ring[slot] = ended, self.now_us
+        namespace = ended.spec.workload.namespace
+        kept = self._by_namespace.get(namespace)
+        horizon_us = kept[-1].until_us if kept else self._horizon_us
+        past = PastVersion(self._added, ended, self.now_us, horizon_us, ENTRY_BYTES + len(encode(ended.spec)))
         self._added += 1
+        self._named.put(past)
+        self._index(past)
+        while self._namespace_bytes[namespace] > max(NAMESPACE_BYTES_MAX, past.size_bytes):
+            self._drop_oldest(namespace)
+        while self.size_bytes > HISTORY_BYTES_MAX:
+            self._drop_oldest(next(iter(self._by_age.values())).namespace)
+
+    def _index(self, past: PastVersion) -> None:
+        self._by_age[past.serial] = past
+        self._by_namespace.setdefault(past.namespace, deque()).append(past)
+        self._namespace_bytes[past.namespace] += past.size_bytes
+        self.size_bytes += past.size_bytes
+
+    def _drop_oldest(self, namespace: str) -> None:
+        past = self._by_namespace[namespace].popleft()
+        self._named.remove(past.name)
+        del self._by_age[past.serial]
+        self._namespace_bytes[namespace] -= past.size_bytes
+        self.size_bytes -= past.size_bytes
+        if not self._by_namespace[namespace]:
+            del self._by_namespace[namespace], self._namespace_bytes[namespace]
+            self._horizon_us = max(self._horizon_us, past.until_us)
+
+    def horizon_us(self, namespace: str) -> int:
+        """Return the time at or before which the namespace's dropped versions ended, or 0 if none was dropped."""
+        kept = self._by_namespace.get(namespace)
+        return kept[0].horizon_us if kept else self._horizon_us
 
     def find(self, job: str, at_us: int) -> JobVersion | None:
         """Return the kept version that was current at this time, if any."""
-        for _, (past, until_us) in self._ring.items():
-            if past.job == job and past.timestamp_us <= at_us < until_us:
-                return past
+        for past in self._by_namespace.get(job.partition("/")[0], ()):
+            if past.version.job == job and past.version.timestamp_us <= at_us < past.until_us:
+                return past.version
         return None
+
+    def rebuild(self) -> None:
+        """Rebuild the indexes after loading."""
+        self._named.rebuild()
+        for past in sorted(self._named, key=lambda past: past.serial):
+            self._index(past)
 
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections."""
         counters: Value[tuple[int, int, int]] = Value(
-            tuple[int, int, int], lambda: (self.now_us, self.horizon_us, self._added), self._put_counters
+            tuple[int, int, int], lambda: (self.now_us, self._horizon_us, self._added), self._put_counters
         )
-        return {"history/counters": counters, "history/versions": self._ring}
+        return {"history/counters": counters, "history/versions": self._named.rows}
 
     def _put_counters(self, value: tuple[int, int, int]) -> None:
-        self.now_us, self.horizon_us, self._added = value
+        self.now_us, self._horizon_us, self._added = value

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Hashable, Iterable, Iterator
 from typing import Any, Final
 
 import numpy as np
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from scheduler.engine.constraints import has_workload_rules
 from scheduler.engine.rules.domain_counts import NodeCounts, WorkloadGroup, WorkloadIndex
@@ -162,6 +164,12 @@ class JobRow(Struct, frozen=True, gc=False, array_like=True):
     def as_version(self, job: str) -> JobVersion:
         """Return the part of the row that reads at a timestamp see."""
         return JobVersion(job, self.version, self.stopped, self.spec, self.timestamp_us)
+
+
+def _share_requests(row: JobRow) -> JobRow:
+    """Let loaded jobs share the IDs and outcomes of their requests, as the jobs of an atomic submission do."""
+    requests = ((sys.intern(name), replace(first, outcome=sys.intern(first.outcome))) for name, first in row.requests)
+    return replace(row, requests=tuple(requests))
 
 
 _NOTHING: Final = Capacity(0, 0, 0)
@@ -345,7 +353,7 @@ class JobTable:
     """All jobs, in order of creation."""
 
     def __init__(self) -> None:
-        self.rows: Objects[JobRow] = Objects(JobRow)
+        self.rows: Objects[JobRow] = Objects(JobRow, _share_requests)
         """The replicated rows, by job number."""
         self.history = JobHistory()
         self.by_id: dict[str, JobRecord] = {}

@@ -310,8 +310,11 @@ async def test_a_read_token_sees_no_env_values(cluster: ReplicaCluster) -> None:
     job = {"name": "with-env", "replicas": 0, "command": ["true"]}
     async with client(cluster) as admin, client(cluster, (await issue(cluster, "read"))["token"]) as reader:
         await admin.submit(job | {"env": {"KEY": "first-value"}})
-        await admin.submit(job | {"env": {"KEY": "second-value"}})
+        await admin.submit(
+            job | {"env": {"KEY": "second-value"}, "initContainers": [INIT | {"env": {"K": "second-value"}}]}
+        )
         for caller, sees in ((admin, True), (reader, False)):
+            assert ("second-value" in str(await caller.job("default/with-env"))) == sees
             assert ("second-value" in str(await caller.plan(job))) == sees
             assert ("second-value" in str(await caller.history("default/with-env"))) == sees
 

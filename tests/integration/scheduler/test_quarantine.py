@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from scheduler.engine.selection import NodePicker
+from scheduler.explain.dry_run import dry_run
 from scheduler.explain.placement import explain
 from skerry.cli import main
 from tests.support.fake_agent import FakeAgent
@@ -21,6 +22,10 @@ def inject(owner, name, triggers):
 picker = import_module("{NodePicker.__module__}").{NodePicker.__name__}
 inject(picker, "{NodePicker.assume.__name__}", lambda _, new: new.record.spec.priority == 13)
 inject(import_module("{explain.__module__}"), "request_for", lambda job, *_: job.name.startswith("opaque"))
+def endless(self, *_):
+    while True:
+        self._checkpoint()
+import_module("{dry_run.__module__}")._DryRun._simulate = endless
 """
 
 
@@ -50,8 +55,15 @@ async def test_injected_exception_affects_only_its_job(
                 assert reason in await skerry(*command.split())
             for name, command in (("opaque1", "explain"), ("opaque2", "job show")):
                 await cluster.submit(name, via="n1", nodeSelector={"no": "node"})
-                assert "quarantined: internal error while explaining" in await skerry(*command.split(), name)
+                assert "internal error while explaining" in await skerry(*command.split(), name)
+                assert (await cluster.jobs("n3"))[f"default/{name}"]["state"] == "pending"
                 await skerry("stop", name)
+            # A dry run that only the client's disconnect can end must not block the caller's next one.
+            job = {"name": "endless", "command": ["/bin/true"]}
+            with pytest.raises(TimeoutError):
+                await cluster.call("POST", "/v1/plan", {"job": job}, via="n1", timeout_s=0.5)
+            huge = job | {"resources": {"requests": {"cpu": 1000}}}
+            assert (await cluster.call("POST", "/v1/plan", {"job": huge}, via="n1"))["code"] == "never-fits"
             await cluster.submit("good", via="n1")
             await cluster.until(lambda: is_placed("good"))
             await cluster.submit("bad", via="n1")

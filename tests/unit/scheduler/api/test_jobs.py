@@ -6,9 +6,11 @@ import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
+from scheduler.api.heavy_reads import dry_run_turns
 from scheduler.api.jobs import JobHandlers, JobQuery, JobWriteResponse, RollbackRequest, SubmitRequest
 from scheduler.errors import JobFileError, NeverFits
 from scheduler.model.commands import Command, Run, StartRuns
@@ -116,6 +118,8 @@ def test_a_job_that_is_being_stopped_has_no_next_run() -> None:
 @pytest.mark.parametrize("endpoint", ["submit", "plan"])
 def test_schedule_that_fired_only_under_past_zone_rules_is_rejected(endpoint: str) -> None:
     spec = {"name": "a", "kind": "batch", "command": ["x"], "schedule": "* 2 * 3 0#2", "timeZone": "America/New_York"}
-    services: Any = SimpleNamespace(state=FSM(), wall_ms=lambda: 1_800_000_000_000, submissions=SubmissionLimiter(int))
+    services: Any = AsyncMock(
+        state=FSM(), wall_ms=lambda: 1_800_000_000_000, submissions=SubmissionLimiter(int), dry_runs=dry_run_turns()
+    )
     with pytest.raises(JobFileError, match="never fires"):
         asyncio.run(getattr(JobHandlers(services), endpoint)(api_call(body=SubmitRequest(spec, "r"))))

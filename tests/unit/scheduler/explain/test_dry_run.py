@@ -10,13 +10,14 @@ from msgspec.structs import replace
 from scheduler.explain.dry_run import dry_run
 from scheduler.model import commands
 from scheduler.planner.planner import make_plan
-from tests.support.scheduler_world import job
+from scheduler.state.snapshot import FrozenState
+from tests.support.scheduler_world import World, job
 from tests.unit.scheduler.state.test_rollouts import WEB, Cluster, deployed, web
 
 
 def plan(cluster: Cluster, spec: Any) -> dict[str, Any]:
     digest = cluster.state.digest()
-    told = dry_run(cluster.state.freeze(), commands.SubmitJob(spec, "plan", -1, cluster.now_ms))
+    told = dry_run(cluster.state.freeze(), commands.SubmitJob(spec, "plan", -1, cluster.now_ms), reveal=True)
     assert cluster.state.digest() == digest, "a plan changes nothing"
     return told
 
@@ -82,3 +83,16 @@ def test_dry_run_follows_a_surge_to_its_end() -> None:
     told = plan(deployed(2), web("2", 2, unavailable_max=0, surge_max=1))
     assert [each["allocation"] for each in told["places"]] == [f"{WEB}.0", f"{WEB}.1"]
     assert told["waiting"] == 0
+
+
+def test_dry_run_of_a_huge_job_is_bounded_and_decodes_no_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("scheduler.explain.dry_run.REPORTS_MAX", 300)
+    monkeypatch.delattr(FrozenState, "chunks")
+    world = World("a1", cpu=1 << 30, memory=1 << 50, pids=1 << 30)
+    frozen, command = world.state.freeze(), commands.SubmitJob(job(replicas=100_000), "plan", -1, world.now_ms)
+    bounded, late = dry_run(frozen, command), dry_run(frozen, command, is_late=lambda: True)
+    assert (bounded["truncated"], late["truncated"]) == (True, True)
+    assert 0 < len(late["places"]) < 300 <= len(bounded["places"]) < 600
+    assert not dry_run(frozen, commands.SubmitJob(job(replicas=3), "plan", -1, world.now_ms))["truncated"]
+    with pytest.raises(ZeroDivisionError):
+        dry_run(frozen, command, checkpoint=lambda: 1 / 0)

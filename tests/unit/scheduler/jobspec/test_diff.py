@@ -41,7 +41,7 @@ BATCH: dict[str, Any] = {**PLAIN, "kind": "batch", "schedule": "@daily"}
 def test_diff_uses_job_file_names_and_units(
     basis: dict[str, Any], change: dict[str, Any], told: tuple[str, Any, Any]
 ) -> None:
-    found = diff_jobs(resolve_object(basis), resolve_object({**basis, **change}))
+    found = diff_jobs(resolve_object(basis), resolve_object({**basis, **change}), reveal=True)
     assert tuple(found[0].values()) == told
 
 
@@ -55,6 +55,6 @@ def test_every_field_has_a_job_file_name() -> None:
         "labels": {"a": "b"}, "on_disconnect": "stop", "network": "none",
         "affinity": {"podAffinity": rules, "nodeAffinity": node},
     }  # fmt: skip
-    found = diff_jobs(resolve_object(PLAIN), resolve_object(other))
+    found = diff_jobs(resolve_object(PLAIN), resolve_object(other), reveal=True)
     assert len(found) >= 9
     assert {change["field"].partition(".")[0] for change in found} <= whole

@@ -28,7 +28,6 @@ from scheduler.model import commands
 from scheduler.model.rebalancing import RebalancePolicy
 from scheduler.model.types import (
     GANG_MAX,
-    JOB_FILE_BYTES_MAX,
     NO_CRON,
     UNITS_MAX,
     Gpus,
@@ -38,7 +37,7 @@ from scheduler.model.types import (
 )
 from scheduler.planner.planner import Planner
 from scheduler.planner.rebalance import plan_round
-from scheduler.state import FSM, pages
+from scheduler.state import FSM
 from scheduler.state.apply import deployment, labels_taints, reservation
 from tests.support.scheduler_world import BAD, STOPPED, World
 
@@ -260,8 +259,7 @@ def test_every_field_has_a_limit() -> None:
             assert limits.get(part.get("type"), set()) <= part.keys(), path
 
 
-def test_largest_jobs_fit_in_a_snapshot_page() -> None:
-    assert (JOB_FILE_BYTES_MAX + 1024) * deployment.REVISIONS_KEPT << pages.OBJECTS_SHIFT < pages.PAGE_BYTES_MAX
+def test_job_whose_encoding_is_too_large_is_rejected() -> None:
     selector = {"matchExpressions": [{"key": "a", "operator": "In", "values": ["x" * 63] * 256}] * 32}
     spread = [{"topologyKey": "zone", "labelSelector": selector}]
     with pytest.raises(JobFileError, match="encoded job"):

@@ -146,7 +146,7 @@ def test_stalled_rollout_rolls_back_automatically_only_once() -> None:
     cluster.settle(broken="bad", seconds=120)
     assert set(cluster.versions().values()) == {"1"}
     assert cluster.state.job_version(WEB) == 3
-    newest, failed, first = cluster.state.history(WEB)  # type: ignore[misc]
+    newest, failed, first = cluster.state.history(WEB, reveal=True)  # type: ignore[misc]
     assert (newest["rolled_back_from"], failed["version"], first["version"]) == (2, 2, 1)
     cluster.settle(broken="1", seconds=400)
     assert cluster.state.job_version(WEB) == 3, "what it went back to is not left by itself"

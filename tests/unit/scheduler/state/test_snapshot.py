@@ -231,7 +231,7 @@ def test_objects_are_copied_by_pages_on_the_first_write_after_a_freeze() -> None
     objects[1] = "uno"
     second = objects.freeze()
     assert first[1] is second[1], "an untouched page is shared"
-    assert unpacked(first[0].packed()) != unpacked(second[0].packed())
+    assert list(first[0].parts()) != list(second[0].parts())
     assert (objects[1], objects.get(0), objects.get(9_999), objects.get(-1), 1 in objects, -1 in objects) == (
         "uno", None, None, None, True, False,
     )  # fmt: skip

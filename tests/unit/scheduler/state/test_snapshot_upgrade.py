@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import astuple, replace
 
 from scheduler.jobspec.resolve import resolve_object
-from scheduler.state import FSM, pages
+from scheduler.state import FSM, sharing
 from scheduler.state.tables.jobs import JobRow
 from tests.support.scheduler_world import World
 
@@ -17,15 +17,15 @@ def test_state_from_an_older_snapshot_can_be_saved_again(monkeypatch: pytest.Mon
         each.submit(resolve_object({"name": "web", "command": ["/bin/true"]}))
         return each.state
 
-    encoded = pages._encoded
+    encoded = sharing.encode
 
     def without_last_field(value: object) -> bytes:
-        if isinstance(value, list) and value and isinstance(value[0], tuple) and isinstance(value[0][1], JobRow):
-            value = [(number, replace(row, status=astuple(row.status)[:-1])) for number, row in value]
+        if isinstance(value, JobRow):
+            value = replace(value, status=astuple(value.status)[:-1])
         return encoded(value)
 
     with monkeypatch.context() as patch:
-        patch.setattr(pages, "_encoded", without_last_field)
+        patch.setattr(sharing, "encode", without_last_field)
         old = world()
         stream = b"".join(old.freeze().chunks())
     expected = b"".join(world().freeze().chunks())

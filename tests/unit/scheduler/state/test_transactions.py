@@ -89,7 +89,7 @@ def test_dependency_that_is_complete_at_once_releases_its_dependent() -> None:
 
 @pytest.mark.parametrize("kept", [5, 1000])
 def test_history_agrees_with_every_earlier_state_back_to_its_horizon(kept: int, monkeypatch) -> None:
-    monkeypatch.setattr(history, "VERSIONS_KEPT", kept)
+    monkeypatch.setattr(history, "NAMESPACE_BYTES_MAX", kept * 500)
     world, rng, seen = World("a1"), Random(kept), {}
     for _ in range(150):
         name = rng.choice("ab")
@@ -107,8 +107,35 @@ def test_history_agrees_with_every_earlier_state_back_to_its_horizon(kept: int, 
     restored = FSM()
     restored.restore(world.state.index, 1, world.state.freeze().chunks())
     jobs = restored.store.jobs
-    assert bool(jobs.history.horizon_us) == (kept == 5)
+    assert bool(jobs.history.horizon_us("default")) == (kept == 5)
     for (key, at_us), expected in seen.items():
         found = jobs.version_at(key, at_us)
-        if found or at_us >= jobs.history.horizon_us:
+        if found or at_us >= jobs.history.horizon_us("default"):
             assert (found and (found.version, found.stopped, found.spec)) == expected
+
+
+def test_namespace_drops_only_its_own_history_until_the_cluster_is_full(monkeypatch) -> None:
+    monkeypatch.setattr(history, "NAMESPACE_BYTES_MAX", 10_000)
+    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 25_000)
+    world, restored = World(), World()
+    at_us = world.submit(job()).timestamp_us
+    world.stop()
+
+    def churn(one: World, namespace: str) -> None:
+        for number in range(20):
+            one.submit(job(namespace=namespace, env={"A": f"{number:02000}"}), request=f"r{number}")
+
+    churn(world, "noisy")
+    kept = world.state.store.jobs.history
+    assert kept.size_bytes < 11_000
+    assert (kept.horizon_us("default"), kept.horizon_us("new")) == (0, 0)
+    assert kept.horizon_us("noisy") > at_us
+    assert kept.find("default/web", at_us) is not None
+    restored.state.restore(world.state.index, 1, world.state.freeze().chunks())
+    for one in (world, restored):
+        churn(one, "second")
+        churn(one, "third")
+    assert kept.size_bytes <= 25_000
+    assert kept.find("default/web", at_us) is None
+    assert kept.horizon_us("default") > at_us
+    assert restored.state.digest() == world.state.digest()
