@@ -14,6 +14,7 @@ from pathlib import Path
 from statistics import median, quantiles
 from tempfile import TemporaryDirectory
 
+from scheduler.model.limits import largest_shares
 from tests.support.replicas import ProblemResponse, ReplicaCluster
 
 CLIENTS = 8
@@ -39,6 +40,9 @@ async def main(jobs: int) -> None:
         async with ReplicaCluster(Path(place), 3) as cluster:
             await cluster.start()
             leader = await cluster.whole()
+            shares = {name: str(amount) for name, amount in largest_shares().items()}
+            await cluster.call("POST", "/v1/namespaces/default", {"put": shares}, via=leader)
+            await cluster.whole()
             survivor, other = cluster.followers(leader)
             await asyncio.gather(cluster.replicas[leader].kill(), cluster.replicas[other].kill())
             lost_s = time.perf_counter()

@@ -20,6 +20,7 @@ from aiohttp import ClientError
 
 from cluster.config.loader import load
 from scheduler.model import commands
+from scheduler.model.limits import largest_shares
 from scheduler.model.task import Task
 from scheduler.model.types import Capacity, Limits, ResolvedJob, RestartPolicy, Workload
 from scheduler.server.server import Replica
@@ -48,6 +49,7 @@ async def fill(replicas: list[Replica], allocations: int) -> None:
         capacity = Capacity(1 << 40, 1 << 50, 1 << 30)
         await propose(commands.RegisterNode(f"a{number}", "i1", "b1", capacity, "full", "", "10.0.0.1", 1))
     await asyncio.sleep(PRESENT_S)  # nodes without a session: from then on the replicas' own placers leave them alone
+    await propose(commands.SetNamespace("default", largest_shares(), (), 0, 1))
     each = allocations // JOBS
     for number in range(JOBS):
         workload = Workload(

@@ -13,6 +13,7 @@ from typing import Any
 
 from cluster.runtime.collector import tune_gc
 from scheduler.model import commands
+from scheduler.model.limits import largest_shares
 from scheduler.model.task import Task
 from scheduler.model.types import Capacity, Limits, ResolvedJob, RestartPolicy, Workload
 from scheduler.server.main import SWITCH_INTERVAL_S
@@ -37,6 +38,7 @@ def run_bench(*, allocations: int, nodes: int, jobs: int, runs: int) -> dict[str
 def build(allocations: int, nodes: int, jobs: int) -> FSM:
     """Build a state with `allocations` running allocations, distributed round robin over the nodes."""
     state = FSM()
+    _apply(state, commands.SetNamespace("default", largest_shares(), (), 0, NOW_MS))
     for number in range(nodes):
         capacity = Capacity(1 << 30, 1 << 50, 1 << 30)
         _apply(state, commands.RegisterNode(f"n{number}", "i1", "b1", capacity, "full", "", f"10.0.0.{number}", NOW_MS))

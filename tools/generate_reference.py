@@ -1,6 +1,7 @@
 """Generate the pages in docs/reference from the definitions in the code.
 
-Run ``make reference`` after changing a command, route, setting, job field, metric, error, checker, fault or scenario.
+Run ``make reference`` after changing a command, route, setting, job field, limit, metric, error, checker, fault or
+scenario.
 """
 
 from __future__ import annotations
@@ -44,8 +45,10 @@ from scheduler.model.autoscaling import Autoscaling
 from scheduler.model.catalog import Catalog
 from scheduler.model.commands import RegisterNode, encode
 from scheduler.model.drivers import DRIVERS, FEATURES
+from scheduler.model.limits import FIXED_LIMITS, LIMITS, Unit
 from scheduler.model.routes import Backend, RouteSpec
 from scheduler.model.types import Capacity, Gpus
+from scheduler.model.units import format_memory
 from scheduler.server.metrics import add_metrics, autoscaler_metrics
 from scheduler.state import FSM
 from skerry.cli.main import root
@@ -337,6 +340,35 @@ def job_page() -> Iterator[str]:
     yield from job_sections(types.type_info(JobSpec), "", {})
 
 
+def limits_page() -> Iterator[str]:
+    """Document the limits on what a cluster stores."""
+
+    def amount(value: int, unit: Unit) -> str:
+        return f"{format_memory(value)}B" if unit == "bytes" else f"{value:,}"
+
+    yield "# Limits"
+    yield (
+        "These limits bound what a cluster stores. Sizes are those of the encoded objects. A decoded job, service or\n"
+        f"route can take 25 times as much memory. The limits are defined in {source('scheduler/model/limits.py')}.\n"
+        "The [job file](job.md) has further limits on single fields."
+    )
+    yield "## Limits with a namespace share"
+    yield (
+        "A request that would exceed the cluster's limit or its namespace's share fails with `over-limit`.\n"
+        "Volumes and host ports are taken at placement, so an allocation that lacks them stays pending.\n"
+        "`skerry namespace show NAME` lists the usage, and `skerry namespace set NAME LIMIT=AMOUNT`\n"
+        "[changes a share](../guides/placement.md#raise-a-namespaces-share-of-a-limit)."
+    )
+    rows = (
+        (f"`{name}`", amount(limit.cluster, limit.unit), amount(limit.share, limit.unit), limit.counts)
+        for name, limit in LIMITS.items()
+    )
+    yield table(("Limit", "Cluster", "Default share", "What counts"), rows)
+    yield "## Other limits"
+    yield "These bound one object, a buffer that drops its oldest entries, or what only operators and nodes can add."
+    yield table(("What counts", "Limit"), ((each.counts, amount(each.value, each.unit)) for each in FIXED_LIMITS))
+
+
 def drivers_page() -> Iterator[str]:
     """The features that each driver supports."""
     yield "# Drivers"
@@ -519,6 +551,7 @@ PAGES = {
     "api.md": api_page,
     "configuration.md": configuration_page,
     "job.md": job_page,
+    "limits.md": limits_page,
     "drivers.md": drivers_page,
     "metrics.md": metrics_page,
     "errors.md": errors_page,

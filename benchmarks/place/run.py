@@ -25,6 +25,7 @@ from scheduler.controllers.worker import StateEngine, Worker
 from scheduler.engine import place
 from scheduler.model import commands
 from scheduler.model.commands import Placement, Plan
+from scheduler.model.limits import largest_shares
 from scheduler.model.types import Exit, ExitReason, ResolvedJob
 from scheduler.planner.inflight import AttemptKey
 from scheduler.planner.planner import ProposedPlan
@@ -94,7 +95,8 @@ class Bench:
         )
         self._settled = asyncio.Event()
         self._wanted: dict[str, None] = {}
-        for command in (*cluster(nodes, gpus), commands.SetProfile("", profile, NOW_MS)):
+        shares = commands.SetNamespace("default", largest_shares(), (), 0, NOW_MS)
+        for command in (*cluster(nodes, gpus), shares, commands.SetProfile("", profile, NOW_MS)):
             self.apply(command)
 
     def apply(self, command: commands.Command) -> Any:

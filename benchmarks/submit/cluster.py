@@ -28,6 +28,7 @@ from cluster.identity.principal import node_token
 from cluster.identity.tls import CA, api_client_context
 from cluster.net.tcp import tcp_connector
 from raft.errors import SkerryError
+from scheduler.model.limits import largest_shares
 from scheduler.sessions.redirect import REDIRECT_AFTER_S
 from skerry.dev.credentials import provision
 from skerry.errors import Unreachable, UsageError
@@ -113,6 +114,7 @@ class Cluster:
             for name in self.replicas:
                 await self.start_replica(name)
             await self.until(self._is_formed)
+            await self.until(self._raise_shares)
             if self._nodes:
                 await self.start_nodes(self._nodes, realistic=self._realistic)
                 await self.until(self._all_leased)
@@ -318,6 +320,12 @@ class Cluster:
             if status.get("available") and status["survives"] >= (len(self.replicas) - 1) // 2:
                 return len(status["shard_owners"]) == self._owners or None
         return None
+
+    async def _raise_shares(self) -> bool | None:
+        """Let the default namespace use the whole cluster, as an operator would for a single tenant."""
+        body = {"put": {name: str(amount) for name, amount in largest_shares().items()}}
+        async with self.http.post(f"{self.apis[self.replicas[0]]}/v1/namespaces/default", json=body) as answer:
+            return answer.ok or None
 
     async def _all_leased(self) -> bool | None:
         return (await self.census()).renewed == self._nodes or None

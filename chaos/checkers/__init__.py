@@ -77,6 +77,7 @@ from chaos.checkers.raft_membership import ConfigurationAgreement, PromotedLearn
 from chaos.checkers.raft_reads import LeaderLeaseWait, no_stale_read
 from chaos.checkers.scheduler_autoscaling import no_scale_down_without_metrics, scaling_decision_current
 from chaos.checkers.scheduler_isolation import minimum_isolation
+from chaos.checkers.scheduler_limits import namespace_share
 from chaos.checkers.scheduler_placement import (
     AppliedOnce,
     NoSlotLeaked,
@@ -170,6 +171,7 @@ CHECKERS: dict[str, Checker] = {
     "capacity": capacity,
     "virtual-ips": virtual_ips,
     "quota": quota,
+    "namespace-share": namespace_share,
     "local-volumes": local_volumes,
     "minimum-isolation": minimum_isolation,
     "one-copy-per-node": one_copy_per_node,

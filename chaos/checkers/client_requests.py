@@ -21,7 +21,7 @@ EFFECTIVE_OUTCOMES = ("created", "replaced", "stopped")
 
 DEDUP_WINDOW = 64
 """Number of request IDs per job that the scheduler remembers for deduplication."""
-STATE_DEPENDENT_ERRORS = ("version-conflict", "over-quota", "too-many-allocations", "deadline-infeasible")
+STATE_DEPENDENT_ERRORS = ("version-conflict", "over-quota", "over-limit", "deadline-infeasible")
 """Errors that depend on the job's state, which the original request may itself have changed."""
 
 STEPS_MAX = 200_000

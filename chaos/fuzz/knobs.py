@@ -48,7 +48,7 @@ KNOBS: Final = (
     Knob("cluster.transport.outbound", "DELAY_MAX_MS", (150, 400, 600, 750), always=True),
     Knob("scheduler.controllers.shards", "POLL_S", (0.1, 0.25, 0.25, 0.25), always=True),
     Knob("scheduler.controllers.deployment", "PAUSE_S", (0.05, 0.15, 0.25, 0.25), always=True),
-    Knob("scheduler.state.tables.history", "NAMESPACE_BYTES_MAX", (1_000, 4_000)),
+    Knob("scheduler.state.tables.history", "ENTRY_BYTES", (1_000_000, 250_000)),
     # Simulated jobs are too small for the code that handles large ones.
     Knob("scheduler.state.store", "BULK_MIN", (1, 1, 3), always=True),
     Knob("scheduler.state.apply.gc", "COLLECTED_AT_ONCE", (1, 3)),

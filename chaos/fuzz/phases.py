@@ -254,6 +254,7 @@ class Phases:
                 lambda: convergence.check_drains(state),
                 lambda: convergence.check_out_of_service(state),
                 lambda: convergence.check_accounting(state),
+                lambda: convergence.check_limit_usage(state),
                 lambda: convergence.check_locks(state),
                 lambda: check_restarts(state, check_backoff=no_clock_steps),
                 lambda: convergence.check_job_specs(state, cluster.processes(), self._clients.job_files()),

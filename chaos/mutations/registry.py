@@ -180,6 +180,11 @@ ALL = (
         _REPLICA, "scheduler.state.apply.plan_apply", "check_quota", state.quota_unchecked, "quota",
     ),
     Mutation(
+        "share-not-checked",
+        "pending allocations use no quota, so only its share keeps one namespace from filling the cluster's limits",
+        _REPLICA, "scheduler.state.apply.admission", "find_room", state.always_room, "namespace-share",
+    ),
+    Mutation(
         "volumes-not-rechecked",
         "two jobs can both be planned while a volume is free, so its node and writer must be rechecked at commit",
         _REPLICA, "scheduler.state.apply.plan_apply", "check_volumes", state.volumes_unchecked, "local-volumes",

@@ -88,6 +88,11 @@ def quota_unchecked(store: StateStore, job: JobRecord) -> Rejection | None:
     return None
 
 
+def always_room(store: StateStore, index: int, specs: object, *, restarts: bool = False) -> list[JobRecord]:
+    """`share-not-checked`: accept a job version without comparing its namespace's usage with its shares."""
+    return []
+
+
 def volumes_unchecked(store: StateStore, job: JobRecord, ordinal: int, node: str) -> Rejection | None:
     """`volumes-not-rechecked`: commit a placement without rechecking its local volumes."""
     return None

@@ -32,8 +32,8 @@ from scheduler.errors import RouteInvalid
 from scheduler.jobspec.resolve import parse_job, resolve
 from scheduler.jobspec.routes import parse_route
 from scheduler.jobspec.schema import JobSpec
+from scheduler.model.limits import JOB_FILE_BYTES_MAX
 from scheduler.model.routes import RouteSpec
-from scheduler.model.types import JOB_FILE_BYTES_MAX
 
 FILE_BYTES_MAX = 256 << 10
 STEPS_MAX = 256

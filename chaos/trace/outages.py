@@ -25,7 +25,7 @@ IDLE_MS = 2_000
 APPLICATION_ERRORS = (
     "version-conflict",
     "over-quota",
-    "too-many-allocations",
+    "over-limit",
     "no-such-job",
     "deadline-infeasible",
     "never-fits",

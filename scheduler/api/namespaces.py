@@ -22,7 +22,7 @@ _Amount = Annotated[str, Meta(max_length=64)]
 
 
 class SetNamespaceRequest(Struct, forbid_unknown_fields=True):
-    """Request to set quotas, such as ``{"cpu": "8", "memory": "16Gi"}``, or to remove them."""
+    """Request to set quotas and shares of limits, such as ``{"cpu": "8", "jobs": "20000"}``, or to remove them."""
 
     put: Annotated[dict[QuotaName, _Amount], Meta(max_length=QUOTAS_MAX)] = {}
     remove: Annotated[tuple[QuotaName, ...], Meta(max_length=QUOTAS_MAX)] = ()
@@ -39,7 +39,7 @@ class NamespaceHandlers:
         self._services = services
 
     async def ls(self, call: Call) -> dict[str, Any]:
-        """List the namespaces that have jobs, a quota or a weight."""
+        """List the namespaces that store something or have settings."""
         await self._services.read_barrier(call.query)
         state = self._services.state
         index, total = state.index, cluster_capacity(state.store)
@@ -55,7 +55,7 @@ class NamespaceHandlers:
         return {"v": 1, "index": state.index, **namespace(state.store, name, cluster_capacity(state.store))}
 
     async def set(self, call: Call) -> dict[str, Any]:
-        """Change quotas, weight and minimum isolation. Running allocations are not stopped."""
+        """Change quotas, shares, weight and minimum isolation. Running allocations are not stopped."""
         body: SetNamespaceRequest = call.body
         try:
             put = {name: parse_amount(name, text) for name, text in body.put.items()}
@@ -66,7 +66,7 @@ class NamespaceHandlers:
         return await self._propose(command)
 
     async def remove(self, call: Call) -> dict[str, Any]:
-        """Remove all quotas and reset the weight and the minimum isolation."""
+        """Remove all quotas and reset the shares, the weight and the minimum isolation."""
         return await self._propose(SetNamespace(_name(call), {}, (), 1, self._services.wall_ms(), reset=True))
 
     async def _propose(self, command: SetNamespace) -> dict[str, Any]:

@@ -101,9 +101,12 @@ def reason(
         return f"{waiting}; {leaving}"
     if reached := blocking_quota(state, job):
         return f"{waiting}; {reached['reason']}; {reached['change']}"
-    if exhausted := store.dynamic_ports.exhausted(job.free_ports_needed):
+    if exhausted := store.dynamic_ports.exhausted(job.namespace, job.free_ports_needed):
         names = _format_nodes([store.nodes.names[slot] for slot in exhausted])
         waiting += f"; too few dynamic host ports are free on {names}"
+        share = store.dynamic_ports.share(job.namespace)
+        if max(store.dynamic_ports.held_by(job.namespace).values(), default=0) + job.free_ports_needed > share:
+            waiting += f" within the share of {share} (skerry namespace set {job.namespace} host-ports=N raises it)"
         if not nearest:
             return f"{waiting}: add nodes with other addresses, or declare fewer ports"
     if job.is_system:

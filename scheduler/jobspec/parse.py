@@ -22,9 +22,9 @@ from scheduler.jobspec.cron import SCHEDULE_HINT
 from scheduler.jobspec.schema import (
     JobSpec,
 )
+from scheduler.model.limits import JOB_FILE_BYTES_MAX
 from scheduler.model.task import EnvSource, Task, Text
 from scheduler.model.types import (
-    JOB_FILE_BYTES_MAX,
     LabelValue,
 )
 

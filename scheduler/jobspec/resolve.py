@@ -45,6 +45,7 @@ from scheduler.jobspec.storage import check_storage
 from scheduler.jobspec.timing import check_realtime_cpu, realtime_millicores, resolve_timing, times_as_text
 from scheduler.jobspec.variables import check_variables
 from scheduler.model.drivers import AUTO, AVAILABLE, PROCESS, driver_label, drivers_of
+from scheduler.model.limits import JOB_FILE_BYTES_MAX
 from scheduler.model.proportions import scaled
 from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
 from scheduler.model.task import Task, has_local_volumes
@@ -53,7 +54,6 @@ from scheduler.model.types import (
     CPU_POLICY_LABEL,
     EXTENDED_MAX,
     GANG_MAX,
-    JOB_FILE_BYTES_MAX,
     NO_CRON,
     RESOURCE_PATTERN,
     UNITS_MAX,

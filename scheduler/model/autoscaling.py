@@ -15,7 +15,6 @@ WINDOW_S_MAX: Final = 3600
 POLICY_PERIOD_S_MAX: Final = 1800
 MAX_REPLICAS_MAX: Final = 10_000
 LEAD_STEPS_MAX: Final = 60
-AUTOSCALED_JOBS_MAX: Final = 1000
 DECISIONS_KEPT: Final = 32
 
 MetricName = Literal["cpu", "memory", "requests", "concurrency"]

@@ -96,7 +96,7 @@ Labels = Annotated[dict[LabelKey, LabelValue], Meta(max_length=LABELS_MAX)]
 QUOTAS_MAX = 64
 QuotaName = Annotated[str, Meta(min_length=1, max_length=253)]
 Quota = Annotated[dict[QuotaName, Annotated[int, Meta(ge=0, le=1 << 60)]], Meta(max_length=QUOTAS_MAX)]
-"""Limits by resource name."""
+"""Quotas by resource name, and shares by the name of the limit."""
 WEIGHT_MAX = 1_000_000
 Taints = Annotated[tuple[Taint, ...], Meta(max_length=TAINTS_MAX)]
 
@@ -434,7 +434,7 @@ class Once(Struct, frozen=True, gc=False, array_like=True, tag=54):
 
 
 class SetNamespace(Struct, frozen=True, gc=False, array_like=True, tag=60):
-    """Change a namespace's quota, fair-share weight or minimum isolation. One with the defaults is not stored."""
+    """Change a namespace's quota, shares, weight or minimum isolation. One with the defaults is not stored."""
 
     namespace: Name
     put: Quota

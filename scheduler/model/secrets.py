@@ -1,4 +1,4 @@
-"""Secrets and config maps: their limits, and the values that a task refers to.
+"""Secrets and config maps, and the values that a task refers to.
 
 Both are named sets of binary values in a namespace, called *objects* here. They differ only in that a secret is stored
 encrypted.
@@ -21,10 +21,6 @@ SECRET: Final = "secret"  # noqa: S105  a kind, not a password
 CONFIG_MAP: Final = "config-map"
 Values = dict[str, bytes]
 
-OBJECT_BYTES_MAX: Final = 512 << 10
-"""Limit on the keys and values of one object. In base64, they still fit into one API request."""
-TOTAL_BYTES_MAX: Final = 64 << 20
-OBJECTS_MAX: Final = 10_000
 REGISTRY_AUTH_KEY: Final = ".dockerconfigjson"
 VARIABLE_REFERENCE: Final = re.compile(r"(\$?)\$\(([-.\w]+)\)")
 """Matches ``$(NAME)``. The first group is set if it is escaped as ``$$(NAME)``."""

@@ -15,7 +15,6 @@ from msgspec import Meta, Struct
 
 from scheduler.model.task import Name
 
-SITES_MAX: Final = 256
 LATENCIES_MAX: Final = 256
 POWER_POINTS_MAX: Final = 101
 CARBON_POINTS_MAX: Final = 366 * 24

@@ -14,7 +14,6 @@ from msgspec import Meta, Struct
 REPORT_INTERVAL_S: Final = 1.0
 SERVICES_MAX: Final = 4096
 """Maximum services in one report."""
-GATEWAYS_MAX: Final = 256
 
 GatewayName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][-A-Za-z0-9_.:]*$(?!\n)", max_length=128)]
 _Count = Annotated[int, Meta(ge=0, le=10**9)]

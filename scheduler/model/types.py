@@ -66,7 +66,6 @@ SPREAD_MAX = 1_000_000
 """Limit of maxSkew and minDomains. `TERMS_MAX` such skews in 32-bit fixed point fit in int64."""
 PORTS_MAX = 64
 DEPENDENCIES_MAX = 32
-JOB_FILE_BYTES_MAX = 256 << 10
 DEFAULT_POOL = "default"
 """The pool of nodes and jobs that do not name one."""
 ALL_POOLS = "all"

@@ -385,7 +385,9 @@ class SchedulingCycle:
 
     def _with_free_ports(self, job: JobRecord) -> list[DomainFilter]:
         """Return filters that reject the nodes with too few dynamic host ports. Normally there are none."""
-        return gang.excluding(self.table, self._state.store.dynamic_ports.exhausted(job.free_ports_needed))
+        return gang.excluding(
+            self.table, self._state.store.dynamic_ports.exhausted(job.namespace, job.free_ports_needed)
+        )
 
     def _place_pinned(self, job: JobRecord, limit: int) -> None:
         """Like `_place_allocations`, where each allocation may be pinned to another node and none holds up the rest."""
@@ -393,7 +395,7 @@ class SchedulingCycle:
         # Ruling out nodes in one step keeps those that are full from using up the budget of every cycle.
         priority = PRIORITY_LOWEST if job.spec.preemption == "Never" else job.spec.priority
         usable = within_reach(self._state, self.table, priority, request).copy()
-        usable[store.dynamic_ports.exhausted(job.free_ports_needed)] = False
+        usable[store.dynamic_ports.exhausted(job.namespace, job.free_ports_needed)] = False
         any_usable = usable.any()
         for key, ordinal in self._unplaced(job):
             if not any_usable or (job.is_system and not usable[job.status.nodes[ordinal]]):
@@ -603,7 +605,7 @@ class SchedulingCycle:
         """Return whether only freed capacity can help the job, whatever happens to affinity and spread."""
         if request.ports or self.table.needs_hardware(request) or self._state.store.failures.repeated(job):
             return False
-        if job.is_pinned or self._state.store.dynamic_ports.exhausted(job.free_ports_needed):
+        if job.is_pinned or self._state.store.dynamic_ports.exhausted(job.namespace, job.free_ports_needed):
             return False
         return not self.table.has_workload_rules(request) or lacks_capacity(
             self._state, self.table, job.spec.priority, request

@@ -16,6 +16,7 @@ from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired
 from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import COMMAND_BYTES_MAX, Command, MergeProvisional, RollOut, ScaleJob, StopJob, SubmitJob
+from scheduler.model.limits import LIMITS
 from scheduler.model.provisional import PROVISIONAL_BASE, Action, Edit, JobMerge, ProvisionalAttempt
 from scheduler.model.types import Exit, job_id
 from scheduler.state import FSM
@@ -26,9 +27,8 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.services import ADDRESSES
+from scheduler.state.tables.usage import LimitUsage, encoded_bytes, namespace_of
 
-EDITS_MAX: Final = 1_024
-EDIT_BYTES_MAX: Final = 16 << 20
 MERGE_BYTES_MAX: Final = COMMAND_BYTES_MAX - (16 << 10)
 MERGE_ATTEMPTS_MAX: Final = 2_000
 """Bounds the time that applying one merge command takes."""
@@ -124,8 +124,19 @@ class Fork:
     def __init__(self, state: FSM, ledger: Ledger) -> None:
         self.state = state
         self.ledger = ledger
-        self.edit_count = sum(map(len, ledger.edits.values()))
-        self._edit_bytes = len(msgspec.msgpack.encode(ledger.edits))
+        self.usage = LimitUsage(state.store.namespaces)
+        """What the edits count against the limits."""
+        for name, edits in ledger.edits.items():
+            for edit in edits:
+                self._charge(name, edit)
+
+    @property
+    def edit_count(self) -> int:
+        """The number of edits that wait to be merged."""
+        return self.usage.total["provisional-edits"]
+
+    def _charge(self, job: str, edit: Edit) -> None:
+        self.usage.add(namespace_of(job), {"provisional-edits": 1, "provisional-bytes": encoded_bytes(edit)})
 
     def is_available(self, name: str) -> bool:
         """Return whether a job exists in the fork and is available."""
@@ -174,12 +185,13 @@ class Fork:
         is_exempt = before is not None and (
             command.request_id in before.requests or (action == "stop" and not before.stopped)
         )
-        if not is_exempt and (self.edit_count >= EDITS_MAX or self._edit_bytes >= EDIT_BYTES_MAX):
+        excess = self.usage.excess(namespace_of(name), {"provisional-edits": 1, "provisional-bytes": 1})
+        if excess and not is_exempt:
             self.state.advance(entry.index, self.state.term)
             return JobResult(
                 index=entry.index, job=name, code="journal-full",
-                message=f"this replica has no quorum, and already holds {self.edit_count} provisional edits",
-                hint="restore the quorum so that they can be merged; stopping a job still works",
+                message=f"this replica has no quorum, and {excess.message}",
+                hint=f"{LIMITS[excess.limit].remedy}; stopping a job still works",
             ), []  # fmt: skip
         result = self._apply(entry)
         assert isinstance(result, JobResult), "job commands return a JobResult"
@@ -206,8 +218,7 @@ class Fork:
         distinct = tuple(dict.fromkeys(filter(None, tokens)))
         edit = Edit(entry.index, hlc, time_ms, action, job.spec, request_id, digest, distinct)
         edits.append(edit)
-        self.edit_count += 1
-        self._edit_bytes += len(msgspec.msgpack.encode(edit))
+        self._charge(job.id, edit)
         return self.event(
             "edit", job=job.id, action=action, request_id=request_id, edit=entry.index, edit_hlc=hlc,
             replicas=job.replicas, version=job.version, available=job.spec.is_available, tokens=edit.tokens,

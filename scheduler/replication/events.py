@@ -15,6 +15,7 @@ from operator import itemgetter
 
 import msgspec
 
+from scheduler.model.limits import EVENT_BYTES_MAX
 from scheduler.state.results import Change
 
 CHANGES_MAX = 65_536
@@ -35,13 +36,14 @@ class EventBroker:
     """A ring buffer of state changes, ordered by log index.
 
     Args:
-        changes_max: How many changes to keep. The oldest indexes are dropped whole.
+        changes_max: How many changes to keep, within `EVENT_BYTES_MAX`. The oldest indexes are dropped whole.
     """
 
     def __init__(self, *, changes_max: int = CHANGES_MAX) -> None:
         self._ring: deque[tuple[int, int, bytes]] = deque()
         """(log index, number of changes, encoded lines)"""
         self._count = 0
+        self._size_bytes = 0
         self._changes_max = changes_max
         self._dropped_index = 0
         self._last = 0
@@ -63,17 +65,20 @@ class EventBroker:
         assert index > self._last, "changes arrive in log order"
         self._last = index
         if changes:
-            self._ring.append((index, len(changes), encode_lines(((index, change) for change in changes), time_ms)))
+            lines = encode_lines(((index, change) for change in changes), time_ms)
+            self._ring.append((index, len(changes), lines))
             self._count += len(changes)
-        while self._count > self._changes_max and len(self._ring) > 1:
-            self._dropped_index, dropped, _ = self._ring.popleft()
+            self._size_bytes += len(lines)
+        while (self._count > self._changes_max or self._size_bytes > EVENT_BYTES_MAX) and len(self._ring) > 1:
+            self._dropped_index, dropped, lines = self._ring.popleft()
             self._count -= dropped
+            self._size_bytes -= len(lines)
 
     def skip(self, index: int) -> None:
         """Jump to `index` after a snapshot restore, dropping all buffered changes."""
         assert index >= self._last, "the state never goes back"
         self._ring.clear()
-        self._count = 0
+        self._count = self._size_bytes = 0
         self._last = self._dropped_index = index
 
     def wake(self) -> None:

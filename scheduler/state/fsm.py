@@ -16,6 +16,7 @@ from scheduler.engine.profiles import BUILT_IN
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.commands import Command
+from scheduler.model.limits import NODE_BYTES_MAX, SETTING_BYTES_MAX
 from scheduler.model.types import ResolvedJob
 from scheduler.state import views
 from scheduler.state.apply import (
@@ -49,6 +50,7 @@ from scheduler.state.tables import identities, namespaces, secrets, sessions_loc
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import Registration, remove_pool, set_pool
 from scheduler.state.tables.routes import put_route, remove_route
+from scheduler.state.tables.usage import OVER_LIMIT, encoded_bytes
 
 _ATTEMPTS_ONLY: Final = (
     commands.Plan, commands.ReportStatus, commands.ReportStatuses, commands.SubmitJob, commands.SubmitJobs,
@@ -56,6 +58,13 @@ _ATTEMPTS_ONLY: Final = (
     commands.PromoteJob, commands.StartRuns,
 )  # fmt: skip
 """The commands that can change attempts on many nodes, but never change a node itself."""
+_NODE_COMMANDS: Final = (commands.RegisterNode, commands.SetNodeImages, commands.SetNodeLabels, commands.SetNodeTaints)
+_SETTING_COMMANDS: Final = (
+    commands.SetNamespace, commands.SetPool, commands.SetProfile, commands.CreateApiToken, commands.CreateJoinToken,
+    commands.Enrol, commands.RevokeIdentity, commands.AddGateway, commands.OpenSession,
+)  # fmt: skip
+_BYTES_MAX: Final = dict.fromkeys(_NODE_COMMANDS, NODE_BYTES_MAX) | dict.fromkeys(_SETTING_COMMANDS, SETTING_BYTES_MAX)
+"""The size limits of the commands that store their content, and that no namespace is charged for."""
 
 
 class FSM:
@@ -146,6 +155,9 @@ class FSM:
 
     def _apply(self, index: int, command: Command) -> Result:
         store = self.store
+        if (bytes_max := _BYTES_MAX.get(type(command))) and (size := encoded_bytes(command)) > bytes_max:
+            message = f"{type(command).__name__} has {size} bytes, but the limit is {bytes_max}"
+            return Result(index=index, code=OVER_LIMIT, message=message, hint="use fewer or shorter names and values")
         match command:
             case commands.Plan():
                 return plan_apply.apply_plan(store, index, command)

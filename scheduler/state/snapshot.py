@@ -150,6 +150,7 @@ def _rebuild_hardware(store: StateStore) -> None:
         nodes.cpus.mark_allocated(slot, cpus)
     for row, slot, ports in live(attempts.ports):
         nodes.hold_ports(slot, row, ports)
+        nodes.count_dynamic(slot, store.job_of(row).namespace, ports, 1)
 
 
 def _groups(keys: Int64s) -> Iterator[tuple[int, Int64s]]:

@@ -48,6 +48,7 @@ from scheduler.state.tables.services import DynamicPorts, ServiceTable
 from scheduler.state.tables.sessions_locks import LockTable, SessionTable
 from scheduler.state.tables.shards import ShardTable
 from scheduler.state.tables.sites import SiteTable
+from scheduler.state.tables.usage import LimitUsage
 from scheduler.state.tables.volumes import VolumeTable, claims_of
 
 _UNKNOWN: Final = AllocationState.UNKNOWN
@@ -62,15 +63,17 @@ class StateStore:
     """All tables of the replicated state."""
 
     def __init__(self) -> None:
-        self.jobs = JobTable()
+        self.namespaces = NamespaceTable()
+        self.usage = LimitUsage(self.namespaces)
+        self.jobs = JobTable(self.usage)
         self.pools = PoolTable()
         self.nodes = NodeTable(self.pools)
         self.attempts = AttemptTable()
-        self.services = ServiceTable()
-        self.routes = RouteTable()
-        self.dynamic_ports = DynamicPorts(self.nodes)
-        self.identities = IdentityTable()
-        self.merges = MergeTable()
+        self.services = ServiceTable(self.usage)
+        self.routes = RouteTable(self.usage)
+        self.dynamic_ports = DynamicPorts(self.nodes, self.namespaces)
+        self.identities = IdentityTable(self.usage)
+        self.merges = MergeTable(self.usage)
         self.gateways = GatewayTable()
         self.migrations = MigrationTable()
         self.shards = ShardTable()
@@ -82,14 +85,13 @@ class StateStore:
         """The Unix time of the command being applied, or 0 if it has none."""
         self.clients = SessionTable()
         self.locks = LockTable()
-        self.namespaces = NamespaceTable()
-        self.objects = ObjectTable()
+        self.objects = ObjectTable(self.usage)
         self.profiles = ProfileTable()
         self.bookings = Bookings(self.jobs, self.nodes, self.attempts, self.namespaces)
         self.reservations = Reservations(self.jobs, self.nodes, self.bookings)
         self.failures = Failures(self.jobs, self.attempts)
         store = weakref.proxy(self)  # a cycle would keep a replaced store in memory; see `cluster.runtime.collector`
-        self.volumes = VolumeTable(lambda allocation, epoch: store.is_live(store.find(allocation, epoch)))
+        self.volumes = VolumeTable(self.usage, lambda allocation, epoch: store.is_live(store.find(allocation, epoch)))
         self.budgets = Budgets(self.jobs, self.attempts)
 
     def find(self, allocation: str, epoch: int) -> int:
@@ -155,6 +157,8 @@ class StateStore:
         job.count_on(slot, 1)
         self.jobs.workloads.record_change(job.id, slot)
         self.nodes.allocate(slot, row, epoch, job.need, ports, job.spec.priority)
+        if job.dynamic_ports:
+            self.nodes.count_dynamic(slot, job.namespace, ports, 1)
         if job.spec.workload.task.volumes:
             claims = claims_of(job.spec.workload, ordinal)
             self.volumes.attach(claims, self.nodes.names[slot], job.allocation(ordinal), index, time_ms)
@@ -332,6 +336,7 @@ class StateStore:
         self.nodes.release(slot, row, need, ports, attempts.priority[row])
         if ports:
             attempts.mappings.discard(row)
+            self.nodes.count_dynamic(slot, job.namespace, ports, -1)
         self.nodes.gpus.release(slot, attempts.gpus.get(row))
         if "cpus" in fields:
             self.nodes.cpus.release(slot, attempts.cpus[row])
@@ -386,6 +391,7 @@ class StateStore:
         if row != NONE and not any(self.is_live(kept) for kept in self.attempts.chain(row)):
             self.attempts.free_chain(row)
             job.newest[ordinal] = NONE
+            job.trim()
 
     def forget_surplus(self, job: JobRecord) -> None:
         """Like `forget`, for all surplus allocations. They also leave the pending queue."""
@@ -394,6 +400,7 @@ class StateStore:
             self.update_pending_many(job, surplus)
             tried = surplus[job.newest[surplus] != NONE]
             job.newest[tried[self.attempts.drop_ended(job.newest[tried])]] = NONE
+            job.trim()
 
     def note_finished(self, job: JobRecord, time_ms: int) -> None:
         """Update `jobs.finished`. A job is finished if it has no live or pending allocations and will get none."""

@@ -20,6 +20,7 @@ from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.drivers import AUTO, PROCESS
 from scheduler.model.images import full_name
 from scheduler.model.lifecycle import JobState, job_state
+from scheduler.model.limits import LIMITS
 from scheduler.model.provisional import PROVISIONAL_BASE
 from scheduler.model.resources import amounts_of, capacity_fields, vector
 from scheduler.model.sites import SITE_LABEL
@@ -527,8 +528,13 @@ def node(store: StateStore, slot: int) -> dict[str, Any]:
 
 
 def namespace_names(store: StateStore) -> list[str]:
-    """Return the namespaces that have jobs, a quota or a weight, in no particular order."""
-    return list({job.namespace: None for job in store.jobs} | store.namespaces.named.number_of)
+    """Return the namespaces that store something or have settings, in no particular order."""
+    storing = {  # histories never expire, and must not keep a namespace listed
+        name: None
+        for name, used in store.usage.by_namespace.items()
+        if name and any(LIMITS[each].remedy for each in used)
+    }
+    return list(storing | store.namespaces.named.number_of)
 
 
 def cluster_capacity(store: StateStore) -> Amounts:
@@ -538,8 +544,9 @@ def cluster_capacity(store: StateStore) -> Amounts:
 
 
 def namespace(store: StateStore, name: str, total: Amounts) -> dict[str, Any]:
-    """Describe a namespace's quotas, usage and dominant share of the `total` capacity."""
+    """Describe a namespace's quotas, usage, shares of the limits and dominant share of the `total` capacity."""
     row, taken = store.namespaces.get(name), store.namespaces.usage.of(name)
+    stored = {**store.usage.of(name), "host-ports": max(store.dynamic_ports.held_by(name).values(), default=0)}
     return {
         "namespace": name,
         "weight": row.weight,
@@ -547,6 +554,9 @@ def namespace(store: StateStore, name: str, total: Amounts) -> dict[str, Any]:
         "quota": format_amounts(row.quota),
         "used": format_amounts(taken),
         "share_percent": round(100 * dominant_share(taken, total, 1) / UNIT, 1),
+        "limits": {
+            limit: {"used": stored.get(limit, 0), "share": store.namespaces.share(name, limit)} for limit in LIMITS
+        },
     }
 
 

@@ -14,7 +14,7 @@ from scheduler.errors import JobFileError
 from scheduler.jobspec.kubernetes import convert
 from scheduler.jobspec.manifest import Bundle, Resource
 from scheduler.jobspec.parse import parse_documents
-from scheduler.model.types import JOB_FILE_BYTES_MAX
+from scheduler.model.limits import JOB_FILE_BYTES_MAX
 from skerry.cli.output import escape_controls, print_json, progress
 from skerry.client.client import Client
 from skerry.errors import OK, UsageError

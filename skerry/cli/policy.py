@@ -6,6 +6,8 @@ from typing import Any
 
 import click
 
+from scheduler.model.limits import LIMITS
+from scheduler.model.units import format_memory
 from skerry.cli.common import (
     Target,
     call,
@@ -22,7 +24,7 @@ from skerry.errors import UsageError
 
 @click.group()
 def namespace() -> None:
-    """Manage namespace quotas and weights.
+    """Manage namespace quotas, shares and weights.
 
     \b
     Examples:
@@ -49,7 +51,7 @@ def list_namespaces(target: Target) -> int:
 @click.argument("name")
 @target_options
 def show_namespace(target: Target, name: str) -> int:
-    """Show a namespace's weight, share, quotas and usage.
+    """Show a namespace's weight, and its usage of its quotas and of its shares of the cluster's limits.
 
     \b
     Examples:
@@ -66,6 +68,8 @@ def show_namespace(target: Target, name: str) -> int:
     print_table(
         ("resource", "used", "quota"), [[n, response["used"].get(n, "0"), response["quota"].get(n)] for n in names]
     )
+    echo("")
+    print_table(("limit", "used", "share"), [_limit_row(*each) for each in response["limits"].items()])
     return 0
 
 
@@ -81,16 +85,20 @@ def show_namespace(target: Target, name: str) -> int:
 )
 @target_options
 def set_namespace(target: Target, name: str, quotas: tuple[str, ...], weight: int | None, minimum: str | None) -> int:
-    """Set a namespace's quotas, weight and minimum isolation.
+    """Set a namespace's quotas, shares, weight and minimum isolation.
 
     For example, `cpu=8 memory=16Gi allocations=100` sets three quotas, and `cpu-` removes one.
 
     RESOURCE is cpu, memory, pids, ephemeral-storage, gpu, allocations, or an extended resource such as
     example.com/fpga. Lowering a quota does not stop running allocations; new ones stay pending.
 
+    RESOURCE can also be a limit that `skerry namespace show` lists, such as jobs, job-bytes or replicas. That sets the
+    namespace's share of the limit, and RESOURCE- restores the default share.
+
     \b
     Examples:
       skerry namespace set shop cpu=8 memory=16Gi --weight 2
+      skerry namespace set batch replicas=500000 job-bytes=32Mi
       skerry namespace set tenants --minimum-isolation sandbox
     """
     if not quotas and weight is None and minimum is None:
@@ -108,7 +116,7 @@ def set_namespace(target: Target, name: str, quotas: tuple[str, ...], weight: in
 @click.argument("name")
 @target_options
 def remove_namespace(target: Target, name: str) -> int:
-    """Remove all quotas, the weight and the minimum isolation of a namespace. Its jobs are kept.
+    """Remove a namespace's quotas, and reset its shares, weight and minimum isolation. Its jobs are kept.
 
     \b
     Examples:
@@ -125,6 +133,11 @@ def _parse_quota(text: str) -> tuple[str, str]:
             f"{text!r} is not a valid quota", hint="write RESOURCE=AMOUNT, such as cpu=8, or RESOURCE- to remove it"
         )
     return name, amount
+
+
+def _limit_row(name: str, amounts: dict[str, int]) -> list[str]:
+    in_bytes = name in LIMITS and LIMITS[name].unit == "bytes"
+    return [name, *(format_memory(amounts[key]) if in_bytes else str(amounts[key]) for key in ("used", "share"))]
 
 
 def _format_usage(row: dict[str, Any]) -> str:

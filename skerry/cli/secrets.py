@@ -14,7 +14,8 @@ from typing import Any
 import click
 
 from scheduler.encryption import KEY_BYTES
-from scheduler.model.secrets import CONFIG_MAP, OBJECT_BYTES_MAX, REGISTRY_AUTH_KEY, SECRET, Kind, Values, describe
+from scheduler.model.limits import OBJECT_BYTES_MAX
+from scheduler.model.secrets import CONFIG_MAP, REGISTRY_AUTH_KEY, SECRET, Kind, Values, describe
 from skerry.cli.common import (
     Target,
     call,

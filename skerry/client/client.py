@@ -422,7 +422,7 @@ class Client:
         return await self._list("/v1/namespaces", "namespaces")
 
     async def namespace(self, namespace: str) -> dict[str, Any]:
-        """Get one namespace: ``{weight, quota, used, share_percent}``."""
+        """Get one namespace: ``{weight, quota, used, share_percent, limits{NAME: {used, share}}}``."""
         return await self._call("GET", f"/v1/namespaces/{quote(namespace, safe='')}")
 
     async def set_namespace(
@@ -433,7 +433,7 @@ class Client:
         weight: int | None = None,
         minimum_isolation: str | None = None,
     ) -> dict[str, Any]:
-        """Set quotas such as ``{"cpu": "8"}``, remove quotas, or set the weight or the minimum isolation."""
+        """Set or remove quotas and shares, such as ``{"cpu": "8", "jobs": "20000"}``, or change other settings."""
         body = {"put": dict(put), "remove": list(remove), "weight": weight, "minimum_isolation": minimum_isolation}
         return await self._call("POST", f"/v1/namespaces/{quote(namespace, safe='')}", body)
 

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from scheduler.engine.inputs import Profile
 from scheduler.model import commands
+from scheduler.model.limits import largest_shares
 from scheduler.model.migration import MigrationReport, Phase, Step
 from scheduler.model.types import AllocationState, Capacity, Exit, ExitReason, Gpus
 from scheduler.planner.planner import Planner
@@ -60,6 +61,7 @@ class VirtualCluster:
         self.absent: tuple[str, ...] = ()
         self._on_change = on_change
         self._reported_index = 0
+        self.apply(commands.SetNamespace("default", largest_shares(), (), 0, now_ms))  # a replay has one tenant
 
     def apply(self, command: commands.Command) -> Result:
         """Commit a command. Its consequences follow in `settle`."""

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from cluster.config.quantities import UnitError, duration
 from scheduler.model import sites
 from scheduler.model.learning import PolicyModel
+from scheduler.model.limits import SITES_MAX
 from scheduler.model.resources import Overcommit, parse_factor
 from scheduler.model.sites import CarbonSeries, NodeFacts, PowerCurve, Price, Site
 from scheduler.model.types import LABEL_VALUE_PATTERN, NAME_PATTERN, Gpus, LabelValue, Name
@@ -118,7 +119,7 @@ class _File(_Table, frozen=True, kw_only=True):
     interval: Duration = Duration(300_000)
     duration: Duration | None = None
     overcommit: _Factors = _Factors()
-    sites: Annotated[tuple[_Site, ...], Meta(max_length=sites.SITES_MAX)] = ()
+    sites: Annotated[tuple[_Site, ...], Meta(max_length=SITES_MAX)] = ()
     clients: Annotated[dict[Name, Annotated[float, Meta(gt=0, le=1e9)]], Meta(max_length=256)] = {}
     workload: WorkloadOptions = WorkloadOptions()
     policies: Annotated[tuple[Policy, ...], Meta(max_length=POLICIES_MAX)] = ()
@@ -251,8 +252,8 @@ def read_latencies(file: Path) -> dict[str, dict[str, float]]:
         if row.get("to") in times_ms:
             raise row.error("to", f"{row.get('from')} to {row.get('to')} is repeated", "keep one row for each pair")
         times_ms[row.get("to")] = row.number("avg_ms", 0, 60_000)
-        if len(table) > sites.SITES_MAX:
-            raise row.error("from", "there are too many sites", f"the limit is {sites.SITES_MAX}")
+        if len(table) > SITES_MAX:
+            raise row.error("from", "there are too many sites", f"the limit is {SITES_MAX}")
         if len(times_ms) > sites.LATENCIES_MAX:
             raise row.error("to", "the site has too many rows", f"the limit is {sites.LATENCIES_MAX}")
     return table

@@ -22,6 +22,7 @@ from scheduler.model.task import has_local_volumes
 from scheduler.model.types import OUT_OF_SERVICE, AllocationState, NodeState, format_taint
 from scheduler.state import FSM
 from scheduler.state.apply.preemption import valid_nominations_on
+from scheduler.state.snapshot import restore_store
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import Registration
@@ -393,6 +394,16 @@ def check_accounting(state: FSM) -> str:
         ]
         if duplicates:
             return f"{record.allocation(duplicates[0])} is pending although it has a live attempt"
+    return ""
+
+
+def check_limit_usage(state: FSM) -> str:
+    """Check that the usage of limits, which is kept incrementally, equals the recount after loading a snapshot."""
+    store, loaded = state.store, restore_store(state.index, state.term, state.freeze().chunks())
+    for namespace in sorted(store.usage.by_namespace | loaded.usage.by_namespace):
+        kept, counted = ((each.usage.of(namespace), each.dynamic_ports.held_by(namespace)) for each in (store, loaded))
+        if kept != counted:
+            return f"namespace {namespace} is charged {kept}, but a recount gives {counted}"
     return ""
 
 

@@ -169,7 +169,7 @@ def key_of(call: Call) -> str:
         return f"secret/{call.target}"
     if call.kind == "transfer-leader":
         return "members"
-    about = dict.fromkeys(("quota", "unquota"), "namespace")
+    about = dict.fromkeys(("quota", "share", "unquota"), "namespace")
     about |= dict.fromkeys(("overcommit", "reset-overcommit", "rebalance"), "pool")
     return f"{about.get(call.kind, 'node')}/{call.target}"
 
@@ -194,6 +194,8 @@ def request_of(call: Call) -> tuple[str, dict[str, Any] | None]:
             return f"/v1/secrets/default/{call.target}", {"data": dict.fromkeys(("password", "unused"), _PASSWORD)}
         case "quota":
             return f"/v1/namespaces/{call.target}", {"put": {"allocations": str(call.limit)}}
+        case "share":
+            return f"/v1/namespaces/{call.target}", {"put": {"jobs": str(call.limit), "replicas": str(3 * call.limit)}}
         case "unquota":
             return f"/v1/namespaces/{call.target}/remove", {}
         case "overcommit":

@@ -53,6 +53,8 @@ SCHEDULERS: Final = ("binpack", "balanced", "fragmentation") * 4
 """Scheduler profiles. Each entry is used by 1% of the jobs."""
 QUOTA_PERCENT: Final = 20
 """Percentage of seeds with a quota."""
+SHARE_PERCENT: Final = 10
+"""Percentage of seeds in which a namespace's shares of jobs and replicas are small."""
 OVERCOMMIT_PERCENT: Final = 25
 """Percentage of seeds that overcommit the nodes and fill them."""
 EVICTED_PERCENT: Final = 20
@@ -169,13 +171,14 @@ class Call(Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         kind: submit, scale, stop, promote, read, list, cordon, drain, uncordon, label, taint, untaint, evict, unevict,
-            quota, unquota, overcommit, reset-overcommit, rebalance, put-secret or transfer-leader. `list` reads one job
-            from the listing.
+            quota, share, unquota, overcommit, reset-overcommit, rebalance, put-secret or transfer-leader. `list` reads
+            one job from the listing.
         target: The job, node, namespace, secret or pool. For transfer-leader, the new leader, or "" for any.
         request: The request id.
         replica: The replica to try first.
         job: The job file of a submit.
-        limit: The allocation limit of a quota, the CPU overcommit factor of a pool, or the replicas of a scale.
+        limit: The allocation limit of a quota, the jobs of a share, the CPU overcommit factor of a pool, or the
+            replicas of a scale.
     """
 
     at_ms: int
@@ -227,6 +230,7 @@ def draw_load(profile: Profile) -> tuple[Call, ...]:
     calls += _system_calls(stream(seed, "system"), profile, end)
     calls += _booking_calls(stream(seed, "booked"), profile)
     calls += _secret_calls(stream(seed, "secret"), profile, end)
+    calls += _share_calls(stream(seed, "share"), profile, end)
     calls = [_draw_replace(seed, call) for call in calls + preemption]
     return tuple(sorted(_assign_namespaces(profile, calls), key=lambda call: (call.at_ms, call.request)))
 
@@ -544,6 +548,13 @@ def _quota_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
     if rng.random() < 0.7:
         calls.append(_call(rng, profile, rng.randint(at_ms, end_ms), "unquota", "default", 2))
     return calls
+
+
+def _share_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Maybe set shares that are too small for the workload."""
+    if rng.randrange(100) >= SHARE_PERCENT:
+        return []
+    return [_call(rng, profile, rng.randint(START_MS, end_ms // 4), "share", "default", 1, limit=rng.randint(3, 8))]
 
 
 def _eviction_calls(rng: Random, profile: Profile, calls: list[Call], end_ms: int) -> list[Call]:

@@ -17,7 +17,8 @@ from scheduler.api.services import NAMES_LISTED_MAX, READ_S, WRITE_S, Services, 
 from scheduler.encryption import key_id_of
 from scheduler.errors import ObjectNotFound
 from scheduler.model.commands import PutObject, RemoveObject
-from scheduler.model.secrets import OBJECT_BYTES_MAX, SECRET, Kind, Values, describe
+from scheduler.model.limits import OBJECT_BYTES_MAX
+from scheduler.model.secrets import SECRET, Kind, Values, describe
 from scheduler.model.task import KEYS_MAX, NAME_PATTERN, DataKey, ObjectName
 from scheduler.model.types import Workload
 from scheduler.state.tables.secrets import ObjectRow, users

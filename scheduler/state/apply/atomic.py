@@ -14,11 +14,10 @@ from scheduler.engine.usage import allocation_usage
 from scheduler.model.commands import SubmitJob, SubmitJobs
 from scheduler.model.resources import requests_of
 from scheduler.model.types import ResolvedJob, job_id
-from scheduler.state.apply import deadlines, job_lifecycle, services, sites
+from scheduler.state.apply import admission, deadlines, gc, job_lifecycle, services, sites
 from scheduler.state.apply.dependencies import check_cycle
 from scheduler.state.results import AtomicResult, JobResult
 from scheduler.state.store import StateStore
-from scheduler.state.tables.jobs import ALLOCATIONS_MAX, JOBS_MAX
 from scheduler.state.tables.namespaces import format_amount
 
 
@@ -49,16 +48,20 @@ def submit_all(store: StateStore, index: int, command: SubmitJobs) -> AtomicResu
     }
     if rejection := first_rejection(store, index, submissions):
         return _rejected(rejection)
+    garbage = admission.find_room(store, index, [each.job for each in submissions.values()])
+    if isinstance(garbage, JobResult):
+        return _rejected(garbage)
     results = [
         job_lifecycle.put_checked(store, store.jobs.get(name), index, each, digest)
         for name, each in submissions.items()
     ]
     results = [sites.with_delay(store, index, each, command.time_ms) for each in results]
+    collected = gc.remove_jobs(store, index, garbage)
     return AtomicResult(
         index=index,
         jobs=tuple(replace(each, changes=()) for each in results),
         timestamp_us=store.jobs.history.now_us,
-        changes=tuple(change for each in results for change in each.changes),
+        changes=(*collected, *(change for each in results for change in each.changes)),
     )
 
 
@@ -76,7 +79,6 @@ def _checks(store: StateStore, index: int, submissions: Mapping[str, SubmitJob])
         yield job_lifecycle.check_limits(store, job, index, each.job)
         if isinstance(late := deadlines.admit(store, job, each.job, index, each.time_ms), JobResult):
             yield late
-    yield _too_many(store, index, specs)
     yield _over_quota(store, index, specs)
     yield services.check_addresses(
         store, {name: spec.replicas for name, spec in specs.items() if spec.workload.ports}, index
@@ -86,18 +88,6 @@ def _checks(store: StateStore, index: int, submissions: Mapping[str, SubmitJob])
 def _rejected(reason: JobResult) -> AtomicResult:
     message = f"no job was submitted: {reason.message}"
     return AtomicResult(index=reason.index, code=reason.code, message=message, hint=reason.hint)
-
-
-def _too_many(store: StateStore, index: int, specs: Mapping[str, ResolvedJob]) -> JobResult | None:
-    replaced = [job.spec.replicas for name in specs if (job := store.jobs.get(name)) is not None]
-    jobs = len(store.jobs) - len(replaced) + len(specs)
-    total = store.jobs.replicas_total - sum(replaced) + sum(spec.replicas for spec in specs.values())
-    if total <= ALLOCATIONS_MAX and jobs <= JOBS_MAX:
-        return None
-    return JobResult(
-        index=index, job="", code="too-many-allocations", message=f"that would be {total} allocations in {jobs} jobs",
-        hint=f"at most {ALLOCATIONS_MAX} allocations and {JOBS_MAX} jobs are kept; stop jobs that are not needed",
-    )  # fmt: skip
 
 
 def _over_quota(store: StateStore, index: int, specs: Mapping[str, ResolvedJob]) -> JobResult | None:

@@ -27,12 +27,10 @@ from scheduler.state.results import Change, JobResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.bookings import NEVER, BookedNode, Booking
-from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.jobs import JobRecord, deadline_charge
+from scheduler.state.tables.usage import OVER_LIMIT
 from scheduler.state.timeline import Timeline
 
-DEADLINES_MAX: Final = 1_024
-ALLOCATIONS_MAX: Final = 8_192
-"""Unfinished jobs with a deadline, and their replicas. A namespace may have half of what the others leave."""
 REBOOKING_WORK_MAX: Final = 60_000
 """Rebooking stops at this `Timeline.work`, since it blocks apply. The remaining jobs keep their bookings."""
 COMMAND_WORK_MAX: Final = 100_000
@@ -280,15 +278,13 @@ def admit(
     deadline_ms = deadline_of(job, spec, time_ms, in_place=in_place)
     is_same = job is not None and in_place and deadline_ms == job.status.deadline_ms and spec.replicas <= job.replicas
     is_tracked = job is not None and job.number in store.bookings.rows
-    if job is not None and is_tracked and spec.replicas > job.replicas and not _has_room(store, job, spec):
-        return _too_many(name, index)
     if is_same or spec.cron != NO_CRON:
         return {}
-    if not is_tracked and not _has_room(store, job, spec):
-        return _too_many(name, index)
+    if not is_tracked and (excess := store.usage.excess(spec.workload.namespace, deadline_charge(spec))):
+        return JobResult(index=index, job=name, **excess.error())
     if is_exhausted(store):
         message, hint = f"the deadline of {name} is one too many to check at once", "submit fewer jobs together"
-        return JobResult(index=index, job=name, code="too-many-allocations", message=message, hint=hint)
+        return JobResult(index=index, job=name, code=OVER_LIMIT, message=message, hint=hint)
     forecaster = _Forecaster(store, time_ms)
     try:
         demand = forecaster.submitted(job, spec, deadline_ms, in_place=in_place)
@@ -301,26 +297,6 @@ def admit(
 def is_exhausted(store: StateStore) -> bool:
     """Return whether the command being applied may begin no further forecast."""
     return store.bookings.work >= COMMAND_WORK_MAX
-
-
-def _has_room(store: StateStore, job: JobRecord | None, spec: ResolvedJob) -> bool:
-    """Return whether the job's namespace would stay within half of what the others leave of each limit."""
-    jobs, replicas = 2, 2 * spec.replicas
-    for number, _ in store.bookings.rows.items():
-        if (other := store.jobs.by_number[number]) is not job:
-            weight = 2 if other.namespace == spec.workload.namespace else 1
-            jobs, replicas = jobs + weight, replicas + weight * other.replicas
-    store.bookings.work += len(store.bookings.rows)
-    return jobs <= DEADLINES_MAX and replicas <= ALLOCATIONS_MAX
-
-
-def _too_many(name: str, index: int) -> JobResult:
-    return JobResult(
-        index=index, job=name, code="too-many-allocations",
-        message=f"the namespace of {name} has too much unfinished work with a deadline: it may have half of what the "
-        f"others leave of {DEADLINES_MAX} jobs and {ALLOCATIONS_MAX} replicas",
-        hint="submit it when some jobs have finished, or leave the deadline out",
-    )  # fmt: skip
 
 
 def _admit(
@@ -355,7 +331,7 @@ def track(store: StateStore, job: JobRecord, deadline_ms: int) -> None:
         return
     job.status = replace(job.status, deadline_ms=deadline_ms)
     rows = store.bookings.rows
-    if not deadline_ms or (job.number not in rows and not _has_room(store, job, job.spec)):
+    if not deadline_ms or (job.number not in rows and store.usage.excess(job.namespace, deadline_charge(job.spec))):
         store.bookings.put(job.number, None)
     elif is_new or (job.number not in rows and job.wanted > (job.newest != NONE).sum()):
         store.bookings.put(job.number, Booking())

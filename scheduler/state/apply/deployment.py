@@ -29,7 +29,8 @@ from scheduler.state.pages import Int64s
 from scheduler.state.results import Change, JobResult, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_STOPPABLE, NONE, UNKNOWN_CODE
-from scheduler.state.tables.jobs import JobRecord, JobStatus, Revision
+from scheduler.state.tables.jobs import JobRecord, JobStatus, Revision, job_charge
+from scheduler.state.tables.usage import NO_CHARGE, difference, encoded_bytes
 from scheduler.state.tables.volumes import claims_of
 
 REVISIONS_KEPT: Final = 10
@@ -114,22 +115,49 @@ def all_revisions(store: StateStore, job: JobRecord) -> tuple[Revision, ...]:
     """Return the retained revisions, oldest first, followed by the current one."""
     before, status = store.jobs.revisions.get(job.number) or (), job.status
     first = max(job.revision_start, before[-1].last_version + 1 if before else 0)
-    return *before, Revision(
+    current = Revision(
         first, job.version, job.spec, status.time_ms, status.rolled_back_from, status.stable, status.restarted
     )
+    return *before, replace(current, size_bytes=job.spec_bytes)
 
 
 def archive_revision(store: StateStore, job: JobRecord, index: int) -> None:
-    """Add the current revision to the history, and stop the attempts of revisions that drop out of it.
-
-    The newest stable revision never drops out.
-    """
-    kept = list(all_revisions(store, job))
-    if len(kept) > REVISIONS_KEPT:
-        pinned = kept[0].stable and not any(revision.stable for revision in kept[1:])
-        dropped = kept.pop(1 if pinned else 0)
+    """Add the current revision to the history, and stop the attempts of a revision that drops out of it."""
+    kept, dropped = _archived(all_revisions(store, job))
+    if dropped is not None:
         store.order_stop_rows(_rows_of(store, job, dropped), index)
-    store.jobs.revisions[job.number] = tuple(kept)
+    store.jobs.revisions[job.number] = kept
+
+
+def _archived(revisions: tuple[Revision, ...]) -> tuple[tuple[Revision, ...], Revision | None]:
+    """Return the revisions to keep, and the one that drops out. The newest stable revision never does."""
+    if len(revisions) <= REVISIONS_KEPT:
+        return revisions, None
+    kept = list(revisions)
+    pinned = kept[0].stable and not any(revision.stable for revision in kept[1:])
+    dropped = kept.pop(1 if pinned else 0)
+    return tuple(kept), dropped
+
+
+def _is_new_revision(job: JobRecord, spec: ResolvedJob) -> bool:
+    return job.version > 0 and (runtime_spec(job.spec) != runtime_spec(spec) or job.spec.cron != spec.cron)
+
+
+def growth(store: StateStore, spec: ResolvedJob, *, restarts: bool = False) -> dict[str, int]:
+    """Return by how much the namespace's usage of each limit grows at most if `spec` becomes its job's next version."""
+    name = job_id(spec.workload.namespace, spec.workload.job)
+    job = store.jobs.get(name)
+    revisions = () if job is None else store.jobs.revisions.get(job.number) or ()
+    if job is not None and (restarts or _is_new_revision(job, spec)):
+        # The current revision may still be marked as stable, and that decides which one drops out.
+        now = all_revisions(store, job)
+        outcomes = _archived(now)[0], _archived((*now[:-1], replace(now[-1], stable=True)))[0]
+        revisions = max(outcomes, key=lambda kept: sum(revision.size_bytes for revision in kept))
+    is_booked = spec.has_deadline and (spec.cron == NO_CRON if job is None else job.is_booked)
+    charge = job_charge(spec, encoded_bytes(spec), revisions, is_active=True, is_booked=is_booked)
+    if spec.workload.ports:
+        charge["virtual-ips"] = store.services.missing(name, spec.replicas)
+    return difference(charge, NO_CHARGE if job is None else job.charge)
 
 
 def _rows_of(store: StateStore, job: JobRecord, revision: Revision) -> Int64s:
@@ -348,7 +376,7 @@ def revise(
     """
     rolling_out = job.version > 0 and not job.stopped and spec.update.is_rolling and not job.status.awaited
     awaited = still_awaited(job, spec)
-    changed = job.version > 0 and (runtime_spec(job.spec) != runtime_spec(spec) or job.spec.cron != spec.cron)
+    changed = _is_new_revision(job, spec)
     if changed or restarts:
         archive_revision(store, job, index)
     job.version += 1
@@ -422,8 +450,8 @@ def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
     """Return the newest stable revision that differs from the current one.
 
     If no revision ever became stable, return the newest that is still ready: it has outlasted the stalled rollout.
-    Revisions that could not run with the job's current replicas, whose host ports are taken, or whose isolation is too
-    weak are left out.
+    Revisions that could not run with the job's current replicas, whose host ports are taken, whose isolation is too
+    weak or that would exceed a limit are left out.
     """
     revisions = [
         each
@@ -432,6 +460,7 @@ def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
         and not replicas_objection(spec := _carry_over(each.spec, job.spec))
         and check_job_ports(store, spec, 0) is None
         and isolation.check_job(store, spec, 0) is None
+        and store.usage.excess(job.namespace, growth(store, spec)) is None
     ]
     usable = [each for each in revisions if each.stable] or [
         each

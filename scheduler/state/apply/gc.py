@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+from itertools import chain, takewhile
 from typing import Final
 
 from scheduler.model.commands import Collect
+from scheduler.model.limits import FINISHED_KEPT
 from scheduler.state.results import Change, CollectResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.usage import overflow
 
 FINISHED_KEPT_MS: Final = 3_600_000
-FINISHED_KEPT: Final = 100_000
-"""The most finished allocations to keep. Each job counts as one extra."""
 COLLECTED_AT_ONCE = 1_024
 """The most allocations that one command collects, unless a single job has more, and the most rows it frees."""
 
@@ -19,7 +20,8 @@ COLLECTED_AT_ONCE = 1_024
 def gc_due(store: StateStore, now_ms: int, kept_ms: int = FINISHED_KEPT_MS) -> Collect | None:
     """Return the Collect command to propose at `now_ms` (Unix milliseconds), or None if there is no garbage."""
     command = Collect(max(0, now_ms - kept_ms), FINISHED_KEPT, COLLECTED_AT_ONCE, now_ms)
-    return command if store.attempts.dropped or _garbage(store, command) else None
+    has_garbage = store.attempts.dropped or _garbage(store, command) or store.merges.surplus(store.jobs.by_id)
+    return command if has_garbage else None
 
 
 def collect(store: StateStore, index: int, command: Collect) -> CollectResult:
@@ -27,33 +29,37 @@ def collect(store: StateStore, index: int, command: Collect) -> CollectResult:
 
     The jobs disappear at once. Later commands free those of their rows that exceed the limit.
     """
-    attempts, jobs = store.attempts, _garbage(store, command)
-    store.remove_jobs(jobs)
-    attempts.free_dropped(command.allocations_max)
-    changes: list[Change] = []
-    for job in jobs:
-        changes += store.services.release_job(job.id, index)
-        rows = {"rows": attempts.table.rows_used() - attempts.dropped} if job is jobs[-1] else {}
-        changes.append(("job", {"do": "collect", "index": index, "job": job.id, "version": job.version, **rows}))
+    jobs = _garbage(store, command)
+    changes = remove_jobs(store, index, jobs)
+    store.attempts.free_dropped(command.allocations_max)
     store.merges.prune(store.jobs.by_id)
     return CollectResult(index=index, jobs=tuple(job.id for job in jobs), changes=tuple(changes))
 
 
+def remove_jobs(store: StateStore, index: int, jobs: list[JobRecord]) -> list[Change]:
+    """Remove finished jobs, free their virtual IPs, and return the trace events."""
+    store.remove_jobs(jobs)
+    attempts, changes = store.attempts, list[Change]()
+    for job in jobs:
+        changes += store.services.release_job(job.id, index)
+        rows = {"rows": attempts.table.rows_used() - attempts.dropped} if job is jobs[-1] else {}
+        changes.append(("job", {"do": "collect", "index": index, "job": job.id, "version": job.version, **rows}))
+    return changes
+
+
 def _garbage(store: StateStore, command: Collect) -> list[JobRecord]:
-    """Return the jobs that the command collects, longest finished first."""
-    jobs = store.jobs
-    kept = sum(_weight(jobs.by_number[number]) for number in jobs.finished)
+    """Return the jobs that the command collects: the expired ones, and then those beyond `keep_max`."""
+    since_ms = store.jobs.finished
+    finished = [store.jobs.by_number[number] for number in since_ms]
+    expired = list(takewhile(lambda job: since_ms[job.number] < command.finished_before_ms, finished))
+    recent = ((job.namespace, _weight(job), job) for job in finished[len(expired) :])
     found: list[JobRecord] = []
     taken = 0
-    for number, since_ms in jobs.finished.items():
-        job = jobs.by_number[number]
-        if since_ms >= command.finished_before_ms and kept <= command.keep_max:
-            break
-        if found and taken + _weight(job) > command.allocations_max:
+    for job in chain(expired, overflow(recent, command.keep_max)):
+        taken += _weight(job)
+        if found and taken > command.allocations_max:
             break
         found.append(job)
-        taken += _weight(job)
-        kept -= _weight(job)
     return found
 
 

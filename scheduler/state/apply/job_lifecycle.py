@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from scheduler.engine.usage import allocation_usage
-from scheduler.model.autoscaling import AUTOSCALED_JOBS_MAX, DECISIONS_KEPT, Decision
+from scheduler.model.autoscaling import DECISIONS_KEPT, Decision
 from scheduler.model.commands import (
     AutoscaleJob,
     QuarantineJob,
@@ -31,12 +31,12 @@ from scheduler.model.lifecycle import BACKOFF_MAX_MS
 from scheduler.model.proportions import scaled
 from scheduler.model.resources import requests_of
 from scheduler.model.types import NO_CRON, ResolvedJob, job_id
-from scheduler.state.apply import deadlines, deployment, isolation, services, sites
+from scheduler.state.apply import admission, deadlines, deployment, gc, isolation, services, sites
 from scheduler.state.apply.dependencies import check_cycle
 from scheduler.state.evaluations import due_ms
 from scheduler.state.results import Change, JobResult, Result
 from scheduler.state.store import StateStore
-from scheduler.state.tables.jobs import ALLOCATIONS_MAX, JOBS_MAX, AcceptedRequest, JobRecord
+from scheduler.state.tables.jobs import AcceptedRequest, JobRecord
 from scheduler.state.tables.namespaces import format_amount
 
 CLOCK_SKEW_MS: Final = 60_000
@@ -158,13 +158,18 @@ def put(
 ) -> JobResult:
     """Create the job or its next version, within the limits of the cluster and the namespace."""
     spec, restarts = command.job, outcome == "restarted"
-    rejected = _too_many(store, job, spec, index) or check_limits(store, job, index, spec, restarts=restarts)
-    admitted = rejected or deadlines.admit(store, job, spec, index, command.time_ms, restarts=restarts)
+    rejected = check_limits(store, job, index, spec, restarts=restarts)
+    garbage = rejected or admission.find_room(store, index, [spec], restarts=restarts)
+    if isinstance(garbage, JobResult):
+        return garbage
+    admitted = deadlines.admit(store, job, spec, index, command.time_ms, restarts=restarts)
     if isinstance(admitted, JobResult):
         return admitted
     result = put_checked(store, job, index, command, digest, outcome)
     if admitted:
         result = replace(result, changes=(*result.changes, *deadlines.commit(store, index, admitted)))
+    if garbage:
+        result = replace(result, changes=(*gc.remove_jobs(store, index, garbage), *result.changes))
     return sites.with_delay(store, index, result, command.time_ms) if spec.rules.placement else result
 
 
@@ -261,7 +266,6 @@ def _put_version(
     was_waiting = bool(job.status.awaited)  # then all allocations need queueing, as for a new revision
     deadline_ms = deadlines.deadline_of(job, spec, command.time_ms, in_place=in_place)
     job.submitted_index, job.submitted_ms, job.traceparent = index, command.time_ms, command.traceparent
-    store.jobs.replicas_total += spec.replicas - (0 if before is None else before.replicas)
     if in_place:
         if job.spec.cron != spec.cron:
             deployment.archive_revision(store, job, index)
@@ -289,7 +293,7 @@ def _accept(
 ) -> JobResult:  # fmt: skip
     now_us = store.jobs.history.now_us
     if digest:  # the autoscaler has none, so that its decisions do not displace the request IDs of users
-        job.remember(command.request_id, AcceptedRequest(digest, index, job.version, outcome, now_us))
+        store.jobs.remember(job, command.request_id, AcceptedRequest(digest, index, job.version, outcome, now_us))
     store.jobs.save(job)
     if digest and outcome != "unchanged":  # nor do its decisions beat a user's provisional edit
         store.merges.note_edit(job.id, index, available=job.spec.is_available)
@@ -297,6 +301,7 @@ def _accept(
     change: Change = ("job", {
         "do": "submit" if isinstance(command, SubmitJob) else "stop", "index": index, "job": job.id,
         "version": job.version, "request_id": command.request_id, "outcome": outcome, "timestamp_us": now_us,
+        "replicas": job.spec.replicas,
         **({"needed": job.spec.available_min} if job.spec.available_min and not job.stopped else {}),
         **({"together": job.replicas} if job.spec.gang and not job.stopped else {}),
         **({"stays_s": job.spec.shortest_toleration_s} if job.spec.shortest_toleration_s else {}),
@@ -353,26 +358,6 @@ def _version_conflict(job: JobRecord | None, name: str, expected: int, index: in
         code="version-conflict",
         message=f"{name} is at version {version}, not {expected}",
         hint="read the job again and repeat with its current version, or leave out the version check",
-    )
-
-
-def _too_many(store: StateStore, job: JobRecord | None, spec: ResolvedJob, index: int) -> JobResult | None:
-    autoscaled = store.jobs.autoscaled
-    if spec.autoscaling and len(autoscaled) >= AUTOSCALED_JOBS_MAX and (job is None or job.number not in autoscaled):
-        return JobResult(
-            index=index, job=job_id(spec.workload.namespace, spec.workload.job), code="too-many-allocations",
-            message=f"the cluster has {AUTOSCALED_JOBS_MAX} autoscaled jobs, which is the limit",
-            hint="stop one of them, or use a fixed number of replicas",
-        )  # fmt: skip
-    total = store.jobs.replicas_total - (0 if job is None else job.spec.replicas) + spec.replicas
-    if total <= ALLOCATIONS_MAX and (job is not None or len(store.jobs) < JOBS_MAX):
-        return None
-    return JobResult(
-        index=index,
-        job=job_id(spec.workload.namespace, spec.workload.job),
-        code="too-many-allocations",
-        message=f"that would be {total} allocations in {len(store.jobs)} jobs",
-        hint=f"at most {ALLOCATIONS_MAX} allocations and {JOBS_MAX} jobs are kept; stop jobs that are not needed",
     )
 
 

@@ -38,6 +38,7 @@ def merge(store: StateStore, index: int, command: MergeProvisional) -> Result:
     changes: list[Change] = []
     for part in command.jobs:
         changes += _JobMerger(store, index, command, part).run()
+    store.merges.trim_histories()
     if command.last:
         store.merges.origins.put((command.origin, command.upto))
         store.merges.prune(store.jobs.by_id)
@@ -105,6 +106,7 @@ def check_node(store: StateStore, job: JobRecord, attempt: ProvisionalAttempt) -
         return f"host port {taken[0]} is taken"
     with plan_apply.ignoring_attempts(store, [job.newest_row(attempt.ordinal)]):
         rejection = plan_apply.check_constraints(store, job, attempt.node)
+    rejection = rejection or services.check_placement_ports(store, job, attempt.ordinal, attempt.node)
     rejection = rejection or plan_apply.check_quota(store, job) or check_capacity(store, job, attempt)
     return rejection[1] if rejection else ""
 

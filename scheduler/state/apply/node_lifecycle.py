@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from scheduler.engine.capacity import NAMES_MAX
 from scheduler.model.commands import Loss, NodeSettled, NodesLost, RegisterNode, RemoveNode, SetNodeState
 from scheduler.model.lifecycle import AttemptEvent, next_state
+from scheduler.model.limits import NODES_MAX
 from scheduler.model.provisional import is_provisional
 from scheduler.model.resources import capacity_fields
 from scheduler.model.sites import NO_FACTS
@@ -29,7 +30,7 @@ from scheduler.state.apply.labels_taints import evict, labels_taints_event, no_s
 from scheduler.state.results import Change, LossResult, NodeResult
 from scheduler.state.store import LOST_EXIT, StateStore
 from scheduler.state.tables.allocations import NONE
-from scheduler.state.tables.nodes import NODES_MAX, Registration
+from scheduler.state.tables.nodes import Registration
 
 
 def mark_lost(store: StateStore, index: int, command: NodesLost) -> LossResult:

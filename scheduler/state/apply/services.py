@@ -8,14 +8,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from scheduler.engine.rules.resources import port_key
-from scheduler.model.catalog import DYNAMIC_PORTS, SERVICE_RANGE
+from scheduler.model.catalog import SERVICE_RANGE
 from scheduler.model.commands import PutService, RemoveService
 from scheduler.model.types import ResolvedJob, job_id
 from scheduler.state.results import Change, JobResult, ServiceResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 
-SERVICES_MAX: Final = 10_000
 _EXHAUSTED: Final = f"the service range {SERVICE_RANGE} has too few free virtual IPs"
 _EXHAUSTED_HINT: Final = "remove services, or stop jobs with ports and wait until they are garbage collected"
 
@@ -27,9 +26,6 @@ def put_service(store: StateStore, index: int, command: PutService) -> ServiceRe
     before = table.specs.get(name)
     if before == spec:
         return ServiceResult(index=index, outcome="unchanged")
-    if before is None and len(table.specs) >= SERVICES_MAX:
-        message = f"{SERVICES_MAX} services exist"
-        return ServiceResult(index=index, code="too-many-services", message=message, hint="see `skerry service rm`")
     for port in spec.node_ports():
         if holder := _node_port_holder(store, name, port):
             message = f"nodePort {port[0]} is taken by {holder}"
@@ -37,7 +33,10 @@ def put_service(store: StateStore, index: int, command: PutService) -> ServiceRe
     row = table.grown(name, 0)
     if row is None:
         return ServiceResult(index=index, code="no-free-address", message=_EXHAUSTED, hint=_EXHAUSTED_HINT)
-    changes = table.put(replace(row, spec=spec), index)
+    row = replace(row, spec=spec)
+    if excess := table.named.excess(row):
+        return ServiceResult(index=index, **excess.error())
+    changes = table.put(row, index)
     return ServiceResult(index=index, outcome="created" if before is None else "replaced", changes=tuple(changes))
 
 
@@ -85,9 +84,20 @@ def check_placement_ports(store: StateStore, job: JobRecord, ordinal: int, node:
     """Check that a placement can get its dynamic host ports and its virtual IP."""
     if not job.spec.workload.ports:
         return None
-    if job.dynamic_ports and not store.dynamic_ports.has_room(store.nodes.slot_of[node], job.free_ports_needed):
-        return "no-free-port", f"the node's address has too few of its {len(DYNAMIC_PORTS)} dynamic host ports left"
+    if rejection := check_host_ports(store, job, node):
+        return rejection
+    if excess := store.usage.excess(job.namespace, {"virtual-ips": store.services.missing(job.id, ordinal + 1)}):
+        return "no-free-address", f"{excess.message}; {excess.hint}"
     return ("no-free-address", _EXHAUSTED) if store.services.grown(job.id, ordinal + 1) is None else None
+
+
+def check_host_ports(store: StateStore, job: JobRecord, node: str) -> tuple[str, str] | None:
+    """Check that the node's address has enough dynamic host ports for the job, within its namespace's share."""
+    ports = store.dynamic_ports
+    if not job.dynamic_ports or ports.has_room(store.nodes.slot_of[node], job.namespace, job.free_ports_needed):
+        return None
+    share = f"namespace {job.namespace} may hold {ports.share(job.namespace)} host-ports there"
+    return "no-free-port", f"the node's address has too few dynamic host ports left; {share}"
 
 
 def assign_addresses(store: StateStore, job: JobRecord, allocations: int, index: int) -> list[Change]:

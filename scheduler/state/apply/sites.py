@@ -15,7 +15,8 @@ from msgspec.structs import replace
 from scheduler.engine import filters
 from scheduler.engine.site_scores import node_sites
 from scheduler.model.commands import DelayJob, RemoveSite, SetNodeFacts, SetSite
-from scheduler.model.sites import HOUR_MS, NO_FACTS, SITES_MAX, CarbonSeries, NodeFacts, Site
+from scheduler.model.limits import SITES_MAX
+from scheduler.model.sites import HOUR_MS, NO_FACTS, CarbonSeries, NodeFacts, Site
 from scheduler.state.apply import deadlines
 from scheduler.state.results import Change, JobResult, Result, SiteResult
 from scheduler.state.store import StateStore

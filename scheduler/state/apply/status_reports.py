@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from scheduler.model.commands import AllocationStatus, ReportStatus, ReportStatuses, StopUnknown
+from scheduler.model.limits import STATUS_BYTES_MAX
 from scheduler.model.types import AllocationState, Exit, ExitReason
 from scheduler.state.results import Change, StatusesResult, StatusResult, StopsResult
 from scheduler.state.store import StateStore
@@ -16,9 +17,6 @@ UNREADY = "unready"
 EXITED = "exited"
 STOP_RECORDS_MAX = 4096
 """Stop records for unknown workloads per node. The agent reports the rest again until they get one."""
-CGROUP_MAX = 1024
-DETAIL_MAX = 1024
-"""The most characters of an exit's detail text that are stored."""
 
 _UNREPORTED_EXIT = Exit(
     code=None, signal=None, reason=ExitReason.LOST, status_known=False, detail="the node did not say how"
@@ -157,9 +155,9 @@ def _apply(
     if status.pid > 0:
         attempts.pid[row] = status.pid
     if status.cgroup:
-        attempts.cgroups[row] = status.cgroup[:CGROUP_MAX]
+        attempts.cgroups[row] = _cut(status.cgroup)
     if status.probe_failure:
-        attempts.probe_failures[row] = status.probe_failure[:DETAIL_MAX]
+        attempts.probe_failures[row] = _cut(status.probe_failure)
     if status.state == EXITED:
         changes.append(store.end(row, _bounded_exit(status.exit), index=index, time_ms=time_ms))
         return
@@ -171,9 +169,13 @@ def _apply(
 def bounded(status: AllocationStatus) -> AllocationStatus:
     """Truncate a report's free text to what is stored, so that a node cannot put more than that into the log."""
     end = status.exit and _bounded_exit(status.exit)
-    return replace(status, cgroup=status.cgroup[:CGROUP_MAX], probe_failure=status.probe_failure[:DETAIL_MAX], exit=end)
+    return replace(status, cgroup=_cut(status.cgroup), probe_failure=_cut(status.probe_failure), exit=end)
 
 
 def _bounded_exit(end: Exit | None) -> Exit:
     """Truncate the exit's free text. A missing exit counts as lost, never as success."""
-    return _UNREPORTED_EXIT if end is None else replace(end, reason=end.reason[:64], detail=end.detail[:DETAIL_MAX])
+    return _UNREPORTED_EXIT if end is None else replace(end, reason=end.reason[:64], detail=_cut(end.detail))
+
+
+def _cut(text: str) -> str:
+    return text.encode()[:STATUS_BYTES_MAX].decode(errors="ignore")

@@ -87,7 +87,14 @@ class Bookings:
         else:
             self.rows[number] = booking
             self._index(number, booking)
+        if before is None or booking is None:
+            self._recharge(number)
         self._jobs.unblock_events += 1
+
+    def _recharge(self, number: int) -> None:
+        job = self._jobs.by_number[number]
+        job.is_booked = number in self.rows
+        self._jobs.recharge(job)
 
     def _index(self, number: int, booking: Booking) -> None:
         for each in booking.nodes:
@@ -251,6 +258,7 @@ class Bookings:
         """Rebuild the index by node after loading."""
         for number, booking in self.rows.items():
             self._index(number, booking)
+            self._recharge(number)
 
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections."""

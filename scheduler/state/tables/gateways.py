@@ -8,7 +8,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from scheduler.model.commands import AddGateway, RemoveGateway
-from scheduler.model.traffic import GATEWAYS_MAX
+from scheduler.model.limits import GATEWAYS_MAX
 from scheduler.state.pages import NamedRows, Section
 from scheduler.state.results import Result
 

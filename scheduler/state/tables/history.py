@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, deque
+from collections import OrderedDict, deque
 from typing import Final
 
 from msgspec import Struct
 
+from scheduler.model.limits import LIMITS
 from scheduler.model.types import ResolvedJob
-from scheduler.state.pages import NamedRows, Section, Value
-from scheduler.state.sharing import encode
+from scheduler.state.pages import Section, Value
+from scheduler.state.tables.usage import ChargedRows, LimitUsage, encoded_bytes
 
-HISTORY_BYTES_MAX: Final = 16 << 20
-NAMESPACE_BYTES_MAX: Final = 2 << 20
+LIMIT: Final = "history-bytes"
 ENTRY_BYTES: Final = 256
 """What a version counts in addition to its encoded specification."""
 
@@ -57,19 +57,19 @@ class JobHistory:
 
     Attributes:
         now_us: The commit timestamp of the last applied command, in Unix microseconds.
-        size_bytes: The size of all kept versions.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, usage: LimitUsage) -> None:
         self.now_us = 0
-        self.size_bytes = 0
+        self._usage = usage
         self._horizon_us = 0
         """The horizon of the namespaces that have no kept version."""
         self._added = 0
-        self._named: NamedRows[PastVersion] = NamedRows(PastVersion, lambda past: past.name)
+        self._named: ChargedRows[PastVersion] = ChargedRows(
+            PastVersion, lambda past: past.name, usage, lambda past: (past.namespace, {LIMIT: past.size_bytes})
+        )
         self._by_age: OrderedDict[int, PastVersion] = OrderedDict()
         self._by_namespace: dict[str, deque[PastVersion]] = {}
-        self._namespace_bytes = Counter[str]()
 
     def advance(self, stamp_us: int) -> None:
         """Set the timestamp of the next command: the leader's stamp, but always above the previous timestamp."""
@@ -80,29 +80,25 @@ class JobHistory:
         namespace = ended.spec.workload.namespace
         kept = self._by_namespace.get(namespace)
         horizon_us = kept[-1].until_us if kept else self._horizon_us
-        past = PastVersion(self._added, ended, self.now_us, horizon_us, ENTRY_BYTES + len(encode(ended.spec)))
+        past = PastVersion(self._added, ended, self.now_us, horizon_us, ENTRY_BYTES + encoded_bytes(ended.spec))
         self._added += 1
         self._named.put(past)
         self._index(past)
-        while self._namespace_bytes[namespace] > max(NAMESPACE_BYTES_MAX, past.size_bytes):
+        while self._usage.of(namespace)[LIMIT] > max(self._usage.share(namespace, LIMIT), past.size_bytes):
             self._drop_oldest(namespace)
-        while self.size_bytes > HISTORY_BYTES_MAX:
+        while self._usage.total[LIMIT] > LIMITS[LIMIT].cluster:
             self._drop_oldest(next(iter(self._by_age.values())).namespace)
 
     def _index(self, past: PastVersion) -> None:
         self._by_age[past.serial] = past
         self._by_namespace.setdefault(past.namespace, deque()).append(past)
-        self._namespace_bytes[past.namespace] += past.size_bytes
-        self.size_bytes += past.size_bytes
 
     def _drop_oldest(self, namespace: str) -> None:
         past = self._by_namespace[namespace].popleft()
         self._named.remove(past.name)
         del self._by_age[past.serial]
-        self._namespace_bytes[namespace] -= past.size_bytes
-        self.size_bytes -= past.size_bytes
         if not self._by_namespace[namespace]:
-            del self._by_namespace[namespace], self._namespace_bytes[namespace]
+            del self._by_namespace[namespace]
             self._horizon_us = max(self._horizon_us, past.until_us)
 
     def horizon_us(self, namespace: str) -> int:

@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from scheduler.engine.rules.resources import Amounts
 from scheduler.model.commands import (
     ApiToken,
     CreateApiToken,
@@ -21,12 +22,11 @@ from scheduler.model.commands import (
     RevokeIdentity,
     RevokeJoinToken,
 )
+from scheduler.model.limits import ENROLMENTS_MAX, JOIN_TOKENS_MAX
 from scheduler.state.pages import NamedRows, Section
 from scheduler.state.results import EnrolResult, Result
+from scheduler.state.tables.usage import ChargedRows, LimitUsage
 
-API_TOKENS_MAX: Final = 1_000
-JOIN_TOKENS_MAX: Final = 1_000
-ENROLMENTS_MAX: Final = 100_000
 REVOCATION_MS: Final = 366 * 86_400_000
 """How long a revocation is kept: longer than any certificate lasts."""
 
@@ -52,8 +52,8 @@ class Enrolment(Struct, frozen=True, gc=False, array_like=True):
 class IdentityTable:
     """API tokens and join tokens by ID, and enrolments by subject."""
 
-    def __init__(self) -> None:
-        self.api_tokens: NamedRows[ApiToken] = NamedRows(ApiToken, lambda row: row.id)
+    def __init__(self, usage: LimitUsage) -> None:
+        self.api_tokens: ChargedRows[ApiToken] = ChargedRows(ApiToken, lambda row: row.id, usage, _token_charge)
         self.tokens: NamedRows[JoinToken] = NamedRows(JoinToken, lambda row: row.id)
         self.enrolments: NamedRows[Enrolment] = NamedRows(Enrolment, lambda row: row.subject)
 
@@ -88,6 +88,10 @@ class IdentityTable:
         return row.since_ms
 
 
+def _token_charge(token: ApiToken) -> tuple[str, Amounts]:
+    return min(token.namespaces, default=""), {"tokens": 1}
+
+
 def create_api_token(table: IdentityTable, index: int, command: CreateApiToken) -> Result:
     """Store an API token, and forget expired ones. The result has the index at which it was first stored."""
     tokens, token = table.api_tokens, command.token
@@ -97,8 +101,8 @@ def create_api_token(table: IdentityTable, index: int, command: CreateApiToken) 
         return Result(index=stored.index)
     if token.parent and token.parent not in tokens:
         return Result(index=index, code="unauthorized", message="the token was revoked", hint="use another token")
-    if len(tokens) >= API_TOKENS_MAX:
-        return Result(index=index, code="too-many-tokens", message=f"{API_TOKENS_MAX} tokens exist", hint="revoke some")
+    if excess := tokens.excess(token):
+        return Result(index=index, **excess.error())
     tokens.put(replace(token, index=index))
     return Result(index=index)
 

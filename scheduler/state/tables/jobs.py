@@ -23,6 +23,7 @@ from scheduler.model.types import JOB_LABEL, NO_CRON, Capacity, ResolvedJob, Res
 from scheduler.state.pages import Int64s, Objects, Section, Value
 from scheduler.state.tables.history import JobHistory, JobVersion
 from scheduler.state.tables.queue import JobQueue, PendingAllocations
+from scheduler.state.tables.usage import NO_CHARGE, LimitUsage, encoded_bytes
 
 REQUEST_SIZES_MAX: Final = 64
 """Only the most frequent request sizes are used."""
@@ -31,9 +32,10 @@ RequestSize = tuple[int, int]
 """Millicores, thousandths of a GPU."""
 
 REQUESTS_KEPT: Final = 64
-JOBS_MAX: Final = 100_000
-ALLOCATIONS_MAX: Final = 1_000_000
+REQUESTS_KEPT_MIN: Final = 4
+"""What a job keeps while its namespace is above its share of request IDs."""
 _NONE: Final = -1
+_UNTRIMMED: Final = 64
 
 
 class GpuDemand:
@@ -101,6 +103,8 @@ class Revision(Struct, frozen=True, gc=False, array_like=True):
     rolled_back_from: int
     stable: bool = False
     restarted: bool = False
+    size_bytes: int = 0
+    """The encoded size of `spec`."""
 
 
 class JobStatus(Struct, frozen=True, gc=False, array_like=True):
@@ -214,6 +218,11 @@ class JobRecord(Struct, eq=False, gc=False):
     need: Capacity = _NOTHING
     usage: Amounts = {}
     """What one allocation is charged to the namespace."""
+    spec_bytes: int = 0
+    charge: Amounts = {}
+    """What the job counts against the limits; see `JobTable.recharge`."""
+    is_booked: bool = False
+    """Whether it has a row in `Bookings`."""
     exclusive_cpus: int = 0
     ports: tuple[int, ...] = ()
     """Static host ports, encoded by `port_key`."""
@@ -237,6 +246,7 @@ class JobRecord(Struct, eq=False, gc=False):
         spec = self.spec
         self.replicas, self.is_system = spec.replicas, spec.workload.kind == "system"
         self.need = requests_of(spec)
+        self.spec_bytes = encoded_bytes(spec)
         self.exclusive_cpus = spec.exclusive_cpus
         self.usage = allocation_usage(self.need, spec.gpu_thousandths)
         self.ports = tuple(port_key(*port) for port in spec.workload.host_ports())
@@ -261,6 +271,12 @@ class JobRecord(Struct, eq=False, gc=False):
         if missing > 0:
             more = np.full(missing, _NONE, dtype=np.int64)
             self.newest = np.concatenate([self.newest, more]) if len(self.newest) else more
+
+    def trim(self) -> None:
+        """Shorten `newest` after a scale-down. Otherwise every idle job could keep the array of its largest size."""
+        if len(self.newest) > 2 * self.wanted + _UNTRIMMED and self.live <= self.wanted:
+            (tried,) = (self.newest[self.wanted :] != _NONE).nonzero()
+            self.newest = self.newest[: self.wanted + int(tried.max(initial=-1)) + 1].copy()
 
     @property
     def wanted(self) -> int:
@@ -320,12 +336,6 @@ class JobRecord(Struct, eq=False, gc=False):
         """Return the row of the allocation's newest attempt, or -1."""
         return self.newest.item(ordinal) if 0 <= ordinal < len(self.newest) else _NONE
 
-    def remember(self, request_id: str, request: AcceptedRequest) -> None:
-        """Record an accepted request. Only the newest `REQUESTS_KEPT` are kept."""
-        self.requests[request_id] = request
-        while len(self.requests) > REQUESTS_KEPT:
-            del self.requests[next(iter(self.requests))]
-
     def count_on(self, slot: int, change: int) -> None:
         """Adjust the number of live attempts on a node."""
         self.live += change
@@ -352,14 +362,14 @@ class _Guard(Struct, gc=False):
 class JobTable:
     """All jobs, in order of creation."""
 
-    def __init__(self) -> None:
+    def __init__(self, usage: LimitUsage) -> None:
+        self._usage = usage
         self.rows: Objects[JobRow] = Objects(JobRow, _share_requests)
         """The replicated rows, by job number."""
-        self.history = JobHistory()
+        self.history = JobHistory(usage)
         self.by_id: dict[str, JobRecord] = {}
         self.by_number: dict[int, JobRecord] = {}
         self.next_number = 1
-        self.replicas_total = 0
         self.workloads = WorkloadIndex()
         """All live attempts, as affinity and spread rules see them."""
         self.with_workload_rules: dict[int, None] = {}
@@ -467,7 +477,30 @@ class JobTable:
         )
         self._update_indexes(record)
 
+    def remember(self, record: JobRecord, request_id: str, request: AcceptedRequest) -> None:
+        """Record an accepted request, and forget the oldest. The caller saves the job."""
+        # Refusing the request instead would block stops.
+        kept = REQUESTS_KEPT_MIN if self._usage.is_above(record.namespace, "request-ids") else REQUESTS_KEPT
+        record.requests[request_id] = request
+        while len(record.requests) > kept:
+            del record.requests[next(iter(record.requests))]
+
+    def recharge(self, record: JobRecord) -> None:
+        """Bring the job's part of its namespace's usage up to date."""
+        is_active = not record.stopped and not record.quarantine
+        revisions = self.revisions.get(record.number) or ()
+        charge = job_charge(record.spec, record.spec_bytes, revisions, is_active=is_active, is_booked=record.is_booked)
+        charge["request-ids"] = len(record.requests)
+        self._set_charge(record, charge)
+
+    def _set_charge(self, record: JobRecord, charge: Amounts) -> None:
+        if charge != record.charge:
+            self._usage.add(record.namespace, charge)
+            self._usage.add(record.namespace, record.charge, -1)
+            record.charge = charge
+
     def _update_indexes(self, record: JobRecord) -> None:
+        self.recharge(record)
         self.workloads.put(record.id, record.group)
         if record.spec.workload.ports or record.spec.ingress is not None or record.id in self.networked:
             self.networked[record.id] = self.networked_changed[record.id] = None
@@ -524,7 +557,7 @@ class JobTable:
         del self.by_number[record.number]
         self.history.add(self.rows[record.number].as_version(record.id))
         self.rows.discard(record.number)
-        self.replicas_total -= record.spec.replicas
+        self._set_charge(record, NO_CHARGE)
         self.finished.pop(record.number, None)
         record.pending.clear()
         self.update_queue(record)
@@ -565,7 +598,6 @@ class JobTable:
         if record.is_system:
             record.put(row.spec)
         self.by_id[record.id] = self.by_number[number] = record
-        self.replicas_total += record.spec.replicas
         self._update_indexes(record)
         return record
 
@@ -588,6 +620,28 @@ class JobTable:
     def _put_counters(self, value: tuple[int, tuple[tuple[int, int], ...]]) -> None:
         self.next_number, finished = value
         self.finished = dict(finished)
+
+
+def job_charge(
+    spec: ResolvedJob, spec_bytes: int, revisions: Iterable[Revision], *, is_active: bool, is_booked: bool
+) -> dict[str, int]:
+    """Return what a job with these earlier revisions counts against the limits, without virtual IPs and request IDs."""
+    size_bytes = spec_bytes + sum(revision.size_bytes for revision in revisions)
+    charge = {"jobs": 1, "job-bytes": size_bytes, "replicas": spec.replicas}
+    if ports := len(spec.workload.ports):
+        charge |= {"service-ports": ports, "replica-ports": ports * spec.replicas}
+    if spec.workload.kind == "system":
+        charge["system-jobs"] = 1
+    if is_active and spec.autoscaling is not None:
+        charge["autoscaled-jobs"] = 1
+    if is_booked:
+        charge |= deadline_charge(spec)
+    return charge
+
+
+def deadline_charge(spec: ResolvedJob) -> dict[str, int]:
+    """Return what a job counts in addition while its deadline is tracked."""
+    return {"deadline-jobs": 1, "deadline-replicas": spec.replicas}
 
 
 def resource_fields_of(need: Capacity, ports: tuple[int, ...]) -> dict[str, Any]:

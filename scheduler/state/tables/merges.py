@@ -8,14 +8,16 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from scheduler.engine.rules.resources import Amounts
+from scheduler.model.limits import TOMBSTONES_MAX
 from scheduler.model.provisional import MergeDecision
 from scheduler.state.pages import NamedRows, Section
+from scheduler.state.tables.usage import ChargedRows, LimitUsage, encoded_bytes, namespace_of, overflow
 
 DECISIONS_KEPT: Final = 64
 SPECS_KEPT: Final = 8
 """Only this many of a job's decisions keep the losing specification."""
 ORIGINS_KEPT: Final = 16
-TOMBSTONES_MAX: Final = 10_000
 
 
 class Progress(Struct, frozen=True, gc=False, array_like=True):
@@ -45,6 +47,15 @@ class JobVector(Struct, frozen=True, gc=False, array_like=True):
     winner: Winner = Winner()
     decisions: tuple[MergeDecision, ...] = ()
 
+    @property
+    def changed_index(self) -> int:
+        """The log index of the last edit or decision."""
+        return max((self.edited_index, *(last.index for last in self.decisions[-1:])))
+
+    def charge(self) -> tuple[str, Amounts]:
+        """Return the namespace, and what the history counts against the limits."""
+        return namespace_of(self.job), {"merge-bytes": encoded_bytes(self.decisions) if self.decisions else 0}
+
     def progress(self, origin: str) -> Progress:
         """Return what has been decided for an origin."""
         return next((each for each in self.origins if each.origin == origin), Progress(origin))
@@ -61,8 +72,8 @@ class JobVector(Struct, frozen=True, gc=False, array_like=True):
 class MergeTable:
     """The replicated data of available mode. It is empty in a cluster without available jobs."""
 
-    def __init__(self) -> None:
-        self.vectors: NamedRows[JobVector] = NamedRows(JobVector, lambda row: row.job)
+    def __init__(self, usage: LimitUsage) -> None:
+        self.vectors: ChargedRows[JobVector] = ChargedRows(JobVector, lambda row: row.job, usage, JobVector.charge)
         self.origins: NamedRows[tuple[str, int]] = NamedRows(tuple[str, int], lambda row: row[0])
         """(origin, the provisional index up to which everything has been merged)."""
 
@@ -75,13 +86,31 @@ class MergeTable:
         if available or job in self.vectors:
             self.vectors.put(replace(self.vectors.get(job) or JobVector(job), edited_index=index))
 
+    def surplus(self, jobs: Container[str]) -> list[str]:
+        """Return the IDs of the tombstones beyond `TOMBSTONES_MAX`. `jobs` holds the IDs of the existing jobs."""
+        if len(self.vectors) <= TOMBSTONES_MAX:
+            return []
+        tombstones = [vector.job for vector in self._oldest_first() if vector.job not in jobs]
+        return list(overflow(((namespace_of(job), 1, job) for job in tombstones), TOMBSTONES_MAX))
+
     def prune(self, jobs: Container[str]) -> None:
-        """Remove the oldest tombstones beyond `TOMBSTONES_MAX`. `jobs` holds the IDs of the existing jobs."""
-        if len(self.vectors) > TOMBSTONES_MAX:
-            tombstones = [vector for vector in self.vectors if vector.job not in jobs]
-            tombstones.sort(key=lambda each: max((each.edited_index, *(last.index for last in each.decisions[-1:]))))
-            for vector in tombstones[:-TOMBSTONES_MAX]:
-                self.vectors.remove(vector.job)
+        """Remove the `surplus` tombstones."""
+        for job in self.surplus(jobs):
+            self.vectors.remove(job)
+
+    def trim_histories(self) -> None:
+        """Drop the oldest decisions of namespaces that are above their share. A merge cannot be refused instead."""
+        usage = self.vectors.usage
+        if not any(usage.is_above(namespace, "merge-bytes") for namespace in usage.by_namespace):
+            return
+        for vector in self._oldest_first():
+            decisions = vector.decisions
+            while decisions and usage.is_above(namespace_of(vector.job), "merge-bytes"):
+                decisions = decisions[(len(decisions) + 1) // 2 :]
+                self.vectors.put(replace(vector, decisions=decisions))
+
+    def _oldest_first(self) -> list[JobVector]:
+        return sorted(self.vectors, key=lambda vector: vector.changed_index)
 
     def rebuild(self) -> None:
         """Rebuild the derived data after loading."""

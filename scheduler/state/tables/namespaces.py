@@ -1,7 +1,7 @@
-"""Namespace settings and the commands that change them: quotas, fair-share weights and scoring profiles.
+"""Namespace settings and the commands that change them: quotas, shares of limits, weights and scoring profiles.
 
-A namespace without a row has no quota and weight 1. Its usage is derived from its live attempts. Lowering a quota never
-stops a running allocation.
+A namespace without a row has no quota, the default shares and weight 1. Its usage is derived from its live attempts.
+Lowering a quota never stops a running allocation.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from scheduler.engine.usage import DIMENSIONS, Usage, count_within_limits, in_or
 from scheduler.model.commands import QUOTAS_MAX, SetNamespace, SetProfile
 from scheduler.model.drivers import Isolation
 from scheduler.model.learning import Deployment
+from scheduler.model.limits import LIMITS, NAMESPACES_MAX
 from scheduler.model.resources import STORAGE
 from scheduler.model.units import (
     format_cpu,
@@ -33,28 +34,31 @@ from scheduler.state.results import NamespaceResult
 
 AMOUNT_MAX: Final = 1 << 60
 
+_IN_BYTES: Final = ("memory", STORAGE, *(name for name, limit in LIMITS.items() if limit.unit == "bytes"))
 _PARSE: Final[dict[str, Callable[[str], int]]] = {
     "cpu": parse_cpu_millicores,
-    "memory": parse_memory_bytes,
-    STORAGE: parse_memory_bytes,
     "gpu": parse_gpu_total,
+    **dict.fromkeys(_IN_BYTES, parse_memory_bytes),
 }
 _FORMAT: Final[dict[str, Callable[[int], str]]] = {
-    "cpu": format_cpu, "memory": format_memory, STORAGE: format_memory, "gpu": format_gpu
-}  # fmt: skip
-
-NAMESPACES_MAX: Final = 10_000
+    "cpu": format_cpu,
+    "gpu": format_gpu,
+    **dict.fromkeys(_IN_BYTES, format_memory),
+}
+_NAMES_HINT: Final = (
+    f"use one of {', '.join(DIMENSIONS)}, an extended resource such as example.com/fpga, "
+    "or a limit that `skerry namespace show` lists"
+)
 
 
 def parse_amount(name: str, text: str) -> int:
-    """Parse the amount of a quota dimension. 0 is allowed.
+    """Parse the amount of a quota dimension or of a share. 0 is allowed.
 
     Raises:
         UnitError: The dimension is unknown or the amount is invalid.
     """
-    if not is_dimension(name):
-        hint = f"use one of {', '.join(DIMENSIONS)}, or an extended resource such as example.com/fpga"
-        raise UnitError(f"there is no quota for {name[:80]!r}", hint=hint)
+    if not is_dimension(name) and name not in LIMITS:
+        raise UnitError(f"there is no quota for {name[:80]!r}", hint=_NAMES_HINT)
     return 0 if text == "0" else _PARSE.get(name, _parse_count)(text)
 
 
@@ -83,6 +87,8 @@ class NamespaceRow(Struct, frozen=True, array_like=True):
     """By dimension, sorted by `usage.in_order`."""
     weight: int = 1
     minimum_isolation: Isolation = "container"
+    shares: dict[str, int] = {}
+    """The shares that an operator has set, by the name of the limit."""
 
 
 class QuotaShortfall(Struct, frozen=True):
@@ -113,6 +119,11 @@ class NamespaceTable:
     def get(self, namespace: str) -> NamespaceRow:
         """Return the namespace's row, or the defaults if it has none."""
         return self.named.get(namespace) or NamespaceRow(namespace, {})
+
+    def share(self, namespace: str, limit: str) -> int:
+        """Return the most that the namespace may use of one of `LIMITS`."""
+        row, default = self.named.get(namespace), LIMITS[limit].share
+        return default if row is None else row.shares.get(limit, default)
 
     def quota_left(self, namespace: str, each: Amounts, used: Callable[[str], Amounts] | None = None) -> int | None:
         """Return how many more allocations the quota allows, or None if no quota applies.
@@ -167,29 +178,37 @@ def over_quota(table: NamespaceTable, namespace: str, each: Amounts, count: int 
 
 
 def set_namespace(table: NamespaceTable, index: int, command: SetNamespace) -> NamespaceResult:
-    """Change a namespace's quotas, weight and minimum isolation."""
+    """Change a namespace's quotas, shares, weight and minimum isolation."""
     namespace, before = command.namespace, table.get(command.namespace)
     basis = NamespaceRow(namespace, {}) if command.reset else before
-    unknown = [name for name in (*command.put, *command.remove) if not is_dimension(name)]
+    unknown = [name for name in (*command.put, *command.remove) if not is_dimension(name) and name not in LIMITS]
     if unknown:
         return NamespaceResult(
             index=index, namespace=namespace, code="bad-quota", message=f"there is no quota for {unknown[0]!r}",
-            hint=f"use one of {', '.join(DIMENSIONS)}, or a named resource",
+            hint=_NAMES_HINT,
         )  # fmt: skip
+    for name, limit in LIMITS.items():
+        if command.put.get(name, 0) > limit.cluster:
+            most = format_amount(name, limit.cluster)
+            message, hint = f"the whole cluster has a limit of {most} {name}", f"set {name}={most} or less"
+            return NamespaceResult(index=index, namespace=namespace, code="bad-quota", message=message, hint=hint)
     if namespace not in table.named and len(table.named) >= NAMESPACES_MAX:
         return NamespaceResult(
             index=index, namespace=namespace, code="too-many-namespaces",
             message=f"{NAMESPACES_MAX} namespaces have a quota or a weight",
             hint="remove unused settings; a namespace without a quota or weight needs no entry",
         )  # fmt: skip
-    quota = {**{name: limit for name, limit in basis.quota.items() if name not in command.remove}, **command.put}
+    kept = {name: amount for name, amount in (basis.quota | basis.shares).items() if name not in command.remove}
+    amounts = kept | command.put
+    quota = {name: amount for name, amount in amounts.items() if name not in LIMITS}
+    shares = {name: amounts[name] for name in LIMITS if name in amounts}
     if len(quota) > QUOTAS_MAX:
         return NamespaceResult(
             index=index, namespace=namespace, code="bad-quota", message=f"that would be {len(quota)} quotas",
             hint=f"{QUOTAS_MAX} are allowed; remove those that are not needed",
         )  # fmt: skip
     minimum = command.minimum_isolation or basis.minimum_isolation
-    row = NamespaceRow(namespace, in_order(quota), command.weight or basis.weight, minimum)
+    row = NamespaceRow(namespace, in_order(quota), command.weight or basis.weight, minimum, shares)
     if row == before:
         return NamespaceResult(index=index, namespace=namespace, outcome="unchanged")
     if row == NamespaceRow(namespace, {}):
@@ -202,6 +221,7 @@ def set_namespace(table: NamespaceTable, index: int, command: SetNamespace) -> N
         "quota": row.quota,
         "weight": row.weight,
         "minimum_isolation": minimum,
+        **({"shares": shares} if shares else {}),
     }
     return NamespaceResult(index=index, namespace=namespace, outcome="set", changes=(("namespace", fields),))
 

@@ -23,6 +23,7 @@ from scheduler.engine.rules.resources import port_number
 from scheduler.engine.rules.selectors import Mask, Topology
 from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import RemovePool, SetPool
+from scheduler.model.limits import POOLS_MAX
 from scheduler.model.rebalancing import NO_REBALANCING, RebalancePolicy, Round
 from scheduler.model.resources import EXTENDED_FROM, NO_OVERCOMMIT, Overcommit, amounts_of, vector
 from scheduler.model.types import (
@@ -47,9 +48,6 @@ from scheduler.state.tables.jobs import set_member
 
 M = TypeVar("M", bound=Hashable)
 
-POOLS_MAX: Final = 1_000
-
-NODES_MAX: Final = 100_000
 _SIZES: Final = ("cpu", "memory", "pids", "storage")
 """Column names, in the order of `RESOURCES`."""
 _USED: Final = tuple(f"used_{name}" for name in _SIZES)
@@ -104,6 +102,16 @@ def _reindex(index: dict[M, dict[int, None]], slot: int, old: Iterable[M], new: 
             del index[key]
     for key in new:
         index.setdefault(key, {})[slot] = None
+
+
+def _count(counters: dict[M, Counter[str]], outer: M, inner: str, change: int) -> None:
+    """Change one count, and keep no zeros."""
+    counter = counters.setdefault(outer, Counter())
+    counter[inner] += change
+    if not counter[inner]:
+        del counter[inner]
+    if not counter:
+        del counters[outer]
 
 
 class PoolRow(Struct, frozen=True, array_like=True):
@@ -315,7 +323,10 @@ class NodeTable:
         """The rows of the live attempts that have ports, by slot."""
         self.dynamic_held = Counter[str]()
         """How many dynamic host ports are held, by node address."""
-        self._dynamic_held_on = Counter[int]()
+        self.dynamic_held_by: dict[str, Counter[str]] = {}
+        """The same for each namespace that holds any."""
+        self._dynamic_held_on: dict[int, Counter[str]] = {}
+        """The same by slot and namespace."""
         self.endpoints_changed: dict[int, None] = {}
         """Slots whose registration or attempts with ports changed since the catalog was last updated."""
         self.draining: dict[int, None] = {}
@@ -454,9 +465,9 @@ class NodeTable:
     def put(self, slot: int, registration: Registration) -> None:
         """Replace a node's registration. Call `touch` too if the change matters to its agent, lease or system jobs."""
         assert registration.node == self.entries[slot].node, "a slot belongs to one node for ever"
-        if held := self._dynamic_held_on[slot]:
-            self.dynamic_held[self.entries[slot].address] -= held
-            self.dynamic_held[registration.address] += held
+        for namespace, held in self._dynamic_held_on.get(slot, {}).items():
+            self._count_on_address(self.entries[slot].address, namespace, -held)
+            self._count_on_address(registration.address, namespace, held)
         self.entries[slot] = registration
         self._index_labels(slot, registration)
         self._note_state(slot, registration)
@@ -524,17 +535,21 @@ class NodeTable:
 
     def hold_ports(self, slot: int, row: int, ports: tuple[int, ...]) -> None:
         """Record that a live attempt holds these port keys."""
-        self._count_dynamic(slot, ports, 1)
         for port in ports:
             holders = self.port_holders.setdefault(port, {})
             assert slot not in holders, "two attempts hold one port"
             holders[slot] = row
             self.with_ports.setdefault(slot, {})[row] = None
 
-    def _count_dynamic(self, slot: int, ports: tuple[int, ...], sign: int) -> None:
+    def count_dynamic(self, slot: int, namespace: str, ports: tuple[int, ...], sign: int) -> None:
+        """Count the dynamic ones among an attempt's port keys as held, or as free again if `sign` is -1."""
         if change := sign * sum(port_number(port) in DYNAMIC_PORTS for port in ports):
-            self._dynamic_held_on[slot] += change
-            self.dynamic_held[self.entries[slot].address] += change
+            _count(self._dynamic_held_on, slot, namespace, change)
+            self._count_on_address(self.entries[slot].address, namespace, change)
+
+    def _count_on_address(self, address: str, namespace: str, change: int) -> None:
+        self.dynamic_held[address] += change
+        _count(self.dynamic_held_by, namespace, address, change)
 
     def restore_extended(self, slot: int, need: Capacity) -> None:
         """Allocate an attempt's extended resources after loading. Unlike the others, their totals are derived."""
@@ -553,7 +568,6 @@ class NodeTable:
             if not holders:
                 del self.port_holders[port]
         if ports:
-            self._count_dynamic(slot, ports, -1)
             self.touch_endpoints(slot)
             del self.with_ports[slot][row]
             if not self.with_ports[slot]:

@@ -6,20 +6,14 @@ only if it includes all of them. Paths are no boundary, because the paths of one
 
 from __future__ import annotations
 
-from typing import Final
-
-from msgspec.msgpack import encode
-
+from scheduler.engine.rules.resources import Amounts
 from scheduler.model.commands import PutRoute, RemoveRoute
+from scheduler.model.limits import ROUTE_BYTES_MAX
 from scheduler.model.routes import Match, RouteSpec
 from scheduler.model.types import job_id
-from scheduler.state.pages import NamedRows, Section
+from scheduler.state.pages import Section
 from scheduler.state.results import ServiceResult
-
-ROUTES_MAX: Final = 2_000
-NAMESPACE_ROUTES_MAX: Final = 500
-ROUTE_BYTES_MAX: Final = 16 << 10
-"""Gateways download all routes whenever the catalog changes."""
+from scheduler.state.tables.usage import OVER_LIMIT, ChargedRows, LimitUsage, encoded_bytes
 
 Rejection = tuple[str, str, str]
 """(code, message, hint)."""
@@ -28,8 +22,8 @@ Rejection = tuple[str, str, str]
 class RouteTable:
     """All routes, by ``namespace/name``."""
 
-    def __init__(self) -> None:
-        self.named: NamedRows[RouteSpec] = NamedRows(RouteSpec, lambda route: route.id)
+    def __init__(self, usage: LimitUsage) -> None:
+        self.named: ChargedRows[RouteSpec] = ChargedRows(RouteSpec, lambda route: route.id, usage, _charge)
         self.changed = False
         """Whether a route changed since the catalog was last updated."""
 
@@ -45,7 +39,7 @@ def put_route(table: RouteTable, index: int, command: PutRoute) -> ServiceResult
     if before == spec:
         return ServiceResult(index=index, outcome="unchanged")
     others = [each for each in table.named if each.id != spec.id]
-    rejection = _over_limit(spec, others)
+    rejection = _over_limit(table, spec)
     if before is None or before.match != spec.match:  # a namespace may edit a route that an operator granted it
         rejection = rejection or _conflict(spec, others, command.token_namespaces)
     if rejection:
@@ -66,13 +60,15 @@ def remove_route(table: RouteTable, index: int, command: RemoveRoute) -> Service
     return ServiceResult(index=index, outcome="removed")
 
 
-def _over_limit(spec: RouteSpec, others: list[RouteSpec]) -> Rejection | None:
-    if (size := len(encode(spec))) > ROUTE_BYTES_MAX:
+def _charge(spec: RouteSpec) -> tuple[str, Amounts]:
+    return spec.namespace, {"routes": 1, "route-bytes": encoded_bytes(spec)}
+
+
+def _over_limit(table: RouteTable, spec: RouteSpec) -> Rejection | None:
+    if (size := encoded_bytes(spec)) > ROUTE_BYTES_MAX:
         return "bad-route", f"the route has {size} bytes, but the limit is {ROUTE_BYTES_MAX}", "list fewer shares"
-    hint = "see `skerry route ls` and `skerry route rm`"
-    if sum(each.namespace == spec.namespace for each in others) >= NAMESPACE_ROUTES_MAX:
-        return "too-many-routes", f"namespace {spec.namespace} has {NAMESPACE_ROUTES_MAX} routes", hint
-    return ("too-many-routes", f"the cluster has {ROUTES_MAX} routes", hint) if len(others) >= ROUTES_MAX else None
+    excess = table.named.excess(spec)
+    return None if excess is None else (OVER_LIMIT, excess.message, excess.hint)
 
 
 def _conflict(spec: RouteSpec, others: list[RouteSpec], token_namespaces: tuple[str, ...]) -> Rejection | None:

@@ -6,12 +6,14 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
+from scheduler.engine.rules.resources import Amounts
 from scheduler.model.commands import PutObject, RemoveObject
-from scheduler.model.secrets import OBJECTS_MAX, TOTAL_BYTES_MAX, Kind, describe, needs_of, unmet
+from scheduler.model.secrets import Kind, describe, needs_of, unmet
 from scheduler.model.types import Workload
-from scheduler.state.pages import NamedRows, Section
+from scheduler.state.pages import Section
 from scheduler.state.results import ObjectResult
 from scheduler.state.tables.jobs import JobRecord, JobTable
+from scheduler.state.tables.usage import ChargedRows, LimitUsage
 
 JOBS_NAMED_MAX = 3
 
@@ -31,17 +33,21 @@ class ObjectRow(Struct, frozen=True, gc=False, array_like=True):
 
     @property
     def size_bytes(self) -> int:
-        """What the object counts against `TOTAL_BYTES_MAX`."""
+        """What the object counts against the limit ``object-bytes``."""
         return len(self.payload) + sum(map(len, self.keys))
+
+    def charge(self) -> tuple[str, Amounts]:
+        """Return the namespace, and what the object counts against the limits."""
+        return self.namespace, {"objects": 1, "object-bytes": self.size_bytes}
 
 
 class ObjectTable:
     """All secrets and config maps."""
 
-    def __init__(self) -> None:
-        self.named: NamedRows[ObjectRow] = NamedRows(ObjectRow, lambda row: _id(row.kind, row.namespace, row.name))
-        self.size_bytes = 0
-        """Derived: the size of all rows."""
+    def __init__(self, usage: LimitUsage) -> None:
+        self.named: ChargedRows[ObjectRow] = ChargedRows(
+            ObjectRow, lambda row: _id(row.kind, row.namespace, row.name), usage, ObjectRow.charge
+        )
 
     def get(self, kind: Kind, namespace: str, name: str) -> ObjectRow | None:
         """Return an object, if it exists."""
@@ -58,7 +64,6 @@ class ObjectTable:
     def rebuild(self) -> None:
         """Rebuild the derived data after loading."""
         self.named.rebuild()
-        self.size_bytes = sum(row.size_bytes for row in self.named)
 
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections."""
@@ -98,16 +103,9 @@ def put(table: ObjectTable, index: int, command: PutObject) -> ObjectResult:
         message = f"{describe(*key)} was changed at the same time"
         return ObjectResult(index=index, code="version-conflict", message=message, hint="retry")
     row = ObjectRow(*key, command.keys, command.payload, old.version + 1 if old else 1, index, command.time_ms)
-    size_bytes = table.size_bytes + row.size_bytes - (old.size_bytes if old else 0)
-    if size_bytes > TOTAL_BYTES_MAX or (old is None and len(table.named) >= OBJECTS_MAX):
-        return ObjectResult(
-            index=index,
-            code="too-many-objects",
-            message=f"a cluster holds at most {OBJECTS_MAX} secrets and config maps, with {TOTAL_BYTES_MAX >> 20} MiB",
-            hint="remove unused ones, and keep large files in an image or a volume",
-        )
+    if excess := table.named.excess(row):
+        return ObjectResult(index=index, **excess.error())
     table.named.put(row)
-    table.size_bytes = size_bytes
     return _changed(index, row, "replaced" if old else "created")
 
 
@@ -127,7 +125,6 @@ def remove(table: ObjectTable, jobs: JobTable, index: int, command: RemoveObject
             hint="stop or change these jobs first, or pass --force; their next attempts would then wait for it",
         )
     table.named.remove(_id(*key))
-    table.size_bytes -= row.size_bytes
     return _changed(index, row, "removed")
 
 

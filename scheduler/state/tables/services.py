@@ -15,11 +15,13 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from scheduler.engine.rules.resources import port_key
+from scheduler.engine.rules.resources import Amounts, port_key
 from scheduler.model.catalog import DYNAMIC_PORTS, SERVICE_RANGE, ServiceSpec
 from scheduler.state.pages import NamedRows, Section, Value
 from scheduler.state.results import Change
+from scheduler.state.tables.namespaces import NamespaceTable
 from scheduler.state.tables.nodes import NodeTable
+from scheduler.state.tables.usage import ChargedRows, LimitUsage, encoded_bytes, namespace_of
 
 _RANGE: Final = IPv4Network(SERVICE_RANGE)
 ADDRESSES: Final = _RANGE.num_addresses - 1
@@ -36,7 +38,7 @@ class ServiceRow(Struct, frozen=True, array_like=True):
     address: int = 0
     """The service's virtual IP."""
     blocks: tuple[Block, ...] = ()
-    """The virtual IPs of the job's allocations, in order of their ordinals. Each block at least doubles the total."""
+    """The virtual IPs of the job's allocations, in order of their ordinals. Each growth at least doubles the total."""
     has_job: bool = False
     """Whether a job of this name has had ports and is not yet garbage collected."""
     spec: ServiceSpec | None = None
@@ -45,6 +47,18 @@ class ServiceRow(Struct, frozen=True, array_like=True):
     def size(self) -> int:
         """How many allocations have a virtual IP."""
         return sum(count for _, count in self.blocks)
+
+    def charge(self) -> tuple[str, Amounts]:
+        """Return the namespace, and what the row counts against the limits."""
+        charge = {"virtual-ips": self.size + bool(self.address)}
+        if self.spec is not None:
+            charge |= {
+                "services": 1,
+                "service-bytes": encoded_bytes(self.spec),
+                "service-ports": len(self.spec.ports),
+                "node-ports": len(self.spec.node_ports()),
+            }
+        return namespace_of(self.id), charge
 
     def address_of(self, ordinal: int) -> str:
         """Return an allocation's virtual IP, or "" if it has none."""
@@ -63,8 +77,8 @@ def format_address(offset: int) -> str:
 class ServiceTable:
     """Selector services, and the virtual IPs of services and allocations."""
 
-    def __init__(self) -> None:
-        self.named: NamedRows[ServiceRow] = NamedRows(ServiceRow, lambda row: row.id)
+    def __init__(self, usage: LimitUsage) -> None:
+        self.named: ChargedRows[ServiceRow] = ChargedRows(ServiceRow, lambda row: row.id, usage, ServiceRow.charge)
         self.specs: dict[str, ServiceSpec] = {}
         """The selector services by ID."""
         self.node_ports: dict[tuple[int, str], str] = {}
@@ -80,22 +94,42 @@ class ServiceTable:
         row = self.named.get(job)
         return "" if row is None else row.address_of(ordinal)
 
+    def missing(self, name: str, allocations: int) -> int:
+        """Return how many virtual IPs `grown` adds."""
+        row = self.named.get(name) or ServiceRow(name)
+        lacking = allocations - row.size
+        return (max(lacking, row.size) if lacking > 0 else 0) + (not row.address)
+
     def grown(self, name: str, allocations: int) -> ServiceRow | None:
         """Return the row with enough virtual IPs for the service and `allocations`, or None if too few are free.
 
         Nothing changes until the row is `put`.
         """
         row = self.named.get(name) or ServiceRow(name)
-        missing = allocations - row.size
-        more, own = max(missing, row.size) if missing > 0 else 0, int(not row.address)
-        if not own + more:
+        if not (count := self.missing(name, allocations)):
             return row
-        first = self.find_block(own + more)
-        if first is None:
+        first = self.find_block(count)
+        blocks = self._find_scattered(count) if first is None else [(first, count)]
+        if not blocks:
             return None
-        return replace(
-            row, address=row.address or first, blocks=(*row.blocks, (first + own, more)) if more else row.blocks
-        )
+        if not row.address:
+            first, length = blocks[0]
+            row, blocks[0] = replace(row, address=first), (first + 1, length - 1)
+        return replace(row, blocks=(*row.blocks, *(block for block in blocks if block[1])))
+
+    def _find_scattered(self, count: int) -> list[Block]:
+        """Return the first free blocks that add up to `count`, or none if too few addresses are free.
+
+        Without this, a namespace could block every large job with a few addresses that are spread over the range.
+        """
+        found = []
+        for before, after in pairwise([(0, 1), *self._taken, (ADDRESSES, 0)]):
+            if length := min(count, after[0] - sum(before)):
+                found.append((sum(before), length))
+                count -= length
+            if not count:
+                return found
+        return []
 
     def first_without_room(self, allocations: Mapping[str, int]) -> str:
         """Return the first name that could not be `grown` after those before it, or "". Nothing changes."""
@@ -152,7 +186,8 @@ class ServiceTable:
     def claim(self, job: str, blocks: tuple[Block, ...], index: int) -> list[Change]:
         """Give a job the virtual IPs that it had provisionally, if they extend those that it has and are free.
 
-        The first block is the service's. Returns the `address` trace events.
+        They must also fit in its namespace's share. The first block is the service's.
+        Returns the `address` trace events.
         """
         row, cursor = self.named.get(job) or ServiceRow(job), self._cursor
         have = _blocks(row)
@@ -161,7 +196,8 @@ class ServiceTable:
         taken = sorted([*self._taken, *blocks[len(have) :], (0, 1), (ADDRESSES, 1)])
         if taken[-1] != (ADDRESSES, 1) or any(not a[1] or sum(a) > b[0] for a, b in pairwise(taken)):
             return []
-        changes = self.put(replace(row, address=blocks[0][0], blocks=blocks[1:], has_job=True), index)
+        claimed = replace(row, address=blocks[0][0], blocks=blocks[1:], has_job=True)
+        changes = [] if self.named.excess(claimed) else self.put(claimed, index)
         self._cursor = cursor
         return changes
 
@@ -198,20 +234,34 @@ def _blocks(row: ServiceRow) -> tuple[Block, ...]:
 class DynamicPorts:
     """Assigns dynamic host ports. Nodes with the same address share one range, because they share a machine."""
 
-    def __init__(self, nodes: NodeTable) -> None:
+    def __init__(self, nodes: NodeTable, namespaces: NamespaceTable) -> None:
         self._nodes = nodes
+        self._namespaces = namespaces
         self.cursors: NamedRows[tuple[str, int]] = NamedRows(tuple[str, int], lambda row: row[0])
         """(node address, the last port assigned there)."""
 
-    def has_room(self, slot: int, count: int) -> bool:
-        """Return whether the node's address has `count` free ports, in O(1)."""
-        return self._nodes.dynamic_held[self._nodes.entries[slot].address] + count <= len(DYNAMIC_PORTS)
+    def has_room(self, slot: int, namespace: str, count: int) -> bool:
+        """Return whether the node's address has `count` free ports within the namespace's share, in O(1)."""
+        address = self._nodes.entries[slot].address
+        is_free = self._nodes.dynamic_held[address] + count <= len(DYNAMIC_PORTS)
+        return is_free and self.held_by(namespace).get(address, 0) + count <= self.share(namespace)
 
-    def exhausted(self, count: int) -> list[int]:
-        """Return the slots of the nodes that have fewer than `count` free ports."""
-        if not count or max(self._nodes.dynamic_held.values(), default=0) + count <= len(DYNAMIC_PORTS):
+    def share(self, namespace: str) -> int:
+        """Return how many ports the namespace may hold on one address."""
+        return self._namespaces.share(namespace, "host-ports")
+
+    def held_by(self, namespace: str) -> Mapping[str, int]:
+        """Return how many ports the namespace holds, by node address."""
+        return self._nodes.dynamic_held_by.get(namespace, {})
+
+    def exhausted(self, namespace: str, count: int) -> list[int]:
+        """Return the slots of the nodes on which the namespace cannot get `count` more ports."""
+        if not count:
             return []
-        return [slot for slot in self._nodes.slot_of.values() if not self.has_room(slot, count)]
+        is_free = max(self._nodes.dynamic_held.values(), default=0) + count <= len(DYNAMIC_PORTS)
+        if is_free and max(self.held_by(namespace).values(), default=0) + count <= self.share(namespace):
+            return []
+        return [slot for slot in self._nodes.slot_of.values() if not self.has_room(slot, namespace, count)]
 
     def find(self, slot: int, count: int, seed: int = 0) -> list[int]:
         """Return the node's next `count` free ports, or fewer if it has no more.

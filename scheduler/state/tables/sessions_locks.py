@@ -18,21 +18,18 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from scheduler.model.commands import AcquireLock, EndSessions, Once, OpenSession, ReleaseLock
+from scheduler.model.limits import LOCKS_MAX, RESPONSES_MAX, SESSIONS_MAX
 from scheduler.state import results
 from scheduler.state.pages import NamedRows, Objects, Section
 from scheduler.state.results import Change, LockResult, Result, SessionResult
 
-LOCKS_MAX: Final = 100_000
 WAITING_MAX: Final = 1_024
 """The most sessions that may wait for one lock."""
 SESSION_LOCKS_MAX: Final = 1_024
 """The most locks that one session may hold or wait for."""
 
-SESSIONS_MAX: Final = 10_000
 WINDOW: Final = 1_024
 """Cached responses per session, and so the most requests that may be outstanding."""
-RESPONSES_MAX: Final = 1 << 18
-"""Cached responses in all sessions together."""
 
 
 class LockRow(Struct, frozen=True, array_like=True):

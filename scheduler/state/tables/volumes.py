@@ -15,8 +15,8 @@ from scheduler.engine.inputs import VolumeRule
 from scheduler.model.task import local_volume_name, writes_volume
 from scheduler.model.types import Workload
 from scheduler.state.pages import NamedRows, Section
+from scheduler.state.tables.usage import ChargedRows, LimitUsage, namespace_of
 
-VOLUMES_MAX: Final = 100_000
 REMOVALS_MAX: Final = 256
 """Removals remembered per node. A node that misses more than this keeps the files of the older ones."""
 
@@ -61,8 +61,10 @@ def claims_of(workload: Workload, ordinal: int) -> Claims:
 class VolumeTable:
     """All local volumes. `is_live` tells whether the attempt (allocation, epoch) still holds its capacity."""
 
-    def __init__(self, is_live: Callable[[str, int], bool]) -> None:
-        self.named: NamedRows[VolumeRow] = NamedRows(VolumeRow, lambda row: row.volume)
+    def __init__(self, usage: LimitUsage, is_live: Callable[[str, int], bool]) -> None:
+        self.named: ChargedRows[VolumeRow] = ChargedRows(
+            VolumeRow, lambda row: row.volume, usage, lambda row: (namespace_of(row.volume), {"volumes": 1})
+        )
         self.removals: NamedRows[Removals] = NamedRows(Removals, lambda row: row.node)
         self._is_live = is_live
 
@@ -82,8 +84,9 @@ class VolumeTable:
     def rule(self, claims: Claims) -> VolumeRule:
         """Return where a new attempt with these volumes may run."""
         rows = [row for volume in claims if (row := self.named.get(volume)) is not None]
-        if len(self.named) + len(claims) - len(rows) > VOLUMES_MAX:
-            return VolumeRule(conflict=f"the cluster has reached its limit of {VOLUMES_MAX} volumes")
+        new = len(claims) - len(rows)
+        if new and (excess := self.named.usage.excess(namespace_of(next(iter(claims))), {"volumes": new})):
+            return VolumeRule(conflict=f"{excess.message}; {excess.hint}")
         if not rows:
             return VolumeRule()
         first, conflict = rows[0], ""

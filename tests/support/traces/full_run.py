@@ -21,7 +21,8 @@ def full_run() -> TraceBuilder:
         shard(made, epoch, owners, probes)
         digest(made, f"d{epoch}")
     made.append_and_commit(ALL, [
-        ("namespace", {"namespace": "default", "quota": {"allocations": 9}, "minimum_isolation": "container"}),
+        ("namespace", {"namespace": "default", "quota": {"allocations": 9}, "minimum_isolation": "container",
+                       "shares": {"jobs": 99}}),
         ("address", {"do": "assign", "owner": "default/web", "first": "242.64.0.1", "count": 2}),
         ("address", {"do": "assign", "owner": "default/ring", "first": "242.64.0.3", "count": 2}),
     ])  # fmt: skip

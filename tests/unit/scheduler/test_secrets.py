@@ -21,7 +21,7 @@ from scheduler.model.secrets import SECRET
 from scheduler.model.task import EnvSource, KeyReference
 from scheduler.sessions.secrets import ValueService
 from scheduler.state import FSM
-from scheduler.state.tables import secrets
+from tests.support.limits import shrink
 from tests.support.scheduler_world import World, job
 
 OLD, NEW = b"0a" * 32, b"0b" * 32
@@ -71,14 +71,14 @@ def test_delayed_duplicate_does_not_undo_a_later_put() -> None:
 
 
 def test_limits_count_what_is_stored_and_survive_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(secrets, "TOTAL_BYTES_MAX", 1500)
-    monkeypatch.setattr(secrets, "OBJECTS_MAX", 2)
+    shrink(monkeypatch, "object-bytes", cluster=1500)
+    shrink(monkeypatch, "objects", cluster=2)
     world = World()
     assert put(world, "a", k=bytes(1000)).ok
     restored = FSM()
     restored.restore(world.state.index, world.state.term, world.state.freeze().chunks())
     world.state = restored
-    assert put(world, "b", k=bytes(1000)).code == "too-many-objects"
+    assert put(world, "b", k=bytes(1000)).code == "over-limit"
     assert world.apply(RemoveObject(SECRET, "default", "a", False, 0)).ok
     assert [put(world, name, k=bytes(size)).ok for name, size in (("b", 1000), ("c", 1), ("d", 1))] == [1, 1, 0]
 

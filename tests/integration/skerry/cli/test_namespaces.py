@@ -6,6 +6,7 @@ import asyncio
 import json
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 
@@ -45,7 +46,7 @@ async def test_namespace_quota_is_set_shown_and_removed(tmp_path: Path, capsys: 
         refused = await skerry("run", str(tmp_path / "job.toml"), "--no-wait", code=1)
         assert "needs 1500m cpu at once, the quota of namespace team is 1 [over-quota]" in refused
         team = {"namespace": "team", "weight": 3, "minimum_isolation": "container", "quota": {"cpu": "1"}}
-        assert await listed() == [team | {"used": {}, "share_percent": 0.0}]
+        assert await listed() == [team | {"used": {}, "share_percent": 0.0, "limits": ANY}]
         assert "cpu       0     1" in await skerry("namespace", "show", "team")
         assert "wine" in await skerry("namespace", "set", "team", "wine=3", code=1)
         assert "nothing to set" in await skerry("namespace", "set", "team", code=2)
@@ -54,3 +55,12 @@ async def test_namespace_quota_is_set_shown_and_removed(tmp_path: Path, capsys: 
         await skerry("run", str(tmp_path / "job.toml"), "--no-wait")
         assert [row["namespace"] for row in await listed()] == ["team"]
         assert "there is one in namespace team" in await skerry("job", "show", "web", code=1)
+
+        await skerry("namespace", "set", "team", "replicas=3", "job-bytes=1Mi")
+        refused = await skerry("job", "scale", "team/web", "4", code=1)
+        assert "namespace team uses 3 of its share of 3 replicas, and needs 1 more [over-limit]" in refused
+        assert "skerry namespace set team replicas=4" in refused
+        shown = [line.split() for line in (await skerry("namespace", "show", "team")).splitlines()]
+        assert ["replicas", "3", "3"] in shown
+        await skerry("namespace", "set", "team", "replicas-")
+        await skerry("job", "scale", "team/web", "4", "--no-wait")

@@ -304,6 +304,11 @@ def quota_was_smaller(made: TraceBuilder) -> None:
         line["quota"] = {"allocations": 1}
 
 
+def share_was_smaller(made: TraceBuilder) -> None:
+    for line in made.lines("namespace"):
+        line["shares"] = {"jobs": 1}
+
+
 def virtual_ips_overlap(made: TraceBuilder) -> None:
     first(made, "address", "n2")["count"] = 3
 
@@ -766,6 +771,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (renewed_though_lost, "no-renewal-after-loss"),
     (too_much_runs, "capacity-on-nodes"),
     (quota_was_smaller, "quota"),
+    (share_was_smaller, "namespace-share"),
     (virtual_ips_overlap, "virtual-ips"),
     (placed_after_the_jobs_stop, "placeable"),
     (placed_on_a_cordoned_node, "placeable"),
@@ -1016,6 +1022,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "idempotent-retry": lambda line: line["k"] == "op",
     "capacity": lambda line: line["k"] == "place",
     "quota": lambda line: line["k"] == "namespace",
+    "namespace-share": lambda line: line["k"] == "namespace",
     "virtual-ips": lambda line: line["k"] == "address",
     "one-copy-per-node": lambda line: "system" in line,
     "minimum-isolation": lambda line: line["k"] == "namespace",

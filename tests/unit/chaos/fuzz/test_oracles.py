@@ -367,3 +367,11 @@ def test_missed_or_duplicated_watch_event_is_reported(tmp_path):
     for told in ([two, five], [two, three, three, five], [three, two, five], [two, three]):
         (failure,) = check_watch(trace, [EventRange(0, 5, told)])
         assert failure.checker == "watch-complete"
+
+
+def test_usage_of_limits_that_differs_from_a_recount_is_reported() -> None:
+    world = World()
+    world.submit(job())
+    assert convergence.check_limit_usage(world.state) == ""
+    world.state.store.usage.add("default", {"jobs": 1})
+    assert "but a recount gives" in convergence.check_limit_usage(world.state)

@@ -17,8 +17,8 @@ from scheduler.api.security.tokens import CreateTokenRequest, StoredTokens, Toke
 from scheduler.model.commands import ApiToken, CreateApiToken, RevokeApiToken
 from scheduler.replication.proposals import Applied
 from scheduler.state import FSM
-from scheduler.state.tables import identities
 from tests.support.api_calls import api_call
+from tests.support.limits import shrink
 from tests.support.scheduler_world import World, job
 
 
@@ -89,11 +89,11 @@ async def test_unknown_tokens_cannot_use_up_the_read_barriers(monkeypatch: pytes
 
 
 def test_tokens_are_bounded_and_survive_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(identities, "API_TOKENS_MAX", 3)
+    shrink(monkeypatch, "tokens", cluster=3)
     world = World()
     for command in (stored("expired", expires_ms=1_000), stored("z"), stored("a", parent="z"), stored("other")):
         assert not world.apply(command).code
-    assert world.apply(stored("more")).code == "too-many-tokens"
+    assert world.apply(stored("more")).code == "over-limit"
     restored, frozen = FSM(), world.state.freeze()
     restored.restore(frozen.index, frozen.term, frozen.chunks())
     assert [token.name for token in restored.store.identities.api_tokens] == ["a", "other", "z"]

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from scheduler.errors import JobFileError
 from scheduler.jobspec.resolve import job_from_object, load_job, parse_job, resolve_object
-from scheduler.model.types import JOB_FILE_BYTES_MAX
+from scheduler.model.limits import JOB_FILE_BYTES_MAX
 from tests.support.budget import examples
 
 Case = tuple[dict[str, Any], str, str]

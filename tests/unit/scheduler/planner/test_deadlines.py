@@ -21,6 +21,7 @@ from scheduler.state.apply import deadlines
 from scheduler.state.apply.reservation import WAITED_MS, reservation_due
 from tests.support.budget import seeds
 from tests.support.dev_cluster import EXAMPLES
+from tests.support.limits import shrink
 from tests.support.scheduler_world import STOPPED, World, job
 
 MINUTE = 60_000
@@ -175,10 +176,10 @@ def test_deadlines_do_not_starve_a_large_job_of_a_namespace_with_a_smaller_share
 
 
 def test_one_namespace_cannot_take_all_places_for_deadlines(busy: World, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(deadlines, "DEADLINES_MAX", 6)
-    monkeypatch.setattr(deadlines, "ALLOCATIONS_MAX", 20)
-    assert [busy.submit(batch(f"j{n}", 1, 600)).code for n in range(4)] == ["", "", "", "too-many-allocations"]
-    assert busy.submit(batch("j0", 1, 600, replicas=9)).code == "too-many-allocations"
+    shrink(monkeypatch, "deadline-jobs", cluster=6, share=3)
+    shrink(monkeypatch, "deadline-replicas", cluster=20, share=10)
+    assert [busy.submit(batch(f"j{n}", 1, 600)).code for n in range(4)] == ["", "", "", "over-limit"]
+    assert busy.submit(batch("j0", 1, 600, replicas=9)).code == "over-limit"
     assert not busy.submit(batch("report", 1, 600, namespace="other")).code
 
 

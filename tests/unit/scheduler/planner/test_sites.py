@@ -12,13 +12,13 @@ from scheduler.explain.placement import explain
 from scheduler.jobspec.diff import diff_jobs
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
+from scheduler.model.limits import SITES_MAX
 from scheduler.model.sites import (
     CARBON_STALE_MS,
     DAY_MS,
     HOUR_MS,
     KEPT_POINTS_MAX,
     SITE_LABEL,
-    SITES_MAX,
     CarbonSeries,
     NodeFacts,
     PowerCurve,

@@ -24,6 +24,7 @@ from scheduler.provisional.fork import Entry, next_index, start_fork
 from scheduler.state import FSM
 from scheduler.state.apply.deployment import rollout_due
 from scheduler.state.tables import merges
+from tests.support.limits import set_shares, shrink
 from tests.support.scheduler_world import STOPPED, World, job
 
 WEB, WEB_0 = "default/web", "default/web.0"
@@ -282,13 +283,25 @@ def test_agents_get_no_order_about_strong_jobs() -> None:
 
 
 def test_full_journal_refuses_edits_but_not_stops_or_retries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fork_module, "EDITS_MAX", 1)
+    shrink(monkeypatch, "provisional-edits", cluster=9, share=1)
     side = Side(World(), 1)
     side.submit(available(), request="first")
     assert side.submit(available("more")).code == "journal-full"
     assert side.submit(available(), request="first").repeated
     assert side.stop().ok
     assert side.stop().code == "journal-full"
+    assert side.submit(available(namespace="shop")).ok
+
+
+def test_merge_stays_within_the_shares_of_jobs_and_of_merge_histories() -> None:
+    world = World()
+    side = Side(world, 1)
+    for name in ("a", "b", "web"):
+        side.submit(available(name, env={"V": "x" * 1000}))
+    set_shares(world, {"jobs": 1, "merge-bytes": 2000})
+    side.merge()
+    assert [decisions(world, f"default/{name}") for name in ("b", "web")] == [[], ["rejected"]]
+    assert "its share of 1 jobs" in last_reason(world)
 
 
 def test_large_fork_is_merged_in_several_commands() -> None:

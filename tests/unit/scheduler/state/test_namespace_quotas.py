@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 
@@ -157,7 +158,7 @@ def test_namespaces_are_listed_with_quota_use_and_share():
     assert [namespace(store, name, cluster_capacity(store)) for name in sorted(namespace_names(store))] == [
         {
             "namespace": "team", "weight": 2, "quota": {"memory": "1Gi"}, "share_percent": 50.0,
-            "minimum_isolation": "container",
+            "minimum_isolation": "container", "limits": ANY,
             "used": {"cpu": "200m", "memory": "512Mi", "pids": "20", "allocations": "2"},
         }
     ]  # fmt: skip

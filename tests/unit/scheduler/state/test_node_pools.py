@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from cluster.config.quantities import UnitError
 from scheduler.explain.placement import check_feasible, explain
 from scheduler.model import commands
+from scheduler.model.limits import POOLS_MAX
 from scheduler.model.resources import RESOURCES, Overcommit, format_factor, parse_factor, vector
 from scheduler.model.types import Capacity, LabelSelector, PlacementRules, SpreadConstraint
-from scheduler.state.tables.nodes import POOLS_MAX
 from tests.support.budget import examples
 from tests.support.scheduler_world import MIB, World, job
 

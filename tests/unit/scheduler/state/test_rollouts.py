@@ -24,6 +24,7 @@ from scheduler.model.types import (
 from scheduler.state.apply.deployment import REVISIONS_KEPT, rollout_due
 from scheduler.state.results import JobResult
 from tests.support.budget import seeds
+from tests.support.limits import set_shares
 from tests.support.scheduler_world import BAD, OK, STOPPED, World, job
 from tests.support.state_views import whole
 from tests.unit.chaos.checkers.test_against_fsm import Told
@@ -150,6 +151,17 @@ def test_stalled_rollout_rolls_back_automatically_only_once() -> None:
     assert (newest["rolled_back_from"], failed["version"], first["version"]) == (2, 2, 1)
     cluster.settle(broken="1", seconds=400)
     assert cluster.state.job_version(WEB) == 3, "what it went back to is not left by itself"
+
+
+def test_automatic_rollback_waits_until_it_fits_in_the_share() -> None:
+    cluster = deployed(auto_rollback=True)
+    cluster.submit(web("bad", auto_rollback=True))
+    set_shares(cluster, {"job-bytes": 1})
+    cluster.settle(broken="bad", seconds=120)
+    assert cluster.state.job_version(WEB) == 2
+    set_shares(cluster, {"job-bytes": 1 << 20})
+    cluster.settle(broken="bad")
+    assert cluster.state.job_version(WEB) == 3
 
 
 def release_broken(cluster: Cluster, count: int) -> None:

@@ -12,7 +12,7 @@ from scheduler.jobspec.routes import parse_route
 from scheduler.model import commands
 from scheduler.model.routes import Backend
 from scheduler.state.catalog import CatalogFeed, Cursor
-from scheduler.state.tables import routes
+from tests.support.limits import shrink
 from tests.support.scheduler_world import World
 
 ROUTE: dict[str, Any] = {"name": "web", "backends": [{"service": "web"}]}
@@ -86,11 +86,10 @@ def test_operator_can_share_a_host_but_its_namespaces_cannot_extend_their_shares
 
 
 def test_routes_are_limited_in_number_and_size(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(routes, "ROUTES_MAX", 2)
-    monkeypatch.setattr(routes, "NAMESPACE_ROUTES_MAX", 1)
+    shrink(monkeypatch, "routes", cluster=2, share=1)
     world = World()
-    assert [put(world, "a", "a.test", name=name) for name in "xy"] == ["created", "too-many-routes"]
-    assert [put(world, name, f"{name}.test") for name in "bc"] == ["created", "too-many-routes"]
+    assert [put(world, "a", "a.test", name=name) for name in "xy"] == ["created", "over-limit"]
+    assert [put(world, name, f"{name}.test") for name in "bc"] == ["created", "over-limit"]
     assert put(world, "b", "new.test") == "replaced"
     limit = {"requests": 1, "per": "header", "header": "T", "shares": {f"{n:0200}": 1 for n in range(100)}}
     assert put(world, "b", "b.test", rate_limits=[limit]) == "bad-route"

@@ -8,8 +8,8 @@ import pytest
 
 from scheduler.model import commands
 from scheduler.state import FSM
-from scheduler.state.apply import atomic
-from scheduler.state.tables import history, services
+from scheduler.state.tables import services
+from tests.support.limits import shrink
 from tests.support.scheduler_world import World, job
 
 
@@ -58,13 +58,13 @@ def test_retry_does_not_recreate_a_job_that_was_collected() -> None:
         ("over-quota", job("a"), job("b", cpu_millicores=1100), {}),
         ("over-quota", job("a", cpu_millicores=600), job("b", cpu_millicores=600), {}),
         ("dependency-cycle", job("a", depends_on=("default/b",)), job("b", depends_on=("default/a",)), {}),
-        ("too-many-allocations", job("a", replicas=5), job("b", replicas=4), {}),
+        ("over-limit", job("a", replicas=5), job("b", replicas=4), {}),
         ("no-free-address", job("a", replicas=3, ports=(80,)), job("b", replicas=3, ports=(81,)), {}),
         ("bad-job", job("a"), job("a"), {}),
     ],
 )
 def test_rejection_changes_nothing(code, first, last, expected, monkeypatch) -> None:
-    monkeypatch.setattr(atomic, "ALLOCATIONS_MAX", 8)
+    shrink(monkeypatch, "replicas", cluster=8)
     monkeypatch.setattr(services, "ADDRESSES", 8)
     world = World("a1")
     world.apply(commands.SetNamespace("default", {"cpu": 1000}, (), 0, 1))
@@ -89,7 +89,7 @@ def test_dependency_that_is_complete_at_once_releases_its_dependent() -> None:
 
 @pytest.mark.parametrize("kept", [5, 1000])
 def test_history_agrees_with_every_earlier_state_back_to_its_horizon(kept: int, monkeypatch) -> None:
-    monkeypatch.setattr(history, "NAMESPACE_BYTES_MAX", kept * 500)
+    shrink(monkeypatch, "history-bytes", cluster=kept * 500)
     world, rng, seen = World("a1"), Random(kept), {}
     for _ in range(150):
         name = rng.choice("ab")
@@ -115,8 +115,7 @@ def test_history_agrees_with_every_earlier_state_back_to_its_horizon(kept: int, 
 
 
 def test_namespace_drops_only_its_own_history_until_the_cluster_is_full(monkeypatch) -> None:
-    monkeypatch.setattr(history, "NAMESPACE_BYTES_MAX", 10_000)
-    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 25_000)
+    shrink(monkeypatch, "history-bytes", cluster=25_000, share=10_000)
     world, restored = World(), World()
     at_us = world.submit(job()).timestamp_us
     world.stop()
@@ -127,7 +126,7 @@ def test_namespace_drops_only_its_own_history_until_the_cluster_is_full(monkeypa
 
     churn(world, "noisy")
     kept = world.state.store.jobs.history
-    assert kept.size_bytes < 11_000
+    assert world.state.store.usage.total["history-bytes"] < 11_000
     assert (kept.horizon_us("default"), kept.horizon_us("new")) == (0, 0)
     assert kept.horizon_us("noisy") > at_us
     assert kept.find("default/web", at_us) is not None
@@ -135,7 +134,7 @@ def test_namespace_drops_only_its_own_history_until_the_cluster_is_full(monkeypa
     for one in (world, restored):
         churn(one, "second")
         churn(one, "third")
-    assert kept.size_bytes <= 25_000
+    assert world.state.store.usage.total["history-bytes"] <= 25_000
     assert kept.find("default/web", at_us) is None
     assert kept.horizon_us("default") > at_us
     assert restored.state.digest() == world.state.digest()

@@ -15,7 +15,6 @@ from scheduler.model.migration import MigrationReport, Step
 from scheduler.model.rebalancing import PlannedMove
 from scheduler.model.sites import NodeFacts
 from scheduler.model.types import Capacity
-from scheduler.state.apply import job_lifecycle
 from scheduler.state.tables.jobs import REQUESTS_KEPT
 from tests.support.scheduler_world import BAD, OK, World, job
 from tests.support.state_queries import pending
@@ -31,7 +30,7 @@ def test_new_job_has_version_one_and_all_allocations_pending() -> None:
     assert (done.ok, done.job, done.version, done.outcome, done.index) == (True, "default/web", 1, "created", 2)
     assert waiting(world) == ["default/web.0", "default/web.1", "default/web.2"]
     fields = {"do": "submit", "index": 2, "job": "default/web", "version": 1, "request_id": "r1", "outcome": "created"}
-    assert done.changes == (("job", fields | {"timestamp_us": done.timestamp_us}),)
+    assert done.changes == (("job", fields | {"timestamp_us": done.timestamp_us, "replicas": 3}),)
 
 
 def test_the_same_request_id_again_gets_the_first_result_and_changes_nothing() -> None:
@@ -223,18 +222,6 @@ def test_a_stopped_job_submitted_again_waits_for_the_exits_of_its_old_attempts()
     assert waiting(world) == []
     world.ends("default/web.0")
     assert waiting(world) == ["default/web.0"]
-
-
-def test_too_many_allocations_in_all_are_refused() -> None:
-    world = World("a1")
-    limit = job_lifecycle.ALLOCATIONS_MAX
-    for number in range(limit // 100_000):
-        assert world.submit(job(f"j{number}", replicas=100_000)).ok
-    refused = world.submit(job("last"))
-    assert refused.code == "too-many-allocations"
-    assert world.state.job("default/last") is None
-    assert world.submit(job("j0", replicas=99_999)).ok
-    assert world.submit(job("last")).ok
 
 
 def test_invalid_command_is_rejected_identically_on_every_replica() -> None:
