@@ -159,6 +159,7 @@ async def test_minority_runs_an_available_job_through_restarts_and_the_merge_ado
     await eventually(has_stopped)
 
 
+@pytest.mark.soak
 async def test_every_side_of_a_three_way_split_keeps_its_work(cluster: Splittable) -> None:
     async def start_on(side: int) -> Running:
         async with cluster.client(f"n{side}") as client:

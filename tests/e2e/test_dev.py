@@ -107,6 +107,7 @@ def test_acknowledged_writes_survive_sigkill_of_all_processes(tmp_path):
     assert cluster.cgroups() == []
 
 
+@pytest.mark.soak
 def test_stop_terminates_orphaned_workloads(tmp_path):
     cluster = Cluster(tmp_path / "c")
     facts = cluster.start("--replicas", "1", "--agents", "1")
@@ -118,6 +119,7 @@ def test_stop_terminates_orphaned_workloads(tmp_path):
     assert "no cluster runs" in cluster.json("dev", "stop", code=1)["error"]["message"]
 
 
+@pytest.mark.soak
 def test_stop_reports_a_hung_sandboxer_and_succeeds_on_retry(tmp_path):
     cluster = Cluster(tmp_path / "c")
     cluster.start("--replicas", "1", "--agents", "2")
@@ -138,6 +140,7 @@ def test_stop_reports_a_hung_sandboxer_and_succeeds_on_retry(tmp_path):
     assert cluster.cgroups() == []
 
 
+@pytest.mark.soak
 def test_cluster_starts_without_a_removed_replica(tmp_path):
     cluster = Cluster(tmp_path / "c")
     cluster.start("--agents", "1")
@@ -187,6 +190,7 @@ def test_drain_without_a_destination_fails_and_names_the_job(tmp_path):
         cluster.run("dev", "stop")
 
 
+@pytest.mark.soak
 def test_a_cluster_with_a_drained_node_starts_again(tmp_path):
     cluster = Cluster(tmp_path / "c")
     cluster.start("--replicas", "1", "--agents", "1")
@@ -199,6 +203,7 @@ def test_a_cluster_with_a_drained_node_starts_again(tmp_path):
         cluster.run("dev", "stop")
 
 
+@pytest.mark.soak
 def test_stop_reports_a_manually_started_agent(tmp_path):
     cluster = Cluster(tmp_path / "c")
     cluster.start("--replicas", "1", "--agents", "0")

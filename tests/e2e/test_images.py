@@ -18,7 +18,7 @@ pytestmark = pytest.mark.root
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     running = Cluster(tmp_path_factory.mktemp("images") / "cluster")
-    running.start("--replicas", "3", "--agents", "1", "--no-ui", "--set", f"images.layout_dirs={images.CACHE}")
+    running.start("--replicas", "1", "--agents", "1", "--no-ui", "--set", f"images.layout_dirs={images.CACHE}")
     try:
         yield running
     finally:

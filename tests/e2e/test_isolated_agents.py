@@ -91,6 +91,7 @@ async def test_isolated_nodes_fence_workloads_with_agent_running_paused_or_kille
     assert numbers["gap_ms"] >= 0
 
 
+@pytest.mark.soak
 async def test_without_fencing_two_processes_run_at_once_and_the_run_fails(home):
     result = await _run(home, ALIVE, "--break", "no-fencing")
     assert result.verdict == "fail"

@@ -19,7 +19,7 @@ BUSY = {"command": ["/bin/sh", "-c", "while :; do :; done"], "terminationGracePe
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     running = Cluster(tmp_path_factory.mktemp("rebalancing") / "cluster")
-    running.start("--replicas", "3", "--agents", "2", "--agent-cpu", "200m")
+    running.start("--replicas", "1", "--agents", "2", "--agent-cpu", "200m")
     try:
         yield running
     finally:

@@ -243,6 +243,7 @@ def visit_if_up(cluster: IsolatedCluster, url: str) -> dict[str, Any] | None:
         return None
 
 
+@pytest.mark.soak
 def test_stack_keeps_serving_while_all_replicas_are_down(cluster: IsolatedCluster) -> None:
     url = front_door(cluster)
     control(cluster, "kill", "n1", "n2", "n3")

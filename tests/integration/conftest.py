@@ -12,6 +12,9 @@ import pytest
 
 from agents.sandboxer.spec import Mount
 from tests.integration.sandbox_rig import VISIBLE, Decoys, Rig, guarded
+from tests.support.replicas import ReplicaProcess
+
+ReplicaProcess.forks = True
 
 _numbers = itertools.count()
 

@@ -19,7 +19,8 @@ class Cluster:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         clean = {k: v for k, v in os.environ.items() if not k.startswith("SKERRY_")}
-        self.environment = clean | {"SKERRY_DIR": str(directory)}
+        # Importing aiohttp loads the system's certificate authorities, twice. Tests trust only their cluster's own.
+        self.environment = clean | {"SKERRY_DIR": str(directory), "SSL_CERT_FILE": os.devnull}
 
     def run(self, *arguments: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
         """Run one command to its end."""

@@ -16,6 +16,8 @@ from typing import Any
 import aiohttp
 import msgspec
 
+from tests.support.fork_server import ForkedProcess
+
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAM = """
 import os, sys
@@ -51,18 +53,23 @@ class ReplicaProcess:
     """
 
     before = ""
+    forks = False
+    """Whether to skip the imports by using the fork server. Tests do. Benchmarks do not, because they time restarts."""
 
     def __init__(self, node: str, directory: Path, settings: dict[str, str]) -> None:
         self.node = node
         self.directory = directory
         self.settings = settings
-        self.process: asyncio.subprocess.Process | None = None
+        self.process: asyncio.subprocess.Process | ForkedProcess | None = None
         self.log = directory / "logs" / f"{node}.log"
         self.log.parent.mkdir(parents=True, exist_ok=True)
 
     async def start(self) -> None:
         environ = {key: value for key, value in os.environ.items() if not key.startswith("SKERRY_")}
         with self.log.open("ab") as log:
+            if self.forks and not self.before:  # `before` may have to precede the imports
+                self.process = await ForkedProcess.start(PROGRAM, environ | self.settings, log)
+                return
             self.process = await asyncio.create_subprocess_exec(
                 sys.executable,
                 "-c",

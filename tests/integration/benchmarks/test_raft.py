@@ -17,6 +17,7 @@ from raft.messages import COMMAND, NOOP, Entry
 from skerry.client.stream import open_stream
 
 
+@pytest.mark.soak
 async def test_short_run_reports_every_figure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "QUIET_TIMEOUT_S", 0.0)
     result = await run_bench(runs=1, seconds=0.3, outstanding=[16, 1], strikes=0)
@@ -32,6 +33,7 @@ async def test_short_run_reports_every_figure(monkeypatch: pytest.MonkeyPatch) -
     assert "leader killed" not in table
 
 
+@pytest.mark.soak
 async def test_cluster_recovers_from_each_leader_fault(tmp_path: Path) -> None:
     async with Cluster(tmp_path, relayed=True) as cluster:
         for strike in (LeaderFault.CUT, LeaderFault.STOP):

@@ -74,6 +74,7 @@ async def one_state(cluster: ReplicaCluster, via: str) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.soak
 async def test_diverged_follower_is_detected_and_repaired(tmp_path: Path) -> None:
     async with cluster_in(tmp_path) as cluster:
         await cluster.start()
@@ -106,6 +107,7 @@ async def test_diverged_leader_transfers_leadership_and_is_repaired(tmp_path: Pa
         assert len(await cluster.jobs(old)) == EVERY + 1, "every acknowledged write is there"
 
 
+@pytest.mark.soak
 async def test_writes_halt_with_an_alert_when_no_majority_agrees(tmp_path: Path) -> None:
     async with cluster_in(tmp_path) as cluster:
         await cluster.start()

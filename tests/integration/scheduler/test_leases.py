@@ -139,6 +139,7 @@ def alive(pid: int) -> bool:
     return Path(f"/proc/{pid}").exists()
 
 
+@pytest.mark.soak
 async def test_silent_node_fences_its_workload_before_the_replacement_starts(field):
     await field.cluster.submit(
         "strict", via="n1", command=["/bin/sh", "-c", STUBBORN], on_disconnect="stop",

@@ -158,9 +158,9 @@ async def test_lock_can_be_released_after_an_invalid_name_was_tried(tmp_path: Pa
     ("script", "victim", "number"),
     [
         ("sh -c 'trap \"sleep 1; exit\" TERM; echo $$ $0; while :; do sleep 0.1; done' $PPID; :", "cli", "SIGTERM"),
-        ("setsid sleep 1 & echo $! $PPID", "cli", "SIGCONT"),
+        pytest.param("setsid sleep 1 & echo $! $PPID", "cli", "SIGCONT", marks=pytest.mark.soak),
         ("setsid sleep 60 & echo $! $PPID; wait", "cli", "SIGKILL"),
-        ("sleep 60 & echo $! $PPID; wait", "cli", "SIGSTOP"),
+        pytest.param("sleep 60 & echo $! $PPID; wait", "cli", "SIGSTOP", marks=pytest.mark.soak),
         ("sleep 60 & echo $! $PPID; wait", "supervisor", "SIGKILL"),
     ],
     ids=["slow-cleanup", "daemon", "cli-killed", "cli-suspended", "supervisor-killed"],

@@ -154,6 +154,7 @@ async def test_dead_replica_is_replaced_under_a_new_id_and_under_its_own(cluster
     assert set(acknowledged) <= set(await cluster.jobs("n4"))
 
 
+@pytest.mark.soak
 async def test_a_removed_replica_that_is_started_again_stays_removed(cluster: GrowingCluster) -> None:
     for name in ("n2", "n3"):
         await cluster.join(name, via="n1")

@@ -122,6 +122,7 @@ async def test_follower_cut_off_from_the_leader_reports_unknown_outcome(cluster:
     assert answer["version"] == 1, "the same request id resolves it"
 
 
+@pytest.mark.soak
 async def test_repeated_cuts_lose_nothing_that_was_acknowledged(cluster: Partitioned) -> None:
     acked: set[str] = set()
     for round_number in range(3):

@@ -11,12 +11,13 @@ from pathlib import Path
 import pytest
 
 from tests.integration.sandbox_rig import Decoys
+from tests.support.budget import sample
 
 ROOT = next(path for path in Path(__file__).resolve().parents if (path / "pyproject.toml").exists())
 
 
 @pytest.mark.root
-@pytest.mark.parametrize("kind", ["hybrid", "v1"])
+@pytest.mark.parametrize("kind", sample(["hybrid", "v1"], in_ci=["hybrid"]))
 def test_the_conformance_suite_passes_on_this_machine(kind: str, tmp_path: Path, other_cgroups: Decoys) -> None:
     command = [sys.executable, "-S", "-s", str(ROOT / "tests/integration/qemu/conformance.py"), kind, str(tmp_path)]
     environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT)}

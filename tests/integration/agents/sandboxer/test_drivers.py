@@ -1,6 +1,7 @@
 """The conformance suite of drivers, with the real runtimes. Each driver has one sandboxer for all its tests.
 
 To add a driver, add it to `DRIVERS`. If it cannot run a shell, give it a function that prepares each of `PROGRAMS`.
+Emulated guests boot slowly, so only `make soak` runs it for microVMs. CI has `test_microvm.py`.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from scheduler.model import drivers
 from scheduler.model.task import Realtime
 from tests.integration.sandbox_rig import DEADLINE_S, Rig, alive, assignment, command_name, until
 from tests.support import wasm
+from tests.support.budget import sample
 
 PROGRAMS = {
     "exit": "echo out; echo err >&2; exit 3",
@@ -71,7 +73,7 @@ DRIVERS: dict[str, Callable[[Launch, str, Path], None]] = {
 pytestmark = [pytest.mark.root, pytest.mark.asyncio(loop_scope="module")]
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module", params=DRIVERS)
+@pytest_asyncio.fixture(scope="module", loop_scope="module", params=sample(DRIVERS, in_ci=set(DRIVERS) - {"microvm"}))
 async def node(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Rig]:
     rig = Rig(tmp_path_factory.mktemp("drivers"), f"d{os.getpid()}", driver=request.param)
     try:

@@ -167,6 +167,7 @@ async def test_process_without_a_supervisor_is_rejected_before_any_fault(cluster
             await nemesis.check([ScheduledFault("f", Step("0s", fault="kill", target="replica:n2"), 0, 1)])
 
 
+@pytest.mark.soak
 async def test_faults_of_a_killed_injector_end_and_their_heals_are_traced(cluster: DevCluster) -> None:
     command = sys.executable, "-c", INJECTOR, str(cluster.trace.parent)
     async with open_backend(cluster) as observer, asyncio.timeout(100):

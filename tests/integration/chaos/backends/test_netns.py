@@ -205,6 +205,7 @@ def output_of(*command: str) -> str:
 
 @pytest.mark.root
 @pytest.mark.netns
+@pytest.mark.soak
 def test_a_killed_harness_leaves_nothing_behind(tmp_path: Path) -> None:
     (tmp_path / "endless.toml").write_text(ENDLESS)
     command = [sys.executable, "-m", "skerry", "chaos", "run", "endless.toml", "--backend=netns"]

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from cluster.errors import PeerUnreachable
+from tests.support.budget import sample
 from tests.support.transport_cluster import Member, append, both_up, pair, until
 
 HEAL_S = 0.8  # 300 ms are promised on a quiet machine; tests share theirs
@@ -56,7 +57,7 @@ async def test_a_cut_of_one_direction_leaves_the_other_open():
         assert 5000 not in two.indexes("n1")
 
 
-@pytest.mark.parametrize("cut_s", [0.3, 4.0])
+@pytest.mark.parametrize("cut_s", sample([0.3, 4.0], in_ci=[0.3]))
 async def test_traffic_flows_again_soon_after_a_partition_ends_with_eof(cut_s):
     async with pair(relayed=True) as (one, two, relays):
         await both_up(one, two)
@@ -83,6 +84,7 @@ async def test_a_connection_that_hangs_for_ever_after_a_cut_is_replaced():
         await asyncio.gather(flows(one, two, 10_000), flows(two, one, 20_000))
 
 
+@pytest.mark.soak
 async def test_a_long_cut_that_leaves_connections_hanging_heals_at_once():
     async with pair(relayed=True) as (one, two, relays):
         await both_up(one, two)

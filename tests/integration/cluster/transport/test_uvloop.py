@@ -13,6 +13,7 @@ import uvloop
 
 from tests.integration.cluster.http import test_server
 from tests.integration.cluster.transport import test_delivery, test_hostile_peers, test_partitions
+from tests.support.budget import sample
 
 SLOW = {
     "test_a_cut_of_one_direction_leaves_the_other_open",
@@ -29,7 +30,12 @@ SCENARIOS = [
 ]
 
 
-@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
+WAITING = ("test_hanging_dials_during_a_cut", "test_a_connection_that_hangs")
+"""These wait for seconds, so CI runs them only on asyncio's loop."""
+IN_CI = [scenario for scenario in SCENARIOS if not scenario.__name__.startswith(WAITING)]
+
+
+@pytest.mark.parametrize("scenario", sample(SCENARIOS, IN_CI), ids=lambda scenario: scenario.__name__)
 def test_passes_on_uvloop(scenario):
     async def bounded() -> None:
         async with asyncio.timeout(30):
