@@ -11,6 +11,7 @@ from time import perf_counter
 from types import SimpleNamespace
 from typing import Any, Final
 
+import numpy.ma  # noqa: F401  else the first `numpy.unique` imports it, and stalls a new leader in the middle of an apply
 import structlog
 import uvloop
 
