@@ -106,6 +106,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items.sort(key=lambda item: item.path.name not in HEAVY)
 
 
+def pytest_collection_finish() -> None:
+    """Keep the modules and the collected tests out of later full collections, which many tests ask for."""
+    gc.collect()
+    gc.freeze()
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
     for mark, why_not in NEEDS.items():
         if item.get_closest_marker(mark) and (why := why_not()):

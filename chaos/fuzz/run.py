@@ -65,11 +65,8 @@ def runner(breaks: Iterable[str] = (), *, out: Path | None = None) -> Iterator[R
 
     gc.collect()
     gc.freeze()  # exclude existing objects from the collection after each seed
-    try:
-        with quiet_log(), apply_mutations(names):
-            yield run
-    finally:
-        gc.unfreeze()
+    with quiet_log(), apply_mutations(names):
+        yield run
 
 
 def run_plan(plan: Plan, *, digest: bool = False, out: Path | None = None, breaks: tuple[str, ...] = ()) -> SeedResult:

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 ROOT = Path(__file__).resolve().parents[2]
-PRELOADED = ("cluster.config.loader", "cluster.telemetry.log", "scheduler.server.main")
+PRELOADED = ("cluster.config.loader", "cluster.telemetry.log", "encodings.idna", "scheduler.server.main")
 REQUEST_BYTES_MAX = 1 << 17
 
 

@@ -1,4 +1,4 @@
-"""Sharding 10,000 nodes over three replicas while one is killed and restarted."""
+"""Sharding thousands of nodes over three replicas while one is killed and restarted."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from cluster.sharding import MOVE_PAUSE_MS
-from tests.support.budget import sample
+from tests.support.budget import SOAK, sample
 from tests.support.shard_cluster import ShardCluster
 from tests.support.virtual_loop import run_virtually
 
-NODES = 10_000
+NODES = 10_000 if SOAK else 2_000
 REPLICAS = 20
 JOBS = 240
 """Jobs of 20 allocations, one every 100 ms of virtual time."""

@@ -72,6 +72,7 @@ def test_cluster_adapts_to_a_steady_delay_and_back(delay_ms: int, outage_ms: int
     assert set(timeouts_ms.values()) == {150}
 
 
+@pytest.mark.soak
 def test_restarted_replica_reconnects_and_serves_writes_under_a_delay(tmp_path: Path) -> None:
     events = run(tmp_path, delay_ms=2_000, outage_ms=20_000, duration_s=74, more=RESTART)
     assert replicas_with_writes([e for e in events if 60 < e["t"] < 70]) == {"n1", "n2", "n3"}

@@ -13,7 +13,7 @@ from chaos.mutations import MUTATIONS
 from chaos.sim.net.links import CUT
 from chaos.sim.os.syscalls import CRASH_POINTS
 from chaos.sim.world import World
-from tests.support.budget import seeds
+from tests.support.budget import sample, seeds
 from tests.support.sim.cluster import REPLICAS, SimCluster, quiet
 from tests.support.sim.nodes import events_of, sim_run, truth_spans
 
@@ -87,7 +87,7 @@ def test_restarted_agent_uses_the_workloads_grace_period_when_it_only_sees_the_s
         assert told["ended"] - told["stop"] >= 9_000
 
 
-@pytest.mark.parametrize("part", ["sandboxer", "both"])
+@pytest.mark.parametrize("part", sample(["sandboxer", "both"], in_ci=["sandboxer"]))
 @pytest.mark.parametrize("on_disconnect", ["keep", "stop"])
 def test_sandboxer_crash_adopts_keep_workloads_and_replaces_stop_workloads(part: str, on_disconnect: str) -> None:
     with World(3) as world:

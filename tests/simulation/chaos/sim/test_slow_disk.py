@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from chaos.sim.net.links import MS
 from tests.support.sim.cluster import quiet
 from tests.support.sim.failovers import FailoverCluster
 
 
+@pytest.mark.soak
 def test_slow_disk_is_reported_and_its_replica_stops_leading() -> None:
     trio = FailoverCluster(1, seed=4)
     with quiet(), trio.world:

@@ -26,6 +26,7 @@ def plans():
     return [draw_plan(seed, available=False) for seed in SEEDS]
 
 
+@pytest.mark.soak
 def test_a_seed_is_the_same_plan_in_every_process(plans):
     script = (
         "import json; from chaos.fuzz.plan import draw_plan, plan_to_builtins;"
