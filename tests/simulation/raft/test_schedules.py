@@ -21,8 +21,13 @@ from tests.support.raft.schedule import World
 SEEDS = int(os.environ.get("SKERRY_SEEDS", "250" if SOAK else "25"))
 BREAK_SEEDS = 500
 """The rarest bug shows in one schedule of about 65; the search ends with the first."""
-BEGINS = {"chunk_from_deposed_leader": 150}
-"""Where a search begins that would take minutes from 0."""
+BEGINS = {
+    "chunk_from_deposed_leader": 150,
+    "read_without_a_round": 65,
+    "log_cut_before_the_snapshot_is_durable": 31,
+    "old_snapshot_installed": 13,
+}
+"""Where a search begins that would take long from 0."""
 _ONE = os.environ.get("SKERRY_SEED")
 
 #: What must have happened in 250 schedules, and how often at least, or their silence would prove nothing.
