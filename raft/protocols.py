@@ -105,7 +105,10 @@ class StateMachine(Protocol):
     """The replicated state machine that committed entries are applied to."""
 
     def apply(self, entries: Sequence[Entry]) -> Sequence[Any]:
-        """Apply committed entries in index order and return one result per entry."""
+        """Apply committed entries in index order and return one result per applied entry.
+
+        It may stop early if the entries are expensive, but not before the first. The others are passed again.
+        """
         ...
 
     def freeze(self) -> Frozen:

@@ -400,6 +400,7 @@ def metrics_page() -> Iterator[str]:
         sessions=stub,
         proposals=stub,
         submissions=stub,
+        tenants=stub,
         scheduling=MagicMock(stats=stats),
         rebalancer=stub,
         links=MagicMock(routes=lambda: [PeerRoute("n2", (), 1, True)], router=MagicMock(outcomes={"any": 1})),
@@ -410,7 +411,7 @@ def metrics_page() -> Iterator[str]:
     config = MagicMock(http=Config().http, trace=Config().trace)
     config.security.api_token = "unused"  # noqa: S105
     metrics.read_many(lambda: autoscaler_metrics(stub))
-    make_api(config, stub, stub, metrics, lambda: None)._observe("GET", "/", 200, 0.0)
+    make_api(config, stub, stub, metrics, lambda: None, stub)._observe("GET", "/", 200, 0.0)
     rows = []
     tracker = MetricsTracker(lambda: 0)
     tracker.oom_killed("default/web.0")

@@ -399,6 +399,9 @@ class HttpSection(_Section, frozen=True):
     body_timeout_ms: Annotated[int, Meta(ge=100, le=600_000, description="timeout for reading a request body")] = 10_000
     connections_max: Annotated[int, Meta(ge=1, le=100_000, description="limit on open connections")] = 1024
     requests_max: Annotated[int, Meta(ge=1, le=100_000, description="limit on concurrent requests")] = 512
+    tenant_time_percent: Annotated[
+        int, Meta(ge=1, le=100, description="share of a replica's time for the tokens that are limited to a namespace")
+    ] = 20
 
 
 class LinksSection(_Section, frozen=True):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from http import HTTPMethod
 from typing import Any, Generic, TypeVar
@@ -32,6 +33,7 @@ from cluster.errors import (
     UnsupportedMediaType,
 )
 from cluster.http.problems import PROBLEM_TYPE, STATUSES, Problem, problem_of, problem_response
+from cluster.http.tenants import Tenants
 from cluster.net.interfaces import Request, Response
 from raft.errors import NoQuorum, SkerryError
 
@@ -183,6 +185,7 @@ class Api:
         statuses: HTTP statuses for additional error codes.
         observe: Called after each request with method, route path, status and duration in seconds. An unknown method or
             path is passed as "".
+        tenants: Limits the callers whose tokens are limited to namespaces.
     """
 
     def __init__(
@@ -196,7 +199,9 @@ class Api:
         statuses: Mapping[str, int] | None = None,
         limits: HttpLimits | None = None,
         observe: Callable[[str, str, int, float], None] | None = None,
+        tenants: Tenants | None = None,
     ) -> None:
+        self.tenants = tenants
         self.limits = limits or HttpLimits()
         self.statuses = {**STATUSES, **(statuses or {})}
         self.authorizer = authorizer
@@ -242,7 +247,11 @@ class Api:
             async with self.authorizer.admit(
                 request, action, route.access, namespace, lasting=route.stream
             ) as admitted:
-                return await self._serve(compiled, request, parameters, admitted)
+                if self.tenants is None or not admitted.caller.namespaces:
+                    return await self._serve(compiled, request, parameters, admitted)
+                with self._tenant_slot(self.tenants, admitted.caller, route):
+                    work = self._serve(compiled, request, parameters, admitted)
+                    return await self.tenants.run(admitted.caller, work, writes=route.access.audited)
         except SkerryError as error:
             headers = (
                 {"Allow": ",".join(sorted(found.by_method))} if found and isinstance(error, MethodNotAllowed) else None
@@ -273,6 +282,11 @@ class Api:
             return None if route.stream else _encode_response(route, result)
         finally:
             self._release_slot(route.stream)
+
+    def _tenant_slot(self, tenants: Tenants, caller: Caller, route: Route) -> AbstractContextManager[None]:
+        if route.stream:
+            return tenants.slot(caller, "streamed responses", self.limits.streams_max)
+        return tenants.slot(caller, "requests in progress", self.limits.requests_max)
 
     def _acquire_slot(self, stream: bool) -> None:
         """Take a request or stream slot; raises TooManyRequests."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from contextlib import nullcontext
 from typing import Any
 from urllib.parse import parse_qsl
 
@@ -27,6 +28,7 @@ from cluster.http.stream_protocol import (
     encode_responses,
     encode_welcome,
 )
+from cluster.http.tenants import Tenants
 from cluster.net.interfaces import (
     Application,
     BodyWriter,
@@ -185,6 +187,7 @@ class StreamServer:
         serve: Handles each request.
         authorizer: Checks tokens.
         leader: Returns the current leader, if known.
+        tenants: Limits the callers whose tokens are limited to namespaces.
     """
 
     def __init__(
@@ -196,7 +199,9 @@ class StreamServer:
         leader: Callable[[], str | None],
         limits: StreamLimits | None = None,
         statuses: Mapping[str, int] = STATUSES,
+        tenants: Tenants | None = None,
     ) -> None:
+        self._tenants = tenants
         self._node = node
         self._serve = serve
         self._authorizer = authorizer
@@ -222,15 +227,16 @@ class StreamServer:
 
     async def handle(self, upgrade: UpgradeRequest) -> Response | None:
         """Authenticate an upgrade request, then serve the stream until it closes or its token stops being valid."""
-        limits, channel = self._limits, None
+        limits, tenants, channel = self._limits, self._tenants, None
         try:
-            async with self._authorizer.admit(upgrade, f"GET {STREAM_PATH}", STREAM_ACCESS):
+            async with self._authorizer.admit(upgrade, f"GET {STREAM_PATH}", STREAM_ACCESS) as admitted:
                 if len(self._open) >= limits.streams_max:
                     raise TooManyRequests("too many open streams", hint="close some, or use another replica")
-                channel = await upgrade.accept(
-                    frame_bytes_max=limits.body_bytes_max + FRAME_BYTES + _TARGET_BYTES, close_s=CLOSE_S
-                )
-                await self._run(channel, upgrade)
+                with tenants.slot(admitted.caller, "open streams", limits.streams_max) if tenants else nullcontext():
+                    channel = await upgrade.accept(
+                        frame_bytes_max=limits.body_bytes_max + FRAME_BYTES + _TARGET_BYTES, close_s=CLOSE_S
+                    )
+                    await self._run(channel, upgrade)
         except NotAnUpgrade:
             return self._rejection(
                 BadRequest("a stream begins with a WebSocket upgrade", hint="see docs/guides/client.md")

@@ -98,7 +98,8 @@ class Applier:
         started = self._clock.now_ns()
         results = self._machine.apply(entries)
         duration_ns = self._clock.now_ns() - started
-        assert len(results) == len(entries), "the state machine must return one result per entry"
+        assert 0 < len(results) <= len(entries), "the state machine must return one result per applied entry"
+        entries = entries[: len(results)]
         self.index = entries[-1].index
         self._offset += len(entries)
         if self._offset == len(head):

@@ -169,7 +169,7 @@ class JobHandlers:
 
     async def submit(self, call: Call) -> JobWriteResponse:
         """Create or replace a job. Its trace continues the ``traceparent`` of the body or header, if there is one."""
-        async with self._services.submissions.admit():
+        async with self._services.submissions.admit(call.caller.namespaces):
             with spans.start_request("submit", call.body.traceparent or call.request.header("traceparent")) as span:
                 return await self._submit(call, span)
 

@@ -15,6 +15,7 @@ from cluster.errors import BadRequest, NotFound
 from cluster.http.problems import STATUSES, problem_of, problem_response
 from cluster.http.server import Api, Call, HttpLimits, Route
 from cluster.http.streams import StreamLimits, StreamServer, stream_handler
+from cluster.http.tenants import Tenants
 from cluster.net.interfaces import ListenLimits, Response
 from cluster.telemetry.audit import AuditQuery
 from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
@@ -124,6 +125,7 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "in-use": 409,
     "secrets-key": 409,
     "no-such-service": 404,
+    "selected-too-often": 409,
     "bad-route": 422,
     "no-such-route": 404,
     "host-taken": 409,
@@ -179,8 +181,9 @@ SCHEDULER_STATUSES: dict[str, int] = {
 _REJECTIONS = {
     "/v1/": "not-upgraded log-full disk-full over-limit",
     "/v1/jobs": "version-conflict request-id-reused port-taken over-quota no-free-address "
-    "journal-full clock-uncertain dependency-cycle isolation-too-weak bad-job-change deadline-infeasible",
-    "/v1/services": "port-taken no-free-address",
+    "journal-full clock-uncertain dependency-cycle isolation-too-weak bad-job-change deadline-infeasible "
+    "selected-too-often",
+    "/v1/services": "selected-too-often port-taken no-free-address",
     "/v1/routes": "host-taken hosts-required isolation-too-weak",
     "/v1/nodes": "bad-node-state bad-node-mark node-not-lost serial-reused answer-forgotten",
     "/v1/namespaces": "bad-quota isolation-too-weak too-many-namespaces",
@@ -521,7 +524,12 @@ def _route(
 
 
 def make_api(
-    config: Config, services: Services, events: EventStreamHandler, metrics: Metrics, leader: Callable[[], str | None]
+    config: Config,
+    services: Services,
+    events: EventStreamHandler,
+    metrics: Metrics,
+    leader: Callable[[], str | None],
+    tenants: Tenants,
 ) -> Api:
     """Build the HTTP API that is served on the API port."""
     http = config.http
@@ -543,6 +551,7 @@ def make_api(
             requests_max=http.requests_max,
         ),
         observe=observe,
+        tenants=tenants,
     )
 
 
@@ -555,6 +564,7 @@ def make_streams(config: Config, api: Api, leader: Callable[[], str | None]) -> 
         leader=leader,
         limits=StreamLimits(body_bytes_max=config.http.body_bytes_max),
         statuses=api.statuses,
+        tenants=api.tenants,
     )
 
 

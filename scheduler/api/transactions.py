@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 from typing import Annotated, Any
 
@@ -66,12 +67,12 @@ class TransactionHandlers(JobHandlers):
 
     async def submit_all(self, call: Call) -> AtomicResponse:
         """Create or replace several jobs in one log entry, or none of them."""
-        async with self._services.submissions.admit():
+        async with self._services.submissions.admit(call.caller.namespaces):
             return await self._submit_all(call)
 
     async def _submit_all(self, call: Call) -> AtomicResponse:
         body: AtomicRequest = call.body
-        services, specs = self._services, self._admit_all(call)
+        services, specs = self._services, await self._admit_all(call)
         versions = [each.expected_version for each in body.jobs]
         command = SubmitJobs(tuple(zip(specs.values(), versions, strict=True)), body.request_id, services.wall_ms())
 
@@ -101,7 +102,7 @@ class TransactionHandlers(JobHandlers):
             responses.append(replace(response, warnings=await missing_objects(services, spec.workload)))
         return AtomicResponse(1, result.index, result.timestamp_us, tuple(responses))
 
-    def _admit_all(self, call: Call) -> dict[str, ResolvedJob]:
+    async def _admit_all(self, call: Call) -> dict[str, ResolvedJob]:
         """Resolve the jobs in the body, and check that the caller may run every one. Return them by ID."""
         specs: dict[str, ResolvedJob] = {}
         for position, each in enumerate(call.body.jobs):
@@ -115,6 +116,7 @@ class TransactionHandlers(JobHandlers):
             if name in specs:
                 raise JobFileError(f"jobs[{position}]: {name} is named twice", hint="name each job once", field="name")
             specs[name] = spec
+            await asyncio.sleep(0)  # one job can take milliseconds
         call.admission.target = ",".join(specs)
         return {name: admitted_job(call.caller, self._services.state.store, spec) for name, spec in specs.items()}
 

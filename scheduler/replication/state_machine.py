@@ -8,6 +8,7 @@ guessing its meaning would make the replicas diverge.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from typing import Final
 
 from cluster.telemetry.log import Logger
 from raft.messages import COMMAND, Entry
@@ -15,12 +16,19 @@ from raft.protocols import Observer
 from scheduler.errors import CommandTooNew
 from scheduler.replication.events import EventBroker
 from scheduler.state import FSM
-from scheduler.state.results import Result
+from scheduler.state.results import AtomicResult, JobResult, Result
 from scheduler.state.snapshot import FrozenState
+
+BATCH_NS_MAX: Final = 5_000_000
+"""A batch ends after this long. Raft sizes it by the cost of earlier entries, which says nothing about the next."""
 
 
 class RaftStateMachine:
     """The state machine that Raft drives. Implements `raft.protocols.StateMachine`.
+
+    Args:
+        now_ns: Monotonic nanoseconds.
+        charge: Is told the namespace of each command that changes a job, and the nanoseconds that it took.
 
     Attributes:
         state: The replicated state, read-only for all other components.
@@ -28,7 +36,18 @@ class RaftStateMachine:
         on_applied: Listeners, called once per batch with the last applied index.
     """
 
-    def __init__(self, state: FSM, *, observer: Observer, event_broker: EventBroker, log: Logger) -> None:
+    def __init__(
+        self,
+        state: FSM,
+        *,
+        observer: Observer,
+        event_broker: EventBroker,
+        log: Logger,
+        now_ns: Callable[[], int] = int,
+        charge: Callable[[str, int], None] = lambda namespace, duration_ns: None,
+    ) -> None:
+        self._now_ns = now_ns
+        self._charge = charge
         self.state = state
         self.event_broker = event_broker
         self.on_applied: list[Callable[[int], None]] = []
@@ -38,11 +57,22 @@ class RaftStateMachine:
     def apply(self, entries: Sequence[Entry]) -> list[Result | None]:
         """Apply committed entries in order and return one result each, None for entries without a command.
 
+        There are fewer results than entries if the batch took longer than `BATCH_NS_MAX`.
+
         Raises:
             CommandTooNew: The log holds a command from a newer version of Skerry.
             Exception: Applying failed. The state must not be used any more.
         """
-        results = [self._apply_one(entry) for entry in entries]
+        results: list[Result | None] = []
+        began_ns = now_ns = self._now_ns()
+        for entry in entries:
+            results.append(result := self._apply_one(entry))
+            before_ns, now_ns = now_ns, self._now_ns()
+            changed = result.jobs[0] if isinstance(result, AtomicResult) and result.jobs else result
+            if isinstance(changed, JobResult):
+                self._charge(changed.job.partition("/")[0], now_ns - before_ns)
+            if now_ns - began_ns >= BATCH_NS_MAX:
+                break
         self.event_broker.wake()
         for listener in self.on_applied:
             listener(self.state.index)

@@ -10,6 +10,7 @@ from typing import Final
 
 from prometheus_client.core import Metric
 
+from cluster.http.tenants import Tenants
 from cluster.identity.certificates import Credentials
 from cluster.telemetry.metrics import Durations, Metrics, family, histogram_family
 from cluster.transport.transport import PeerTransport
@@ -44,6 +45,7 @@ def add_metrics(
     proposals: Proposals,
     scheduling: SchedulingService,
     submissions: SubmissionLimiter,
+    tenants: Tenants,
     rebalancer: Rebalancer,
     credentials: Credentials | None,
     commit_clock: CommitClock,
@@ -78,6 +80,12 @@ def add_metrics(
     read("lease_duration_seconds", "Duration of node leases", lambda: sessions.lease_ms() / 1000)
     read("scheduling_backlog", "Jobs by which the scheduler is behind", scheduling.backlog)
     read("submissions_shed", "Submissions rejected with overloaded", lambda: submissions.rejected, counts=True)
+    read(
+        "tenant_paused_seconds",
+        "Time for which tenants waited because they were over http.tenant_time_percent",
+        lambda: tenants.paused_ns / 1e9,
+        counts=True,
+    )
     read("client_sessions", "Client sessions open", lambda: len(state.store.clients))
     read("locks_held", "Locks held", lambda: len(state.store.locks.named))
     read("ring_epoch", "Epoch of the shard owners", lambda: state.store.shards.epoch)

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from cluster.config.settings import Config
 from cluster.errors import NotAMember, Revoked
+from cluster.http.tenants import Tenants
 from cluster.identity.enrolment import Renewer, certificate_hosts
 from cluster.identity.principal import Gate, Principal
 from cluster.net.interfaces import Listening, ListenLimits
@@ -201,7 +202,15 @@ class Replica:
         self.state = FSM(profiles)
         self._add_commit_clock()
         self.event_broker = EventBroker(changes_max=config.retention.events)
-        self.machine = RaftStateMachine(self.state, observer=self.tracer, event_broker=self.event_broker, log=log)
+        self.tenants = Tenants(self._clock.now_ns, config.http.tenant_time_percent)
+        self.machine = RaftStateMachine(
+            self.state,
+            observer=self.tracer,
+            event_broker=self.event_broker,
+            log=log,
+            now_ns=self._clock.now_ns,
+            charge=self.tenants.charge,
+        )
         self._gate = Gate(config.cluster.name, config.security.link_token, self._is_revoked)
         self.links = PeerTransport(
             identity=LinkIdentity(
@@ -558,6 +567,7 @@ class Replica:
             proposals=self.proposals,
             scheduling=self.scheduling,
             submissions=self.services.submissions,
+            tenants=self.tenants,
             rebalancer=self.rebalancer,
             credentials=self._credentials,
             commit_clock=self.commit_clock,
@@ -566,7 +576,7 @@ class Replica:
             gc_pauses=self._host.gc_pauses,
         )
         self.metrics.read_many(lambda: autoscaler_metrics(self.autoscaler))
-        self.api = make_api(config, self.services, self.events, self.metrics, self._leader)
+        self.api = make_api(config, self.services, self.events, self.metrics, self._leader, self.tenants)
         self.streams = make_streams(config, self.api, self._leader)
 
     # --- running ------------------------------------------------------------------------------

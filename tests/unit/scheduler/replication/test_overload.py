@@ -9,7 +9,14 @@ import pytest
 
 from raft.errors import Overloaded
 from scheduler.controllers.worker import StateEngine
-from scheduler.replication.overload import BACKLOG_MAX, BURST_S, IN_PROGRESS_MAX, PER_ITERATION, SubmissionLimiter
+from scheduler.replication.overload import (
+    BACKLOG_MAX,
+    BURST_S,
+    IN_PROGRESS_MAX,
+    PER_ITERATION,
+    TENANT_ALLOWANCE,
+    SubmissionLimiter,
+)
 from tests.support.scheduler_world import World, job
 from tests.support.virtual_loop import run_virtually
 
@@ -66,3 +73,22 @@ def test_jobs_that_wait_for_capacity_are_not_a_backlog() -> None:
     while engine.plan(limit=16, in_flight={}, skip=frozenset()).more:
         pass
     assert (engine.backlog(), len(world.state.store.jobs.pending)) == (0, 5)
+
+
+def test_tenant_that_submits_little_is_admitted_while_another_keeps_the_scheduler_behind() -> None:
+    limiter = SubmissionLimiter(lambda: BACKLOG_MAX + 1)
+
+    async def submit(namespace: str) -> None:
+        async with limiter.admit((namespace,)):
+            pass
+
+    async def main() -> None:
+        await submit("noisy")
+        await asyncio.sleep(BURST_S + 0.1)
+        for _ in range(TENANT_ALLOWANCE):
+            await submit("noisy")
+        with pytest.raises(Overloaded, match="jobs behind"):
+            await submit("noisy")
+        await submit("shop")
+
+    run_virtually(main())

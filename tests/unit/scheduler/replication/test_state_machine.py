@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import structlog
 
+from raft.core.events import Apply
 from raft.messages import COMMAND, CONFIGURATION, NOOP, Entry
+from raft.node.state_machine import Applier
 from scheduler.errors import CommandTooNew
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import VERSION, RegisterNode, SetNodeState, SubmitJob, encode
 from scheduler.model.types import Capacity
 from scheduler.replication.events import EventBroker
-from scheduler.replication.state_machine import RaftStateMachine
+from scheduler.replication.state_machine import BATCH_NS_MAX, RaftStateMachine
 from scheduler.state import FSM
 from scheduler.state.results import decode_result, encode_result
 
@@ -128,3 +131,22 @@ def test_forwarded_results_omit_their_changes() -> None:
         again = decode_result(encode_result(result))
         assert type(again) is type(result)
         assert (again.index, again.code, again.changes) == (result.index, result.code, ())
+
+
+def test_expensive_entries_end_a_batch_early_and_are_charged_to_their_namespace() -> None:
+    state, charged = FSM(), list[tuple[str, int]]()
+    made = RaftStateMachine(
+        state,
+        observer=Seen(),
+        event_broker=EventBroker(),
+        log=structlog.get_logger(),
+        now_ns=lambda: state.index * BATCH_NS_MAX // 2,
+        charge=lambda namespace, duration_ns: charged.append((namespace, duration_ns)),
+    )
+    applier = Applier(made, SimpleNamespace(now_ns=int), 1 << 30)
+    applier.add(Apply(tuple(entries(REGISTER, SUBMIT, None, None, None))))
+    batches = []
+    while applier.has_work:
+        batches.append([entry.index for entry in applier.apply_batch()[0]])
+    assert batches == [[1, 2], [3, 4], [5]]
+    assert charged == [("default", BATCH_NS_MAX // 2)]
