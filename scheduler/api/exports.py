@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from itertools import islice
 from typing import Any
 
@@ -15,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.http.server import Call
-from scheduler.api.heavy_reads import encode_in_thread
+from scheduler.api.heavy_reads import Turns, encode_in_thread
 from scheduler.api.security.access import check_serves_routes
 from scheduler.api.services import Services
 from scheduler.model.catalog import Catalog, Endpoint
@@ -24,6 +25,8 @@ from scheduler.model.types import PortMapping
 
 CHUNK_ENTRIES = 500
 """Entries to encode at a time. A catalog with no more than this many needs no thread."""
+EXPORTS_PER_TENANT_MAX = 16
+EXPORT_WAIT_S = 10.0
 Includes = Callable[[str], bool]
 """Returns whether to export a namespace."""
 
@@ -33,6 +36,8 @@ class ExportHandlers:
 
     def __init__(self, services: Services) -> None:
         self._services = services
+        self._turns = Turns("exports", slots=1, per_tenant_max=EXPORTS_PER_TENANT_MAX, wait_s=EXPORT_WAIT_S)
+        """For tenants, who cannot be charged for a thread's time. The other thread stays free for the gateways."""
 
     async def traefik(self, call: Call) -> bytes:
         """Return the routes and services as Traefik's dynamic configuration."""
@@ -54,17 +59,29 @@ class ExportHandlers:
             return call.caller.sees(name) and call.query.namespace in ("", name)
 
         await self._services.read_barrier(call.query)
-        await self._services.catalog.refresh()
-        return await export(self._services.catalog.feed.catalog, lambda catalog: build(catalog, includes))
+        async with self._turns.take(call) if call.caller.namespaces else nullcontext():
+            await self._services.catalog.refresh()
+            return await export(self._services.catalog.feed.catalog, lambda catalog: build(catalog, includes))
 
 
 async def export(catalog: Catalog, build: Callable[[Catalog], Any]) -> bytes:
     """Return the JSON of the document that `build` makes of the catalog as it is now."""
-    size = len(catalog.services) + len(catalog.routes) + len(catalog.nodes) + sum(map(len, catalog.endpoints.values()))
-    if size <= CHUNK_ENTRIES:
+    if _is_small(catalog):
         return b"".join(_encoded(build(catalog)))
     copy = catalog.copy()
     return await encode_in_thread(lambda: b"".join(_encoded(build(copy))))
+
+
+def _is_small(catalog: Catalog) -> bool:
+    """Return whether an export has few entries. It repeats each endpoint for every port and route that leads to it."""
+    sizes = [len(catalog.services), len(catalog.routes), len(catalog.nodes), len(catalog.policies)]
+    endpoints = sum(map(len, catalog.endpoints.values()))
+    if sum(sizes) + endpoints > CHUNK_ENTRIES:
+        return False
+    repeats = sum(len(each.ports) for each in catalog.services.values())
+    repeats += sum(len(each.backends) for each in catalog.routes.values())
+    jobs = sum(len(each.jobs) for each in catalog.services.values())
+    return repeats * (endpoints + jobs) <= CHUNK_ENTRIES * 10
 
 
 def _encoded(value: Any) -> Iterator[bytes]:

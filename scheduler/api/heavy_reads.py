@@ -138,8 +138,12 @@ async def run_cancellable(call: Call, work: Callable[[Callable[[], None]], T]) -
 
 
 async def encode_in_thread(encode: Callable[[], bytes]) -> bytes:
-    """Build a large response outside the event loop."""
-    return await asyncio.get_running_loop().run_in_executor(_ENCODER_THREADS, encode)
+    """Build a large response outside the event loop. If cancelled, this still waits until the thread is free."""
+    result = asyncio.get_running_loop().run_in_executor(_ENCODER_THREADS, encode)
+    try:
+        return await asyncio.shield(result)
+    finally:
+        await asyncio.wait([result])
 
 
 def _check_connected(call: Call) -> None:

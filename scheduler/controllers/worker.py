@@ -44,6 +44,12 @@ DECISIONS = 16
 """Decisions per planner call, which takes about half a millisecond. An expensive decision counts as several."""
 PLACEMENTS_MAX = 48
 """Placements per plan. Applying a plan blocks every replica's event loop for 1 to 2 ms."""
+PLANNING_S = 0.02
+"""A plan ends after this much planning, because apply repeats its checks in one step on every replica.
+
+If that time has yielded no placement, the worker pauses for twice as long, so that unschedulable jobs cannot keep the
+replica's CPU busy.
+"""
 PLANS_MAX = 4
 """Maximum number of plans in flight."""
 UNKNOWN_OUTCOME_S = 30.0
@@ -176,9 +182,10 @@ class Worker:
         Stops early once a call finds nothing more, so that a long queue does not delay the placements already found.
         """
         placements: list[Placement] = []
-        ring_epoch = 0
+        ring_epoch, spent_s = 0, 0.0
         while True:
-            skip = self._backoffs.waiting(self._now_s())
+            began_s = self._now_s()
+            skip = self._backoffs.waiting(began_s)
             try:
                 result = self._engine.plan(limit=DECISIONS, in_flight=self._in_flight, skip=skip)
             except JobError as error:
@@ -196,7 +203,14 @@ class Worker:
             placements += result.placements
             if not result.more or len(placements) >= PLACEMENTS_MAX or (placements and not result.placements):
                 break
-            await asyncio.sleep(0)
+            spent_s += self._now_s() - began_s
+            if spent_s < PLANNING_S:
+                await asyncio.sleep(0)
+            elif placements:
+                break
+            else:
+                await asyncio.sleep(2 * min(spent_s, IDLE_S / 10))
+                spent_s = 0.0
         if not placements:
             return None
         return Plan(tuple(placements), self._node, "filter-score", self._wall_ms(), ring_epoch)

@@ -46,8 +46,9 @@ def needs_all_nodes(rules: PlacementRules) -> bool:
 
 
 def node_affinity_mask(nodes_meta: NodeMetadata, request: PlacementRequest) -> Mask:
-    """Return the nodes that match the request's required node affinity."""
-    return selectors.required_node_affinity(request.rules.node_terms, nodes_meta.names, nodes_meta.topology.labels)
+    """Return the nodes that match the request's required node affinity. The mask is read-only."""
+    terms, topology = request.rules.node_terms, nodes_meta.topology
+    return topology.cached_mask(terms, lambda: selectors.required_node_affinity(terms, nodes_meta.names, topology))
 
 
 def spread_filters(nodes_meta: NodeMetadata, request: PlacementRequest, workloads: WorkloadIndex) -> list[DomainFilter]:
@@ -97,7 +98,7 @@ def node_preference_scores(nodes_meta: NodeMetadata, request: PlacementRequest, 
     preferred = request.rules.node_preferences
     if not preferred:
         return {}
-    raw = selectors.preferred_node_affinity(preferred, nodes_meta.names, nodes_meta.topology.labels)
+    raw = selectors.preferred_node_affinity(preferred, nodes_meta.names, nodes_meta.topology)
     return {"node-preference": raw * unit // sum(each.weight for each in preferred)}
 
 

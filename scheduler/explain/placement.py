@@ -580,7 +580,9 @@ def _fixable_by_labels(view: ClusterView, term: NodeTerm, slot: int) -> bool:
     """Return whether adding labels could make the node match a term. Reserved labels must match already."""
     own = tuple(row for row in term.match_expressions if row.key.startswith(RESERVED_PREFIX))
     fixed = NodeTerm(own, term.match_fields)
-    return fixed == NodeTerm() or bool(selectors.match_term(fixed, view.names, view.labels)[slot])
+    return fixed == NodeTerm() or bool(
+        selectors.match_term(fixed, view.names, filters.node_metadata(view).topology)[slot]
+    )
 
 
 def _resource_change(name: str, need: int, free: int, allocatable: int, node: str, *, if_empty: bool) -> str:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import PREFERRED, REQUIRED, Affinity, JobSpec, NodeAffinity, WorkloadAffinity
+from scheduler.model.limits import JOB_REQUIREMENTS_MAX, JOB_TERMS_MAX, JOB_VALUES_MAX
 from scheduler.model.sites import SitePreferences
 from scheduler.model.types import (
     CPU_POLICY_LABEL,
@@ -94,9 +95,10 @@ def resolve_rules(spec: JobSpec) -> PlacementRules:
     _check_labels(spec)
     affinity = spec.affinity or Affinity()
     nodes = affinity.node_affinity or NodeAffinity()
+    near, apart = affinity.pod_affinity or WorkloadAffinity(), affinity.pod_anti_affinity or WorkloadAffinity()
+    _check_totals(spec, nodes, near, apart)
     for field, term in _node_terms(nodes):
         _check_node_term(field, term)
-    near, apart = affinity.pod_affinity or WorkloadAffinity(), affinity.pod_anti_affinity or WorkloadAffinity()
     for field, pod_term in (*_pod_terms("podAffinity", near), *_pod_terms("podAntiAffinity", apart)):
         if pod_term.label_selector is None:
             raise JobFileError(
@@ -122,6 +124,26 @@ def resolve_rules(spec: JobSpec) -> PlacementRules:
         placement=_site_preferences(spec),
     )
     return NO_RULES if rules == NO_RULES else rules
+
+
+def _check_totals(spec: JobSpec, nodes: NodeAffinity, near: WorkloadAffinity, apart: WorkloadAffinity) -> None:
+    """Limit all rules together. The limits of the nested lists alone would allow millions of comparisons per node."""
+    pod_terms = [term for affinity in (near, apart) for _, term in _pod_terms("", affinity)]
+    selectors = [each.label_selector for each in spec.spread]
+    selectors += [each for term in pod_terms for each in (term.label_selector, term.namespace_selector)]
+    requirements = [each for selector in selectors if selector for each in selector.requirements()]
+    requirements += [each for _, term in _node_terms(nodes) for each in (*term.match_expressions, *term.match_fields)]
+    for what, count, limit in (
+        ("pod affinity terms and spread constraints", len(pod_terms) + len(spec.spread), JOB_TERMS_MAX),
+        ("labels and expressions", len(requirements), JOB_REQUIREMENTS_MAX),
+        ("values", sum(len(each.values) for each in requirements), JOB_VALUES_MAX),
+    ):
+        if count > limit:
+            raise JobFileError(
+                f"affinity and topologySpreadConstraints have {count} {what} in total, more than {limit}",
+                hint="give the nodes or jobs that you mean a common label, and select by that",
+                field="affinity" if spec.affinity else "topologySpreadConstraints",
+            )
 
 
 def _site_preferences(spec: JobSpec) -> SitePreferences | None:

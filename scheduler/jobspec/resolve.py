@@ -45,7 +45,7 @@ from scheduler.jobspec.storage import check_storage
 from scheduler.jobspec.timing import check_realtime_cpu, realtime_millicores, resolve_timing, times_as_text
 from scheduler.jobspec.variables import check_variables
 from scheduler.model.drivers import AUTO, AVAILABLE, PROCESS, driver_label, drivers_of
-from scheduler.model.limits import JOB_FILE_BYTES_MAX
+from scheduler.model.limits import JOB_FILE_BYTES_MAX, JOB_ITEMS_MAX
 from scheduler.model.proportions import scaled
 from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
 from scheduler.model.task import Task, has_local_volumes
@@ -363,10 +363,27 @@ def _task(spec: JobSpec) -> Task:
 
 def _spec(value: Mapping[str, Any]) -> JobSpec:
     reject_foreign(value)
+    _check_items(value)
     try:
         return msgspec.convert(_quantities_as_text(times_as_text(value)), JobSpec, strict=True)
     except msgspec.ValidationError as error:
         raise validation_error(str(error), value) from None
+
+
+def _check_items(job: Mapping[str, Any]) -> None:
+    """Reject a job with too many values before anything looks at each of them."""
+    count = 0
+    for field, content in job.items():
+        containers = [content]
+        while containers:
+            container = containers.pop()
+            if isinstance(container, dict | list | tuple):
+                count += len(container)
+                if count > JOB_ITEMS_MAX:
+                    name = str(field)[:_QUOTED_MAX]
+                    why = f"{name}: the job has more than {JOB_ITEMS_MAX} values in total"
+                    raise JobFileError(why, hint="use shorter lists, and pass large data in a config map", field=name)
+                containers += container.values() if isinstance(container, dict) else container
 
 
 def _quantities_as_text(value: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -61,6 +61,10 @@ LIMITS: Final = {limit.name: limit for limit in (
           "The ports of each of these replicas.", "scale jobs with ports down or stop them"),
     Limit("system-jobs", "count", 1_000, 50,
           "System jobs. Each has one allocation per node, in addition to `replicas`.", _STOP_JOBS),
+    Limit("affinity-terms", "count", 100_000, 4_000,
+          "The pod affinity terms and spread constraints of jobs. Each may be matched against other jobs.", _STOP_JOBS),
+    Limit("dependencies", "count", 50_000, 4_000,
+          "The entries in the `depends_on` of jobs.", _STOP_JOBS),
     Limit("autoscaled-jobs", "count", 1_000, 250,
           "Autoscaled jobs that are not stopped.", "stop one, or give it a fixed number of replicas"),
     Limit("deadline-jobs", "count", 1_024, 256,
@@ -131,6 +135,12 @@ def _fixed(value: int, unit: Unit, counts: str) -> int:
 
 
 JOB_FILE_BYTES_MAX: Final = _fixed(256 * KIB, "bytes", "One job, both as a file and encoded.")
+JOB_ITEMS_MAX: Final = _fixed(10_000, "count", "The values in all lists and maps of one job.")
+JOB_TERMS_MAX: Final = _fixed(32, "count", "The pod affinity terms and spread constraints of one job.")
+JOB_REQUIREMENTS_MAX: Final = _fixed(128, "count", "The labels and expressions in all placement rules of one job.")
+JOB_VALUES_MAX: Final = _fixed(2_048, "count", "The values of these labels and expressions.")
+# This keeps the work for services times endpoints linear in the endpoints.
+SERVICES_PER_JOB_MAX: Final = _fixed(32, "count", "The selector services that select one job.")
 # In base64, an object of this size still fits into one API request.
 OBJECT_BYTES_MAX: Final = _fixed(512 * KIB, "bytes", "The keys and values of one secret or config map.")
 # Gateways download all routes whenever the catalog changes.

@@ -319,6 +319,12 @@ class PlacementRules(Struct, frozen=True, gc=False, array_like=True):
     """
     placement: SitePreferences | None = None
 
+    def pod_terms(self) -> tuple[PodAffinityTerm, ...]:
+        """Return all terms of pod affinity and anti-affinity, both required and preferred."""
+        rules = self.pod_affinity
+        weighted = (each.pod_affinity_term for each in (*rules.preferred, *rules.preferred_anti))
+        return (*rules.required, *rules.required_anti, *weighted)
+
     def allowed_drivers(self) -> tuple[str, ...]:
         """Return the drivers that ``auto`` may choose from."""
         return tuple(name for name, excluded in self.drivers if not excluded)

@@ -55,6 +55,12 @@ Victims = tuple[tuple[str, int], ...]
 PLACEMENTS_PER_CYCLE_MAX: Final = 256
 _RETIRED_PER_DECISION: Final = 4
 """Retiring this many in-flight placements costs as much as one decision."""
+FAILED_CYCLES_MAX: Final = 16
+"""After this many cycles that spent their budget on unschedulable jobs, the namespaces of those jobs miss one cycle.
+
+Any change to the cluster makes such jobs worth a retry. A namespace with many of them at a high priority, and a stream
+of small changes, could otherwise keep every cycle from reaching the lower priorities.
+"""
 NO_PLACEMENTS: Final[Mapping[AttemptKey, Placement]] = {}
 
 
@@ -73,6 +79,7 @@ class SchedulingCycle:
 
     Attributes:
         budget: Remaining decisions. Failed decisions and other expensive steps count too.
+        failed: The namespaces with a job that was tried in this cycle and did not fit.
     """
 
     def __init__(
@@ -84,6 +91,7 @@ class SchedulingCycle:
         self.budget = limit
         self.placements: list[Placement] = []
         self.blocked: dict[str, None] = {}
+        self.failed: dict[str, None] = {}
         self._planner = planner
         self._state = planner.state
         self._skip = skip
@@ -127,6 +135,8 @@ class SchedulingCycle:
             )
             self._state.store.jobs.queue.remove(job.id)
             self._blocked_count += 1
+            if cause != "foreign":
+                self.failed[job.namespace] = None
             if self._blocked_count >= _BLOCKED_PER_CYCLE_MAX:
                 self.budget = 0
 
@@ -214,10 +224,12 @@ class SchedulingCycle:
         with view.workloads.assuming(None):  # do not count the job's own assumed allocation
             return not filters.passes_workload_filters(view, self._request_for(job), slot)
 
-    def schedule_priority(self, priority: int, is_local: Callable[[str], bool] | None) -> None:
+    def schedule_priority(
+        self, priority: int, is_local: Callable[[str], bool] | None, left_out: Collection[str] = ()
+    ) -> None:
         """Let the namespaces of one priority, and their jobs, take turns until nothing more can be placed."""
         jobs, shares = self._state.store.jobs, self._shares
-        counts = jobs.queue.counts(priority)
+        counts = {name: count for name, count in jobs.queue.counts(priority).items() if name not in left_out}
         longest = self.budget if sum(counts.values()) == 1 else FAIR_SHARE
         for namespace, share_limit in namespace_turns(counts, shares, self.placements):
             if self.budget <= 0:
@@ -428,7 +440,7 @@ class SchedulingCycle:
             if placed >= limit or self.budget <= 0:
                 return
         if failed and job.pending.backing_off():  # no event marks the end of a backoff, so keep trying
-            self.blocked[job.id] = None
+            self.blocked[job.id] = self.failed[job.namespace] = None
         elif failed:
             self._mark_unschedulable(job, request)
 
@@ -591,7 +603,7 @@ class SchedulingCycle:
         return tuple((store.allocation_of(row), store.attempts.epoch[row]) for row in preempted.rows)
 
     def _mark_unschedulable(self, job: JobRecord, request: PlacementRequest) -> None:
-        self.blocked[job.id] = None
+        self.blocked[job.id] = self.failed[job.namespace] = None
         # Lower-priority placements in flight become possible victims once applied, although no capacity is freed.
         capacity_only = job.spec.priority <= self._lowest_in_flight_priority and self._needs_capacity_only(job, request)
         if self._ownership is not None:
@@ -643,7 +655,7 @@ class ProposedPlan(Struct, frozen=True):
 class Planner:
     """Make plans against one FSM, and cache what does not change between cycles.
 
-    The caches never affect a decision: a new planner makes the same plan.
+    The caches never affect a decision: a new planner makes the same plan, apart from `FAILED_CYCLES_MAX`.
     """
 
     def __init__(self, state: FSM) -> None:
@@ -654,6 +666,8 @@ class Planner:
         state.store.jobs.requeue(state.store.jobs.pending)  # requeue the jobs that an earlier planner blocked
         self.generation = object()
         """Replaced whenever all unschedulable jobs must be retried."""
+        self._failed_cycles = 0
+        self._failed_namespaces: dict[str, None] = {}
         self._table: ScoreTable | None = None
         self._reserved: Reservation | None = None
         self._nominated: tuple[int, Mapping[AttemptKey, Placement]] = (-1, NO_PLACEMENTS)
@@ -713,6 +727,7 @@ class Planner:
             cycle.enter_long_queue_mode((self.state.store.shards.epoch, ownership))
         if len(self.state.store.bookings.rows):
             self._order_by_deadline()
+        left_out = self._failed_namespaces if self._failed_cycles >= FAILED_CYCLES_MAX else {}
         with table.cache.counting_assumed():
             cycle.place_nominated([placement for key, placement in nominated.items() if key not in in_flight], is_local)
             for priority in jobs.queue.priorities():
@@ -720,10 +735,15 @@ class Planner:
                     with jobs.guard(reserved[0], "planning"):
                         cycle.hold_reservation(*reserved, is_local)
                     reserved = None
-                cycle.schedule_priority(priority, is_local)
+                cycle.schedule_priority(priority, is_local, left_out)
             cycle.repack_if_needed(now_ms)
             cycle.release_reservation()
-        more = cycle.budget <= 0 or (is_long_queue and cycle.has_unblockable_jobs())
+        if left_out or cycle.budget > 0:
+            self._failed_cycles, self._failed_namespaces = 0, {}
+        elif not cycle.placements:
+            self._failed_cycles += 1
+            self._failed_namespaces |= cycle.failed
+        more = cycle.budget <= 0 or bool(left_out) or (is_long_queue and cycle.has_unblockable_jobs())
         return ProposedPlan(tuple(cycle.placements), tuple(cycle.blocked), more, self.state.store.shards.epoch)
 
     def _order_by_deadline(self) -> None:

@@ -143,8 +143,7 @@ class DesiredStateTracker:
 
 def split_frames(desired: Desired) -> Iterator[Desired]:
     """Split a message that is too large for one frame. All parts but the last have `more` set."""
-    few = len(desired.assignments) * COMMAND_BYTES_MAX <= DESIRED_BYTES_MAX  # each assignment fitted in a command
-    if few or len(msgspec.msgpack.encode(desired.assignments)) <= DESIRED_BYTES_MAX:
+    if len(desired.assignments) * COMMAND_BYTES_MAX <= DESIRED_BYTES_MAX:  # each assignment fitted in a command
         yield desired
         return
     part: list[Assignment] = []

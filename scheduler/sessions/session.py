@@ -394,6 +394,8 @@ class AgentSession:
                 await self._send_catalog()  # a workload's ingress rules must arrive before it starts
                 for frame in split_frames(desired):
                     await self._connection.send(frame)
+                    if frame.more:
+                        await asyncio.sleep(0)  # a send may not yield, and heartbeats must be confirmed in between
             except SessionLost:
                 return
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import sys
+from bisect import bisect_left
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
-from itertools import islice
+from itertools import accumulate, pairwise
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -32,6 +33,8 @@ DELTAS_KEPT: Final = 64
 JOBS_LISTED_MAX: Final = 100
 STEP_ENTRIES: Final = 500
 """How many entries are derived or encoded at a time: a few milliseconds of work."""
+_ITEMS_PER_ENTRY: Final = 16
+"""This many jobs, ports or labels inside a service or policy are as much work as another entry."""
 
 
 class Cursor(Struct):
@@ -66,14 +69,26 @@ class _Delta:
     def __init__(self, since: int, version: int, update: CatalogUpdate) -> None:
         self.since, self.version, self.index = since, version, update.index
         self.size = sum(len(getattr(update, name)) for name in LISTS)
+        self.size += sum(map(_extra_size, update.services)) + sum(map(_extra_size, update.policies))
         self.parts = [_Part(update)] if self.size <= STEP_ENTRIES else list(map(_Part, _split(update)))
+
+
+def _extra_size(entry: Service | Policy) -> int:
+    """Return how many further entries a large one counts as."""
+    if isinstance(entry, Service):
+        return (len(entry.jobs) + len(entry.ports)) // _ITEMS_PER_ENTRY
+    return sum(1 + len(rule.labels) + len(rule.ports) for rule in entry.rules) // _ITEMS_PER_ENTRY
 
 
 def _split(update: CatalogUpdate) -> Iterator[CatalogUpdate]:
     for name in LISTS:
         entries = getattr(update, name)
-        for first in range(0, len(entries), STEP_ENTRIES):
-            yield CatalogUpdate(0, update.index, **{name: entries[first : first + STEP_ENTRIES]})
+        starts: Sequence[int] = range(0, len(entries), STEP_ENTRIES)
+        if entries and name in ("services", "policies"):
+            sizes = list(accumulate((1 + _extra_size(each) for each in entries[:-1]), initial=0))
+            starts = list(dict.fromkeys(bisect_left(sizes, size) for size in range(0, sizes[-1] + 1, STEP_ENTRIES)))
+        for first, end in pairwise((*starts, len(entries))):
+            yield CatalogUpdate(0, update.index, **{name: entries[first:end]})
 
 
 class _Changes(Struct):
@@ -130,10 +145,6 @@ class CatalogFeed:
         self._on_node: dict[int, dict[tuple[str, int], Endpoint]] = {}
         self._kinds: dict[str, Counter[Endpoint]] = {}
         """By job ID, how many of its endpoints are of each `_kind`."""
-        self._labels: dict[str, dict[str, Mapping[str, str]]] = {}
-        """The labels of the jobs that have virtual IPs, by namespace and job ID."""
-        self._selecting: dict[str, dict[str, None]] = {}
-        """The IDs of the selector services, by namespace."""
         self._canaries: dict[str, range] = {}
         """The job versions that canaries run, by the ID of each job that has an unpromoted rollout."""
 
@@ -142,6 +153,7 @@ class CatalogFeed:
         """Whether `refresh` may find a change."""
         store = self._state.store
         pending = store.nodes.endpoints_changed or store.jobs.networked_changed or store.services.changed
+        pending = pending or store.jobs.selections.changed
         return store is not self._store or bool(pending or self._slots or self._names) or store.routes.changed
 
     def updates(self, generation: int, cursor: Cursor, *, sealed: bool = False) -> Iterator[CatalogUpdate]:
@@ -205,9 +217,13 @@ class CatalogFeed:
         if not self.is_stale:
             return True
         store = self._collect()
-        names = _take(self._names, islice(self._names, entries))
-        self._slots |= self._update_canaries(store, names)
-        slots, entries = [], entries - len(names)
+        names, slots = [], []
+        for name in self._names:
+            if entries <= 0:
+                break
+            names.append(name)
+            entries -= 1 + len(store.jobs.selections.jobs_of.get(name, ())) // _ITEMS_PER_ENTRY
+        self._slots |= self._update_canaries(store, _take(self._names, names))
         for slot in self._slots:
             if entries <= 0:
                 break
@@ -234,12 +250,13 @@ class CatalogFeed:
         """Take over the tables' lists of changes, or start again if the store has been replaced."""
         store = self._state.store
         self._slots |= store.nodes.endpoints_changed
-        self._names |= store.jobs.networked_changed | store.services.changed
-        store.nodes.endpoints_changed, store.jobs.networked_changed, store.services.changed = {}, {}, {}
+        self._names |= store.jobs.networked_changed | store.services.changed | store.jobs.selections.changed
+        store.nodes.endpoints_changed, store.jobs.networked_changed = {}, {}
+        store.services.changed, store.jobs.selections.changed = {}, {}
         is_new = store is not self._store
         if is_new:
             self._store, self.catalog, self._changes, self._has_changed = store, Catalog(), None, True
-            self._on_node, self._kinds, self._labels, self._selecting, self._canaries = {}, {}, {}, {}, {}
+            self._on_node, self._kinds, self._canaries = {}, {}, {}
             self._slots = dict.fromkeys(store.nodes.with_ports)
             self._names = dict.fromkeys([*store.services.named.number_of, *store.jobs.networked])
             self._deltas.clear()
@@ -262,8 +279,7 @@ class CatalogFeed:
 
     def _delta(self, store: StateStore, slots: Iterable[int], names: Iterable[str]) -> CatalogUpdate:
         now = self.catalog
-        affected = self._affected_services(store, names)
-        services, gone_services = _compare(now.services, {name: self._service(store, name) for name in affected})
+        services, gone_services = _compare(now.services, {name: self._service(store, name) for name in names})
         policies, gone_policies = _compare(now.policies, {name: _policy(store, name) for name in names})
         endpoints: dict[tuple[str, int], Endpoint] = {}
         gone_endpoints: list[tuple[str, int]] = []
@@ -299,33 +315,13 @@ class CatalogFeed:
         if not kinds:
             del self._kinds[job]
 
-    def _affected_services(self, store: StateStore, names: Iterable[str]) -> dict[str, None]:
-        """Update the indexes for these jobs and services, and return the services that may have changed."""
-        affected = dict.fromkeys(names)
-        for name in names:
-            namespace = name.partition("/")[0]
-            selecting, jobs = self._selecting.setdefault(namespace, {}), self._labels.setdefault(namespace, {})
-            selecting.pop(name, None)
-            if name in store.services.specs:
-                selecting[name] = None
-            before, row = jobs.pop(name, None), store.services.named.get(name)
-            if row is not None and row.has_job:
-                jobs[name] = store.jobs.by_id[name].incoming.labels
-            if before != jobs.get(name):
-                for service in selecting:
-                    spec = store.services.specs.get(service)
-                    if spec is not None and (spec.selects(before or {}) or spec.selects(jobs.get(name, {}))):
-                        affected[service] = None
-            if not selecting and not jobs:
-                del self._selecting[namespace], self._labels[namespace]
-        return affected
-
     def _service(self, store: StateStore, name: str) -> Service | None:
         row, job = store.services.named.get(name), store.jobs.get(name)
         if row is None:
             return None
         if (spec := row.spec) is not None:
-            jobs = sorted(job for job, labels in self._labels[spec.namespace].items() if spec.selects(labels))
+            rows = map(store.services.named.get, store.jobs.selections.jobs_of[name])
+            jobs = sorted(each.id for each in rows if each is not None and each.has_job)
             address = "" if spec.headless else format_address(row.address)
             return Service(spec.namespace, spec.name, address, spec.ports, tuple(jobs), spec.publish_not_ready)
         if job is None or job.stopped or not job.spec.workload.ports:
@@ -367,7 +363,7 @@ class CatalogFeed:
 
     def detail(self, service: Service) -> dict[str, Any]:
         """Describe a service, with warnings about jobs that it selects but cannot reach."""
-        return {**self.summary(service), "warnings": _warnings(self._state.store, service)[:JOBS_LISTED_MAX]}
+        return {**self.summary(service), "warnings": _warnings(self._state.store, service)}
 
 
 def describe_endpoint(service: Service, each: Endpoint) -> dict[str, Any] | None:
@@ -433,12 +429,11 @@ def _warnings(store: StateStore, service: Service) -> list[str]:
     spec = store.services.specs.get(service.id)
     if spec is None:
         return []
-    jobs = [
-        j for j in store.jobs if j.namespace == spec.namespace and not j.stopped and spec.selects(j.incoming.labels)
-    ]
+    selected = map(store.jobs.by_id.__getitem__, sorted(store.jobs.selections.jobs_of[service.id]))
+    jobs = [job for job in selected if not job.stopped]
     if not jobs:
         return [f"no job in namespace {spec.namespace} has the selector's labels"]
-    return [warning for job in jobs for warning in _missing_ports(service, job)]
+    return [warning for job in jobs[:JOBS_LISTED_MAX] for warning in _missing_ports(service, job)][:JOBS_LISTED_MAX]
 
 
 def _missing_ports(service: Service, job: JobRecord) -> list[str]:

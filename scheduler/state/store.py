@@ -69,7 +69,7 @@ class StateStore:
         self.pools = PoolTable()
         self.nodes = NodeTable(self.pools)
         self.attempts = AttemptTable()
-        self.services = ServiceTable(self.usage)
+        self.services = ServiceTable(self.usage, self.jobs.selections)
         self.routes = RouteTable(self.usage)
         self.dynamic_ports = DynamicPorts(self.nodes, self.namespaces)
         self.identities = IdentityTable(self.usage)

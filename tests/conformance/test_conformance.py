@@ -31,10 +31,10 @@ def all_of(length: int) -> Any:
 
 
 BREAKS: dict[str, Any] = {
-    "engine.rules.selectors.match_term": lambda term, names, labels: all_of(len(names)),
-    "engine.rules.selectors.required_node_affinity": lambda terms, names, labels: all_of(len(names)),
-    "engine.rules.selectors.preferred_node_affinity": lambda terms, names, labels: np.zeros(len(names), dtype=np.int64),
-    "engine.rules.selectors.match_requirement": lambda requirement, labels, count: all_of(count),
+    "engine.rules.selectors.match_term": lambda term, names, topology: all_of(len(names)),
+    "engine.rules.selectors.required_node_affinity": lambda terms, names, topology: all_of(len(names)),
+    "engine.rules.selectors.preferred_node_affinity": lambda terms, names, topology: np.zeros(len(names), np.int64),
+    "engine.rules.selectors.match_requirement": lambda requirement, topology: all_of(len(topology)),
     "engine.rules.taints.selector_mask": lambda selector, labels, count: all_of(count),
     "engine.rules.taints.tolerated_mask": lambda tolerations, taints, count: all_of(count),
     "engine.rules.taints.count_soft_taints": lambda tolerations, taints, count: np.zeros(count, dtype=np.int64),

@@ -12,6 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from cluster.auth import Caller, Permission, Scope
+from cluster.errors import Forbidden
 from cluster.http.server import Call, Handler
 from raft.errors import SkerryError
 from scheduler.errors import JobNotFound
@@ -86,6 +87,7 @@ def admitted_job(caller: Caller, store: StateStore, job: ResolvedJob) -> Resolve
     check_workload(caller, workload)
     for dependency in job.depends_on:  # a waiting job reveals the state of its dependencies
         caller.require_namespace(dependency.partition("/")[0])
+    _check_affinity(caller, job)
     check_existing_job(caller, store, key)
     if not workload.network and Permission.HOST_NETWORK not in caller.permissions:
         job = replace(job, workload=replace(workload, network="bridge"))
@@ -95,6 +97,21 @@ def admitted_job(caller: Caller, store: StateStore, job: ResolvedJob) -> Resolve
         for target in [spec for spec in stable if runtime_spec(spec) != runtime_spec(job)][-1:]:
             check_workload(caller, target.workload)
     return job
+
+
+def _check_affinity(caller: Caller, job: ResolvedJob) -> None:
+    """Raise Forbidden if pod affinity reaches beyond the caller's namespaces.
+
+    Anti-affinity holds in both directions, so one small allocation could keep every other namespace off its pool.
+    """
+    for term in job.rules.pod_terms() if caller.namespaces else ():
+        for namespace in term.namespaces:
+            caller.require_namespace(namespace)
+        if term.namespace_selector is not None:
+            raise Forbidden(
+                "a namespaceSelector needs a token that is not limited to namespaces",
+                hint=f"list the namespaces instead, such as namespaces: [{job.workload.namespace}]",
+            )
 
 
 def acting_on_job(handler: Handler, state: FSM) -> Handler:

@@ -3,10 +3,14 @@
 Workloads that no rule can tell apart, usually the attempts of one job, form a `WorkloadGroup`. A rule reads a
 `DomainCounter`, which is computed once and then updated whenever a workload starts or ends. So the cost of a rule
 depends on the number of domains, not of workloads.
+
+Computing a counter looks at other jobs, and happens during apply. It must not cost jobs times rules, so it looks only
+at the groups that an index suggests and that have workloads.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final, Protocol
@@ -15,13 +19,15 @@ import numpy as np
 from msgspec import Struct
 
 from scheduler.engine.rules.selectors import Int32s, Int64s, Mask
-from scheduler.model.types import LabelSelector, PodAffinityRules
+from scheduler.model.types import LabelSelector, PodAffinityRules, PodAffinityTerm
 
 NO_POD_AFFINITY: Final = PodAffinityRules()
 HAS_RULES: Final = "ruled"
 """The index key of groups that have pod affinity rules."""
 CELLS_MAX: Final = 1 << 22
 """The most domains in all counters together. Beyond it, the counters are dropped."""
+COUNTERS_MAX: Final = 4096
+"""The most counters. A job's first workload is matched against them, and each keeps a job's rules in memory."""
 
 
 class NodeCounts(dict[int, int]):
@@ -71,15 +77,24 @@ class WorkloadGroup(Struct, frozen=True, gc=False):
     rules: PodAffinityRules = PodAffinityRules()
 
     def index_keys(self) -> list[Hashable]:
-        """Return the group's index keys: its labels, `HAS_RULES` and one `anti_affinity_key` per term."""
+        """Return the group's index keys: its labels, namespace, `HAS_RULES` and one `anti_affinity_key` per term."""
+        keys: list[Hashable] = [*self.labels.items(), namespace_key(self.namespace)]
         if self.rules == NO_POD_AFFINITY:
-            return [*self.labels.items()]
-        terms = (term.label_selector for term in self.rules.required_anti)
-        return [
-            *self.labels.items(),
-            HAS_RULES,
-            *dict.fromkeys(anti_affinity_key(required_label(selector)) for selector in terms),
-        ]
+            return keys
+        terms = self.rules.required_anti
+        against = (anti_affinity_key(term.topology_key, required_label(term.label_selector)) for term in terms)
+        return [*keys, HAS_RULES, *dict.fromkeys(against)]
+
+    def scoring_terms(self) -> Iterator[tuple[int, PodAffinityTerm]]:
+        """Yield the terms that affect the scores of other workloads, with signed weights."""
+        yield from preferred_terms(self.rules)
+        yield from ((1, term) for term in self.rules.required)
+
+
+def preferred_terms(rules: PodAffinityRules) -> Iterator[tuple[int, PodAffinityTerm]]:
+    """Yield the preferred terms with signed weights."""
+    yield from ((each.weight, each.pod_affinity_term) for each in rules.preferred)
+    yield from ((-each.weight, each.pod_affinity_term) for each in rules.preferred_anti)
 
 
 def required_label(selector: LabelSelector | None) -> tuple[str, str] | None:
@@ -88,9 +103,14 @@ def required_label(selector: LabelSelector | None) -> tuple[str, str] | None:
     return next(((row.key, row.values[0]) for row in rows if row.operator == "In" and len(row.values) == 1), None)
 
 
-def anti_affinity_key(label: tuple[str, str] | None) -> Hashable:
+def anti_affinity_key(topology_key: str, label: tuple[str, str] | None) -> Hashable:
     """Return the index key of groups with anti-affinity to `label`. None stands for selectors without a fixed label."""
-    return "against", label
+    return "against", topology_key, label
+
+
+def namespace_key(namespace: str) -> Hashable:
+    """Return the index key of a namespace's groups."""
+    return (namespace,)
 
 
 Weigh = Callable[[WorkloadGroup], int]
@@ -156,8 +176,10 @@ class WorkloadIndex:
         self._groups: dict[str, WorkloadGroup] = {}
         self._jobs_by_key: dict[Hashable, dict[str, None]] = {}
         """Index key -> jobs."""
-        self._anti_affinity_terms: dict[str, int] = {}
-        """Topology key -> number of anti-affinity terms that use it."""
+        self.anti_affinity_topologies = Counter[str]()
+        """Topology key -> number of required anti-affinity terms that use it."""
+        self.scoring_topologies = Counter[str]()
+        """Topology key -> number of `WorkloadGroup.scoring_terms` that use it."""
         self._hypothetical: dict[str, dict[int, int]] = {}
         """Hypothetical workloads, which the groups do not count: job -> slot -> number."""
         self._counters: dict[Hashable, DomainCounter] = {}
@@ -171,12 +193,12 @@ class WorkloadIndex:
         for job, group in (groups or {}).items():
             self.put(job, group)
 
-    def put(self, job: str, group: WorkloadGroup) -> None:
-        """Add or replace a job's group. The caller keeps the group's counts up to date."""
+    def put(self, job: str, group: WorkloadGroup) -> bool:
+        """Add or replace a job's group, and return whether it differs. The caller keeps its counts up to date."""
         old = self._groups.get(job)
         if old is not None and (old.namespace, old.labels, old.rules) == (group.namespace, group.labels, group.rules):
             self._groups[job] = group
-            return
+            return False
         if old is not None:
             if old.counts:
                 self._drop_counters()
@@ -184,8 +206,8 @@ class WorkloadIndex:
         self._groups[job] = group
         for key in group.index_keys():
             self._jobs_by_key.setdefault(key, {})[job] = None
-        for term in group.rules.required_anti:
-            self._anti_affinity_terms[term.topology_key] = self._anti_affinity_terms.get(term.topology_key, 0) + 1
+        self._count_topologies(group, 1)
+        return True
 
     def drop(self, job: str) -> None:
         """Remove a group that has no workloads left."""
@@ -196,24 +218,41 @@ class WorkloadIndex:
             del self._jobs_by_key[key][job]
             if not self._jobs_by_key[key]:
                 del self._jobs_by_key[key]
-        for term in () if group is None else group.rules.required_anti:
-            self._anti_affinity_terms[term.topology_key] -= 1
-            if not self._anti_affinity_terms[term.topology_key]:
-                del self._anti_affinity_terms[term.topology_key]
+        if group is not None:
+            self._count_topologies(group, -1)
 
-    def anti_affinity_topologies(self) -> list[str]:
-        """Return the topology keys used by any anti-affinity term."""
-        return list(self._anti_affinity_terms)
+    def _count_topologies(self, group: WorkloadGroup, change: int) -> None:
+        if group.rules == NO_POD_AFFINITY:
+            return
+        for counts, terms in (
+            (self.anti_affinity_topologies, group.rules.required_anti),
+            (self.scoring_topologies, [term for _, term in group.scoring_terms()]),
+        ):
+            for term in terms:
+                counts[term.topology_key] += change
+                if not counts[term.topology_key]:
+                    del counts[term.topology_key]
 
-    def groups_with_rules(self) -> Iterable[WorkloadGroup]:
-        """Return the groups that have pod affinity rules."""
-        return (self._groups[job] for job in self._jobs_by_key.get(HAS_RULES, ()))
+    def selected(self, namespace: str, labels: Mapping[str, str]) -> list[str]:
+        """Return the jobs of a namespace that have all these labels."""
+        fewest, *others = sorted(
+            (self._jobs_by_key.get(key, {}) for key in (namespace_key(namespace), *labels.items())), key=len
+        )
+        jobs = list(fewest)
+        for other in others:
+            jobs = list(filter(other.__contains__, jobs))
+        return jobs
 
     def record_change(self, job: str, slot: int, number: int = 1) -> None:
         """Update the counters after a group's own count on a node changed by `number`."""
         if self._counters:
             for counter, weight in self.counters_of(job):
                 counter.add(slot, number * weight)
+            if job in self._groups and not self._has_workloads(job):
+                del self._counters_by_job[job]  # so that new counters need not look at it
+
+    def _has_workloads(self, job: str) -> bool:
+        return bool(self._groups[job].counts) or job in self._hypothetical
 
     def counters_of(self, job: str) -> Sequence[tuple[DomainCounter, int]]:
         """Return (counter, weight) for each counter that the job's workloads count in."""
@@ -285,15 +324,15 @@ class WorkloadIndex:
 
     def _build_counter(self, query: CountQuery, domain_of: Int64s, counted: Mask | None) -> DomainCounter:
         counter = DomainCounter(query, domain_of, counted)
-        if self._cells + len(counter.sums) > CELLS_MAX:
+        if self._cells + len(counter.sums) > CELLS_MAX or len(self._counters) >= COUNTERS_MAX:
             self._drop_counters()
         self._cells += len(counter.sums)
         self._counters[query.name] = counter
         for key in dict.fromkeys([None] if query.index_keys is None else query.index_keys):
             self._counters_by_key.setdefault(key, []).append(counter)
         for job in self._candidate_jobs(query):
-            weight = query.weigh(self._groups[job])
-            if weight:
+            is_relevant = self._has_workloads(job) or job in self._counters_by_job
+            if is_relevant and (weight := query.weigh(self._groups[job])):
                 for counts in (self._groups[job].counts, self._hypothetical.get(job, {})):
                     for slot, number in counts.items():
                         counter.add(slot, weight * number)
@@ -307,8 +346,8 @@ class WorkloadIndex:
         return self._groups if keys is None else {job: None for key in keys for job in self._jobs_by_key.get(key, ())}
 
     def counted_jobs(self, counter: DomainCounter) -> Iterator[tuple[str, int]]:
-        """Yield (job, weight) for each job that counts in a counter."""
-        for job in self._candidate_jobs(counter.query):
+        """Yield (job, weight) for each job that has workloads and counts in a counter."""
+        for job in filter(self._has_workloads, self._candidate_jobs(counter.query)):
             for other, weight in self.counters_of(job):
                 if other is counter:
                     yield job, weight

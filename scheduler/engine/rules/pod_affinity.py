@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 
 import numpy as np
 from msgspec import Struct
 
 from scheduler.engine.rules.domain_counts import (
+    HAS_RULES,
     CountQuery,
     DomainFilter,
     Weigh,
     WorkloadGroup,
     WorkloadIndex,
     anti_affinity_key,
+    namespace_key,
+    preferred_terms,
     required_label,
 )
 from scheduler.engine.rules.selectors import Int64s, Mask, Topology, matches
@@ -43,8 +46,12 @@ def term_matches(
     term: PodAffinityTerm, owner: str, namespace: str, labels: Mapping[str, str], namespace_labels: Namespaces
 ) -> bool:
     """Return whether a term declared in namespace `owner` selects a workload with this namespace and labels."""
-    if term.label_selector is None or not matches(term.label_selector.requirements(), labels):
+    if term.label_selector is None or not _covers(term, owner, namespace, namespace_labels):
         return False
+    return matches(term.label_selector.requirements(), labels)
+
+
+def _covers(term: PodAffinityTerm, owner: str, namespace: str, namespace_labels: Namespaces) -> bool:
     if not term.namespaces and term.namespace_selector is None:
         return namespace == owner
     if namespace in term.namespaces:
@@ -80,7 +87,7 @@ def preferred_colocation_domains(new: IncomingWorkload, context: AffinityContext
     for number, term in enumerate(each.pod_affinity_term for each in new.rules.preferred):
         if term_matches(term, new.namespace, new.namespace, new.labels, context.namespaces):
             query = CountQuery(
-                ("rather", id(new), number), new, _weigh_matches(term, new, context.namespaces), _index_keys(term)
+                ("rather", id(new), number), new, _weigh_matches(term, new, context.namespaces), _index_keys(term, new)
             )
             empty = _empty_domains(query, term.topology_key, context)
             if empty.passes.all() and (empty.domain_of >= 0).any():
@@ -102,7 +109,7 @@ def _matching_domains(new: IncomingWorkload, context: AffinityContext) -> list[t
             ("near", id(new), key),
             new,
             lambda group: int(_all_match(terms, new, group, namespace_labels)),
-            _index_keys(terms[0]),
+            _index_keys(terms[0], new),
         )
         domain_of = context.topology.domains(key)
         found.append((domain_of, context.workloads.sums(context.workloads.get_counter(query, domain_of)) > 0))
@@ -129,7 +136,7 @@ def anti_affinity_filters(new: IncomingWorkload, context: AffinityContext) -> li
     found = []
     for number, term in enumerate(new.rules.required_anti):
         query = CountQuery(
-            ("apart", id(new), number), new, _weigh_matches(term, new, context.namespaces), _index_keys(term)
+            ("apart", id(new), number), new, _weigh_matches(term, new, context.namespaces), _index_keys(term, new)
         )
         found.append(_empty_domains(query, term.topology_key, context))
     return found
@@ -138,8 +145,8 @@ def anti_affinity_filters(new: IncomingWorkload, context: AffinityContext) -> li
 def existing_anti_affinity_filters(new: IncomingWorkload, context: AffinityContext) -> list[DomainFilter]:
     """Return the filters of existing workloads' anti-affinity to the incoming one."""
     found = []
-    index_keys = [anti_affinity_key(None), *map(anti_affinity_key, new.labels.items())]
-    for key in context.workloads.anti_affinity_topologies():
+    for key in _on_nodes(context.workloads.anti_affinity_topologies, context.topology):
+        index_keys = [anti_affinity_key(key, label) for label in (None, *new.labels.items())]
         query = CountQuery(
             ("opposed", id(new), key), new, _weigh_anti_affinity(new, key, context.namespaces), index_keys
         )
@@ -153,30 +160,21 @@ def preference_score(new: IncomingWorkload, context: AffinityContext) -> Int64s:
     An existing workload's required affinity to the incoming one has weight 1.
     """
     total = np.zeros(len(context.topology), dtype=np.int64)
-    for key in dict.fromkeys(term.topology_key for _, term in _scoring_terms(new, context.workloads)):
-        weigh = _weigh_preferences(new, key, context.namespaces)
+    terms = [term for _, term in preferred_terms(new.rules)]
+    own = (term.topology_key for term in terms if term.topology_key in context.topology.by_key)
+    by_term = [_index_keys(term, new) for term in terms]
+    index_keys = None if None in by_term else [HAS_RULES, *(key for keys in by_term for key in keys or ())]
+    for key in dict.fromkeys((*own, *_on_nodes(context.workloads.scoring_topologies, context.topology))):
+        query = CountQuery(("liked", id(new), key), new, _weigh_preferences(new, key, context.namespaces), index_keys)
         domain_of = context.topology.domains(key)
-        counter = context.workloads.get_counter(CountQuery(("liked", id(new), key), new, weigh), domain_of)
-        total += context.workloads.sums(counter)[domain_of]
+        total += context.workloads.sums(context.workloads.get_counter(query, domain_of))[domain_of]
     return total
 
 
-def _scoring_terms(new: IncomingWorkload, workloads: WorkloadIndex) -> Iterable[tuple[int, PodAffinityTerm]]:
-    """Yield every weighted term that may affect the score."""
-    yield from _preferred_terms(new.rules)
-    for group in workloads.groups_with_rules():
-        yield from _existing_terms(group)
-
-
-def _existing_terms(group: WorkloadGroup) -> Iterable[tuple[int, PodAffinityTerm]]:
-    yield from _preferred_terms(group.rules)
-    yield from ((1, term) for term in group.rules.required)
-
-
-def _preferred_terms(rules: PodAffinityRules) -> Iterable[tuple[int, PodAffinityTerm]]:
-    """Yield the preferred terms with signed weights."""
-    yield from ((each.weight, each.pod_affinity_term) for each in rules.preferred)
-    yield from ((-each.weight, each.pod_affinity_term) for each in rules.preferred_anti)
+def _on_nodes(keys: Collection[str], topology: Topology) -> list[str]:
+    """Return the topology keys that some node has. Other jobs can invent any number, and those have no effect."""
+    fewer, more = sorted((keys, topology.by_key), key=len)
+    return [key for key in fewer if key in more]
 
 
 def _weigh_matches(term: PodAffinityTerm, new: IncomingWorkload, namespace_labels: Namespaces) -> Weigh:
@@ -202,7 +200,7 @@ def _weigh_preferences(new: IncomingWorkload, key: str, namespace_labels: Namesp
         )
 
     return lambda group: (
-        total(_preferred_terms(new.rules), new.namespace, group) + total(_existing_terms(group), group.namespace, new)
+        total(preferred_terms(new.rules), new.namespace, group) + total(group.scoring_terms(), group.namespace, new)
     )
 
 
@@ -219,7 +217,10 @@ def _empty_domains(query: CountQuery, key: str, context: AffinityContext) -> Dom
     return DomainFilter(domain_of, context.workloads.sums(counter) == 0, counter)
 
 
-def _index_keys(term: PodAffinityTerm) -> list[Hashable] | None:
-    """Return the `CountQuery.index_keys` for a term."""
-    label = required_label(term.label_selector)
-    return None if label is None else [label]
+def _index_keys(term: PodAffinityTerm, new: IncomingWorkload) -> list[Hashable] | None:
+    """Return the `CountQuery.index_keys` for a term of the incoming workload."""
+    if (label := required_label(term.label_selector)) is not None:
+        return [label]
+    if term.namespace_selector is not None:
+        return None
+    return [namespace_key(name) for name in term.namespaces or (new.namespace,)]

@@ -6,7 +6,8 @@ Requirements use Kubernetes' six operators and can be matched against one set of
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from functools import cached_property
 from typing import Final
 
 import numpy as np
@@ -26,6 +27,7 @@ LabelIndex = Mapping[tuple[str, str], NodeSlots]
 """(key, value) -> the nodes with that label."""
 
 NODE_NAME: Final = "metadata.name"
+MASKS_MAX: Final = 256
 _KEY: Final = re.compile(LABEL_KEY_PATTERN)
 _VALUE: Final = re.compile(LABEL_VALUE_PATTERN)
 
@@ -74,22 +76,34 @@ def mask_of(slots_with: NodeSlots, count: int) -> Mask:
     return mask
 
 
-def match_requirement(requirement: Requirement, labels: LabelIndex, count: int) -> Mask:
+def match_requirement(requirement: Requirement, topology: Topology) -> Mask:
     """Return the nodes that satisfy the requirement."""
-    chosen = np.full(count, accepts(requirement, None))
-    for value, slots_with in _values(requirement, labels):
-        chosen[np.fromiter(slots_with, dtype=np.int64, count=len(slots_with))] = accepts(requirement, value)
-    return chosen
+    key, operator = requirement.key, requirement.operator
+    if operator in ("Exists", "DoesNotExist"):
+        return topology.domains(key) >= 0 if operator == "Exists" else topology.domains(key) < 0
+    if operator in ("Gt", "Lt"):
+        is_number, numbers = topology.numbers(key)
+        bound = whole_number(requirement.values[0]) or 0
+        return is_number & (numbers > bound if operator == "Gt" else numbers < bound)
+    listed = np.zeros(len(topology), dtype=bool)
+    listed[[slot for value in dict.fromkeys(requirement.values) for slot in topology.labels.get((key, value), ())]] = (
+        True
+    )
+    return listed if operator == "In" else ~listed
 
 
 class Topology:
-    """The domain of each node by label key. Results are cached, so create a new topology when a label changes."""
+    """The domain of each node by label key. Results are cached, so create a new topology when a label changes.
+
+    Jobs can name any key, so nothing is cached for a key that no node has.
+    """
 
     def __init__(self, labels: LabelIndex, count: int) -> None:
         self.labels = labels
         self._count = count
         self._domains: dict[str, Int64s] = {}
         self._values: dict[str, NDArray[np.str_]] = {}
+        self._numbers: dict[str, tuple[Mask, Int64s]] = {}
         self._masks: dict[Hashable, Mask] = {}
         self._members: dict[int, tuple[Int64s, list[Int64s]]] = {}
         """`id` of a result of `domains` -> (that result, the nodes of each domain)."""
@@ -98,21 +112,45 @@ class Topology:
     def __len__(self) -> int:
         return self._count
 
+    @cached_property
+    def by_key(self) -> Mapping[str, Mapping[str, NodeSlots]]:
+        """The nodes by label key and value."""
+        found: dict[str, dict[str, NodeSlots]] = {}
+        for (key, value), slots_with in self.labels.items():
+            found.setdefault(key, {})[value] = slots_with
+        return found
+
     def per_node(self) -> Int64s:
         """Like `domains`, with each node as its own domain."""
         return self._per_node
 
     def domains(self, key: str) -> Int64s:
         """Return each node's domain for a label key, numbered from 0. Nodes without the label get -1."""
+        key = key if key in self.by_key else ""
         domain_of = self._domains.get(key)
         if domain_of is None:
-            domain_of = self._domains[key] = domains(self.labels, key, self._count)
+            groups = self.by_key.get(key, {}).values()
+            domain_of = self._domains[key] = np.full(self._count, -1, dtype=np.int64)
+            numbers = [number for number, slots_with in enumerate(groups) for _ in slots_with]
+            domain_of[[slot for slots_with in groups for slot in slots_with]] = numbers
         return domain_of
+
+    def numbers(self, key: str) -> tuple[Mask, Int64s]:
+        """Return the nodes whose value for a label key is a whole number, and each node's number or 0."""
+        key = key if key in self.by_key else ""
+        if key not in self._numbers:
+            parsed = [*map(whole_number, self.by_key.get(key, ())), None]  # the last is for the domain -1
+            is_number = np.array([number is not None for number in parsed])
+            numbers = np.array([number or 0 for number in parsed], dtype=np.int64)
+            self._numbers[key] = is_number[self.domains(key)], numbers[self.domains(key)]
+        return self._numbers[key]
 
     def cached_mask(self, name: Hashable, make: Callable[[], Mask]) -> Mask:
         """Return the read-only mask that `make` computes from node labels, cached under `name`."""
         mask = self._masks.get(name)
         if mask is None:
+            if len(self._masks) >= MASKS_MAX:
+                del self._masks[next(iter(self._masks))]
             mask = self._masks[name] = make()
         return mask
 
@@ -129,68 +167,40 @@ class Topology:
 
     def values(self, key: str) -> NDArray[np.str_]:
         """Return each node's value for a label key, or "" if it has none."""
-        found = self._values.get(key)
-        if found is None:
-            values = [""] * self._count
-            for (name, value), slots_with in self.labels.items():
-                if name == key:
-                    for slot in slots_with:
-                        values[slot] = value
-            found = self._values[key] = np.array(values, dtype=np.str_)
-        return found
+        key = key if key in self.by_key else ""
+        if key not in self._values:
+            self._values[key] = np.array([*self.by_key.get(key, ()), ""], dtype=np.str_)[self.domains(key)]
+        return self._values[key]
 
 
-def domains(labels: LabelIndex, key: str, count: int) -> Int64s:
-    """Return each node's domain for a label key, numbered from 0. Nodes without the label get -1."""
-    slots: list[int] = []
-    numbers: list[int] = []
-    for number, slots_with in enumerate(slots_with for (name, _), slots_with in labels.items() if name == key):
-        slots.extend(slots_with)
-        numbers.extend([number] * len(slots_with))
-    found = np.full(count, -1, dtype=np.int64)
-    found[slots] = numbers
-    return found
-
-
-def _values(requirement: Requirement, labels: LabelIndex) -> Iterator[tuple[str, NodeSlots]]:
-    """Yield the values of the requirement's key that may match differently than a missing label."""
-    if requirement.operator in ("In", "NotIn"):
-        for value in dict.fromkeys(requirement.values):
-            yield value, labels.get((requirement.key, value), {})
-        return
-    for (key, value), slots_with in labels.items():
-        if key == requirement.key:
-            yield value, slots_with
-
-
-def match_term(term: NodeTerm, names: Sequence[str], labels: LabelIndex) -> Mask:
+def match_term(term: NodeTerm, names: Sequence[str], topology: Topology) -> Mask:
     """Return the nodes that match all expressions of a term. An empty or invalid term matches none."""
     count = len(names)
     if not (term.match_expressions or term.match_fields) or not _is_valid_term(term):
         return np.zeros(count, dtype=bool)
     mask = np.ones(count, dtype=bool)
     for requirement in term.match_expressions:
-        mask &= match_requirement(requirement, labels, count)
+        mask &= match_requirement(requirement, topology)
     for field in term.match_fields:
         mask &= _match_field(field, names)
     return mask
 
 
-def required_node_affinity(terms: Sequence[NodeTerm] | None, names: Sequence[str], labels: LabelIndex) -> Mask:
+def required_node_affinity(terms: Sequence[NodeTerm] | None, names: Sequence[str], topology: Topology) -> Mask:
     """Return the nodes that match any term. `None` matches all nodes, an empty list none."""
     if terms is None:
         return np.ones(len(names), dtype=bool)
     mask = np.zeros(len(names), dtype=bool)
     for term in terms:
-        mask |= match_term(term, names, labels)
+        mask |= match_term(term, names, topology)
     return mask
 
 
-def preferred_node_affinity(terms: Sequence[WeightedNodeTerm], names: Sequence[str], labels: LabelIndex) -> Int64s:
+def preferred_node_affinity(terms: Sequence[WeightedNodeTerm], names: Sequence[str], topology: Topology) -> Int64s:
     """Return, for each node, the total weight of the terms that it matches."""
     total = np.zeros(len(names), dtype=np.int64)
     for weighted in terms:
-        total += weighted.weight * match_term(weighted.preference, names, labels)
+        total += weighted.weight * match_term(weighted.preference, names, topology)
     return total
 
 
@@ -202,5 +212,5 @@ def _is_valid_term(term: NodeTerm) -> bool:
 def _match_field(requirement: Requirement, names: Sequence[str]) -> Mask:
     """Match a `matchFields` requirement. Every field other than the node name is empty."""
     known = names if requirement.key == NODE_NAME else [""] * len(names)
-    same = np.array([name == requirement.values[0] for name in known], dtype=bool)
+    same = np.fromiter(map(requirement.values[0].__eq__, known), dtype=bool, count=len(names))
     return same if requirement.operator == "In" else ~same

@@ -12,7 +12,7 @@ from typing import Final
 
 import numpy as np
 
-from scheduler.engine.rules.domain_counts import CountQuery, DomainFilter, WorkloadIndex, required_label
+from scheduler.engine.rules.domain_counts import CountQuery, DomainFilter, WorkloadIndex, namespace_key, required_label
 from scheduler.engine.rules.selectors import Int64s, Mask, Topology, matches
 from scheduler.model.types import SpreadConstraint
 
@@ -158,5 +158,5 @@ def _query(kind: str, constraint: SpreadConstraint, namespace: str) -> CountQuer
         _query_name(kind, constraint, namespace),
         constraint,
         lambda group: int(group.namespace == namespace and _selects(constraint, group.labels)),
-        None if label is None else [label],
+        [namespace_key(namespace) if label is None else label],
     )

@@ -8,7 +8,8 @@ collected before the others are ready.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache
 
 from msgspec.structs import replace
 
@@ -47,18 +48,32 @@ def check_cycle(
 
 def release_dependents(store: StateStore, changed: Iterable[str], time_ms: int) -> None:
     """Start the waiting jobs that are among the `changed` jobs or wait for one of them, if they may start now."""
+    # Many jobs can wait for the same large one, so each dependency is examined once.
+    complete: dict[str, bool] = {}
+    is_ready = cache(lambda name: _is_ready(store, store.jobs.get(name)))
+
+    def is_complete(name: str) -> bool:
+        if name not in complete:
+            complete[name] = _is_complete(store, store.jobs.get(name))
+        return complete[name]
+
     queue = deque(sorted(dict.fromkeys(changed)))
     while queue:
         name = queue.popleft()
-        for waiting in (name, *sorted(store.jobs.awaited_by.get(name, ()))):
+        dependents = store.jobs.awaited_by.get(name, ())
+        is_met = bool(dependents) and (is_complete(name) or is_ready(name))
+        for waiting in (name, *sorted(dependents if is_met else ())):
             job = store.jobs.get(waiting)
-            if job is not None and job.status.awaited and _release(store, job, time_ms):
-                queue.append(job.id)  # a batch job without replicas is complete at once
+            if job is not None and job.status.awaited and _release(store, job, time_ms, is_complete, is_ready):
+                queue.append(job.id)
+                complete.pop(job.id, None)  # a batch job without replicas is complete at once
 
 
-def _release(store: StateStore, job: JobRecord, time_ms: int) -> bool:
-    awaited = tuple(name for name in job.status.awaited if not _is_complete(store, store.jobs.get(name)))
-    if all(_is_ready(store, store.jobs.get(name)) for name in awaited):
+def _release(
+    store: StateStore, job: JobRecord, time_ms: int, is_complete: Callable[[str], bool], is_ready: Callable[[str], bool]
+) -> bool:
+    awaited = tuple(name for name in job.status.awaited if not is_complete(name))
+    if all(map(is_ready, awaited)):
         awaited = ()
     if awaited != job.status.awaited:
         job.status = replace(job.status, awaited=awaited)

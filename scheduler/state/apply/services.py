@@ -10,13 +10,15 @@ from msgspec.structs import replace
 from scheduler.engine.rules.resources import port_key
 from scheduler.model.catalog import SERVICE_RANGE
 from scheduler.model.commands import PutService, RemoveService
-from scheduler.model.types import ResolvedJob, job_id
+from scheduler.model.limits import SERVICES_PER_JOB_MAX
+from scheduler.model.types import JOB_LABEL, ResolvedJob, job_id
 from scheduler.state.results import Change, JobResult, ServiceResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 
 _EXHAUSTED: Final = f"the service range {SERVICE_RANGE} has too few free virtual IPs"
 _EXHAUSTED_HINT: Final = "remove services, or stop jobs with ports and wait until they are garbage collected"
+_SELECTED_HINT: Final = "remove a service or narrow its selector; one service can have several ports"
 
 
 def put_service(store: StateStore, index: int, command: PutService) -> ServiceResult:
@@ -26,6 +28,15 @@ def put_service(store: StateStore, index: int, command: PutService) -> ServiceRe
     before = table.specs.get(name)
     if before == spec:
         return ServiceResult(index=index, outcome="unchanged")
+    selections = store.jobs.selections
+    crowded = [
+        job
+        for job in selections.selected(spec)
+        if len(others := selections.services_of.get(job, ())) >= SERVICES_PER_JOB_MAX and name not in others
+    ]
+    if crowded:
+        message = f"job {min(crowded)} is already selected by {SERVICES_PER_JOB_MAX} services, which is the limit"
+        return ServiceResult(index=index, code="selected-too-often", message=message, hint=_SELECTED_HINT)
     for port in spec.node_ports():
         if holder := _node_port_holder(store, name, port):
             message = f"nodePort {port[0]} is taken by {holder}"
@@ -59,11 +70,17 @@ def remove_service(store: StateStore, index: int, command: RemoveService) -> Ser
 
 
 def check_job_ports(store: StateStore, spec: ResolvedJob, index: int) -> JobResult | None:
-    """Reject a job whose host port is a service's node port, or for which too few virtual IPs are left."""
+    """Reject a job that too many services select, whose host port is a node port, or that lacks virtual IPs."""
     workload = spec.workload
+    name = job_id(workload.namespace, workload.job)
+    selecting = store.jobs.selections.selecting(
+        workload.namespace, {**dict(spec.rules.labels), JOB_LABEL: workload.job}
+    )
+    if len(selecting) > SERVICES_PER_JOB_MAX:
+        message = f"{len(selecting)} services would select {name}, more than {SERVICES_PER_JOB_MAX}"
+        return JobResult(index=index, job=name, code="selected-too-often", message=message, hint=_SELECTED_HINT)
     if not workload.ports:
         return None
-    name = job_id(workload.namespace, workload.job)
     for port in workload.host_ports():
         if service := store.services.node_ports.get(port):
             return JobResult(

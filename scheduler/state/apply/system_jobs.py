@@ -40,7 +40,7 @@ def follow_changed_nodes(store: StateStore, index: int, *, attempts_only: bool) 
 def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index: int) -> None:
     """Give the job an allocation on those of these nodes that should have one, and stop it on the others."""
     nodes, terms, pins = store.nodes, job.spec.rules.node_terms, list(job.status.nodes)
-    affinity = selectors.required_node_affinity(terms, nodes.names, nodes.label_index.labels)
+    affinity = selectors.required_node_affinity(terms, nodes.names, nodes.topology())
     vacant = (each for each, slot in enumerate(job.status.nodes) if slot == NONE)
     unused = (each for each in vacant if not store.is_live(job.newest_row(each)))
     changed = []

@@ -23,6 +23,7 @@ from scheduler.model.types import JOB_LABEL, NO_CRON, Capacity, ResolvedJob, Res
 from scheduler.state.pages import Int64s, Objects, Section, Value
 from scheduler.state.tables.history import JobHistory, JobVersion
 from scheduler.state.tables.queue import JobQueue, PendingAllocations
+from scheduler.state.tables.selections import Selections
 from scheduler.state.tables.usage import NO_CHARGE, LimitUsage, encoded_bytes
 
 REQUEST_SIZES_MAX: Final = 64
@@ -372,6 +373,7 @@ class JobTable:
         self.next_number = 1
         self.workloads = WorkloadIndex()
         """All live attempts, as affinity and spread rules see them."""
+        self.selections = Selections(self.workloads)
         self.with_workload_rules: dict[int, None] = {}
         """Numbers of the jobs with pod affinity or spread rules."""
         self.revisions: Objects[tuple[Revision, ...]] = Objects(tuple[Revision, ...])
@@ -501,7 +503,8 @@ class JobTable:
 
     def _update_indexes(self, record: JobRecord) -> None:
         self.recharge(record)
-        self.workloads.put(record.id, record.group)
+        if self.workloads.put(record.id, record.group):
+            self.selections.put_job(record.id, record.namespace, record.group.labels)
         if record.spec.workload.ports or record.spec.ingress is not None or record.id in self.networked:
             self.networked[record.id] = self.networked_changed[record.id] = None
         self.gpu_demand.put(record.number, record.spec)
@@ -563,6 +566,7 @@ class JobTable:
         self.update_queue(record)
         self.with_workload_rules.pop(record.number, None)
         self.workloads.drop(record.id)
+        self.selections.remove_job(record.id)
         if record.id in self.networked:
             del self.networked[record.id]
             self.networked_changed[record.id] = None
@@ -632,6 +636,10 @@ def job_charge(
         charge |= {"service-ports": ports, "replica-ports": ports * spec.replicas}
     if spec.workload.kind == "system":
         charge["system-jobs"] = 1
+    if terms := len(spec.rules.pod_terms()) + len(spec.rules.spread):
+        charge["affinity-terms"] = terms
+    if spec.depends_on:
+        charge["dependencies"] = len(spec.depends_on)
     if is_active and spec.autoscaling is not None:
         charge["autoscaled-jobs"] = 1
     if is_booked:

@@ -21,6 +21,7 @@ from scheduler.state.pages import NamedRows, Section, Value
 from scheduler.state.results import Change
 from scheduler.state.tables.namespaces import NamespaceTable
 from scheduler.state.tables.nodes import NodeTable
+from scheduler.state.tables.selections import Selections
 from scheduler.state.tables.usage import ChargedRows, LimitUsage, encoded_bytes, namespace_of
 
 _RANGE: Final = IPv4Network(SERVICE_RANGE)
@@ -77,7 +78,8 @@ def format_address(offset: int) -> str:
 class ServiceTable:
     """Selector services, and the virtual IPs of services and allocations."""
 
-    def __init__(self, usage: LimitUsage) -> None:
+    def __init__(self, usage: LimitUsage, selections: Selections) -> None:
+        self._selections = selections
         self.named: ChargedRows[ServiceRow] = ChargedRows(ServiceRow, lambda row: row.id, usage, ServiceRow.charge)
         self.specs: dict[str, ServiceSpec] = {}
         """The selector services by ID."""
@@ -164,8 +166,11 @@ class ServiceTable:
         else:
             row = ServiceRow(row.id)
             self.named.remove(row.id)
-        self._index_spec(row.id, row.spec)
+        if row.spec != old.spec:
+            self._index_spec(row.id, row.spec)
         self.changed[row.id] = None
+        if row.has_job != old.has_job:
+            self.changed |= self._selections.services_of.get(row.id, {})
         before, after = _blocks(old), _blocks(row)
         freed, taken = [b for b in before if b not in after], [b for b in after if b not in before]
         for block in freed:
@@ -208,10 +213,12 @@ class ServiceTable:
 
     def _index_spec(self, name: str, spec: ServiceSpec | None) -> None:
         if (old := self.specs.pop(name, None)) is not None:
+            self._selections.remove_service(name, old)
             for key in old.node_ports():
                 self.node_ports.pop(key, None)
         if spec is not None:
             self.specs[name] = spec
+            self._selections.put_service(name, spec)
             self.node_ports.update(dict.fromkeys(spec.node_ports(), name))
 
     def rebuild(self) -> None:

@@ -10,11 +10,12 @@ import pytest
 import structlog
 
 from raft.errors import NotLeader, OutcomeUnknown
-from scheduler.controllers.worker import DECISIONS, PLACEMENTS_MAX, Backoffs, Worker
+from scheduler.controllers.worker import DECISIONS, PLACEMENTS_MAX, PLANNING_S, Backoffs, Worker
 from scheduler.model.commands import Placement, Plan
 from scheduler.planner.inflight import AttemptKey
 from scheduler.replication.proposals import Applied
 from scheduler.state.results import PlanResult, RejectedPlacement
+from tests.support.virtual_loop import run_virtually
 
 
 class Draft:
@@ -229,3 +230,35 @@ async def test_found_placements_are_not_delayed_by_a_long_unschedulable_queue(st
     plan, future = await log.next()
     assert names(plan) == ["d/a.0"]
     log.commit(plan, future)
+
+
+@pytest.mark.parametrize("places", [True, False])
+def test_slow_planning_ends_a_plan_early_or_pauses_the_worker(places: bool) -> None:
+    calls_s: list[float] = []
+    plans: list[Plan] = []
+
+    class SlowEngine(Engine):
+        def plan(self, **_: Any) -> Draft:
+            calls_s.append(asyncio.get_running_loop().time())
+            found = [Placement(f"default/web.{len(calls_s)}", 1, 1, "a1", 1)] if places else []
+            return Draft(found, more=len(calls_s) < 100)
+
+    async def propose(plan: Plan, timeout_s: float) -> Applied:
+        plans.append(plan)
+        return await asyncio.Future[Applied]()
+
+    async def main() -> None:
+        worker = Worker(
+            node="n1",
+            engine=SlowEngine(),
+            propose=propose,
+            now_s=lambda: len(calls_s) * PLANNING_S * 0.6,
+            wall_ms=int,
+            log=structlog.get_logger(),
+        )
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(worker.run(), 1)
+
+    run_virtually(main())
+    assert {len(plan.placements) for plan in plans} == ({2} if places else set())
+    assert (calls_s[2] - calls_s[1] >= 2 * PLANNING_S) != places

@@ -260,10 +260,9 @@ def test_every_field_has_a_limit() -> None:
 
 
 def test_job_whose_encoding_is_too_large_is_rejected() -> None:
-    selector = {"matchExpressions": [{"key": "a", "operator": "In", "values": ["x" * 63] * 256}] * 32}
-    spread = [{"topologyKey": "zone", "labelSelector": selector}]
+    ingress = [{"labels": {f"{'a' * 250}/{number}": "x" * 63 for number in range(64)}}] * 32
     with pytest.raises(JobFileError, match="encoded job"):
-        resolve_object({"name": "a", "command": ["x"], "topologySpreadConstraints": spread})
+        resolve_object({"name": "a", "command": ["x"], "ingress": ingress})
 
 
 def test_selector_limit_counts_labels_and_expressions_together() -> None:

@@ -22,7 +22,7 @@ from scheduler.state.tables.merges import JobVector
 from tests.support.scheduler_world import World, job
 from tests.support.state_views import whole
 
-VALUES = [f"v{number}" for number in range(100)]
+VALUES = [f"v{number}" for number in range(64)]
 TERM = {"matchExpressions": [{"key": f"k{number}", "operator": "In", "values": VALUES} for number in range(32)]}
 AFFINITY = {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "preference": TERM}]}}
 LABELS = {f"key-{number}": f"value-{number}" for number in range(60)}

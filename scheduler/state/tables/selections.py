@@ -1,0 +1,68 @@
+"""Which selector services select which jobs. This index is derived, and is updated with each job and service."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from scheduler.engine.rules.domain_counts import WorkloadIndex
+from scheduler.model.catalog import ServiceSpec
+
+
+class Selections:
+    """The pairs of a selector service and a job that has its labels, whether or not the job has ports.
+
+    Attributes:
+        jobs_of: Job IDs by service ID, for every selector service.
+        services_of: Service IDs by job ID, for the jobs that have any.
+        changed: The IDs of the services whose jobs changed since the catalog was last updated.
+    """
+
+    def __init__(self, workloads: WorkloadIndex) -> None:
+        self.jobs_of: dict[str, dict[str, None]] = {}
+        self.services_of: dict[str, dict[str, None]] = {}
+        self.changed: dict[str, None] = {}
+        self._workloads = workloads
+        self._specs: dict[str, dict[str, ServiceSpec]] = {}
+        """By namespace and service ID."""
+
+    def selecting(self, namespace: str, labels: Mapping[str, str]) -> list[str]:
+        """Return the services that would select a job with these labels."""
+        return [service for service, spec in self._specs.get(namespace, {}).items() if spec.selects(labels)]
+
+    def selected(self, spec: ServiceSpec) -> list[str]:
+        """Return the jobs that a service would select."""
+        return self._workloads.selected(spec.namespace, spec.selector)
+
+    def put_job(self, job: str, namespace: str, labels: Mapping[str, str]) -> None:
+        """Add a job, or change its labels."""
+        self.remove_job(job)
+        for service in self.selecting(namespace, labels):
+            self._link(service, job)
+            self.changed[service] = None
+
+    def remove_job(self, job: str) -> None:
+        """Remove a job, if it is selected."""
+        for service in self.services_of.pop(job, ()):
+            del self.jobs_of[service][job]
+            self.changed[service] = None
+
+    def put_service(self, service: str, spec: ServiceSpec) -> None:
+        """Add a service that is not in the index."""
+        self._specs.setdefault(spec.namespace, {})[service] = spec
+        self.jobs_of[service] = {}
+        for job in self.selected(spec):
+            self._link(service, job)
+
+    def remove_service(self, service: str, spec: ServiceSpec) -> None:
+        """Remove a service that is in the index."""
+        del self._specs[spec.namespace][service]
+        if not self._specs[spec.namespace]:
+            del self._specs[spec.namespace]
+        for job in self.jobs_of.pop(service):
+            del self.services_of[job][service]
+            if not self.services_of[job]:
+                del self.services_of[job]
+
+    def _link(self, service: str, job: str) -> None:
+        self.jobs_of[service][job] = None
+        self.services_of.setdefault(job, {})[service] = None
