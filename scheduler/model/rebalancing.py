@@ -29,8 +29,8 @@ class RebalancePolicy(Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """The time between two rounds."""
     min_age_seconds: Annotated[int, Meta(ge=0, le=86_400)] = 300
     """`balance` and `consolidate` leave an allocation on its node for at least this long."""
-    window_seconds: _Seconds = 300
-    """The time constant of the moving average of each allocation's load."""
+    window_seconds: _Seconds = 1200
+    """The time constant of the moving average of each allocation's load. With a shorter one, `balance` chases noise."""
     tolerance_percent: _Percent = 30
     """`balance` accepts a gap between two nodes of this share of the pool's mean load."""
     target_percent: _Percent = 70

@@ -77,7 +77,7 @@ def rebalance(target: Target, pool: str, strategy: str | None, dry_run: bool) ->
     help="How long an allocation stays before it is moved by load. Default: 300.",
 )  # fmt: skip
 @click.option(
-    "--window", "window_seconds", type=_SECONDS, metavar="SECONDS", help="Load is averaged over this. Default: 300."
+    "--window", "window_seconds", type=_SECONDS, metavar="SECONDS", help="Load is averaged over this. Default: 1200."
 )
 @click.option(
     "--tolerance", "tolerance_percent", type=_PERCENT, metavar="PERCENT",
