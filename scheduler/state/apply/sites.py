@@ -26,8 +26,6 @@ from scheduler.state.views import cluster_view, request_for
 WAIT_HOURS_MAX: Final = 48
 RUN_HOURS_MAX: Final = 24
 """Of a longer job, only this many hours are compared."""
-SAVING_PERCENT_MIN: Final = 5
-"""A job does not wait for less."""
 SITES_COMPARED_MAX: Final = 16
 TRIES_MAX: Final = 8
 """How many of the cleanest hours are checked for free capacity."""
@@ -93,7 +91,7 @@ def with_delay(store: StateStore, index: int, result: JobResult, now_ms: int) ->
 def wait_for_cleaner_hour(store: StateStore, index: int, job: JobRecord, now_ms: int) -> tuple[Change, ...]:
     """Delay a flexible job that has not started until the cleanest hour that has room and keeps its deadline safe.
 
-    If no hour is clearly cleaner, or there is no forecast, an existing delay ends. Nothing changes once the command
+    If no hour is cleaner, or there is no forecast, an existing delay ends. Nothing changes once the command
     has reached its limit for forecasts. Returns the trace events.
     """
     wanted = job.spec.rules.placement
@@ -127,7 +125,8 @@ def _cleanest_start(store: StateStore, job: JobRecord, now_ms: int, *, anywhere:
         return 0, "its deadline leaves no time to wait"
     hours = range(soonest_ms - soonest_ms % HOUR_MS + HOUR_MS, last_ms + 1, HOUR_MS)
     ranked = sorted((value, hour_ms) for hour_ms in hours if (value := grams(hour_ms)) is not None)
-    best, best_ms = at_once * (100 - SAVING_PERCENT_MIN) // 100, 0
+    # Any saving counts. On a grid with a weak daily cycle, a minimum of 5% loses a quarter of the total saving.
+    best, best_ms = at_once, 0
     for ideal, hour_ms in ranked[:TRIES_MAX]:
         if ideal >= best:
             break

@@ -202,6 +202,12 @@ def test_new_forecast_moves_or_ends_a_delay(solar: World):
     assert len(solar.schedule().placed) == 1
 
 
+def test_job_waits_for_a_small_saving(solar: World):
+    publish(solar, "west", forecast=hourly(NOW_MS, [400, 400, 400, 396, *[400] * 9]))
+    solar.submit(flexible())
+    assert waits_h(solar) == 3
+
+
 def test_job_waits_only_for_sites_that_it_would_use(solar: World):
     solar.register("a2", labels={SITE_LABEL: "hydro"})
     publish(solar, "hydro", forecast=hourly(NOW_MS, [20] * 13))
