@@ -11,16 +11,21 @@ import json
 import shutil
 import signal
 import sys
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
 from skerry.cli import main as root
 from skerry.cli.common import output_option, rewrite_table
 from skerry.cli.output import print_json, print_table, progress
 from skerry.errors import UsageError
+
+if TYPE_CHECKING:
+    from benchmarks.policies.results import Cell
 
 docs_option = click.option(
     "--docs",
@@ -547,19 +552,14 @@ def precopy(runs: int, mib: int, gbit: float, docs: Path | None, output: str) ->
 
 @bench.command()
 @click.option("--starts", type=click.IntRange(2, 200), default=30, show_default=True, help="Allocations of each kind.")
-@click.option(
-    "--traces",
-    type=click.Path(path_type=Path, exists=True, file_okay=False),
-    help="Directory with the subdirectory azure_llm. Without it, the warm share is left out.",
-)
 @docs_option
 @output_option
-def functions(starts: int, traces: Path | None, docs: Path | None, output: str) -> int:
-    """Measure WebAssembly starts against oci, warm against cold starts, and the warm share on a trace. Needs root."""
+def functions(starts: int, docs: Path | None, output: str) -> int:
+    """Measure WebAssembly starts against oci, and warm against cold starts. Needs root."""
     from benchmarks.sandboxes.functions import markdown_table, run_bench
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
-    result = run_bench(traces, starts)
+    result = run_bench(starts)
     table = markdown_table(result)
     if docs is not None:
         rewrite_table(docs, "bench functions", table)
@@ -578,7 +578,7 @@ def functions(starts: int, traces: Path | None, docs: Path | None, output: str) 
 @docs_option
 @output_option
 def deadlines(log: Path, scales: tuple[float, ...], nodes: str, docs: Path | None, output: str) -> int:
-    """Measure admission and punctuality on LOG, the NASA iPSC/860 log in the Standard Workload Format."""
+    """Compare deadlines with a plain queue on LOG, the NASA iPSC/860 log in the Standard Workload Format."""
     from benchmarks.policies.deadlines import markdown_table, run_bench
 
     result = run_bench(log, scales, int(nodes), progress)
@@ -624,17 +624,42 @@ def jitter(runs: int, seconds: float, docs: Path | None, output: str) -> int:
     return 0
 
 
+def _traces_option(contents: str) -> Callable[[Callable[..., int]], Callable[..., int]]:
+    directory = click.Path(path_type=Path, exists=True, file_okay=False)
+    return click.option("--traces", type=directory, required=True, help=f"Directory with {contents}.")
+
+
+def _parts_option(*names: str) -> Callable[[Callable[..., int]], Callable[..., int]]:
+    return click.option(
+        "--part", "parts", type=click.Choice(names), multiple=True, default=names, help="Measure only this. Repeatable."
+    )
+
+
+def _compare(
+    name: str, parts: Mapping[str, Callable[[Path], Iterable[Cell]]], traces: Path, docs: Path | None, output: str
+) -> int:
+    """Measure and print the parts of a policy benchmark. In `docs`, each part has its own markers."""
+    from benchmarks.policies.results import markdown_tables
+
+    result: dict[str, list[Cell]] = {}
+    for part, measure in parts.items():
+        for cell in measure(traces):
+            progress(f"{part}, {cell.case}, {cell.policy}: {cell.text}")
+            result.setdefault(part, []).append(cell)
+    tables = {part: markdown_tables(cells) for part, cells in result.items()}
+    print_json(msgspec.to_builtins(result)) if output == "json" else print("\n\n".join(tables.values()))
+    if docs is not None:
+        for part, table in tables.items():
+            rewrite_table(docs, f"bench {name} {part}", table)
+    return 0
+
+
 @bench.command()
-@click.option(
-    "--traces",
-    type=click.Path(path_type=Path, exists=True, file_okay=False),
-    required=True,
-    help="Directory with the subdirectories nyc_taxi and azure_cpu.",
-)
+@_traces_option("the subdirectories nyc_taxi and azure_cpu")
 @docs_option
 @output_option
 def forecast(traces: Path, docs: Path | None, output: str) -> int:
-    """Measure the load forecaster's error, and compare predictive with reactive scaling, on recorded traces."""
+    """Compare the load forecaster with simple rules, and predictive with reactive scaling, on recorded traces."""
     from benchmarks.forecast import markdown_table, run_bench
 
     result = run_bench(traces, progress)
@@ -646,59 +671,43 @@ def forecast(traces: Path, docs: Path | None, output: str) -> int:
 
 
 @bench.command()
-@click.option(
-    "--traces",
-    type=click.Path(path_type=Path, exists=True, file_okay=False),
-    required=True,
-    help="Directory with the subdirectories planetlab and specpower.",
-)
+@_traces_option("the subdirectory planetlab")
+@_parts_option("balance", "consolidate", "defragment")
 @docs_option
 @output_option
-def rebalance(traces: Path, docs: Path | None, output: str) -> int:
-    """Replay the rebalancer's strategies: load deviation and energy on PlanetLab, and large-request success."""
-    from benchmarks.policies.rebalance import markdown_tables, run_bench
+def rebalance(traces: Path, parts: tuple[str, ...], docs: Path | None, output: str) -> int:
+    """Compare the rebalancer's strategies with simple rules: load deviation, energy and large-request success."""
+    from benchmarks.policies.rebalance import PARTS
 
-    result = run_bench(traces, progress)
-    tables = markdown_tables(result)
-    if docs is not None:
-        rewrite_table(docs, "bench rebalance", tables)
-    print_json(result) if output == "json" else print(tables)
-    return 0
+    return _compare("rebalance", {part: PARTS[part] for part in parts}, traces, docs, output)
 
 
 @bench.command()
-@click.option(
-    "--traces",
-    type=click.Path(path_type=Path, exists=True, file_okay=False),
-    required=True,
-    help="Directory with the subdirectories grid_carbon, region_latency, planetlab and swf_nasa.",
-)
-@click.option(
-    "--part", "parts", type=click.Choice(["carbon", "latency", "cost", "overhead", "nasa"]), multiple=True,
-    help="Measure only this. Repeatable.",
-)  # fmt: skip
+@_traces_option("the subdirectories grid_carbon, region_latency, planetlab and swf_nasa")
+@_parts_option("carbon", "nasa", "latency", "cost", "overhead")
 @docs_option
 @output_option
 def sites(traces: Path, parts: tuple[str, ...], docs: Path | None, output: str) -> int:
-    """Replay the site scores and waiting for a cleaner hour: carbon, client latency, cost and placement time."""
-    from benchmarks.policies.sites import PARTS, markdown_table, run_bench
+    """Compare the site scores and waiting for a cleaner hour with simple rules, and measure their placement time."""
+    from benchmarks.policies.sites import PARTS
 
-    result = run_bench(traces, parts or PARTS, progress)
-    table = markdown_table(result)
-    if docs is not None:
-        rewrite_table(docs, "bench sites", table)
-    print_json(result) if output == "json" else print(table)
-    return 0
+    return _compare("sites", {part: PARTS[part] for part in parts}, traces, docs, output)
+
+
+@bench.command("warm-pool")
+@_traces_option("the subdirectory azure_llm")
+@docs_option
+@output_option
+def warm_pool(traces: Path, docs: Path | None, output: str) -> int:
+    """Compare a function's warm pool with pools of a fixed size, on recorded arrivals."""
+    from benchmarks.policies.warm_pool import PARTS
+
+    return _compare("warm-pool", PARTS, traces, docs, output)
 
 
 @bench.command()
 @click.argument("part", type=click.Choice(["policies", "lstm"]))
-@click.option(
-    "--traces",
-    type=click.Path(path_type=Path, exists=True, file_okay=False),
-    required=True,
-    help="Directory with the subdirectories planetlab and swf_nasa, or nyc_taxi and azure_cpu.",
-)
+@_traces_option("the subdirectories planetlab and swf_nasa, or nyc_taxi and azure_cpu")
 @click.option(
     "--algorithm", "algorithms", type=click.Choice(["q-learning", "ppo"]), multiple=True, default=("q-learning", "ppo"),
     help="Repeatable. Default: both.",

@@ -1,4 +1,4 @@
-"""Measure the load forecaster on recorded traces, and replay one of them through the autoscaler's decision code.
+"""Replay recorded traces through the autoscaler's decision code, and score the forecasts that it makes.
 
 Every forecast sees only earlier values. The results are deterministic.
 """
@@ -10,23 +10,24 @@ import gzip
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from scheduler.autoscaling.forecast import History, forecast
+from benchmarks.policies.baselines import simple_forecasts
+from scheduler.autoscaling.forecast import Forecast
 from scheduler.autoscaling.predictor import Predictor
 from scheduler.autoscaling.recommender import Recommender
-from scheduler.model.autoscaling import Autoscaling, MetricStatus, MetricTarget, Predictive
+from scheduler.model.autoscaling import Autoscaling, Behavior, MetricStatus, MetricTarget, Predictive, ScalingRules
 from skerry.errors import UsageError
 
 TICK_S = 15
 START_S = 120
 """How long a new instance takes to become ready."""
 MEAN_REPLICAS = 20
-HEADROOM = 0.1
-"""The control run lowers the target, so that it has this many more instances without a forecast."""
+DEFAULT_BEHAVIOR = Behavior()
 
 
 class Trace(NamedTuple):
@@ -39,7 +40,8 @@ class Trace(NamedTuple):
 
 
 TAXI = Trace("nyc_taxi", 1800, 336, 8 * 336)
-TRACES = (TAXI, Trace("azure_cpu", 300, 288, 7 * 288))
+AZURE = Trace("azure_cpu", 300, 288, 7 * 288)
+TRACES = (TAXI, AZURE)
 
 
 def read_load(directory: Path, trace: Trace) -> list[float]:
@@ -53,36 +55,58 @@ def read_load(directory: Path, trace: Trace) -> list[float]:
             load = [float(row[1]) for row in list(csv.reader(stream))[1:]]
     except (OSError, EOFError, ValueError, IndexError, csv.Error) as error:
         raise UsageError(f"cannot read {files[0]}: {error}", hint=hint) from None
-    if len(load) <= trace.first or not all(0 < value < math.inf for value in load):
-        raise UsageError(f"{files[0]} needs more than {trace.first} values, all positive", hint=hint)
+    if len(load) <= trace.first + 1 or not all(0 < value < math.inf for value in load):
+        raise UsageError(f"{files[0]} needs more than {trace.first + 1} values, all positive", hint=hint)
     return load
 
 
-def accuracy(load: Sequence[float], trace: Trace) -> dict[str, float]:
-    """Return the 95th percentile of the relative error one step ahead, in percent, of the forecaster and baselines."""
-    history, forecasts = History(trace.step_s * 1000), []
-    for step, value in enumerate(load):
-        if step >= trace.first:
-            forecasts.append(forecast(history))
-        history = history.record(step * history.step_ms, value)
-    actual = np.array(load[trace.first :])
+class Run(NamedTuple):
+    """The result of `replay`.
 
-    def error(expected: Sequence[float]) -> float:
-        return 100 * float(np.quantile(np.abs(np.array(expected) - actual) / actual, 0.95))
+    Attributes:
+        under_provisioned_h: The time in which the load exceeded the capacity of the ready instances.
+        instance_h: Including instances that are starting.
+        forecasts: The forecast that the autoscaler made at the beginning of each scored step.
+    """
 
-    return {
-        "forecasts": len(actual),
-        "last_value": error(load[trace.first - 1 : -1]),
-        "seasonal_naive": error(load[trace.first - trace.season : -trace.season]),
-        "forecaster": error([each.values[0] for each in forecasts]),
-        "own_estimate": 100 * float(np.median([each.error or 0.0 for each in forecasts])),
-    }
+    under_provisioned_h: float
+    instance_h: float
+    forecasts: Sequence[Forecast]
+
+
+def accuracy(load: Sequence[float], trace: Trace, forecasts: Sequence[Forecast]) -> list[dict[str, float]]:
+    """Return the 95th percentile of the relative error in percent, of the forecaster and of simple rules.
+
+    There is a row for each horizon of the autoscaler's `forecasts`. The history ends before the current step, so the
+    forecast by which a job scales out ahead of the next step is two steps ahead.
+
+    Raises:
+        UsageError: The history was too short for a forecast.
+    """
+    if not all(each.values for each in forecasts):
+        raise UsageError(f"{trace.name} is too short to forecast", hint="see docs/benchmark-details.md")
+    values, rows = np.array(load), []
+    for ahead in range(1, len(forecasts[0].values) + 1):
+        first = trace.first + ahead - 1
+        actual = values[first:]
+        expected = simple_forecasts(values, first, trace.season, ahead)
+        expected["forecaster"] = np.array([each.values[ahead - 1] for each in forecasts[: len(actual)]])
+        errors = {name: 100 * float(np.quantile(np.abs(each / actual - 1), 0.95)) for name, each in expected.items()}
+        rows.append({"steps_ahead": ahead, **errors})
+    rows[-1]["own_estimate"] = 100 * float(np.median([each.error or 0.0 for each in forecasts]))
+    return rows
 
 
 def replay(
-    load: Sequence[float], trace: Trace, *, smooth: bool, predictive: Predictive | None = None, headroom: float = 0.0
-) -> dict[str, float]:
-    """Autoscale a service through the scored part of a trace, with the default `behavior`.
+    load: Sequence[float],
+    trace: Trace,
+    *,
+    smooth: bool,
+    predictive: Predictive | None = None,
+    headroom: float = 0.0,
+    behavior: Behavior = DEFAULT_BEHAVIOR,
+) -> Run:
+    """Autoscale a service through the scored part of a trace.
 
     Args:
         load: The whole trace. The part before `trace.first` is the initial history.
@@ -90,15 +114,14 @@ def replay(
         smooth: Interpolate linearly between the middles of the steps. Otherwise the load is constant within a step.
         predictive: The job's setting.
         headroom: Lower the job's target below an instance's capacity, to get this fraction more instances.
-
-    Returns:
-        The hours in which the load exceeded the capacity of the ready instances, and the instance-hours, which include
-        instances that are starting.
+        behavior: The job's setting.
     """
     capacity = sum(load[: trace.first]) / trace.first / MEAN_REPLICAS
     target = capacity / (1 + headroom)
     metric = MetricTarget(name="requests", average_value=target)
-    recommender = Recommender(Autoscaling(max_replicas=1000, metrics=(metric,), predictive=predictive))
+    recommender = Recommender(
+        Autoscaling(max_replicas=1000, metrics=(metric,), behavior=behavior, predictive=predictive)
+    )
     predictor = Predictor(predictive) if predictive else None
     times_s = np.arange(0, len(load) * trace.step_s, TICK_S)
     middles_s = (np.arange(len(load)) + 0.5) * trace.step_s
@@ -106,6 +129,7 @@ def replay(
 
     counts = deque([math.ceil(load[trace.first] / target)], maxlen=START_S // TICK_S + 1)
     short_ticks = instance_ticks = 0
+    forecasts = []
     for now_s, total in zip(times_s.tolist(), loads.tolist(), strict=True):
         if predictor:
             predictor.observe(now_s * 1000, total)
@@ -113,48 +137,63 @@ def replay(
             continue
         if predictor and (fit := predictor.due(now_s * 1000)):
             predictor.forecast = fit()
+            forecasts.append(predictor.forecast)
         expected = predictor.expected(now_s * 1000) if predictor else None
         reading = MetricStatus("requests", "requests/s", total, target, "")
         counts.append(recommender.recommend(now_s, counts[-1], [reading], forecast=expected).replicas)
         short_ticks += total > min(counts) * capacity  # an instance is ready if it has been wanted for START_S
         instance_ticks += counts[-1]
-    return {"under_provisioned_h": short_ticks * TICK_S / 3600, "instance_h": instance_ticks * TICK_S / 3600}
+    return Run(short_ticks * TICK_S / 3600, instance_ticks * TICK_S / 3600, forecasts)
+
+
+def compare_scaling(load: Sequence[float], trace: Trace, *, smooth: bool) -> dict[str, Run]:
+    """Replay predictive scaling, and reactive scaling with the simple ways to have more instances."""
+    run = partial(replay, load, trace, smooth=smooth)
+    reactive, predictive = run(), run(predictive=Predictive(step_seconds=trace.step_s))
+    same_cost = max(0.0, predictive.instance_h / reactive.instance_h - 1)
+    return {
+        "reactive": reactive,
+        "predictive": predictive,
+        "reactive, no scale-up tolerance": run(behavior=Behavior(scale_up=ScalingRules(tolerance=0))),
+        f"reactive, {same_cost:.1%} headroom": run(headroom=same_cost),
+    }
 
 
 def run_bench(directory: Path, say: Callable[[str], None]) -> dict[str, Any]:
     """Run all measurements on the traces in `directory`. Raises UsageError."""
     loads = {trace: read_load(directory, trace) for trace in TRACES}
     result: dict[str, Any] = {"accuracy": {}, "replay": {}}
-    for trace, load in loads.items():
-        say(f"forecasting {len(load) - trace.first} steps of {trace.name}")
-        result["accuracy"][trace.name] = accuracy(load, trace)
-    for shape, smooth in (("steps", False), ("interpolated", True)):
-        say(f"replaying {TAXI.name} ({shape})")
-        predictive = Predictive(step_seconds=TAXI.step_s)
-        result["replay"][shape] = {
-            "reactive": replay(loads[TAXI], TAXI, smooth=smooth),
-            "predictive": replay(loads[TAXI], TAXI, smooth=smooth, predictive=predictive),
-            f"reactive, {HEADROOM:.0%} headroom": replay(loads[TAXI], TAXI, smooth=smooth, headroom=HEADROOM),
+    for trace, smooth in ((TAXI, False), (TAXI, True), (AZURE, False)):
+        case = f"{trace.name}, {'interpolated' if smooth else 'steps'}"
+        say(f"replaying {case}")
+        runs = compare_scaling(loads[trace], trace, smooth=smooth)
+        result["replay"][case] = {
+            name: {"under_provisioned_h": run.under_provisioned_h, "instance_h": run.instance_h}
+            for name, run in runs.items()
         }
+        if not smooth:  # the autoscaler's history is then the trace itself
+            result["accuracy"][trace.name] = accuracy(loads[trace], trace, runs["predictive"].forecasts)
     return result
 
 
 def markdown_table(result: dict[str, Any]) -> str:
     """Format the result of `run_bench` as two tables."""
+    columns = ("last value", "seasonal naive", "median step", "forecaster", "own_estimate")
     lines = [
-        "| trace | forecasts | last value | seasonal naive | forecaster | its own estimate |",
-        "| --- | ---: | ---: | ---: | ---: | ---: |",
+        "| trace | steps ahead | last value | seasonal naive | median step | forecaster | its own estimate |",
+        "| --- |" + " ---: |" * 6,
     ]
-    for name, row in result["accuracy"].items():
-        count, *errors = row.values()
-        lines.append(f"| {name} | {count:,} | {' | '.join(f'{error:.1f}%' for error in errors)} |")
+    for name, rows in result["accuracy"].items():
+        for row in rows:
+            errors = (f"{row[column]:.1f}%" if column in row else "" for column in columns)
+            lines.append(f"| {name} | {row['steps_ahead']} | {' | '.join(errors)} |")
     lines += [
         "",
         "| load | scaling | under-provisioned hours | ratio | instance-hours | ratio |",
         "| --- | --- | ---: | ---: | ---: | ---: |",
     ]
-    for shape, runs in result["replay"].items():
+    for case, runs in result["replay"].items():
         for name, run in runs.items():
             cells = [f"{hours:,.0f} | {hours / (runs['reactive'][key] or math.nan):.2f}" for key, hours in run.items()]
-            lines.append(f"| {shape} | {name} | {' | '.join(cells)} |")
+            lines.append(f"| {case} | {name} | {' | '.join(cells)} |")
     return "\n".join(lines)

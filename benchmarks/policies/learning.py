@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import cycle
 from pathlib import Path
 from typing import Any, Final
 
@@ -11,6 +12,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from benchmarks.forecast import TRACES, read_load
+from benchmarks.policies.planetlab import read_days
 from scheduler.autoscaling.forecast import MAX_HISTORY_STEPS, SEASONS_MS, History, forecast
 from scheduler.autoscaling.lstm import forecast_with
 from scheduler.model.resources import Overcommit
@@ -25,16 +27,24 @@ VMS: Final = 48
 DAYS: Final = 8
 RUN_MS_MIN: Final = 300_000
 """Shorter jobs are left out: they add little load, but take most of a replay's time."""
-TEST_FROM_DAY: Final = 35
+TEST_FROM_DAYS: Final = (35, 43, 51)
+"""Where in the log the episodes of each held-out PlanetLab day begin."""
 CLUSTER: Final = Description(
     nodes=(Node(4000, 64 << 30),) * 8, interval_ms=900_000, overcommit=Overcommit(cpu_percent=400),
     workload=WorkloadOptions(processor=Size(cpu=Cpu(100), memory=Memory(64 << 20)), processors_per_allocation=16),
 )  # fmt: skip
 
 
-def days(vms: Path, jobs: Workload, first_day: int) -> list[Workload]:
-    """Return episodes of a day: each has other VMs of a PlanetLab day, and the next day of batch jobs."""
-    services, found = read_workload([vms], CLUSTER).arrivals, []
+def days(vms: Workload, jobs: Workload, first_day: int) -> list[Workload]:
+    """Return episodes of a day: each has other VMs of a PlanetLab day, and the next day of batch jobs.
+
+    Raises:
+        UsageError: There are too few VMs for distinct episodes, or the log ends too early.
+    """
+    services, found = vms.arrivals, []
+    if len(services) < DAYS * VMS or jobs.arrivals[-1].submit_ms < (first_day + DAYS - 1) * DAY_MS:
+        message = f"each day needs {DAYS * VMS} VMs, and the log needs {first_day + DAYS} days"
+        raise UsageError(message, hint="see the learning guide")
     for number in range(DAYS):
         start_ms = (first_day + number) * DAY_MS
         batch = [
@@ -47,15 +57,14 @@ def days(vms: Path, jobs: Workload, first_day: int) -> list[Workload]:
 
 
 def policies(traces: Path, algorithms: Sequence[str], episodes: int, seed: int, say: Callable[[str], None]) -> str:
-    """Train on the first PlanetLab day, evaluate on the second, and return a Markdown table."""
-    tables, logs = (sorted((traces / name).glob("*.csv*")) for name in ("planetlab", "swf_nasa"))
-    if len(tables) < 2 or not logs:
+    """Train on the first PlanetLab day, evaluate on all others, and return a Markdown table. Raises UsageError."""
+    first, *others = read_days(traces, CLUSTER).values()
+    logs = sorted((traces / "swf_nasa").glob("*.csv*"))
+    if not others or not logs:
         raise UsageError(f"{traces} needs two days in planetlab and a log in swf_nasa", hint="see the learning guide")
     jobs = read_workload(logs[:1], CLUSTER)
-    training, test = (
-        ClusterEnv(CLUSTER, days(tables[0], jobs, 0)),
-        ClusterEnv(CLUSTER, days(tables[1], jobs, TEST_FROM_DAY)),
-    )
+    held_out = [day for vms, start in zip(others, cycle(TEST_FROM_DAYS)) for day in days(vms, jobs, start)]
+    training, test = ClusterEnv(CLUSTER, days(first, jobs, 0)), ClusterEnv(CLUSTER, held_out)
     learned, scores = list[Score](), list[Score]()
     for name in algorithms:
         learned.append(evaluate(test, name, chooser(train(training, name, episodes, seed, say))))
@@ -72,7 +81,7 @@ def policies(traces: Path, algorithms: Sequence[str], episodes: int, seed: int, 
         wins = sum(own > other for own, other in zip(each.rewards, best.rewards, strict=True))
         lines.append(
             f"| {each.policy} | {each.reward:.3f} | {1 - each.reward / scores[0].reward:.1%} | {each.latency:.2f} "
-            f"| {each.cost:.2f} | {each.moves:.0f} | {wins} of {DAYS} |"
+            f"| {each.cost:.2f} | {each.moves:.0f} | {wins} of {len(held_out)} |"
         )
     return "\n".join(lines)
 

@@ -1,33 +1,39 @@
-"""Measure the rebalancer's three strategies by replay, through the production planner and state machine."""
+"""Replay the rebalancer's three strategies through the production planner and state machine, beside simple rules."""
 
 from __future__ import annotations
 
+import math
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
+import numpy as np
 from msgspec.structs import replace
 
+from benchmarks.policies.baselines import hottest_to_coldest
+from benchmarks.policies.planetlab import CLOUDSIM, demand_of, first_fit, read_days
+from benchmarks.policies.results import Cell, Measured, against_first, complete_figures
 from scheduler.model.rebalancing import RebalancePolicy
 from scheduler.model.resources import Overcommit
-from scheduler.model.sites import NodeFacts, PowerCurve
-from skerry.replay.description import Cpu, Description, Memory, Node, Size, WorkloadOptions
-from skerry.replay.files import read_csv
+from scheduler.model.sites import HOUR_MS
+from skerry.errors import UsageError
+from skerry.replay.description import Description, Node
 from skerry.replay.policies import Job, Policy
 from skerry.replay.simulation import Replay
-from skerry.replay.summary import mean, summarise
-from skerry.replay.workloads import Arrival, Workload, read_workload
+from skerry.replay.summary import mean
+from skerry.replay.workloads import Arrival, Workload
 
 MIB: Final = 1 << 20
 GIB: Final = 1 << 30
-HOUR_MS: Final = 3_600_000
-BALANCE: Final = RebalancePolicy(strategies=("balance",), window_seconds=1200)
-CONSOLIDATE: Final = RebalancePolicy(strategies=("consolidate",), max_moves=32, window_seconds=1200)
+BALANCE: Final = RebalancePolicy(strategies=("balance",))
+CONSOLIDATE: Final = RebalancePolicy(strategies=("consolidate",))
 DEFRAGMENT: Final = RebalancePolicy(strategies=("defragment",))
-HOSTS: Final = (("HpProLiantMl110G4Xeon3040", 2 * 1860), ("HpProLiantMl110G5Xeon3075", 2 * 2660))
-VMS: Final = ((2500, 870), (2000, 1740), (1000, 1740), (500, 613))
-"""CloudSim's PlanetLab set-up (Beloglazov and Buyya, 2012) as (MIPS, MB). A MIPS is replayed as a millicore."""
+SHORT_WINDOW_S: Final = 300
+OVERCOMMIT: Final = Overcommit(cpu_percent=300)
+EQUAL_NODES: Final = Description(nodes=(Node(4000, 64 * GIB),) * 100, overcommit=OVERCOMMIT)
+VMS_PER_NODE: Final = 12
+"""How many one-core VMs fit on one of `EQUAL_NODES` by their requests."""
 FRAGMENTED_NODES: Final = 50
 FILLS: Final = (0.6, 0.7, 0.8, 0.9)
 SEEDS: Final = 5
@@ -35,44 +41,68 @@ LARGE_PER_SEED: Final = 20
 PERIOD_MS: Final = 600_000
 """A large request arrives this often. It succeeds if it starts within half of that."""
 
-Row = dict[str, Any]
+
+def balance_day(day: str, description: Description, workload: Workload) -> Iterator[Measured]:
+    """Yield each policy's deviation of the nodes' load, averaged after the first hour.
+
+    Raises:
+        UsageError: The VMs do not all start, or leave no room for a move, or the day has at most an hour.
+    """
+    nodes, demand = len(description.nodes), demand_of(workload)
+    skipped = HOUR_MS // description.interval_ms
+    if len(demand) <= skipped:
+        raise UsageError(f"{day} ends within the first hour, which is not scored", hint="use a whole day")
+
+    def deviation(replay: Replay) -> float:
+        return mean(replay.samples[skipped:], "imbalance")
+
+    still = Replay(description, workload, Policy(name="still")).run()
+    complete_figures(day, still)
+    if len(workload.arrivals) >= nodes * VMS_PER_NODE:
+        raise UsageError(f"{day}: the VMs fill every node, so none can move", hint="use a day with fewer VMs")
+    yield Measured("No rebalancing", deviation(still))
+
+    short = replace(BALANCE, window_seconds=SHORT_WINDOW_S)
+    for label, policy in (("`balance`", BALANCE), (f"`balance --window {SHORT_WINDOW_S}`", short)):
+        replay = Replay(description, workload, Policy(name="balance", rebalance=policy)).run()
+        yield Measured(label, deviation(replay), f"{complete_figures(day, replay)['moves']:,.0f}")
+
+    slots = {attempt.job: attempt.slot for attempt in still.cluster.running.values()}
+    first, size = np.array([slots[job] for job in still.outcomes]), description.nodes[0].cpu_millicores
+    for label, limit in (("Simple: hottest to coldest", VMS_PER_NODE), ("The same, ignoring requests", math.inf)):
+        placements = hottest_to_coldest(demand, first, nodes, limit)
+        loads = np.array([np.bincount(*step, nodes) for step in zip(placements, demand, strict=True)])
+        deviations = 100 * np.minimum(loads / size, 1).std(axis=1)
+        moves = np.count_nonzero(np.diff(placements, axis=0))
+        yield Measured(label, float(deviations[skipped:].mean()), f"{moves:,}")
 
 
-def balance(file: Path) -> Row:
-    """Replay a day of one-core VMs on 100 four-core nodes. The deviation is averaged after the first hour."""
-    description = Description(nodes=(Node(4000, 64 * GIB),) * 100, overcommit=Overcommit(cpu_percent=300))
-    workload = read_workload([file], description)
-    without, with_ = (Replay(description, workload, Policy(name="x", rebalance=each)).run() for each in (None, BALANCE))
-    before, after = (
-        mean([sample for sample in each.samples if sample.end_ms > HOUR_MS], "imbalance") for each in (without, with_)
-    )
-    moves = sum(sample.moves for sample in with_.samples)
-    return {"day": _day(file), "without": before, "with": after, "change": after / before - 1, "moves": moves}
+def balance(traces: Path) -> Iterator[Cell]:
+    """Replay each day as one-core VMs on 100 four-core nodes."""
+    for day, workload in read_days(traces, EQUAL_NODES).items():
+        yield from against_first("Deviation, % of a node (moves)", day, balance_day(day, EQUAL_NODES, workload))
 
 
-def consolidate(file: Path, curves: Path) -> Iterator[Row]:
-    """Replay a day on 800 hosts. Empty hosts are off under every policy, and memory is never overcommitted."""
-    columns = [f"w{load}" for load in range(0, 101, 10)]
-    watts = {
-        row.get("server"): tuple(row.number(name, 0, 10_000) for name in columns)
-        for row in read_csv(curves, ("server", *columns))
-    }
-    pair = tuple(Node(mips, 4096 * MIB, facts=NodeFacts(power=PowerCurve(watts[name]))) for name, mips in HOSTS)
-    sizes = tuple(Size(cpu=Cpu(mips), memory=Memory(megabytes * MIB)) for mips, megabytes in VMS)
-    plain = Description(nodes=pair * 400, workload=WorkloadOptions(sizes=sizes))
-    overcommitted = replace(plain, overcommit=Overcommit(cpu_percent=300))
-    workload, spread = read_workload([file], plain), Policy(name="x", power_off_idle=True)
-    baseline = 0.0
-    for name, description, policy in (
-        ("spread", plain, spread),
-        ("spread with `consolidate`, CPU overcommit 3", overcommitted, replace(spread, rebalance=CONSOLIDATE)),
-        ("binpack, CPU overcommit 3", overcommitted, replace(spread, profile="binpack")),
+def consolidate_day(day: str, description: Description, workload: Workload) -> Iterator[Measured]:
+    """Yield each policy's energy. Empty hosts are off. Raises UsageError if the VMs do not all start."""
+    spread = Policy(name="spread", power_off_idle=True)
+    for label, policy in (
+        ("`spread`", spread),
+        ("`spread` with `consolidate`", replace(spread, rebalance=CONSOLIDATE)),
+        ("`binpack`", replace(spread, profile="binpack")),
     ):
-        figures = summarise(Replay(description, workload, policy).run()).figures
-        assert not figures["jobs_never_started"], "a VM that does not run would save energy"
-        energy = figures["energy_kwh"] or 0.0
-        baseline = baseline or energy
-        yield {"day": _day(file), "policy": name, "change": energy / baseline - 1, **figures}
+        figures = complete_figures(day, Replay(description, workload, policy).run())
+        yield Measured(label, figures["energy_kwh"] or 0, f"{figures['unserved_percent']:.2f}%")
+    packed = min(first_fit(description, workload), key=lambda each: each.energy_kwh)
+    unserved = max(0.0, 1 - packed.cpu_served / packed.cpu_demand) if packed.cpu_demand else 0.0
+    yield Measured("Simple: first fit decreasing", packed.energy_kwh, f"{unserved:.2%}")
+
+
+def consolidate(traces: Path) -> Iterator[Cell]:
+    """Replay each day on CloudSim's 800 hosts. CPU is overcommitted under every policy, and memory under none."""
+    description = replace(CLOUDSIM, overcommit=OVERCOMMIT)
+    for day, workload in read_days(traces, description).items():
+        yield from against_first("Energy, kWh (demand unserved)", day, consolidate_day(day, description, workload))
 
 
 def fragmented(fill: float, seed: int) -> Workload:
@@ -91,61 +121,30 @@ def fragmented(fill: float, seed: int) -> Workload:
     return Workload(arrivals)
 
 
-def defragment(fill: float) -> Row:
-    """Return the share of large requests that start in time, on nodes of 16 cores that `spread` has filled."""
+def defragment(_traces: Path) -> Iterator[Cell]:
+    """Yield the share of large requests that start in time on nodes of 16 cores, with the moves of all seeds."""
     description = Description(
         nodes=(Node(16_000, 64 * GIB),) * FRAGMENTED_NODES,
         interval_ms=60_000,
         duration_ms=(LARGE_PER_SEED + 1) * PERIOD_MS,
     )
-    row: Row = {"fill": fill, "without": 0.0, "with": 0.0, "moves": 0}
-    for seed in range(SEEDS):
-        for key, policy in (("without", None), ("with", DEFRAGMENT)):
-            replay = Replay(description, fragmented(fill, seed), Policy(name="x", rebalance=policy)).run()
-            large = [each for each in replay.outcomes.values() if each.arrival.job.kind == "batch"]
-            waits = [each.started_ms - each.arrival.submit_ms for each in large if each.started_ms is not None]
-            row[key] += sum(wait <= PERIOD_MS // 2 for wait in waits) / (SEEDS * LARGE_PER_SEED)
-            row["moves"] += sum(sample.moves for sample in replay.samples) / SEEDS
-    return row
-
-
-def run_bench(traces: Path, progress: Callable[[str], None]) -> dict[str, list[Row]]:
-    """Run all three measurements. `traces` has ``planetlab/*.csv.gz`` and ``specpower/curves.csv``."""
-    result: dict[str, list[Row]] = {"balance": [], "consolidate": [], "defragment": []}
-    for file in sorted((traces / "planetlab").glob("*.csv*")):
-        progress(f"replaying {file.name}")
-        result["balance"].append(balance(file))
-        result["consolidate"] += consolidate(file, traces / "specpower" / "curves.csv")
-    progress("replaying fragmented clusters")
-    result["defragment"] = [defragment(fill) for fill in FILLS]
-    return result
-
-
-def markdown_tables(result: dict[str, list[Row]]) -> str:
-    """Format the result of `run_bench`."""
-    tables = {
-        "balance": (
-            "Day | Deviation without | With `balance` | Change | Moves",
-            "{day} | {without:.2f}% | {with:.2f}% | {change:+.1%} | {moves}",
-        ),
-        "consolidate": (
-            "Day | Policy | Hosts on | kWh | Change | Demand unserved | Moves",
-            "{day} | {policy} | {nodes_on:.0f} | {energy_kwh:.0f} | {change:+.1%} | {unserved_percent:.2f}% | "
-            "{moves:.0f}",
-        ),
-        "defragment": (
-            "CPU allocated | Large requests started without | With `defragment` | Moves per 20 requests",
-            "{fill:.0%} | {without:.1%} | {with:.1%} | {moves:.1f}",
-        ),
+    policies = {
+        "`spread`": Policy(name="spread"),
+        "`spread` with `defragment`": Policy(name="defragment", rebalance=DEFRAGMENT),
+        "Simple: `binpack`": Policy(name="binpack", profile="binpack"),
     }
-    return "\n\n".join(
-        "\n".join(
-            f"| {line} |"
-            for line in (head, " | ".join(["---"] * (head.count("|") + 1)), *map(row.format_map, result[name]))
-        )
-        for name, (head, row) in tables.items()
-    )
+    for fill in FILLS:
+        for label, policy in policies.items():
+            in_time = moves = 0
+            for seed in range(SEEDS):
+                replay = Replay(description, fragmented(fill, seed), policy).run()
+                large = [each for each in replay.outcomes.values() if each.arrival.job.kind == "batch"]
+                waits = [each.started_ms - each.arrival.submit_ms for each in large if each.started_ms is not None]
+                in_time += sum(wait <= PERIOD_MS // 2 for wait in waits)
+                moves += sum(sample.moves for sample in replay.samples)
+            share = in_time / (SEEDS * LARGE_PER_SEED)
+            text = f"{share:.0%} ({moves})"
+            yield Cell("Large requests started (moves)", label, f"{fill:.0%} allocated", share, text)
 
 
-def _day(file: Path) -> str:
-    return file.name.partition(".")[0]
+PARTS: Final = {"balance": balance, "consolidate": consolidate, "defragment": defragment}

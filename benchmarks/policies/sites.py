@@ -1,22 +1,29 @@
-"""Replay the site scores and waiting for a cleaner hour, and time placement with and without site data."""
+"""Replay the site scores and waiting for a cleaner hour beside simple rules, and time placement with site data."""
 
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Iterator
+import math
+from collections.abc import Callable, Iterator, Sequence
 from itertools import combinations
 from pathlib import Path
+from statistics import fmean
 from time import process_time
 from typing import Any, Final
 
+import numpy as np
 from msgspec.structs import replace
 
-from benchmarks.policies.planetlab import CLOUDSIM
+from benchmarks.policies.baselines import Floats, plain_queue, same_hours
+from benchmarks.policies.deadlines import PROCESSORS, due_ms, queued, require_fit
+from benchmarks.policies.planetlab import CLOUDSIM, first_fit, read_days
+from benchmarks.policies.results import Cell, Measured, against_first, complete_figures
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.sites import DAY_MS, HISTORY_MS, HOUR_MS, CarbonSeries, NodeFacts, PowerCurve, Price, Site, Weights
 from scheduler.model.types import Gpus
+from skerry.errors import UsageError
 from skerry.replay.cluster import VirtualCluster
 from skerry.replay.description import Description, Duration, Node, WorkloadOptions, read_carbon, read_latencies
 from skerry.replay.policies import Job, Policy
@@ -24,110 +31,185 @@ from skerry.replay.simulation import Replay
 from skerry.replay.summary import summarise
 from skerry.replay.workloads import Arrival, Workload, read_workload
 
-PARTS: Final = ("carbon", "latency", "cost", "overhead", "nasa")
 GRIDS: Final = ("CISO", "ERCO", "PJM", "BPAT")
+HISTORY_HOURS: Final = HISTORY_MS // HOUR_MS
+ARRIVAL_HOURS: Final = 5
+"""The time between two one-hour jobs. It has no common factor with 24, so all times of day occur equally often."""
+NASA_START_HOUR: Final = 151 * 24
+"""1 June."""
+_WATTS_PER_CPU: Final = 100
 _POWER: Final = PowerCurve((400, 1000))
-_BASELINE: Final = Policy(name="at-once", deadlines=True, power_off_idle=True)
-_WAITING: Final = replace(_BASELINE, name="waiting", wait_for_cleaner_hour=True)
-
-Row = dict[str, Any]
-Run = tuple[str, Description, Workload, Policy]
-
-
-def _compare(case: str, figure: str, runs: list[Run]) -> Iterator[Row]:
-    """Yield a row for each run. The first is the baseline."""
-    baseline = started = None
-    for label, description, workload, policy in runs:
-        figures = summarise(Replay(description, workload, policy).run()).figures
-        value = figures[figure]
-        assert value is not None, f"the description has the data for {figure}"
-        baseline, started = baseline or value, started or figures["jobs_started"]
-        assert figures["jobs_started"] == started, "a policy must not save by running less work"
-        assert figures["on_time_percent"] in (None, 100), "a policy must not save by missing deadlines"
-        change = 100 * (value / baseline - 1)
-        yield {"case": case, "policy": label, "figure": figure, "value": value, "change_percent": change}
+_AT_ONCE: Final = Policy(name="at-once", deadlines=True)
+_WAITING: Final = replace(_AT_ONCE, name="waiting", wait_for_cleaner_hour=True)
+_LAST_WEEK: Final = range(1, 8)
+_HOUR_RULES: Final = {
+    "Simple: yesterday's best hour": (1,),
+    "Simple: the best hour a week ago": (7,),
+    "Simple: the best hour of the last week's mean": _LAST_WEEK,
+}
 
 
-def _on_grids(traces: Path, grids: tuple[str, ...], cpus: int = 1) -> Description:
-    """Return one node on each grid. The replay starts a week into the data, which is the first history."""
-    sites = {
-        grid.lower(): Site(grid.lower(), carbon=read_carbon(traces / "grid_carbon/us_2022_hourly.csv.gz", grid))
-        for grid in grids
-    }
-    nodes = tuple(Node(1000 * cpus, 1 << 50, facts=NodeFacts(name, power=_POWER)) for name in sites)
-    start_ms = sites[grids[0].lower()].carbon.times_ms[0] + HISTORY_MS
-    return Description(nodes=nodes, sites=sites, start_ms=start_ms, interval_ms=HOUR_MS)
+def _figure(case: str, figure: str, description: Description, workload: Workload, policy: Policy) -> float:
+    """Return one figure of a replay. Raises UsageError if it ran less work, missed deadlines or lacked data."""
+    figures = complete_figures(case, Replay(description, workload, policy).run())
+    value = figures[figure]
+    if value is None or figures["on_time_percent"] not in (None, 100):
+        problem = f"has no data for {figure}" if value is None else "missed deadlines"
+        raise UsageError(f"{case}: the replay of {policy.name} {problem}", hint="see docs/guides/sites.md")
+    return value
 
 
-def _carbon(traces: Path) -> Iterator[Row]:
-    """A one-hour job every 25 hours, so that all times of day occur equally often. Each may wait for 23 hours."""
+def _read_grid(traces: Path, grid: str, hours_min: int) -> Site:
+    """Return a site with a grid's carbon intensities. Raises UsageError unless there is one for every hour."""
+    file = traces / "grid_carbon/us_2022_hourly.csv.gz"
+    carbon = read_carbon(file, grid)
+    if len(carbon.times_ms) < hours_min or (np.diff(carbon.times_ms) != HOUR_MS).any():
+        raise UsageError(f"{file}: {grid} needs {hours_min} consecutive hours or more", hint="give each hour a row")
+    return Site(grid.lower(), carbon=carbon)
+
+
+def _on_grids(sites: Sequence[Site], start_hour: int) -> tuple[Description, Floats]:
+    """Return a node on each grid, which draws no power while it is idle, and the intensities by (hour, grid)."""
+    if any(site.carbon.times_ms != sites[0].carbon.times_ms for site in sites):
+        raise UsageError("the grids do not cover the same hours", hint="give every grid a value in the first row")
+    power = PowerCurve((0, _WATTS_PER_CPU * PROCESSORS))
+    description = Description(
+        nodes=tuple(Node(1000 * PROCESSORS, 1 << 50, facts=NodeFacts(site.name, power=power)) for site in sites),
+        sites={site.name: site for site in sites},
+        start_ms=sites[0].carbon.times_ms[start_hour],
+        interval_ms=HOUR_MS,
+    )
+    return description, np.array([site.carbon.grams_per_kwh for site in sites]).T
+
+
+def one_hour_jobs(case: str, sites: Sequence[Site]) -> Iterator[Measured]:
+    """Yield the mean intensity of jobs that may wait for 23 hours. They arrive from the second week of the data on."""
+    description, grams = _on_grids(sites, HISTORY_HOURS)
+    hours = range(HISTORY_HOURS, len(grams) - 24, ARRIVAL_HOURS)
     job = Job(number=0, kind="batch", cpu_millicores=1000, estimate_s=3600, deadline_s=24.25 * 3600)
-    workload = Workload([Arrival(replace(job, name=f"job-{n}"), 25 * n * HOUR_MS, HOUR_MS) for n in range(336)])
-    for grid in GRIDS:
-        one = _on_grids(traces, (grid,))
-        runs = [("At once", one, workload, _BASELINE), ("Waiting", one, workload, _WAITING)]
-        yield from _compare(f"One-hour jobs, {grid}", "carbon_kg", runs)
-    three, clean = _on_grids(traces, GRIDS[:3]), Weights(carbon=100)
-    policies = {
-        "At once, spread": _BASELINE,
-        "Carbon weight": replace(_BASELINE, weights=clean),
-        "Carbon weight and waiting": replace(_WAITING, weights=clean),
-    }
-    runs = [(label, three, workload, policy) for label, policy in policies.items()]
-    yield from _compare("One-hour jobs, CISO + ERCO + PJM", "carbon_kg", runs)
+    workload = Workload(
+        [Arrival(replace(job, name=f"job-{hour}"), (hour - HISTORY_HOURS) * HOUR_MS, HOUR_MS) for hour in hours]
+    )
+
+    def replayed(policy: Policy) -> float:
+        kwh = len(hours) * _WATTS_PER_CPU / 1000
+        return 1000 * _figure(case, "carbon_kg", description, workload, policy) / kwh
+
+    clean = Weights(carbon=100)
+    yield Measured("At once", float(grams[hours].mean()))
+    yield Measured("Skerry: waiting, with a carbon weight", replayed(replace(_WAITING, weights=clean)))
+    for label, days_ago in _HOUR_RULES.items():
+        chosen = (grams[hour : hour + 24].flat[same_hours(grams, hour, 24, days_ago).argmin()] for hour in hours)
+        yield Measured(label, fmean(chosen))
+    yield Measured("The limit, with a perfect forecast", fmean(grams[hour : hour + 24].min() for hour in hours))
+    if len(sites) > 1:
+        yield Measured("Skerry: only a carbon weight", replayed(replace(_AT_ONCE, weights=clean)))
+        yield Measured("Simple: the cleanest grid now", float(grams[hours].min(axis=1).mean()))
 
 
-def _nasa(traces: Path) -> Iterator[Row]:
-    """The first week of a real log on a busy machine, with a day of slack for each job. Only dynamic power counts."""
-    one = _on_grids(traces, ("CISO",), cpus=128)
-    node = replace(one.nodes[0], facts=NodeFacts("ciso", power=PowerCurve((0, 12_800))))
+def _carbon(traces: Path) -> Iterator[Cell]:
+    """BPAT is left out of the choice between grids, because it is nearly always the cleanest."""
+    sites = {grid: _read_grid(traces, grid, HISTORY_HOURS + 25) for grid in GRIDS}
+    cases = {grid: [site] for grid, site in sites.items()} | {"First three": [sites[grid] for grid in GRIDS[:3]]}
+    for case, chosen in cases.items():
+        yield from against_first("One-hour jobs, g CO2/kWh", case, one_hour_jobs(case, chosen))
+
+
+def _queue_at_best_hour(workload: Workload, grams: Floats) -> Measured:
+    """Hold each job until the best hour of the last week's mean, and then put it in a plain queue by deadline."""
+    jobs = []
+    for arrival in workload.arrivals:
+        hour, run_hours = arrival.submit_ms // HOUR_MS, math.ceil((arrival.run_ms or 1) / HOUR_MS)
+        expected = same_hours(grams, NASA_START_HOUR + hour, 23 + run_hours, _LAST_WEEK)[:, 0]
+        wait_hours = int(np.convolve(expected, np.ones(run_hours), "valid").argmin())
+        jobs.append(queued(arrival, due_ms(arrival), max(arrival.submit_ms, (hour + wait_hours) * HOUR_MS)))
+    starts_ms = np.array(plain_queue(jobs, [1000 * PROCESSORS]))
+    ends_ms = starts_ms + [job.run_ms for job in jobs]
+    totals = np.cumsum([0, *grams[NASA_START_HOUR:, 0]])
+    before, after = (np.interp(times_ms / HOUR_MS, range(len(totals)), totals) for times_ms in (starts_ms, ends_ms))
+    kilowatts = np.array([job.cpu_millicores for job in jobs]) * _WATTS_PER_CPU / 1e6
+    late = np.count_nonzero(ends_ms > [job.rank for job in jobs])
+    intensity = kilowatts @ (after - before) / (kilowatts @ (ends_ms - starts_ms) / HOUR_MS)
+    return Measured("Simple: the best hour, then a plain queue", float(intensity), f"{late} late")
+
+
+def competing_jobs(description: Description, workload: Workload, grams: Floats) -> Iterator[Measured]:
+    """Yield the mean intensity of the work that ran, so that a refused job does not count as a saving."""
+    for label, policy in (("At once", _AT_ONCE), ("Skerry: waiting", _WAITING)):
+        replay = Replay(description, workload, policy).run()
+        figures = summarise(replay).figures
+        ran = [outcome for outcome in replay.outcomes.values() if not outcome.refusal]
+        if figures["carbon_kg"] is None or not figures["energy_kwh"]:
+            raise UsageError("the carbon data does not cover the log's work", hint="see docs/guides/sites.md")
+        late = sum(outcome.finished_ms is None or outcome.finished_ms > due_ms(outcome.arrival) for outcome in ran)
+        note = f"{late} late, {len(replay.outcomes) - len(ran)} refused"
+        yield Measured(label, 1000 * figures["carbon_kg"] / figures["energy_kwh"], note)
+    yield _queue_at_best_hour(workload, grams)
+
+
+def _nasa(traces: Path) -> Iterator[Cell]:
+    """The jobs of a real log that take ten minutes or more, with a day of slack each."""
     options = WorkloadOptions(made_up_deadlines=True, slack=Duration(DAY_MS))
-    one = replace(one, nodes=(node,), workload=options, start_ms=one.start_ms + 144 * DAY_MS)
-    log = read_workload([traces / "swf_nasa/nasa_ipsc_days_1_61.csv.gz"], one)
-    week = Workload([each for each in log.arrivals if each.submit_ms < 7 * DAY_MS and (each.run_ms or 0) >= 600_000])
-    runs = [("At once", one, week, _BASELINE), ("Waiting", one, week, _WAITING)]
-    yield from _compare("NASA log, CISO in June", "carbon_kg", runs)
+    for grid in GRIDS:
+        description, grams = _on_grids([_read_grid(traces, grid, NASA_START_HOUR + 1)], NASA_START_HOUR)
+        description = replace(description, workload=options)
+        log = read_workload([traces / "swf_nasa/nasa_ipsc_days_1_61.csv.gz"], description)
+        jobs = Workload([arrival for arrival in log.arrivals if (arrival.run_ms or 0) >= 600_000])
+        require_fit(jobs, description)
+        yield from against_first("NASA log, g CO2/kWh", grid, competing_jobs(description, jobs, grams))
 
 
-def _latency(traces: Path) -> Iterator[Row]:
+def _latency(traces: Path) -> Iterator[Cell]:
     """400 services whose clients are in one region each, evenly in all regions, on 60 nodes that end up 42% full."""
     table = read_latencies(traces / "region_latency/gcp_rtt.csv")
     regions = sorted(table)
-    jobs = (Job(number=n, name=f"job-{n}", cpu_millicores=1000, region=regions[n % len(regions)]) for n in range(400))
+    jobs = [Job(number=n, name=f"job-{n}", cpu_millicores=1000, region=regions[n % len(regions)]) for n in range(400)]
     workload = Workload([Arrival(job, 0) for job in jobs])
 
-    def best_sites(count: int) -> Description:
-        names = min(combinations(regions, count), key=lambda at: sum(min(table[a][to] for a in at) for to in regions))
-        nodes = tuple(Node(16_000, 64 << 30, facts=NodeFacts(name)) for name in names) * (60 // count)
-        return Description(nodes=nodes, sites={name: Site(name, table[name]) for name in names}, duration_ms=300_000)
+    def nearest_ms(sites: Sequence[str]) -> float:
+        return fmean(min(table[site][region] for site in sites) for region in regions)
 
-    three, spread, near = best_sites(3), Policy(name="spread"), Policy(name="near", weights=Weights(latency=100))
-    runs = [
-        ("The best single site", best_sites(1), workload, spread),
-        ("Three sites, spread", three, workload, spread),
-        ("Three sites, latency weight", three, workload, near),
-    ]
-    yield from _compare("Clients in 20 regions", "latency_ms", runs)
+    for count in (2, 3, 5):
+        case, names = f"{count} sites", min(combinations(regions, count), key=nearest_ms)
+        description = Description(
+            nodes=tuple(Node(16_000, 64 << 30, facts=NodeFacts(name)) for name in names) * (60 // count),
+            sites={name: Site(name, table[name]) for name in names},
+            duration_ms=300_000,
+        )
+        near = Policy(name="near", weights=Weights(latency=100))
+        results = [
+            Measured("The best single site", min(nearest_ms([region]) for region in regions)),
+            Measured("`spread`", _figure(case, "latency_ms", description, workload, Policy(name="spread"))),
+            Measured("`spread`, latency weight", _figure(case, "latency_ms", description, workload, near)),
+            Measured("Simple: the nearest site", nearest_ms(names)),
+        ]
+        yield from against_first("Client latency, ms", case, results)
 
 
-def _cost(traces: Path) -> Iterator[Row]:
-    """A PlanetLab day on CloudSim's hosts, with made-up prices. Empty nodes are off under every policy."""
-    nodes = []
+def _cost(traces: Path) -> Iterator[Cell]:
+    """PlanetLab days on CloudSim's hosts, with made-up prices. Empty nodes are off under every policy."""
+    nodes, extra_per_cpu = [], []
     for slot, node in enumerate(CLOUDSIM.nodes):
         list_price, quarter = 0.025 * node.cpu_millicores / 1000, slot // 2 % 4
         price = (
             Price(0.6 * list_price, "reserved") if quarter == 0 else Price(list_price * (1.25 if quarter == 3 else 1))
         )
         nodes.append(replace(node, facts=replace(node.facts, price=price)))
-    priced = replace(CLOUDSIM, nodes=tuple(nodes))
-    workload = read_workload([traces / "planetlab/20110303.csv.gz"], priced)
-    for figure, name in (("cost", "cost"), ("energy_kwh", "energy")):
-        runs = []
+        extra_per_cpu.append(round((price.hourly(True) - price.hourly(False)) / node.cpu_millicores, 12))
+    priced, simple = replace(CLOUDSIM, nodes=tuple(nodes)), "Simple: first fit decreasing"
+    for day, workload in read_days(traces, priced).items():
+        cost, energy = list[Measured](), list[Measured]()
         for profile in ("spread", "binpack"):
             plain = Policy(name=profile, profile=profile, power_off_idle=True)
-            weighted = replace(plain, weights=Weights(**{name: 100}))
-            runs += [(profile, priced, workload, plain), (f"{profile}, {name} weight", priced, workload, weighted)]
-        yield from _compare("PlanetLab day", figure, runs)
+            figures = complete_figures(day, Replay(priced, workload, plain).run())
+            for results, figure, weight in ((cost, "cost", "cost"), (energy, "energy_kwh", "energy")):
+                weighted = _figure(day, figure, priced, workload, replace(plain, weights=Weights(**{weight: 100})))
+                results.append(Measured(f"`{profile}`", figures[figure] or 0))
+                results.append(Measured(f"`{profile}`, {weight} weight", weighted))
+        cost.append(Measured(simple, min(each.cost for each in first_fit(priced, workload, np.array(extra_per_cpu)))))
+        energy.append(Measured(simple, min(each.energy_kwh for each in first_fit(priced, workload))))
+        yield from against_first("Cost", day, cost)
+        yield from against_first("Energy, kWh", day, energy)
 
 
 def _placement_us(has_data: bool, placement: dict[str, Any]) -> Callable[[], float]:
@@ -158,7 +240,7 @@ def _placement_us(has_data: bool, placement: dict[str, Any]) -> Callable[[], flo
     return run
 
 
-def _overhead(traces: Path) -> Iterator[Row]:
+def _overhead(_traces: Path) -> Iterator[Cell]:
     """The variants take turns, and each counts with its fastest round, so that other load affects them alike."""
     every = {"weights": {"latency": 50, "data": 50, "cost": 50, "energy": 50, "carbon": 50}}
     variants = {
@@ -168,33 +250,7 @@ def _overhead(traces: Path) -> Iterator[Row]:
     }
     rounds = [[run() for run in variants.values()] for _ in range(15)]
     fastest = [min(times_us) for times_us in zip(*rounds, strict=True)]
-    for label, value in zip(variants, fastest, strict=True):
-        row = {"case": "1,000 nodes", "policy": label, "figure": "placement_us", "value": value}
-        yield row | {"change_percent": 100 * (value / fastest[0] - 1)}
+    yield from against_first("CPU time per placement, µs", "1,000 nodes", map(Measured, variants, fastest))
 
 
-def run_bench(traces: Path, parts: tuple[str, ...], progress: Callable[[str], None]) -> dict[str, Any]:
-    """Return ``{rows}`` for some of `PARTS`. Each row has a figure and its change from the first row of its case."""
-    measure = dict(zip(PARTS, (_carbon, _latency, _cost, _overhead, _nasa), strict=True))
-    rows = []
-    for part in parts:
-        for row in measure[part](traces):
-            progress(f"{row['case']}, {row['policy']}: {row['figure']} {row['value']:.1f}")
-            rows.append(row)
-    return {"rows": rows}
-
-
-def markdown_table(result: dict[str, Any]) -> str:
-    """Format the result of `run_bench`."""
-    units = {
-        "carbon_kg": " kg CO2",
-        "latency_ms": " ms",
-        "cost": " (cost)",
-        "energy_kwh": " kWh",
-        "placement_us": " µs",
-    }
-    lines = ["| Case | Policy | Result | Change |", "| --- | --- | ---: | ---: |"]
-    for row in result["rows"]:
-        change = f"{row['change_percent']:+.0f}%" if row["change_percent"] else ""
-        lines.append(f"| {row['case']} | {row['policy']} | {row['value']:,.1f}{units[row['figure']]} | {change} |")
-    return "\n".join(lines)
+PARTS: Final = {"carbon": _carbon, "nasa": _nasa, "latency": _latency, "cost": _cost, "overhead": _overhead}

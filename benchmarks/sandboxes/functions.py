@@ -1,4 +1,4 @@
-"""Measure WebAssembly starts against ``oci``, warm against cold instances, and a warm pool on a recorded trace.
+"""Measure WebAssembly starts against ``oci``, and warm against cold instances.
 
 An allocation's start runs from the request to a sandboxer until its response, as in `benchmarks.isolated_start`. An
 instance's start is what a function reports in ``Server-Timing``: the time from a parsed request until ``_start``.
@@ -7,8 +7,6 @@ instance's start is what a function reports in ``Server-Timing``: the time from 
 from __future__ import annotations
 
 import contextlib
-import csv
-import gzip
 import http.client
 import os
 import re
@@ -17,7 +15,6 @@ import statistics
 import tempfile
 import threading
 import time
-from collections import deque
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -26,8 +23,7 @@ from agents.sandboxer.drivers.probing import tree_memory_kib
 from agents.sandboxer.spec import TESTING, Function
 from agents.sandboxer_client import SandboxerOptions, launch
 from agents.wasm.engine import Engine
-from agents.wasm.function import FunctionServer, WarmPool
-from scheduler.model.task import FUNCTION_INSTANCES_MAX
+from agents.wasm.function import FunctionServer
 from tests.integration.qemu.conformance import Client
 from tests.support import wasm
 
@@ -36,7 +32,6 @@ INITIALISERS = {
     "module that fills 4 MiB in its start function": """(start $fill) (func $fill (drop (memory.grow (i32.const 64)))
       (memory.fill (i32.const 0x20000) (i32.const 1) (i32.const 0x400000)))""",
 }
-LONGER_COLD_STARTS_S = (0.01, 0.1, 1.0)
 PAUSE_S = 0.05
 """Between two starts, so that one does not overlap with the clean-up of the other."""
 
@@ -110,41 +105,9 @@ def instance_starts(initialiser: str, count: int) -> dict[str, float]:
     return {kind: statistics.median(found) for kind, found in samples.items()}
 
 
-def warm_share(arrivals_s: Sequence[float], cold_s: float) -> dict[str, float]:
-    """Replay arrivals through `WarmPool` in virtual time. Every refill takes `cold_s`.
-
-    Requests take no time, so the limit on instances applies only to the pool.
-    """
-    pool: WarmPool[bool] = WarmPool(FUNCTION_INSTANCES_MAX)
-    pool.begin_refill(0)
-    pool.end_refill(True, cold_s)
-    refills: deque[float] = deque()
-    sizes = []
-
-    def refill(now_s: float) -> None:
-        while pool.begin_refill(now_s):
-            refills.append(now_s + cold_s)
-
-    for now_s in arrivals_s:
-        while refills and refills[0] <= now_s:
-            pool.end_refill(True, cold_s)
-            refill(refills.popleft())
-        pool.take(now_s)
-        pool.release()
-        sizes.append(pool.size(now_s))
-        refill(now_s)
-    return {"cold_ms": cold_s * 1000, "share": pool.starts["warm"] / len(arrivals_s), "size": statistics.mean(sizes)}
-
-
-def run_bench(traces: Path | None, count: int) -> dict[str, Any]:
+def run_bench(count: int) -> dict[str, Any]:
     instances = {name: instance_starts(initialiser, 10 * count) for name, initialiser in INITIALISERS.items()}
-    shares = []
-    if traces is not None:
-        with gzip.open(traces / "azure_llm/conv.csv.gz", "rt") as file:
-            arrivals_s = [float(row["arrival_s"]) for row in csv.DictReader(file)]
-        measured_s = [each["cold"] / 1000 for each in instances.values()]
-        shares = [warm_share(arrivals_s, cold_s) for cold_s in (*measured_s, *LONGER_COLD_STARTS_S)]
-    return {"v": 1, "allocations": allocation_starts(count), "instances": instances, "azure_llm": shares}
+    return {"v": 1, "allocations": allocation_starts(count), "instances": instances}
 
 
 def markdown_table(result: dict[str, Any]) -> str:
@@ -157,7 +120,4 @@ def markdown_table(result: dict[str, Any]) -> str:
     for name, row in result["instances"].items():
         cold, warm = row["cold"], row["warm"]
         lines.append(f"| {name} | {cold:.2f} | {warm:.2f} | {warm / cold:.2f} | {oci_ms / cold:.0f} |")
-    if result["azure_llm"]:
-        lines += ["", "| Cold start on azure_llm, ms | Warm share | Mean pool size |", "| ---: | ---: | ---: |"]
-        lines += [f"| {r['cold_ms']:.4g} | {r['share']:.1%} | {r['size']:.1f} |" for r in result["azure_llm"]]
     return "\n".join(lines)
