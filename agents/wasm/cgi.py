@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import unquote
 
-HEAD_BYTES_MAX: Final = 16 << 10
-HEADERS_MAX: Final = 100
+HEAD_BYTES_MAX: Final = 62 << 10
+"""The gateway's 64 KiB, less what the function's server adds."""
+HEADERS_MAX: Final = 256
 _END_OF_HEAD: Final = re.compile(rb"(?:^|\n)\r?\n")
 _FIELD: Final = re.compile(rb"([-!#$%&'*+.^_`|~0-9A-Za-z]+):([\t -~\x80-\xff]*)\r?")
 _STATUS: Final = re.compile(rb"([2-5][0-9][0-9])( .*)?")

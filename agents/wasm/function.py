@@ -7,6 +7,7 @@ and cannot serve another job.
 from __future__ import annotations
 
 import contextlib
+import http.client
 import json
 import os
 import re
@@ -30,6 +31,8 @@ RATE_WINDOW_S: Final = 10.0
 REFILLS_MAX: Final = 8
 """How many instances are created for the pool at once."""
 CONNECTIONS_MAX: Final = 256
+HEADERS_MAX: Final = 1024
+"""More than a gateway and its filter can send. http.server's limit of 64 KiB for each line is enough as it is."""
 IDLE_TIMEOUT_S: Final = 120.0
 TRANSFER_TIMEOUT_S: Final = 10.0
 LINGER_S: Final = 2.0
@@ -168,6 +171,7 @@ class FunctionServer(socketserver.ThreadingTCPServer):
         env: Mapping[str, str],
         directories: Sequence[Directory],
     ) -> None:
+        http.client._MAXHEADERS = HEADERS_MAX  # type: ignore[attr-defined]  # the only way to raise its 100
         self.function = function
         self.slots = threading.BoundedSemaphore(function.instances)
         limits = function.memory_bytes, function.timeout_ms / 1000, function.body_bytes_max

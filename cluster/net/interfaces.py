@@ -245,6 +245,10 @@ class ListenLimits(Struct, frozen=True):
     line_bytes_max: int = 8190
     header_bytes_max: int = 8190
     headers_max: int = 64
+    head_bytes_max: int = 1 << 20
+    """A connection may send about this much before its request line and headers are complete."""
+    backlog: int = 256
+    """The connections that the kernel holds until the process accepts them."""
     cancel_on_disconnect: bool = False
     """Cancel a request's handler when its client disconnects."""
 

@@ -19,6 +19,7 @@ from typing import Any, cast
 
 import aiohttp
 from aiohttp import HttpVersion11, web
+from aiohttp.http_exceptions import LineTooLong
 from yarl import URL
 
 from cluster.errors import BadRequest, ConfigError, ListenFailed, NotFound, PortInUse
@@ -156,6 +157,10 @@ def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+OnUnparsed = Callable[[web.BaseRequest, HTTPStatus, str], web.StreamResponse]
+"""Responds to a request that could not be parsed, given the fitting status (400, 414 or 431) and the reason."""
+
+
 class Connection(web.RequestHandler):
     """An aiohttp server connection with the bookkeeping that `Listener` needs to close idle connections.
 
@@ -164,7 +169,7 @@ class Connection(web.RequestHandler):
         idle_since: Loop time at which the listener first saw the connection idle, or None.
     """
 
-    def __init__(self, server: _Server, limits: ListenLimits) -> None:
+    def __init__(self, server: _Server, limits: ListenLimits, on_unparsed: OnUnparsed | None = None) -> None:
         super().__init__(
             server,
             loop=asyncio.get_running_loop(),
@@ -178,6 +183,11 @@ class Connection(web.RequestHandler):
         self.served = False
         self.idle_since: float | None = None
         self._own_transport: asyncio.Transport | None = None
+        self._limits = limits
+        self._on_unparsed = on_unparsed
+        self._head_bytes = 0
+        """What has arrived of the next request's head, without the read that ended the previous request."""
+        self._last_body: aiohttp.StreamReader = aiohttp.EMPTY_PAYLOAD
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Keep the transport. aiohttp forgets it on closing, which never ends if the peer does not read."""
@@ -185,8 +195,17 @@ class Connection(web.RequestHandler):
         self._own_transport = self.transport
 
     def data_received(self, data: bytes) -> None:
-        """Fail a body that turns out to be malformed. aiohttp only queues the error, and leaves the reader waiting."""
+        """Parse received bytes, with two checks that aiohttp lacks."""
+        requests, awaits_head = self._request_count, self._last_body.is_eof() and not self._upgraded
         super().data_received(data)
+        if self._request_count != requests:
+            self._head_bytes, self._last_body = 0, self._messages[-1][1]
+        elif awaits_head and not self._messages:
+            # aiohttp limits each header and their number, so it would buffer the product of the two.
+            self._head_bytes += len(data)
+            if self._head_bytes > self._limits.head_bytes_max:
+                super().data_received(b"\0")  # valid nowhere in a head, so the parser fails
+        # For a body that turns out to be malformed, aiohttp only queues the error, and leaves the reader waiting.
         request = self._current_request
         if request is not None and self._messages and not request.content.is_eof():  # only an error can follow it
             request.content.set_exception(ConnectionError("the request body is malformed"))
@@ -195,14 +214,26 @@ class Connection(web.RequestHandler):
         self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
     ) -> web.StreamResponse:
         """Report a malformed request as an RFC 9457 problem document."""
-        response = super().handle_error(request, status, exc, message)
         if status != HTTPStatus.BAD_REQUEST or not message:
-            return response
+            return super().handle_error(request, status, exc, message)
+        # The base class is skipped, because it logs the start of the offending line, which may be a token.
         reason = message.partition("\n")[0].partition(". ")[0].rstrip(":.")
-        error = BadRequest(f"malformed request: {reason}", hint="send a valid HTTP/1.1 request (RFC 9112)")
-        response = web_response(problem_response(problem_of(error, None)))
+        if self._on_unparsed is not None:
+            response = self._on_unparsed(request, self._status_of(exc, reason), reason)
+        else:
+            error = BadRequest(f"malformed request: {reason}", hint="send a valid HTTP/1.1 request (RFC 9112)")
+            response = web_response(problem_response(problem_of(error, None)))
         response.force_close()
         return response
+
+    def _status_of(self, error: BaseException | None, reason: str) -> HTTPStatus:
+        """Return the status for a request that could not be parsed."""
+        limits, too_long = self._limits, isinstance(error, LineTooLong)
+        if error is not None and too_long and error.args[1] == limits.line_bytes_max != limits.header_bytes_max:
+            return HTTPStatus.REQUEST_URI_TOO_LONG
+        if too_long or reason.startswith("Too many headers") or self._head_bytes > limits.head_bytes_max:
+            return HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE
+        return HTTPStatus.BAD_REQUEST
 
     def cut(self) -> None:
         """Abort the connection, discarding unsent data."""
@@ -252,7 +283,7 @@ Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 class Listener:
     """A listening port that enforces `ListenLimits`; created by `listen`."""
 
-    def __init__(self, handler: Handler, limits: ListenLimits) -> None:
+    def __init__(self, handler: Handler, limits: ListenLimits, on_unparsed: OnUnparsed | None = None) -> None:
         self.address = ""
         self.port = 0
         self.refused = 0
@@ -261,6 +292,7 @@ class Listener:
         self._sweeper: asyncio.Task[None] | None = None
         self._handshakes: Handshakes | None = None
         self._handler = handler
+        self._on_unparsed = on_unparsed
         self._web = _Server(self._handle, handler_cancellation=limits.cancel_on_disconnect)
 
     async def start(self, address: str | socket.socket, key: str, tls: ssl.SSLContext | None = None) -> None:
@@ -273,12 +305,12 @@ class Listener:
         if isinstance(address, str):
             host, port = split_address(address, key)
             try:
-                self._server = await loop.create_server(protocol, host or None, port, backlog=256)
+                self._server = await loop.create_server(protocol, host or None, port, backlog=self._limits.backlog)
             except OSError as error:
                 raise _listen_error(error, address, key) from None
         else:
             host = address.getsockname()[0]
-            self._server = await loop.create_server(protocol, sock=address, backlog=256)
+            self._server = await loop.create_server(protocol, sock=address, backlog=self._limits.backlog)
         self.port = self._server.sockets[0].getsockname()[1]
         self.address = join_address(host, self.port)
         self._sweeper = loop.create_task(self._sweep(), name=f"sweep {self.address}")
@@ -313,7 +345,7 @@ class Listener:
         if self.connections >= self._limits.connections_max and not self._evict_idle():
             self.refused += 1
             return _RejectingProtocol()
-        return Connection(self._web, self._limits)
+        return Connection(self._web, self._limits, self._on_unparsed)
 
     def _evict_idle(self) -> bool:
         """Abort the oldest idle connection, if there is one.
@@ -360,17 +392,19 @@ async def listen(
     key: str,
     limits: ListenLimits | None = None,
     tls: ssl.SSLContext | None = None,
+    on_unparsed: OnUnparsed | None = None,
 ) -> Listener:
     """Serve `handler` on ``host:port`` or a listening socket; port 0 lets the kernel choose.
 
     Args:
         key: Name of the setting that `address` came from, for error messages.
+        on_unparsed: Replaces the API's response to a request that is malformed or exceeds `limits`.
 
     Raises:
         PortInUse: Another process uses the port.
         ListenFailed: The address is not local, or permission is denied.
     """
-    listener = Listener(handler, limits or ListenLimits())
+    listener = Listener(handler, limits or ListenLimits(), on_unparsed)
     await listener.start(address, key, tls)
     return listener
 

@@ -19,6 +19,11 @@ Headers = Sequence[tuple[bytes, bytes]]
 Networks = Sequence[IPv4Network | IPv6Network]
 
 HEAD_BYTES_MAX: Final = 64 << 10
+"""The headers of a request or response, as they arrive. One header may use all of it."""
+URL_BYTES_MAX: Final = 32 << 10
+HEADERS_MAX: Final = 256
+FORWARDED_BYTES_MAX: Final = URL_BYTES_MAX + HEAD_BYTES_MAX + (4 << 10)
+"""A whole request head, with room for the headers that the gateway and a filter add."""
 IDEMPOTENT: Final = frozenset(("GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"))
 HOP_BY_HOP: Final = frozenset((
     b"connection", b"keep-alive", b"proxy-connection", b"proxy-authenticate", b"proxy-authorization", b"te",
@@ -37,7 +42,9 @@ ERRORS: Final = {
     "no-route": (404, "check the host and the path against `skerry route ls`"),
     "request-timeout": (408, "send the body without long pauses"),
     "body-too-large": (413, "send a smaller body, or raise the route's body_bytes_max"),
+    "url-too-long": (414, f"send a URL of at most {URL_BYTES_MAX} bytes"),
     "rate-limited": (429, "retry after the time in Retry-After"),
+    "headers-too-large": (431, f"send at most {HEADERS_MAX} headers, with {HEAD_BYTES_MAX} bytes in all"),
     "internal": (500, "see the gateway's log"),
     "filter-failed": (500, "see the gateway's log"),
     "endpoint-unreachable": (502, "check that the service listens on its port"),
@@ -109,9 +116,9 @@ def join_fields(headers: Headers) -> dict[bytes, bytes]:
     return fields
 
 
-def _connection_options(fields: dict[bytes, bytes]) -> list[bytes]:
+def _connection_options(fields: dict[bytes, bytes]) -> set[bytes]:
     value = fields.get(b"connection")
-    return [each.strip() for each in value.lower().split(b",")] if value else []
+    return {each.strip() for each in value.lower().split(b",")} if value else set()
 
 
 def _is_trusted(address: str, trusted: Networks) -> bool:
@@ -142,8 +149,10 @@ def read_request(
     Forwarding headers are kept only if `peer` is in `trusted`.
 
     Raises:
-        Rejected: The request is malformed or ambiguous.
+        Rejected: The request is malformed or ambiguous, or its headers are too large.
     """
+    if sum([len(name) + len(value) for name, value in headers]) + len(b": \r\n") * len(headers) > HEAD_BYTES_MAX:
+        raise Rejected("headers-too-large", "the headers are too large")
     fields = join_fields(headers)
     authority = fields.get(b"host", b"")
     if not target.startswith("/") and (absolute := _ABSOLUTE.fullmatch(target)):  # RFC 9112, section 3.2.2
@@ -184,8 +193,6 @@ def read_request(
         _lines(each for each in headers if each[0].lower() in fields), framing, UPGRADE if websocket else b"",
         chain, scheme, public_host, version[1],
     )  # fmt: skip
-    if len(head) > HEAD_BYTES_MAX:
-        raise Rejected("bad-request", f"the request line and headers are larger than {HEAD_BYTES_MAX} bytes")
     path = routing_path(target.partition("?")[0])
     return Incoming(method, host[1].decode().lower().removesuffix("."), path, fields, client, length, websocket, head)
 
@@ -208,8 +215,8 @@ def with_headers(request: Incoming, headers: Headers) -> Incoming:
     first, *lines = request.head.splitlines(keepends=True)[:-1]
     head = b"".join([first, *(each for each in lines if canonical(each.partition(b":")[0]) not in names)])
     head += _lines(added) + b"\r\n"
-    if len(head) > HEAD_BYTES_MAX:
-        raise ValueError(f"the headers are larger than {HEAD_BYTES_MAX} bytes")
+    if len(head) > FORWARDED_BYTES_MAX:
+        raise ValueError(f"the request line and headers are larger than {FORWARDED_BYTES_MAX} bytes")
     fields = {name: value for name, value in request.fields.items() if canonical(name) not in names}
     return replace(request, head=head, fields=fields | join_fields(added))
 

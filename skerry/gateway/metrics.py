@@ -12,7 +12,7 @@ from skerry.gateway.breaker import State
 from skerry.gateway.proxy import Proxy
 
 
-def gateway_metrics(proxy: Proxy, *, connections: int, catalog_age_s: float) -> Iterator[Metric]:
+def gateway_metrics(proxy: Proxy, *, connections: int, refused: int = 0, catalog_age_s: float) -> Iterator[Metric]:
     """Yield all metrics of a gateway."""
     routes = proxy.table.routes.items()
     yield family(
@@ -47,6 +47,10 @@ def gateway_metrics(proxy: Proxy, *, connections: int, catalog_age_s: float) -> 
     yield family(
         "gateway_queued_requests", "Requests that wait for a ready endpoint",
         (((name,), route.queued) for name, route in routes), labels=("route",),
+    )  # fmt: skip
+    yield family(
+        "gateway_refused_connections", "Connections closed at once, because --connections-max were busy",
+        [((), refused)], counts=True,
     )  # fmt: skip
     for name, help_text, value in (
         ("active_requests", "Requests in progress, without open WebSockets", proxy.shedder.active),

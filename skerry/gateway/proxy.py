@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
+from http import HTTPStatus
 from math import ceil
 from time import monotonic
 from typing import Final
@@ -138,6 +139,16 @@ class Proxy:
                 if call.holds_websocket:
                     call.route.websockets -= 1
                     self._websockets.release()
+
+    def reject_unparsed(self, request: web.BaseRequest, status: HTTPStatus, reason: str) -> web.Response:
+        """Respond to a request that the listener could not parse, and count it."""
+        if status == HTTPStatus.REQUEST_URI_TOO_LONG:
+            error = Rejected("url-too-long", "the URL is too long")
+        elif status == HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE:
+            error = Rejected("headers-too-large", "the headers are too large, or too many")
+        else:
+            error = Rejected("bad-request", f"malformed request: {reason}")
+        return self._reject(request, None, error)
 
     async def _serve(self, call: Call) -> web.StreamResponse:
         route, spec = call.route, call.spec
@@ -306,7 +317,7 @@ class Proxy:
         if error.status in (429, 503):
             headers["Retry-After"] = str(max(1, ceil(error.retry_after_s)))
         response = web.Response(status=error.status, body=msgspec.json.encode(problem), headers=headers)
-        if self.draining or error.status == 400 or not request.content.is_eof():
+        if self.draining or error.status in (400, 431) or not request.content.is_eof():
             response.force_close()
         return response
 

@@ -32,7 +32,7 @@ from skerry.client.client import Client
 from skerry.dev.layout import write_private
 from skerry.errors import UsageError
 from skerry.gateway.filters import Filters
-from skerry.gateway.messages import Networks
+from skerry.gateway.messages import FORWARDED_BYTES_MAX, HEAD_BYTES_MAX, HEADERS_MAX, URL_BYTES_MAX, Networks
 from skerry.gateway.metrics import gateway_metrics
 from skerry.gateway.proxy import Proxy
 
@@ -45,7 +45,11 @@ REPORT_GAP_S: Final = 0.05
 """The least time between two traffic reports."""
 LINGER_S: Final = 1.0
 """At shutdown, an idle client connection may bring one more request for this long. It may be on its way already."""
-HEADERS_MAX: Final = 100
+HEADER_TIMEOUT_S: Final = 30.0
+"""For the TLS handshake, and again for the first request's headers. Clients may be on slow mobile links."""
+IDLE_TIMEOUT_S: Final = 620.0
+"""A load balancer in front must close an idle connection first, or it may send a request on one that is closing.
+Common ones wait for up to 600 s. Idle connections are evicted when their slots are needed."""
 
 
 class Options(Struct, frozen=True, kw_only=True):
@@ -138,7 +142,10 @@ class Gateway:
         self._metrics = Metrics()
         self._metrics.read_many(
             lambda: gateway_metrics(
-                self.proxy, connections=self._connections(), catalog_age_s=monotonic() - self._confirmed_s
+                self.proxy,
+                connections=self._connections(),
+                refused=sum(each.refused for each in self._public()),
+                catalog_age_s=monotonic() - self._confirmed_s,
             )
         )
 
@@ -175,7 +182,17 @@ class Gateway:
 
     async def _listen(self, stack: AsyncExitStack) -> None:
         options = self._options
-        public = ListenLimits(options.connections_max, headers_max=HEADERS_MAX, cancel_on_disconnect=True)
+        public = ListenLimits(
+            connections_max=options.connections_max,
+            backlog=options.connections_max,
+            header_timeout_s=HEADER_TIMEOUT_S,
+            idle_timeout_s=IDLE_TIMEOUT_S,
+            line_bytes_max=URL_BYTES_MAX,
+            header_bytes_max=HEAD_BYTES_MAX,
+            headers_max=HEADERS_MAX,
+            head_bytes_max=FORWARDED_BYTES_MAX,
+            cancel_on_disconnect=True,
+        )
         if self._tls is not None:  # OpenSSL calls this in every handshake, also without a server name
             self._tls.sni_callback = lambda connection, name, context: setattr(connection, "context", self._tls)
         plain = options.listen if options.listen_fd is None else socket.socket(fileno=options.listen_fd)
@@ -185,7 +202,9 @@ class Gateway:
             ("--listen-tls", options.listen_tls, self.proxy.handle, public, self._tls),
         ):
             if address:
-                listener = self.listeners[key] = await listen(handler, address, key=key, limits=limits, tls=tls)
+                on_unparsed = self.proxy.reject_unparsed if limits is public else None
+                listener = await listen(handler, address, key=key, limits=limits, tls=tls, on_unparsed=on_unparsed)
+                self.listeners[key] = listener
                 stack.push_async_callback(listener.close)
                 self._log.info("listening", option=key, address=listener.address)
 

@@ -53,6 +53,12 @@ def test_request_reaches_the_module_as_variables_and_standard_input():
     assert not any("evil" in each for each in variables)
 
 
+def test_function_accepts_whatever_a_gateway_forwards():
+    headers = {f"X-{number}": "1" for number in range(300)} | {"Authorization": "t" * 65_000}
+    with serving(wasm.write(f"Set-Cookie: {'c' * 20_000}\n\n")) as server:
+        assert call(server, target="/" + "u" * 32_000, **headers)[0] == 200
+
+
 def test_every_request_gets_a_fresh_instance_and_at_most_the_limit_exist():
     trap_if_used = "(if (global.get $used) (then unreachable)) (global.set $used (i32.const 1))"
     used = "(global $used (mut i32) (i32.const 0))"

@@ -112,7 +112,7 @@ class Rig(AsyncExitStack):
                         break
             writer.close()
 
-        server = await asyncio.start_server(serve, "127.0.0.1", 0)
+        server = await asyncio.start_server(serve, "127.0.0.1", 0, limit=1 << 20)
         self.callback(server.close)
         return server.sockets[0].getsockname()[1]
 
@@ -207,21 +207,60 @@ async def test_messages_pass_unchanged_except_for_hop_by_hop_and_forwarding_head
         POST + b"X: a\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
         POST + b"X: a\rY: b\r\n\r\n",
         POST + b"Host: b\r\n\r\n",
-        POST + b"X: " + b"x" * 9000 + b"\r\n\r\n",
-        POST + b"X: x\r\n" * 101 + b"\r\n",
-        POST + b"X: %b\r\n" % (b"x" * 8000) * 9 + b"\r\n",
         CHUNKED + b"1\nx\r\n0\r\n\r\n",
         CHUNKED.replace(b"1.1", b"1.0") + b"0\r\n\r\n",
         GET.replace(b"Host: a", b"Host: a@b/c"),
         b"CONNECT a:1 HTTP/1.1\r\nHost: a\r\n\r\n",
         b"GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: websocket\r\nContent-Length: 1\r\n\r\nx",
     ],
-    ids=range(17),
+    ids=range(14),
 )
-async def test_ambiguous_or_oversized_request_reaches_no_endpoint(rig, data):
+async def test_ambiguous_request_reaches_no_endpoint(rig, data):
     await rig.route(await rig.script(OK))
     reader, _ = await rig.connect(data + GET)
     assert b" 400 " in await reader.readline()
+    assert rig.received == []
+    assert await rig.metric("errors_total", code="bad-request") == 1
+
+
+def padded(headers_bytes, url_bytes=1):
+    """Return a GET request whose headers and URL have exactly these sizes."""
+    headers = GET.partition(b"\r\n")[2].removesuffix(b"\r\n") + b"Authorization: "
+    return b"GET %b HTTP/1.1\r\n%b\r\n\r\n" % (b"/".ljust(url_bytes, b"u"), headers.ljust(headers_bytes - 2, b"t"))
+
+
+async def test_largest_request_and_response_heads_pass(rig):
+    cookie = b"Set-Cookie: " + b"c" * 65_000
+    await rig.route(await rig.script(OK.replace(b"\r\n\r\n", b"\r\n%b\r\n\r\n" % cookie)))
+    assert cookie in await rig.send(padded(64 << 10, 32 << 10))
+    assert b"t" * 65_000 in rig.received[0]
+    assert await rig.status(GET.replace(b"Host", b"X: x\r\n" * 254 + b"Host")) == 200
+
+
+async def test_bodies_and_earlier_requests_do_not_count_as_headers(rig):
+    await rig.route(await rig.script(OK))
+    upload = b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000\r\n\r\n" + b"x" * 1_000_000
+    large = padded(60_000).replace(b"Connection: close", b"X: y")
+    assert (await rig.send(upload + large * 50 + GET)).count(b" 200 ") == 52
+
+
+@pytest.mark.parametrize(
+    ("data", "status", "code"),
+    [
+        (padded((64 << 10) + 1), 431, "headers-too-large"),
+        (padded(70_000), 431, "headers-too-large"),
+        (POST + b"X: x\r\n" * 300 + b"\r\n", 431, "headers-too-large"),
+        (POST + b"X: %b\r\n" % (b"x" * 8000) * 9 + b"\r\n", 431, "headers-too-large"),
+        (POST + b"X: %b\r\n" % (b"x" * 60_000) * 2, 431, "headers-too-large"),
+        (padded(100, (32 << 10) + 1), 414, "url-too-long"),
+    ],
+    ids=["one byte", "one header", "count", "sum", "unfinished", "url"],
+)
+async def test_oversized_request_is_refused_and_counted(rig, data, status, code):
+    await rig.route(await rig.script(OK))
+    response = await rig.send(data)
+    assert (int(response[9:12]), json.loads(response.partition(b"\r\n\r\n")[2])["code"]) == (status, code)
+    assert await rig.metric("errors_total", code=code) == 1
     assert rig.received == []
 
 
