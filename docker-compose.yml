@@ -13,6 +13,7 @@ x-common: &common
   pull_policy: never             # built once, by the credentials service, on which all others depend
   init: true                     # reaps what workloads leave behind, and passes signals on
   stop_grace_period: 20s
+  restart: unless-stopped        # depends_on orders only `up`, so every service also waits for the others by itself
 
 x-environment: &environment
   SKERRY_CLUSTER_NAME: compose
@@ -72,6 +73,7 @@ x-agent-environment: &agent-environment
 
 x-monitoring: &monitoring
   profiles: [monitoring]
+  restart: unless-stopped
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
 
@@ -140,11 +142,12 @@ services:
     environment:
       <<: *agent-environment      # its name is its container's
       SKERRY_AGENT_REPLICAS: n1:7100,n2:7100,n3:7100
-      SKERRY_SECURITY_TLS_DIR: /var/lib/skerry/data/tls
+      SHARED_DATA_DIR: /var/lib/skerry/data     # each container takes a subdirectory for its data and certificate
       JOIN_TOKEN_FILE: /run/skerry-join/token   # written by `cli`
       SUPERVISOR_LISTEN: ""
     # Its data needs a volume too: image layers cannot be stacked on the container's own overlay file system.
-    volumes: ["join:/run/skerry-join:ro", *uids, "trace:/var/lib/skerry/trace", "/var/lib/skerry/data"]
+    # An anonymous one would outlive `down -v` once its container is gone, as after a plain `down`.
+    volumes: ["join:/run/skerry-join:ro", *uids, "trace:/var/lib/skerry/trace", "agents:/var/lib/skerry/data"]
 
   credentials:                    # creates the CA, gives each container only its own credentials, and exits
     <<: *common
@@ -154,6 +157,7 @@ services:
       args:
         BASE_IMAGE: ${BASE_IMAGE:-python:3.11-slim-bookworm}
     command: python -m skerry.dev.credentials /run/skerry compose n1,n2,n3 a1,a2,a3,a4
+    restart: "no"
     network_mode: none
     cap_drop: [ALL]
     read_only: true
@@ -189,7 +193,7 @@ services:
     command: >-
       sh -c "until skerry status; do sleep 1; done; cd /run/skerry-join;
       until [ -s token ]; do skerry tls token create --uses 1000 --ttl 8760h >new 2>/dev/null && mv new token; done;
-      cd /run/skerry-gateway; cp /run/skerry/ca.pem .;
+      cd /run/skerry-gateway; cp /run/skerry/ca.pem new && mv new ca.pem;
       until [ -s token ]; do skerry token create gateway --allow traffic --ttl never >new 2>/dev/null && mv new token; done;
       cat /etc/skerry/ready.txt; exec sleep infinity"
     cap_drop: [ALL]
@@ -241,8 +245,10 @@ services:
   prometheus-token:               # gives Prometheus a read-only token and the CA, and exits
     <<: *client
     profiles: [monitoring]
+    restart: on-failure
     command: >-
-      sh -ec "cd /run/prometheus; SKERRY_TOKEN_FILE=token skerry token whoami >/dev/null 2>&1 ||
+      sh -ec "until skerry status >/dev/null; do sleep 1; done;
+      cd /run/prometheus; SKERRY_TOKEN_FILE=token skerry token whoami >/dev/null 2>&1 ||
       skerry token create prometheus --scope read --ttl never >token;
       cat /run/skerry/ca.pem >ca.pem; chmod 644 token ca.pem"
     volumes: ["client-credentials:/run/skerry:ro", "prometheus-credentials:/run/prometheus"]
@@ -278,6 +284,7 @@ services:
     image: jaegertracing/all-in-one:1.62.0
     environment:
       MEMORY_MAX_TRACES: "10000"
+    tmpfs: [/tmp]                 # its image would get an anonymous volume there
     ports: ["127.0.0.1:${SKERRY_PORT_JAEGER:-16686}:16686"]
 
 volumes:
@@ -298,6 +305,7 @@ volumes:
   a4-credentials:
   trace:
   runs:
+  agents:
   n1:
   n2:
   n3:

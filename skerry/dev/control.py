@@ -315,7 +315,8 @@ async def find_apis(addresses: Sequence[str], token: str, *, degraded: bool = Fa
         if len(silent) == len(left := members - found.keys()) == 1:
             found[left.pop()] = base_url(silent.pop())
     if silent:
-        raise Unreachable(f"{silent[0]} does not respond", hint="check the address, or run `skerry chaos heal` first")
+        message = f"{silent[0]} does not respond" if found else f"no replica responds at {', '.join(silent)}"
+        raise Unreachable(message, hint="check the address, or run `skerry chaos heal` first")
     if missing := sorted(members - set(found)):
         raise UsageError(
             f"no API address is given for {', '.join(missing)}",

@@ -8,13 +8,14 @@ import re
 import signal
 import socket
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from importlib import resources
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
 from urllib.parse import quote, urlencode
 
 import msgspec
+import structlog
 from aiohttp import web
 from aiohttp.typedefs import Handler
 from msgspec import Meta, Struct
@@ -31,7 +32,7 @@ from cluster.http.problems import PROBLEM_TYPE, problem_of
 from raft.errors import SkerryError
 from scheduler.jobspec.resolve import parse_job
 from skerry.client.client import new_request_id
-from skerry.errors import ApiError, DashboardConflict, DashboardError, DashboardNotFound, UsageError
+from skerry.errors import ApiError, DashboardConflict, DashboardError, DashboardNotFound, Unreachable, UsageError
 from skerry.ui.access import login_token, matches, sign
 from skerry.ui.manual import BackgroundLoad, ManualFaults, scenario_text
 from skerry.ui.monitor import Monitor, ring_document
@@ -40,6 +41,7 @@ from skerry.ui.runs import Library, ScenarioRunner
 BODY_BYTES_MAX = 512 << 10
 BODY_TIMEOUT_S = 10.0
 RATE_MAX = 1000
+CONNECT_RETRY_S = 1.0
 LOOPBACK_NAMES = ("localhost", "127.0.0.1", "[::1]")
 
 _PAGE_POLICY = (
@@ -96,7 +98,72 @@ class _Run(Struct, forbid_unknown_fields=True):
     params: dict[str, Annotated[str, Meta(pattern=r"^[ -~]{1,200}$")]] = {}
 
 
-class Dashboard:
+class _Pages:
+    """Access control and the static files, which need no cluster. `api_token` is the dashboard's own."""
+
+    def __init__(self, api_token: str, hosts: Collection[str]) -> None:
+        self._token = login_token(api_token)
+        self._is_issued = api_token.startswith(ISSUED_PREFIX)
+        self._hosts = {*LOOPBACK_NAMES, *hosts}
+        self._assets = {file.name: file.read_bytes() for file in (resources.files("skerry.ui") / "assets").iterdir()}
+        self._public: list[Handler] = [self._asset]
+        """The handlers that need no token."""
+
+    def application(self) -> web.Application:
+        """Return the application."""
+        app = web.Application(middlewares=[self._guard], client_max_size=BODY_BYTES_MAX)
+        app.router.add_get("/", self._asset)
+        app.router.add_get("/assets/{name}", self._asset)
+        app.on_response_prepare.append(_add_headers)
+        return app
+
+    @web.middleware
+    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Reject foreign host names (DNS rebinding), foreign origins (CSRF) and API calls without the token."""
+        host = request.headers.get("Host", "")
+        if re.sub(r":[0-9]+$", "", host).lower() not in self._hosts:
+            return _refuse(403, "this host name is not allowed", "open the printed URL, or set --public-url")
+        if request.match_info.handler not in self._public:
+            own_origin = request.headers.get("Origin") in (None, f"http://{host}", f"https://{host}")
+            if not own_origin or request.headers.get("Sec-Fetch-Site", "none") not in ("same-origin", "none"):
+                return _refuse(403, "requests from other origins are not allowed", "open the printed URL")
+            if not matches(request.headers.get("Authorization", ""), f"Bearer {self._token}"):
+                return _refuse(401, "the token is missing or wrong", "open the printed URL")
+            if self._is_issued and not _only_uses_the_api(request):
+                return _refuse(403, "faults and scenarios need the bootstrap token", "start `skerry ui` with it")
+        try:
+            return await handler(request)
+        except ApiError as error:
+            # A replica's 401 is about the API token, and must not send the user to the login page.
+            return _problem(error, 502 if error.status == 401 else error.status)
+        except SkerryError as error:
+            return _problem(error, _STATUSES.get(error.code, 503 if error.retryable else 400))
+        except OSError as error:
+            return _problem(DashboardError(str(error) or "the request timed out"), 500)
+
+    async def _asset(self, request: web.Request) -> web.Response:
+        name = request.match_info.get("name", "index.html")
+        if name not in self._assets:
+            raise DashboardNotFound("there is no such file")
+        return web.Response(body=self._assets[name], content_type=_CONTENT_TYPES[Path(name).suffix], charset="utf-8")
+
+
+class _Waiting(_Pages):
+    """What browsers get until the replicas are known: the pages, and `error` for every API call."""
+
+    error: SkerryError
+
+    def application(self) -> web.Application:
+        """Return the application."""
+        app = super().application()
+        app.router.add_route("*", "/api/{path:.*}", self._fail)
+        return app
+
+    async def _fail(self, _: web.Request) -> web.Response:
+        return _problem(self.error, 503)
+
+
+class Dashboard(_Pages):
     """The web application for one cluster.
 
     Args:
@@ -115,22 +182,19 @@ class Dashboard:
         environment: Mapping[str, str],
         hosts: Collection[str] = (),
     ) -> None:
+        super().__init__(cluster.token, hosts)
+        self._public.append(self._report)
         self._cluster = cluster
-        self._token = login_token(cluster.token)
-        self._hosts = {*LOOPBACK_NAMES, *hosts}
         self._monitor = Monitor(backend)
         self._faults = ManualFaults(backend, self._monitor)
         self._load = BackgroundLoad(backend)
         self._library = Library(runs)
         self._runner = ScenarioRunner(self._library, environment)
         self._recording = asyncio.Lock()
-        self._assets = {file.name: file.read_bytes() for file in (resources.files("skerry.ui") / "assets").iterdir()}
 
     def application(self) -> web.Application:
         """Return the application. Its cleanup heals all faults and stops the load and the scenario."""
-        app = web.Application(middlewares=[self._guard], client_max_size=BODY_BYTES_MAX)
-        app.router.add_get("/", self._asset)
-        app.router.add_get("/assets/{name}", self._asset)
+        app = super().application()
         app.router.add_get("/reports/{signature}/{id}", self._report)
         for method, path, handler in (
             ("GET", "/api/state", self._state),
@@ -166,7 +230,6 @@ class Dashboard:
             ("POST", "/api/runs/cancel", _command(self._runner.cancel)),
         ):
             app.router.add_route(method, path, _as_json(handler))
-        app.on_response_prepare.append(_add_headers)
         app.on_cleanup.append(self._close)
         return app
 
@@ -175,38 +238,6 @@ class Dashboard:
             for close in (self._monitor.close, self._runner.close, self._load.close, self._faults.heal):
                 stack.push_async_callback(close)
             self._runner.cancel()
-
-    # --- access -------------------------------------------------------------------------------
-
-    @web.middleware
-    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Reject foreign host names (DNS rebinding), foreign origins (CSRF) and API calls without the token."""
-        host = request.headers.get("Host", "")
-        if re.sub(r":[0-9]+$", "", host).lower() not in self._hosts:
-            return _refuse(403, "this host name is not allowed", "open the printed URL, or set --public-url")
-        if request.match_info.handler not in (self._asset, self._report):
-            own_origin = request.headers.get("Origin") in (None, f"http://{host}", f"https://{host}")
-            if not own_origin or request.headers.get("Sec-Fetch-Site", "none") not in ("same-origin", "none"):
-                return _refuse(403, "requests from other origins are not allowed", "open the printed URL")
-            if not matches(request.headers.get("Authorization", ""), f"Bearer {self._token}"):
-                return _refuse(401, "the token is missing or wrong", "open the printed URL")
-            if self._cluster.token.startswith(ISSUED_PREFIX) and not _only_uses_the_api(request):
-                return _refuse(403, "faults and scenarios need the bootstrap token", "start `skerry ui` with it")
-        try:
-            return await handler(request)
-        except ApiError as error:
-            # A replica's 401 is about the API token, and must not send the user to the login page.
-            return _problem(error, 502 if error.status == 401 else error.status)
-        except SkerryError as error:
-            return _problem(error, _STATUSES.get(error.code, 503 if error.retryable else 400))
-        except OSError as error:
-            return _problem(DashboardError(str(error) or "the request timed out"), 500)
-
-    async def _asset(self, request: web.Request) -> web.Response:
-        name = request.match_info.get("name", "index.html")
-        if name not in self._assets:
-            raise DashboardNotFound("there is no such file")
-        return web.Response(body=self._assets[name], content_type=_CONTENT_TYPES[Path(name).suffix], charset="utf-8")
 
     async def _report(self, request: web.Request) -> web.StreamResponse:
         """Serve a report. A frame cannot send the token, so the URL is signed for this one run."""
@@ -412,26 +443,61 @@ async def _add_headers(_: web.Request, response: web.StreamResponse) -> None:
         response.headers.setdefault(name, value)
 
 
+@contextlib.asynccontextmanager
+async def _serving(pages: _Pages, listener: socket.socket) -> AsyncIterator[None]:
+    """Serve on a duplicate of `listener`, which stays open afterwards."""
+    # An access log would record the token.
+    runner = web.AppRunner(pages.application(), access_log=None, shutdown_timeout=1.0)
+    await runner.setup()
+    try:
+        await web.SockSite(runner, listener.dup()).start()
+        yield
+    finally:
+        await runner.cleanup()
+
+
+async def _try_connect(connect: Callable[[], Awaitable[Cluster]], waiting: _Waiting) -> Cluster | None:
+    """Return the cluster, or None after giving `waiting` the reason. Raises the errors that a retry cannot fix."""
+    try:
+        return await connect()
+    except SkerryError as error:
+        if not error.retryable:
+            raise
+        hint = "the dashboard connects as soon as they respond; check that they run, and --address"
+        waiting.error = Unreachable(f"waiting for the replicas: {error.message}", hint=hint)
+        return None
+
+
 async def serve(
-    cluster: Cluster,
+    connect: Callable[[], Awaitable[Cluster]],
     listener: socket.socket,
     *,
+    api_token: str,
     runs: Path,
     environment: Mapping[str, str],
     hosts: Collection[str],
     ready: Callable[[], None],
 ) -> None:
-    """Serve the dashboard on `listener` until SIGINT or SIGTERM, then heal its faults. See `Dashboard`."""
+    """Serve the dashboard on `listener` until SIGINT or SIGTERM, then heal its faults. See `Dashboard`.
+
+    `connect` is repeated while it raises a retryable error, which the pages show meanwhile. `ready` is called once.
+    """
     stopping = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stopping.set)
-    async with open_backend(cluster) as backend:
-        app = Dashboard(cluster, backend, runs, environment, hosts).application()
-        runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0)  # an access log would record the token
-        await runner.setup()
-        try:
-            await web.SockSite(runner, listener).start()
-            ready()
-            await stopping.wait()
-        finally:
-            await runner.cleanup()
+    waiting = _Waiting(api_token, hosts)
+    cluster = await _try_connect(connect, waiting)
+    ready()  # the listener holds a browser's connection until one of the two applications accepts it
+    if cluster is None:
+        structlog.get_logger("ui").warning(waiting.error.message, hint=waiting.error.hint)
+        async with _serving(waiting, listener):
+            while cluster is None:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(stopping.wait(), CONNECT_RETRY_S)
+                    return
+                cluster = await _try_connect(connect, waiting)
+    async with (
+        open_backend(cluster) as backend,
+        _serving(Dashboard(cluster, backend, runs, environment, hosts), listener),
+    ):
+        await stopping.wait()

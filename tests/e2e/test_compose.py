@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from skerry.ui.access import login_token
 from tests.support.browser import chromium, tab
 from tests.support.compose_cluster import (
     SERVICES,
@@ -258,9 +259,31 @@ def test_replica_that_lost_its_volume_restarts_empty_and_catches_up(cluster: Com
     until(whole, 30.0)
 
 
+def test_services_that_start_before_the_replicas_wait_for_them(cluster: ComposeCluster) -> None:
+    """The worst order that `docker-compose restart` can have."""
+    replicas = [cluster.container(name) for name in ("n1", "n2", "n3", "proxy")]
+    clients = [cluster.container(name) for name in ("ui", "gateway", "cli", "a4")]
+    token = login_token(cluster.command("docker", "exec", clients[2], "cat", "/run/skerry/token").strip())
+    url = f"http://{cluster.address('ui')}/api/state"
+
+    def dashboard() -> str:
+        return cluster.command("curl", "-s", "-m", "10", "-H", f"Authorization: Bearer {token}", url, code=None)
+
+    cluster.command("docker", "kill", *replicas, *clients)
+    cluster.command("docker", "start", *clients)
+    until(lambda: "no replica responds" in dashboard())
+    cluster.command("docker", "start", *replicas)
+    until(lambda: '"health":"healthy"' in dashboard(), 300)
+    ready = "import urllib.request; print(urllib.request.urlopen('http://127.0.0.1:7300/ready').status)"
+    until(lambda: "200" in cluster.command("docker", "exec", clients[1], "python", "-c", ready, code=None))
+    states = cluster.command("docker", "inspect", "--format", "{{.State.Status}}/{{.RestartCount}}", *clients)
+    assert set(states.split()) == {"running/0"}
+
+
 def test_extra_agent_enrols_with_the_join_token(cluster: ComposeCluster) -> None:
     cluster.command(*cluster.compose, "up", "-d", "--no-deps", "--scale", "agent=1", "agent")
     until(lambda: len(cluster.json("node", "ls")["nodes"]) == 5)
+    assert cluster.anonymous_volumes() == []
 
 
 def test_an_agent_killed_outright_leaves_no_cgroup_behind(cluster: ComposeCluster) -> None:

@@ -110,6 +110,13 @@ class ComposeCluster:
         """Where the API of a replica is reached from this machine."""
         return self.command("docker", "port", self.container(service), "7200").split()[0]
 
+    def anonymous_volumes(self) -> list[str]:
+        """The volumes of the project's containers that do not carry its name, and that `left` therefore misses."""
+        label = f"label=com.docker.compose.project={self.project}"
+        ids = self.command("docker", "ps", "--all", "--quiet", "--filter", label).split()
+        names = self.command("docker", "inspect", "--format", "{{range .Mounts}}{{.Name}} {{end}}", *ids).split()
+        return [name for name in names if not name.startswith(self.project)]
+
     def left(self) -> list[str]:
         """What Docker still has of the project."""
         label = ("--filter", f"label=com.docker.compose.project={self.project}", "--quiet")

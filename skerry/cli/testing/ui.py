@@ -56,6 +56,7 @@ def ui(
     """Serve the dashboard, and print the URL that logs a browser in.
 
     `skerry dev` and Docker Compose already start one. Use --address and --chaos-api for a remote cluster.
+    While its replicas do not respond, the dashboard shows that and waits for them.
 
     Anyone who has the URL can run jobs and inject faults. When the dashboard exits, its faults are healed.
 
@@ -84,26 +85,34 @@ def ui(
         environment = {"SKERRY_ADDRESS": address, "SKERRY_TOKEN": token, "SKERRY_CHAOS_API": chaos_api}
     runs_directory = (runs or (home if info else Path()) / RUNS).absolute()
 
+    dev_cluster = None if info is None else DevCluster(info)
+    if dev_cluster is not None and (token or token_from_environment()) not in (None, dev_cluster.token):
+        raise UsageError(
+            f"a dashboard for {home} would use its bootstrap token instead of the given one",
+            hint="to use the given token, pass --address and --chaos-api",
+        )
+    api_token = dev_cluster.token if dev_cluster else token or ""
+
     async def main(listener: socket.socket, scratch: Path) -> None:
-        cluster: Any
-        if info is not None:
-            cluster = DevCluster(info)
-            if (token or token_from_environment()) not in (None, cluster.token):
-                raise UsageError(
-                    f"a dashboard for {home} would use its bootstrap token instead of the given one",
-                    hint="to use the given token, pass --address and --chaos-api",
-                )
-        else:
+        async def connect() -> Any:
             addresses = [part.strip() for part in (address or "").split(",") if part.strip()]
-            cluster = await connect_remote(
-                addresses, token=token or "", chaos_api=chaos_api or "", trace=scratch, degraded=True
+            return dev_cluster or await connect_remote(
+                addresses, token=api_token, chaos_api=chaos_api or "", trace=scratch, degraded=True
             )
 
         def announce() -> None:
             if listen_fd is None:  # otherwise `skerry dev` has printed the URL, and our output goes to a log file
-                _announce(login_url(public_url or _local_url(listener), cluster.token), output)
+                _announce(login_url(public_url or _local_url(listener), api_token), output)
 
-        await serve(cluster, listener, runs=runs_directory, environment=environment, hosts=hosts, ready=announce)
+        await serve(
+            connect,
+            listener,
+            api_token=api_token,
+            runs=runs_directory,
+            environment=environment,
+            hosts=hosts,
+            ready=announce,
+        )
 
     with (
         _listen(listen) if listen_fd is None else socket.socket(fileno=listen_fd) as listener,

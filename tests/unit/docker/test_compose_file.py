@@ -23,6 +23,13 @@ def test_an_agent_starts_after_the_replicas_and_is_stopped_before_them(agent: st
     assert {"n1", "n2", "n3", "proxy"} <= set(SERVICES[agent]["depends_on"])
 
 
+def test_only_services_that_finish_are_not_restarted_and_no_volume_is_anonymous() -> None:
+    policies = {name: each["restart"] for name, each in EVERY_SERVICE.items() if each["restart"] != "unless-stopped"}
+    assert policies == {"credentials": "no", "prometheus-token": "on-failure"}
+    assert all(":" in volume for each in EVERY_SERVICE.values() for volume in each.get("volumes", ()))
+    assert "VOLUME" not in (ROOT / "docker" / "Dockerfile").read_text()
+
+
 def test_one_service_builds_the_image_before_any_other_needs_it() -> None:
     """docker-compose 1.29 ignores pull_policy and resolves images in dependency order."""
     [builder] = [name for name, service in SERVICES.items() if "build" in service]

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import io
 import re
+import socket
 
+import aiohttp
 import pytest
 from yarl import URL
 
+from chaos.backends.protocols import LiveBackend
 from chaos.faults.registry import FAULTS
 from chaos.scenario.results import RunResult, write_result
 from chaos.scenario.schema import Step, fault_schedule, load_scenario, parse_scenario
 from cluster.sharding import SPACE, position, ring_of
 from skerry.cli.main import run
-from skerry.ui import monitor
+from skerry.errors import Unreachable, UsageError
+from skerry.ui import monitor, server
 from skerry.ui.access import sign
 from skerry.ui.manual import Injected, sample, scenario_text
 from skerry.ui.server import BODY_BYTES_MAX
@@ -290,3 +295,34 @@ async def test_unreadable_trace_is_an_error_and_leaves_no_run(client, cluster, t
 def test_command_explains_what_is_missing(tmp_path, capsys, arguments):
     assert run(["ui", "--dir", str(tmp_path), *arguments]) == 2
     assert "hint:" in capsys.readouterr().err
+
+
+async def test_dashboard_waits_for_the_replicas_but_not_after_a_lasting_error(cluster, tmp_path, monkeypatch):
+    backend = LiveBackend("proxy", cluster, cluster, cluster, cluster)
+    monkeypatch.setattr(server, "open_backend", lambda _: contextlib.nullcontext(backend))
+    monkeypatch.setattr(server, "CONNECT_RETRY_S", 0.01)
+    errors = [UsageError("no API address is given for n3")]
+
+    async def connect():
+        if errors:
+            raise errors[0]
+        return cluster
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        options = {"api_token": API_TOKEN, "runs": tmp_path, "environment": {}, "hosts": (), "ready": lambda: None}
+        with pytest.raises(UsageError):
+            await server.serve(connect, listener, **options)
+        errors[0] = Unreachable("no replica responds")
+        serving = asyncio.create_task(server.serve(connect, listener, **options))
+        url, headers = f"http://127.0.0.1:{listener.getsockname()[1]}", {"Authorization": f"Bearer {TOKEN}"}
+        async with aiohttp.ClientSession(url, headers=headers) as client, asyncio.timeout(60):
+            assert "no replica responds" in (await call(client, "state", status=503))["detail"]
+            assert (await client.get("/")).status == 200
+            assert (await client.get("/api/state", headers={"Authorization": "Bearer wrong"})).status == 401
+            errors.clear()
+            status = 503
+            while status != 200:
+                with contextlib.suppress(aiohttp.ClientError):  # the first application closes its connections
+                    status = (await client.get("/api/state")).status
+        serving.cancel()
+        await asyncio.gather(serving, return_exceptions=True)
