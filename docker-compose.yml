@@ -67,6 +67,7 @@ x-agent-environment: &agent-environment
   SKERRY_AGENT_DATA_DIR: /var/lib/skerry/data/agent
   SKERRY_AGENT_CPU: "1"
   SKERRY_AGENT_MEMORY: 1Gi
+  SKERRY_AGENT_PIDS: "6144"      # the agents share one kernel, and each would otherwise offer half of its PIDs
   SKERRY_AGENT_DRIVERS: wasm
   SKERRY_AGENT_STOP_WORKLOADS_ON_EXIT: "true"
   SKERRY_IMAGES_LAYOUT_DIRS: /srv/images

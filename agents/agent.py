@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import resource
 import signal
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
@@ -206,7 +207,7 @@ class Agent:
             client, self._reconciler, self._reporter, self._metrics, emit=self._tracer.emit,
             on_report=self._on_report, collector=self._collector, hooks=self._hooks, volumes=self._volumes,
             clock=self._clock, run_action=self._run_action, withhold=self._provisional.offer,
-            new_endpoint=self._new_endpoint, memory_bytes=self._capacity.memory_bytes,
+            new_endpoint=self._new_endpoint, memory_bytes=self._capacity.memory_bytes, pids=self._capacity.pids,
         )  # fmt: skip
         await runner.adopt()
         if self._network is not None:
@@ -470,8 +471,15 @@ async def connect_sandboxer(settings: AgentSettings, tracer: Tracer) -> SandboxC
         users=settings.workload_users,
         trace_dir=str(settings.trace_directory.absolute()) if settings.trace_directory else None,
         trace_roll_bytes=settings.trace_roll_bytes,
+        open_files=settings.workload_open_files,
     )
-    return await SandboxClient.connect(settings.directory, start_if_absent=True, options=options, clocks=tracer)
+    client = await SandboxClient.connect(settings.directory, start_if_absent=True, options=options, clocks=tracer)
+    try:  # not an option, because the sandboxer outlives a change of the agent's configuration
+        await client.limit_pids(fingerprint.node_pids(settings.pids, settings.cgroup_root))
+    except BaseException:
+        await client.close()
+        raise
+    return client
 
 
 async def run_agent(loaded: LoadedConfig) -> int:
@@ -502,6 +510,13 @@ async def run_agent(loaded: LoadedConfig) -> int:
 async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
     from agents.network.manager import NodeNetwork  # the simulator imports this module, and needs no dnspython
 
+    # Each host port holds a descriptor, and the usual 1024 would leave none for a session.
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    pids = fingerprint.node_pids(settings.pids, settings.cgroup_root)
+    if pids < settings.pids:
+        log.warning("agent.pids leaves too few PIDs for the system", configured=settings.pids, offered=pids)
+    settings = replace(settings, pids=pids, workload_open_files=soft_limit)
     credentials = Credentials(settings.tls_directory) if settings.tls_directory else None
     if credentials is not None:
         credentials.require(settings.cluster, Role.NODE, settings.node)

@@ -22,7 +22,8 @@ ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), p
 PLATFORM_LABELS = {"kubernetes.io/arch": ARCHITECTURE, "kubernetes.io/os": "linux"}
 PIDS_SHARE = 2
 """Workloads may use 1/N of the machine's PIDs."""
-PIDS_OFFERED_MAX = 4_194_304
+PIDS_RESERVED_SHARE = 4
+"""Whatever is configured, 1/N of them is left for the agent and the system."""
 STORAGE_RESERVED_SHARE = 10
 """1/N of the disk is reserved for the system, like kubelet's eviction threshold."""
 
@@ -54,7 +55,7 @@ def capacity(
     return Capacity(
         cpu_millicores or machine_cpu_millicores(sys),
         memory_bytes or machine_memory_bytes(proc, sys),
-        pids or machine_pids(proc, sys),
+        pids or node_pids(proc=proc, sys=sys),
         storage_bytes or disk_bytes(directory),
         dict(extended or {}),
     )
@@ -77,14 +78,19 @@ def machine_memory_bytes(proc: Path = Path("/proc"), sys: Path = Path("/sys")) -
     return total - total // MEMORY_RESERVED_SHARE
 
 
-def machine_pids(proc: Path = Path("/proc"), sys: Path = Path("/sys")) -> int:
-    """Return how many PIDs all workloads together may use."""
-    total = _read_int(proc / "sys/kernel/pid_max") or 32_768
-    for limit in (sys / "fs/cgroup/pids.max", sys / "fs/cgroup/pids/pids.max"):
-        value = _read_int(limit)
-        if value and value < total:
-            total = value
-    return max(1, min(total // PIDS_SHARE, PIDS_OFFERED_MAX))
+def node_pids(configured: int = 0, root: str = "", proc: Path = Path("/proc"), sys: Path = Path("/sys")) -> int:
+    """Return how many PIDs all workloads together may use.
+
+    Args:
+        configured: The operator's number, or 0.
+        root: The parent of the node's cgroups. Its limit and those of its ancestors count, such as a container's.
+    """
+    files = [proc / "sys/kernel/pid_max", proc / "sys/kernel/threads-max"]
+    parent = Path(root.strip("/"))
+    for hierarchy in (sys / "fs/cgroup", sys / "fs/cgroup/pids"):
+        files += [hierarchy / group / "pids.max" for group in (parent, *parent.parents)]
+    total = min(filter(None, map(_read_int, files)), default=32_768)
+    return max(1, min(configured or total // PIDS_SHARE, total - total // PIDS_RESERVED_SHARE))
 
 
 def disk_bytes(directory: Path) -> int:

@@ -7,7 +7,7 @@ rejects the late start.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -15,6 +15,7 @@ from typing import Any
 import structlog
 from msgspec.structs import replace
 
+from agents import pid_pressure
 from agents.disk_pressure import DiskCollector
 from agents.health.actions import RunAction
 from agents.health.monitor import HealthMonitor, health_of
@@ -40,7 +41,7 @@ from agents.sandboxer.protocol import init_name, split_name
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
 from agents.security_context import apply_security_context
 from agents.volumes import Volumes
-from cluster.runtime.clock import WallClock
+from cluster.runtime.clock import Pacer, WallClock
 from cluster.telemetry import spans
 from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, PROGRESS_MAX, Assignment, Key
 from scheduler.model.commands import AllocationStatus
@@ -52,6 +53,8 @@ from scheduler.model.types import ExitReason
 log = structlog.get_logger(__name__)
 
 CONCURRENT_STARTS_MAX = 64
+STEPS_PER_ITERATION = 8
+"""How many starts, and how many events, one iteration of the event loop begins. Heartbeats run between iterations."""
 RETRY_S = 0.5
 COLLECT_INTERVAL_S = 1.0
 STORAGE_IDLE_FACTOR = 9
@@ -83,6 +86,7 @@ class AllocRunner:
 
     `emit` records a trace event. `on_report` is called after reports are queued. `withhold` sees every report first,
     and returns True to keep it from the quorum. `new_endpoint` and `memory_bytes` are for the `Migrator`.
+    `pids` is the node's capacity, or 0 to evict no workload for its PIDs.
     """
 
     def __init__(
@@ -102,7 +106,10 @@ class AllocRunner:
         withhold: Callable[[AllocationStatus], bool] = lambda _: False,
         new_endpoint: Callable[[], Endpoint] = TlsEndpoint,
         memory_bytes: int = 0,
+        pids: int = 0,
     ) -> None:
+        self._pids = pids
+        self._start_pacer, self._event_pacer = Pacer(STEPS_PER_ITERATION), Pacer(STEPS_PER_ITERATION)
         self._migrator = Migrator(client, reconciler.assigned, self._report_migration, new_endpoint, memory_bytes)
         self._withhold = withhold
         self._hooks = hooks
@@ -245,6 +252,7 @@ class AllocRunner:
         self._preparing[key] = asyncio.current_task()  # type: ignore[assignment]
         try:
             try:
+                await self._start_pacer.wait()
                 if self._collector is not None:  # the scheduler counts the storage of ended attempts as free
                     requests = self._reconciler.storage_requests
                     await self._collector.before_start(requests, assignment.requests.storage_bytes)
@@ -405,6 +413,7 @@ class AllocRunner:
 
     async def _watch_events(self) -> None:
         async for event in self._client.events():
+            await self._event_pacer.wait()  # a backlog arrives without yielding, and each exit plans the whole node
             self._health.observe(event.record)
             self._migrator.observe(event.record)
             if event.kind == "oom":
@@ -463,4 +472,19 @@ class AllocRunner:
             self._metrics.update_pressure(
                 {split_name(name)[0]: stalled for name, stalled in sample.stalled_us.items()}, sample.node_stalled_us
             )
+            if self._pids:
+                await self._relieve_pid_pressure(sample.workloads)
             await asyncio.sleep(usage_s)
+
+    async def _relieve_pid_pressure(self, usage: Mapping[str, tuple[int, int, int]]) -> None:
+        epochs = dict(self._reconciler.live())
+        used = {}
+        for name, (_, _, pids) in usage.items():
+            allocation = split_name(name)[0]
+            assignment = self._reconciler.assignment((allocation, epochs.get(allocation, 0)))
+            used[name] = pids, pids if assignment is None else assignment.requests.pids
+        for name in pid_pressure.evictions(used, self._pids):
+            reason = "the node was short of PIDs, and it used {} with a request of {}".format(*used[name])
+            log.warning("evicting a workload", allocation=name, why=reason)
+            with suppress(SandboxerRefused):
+                await self._client.stop(name, epochs[split_name(name)[0]], grace_s=0, eviction=reason)

@@ -163,6 +163,8 @@ class SandboxerOptions(Struct, frozen=True, kw_only=True):
     output_bytes_max: int = 8 << 20
     """Disk space per output stream, above which the oldest output is dropped."""
     revision: str = ""
+    open_files: int = 0
+    """The workloads' soft limit on open files. 0 means the agent's."""
 
 
 async def open_socket(directory: Path, options: SandboxerOptions | None) -> socket.socket:
@@ -224,6 +226,8 @@ def launch(directory: Path, options: SandboxerOptions) -> str:
     if options.trace_dir:
         command += ["--trace-dir", str(Path(options.trace_dir).resolve())]
         command += ["--trace-roll-bytes", str(options.trace_roll_bytes)]
+    if options.open_files:
+        command += ["--open-files", str(options.open_files)]
     if options.revision:
         command += ["--revision", options.revision]
     environment = {"PATH": os.environ.get("PATH", os.defpath), "PYTHONPATH": str(root), "LANG": "C.UTF-8"}
@@ -502,13 +506,17 @@ class SandboxClient:
         """Extend the node's lease to `deadline_ns` (CLOCK_BOOTTIME). Neither value ever decreases."""
         await self._request("renew", deadline_ns=deadline_ns, registration=registration)
 
+    async def limit_pids(self, pids: int) -> None:
+        """Limit the processes and threads of all workloads together. Raises SandboxerRefused."""
+        await self._request("limit", pids=pids)
+
     async def stop(
         self, allocation: str, epoch: int, grace_s: float | None = None, eviction: str = "", *, reason: str = STOPPED
     ) -> WorkloadRecord | None:
         """Fence `allocation` up to `epoch` and stop its attempts: SIGTERM, then SIGKILL after the grace period.
 
         `grace_s` defaults to the workload's own. Returns immediately with the newest record, or None if there is none.
-        The exit arrives later as an event. With `eviction`, the storage limit that was exceeded, it is a failure. So it
+        The exit arrives later as an event. With `eviction`, the limit that was exceeded, it is a failure. So it
         is with the `reason` unhealthy.
         """
         grace_ms = None if grace_s is None else int(grace_s * 1000)

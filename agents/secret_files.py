@@ -6,24 +6,30 @@ agent's user can enter the top directory. A workload sees just its own volumes, 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 import os
 import shutil
 import stat
 import tempfile
-from pathlib import Path
+from collections.abc import Iterator
+from pathlib import Path, PurePath
 from typing import Final
 
 from agents.hooks import Launch, PrestartFailed
 from agents.sandboxer.protocol import directory_name
 from agents.sandboxer.spec import Mount
+from agents.secrets import ATTEMPT_BYTES_MAX
 from agents.security_context import apply_security_context
 from scheduler.model.agent_protocol import Key
 from scheduler.model.secrets import Values, object_of
-from scheduler.model.task import ConfigMapVolume, InitContainer, SecretVolume
+from scheduler.model.task import ConfigMapVolume, InitContainer, SecretVolume, Volume
 
 MEMORY_DIRECTORY: Final = Path("/dev/shm")  # noqa: S108  only private directories are used in it
+ENTRIES_MAX: Final = 2048
+"""The files and directories of one container. A task can repeat a key under many paths, in many volumes."""
+DEPTH_MAX: Final = 32
 
 
 class SecretFiles:
@@ -36,17 +42,21 @@ class SecretFiles:
         self._parent = parent
         self._prefix = f"skerry-secrets-{hashlib.sha256(os.fsencode(data_dir.resolve())).hexdigest()[:16]}-"
         self._roots = [path for path in sorted(parent.glob(f"{self._prefix}*")) if _is_private(path)]
+        self._turn = asyncio.Lock()
 
     async def prestart(self, launch: Launch) -> None:
         """See `Hook.prestart`."""
         volumes = {volume.name: volume for volume in launch.assignment.workload.task.volumes}
+        _check_size(launch, [volumes[name] for name in dict.fromkeys(m.name for m in launch.container.volume_mounts)])
         for mount in launch.container.volume_mounts:
             volume = volumes[mount.name]
             if (source := volume.secret or volume.config_map) and (key := object_of(volume)):
                 try:
-                    directory = self._directory(launch) / volume.name
-                    if not directory.exists():
-                        _write_volume(directory, source, launch.objects[key], launch)
+                    async with self._turn:  # all starts together write one volume per iteration of the event loop
+                        await asyncio.sleep(0)
+                        directory = self._directory(launch) / volume.name
+                        if not directory.exists():
+                            _write_volume(directory, source, launch.objects[key], launch)
                 except OSError as error:
                     raise PrestartFailed(f"cannot write volume {volume.name} to {self._parent}: {error}") from None
                 if mount.sub_path and not (directory / mount.sub_path).exists():
@@ -57,16 +67,23 @@ class SecretFiles:
 
     async def collect(self, live: frozenset[Key]) -> None:
         """See `Hook.collect`."""
-        self.remove_except(live)
+        for _ in self._remove(live):
+            await asyncio.sleep(0)
 
     def remove_except(self, live: frozenset[Key] = frozenset()) -> None:
         """Remove the files of all attempts other than `live`, and the top directory once it is empty."""
+        for _ in self._remove(live):
+            pass
+
+    def _remove(self, live: frozenset[Key]) -> Iterator[None]:
+        """Yield after each attempt. They are listed first, while `live` is current."""
         kept = {directory_name(*key) for key in live} if self._roots else set()
+        ended = [path for root in filter(_is_private, self._roots) for path in root.glob("*") if path.name not in kept]
+        for attempt in ended:
+            shutil.rmtree(attempt, ignore_errors=True)
+            yield
         for root in filter(_is_private, self._roots):
-            with contextlib.suppress(OSError):  # the top directory is not empty
-                for attempt in root.iterdir():
-                    if attempt.name not in kept:
-                        shutil.rmtree(attempt, ignore_errors=True)
+            with contextlib.suppress(OSError):  # it is not empty
                 root.rmdir()
         self._roots = list(filter(_is_private, self._roots))
 
@@ -81,20 +98,42 @@ class SecretFiles:
         return self._roots[0] / directory_name(launch.assignment.allocation, launch.assignment.epoch) / container
 
 
+def _files(source: SecretVolume | ConfigMapVolume, values: Values) -> list[tuple[str, str, int | None]]:
+    """Return (key, path, mode) for each file of a volume."""
+    files = [(item.key, item.path, item.mode) for item in source.items] or [(key, key, None) for key in values]
+    return [file for file in files if file[0] in values]
+
+
+def _check_size(launch: Launch, volumes: list[Volume]) -> None:
+    """Raise PrestartFailed if the files would take too much of the node's memory, or too long to write."""
+    size_bytes = entries = 0
+    for volume in volumes:
+        if (source := volume.secret or volume.config_map) and (name := object_of(volume)):
+            created: set[tuple[str, ...]] = set()
+            for key, path, _ in _files(source, launch.objects[name]):
+                parts = PurePath(path).parts
+                size_bytes += len(launch.objects[name][key])
+                created.update(parts[: depth + 1] for depth in range(len(parts)))
+                if size_bytes > ATTEMPT_BYTES_MAX or entries + len(created) > ENTRIES_MAX or len(parts) > DEPTH_MAX:
+                    raise PrestartFailed(
+                        f"its secret and config map volumes exceed {ATTEMPT_BYTES_MAX >> 20} MiB or {ENTRIES_MAX} "
+                        f"files and directories together, or a depth of {DEPTH_MAX}; mount fewer of them"
+                    )
+            entries += len(created)
+
+
 def _write_volume(directory: Path, source: SecretVolume | ConfigMapVolume, values: Values, launch: Launch) -> None:
     """Write a volume's files. The directory appears only when it is complete."""
-    files = [(item.key, item.path, item.mode) for item in source.items] or [(key, key, None) for key in values]
     contexts = (launch.container.security_context, launch.assignment.workload.task.security_context)
     fs_group = next((each.fs_group for each in contexts if each is not None and each.fs_group is not None), None)
     partial = directory.with_name(f".{directory.name}")
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir(parents=True)
-    for key, path, mode in files:
-        if key in values:
-            file = partial / path
-            file.parent.mkdir(parents=True, exist_ok=True)
-            file.write_bytes(values[key])
-            file.chmod((source.default_mode if mode is None else mode) | (0 if fs_group is None else stat.S_IRGRP))
+    for key, path, mode in _files(source, values):
+        file = partial / path
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_bytes(values[key])
+        file.chmod((source.default_mode if mode is None else mode) | (0 if fs_group is None else stat.S_IRGRP))
     apply_security_context(launch)
     user = launch.spec.get("user", {})
     uid, gid = user.get("uid", 0), user.get("gid", 0) if fs_group is None else fs_group

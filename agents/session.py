@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import Coroutine
 from typing import Any, Protocol
 
@@ -58,8 +59,10 @@ from scheduler.protocols import Trace
 log = structlog.get_logger(__name__)
 
 EXEC_REQUESTS_MAX = 64
-LOG_REQUESTS_MAX = 32
+LOG_REQUESTS_MAX, NAMESPACE_LOG_REQUESTS_MAX = 64, 32
 """Maximum concurrent log requests. Further ones get the error ``overloaded``."""
+REFUSALS_MAX = 1024
+"""Maximum unsent ``overloaded`` replies. Further requests time out."""
 SEND_TIMEOUT_S = 5.0
 VALUES_TIMEOUT_S = 5.0
 DIAL_TIMEOUT_S = 2.0
@@ -172,7 +175,11 @@ class Session:
         """The heartbeat interval that a large cluster requires, or 0. It overrides the agent's own."""
         self._timing_changed = Wakeup()
         self._heartbeats_sent = 0
-        self._open_log_requests = 0
+        self._open_log_requests: Counter[str] = Counter()
+        """By namespace."""
+        self._open_refusals = 0
+        self._reply_turn = asyncio.Lock()
+        """Large replies enter the connection's buffer one at a time, so that a heartbeat never follows many."""
         self._open_exec_requests = 0
         self._value_requests: dict[int, asyncio.Future[ValuesReply]] = {}
         self._value_requests_sent = 0
@@ -269,7 +276,7 @@ class Session:
                     if (reply := self._value_requests.get(message.id)) is not None and not reply.done():
                         reply.set_result(message)
                 case LogsRequest():
-                    await self._on_logs_request(message, tasks)
+                    self._on_logs_request(message, tasks)
                 case ExecRequest():
                     self._on_exec_request(message, tasks)
                 case CatalogUpdate():
@@ -340,18 +347,30 @@ class Session:
             self._timing_changed.set()
         self._handler.on_heartbeat_confirmed(message, sent_ns)
 
-    async def _on_logs_request(self, request: LogsRequest, tasks: asyncio.TaskGroup) -> None:
-        if self._open_log_requests >= LOG_REQUESTS_MAX:
-            await self._send(LogsReply(request.id, (), request.cursor, True, "overloaded"))
-            return
-        self._open_log_requests += 1
-        tasks.create_task(self._send_logs(request))
+    def _on_logs_request(self, request: LogsRequest, tasks: asyncio.TaskGroup) -> None:
+        namespace, counts = request.allocation.partition("/")[0], self._open_log_requests
+        if counts.total() < LOG_REQUESTS_MAX and counts[namespace] < NAMESPACE_LOG_REQUESTS_MAX:
+            counts[namespace] += 1
+            tasks.create_task(self._send_logs(request, namespace))
+        elif self._open_refusals < REFUSALS_MAX:  # in a task, because confirmations must be read meanwhile
+            self._open_refusals += 1
+            tasks.create_task(self._refuse_logs(request))
 
-    async def _send_logs(self, request: LogsRequest) -> None:
+    async def _send_logs(self, request: LogsRequest, namespace: str) -> None:
         try:
-            await self._send(await self._handler.logs(request))
+            await self._send_reply(await self._handler.logs(request))
         finally:
-            self._open_log_requests -= 1
+            self._open_log_requests -= Counter([namespace])
+
+    async def _refuse_logs(self, request: LogsRequest) -> None:
+        try:
+            await self._send_reply(LogsReply(request.id, (), request.cursor, True, "overloaded"))
+        finally:
+            self._open_refusals -= 1
+
+    async def _send_reply(self, reply: LogsReply | ExecReply) -> None:
+        async with self._reply_turn:
+            await self._send(reply)
 
     def _on_exec_request(self, request: ExecRequest, tasks: asyncio.TaskGroup) -> None:
         if self._open_exec_requests < EXEC_REQUESTS_MAX:  # otherwise it times out, and the client repeats it
@@ -360,7 +379,7 @@ class Session:
 
     async def _send_exec(self, request: ExecRequest) -> None:
         try:
-            await self._send(await self._handler.exec(request))
+            await self._send_reply(await self._handler.exec(request))
         finally:
             self._open_exec_requests -= 1
 

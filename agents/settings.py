@@ -69,6 +69,7 @@ class AgentSettings(Struct, frozen=True, kw_only=True):
     dns_servers: tuple[str, ...] = ()
     open_firewall: bool = False
     gateway_addresses: tuple[str, ...] = ()
+    namespace_ports: int = 8192
     workload_users: str = ""
     images: ImagesSection = ImagesSection()
     host_paths: tuple[str, ...] = ()
@@ -79,6 +80,8 @@ class AgentSettings(Struct, frozen=True, kw_only=True):
     """0 means a third of the lease."""
     usage_s: float = 1.0
     exited_retained: int = 256
+    workload_open_files: int = 0
+    """The soft limit on open files that the agent had before it raised its own."""
     trace_directory: Path | None = None
     trace_roll_bytes: int = 64 << 20
     heartbeat_sample: int = 50
@@ -133,6 +136,7 @@ def settings_from(loaded: LoadedConfig) -> AgentSettings:
         bridge_subnet=agent.bridge_subnet,
         dns_servers=_dns_servers(loaded),
         open_firewall=agent.open_firewall,
+        namespace_ports=agent.namespace_ports,
         gateway_addresses=agent.gateway_addresses,
         workload_users=agent.workload_users,
         images=config.images,

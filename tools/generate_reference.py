@@ -417,8 +417,8 @@ def metrics_page() -> Iterator[str]:
     tracker.oom_killed("default/web.0")
     of_nodes = text_string_to_metric_families("".join(render_node_metrics({"a1": tracker.report(1)})))
     proxy = Proxy(stub, stub, requests_max=1, websockets_max=1)
-    proxy.update(Catalog(routes={"default/web": RouteSpec(name="web", backends=(Backend(service="web"),))}))
-    proxy.table.routes["default/web"].responses[200] = proxy.errors["", "no-route"] = 1
+    list(proxy.table.update(Catalog(routes={"default/web": RouteSpec(name="web", backends=(Backend(service="web"),))})))
+    proxy.table.routes["default/web"].responses["200"] = proxy.errors["", "no-route"] = 1
     of_gateways = gateway_metrics(proxy, connections=0, catalog_age_s=0)
     for metric in (*metrics.registry.collect(), *of_nodes, *of_gateways):
         labels = dict.fromkeys(label for sample in metric.samples for label in sample.labels if label != "le")

@@ -17,7 +17,7 @@ from agents.health.probes import Checks, Kind, Prober, decode_checks
 from agents.metrics import MetricsTracker
 from agents.sandboxer import events
 from agents.sandboxer_client import SandboxClient, WorkloadRecord
-from cluster.runtime.clock import WallClock
+from cluster.runtime.clock import Pacer, WallClock
 from scheduler.model.agent_protocol import Key
 
 log = structlog.get_logger(__name__)
@@ -26,6 +26,8 @@ GRACE_LEFT_S_MIN: Final = 2.0
 """The time between SIGTERM and SIGKILL if `preStop` used up the grace period, as in Kubernetes."""
 SLEEP_S_MIN: Final = 0.001
 """uvloop rounds timers to whole milliseconds."""
+CHECKS_PER_ITERATION: Final = 8
+"""How many checks one iteration of the event loop begins. Heartbeats run between iterations."""
 
 
 def health_of(record: WorkloadRecord) -> events.Health:
@@ -52,6 +54,7 @@ class HealthMonitor:
         self._tasks = tasks
         self._clock = clock
         self._run = run
+        self._pacer = Pacer(CHECKS_PER_ITERATION)
         self._watched: dict[Key, _Watched] = {}
 
     def observe(self, record: WorkloadRecord) -> None:
@@ -135,6 +138,7 @@ class HealthMonitor:
 
     async def _check(self, record: WorkloadRecord, action: Action | None, timeout_s: float) -> str:
         assert action is not None, "admission requires an action"
+        await self._pacer.wait()
         try:
             async with asyncio.timeout(timeout_s):
                 return await self._run(self._client, record, action)

@@ -8,11 +8,11 @@ import json
 import re
 import socket
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from agents.network.ruleset import Translation
+from agents.network.ruleset import Target, Translations
 from agents.sandboxer.linux import firewall
 
 _NETLINK_NETFILTER, _GET_GENERATION = 12, 10 << 8 | 16
@@ -99,21 +99,22 @@ async def blocking_chain(bridge: str) -> str:
     return ""
 
 
-def stale_flows(old: Iterable[Translation], new: Iterable[Translation]) -> list[tuple[str, ...]]:
-    """Return conntrack filters for the flows that would otherwise keep going to the wrong place.
+def stale_flows(old: Translations, new: Translations) -> Iterator[tuple[str, ...]]:
+    """Yield conntrack filters for the flows that would otherwise keep going to the wrong place, perhaps repeatedly.
 
-    These are UDP flows to a removed endpoint, UDP flows that reached a host port before it was published, and
+    These are UDP flows that reached a host port before it was published, UDP flows to a removed endpoint, and
     unanswered TCP handshakes with a removed endpoint of another node. The next packet of each is translated again.
     """
-    before, after = dict.fromkeys(old), dict.fromkeys(new)
-    filters: list[tuple[str, ...]] = []
-    for each in before:
-        if each not in after and (each.protocol == "udp" or each.remote):
-            flows = ("-p", each.protocol, "--dport", str(each.port), "--dst-nat", "--reply-src", each.to_address)
-            state = ("--state", "SYN_SENT") if each.protocol == "tcp" else ()
-            filters.append((*flows, "--reply-port-src", str(each.to_port), *state))
-    published = {each.port for each in before if each.protocol == "udp" and not each.address}
-    for each in after:
-        if each.protocol == "udp" and not each.address and each.port not in published:
-            filters.append(("-p", "udp", "--dport", str(each.port), "--reply-port-src", str(each.port)))
-    return list(dict.fromkeys(filters))
+    for protocol, address, port in new:
+        if protocol == "udp" and not address and (protocol, address, port) not in old:
+            yield "-p", "udp", "--dport", str(port), "--reply-port-src", str(port)
+    removed: dict[tuple[str, int, int], list[Target]] = {}  # many ports share their targets, before and after
+    for key, before in old.items():
+        (protocol, _, port), after = key, new.get(key, ())
+        change = protocol, id(before), id(after)
+        if change not in removed:
+            removed[change] = sorted(each for each in set(before) - set(after) if protocol == "udp" or each.remote)
+        for each in removed[change]:
+            flows = ("-p", protocol, "--dport", str(port), "--dst-nat", "--reply-src", each.address)
+            state = ("--state", "SYN_SENT") if protocol == "tcp" else ()
+            yield (*flows, "--reply-port-src", str(each.port), *state)

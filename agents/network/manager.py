@@ -9,11 +9,13 @@ import itertools
 import os
 import re
 import socket
+import time
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Network
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import dns.message
 import msgspec
@@ -42,7 +44,11 @@ FIREWALL_CHECK_EVERY: Final = 5
 DNS_PORT: Final = 1023
 """Port 53 is translated to this one, so that a resolver on the host can keep listening on all addresses."""
 STALE_FLOWS_MAX: Final = 1024
+"""For each namespace."""
+INCOMPLETE_HOLD_S: Final = 300.0
+"""The least time between two changes of the warning about incomplete rules. Each change makes the agent reconnect."""
 
+T = TypeVar("T")
 
 _SavedCatalog = tuple[CatalogUpdate, CatalogUpdate | None]
 """The committed catalog, and a fork's overlay."""
@@ -61,6 +67,9 @@ class NodeNetwork:
 
     The hook chooses the workload's address and returns once the rules for it are in the kernel. All rules stay there
     when the agent exits.
+
+    Work that grows with the catalog runs in a thread, so that heartbeats do not wait for it. It is not the default
+    pool's, which log reads and volumes can fill.
     """
 
     def __init__(self, settings: AgentSettings) -> None:
@@ -92,7 +101,11 @@ class NodeNetwork:
         self._generation = b""
         self._firewall_changed = False
         self._uplinks: tuple[str, ...] = ()
-        self._stale_flows: deque[tuple[str, ...]] = deque(maxlen=STALE_FLOWS_MAX)
+        self._stale_flows: dict[str, deque[tuple[str, ...]]] = {}
+        """By namespace. The namespaces take turns."""
+        self._thread = ThreadPoolExecutor(1, "network")
+        self._incomplete_until_s = 0.0
+        self._incomplete: tuple[str, ...] = ()
         self._lock = asyncio.Lock()
         self._changed = asyncio.Event()
         self._frozen = False
@@ -155,6 +168,7 @@ class NodeNetwork:
             await self._dns.close()
         for sockets in self._reserved.values():
             sockets.close()
+        self._thread.shutdown(wait=False)
 
     def on_catalog(self, update: CatalogUpdate) -> None:
         """Take a page of a catalog update. Raises CatalogGap."""
@@ -280,24 +294,42 @@ class NodeNetwork:
         if self._dns is None or subnet != self._subnet:
             await self._listen(subnet)
         assert self._dns is not None
-        self._save()
+        catalog, workloads = self.catalog.copy(), tuple(self._workloads.values())  # as `_save` finds them
+        await self._save()
         with contextlib.closing(Netlink()) as netlink:  # the node may have no default route
-            netlink.add_route(self._bridge.index, self.catalog.service_range)
+            netlink.add_route(self._bridge.index, catalog.service_range)
         self._uplinks = host.uplinks()
         node = ruleset.Node(
             name=settings.node, address=settings.address if ruleset.is_ipv4(settings.address) else "127.0.0.1",
             bridge=self._bridge.name, subnet=str(subnet), gateway=str(subnet[GATEWAY_OFFSET]), dns_port=self._dns.port,
-            workloads=tuple(self._workloads.values()), neighbours=self._neighbours(), uplinks=self._uplinks,
-            http_gateways=settings.gateway_addresses,
+            workloads=workloads, neighbours=self._neighbours(), uplinks=self._uplinks,
+            http_gateways=settings.gateway_addresses, namespace_ports=settings.namespace_ports,
         )  # fmt: skip
-        rules = ruleset.build(self.catalog, node)
+        rules = await self._in_thread(ruleset.build, catalog, node)
+        self._incomplete = rules.incomplete
+        self._warn_of_incomplete_rules()
         if self._applied is not None and rules.script == self._applied.script:
             return
         await host.run("nft", "-f", "-", script=rules.script)
-        if self._applied is not None:
-            self._stale_flows += host.stale_flows(self._applied.translations, rules.translations)
-        self._applied, self._listing = rules, ""
+        before, self._applied, self._listing = self._applied, rules, ""
         self._warn("forwarding", host.enable_forwarding(node.uplinks))
+        if before is not None:
+            for namespace, flows in (await self._in_thread(_stale_flows, before, rules)).items():
+                self._stale_flows.setdefault(namespace, deque(maxlen=STALE_FLOWS_MAX)).extend(flows)
+
+    async def _in_thread(self, function: Callable[..., T], *arguments: object) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
+
+    def _warn_of_incomplete_rules(self) -> None:
+        problem = ""
+        if self._incomplete:
+            problem = (
+                f"the services and ingress rules of namespace {', '.join(self._incomplete[:3])} need too many network "
+                "rules, so some of its addresses refuse connections: remove some, or raise agent.namespace_ports"
+            )
+        if problem != self._warnings.get("size", "") and time.monotonic() >= self._incomplete_until_s:
+            self._incomplete_until_s = time.monotonic() + INCOMPLETE_HOLD_S
+            self._warn("size", problem)
 
     async def _listen(self, subnet: IPv4Network) -> None:
         if self._dns is not None:
@@ -308,7 +340,7 @@ class NodeNetwork:
         except OSError:
             self._dns = DnsServer(gateway, 0, subnet, self._resolve, self._settings.dns_servers)
 
-    def _save(self) -> None:
+    async def _save(self) -> None:
         """Save what the rules are computed from, first, so that the next agent does not go back to older rules."""
         settings, committed, overlay = self._settings, self._catalogs.committed, self._catalogs.overlay
         version = committed.generation, committed.index, overlay
@@ -318,7 +350,7 @@ class NodeNetwork:
             self._saved_state = state
         if version != self._saved_catalog:
             try:
-                _replace(self._directory / "catalog", msgspec.msgpack.encode((committed.full(), overlay)), 0o600)
+                await self._in_thread(_save_catalog, self._directory / "catalog", committed.copy(), overlay)
             except OSError as error:  # a full disk must not keep dead endpoints in the rules
                 log.warning("cannot save the catalog", why=str(error))
             self._saved_catalog = version
@@ -348,6 +380,7 @@ class NodeNetwork:
         async with self._lock:
             if self._frozen:
                 return
+            self._warn_of_incomplete_rules()
             turned_off = "0" in map(firewall.forwarding().get, self._uplinks) and not self._warnings.get("forwarding")
             if self._failure or turned_off or host.uplinks() != self._uplinks:
                 self._invalidate()
@@ -396,8 +429,13 @@ class NodeNetwork:
     async def _delete_stale_flows(self) -> None:
         while True:
             while self._stale_flows:
+                namespace = next(iter(self._stale_flows))
+                flows = self._stale_flows.pop(namespace)
+                flow = flows.popleft()
+                if flows:
+                    self._stale_flows[namespace] = flows
                 try:
-                    await host.run("conntrack", "-D", *self._stale_flows.popleft())
+                    await host.run("conntrack", "-D", *flow)
                 except FileNotFoundError:
                     self._warn("conntrack", "UDP flows can stay with a stopped endpoint: install conntrack")
                 except OSError:
@@ -413,6 +451,20 @@ def port_variables(ports: tuple[PortMapping, ...], *, on_host: bool) -> dict[str
         variables[f"SKERRY_PORT_{name}"] = str(port.host_port if on_host else port.container_port)
         variables[f"SKERRY_HOST_PORT_{name}"] = str(port.host_port)
     return variables
+
+
+def _stale_flows(old: ruleset.Ruleset, new: ruleset.Ruleset) -> dict[str, list[tuple[str, ...]]]:
+    """Return the conntrack filters for a change, by namespace. No list is empty."""
+    stale = {}
+    for name in old.translations | new.translations:
+        flows = host.stale_flows(old.translations.get(name, {}), new.translations.get(name, {}))
+        if distinct := dict.fromkeys(itertools.islice(flows, STALE_FLOWS_MAX)):
+            stale[name] = list(distinct)
+    return stale
+
+
+def _save_catalog(path: Path, committed: Catalog, overlay: CatalogUpdate | None) -> None:
+    _replace(path, msgspec.msgpack.encode((committed.full(), overlay)), 0o600)
 
 
 def _read_state(path: Path) -> _State | None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Address, IPv4Network
+from itertools import islice
 from typing import Final, NamedTuple
 
 import dns.flags
@@ -13,12 +14,15 @@ import dns.rdataclass
 import dns.rdatatype
 import dns.rrset
 
-from scheduler.model.catalog import Catalog, Service
+from scheduler.model.backends import wanted_by
+from scheduler.model.catalog import Catalog, Endpoint, Service
 
 DOMAIN: Final = "cluster.local"
 TTL_S: Final = 5
 RECORDS_MAX: Final = 500
 """Keeps an answer within the 64 KiB of a DNS message."""
+PORTS_SEARCHED_MAX: Final = 32_768
+"""How many ports of endpoints one query for SRV records looks at."""
 SERVERS_MAX: Final = 3
 _SOA: Final = f"ns.{DOMAIN}. hostmaster.{DOMAIN}. 1 7200 1800 86400 1"
 """Its last number lets resolvers cache a missing name for only a second."""
@@ -86,28 +90,39 @@ def _lookup(catalog: Catalog, labels: list[str]) -> Records | None:
     if service is None:
         return None
     if not prefix:
-        addresses = [service.address] if service.address else [each.address for each in catalog.members(service)]
+        members = islice(_members(catalog, service), RECORDS_MAX)
+        addresses = [service.address] if service.address else sorted(each.address for each in members)
         return Records([each for each in addresses if each], _srv(catalog, service, None))
     if len(prefix) == 1:
-        hosts = (each for job in service.jobs for each in catalog.allocations(job))
-        return next((Records([each.address]) for each in hosts if [each.hostname] == prefix and each.address), None)
+        job_name, _, ordinal = prefix[0].rpartition("-")
+        job = f"{namespace}/{job_name}"
+        allocation, endpoints = f"{job}.{ordinal}", catalog.endpoints.get(job, {}) if job in service.jobs else {}
+        address = next((e.address for e in endpoints.values() if e.allocation == allocation and e.address), "")
+        return Records([address]) if address else None
     records = _srv(catalog, service, prefix)
     return Records(srv=records) if records else None
+
+
+def _members(catalog: Catalog, service: Service) -> Iterator[Endpoint]:
+    """Like `Catalog.members`, but lazy and unsorted, because an answer holds only a few."""
+    endpoints = (each for job in service.jobs for each in catalog.endpoints.get(job, {}).values())
+    return filter(service.publishes, endpoints)
 
 
 def _srv(catalog: Catalog, service: Service, prefix: list[str] | None) -> list[str]:
     """Return the SRV records of the port that `prefix` names, or of all ports."""
     name = f"{service.name}.{service.namespace}.svc.{DOMAIN}."
-    records = []
-    for port in service.ports:
-        if prefix not in (None, [f"_{port.name}", f"_{port.protocol.lower()}"]):
-            continue
-        if service.address:
-            records.append(f"0 100 {port.port} {name}")
-        else:
-            backends = catalog.backends(service, port)
-            records += [f"0 100 {to.container_port} {each.hostname}.{name}" for each, to in backends]
-    return records
+    ports = [port for port in service.ports if prefix in (None, [f"_{port.name}", f"_{port.protocol.lower()}"])]
+    if service.address or not ports:
+        return [f"0 100 {port.port} {name}" for port in ports]
+    wanted = set(map(wanted_by, ports))
+    candidates = ((each, port) for each in _members(catalog, service) for port in each.ports)
+    records = (
+        f"0 100 {port.container_port} {each.hostname}.{name}"
+        for each, port in islice(candidates, PORTS_SEARCHED_MAX)
+        if (port.protocol, port.container_port) in wanted or (port.protocol, port.name) in wanted
+    )
+    return sorted(islice(records, RECORDS_MAX))
 
 
 def parse_resolv_conf(text: str) -> tuple[list[str], list[str]]:

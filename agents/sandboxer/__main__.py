@@ -11,6 +11,7 @@ import contextlib
 import gc
 import json
 import os
+import resource
 import signal
 import socket
 import sys
@@ -61,6 +62,7 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--trace-dir", default="")
     parser.add_argument("--trace-roll-bytes", type=int, default=ROLL_BYTES)
     parser.add_argument("--output-bytes-max", type=int, default=8 << 20)
+    parser.add_argument("--open-files", type=int, default=0, help="the workloads' soft limit; default: inherited")
     parser.add_argument("--revision", default="")
     parser.add_argument("--detach", action="store_true", help="daemonize, and return once the socket is listening")
     return parser.parse_args(arguments)
@@ -69,6 +71,8 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
 def main(arguments: list[str]) -> int:
     """Run a sandboxer and return its exit status."""
     options = parse_arguments(arguments)
+    if options.open_files:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (options.open_files, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
     ready = _detach() if options.detach else -1
     try:
         return Sandboxer(options).run(ready)

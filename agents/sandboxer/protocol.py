@@ -15,6 +15,7 @@ a message appear in its field ``fds``.
 | exec | allocation, epoch, argv, tty; three descriptors as stdio | status, when the command has exited |
 | migrate | allocation, epoch, action; a descriptor as the stream | paused_ms, when the step is complete |
 | cancel | request | empty; cancels that exec or migrate request, as disconnecting does |
+| limit | pids | empty; limits the PIDs of all workloads together |
 | list | | records |
 | usage | | workloads {allocation: [cpu_ns, memory_bytes, pids]}, node [cpu_ns, memory_bytes], throttling |
 | forget | allocation, epoch | empty; deletes an exited attempt's record and output |
@@ -30,7 +31,7 @@ from array import array
 from collections.abc import Sequence
 from typing import Any, Final
 
-PROTOCOL_VERSION: Final = 3
+PROTOCOL_VERSION: Final = 4
 SOCKET_NAME: Final = "sandboxer.sock"
 LOCK_NAME: Final = "sandboxer.lock"
 LOG_NAME: Final = "sandboxer.log"

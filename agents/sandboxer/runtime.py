@@ -332,6 +332,10 @@ class Runtime:
             "throttling": {allocation: self._backend.throttling(name) for allocation, name in names.items()},
         }
 
+    def limit_pids(self, pids: int) -> None:
+        """Limit the PIDs of all workloads together. Raises OSError."""
+        self._backend.limit_pids(pids)
+
     def _rank_for_oom(self, handle: AttemptHandle, usage: tuple[int, int, int]) -> None:
         meta = self._core.running(handle.key)
         if meta is not None and meta.oom_limit_bytes:

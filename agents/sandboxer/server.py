@@ -2,6 +2,9 @@
 
 A client is disconnected if it sends malformed data, skips the hello or stops reading. Workloads and other clients are
 not affected.
+
+A start or a command forks, so hundreds of them take seconds. The server therefore reads ahead and handles one request
+per iteration of the loop, except that a lease renewal overtakes the waiting requests.
 """
 
 from __future__ import annotations
@@ -31,7 +34,9 @@ if TYPE_CHECKING:
 CLIENTS_MAX: Final = 64
 FAILURE_CHARS_MAX: Final = 512
 OUTBOX_MAX: Final = 8192
-MESSAGES_PER_WAKE: Final = 32
+INBOX_MAX: Final = 8192
+MESSAGES_PER_WAKE: Final = 256
+PIDS_MAX: Final = 4_194_304
 STDIO_COUNT: Final = 3
 _UCRED: Final = struct.Struct("3i")
 
@@ -113,6 +118,7 @@ class RequestHandler:
             "migrate": self._migrate,
             "cancel": self._cancel,
             "health": self._health,
+            "limit": self._limit,
             "list": self._list,
             "usage": self._usage,
             "forget": self._forget,
@@ -177,6 +183,13 @@ class RequestHandler:
     def _forget(self, caller: events.Caller, message: protocol.Json) -> None:
         self._runtime.dispatch(events.ForgetRequested(caller, *_key(message)))
 
+    def _limit(self, caller: events.Caller, message: protocol.Json) -> None:
+        try:
+            self._runtime.limit_pids(_integer(message, "pids", 1, PIDS_MAX))
+        except OSError as error:
+            raise BadSpec(f"cannot limit the PIDs of the node's cgroup: {error}") from None
+        self.respond(caller, {})
+
     def _list(self, caller: events.Caller, message: protocol.Json) -> None:
         self.respond(caller, {"records": [self._runtime.describe(record) for record in self._core.records()]})
 
@@ -208,6 +221,8 @@ class Client:
     number: int
     sock: socket.socket
     outbox: deque[bytes] = field(default_factory=deque)
+    inbox: deque[protocol.Json | None] = field(default_factory=deque)
+    """The requests that wait for their turn. None is the end of the connection."""
 
 
 class Server:
@@ -276,6 +291,8 @@ class Server:
         if self._clients.pop(client.number, None) is not None:
             self._loop.remove(client.sock.fileno())
             client.sock.close()
+            while client.inbox:
+                _close_descriptors(client.inbox.popleft() or {})
             self._on_disconnect(client.number)
 
     def send(self, number: int, message: protocol.Json) -> None:
@@ -303,21 +320,48 @@ class Server:
             self._loop.remove_writer(client.sock.fileno())
 
     def _readable(self, client: Client) -> None:
+        was_idle = not client.inbox
         try:
-            for _ in range(MESSAGES_PER_WAKE):
+            for _ in range(min(MESSAGES_PER_WAKE, INBOX_MAX - len(client.inbox))):
                 if client.number not in self._clients:
                     return
                 message = protocol.receive(client.sock)
                 if message is None:
-                    self._drop(client)
-                    return
-                self._tracer.observe(message.get("lc"), message.get("hlc"))
-                try:
-                    self._on_message(client.number, message)
-                finally:
-                    for fd in message.get("fds", ()):
-                        os.close(fd)
+                    if not client.inbox or client.inbox[-1] is not None:
+                        client.inbox.append(None)
+                    break
+                if message.get("op") == "renew":
+                    self._handle(client, message)
+                else:
+                    client.inbox.append(message)
         except BlockingIOError:
-            return
+            pass
         except (OSError, protocol.ProtocolError):
             self._drop(client)
+        if was_idle:
+            self._handle_next(client)
+
+    def _handle_next(self, client: Client) -> None:
+        if not client.inbox:
+            return
+        message = client.inbox.popleft()
+        if message is None:
+            self._drop(client)
+        else:
+            self._handle(client, message)
+        if client.inbox:
+            self._loop.call_later(0, lambda: self._handle_next(client))
+
+    def _handle(self, client: Client, message: protocol.Json) -> None:
+        self._tracer.observe(message.get("lc"), message.get("hlc"))
+        try:
+            self._on_message(client.number, message)
+        except (OSError, protocol.ProtocolError):
+            self._drop(client)
+        finally:
+            _close_descriptors(message)
+
+
+def _close_descriptors(message: protocol.Json) -> None:
+    for fd in message.get("fds", ()):
+        os.close(fd)

@@ -100,7 +100,10 @@ class AgentSection(_Section, frozen=True):
     pool: Annotated[Pool, Meta(description="node pool; jobs run only in the pool that they name")] = "default"
     cpu: Annotated[str, Meta(description="CPU capacity, such as 4 or 3500m; empty = detect")] = ""
     memory: Annotated[str, Meta(description="memory capacity, such as 8Gi; empty = detect")] = ""
-    pids: Annotated[int, Meta(ge=0, le=4_194_304, description="process (PID) capacity; 0 = detect")] = 0
+    pids: Annotated[
+        int,
+        Meta(ge=0, le=4_194_304, description="PIDs for all workloads, up to 3/4 of the machine's; 0 = half of them"),
+    ] = 0
     storage: Annotated[
         str,
         Meta(description="disk capacity, such as 100Gi; empty = 90% of the disk that holds agent.data_dir"),
@@ -162,6 +165,10 @@ class AgentSection(_Section, frozen=True):
         tuple[Ipv4Network, ...],
         Meta(description="addresses or networks of gateways that may reach jobs with ingress rules", max_length=64),
     ] = ()
+    namespace_ports: Annotated[
+        int,
+        Meta(ge=64, description="ports of allocations, and ports of services, that get rules in each namespace"),
+    ] = 8192
     workload_users: Annotated[
         Users, Meta(description="host UID range for workloads when the agent runs as root; empty = an unused range")
     ] = ""

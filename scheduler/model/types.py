@@ -553,7 +553,7 @@ class ExitReason(StrEnum):
     TIMEOUT = "timeout"
     """The node stopped it because it exceeded its active deadline."""
     EVICTED = "evicted"
-    """The node stopped it because it exceeded a storage limit."""
+    """The node stopped it because it exceeded a storage limit, or its PID request while PIDs were short."""
     UNHEALTHY = "unhealthy"
     """The node stopped it because its liveness or startup probe failed."""
 

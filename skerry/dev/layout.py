@@ -341,6 +341,9 @@ def _replica_settings(directory: Path, layout: ClusterLayout, member: Replica) -
 
 
 def _agent_settings(directory: Path, layout: ClusterLayout, agent: str) -> dict[str, Any]:
+    from agents.fingerprint import node_pids
+
+    shared_pids = node_pids(sys.maxsize) // len(layout.agents)  # the agents share one kernel
     return _common_settings(directory, layout, agent) | {
         "agent.id": agent,
         "agent.data_dir": str(directory / agent),
@@ -350,6 +353,7 @@ def _agent_settings(directory: Path, layout: ClusterLayout, agent: str) -> dict[
         "links.routes": layout.routes_of(agent),
         "agent.cpu": f"{layout.agent_cpu_millicores}m",
         "agent.memory": str(layout.agent_memory_bytes),
+        "agent.pids": max(1, min(node_pids(), shared_pids)),
         "agent.stop_workloads_on_exit": True,
         "agent.system_paths": sorted({sys.prefix, sys.base_prefix} - {"/", "/usr", "/usr/local"}),
     }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from math import ceil
 from typing import Final, Protocol
 
@@ -17,6 +17,8 @@ ADMITTED_PERCENT: Final[dict[Priority, int]] = {"low": 50, "normal": 90, "high":
 """A request is admitted while less than this percentage of the gateway's capacity is in use."""
 OWN_SURCHARGE: Final = 0.25
 """A route's own requests count this much extra against it, so one route fills at most 80% of what is left to it."""
+NAMESPACE_SURCHARGE: Final = 0.2
+"""The same for all routes of a namespace together. It is lower, so that one route leaves its siblings some room."""
 _ROUNDING: Final = 1e-9
 
 
@@ -186,14 +188,23 @@ class Shedder:
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
         self.active = 0
+        self._namespaces: Counter[str] = Counter()
 
-    def admit(self, priority: Priority, held: int = 0) -> bool:
-        """Count a request and return True, or return False to reject it. Its route has `held` requests in progress."""
-        if (self.active + held * OWN_SURCHARGE) * 100 >= self.capacity * ADMITTED_PERCENT[priority]:
+    def admit(self, priority: Priority, held: int = 0, namespace: str = "") -> bool:
+        """Count a request and return True, or return False to reject it.
+
+        Its route has `held` requests in progress. With a `namespace`, capacity is also kept for other namespaces.
+        """
+        surcharge = max(held * OWN_SURCHARGE, self._namespaces[namespace] * NAMESPACE_SURCHARGE if namespace else 0)
+        if (self.active + surcharge) * 100 >= self.capacity * ADMITTED_PERCENT[priority]:
             return False
         self.active += 1
+        self._namespaces[namespace] += 1
         return True
 
-    def release(self) -> None:
+    def release(self, namespace: str = "") -> None:
         """End an admitted request."""
         self.active -= 1
+        self._namespaces[namespace] -= 1
+        if not self._namespaces[namespace]:
+            del self._namespaces[namespace]

@@ -17,7 +17,7 @@ def gateway_metrics(proxy: Proxy, *, connections: int, refused: int = 0, catalog
     routes = proxy.table.routes.items()
     yield family(
         "gateway_requests", "Routed requests by status; 499 if the client disconnected first",
-        (((name, str(status)), count) for name, route in routes for status, count in route.responses.items()),
+        (((name, status), count) for name, route in routes for status, count in route.responses.items()),
         labels=("route", "status"), counts=True,
     )  # fmt: skip
     yield histogram_family(

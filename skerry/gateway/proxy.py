@@ -35,6 +35,8 @@ FAILURE_LATENCY_S: Final = 1.0
 CLIENT_CLOSED: Final = 499
 """The status that metrics show if the client disconnected before the response, as in nginx."""
 ERROR_HEADER: Final = "Skerry-Error"
+UPDATE_STEP_S: Final = 0.005
+"""How long a catalog update may keep requests waiting, plus the time for one route."""
 
 
 class Call:
@@ -51,6 +53,8 @@ class Call:
         self.started_s = monotonic()
         self.tried: list[Target] = []
         self.service = ""
+        self.tenant = ""
+        """The namespace that it counts against, or "" if no other namespace has routes."""
         self.admitted = self.holds_websocket = False
         self.status = 0
 
@@ -90,17 +94,21 @@ class Proxy:
         self._log = structlog.get_logger("gateway")
         self._updated = asyncio.Event()
 
-    def update(self, catalog: Catalog) -> None:
-        """Route new requests by `catalog`, and wake the queued ones."""
-        before = {name: (route.spec, list(route.targets)) for name, route in self.table.routes.items()}
-        self.catalog = catalog
-        self.table.update(catalog)
-        for name, route in self.table.routes.items():
-            if before.pop(name, None) != (route.spec, list(route.targets)):
+    async def update(self, catalog: Catalog) -> None:
+        """Route new requests by `catalog`, and wake the queued ones. Requests are served meanwhile."""
+        before, incomplete, pause_s = self.table.routes, self.table.incomplete, monotonic() + UPDATE_STEP_S
+        for route in self.table.update(catalog):
+            if route is not None:
                 endpoints = [each.allocation for each in route.targets.values()]
-                self._tracer.emit("gateway.route", route=name, index=catalog.index, endpoints=endpoints)
-        for name in before:
+                self._tracer.emit("gateway.route", route=route.id, index=catalog.index, endpoints=endpoints)
+            if monotonic() >= pause_s:
+                await asyncio.sleep(0)
+                pause_s = monotonic() + UPDATE_STEP_S
+        self.catalog = catalog
+        for name in sorted(before.keys() - self.table.routes.keys()):
             self._tracer.emit("gateway.route", route=name, index=catalog.index, removed=True)
+        for namespace in sorted(self.table.incomplete - incomplete):
+            self._log.warning("routes have too many endpoints together, and use only some", namespace=namespace)
         self.errors = Counter({key: n for key, n in self.errors.items() if key[0] in self.table.routes or not key[0]})
         self._updated.set()
         self._updated = asyncio.Event()
@@ -138,7 +146,7 @@ class Proxy:
                 self._leave(call)
                 if call.holds_websocket:
                     call.route.websockets -= 1
-                    self._websockets.release()
+                    self._websockets.release(call.tenant)
 
     def reject_unparsed(self, request: web.BaseRequest, status: HTTPStatus, reason: str) -> web.Response:
         """Respond to a request that the listener could not parse, and count it."""
@@ -163,12 +171,13 @@ class Proxy:
         backend = route.split(call.key)
         call.service = backend.service
         self.traffic.services[call.service].requests += 1
-        call.admitted = self.shedder.admit(spec.priority, route.admitted)
+        tenant = call.tenant = spec.namespace if self.table.namespaces > 1 else ""
+        call.admitted = self.shedder.admit(spec.priority, route.admitted, tenant)
         if not call.admitted:
             raise Rejected("overloaded", f"the gateway has no capacity for this route's {spec.priority} priority")
         route.admitted += 1
         if call.incoming.websocket:
-            call.holds_websocket = self._websockets.admit(spec.priority, route.websockets)
+            call.holds_websocket = self._websockets.admit(spec.priority, route.websockets, tenant)
             if not call.holds_websocket:
                 raise Rejected("overloaded", "the gateway has no capacity for more WebSockets of this route")
             route.websockets += 1
@@ -281,7 +290,7 @@ class Proxy:
         """Count a request's status, unless it has one already."""
         if not call.status:
             call.status = status
-            call.route.responses[status] += 1
+            call.route.count_response(status)
             call.route.durations.observe(int((monotonic() - call.started_s) * 1e9))
             if status >= 500 and call.service:
                 self.traffic.services[call.service].errors += 1
@@ -290,7 +299,7 @@ class Proxy:
         if call.admitted:
             call.admitted = False
             call.route.admitted -= 1
-            self.shedder.release()
+            self.shedder.release(call.tenant)
 
     def _respond_for_filter(self, call: Call, answer: cgi.Response) -> web.Response:
         self._record(call, answer.status)

@@ -2,6 +2,9 @@
 
 A new catalog updates the table in place. Limiters, breakers and counters keep their state unless their own settings
 change, and requests in flight keep the objects that they hold.
+
+Each route has its own state for each endpoint, and a tenant controls the number of both. A namespace therefore has a
+budget of `NAMESPACE_TARGETS_MAX`, beyond which its largest backends use a subset of their endpoints.
 """
 
 from __future__ import annotations
@@ -15,15 +18,20 @@ from msgspec.structs import replace
 
 from raft.node.telemetry import Histogram
 from scheduler.model import routes
+from scheduler.model.backends import Backends, PortIndex, fair_limit, subset
 from scheduler.model.catalog import Catalog, Endpoint
 from scheduler.model.routes import RouteSpec
-from scheduler.model.types import PortMapping
 from skerry.gateway.balancers import Balancer, Member, Weighted, by_weight, make_balancer, stable_hash
 from skerry.gateway.breaker import CircuitBreaker, State
 from skerry.gateway.limits import Limiters, RetryBudget
 from skerry.gateway.messages import Incoming, Rejected
 
 DURATION_BOUNDS_NS: Final = tuple(ms * 10**6 for ms in (1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 10_000, 30_000))
+NAMESPACE_TARGETS_MAX: Final = 20_000
+NAMESPACE_JOBS_MAX: Final = 200_000
+"""How many jobs all backends of a namespace select together. Beyond it, each backend uses an equal number."""
+STATUSES_MAX: Final = 24
+"""How many statuses a route counts one by one. An endpoint could otherwise create 500 time series for each route."""
 
 OnBreaker = Callable[[str, str, State, str], None]
 """Called with a route, an allocation, its breaker's new state and the reason."""
@@ -53,12 +61,19 @@ class Backend(Weighted):
         return [t for t in self.targets if (t.breaker is None or t.breaker.allows(now_s)) and t not in avoid]
 
 
-def _endpoints(catalog: Catalog, namespace: str, backend: routes.Backend) -> list[tuple[Endpoint, PortMapping]]:
-    """Return a backend's ready endpoints. Without a ready canary, `canary` means the stable ones."""
-    found = catalog.targets(namespace, backend)
-    if not found and backend.revision == "canary":
-        return catalog.targets(namespace, replace(backend, revision="stable"))
-    return found
+def _endpoints(
+    catalog: Catalog, index: PortIndex, namespace: str, backend: routes.Backend, jobs_max: int
+) -> list[Backends]:
+    """Return a backend's ready endpoints, by job. Without a ready canary, `canary` means the stable ones."""
+    service_port = catalog.port_of(namespace, backend)
+    if service_port is None:
+        return []
+    service, port = service_port
+    service = replace(service, jobs=service.jobs[:jobs_max])
+    lists = index.backends(service, port, canary=None if backend.revision is None else backend.revision == "canary")
+    if backend.revision == "canary" and not any(lists):
+        return index.backends(service, port, canary=False)
+    return lists
 
 
 class Route:
@@ -72,7 +87,7 @@ class Route:
         self.targets: dict[tuple[str, int, str, int], Target] = {}
         """By allocation, epoch, node address and host port."""
         self.admitted = self.websockets = self.queued = 0
-        self.responses: Counter[int] = Counter()
+        self.responses: Counter[str] = Counter()
         self.function_starts: Counter[str] = Counter()
         self.retries: Counter[str] = Counter()
         self.durations = Histogram(DURATION_BOUNDS_NS)
@@ -80,8 +95,13 @@ class Route:
         self._limits: list[Limiters] = []
         self._headers: dict[bytes, bytes] = {}
 
-    def update(self, spec: RouteSpec, catalog: Catalog) -> None:
-        """Take over a new version of the route, and the current endpoints."""
+    def count_response(self, status: int) -> None:
+        """Count a response by its status or, beyond `STATUSES_MAX` different ones, by its class, such as ``5xx``."""
+        has_room = str(status) in self.responses or len(self.responses) < STATUSES_MAX
+        self.responses[str(status) if has_room else f"{status // 100}xx"] += 1
+
+    def update(self, spec: RouteSpec, endpoints: Sequence[Backends]) -> None:
+        """Take over a new version of the route, and the endpoints of each of its backends that has a weight."""
         weighted = [each for each in spec.backends if each.weight]
         if spec != self.spec or not self.backends:
             self.backends = [Backend(f"{spec.namespace}/{b.service}", b.weight, spec.balancer) for b in weighted]
@@ -90,9 +110,9 @@ class Route:
             self.spec, self._limits = spec, kept + added
             self._headers = {name.lower().encode(): value.encode() for name, value in spec.match.headers.items()}
         before, self.targets = self.targets, {}
-        for backend, declared in zip(self.backends, weighted, strict=True):
+        for backend, ready in zip(self.backends, endpoints, strict=True):
             backend.targets = []
-            for endpoint, port in _endpoints(catalog, spec.namespace, declared):
+            for endpoint, port in ready:
                 key = (endpoint.allocation, endpoint.epoch, endpoint.node_address, port.host_port)
                 target = self.targets.setdefault(key, before.get(key) or Target(endpoint, port.host_port))
                 target.weight = spec.node_weights.get(endpoint.node, 1)
@@ -107,7 +127,8 @@ class Route:
         if match.path_type == "exact":
             on_path = request.path == match.path
         else:
-            on_path = f"{request.path}/".startswith(f"{match.path.removesuffix('/')}/")
+            prefix = match.path.removesuffix("/")
+            on_path = request.path == prefix or request.path.startswith(f"{prefix}/")
         return on_path and self._headers.items() <= request.fields.items()
 
     def limit(self, request: Incoming, now_s: float) -> float:
@@ -166,18 +187,43 @@ class Table:
 
     def __init__(self, on_breaker: OnBreaker) -> None:
         self.routes: dict[str, Route] = {}
+        self.incomplete: set[str] = set()
+        """The namespaces that exceed `NAMESPACE_TARGETS_MAX`."""
+        self.namespaces = 0
+        """How many namespaces have routes."""
         self._on_breaker = on_breaker
         self._by_host: dict[str, list[Route]] = {}
         """In order of precedence. The host "" holds the routes for any host."""
 
-    def update(self, catalog: Catalog) -> None:
-        """Follow a new catalog."""
-        before, self.routes, self._by_host = self.routes, {}, {}
-        for spec in sorted(catalog.routes.values(), key=_precedence):
-            route = self.routes[spec.id] = before.get(spec.id) or Route(spec, self._on_breaker)
-            route.update(spec, catalog)
+    def update(self, catalog: Catalog) -> Iterator[Route | None]:
+        """Follow a new catalog in small steps, between which requests may be served. Yield each route that changes.
+
+        Routes are added and removed in the last step.
+        """
+        index = PortIndex(catalog.of_job)
+        specs = sorted(catalog.routes.values(), key=_precedence)
+        backends = Counter(spec.namespace for spec in specs for _ in spec.backends)
+
+        def endpoints_of(spec: RouteSpec) -> list[list[Backends]]:
+            jobs_max = max(1, NAMESPACE_JOBS_MAX // backends[spec.namespace])
+            return [_endpoints(catalog, index, spec.namespace, each, jobs_max) for each in spec.backends if each.weight]
+
+        sizes: dict[str, list[int]] = {}
+        for spec in specs:
+            sizes.setdefault(spec.namespace, []).extend(sum(map(len, lists)) for lists in endpoints_of(spec))
+            yield None
+        limits = {name: max(1, fair_limit(each, NAMESPACE_TARGETS_MAX)) for name, each in sizes.items()}
+        updated: dict[str, Route] = {}
+        by_host: dict[str, list[Route]] = {}
+        for spec in specs:
+            route = updated[spec.id] = self.routes.get(spec.id) or Route(spec, self._on_breaker)
+            before = (route.spec, list(route.targets)) if route.backends else None
+            route.update(spec, [subset(lists, limits[spec.namespace], spec.id) for lists in endpoints_of(spec)])
             for host in spec.match.hosts or ("",):
-                self._by_host.setdefault(host, []).append(route)
+                by_host.setdefault(host, []).append(route)
+            yield route if before != (spec, list(route.targets)) else None
+        self.routes, self._by_host, self.namespaces = updated, by_host, len(sizes)
+        self.incomplete = {name for name, each in sizes.items() if max(each) > limits[name]}
 
     def match(self, request: Incoming) -> Route:
         """Return the route with the highest precedence that matches. Raises Rejected if there is none."""

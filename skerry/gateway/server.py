@@ -151,10 +151,11 @@ class Gateway:
 
     async def run(self, stop: asyncio.Event) -> None:
         """Serve until `stop` is set and the requests in progress have ended. Raises PortInUse or ListenFailed."""
-        self._load_catalog()
+        await self._load_catalog()
         if self._options.listen_fd is not None:  # the request that caused this start is waiting; do not reject it
             with suppress(SkerryError):
-                self.proxy.update(read_catalog(newest_catalog(self._known, await self._client.catalog(routed=True))))
+                response = await self._client.catalog(routed=True)
+                await self.proxy.update(read_catalog(newest_catalog(self._known, response)))
         async with AsyncExitStack() as stack:
             stack.callback(self.proxy.pool.prune, 0)
             stack.push_async_callback(self._filters.close)
@@ -232,11 +233,11 @@ class Gateway:
         state = "draining" if self.proxy.draining else "no catalog" if self.proxy.catalog is None else "ready"
         return web.Response(status=200 if state == "ready" else 503, text=f"{state}\n")
 
-    def _load_catalog(self) -> None:
+    async def _load_catalog(self) -> None:
         if (file := self._options.catalog_file) is not None and file.exists():
             try:
                 saved = msgspec.json.decode(file.read_bytes(), type=dict[str, Any])
-                self.proxy.update(read_catalog(saved))
+                await self.proxy.update(read_catalog(saved))
                 self._known = saved
             except (OSError, msgspec.DecodeError) as error:
                 self._log.warning("ignored the saved catalog", file=str(file), why=str(error))
@@ -260,7 +261,7 @@ class Gateway:
             if newest is response:
                 self._known = response
             if changed is not None:
-                self.proxy.update(changed)
+                await self.proxy.update(changed)
                 await self._save_catalog(newest)
             await asyncio.sleep(len(newest["endpoints"]) / ENDPOINTS_PER_S)
 

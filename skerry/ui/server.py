@@ -103,7 +103,6 @@ class _Pages:
 
     def __init__(self, api_token: str, hosts: Collection[str]) -> None:
         self._token = login_token(api_token)
-        self._is_issued = api_token.startswith(ISSUED_PREFIX)
         self._hosts = {*LOOPBACK_NAMES, *hosts}
         self._assets = {file.name: file.read_bytes() for file in (resources.files("skerry.ui") / "assets").iterdir()}
         self._public: list[Handler] = [self._asset]
@@ -129,7 +128,7 @@ class _Pages:
                 return _refuse(403, "requests from other origins are not allowed", "open the printed URL")
             if not matches(request.headers.get("Authorization", ""), f"Bearer {self._token}"):
                 return _refuse(401, "the token is missing or wrong", "open the printed URL")
-            if self._is_issued and not _only_uses_the_api(request):
+            if not self._permits(request):
                 return _refuse(403, "faults and scenarios need the bootstrap token", "start `skerry ui` with it")
         try:
             return await handler(request)
@@ -140,6 +139,10 @@ class _Pages:
             return _problem(error, _STATUSES.get(error.code, 503 if error.retryable else 400))
         except OSError as error:
             return _problem(DashboardError(str(error) or "the request timed out"), 500)
+
+    def _permits(self, request: web.Request) -> bool:
+        """Return whether the dashboard's own token is enough for a request."""
+        return True
 
     async def _asset(self, request: web.Request) -> web.Response:
         name = request.match_info.get("name", "index.html")
@@ -232,6 +235,9 @@ class Dashboard(_Pages):
             app.router.add_route(method, path, _as_json(handler))
         app.on_cleanup.append(self._close)
         return app
+
+    def _permits(self, request: web.Request) -> bool:
+        return not self._cluster.token.startswith(ISSUED_PREFIX) or _only_uses_the_api(request)
 
     async def _close(self, _: web.Application) -> None:
         async with contextlib.AsyncExitStack() as stack:  # in reverse order, and each even if another fails

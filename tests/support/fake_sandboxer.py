@@ -59,7 +59,7 @@ class MemoryClient:
 
     def __init__(self, sandboxer: MemorySandboxer) -> None:
         self._sandboxer_incarnation = sandboxer
-        self._events: asyncio.Queue[WorkloadEvent | None] = asyncio.Queue(1000)
+        self._events: asyncio.Queue[WorkloadEvent | None] = asyncio.Queue(4000)
         self.incarnation = sandboxer.incarnation
         self.hello: Any = SimpleNamespace(
             incarnation=sandboxer.incarnation, isolation="memory", isolation_why="a test", sequence=sandboxer.sequence,

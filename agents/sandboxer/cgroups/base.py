@@ -161,6 +161,9 @@ class CgroupBackend(ABC):
     def tree_path(self) -> str:
         """Return the tree's directory, which stores the node's lease."""
 
+    def limit_pids(self, pids: int) -> None:  # noqa: B027
+        """Limit the processes and threads of all workloads together. Raises OSError."""
+
     def save_lease(self, lease: bytes) -> None:
         """Save the node's lease as an extended attribute of the tree. Raises OSError."""
         set_attribute(self.tree_path(), LEASE_ATTRIBUTES, lease)

@@ -113,6 +113,10 @@ class KernelBackend(CgroupBackend):
     def _tree_limit_bytes(self) -> int:
         """Return the memory limit of all workloads together, or 0."""
 
+    def limit_pids(self, pids: int) -> None:
+        """See `CgroupBackend.limit_pids`. On v1, the tree's main directory is the one of the ``pids`` hierarchy."""
+        syscalls.write_kernel_file(f"{self.tree_path()}/pids.max", str(pids))
+
     def _require(self, controller: str, purpose: str) -> None:
         if controller not in self.controllers():
             raise OSError(errno.ENOTSUP, f"{purpose} need the {controller} cgroup controller, which this node lacks")

@@ -556,7 +556,7 @@ async def test_unresponsive_sandboxer_is_retried(tmp_path, replica, monkeypatch)
 async def test_a_thousand_exits_are_all_committed_in_their_order(tmp_path, replica):
     replica.assignments = [assignment(f"default/many.{n}", 50 + n) for n in range(1000)]
     box = MemorySandboxer()
-    async with agent(settings_for(tmp_path, replica), box):
+    async with agent(settings_for(tmp_path, replica, pids=2000), box):
         await replica.until(lambda: len(box.starts) == 1000)
         for n in range(1000):
             box.exit(f"default/many.{n}", 50 + n)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from agents.sandboxer_client import SandboxClient
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.task import ExecAction, Probe, Task
-from scheduler.model.types import Limits, Workload
+from scheduler.model.types import Capacity, Limits, Workload
 from tests.support.agent_process import AgentProcess
 from tests.support.fake_replica import FakeReplica
 
@@ -101,6 +101,23 @@ async def test_a_workload_over_its_memory_limit_is_reported_oom(node, replica):
     how = replica.reports(ALLOCATION)[-1].exit
     assert how.reason == "oom"
     assert replica.state("default/web.1", 51) != "exited", "it dies alone"
+
+
+async def test_workloads_together_cannot_exceed_the_nodes_pids_and_the_greedy_ones_are_evicted(node, replica):
+    """The node has 200 PIDs. Each bomb stops at 150 by itself, so this is safe even if nothing limits it."""
+    forks = "for _ in range({}):\n while True:\n  try: os.fork() or time.sleep(600); break\n  except OSError: {}\n"
+    program = f"exec /usr/bin/python3 -Sc 'import os, time\n{forks}print(1, flush=True); time.sleep(600)'"
+    bombs = [shell(program.format(150, "time.sleep(0.05)"), allocation=f"noisy/bomb.{n}", pids=150) for n in range(3)]
+    await order(replica, *bombs)
+    await replica.until(lambda: any(replica.state(each.allocation, 50) == "exited" for each in bombs))
+    [limit] = [tree / "pids.max" for tree in trees(node.cluster) if (tree / "pids.max").exists()]
+    assert limit.read_text() == "200\n"
+    modest = replace(shell(program.format(100, "time.sleep(0.05)")), requests=Capacity(1, 1, 110))
+    await order(replica, *bombs, modest)
+    await replica.until(lambda: replica.beats[-1].usage.get(ALLOCATION, (0, 0, 0))[2] > 100)
+    await replica.until(lambda: all(replica.state(each.allocation, 50) == "exited" for each in bombs))
+    assert "short of PIDs" in "".join(replica.reports(each.allocation)[-1].exit.detail for each in bombs)
+    assert replica.state(ALLOCATION, 50) == "running"
 
 
 async def test_usage_is_in_the_heartbeats(node, replica):

@@ -292,6 +292,16 @@ class Conformance(unittest.TestCase):
         self.client.start("c5/bomb.0", *PYTHON, BOMB, pids=30, memory_bytes=256 << 20, cpu_millicores=900)
         wait(lambda: self.client.ask("usage")["workloads"]["c5/bomb.0"][2] >= 28, "the bomb fills its limit")
         assert self.client.ask("usage")["workloads"]["c5/bomb.0"][2] <= 30
+        assert self.client.ask("limit", pids=60)["ok"]
+        self.client.start("c5/bomb.1", *PYTHON, BOMB, pids=100, memory_bytes=256 << 20, cpu_millicores=900)
+
+        def used_by_all() -> int:
+            return sum(pids for _, _, pids in self.client.ask("usage")["workloads"].values())
+
+        wait(lambda: used_by_all() >= 58, "the bombs fill the node's limit")
+        assert used_by_all() < 70, "a fork that fails is counted for a moment"
+        self.client.ask("stop", allocation="c5/bomb.1", epoch=1, grace_ms=0)
+        assert self.client.exit_of("c5/bomb.1")["reason"] == "stopped"
         self.client.ask("stop", allocation="c5/bomb.0", epoch=1, grace_ms=0)
         assert self.client.exit_of("c5/bomb.0")["reason"] == "stopped"
 

@@ -46,6 +46,14 @@ def test_cgroup_v1_limits_cap_the_capacity(tmp_path):
     assert fingerprint.capacity(storage_bytes=9, proc=proc, sys=sys) == Capacity(250, 104857600 * 19 // 20, 16384, 9)
 
 
+@pytest.mark.parametrize("hierarchy", ["", "pids/"])
+def test_pids_leave_a_reserve_below_the_limit_of_every_ancestor_cgroup(tmp_path, hierarchy):
+    proc, sys = machine(tmp_path, **{f"{hierarchy}a/pids.max": "1000", f"{hierarchy}a/b/pids.max": "max"})
+    assert [fingerprint.node_pids(configured, "/a/b", proc, sys) for configured in (0, 600, 5000)] == [500, 600, 750]
+    (proc / "sys/kernel/threads-max").write_text("800\n")
+    assert fingerprint.node_pids(0, "/a/b", proc, sys) == 400
+
+
 def test_configuration_overrides_each_value_independently(tmp_path):
     proc, sys = machine(tmp_path)
     got = fingerprint.capacity(cpu_millicores=1500, pids=7, proc=proc, sys=sys)

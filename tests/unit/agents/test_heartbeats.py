@@ -10,7 +10,7 @@ import pytest
 from agents.errors import SessionLost
 from agents.session import Dialer, Session
 from cluster.runtime.rng import SeededRng
-from scheduler.model.agent_protocol import Heartbeat
+from scheduler.model.agent_protocol import Heartbeat, HeartbeatConfirmed, LogsReply, LogsRequest
 from tests.support.virtual_loop import run_virtually
 
 
@@ -67,3 +67,32 @@ def test_dial_waits_longer_in_a_large_cluster(spread_s: float, expected_s: float
         return loop.time() - began_s
 
     assert run_virtually(waited_s()) == pytest.approx(expected_s, abs=0.1)
+
+
+def test_log_replies_delay_neither_heartbeats_nor_confirmations_nor_other_namespaces() -> None:
+    async def flood() -> None:
+        handler = MagicMock(now_ns=lambda: 0, logs=AsyncMock(return_value=LogsReply(0, (), "", False, "")))
+        session, buffered = Session(MagicMock(), "n1:1", handler, MagicMock()), []
+        session._sent_ns[1] = 0
+        names = ["noisy/web.0"] * 100 + ["shop/db.0"]
+        messages = [*(LogsRequest(0, name, "", 1, 0) for name in names), MagicMock(HeartbeatConfirmed, number=1)]
+
+        async def congested(message: object) -> None:
+            buffered.append(message)
+            await asyncio.Event().wait()
+
+        async def receive() -> object:
+            return messages.pop(0) if messages else await asyncio.Event().wait()
+
+        messages[-1].lease_ms = messages[-1].heartbeat_ms = 0
+        with patch.object(session, "_send", congested), patch.object(session, "_receive", receive):
+            async with asyncio.TaskGroup() as tasks:
+                reading = asyncio.create_task(session._read_loop(tasks))
+                await asyncio.sleep(1)
+                for task in asyncio.all_tasks() - {asyncio.current_task()}:
+                    task.cancel()
+        assert reading.cancelled()
+        assert (len(buffered), handler.on_heartbeat_confirmed.call_count) == (1, 1)
+        assert handler.logs.call_args.args[0].allocation == "shop/db.0"
+
+    run_virtually(flood())

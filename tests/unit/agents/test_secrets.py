@@ -120,6 +120,20 @@ def test_files_are_private_and_a_restarted_agent_removes_them(tmp_path: Path, mo
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.parametrize(
+    ("size", "path"),
+    [(500_000, "{}"), (1, "{}/a/b/c/d/e/f/g/h/i"), (1, "a/" * 40 + "{}")],
+    ids=["bytes", "count", "depth"],
+)
+def test_one_value_cannot_be_multiplied_into_the_nodes_memory(tmp_path: Path, size: int, path: str) -> None:
+    items = [{"key": "key", "path": path.format(number)} for number in range(256)]
+    volume = {"name": "v", "configMap": {"name": "big", "items": items}}
+    launch = launch_of(volumes=[volume], volumeMounts=[{"name": "v", "mountPath": "/v"}])
+    with pytest.raises(PrestartFailed, match="mount fewer"):
+        run_virtually(SecretFiles(Path("/data"), tmp_path).prestart(prepare(launch, {"big": {"key": bytes(size)}})))
+    assert list(tmp_path.iterdir()) == []
+
+
 def test_files_are_written_only_to_a_tmpfs() -> None:
     with pytest.raises(PrestartFailed, match="not a tmpfs"):
         run_virtually(SecretFiles(Path("/data"), Path("/proc")).prestart(volume_launch()))

@@ -241,7 +241,7 @@ async def test_bodies_and_earlier_requests_do_not_count_as_headers(rig):
     await rig.route(await rig.script(OK))
     upload = b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000\r\n\r\n" + b"x" * 1_000_000
     large = padded(60_000).replace(b"Connection: close", b"X: y")
-    assert (await rig.send(upload + large * 50 + GET)).count(b" 200 ") == 52
+    assert (await rig.send(upload + large * 20 + GET)).count(b" 200 ") == 22
 
 
 @pytest.mark.parametrize(

@@ -131,3 +131,16 @@ async def test_flood_of_slow_queries_does_not_block_the_event_loop() -> None:
                 await asyncio.sleep(0)
                 assert len(answered) - before <= 2, "one over UDP and one over TCP"
     await server.close()
+
+
+def test_query_looks_at_a_bounded_part_of_a_large_service(monkeypatch: pytest.MonkeyPatch) -> None:
+    ports = tuple(ServicePort(port=number) for number in range(1, 65))
+    mappings = tuple(PortMapping("", "TCP", 1000 + number, 61000) for number in range(64))
+    endpoints = tuple(Endpoint(f"shop/big.{n}", 1, "242.64.1.1", "a", "", mappings, ready=True) for n in range(5000))
+    catalog, looked_at = Catalog(), []
+    catalog.merge(
+        CatalogUpdate(0, 1, services=(Service("shop", "big", "", ports, ("shop/big",)),), endpoints=endpoints)
+    )
+    monkeypatch.setattr(Service, "publishes", lambda _, endpoint: not looked_at.append(endpoint))
+    assert names.answer(dns.message.make_query("big", "A"), catalog, "shop", SUBNET).answer
+    assert len(looked_at) < 1100

@@ -160,6 +160,15 @@ def test_low_priority_is_shed_first_and_high_priority_last():
     assert [shedder.admit(each) for each in ("low", "normal", "high")] == [False, False, True]
 
 
+def test_many_routes_of_one_namespace_leave_capacity_for_the_others():
+    shedder = Shedder(1000)
+    assert sum(shedder.admit("high", 0, "noisy") for _ in range(1000)) == 834
+    assert shedder.admit("normal", 0, "shop")
+    shedder.release("noisy")
+    shedder.release("noisy")
+    assert shedder.admit("high", 0, "noisy")
+
+
 def breaker_after(*outcomes, now_s=0.0, **spec):
     changes = []
     breaker = CircuitBreaker(Breaker(**{"min_requests": 4, **spec}), lambda state, reason: changes.append(state))

@@ -8,6 +8,7 @@ from ipaddress import ip_network
 import pytest
 
 from scheduler.model.catalog import CatalogUpdate
+from skerry.gateway import routing
 from skerry.gateway.messages import Rejected, read_request
 from skerry.gateway.routing import Table
 from skerry.gateway.server import newest_catalog, read_catalog
@@ -18,7 +19,7 @@ SPLIT = [{"service": "web", "revision": "stable", "weight": 90}, {"service": "we
 
 def table_of(routes, ports=None, canaries=(), table=None) -> Table:
     table = table or Table(lambda *change: None)
-    table.update(read_catalog(catalog_response(routes, ports or {"web": [1]}, canaries)))
+    list(table.update(read_catalog(catalog_response(routes, ports or {"web": [1]}, canaries))))
     return table
 
 
@@ -139,3 +140,24 @@ def test_replica_without_a_quorum_cannot_roll_the_catalog_back(committed_index: 
     catalog = read_catalog(newest_catalog(known, forked))
     assert list(catalog.routes) == routes
     assert sorted(catalog.endpoints) == ["default/kiosk", *routes]
+
+
+def test_routes_of_a_namespace_share_a_budget_of_endpoints_and_are_updated_one_at_a_time(monkeypatch):
+    monkeypatch.setattr(routing, "NAMESPACE_TARGETS_MAX", 203)
+    routes = [*({"name": f"r{n}"} for n in range(20)), {"name": "small", "backends": [{"service": "small"}]}]
+    catalog = read_catalog(catalog_response(routes, {"web": range(1, 101), "small": [101, 102, 103]}))
+    table = Table(lambda *change: None)
+    sizes = [len(route.targets) for route in table.update(catalog) if route is not None]
+    assert (sorted(sizes), table.incomplete) == ([3] + [10] * 20, {"default"})
+    assert not any(table.update(catalog)), "no route has changed"
+
+
+def test_endpoint_cannot_create_a_time_series_for_every_status():
+    route = table_of([{}]).routes["default/web"]
+    for status in range(200, 600):
+        route.count_response(status)
+    assert (len(route.responses), route.responses.total(), route.responses["5xx"]) == (
+        routing.STATUSES_MAX + 4,
+        400,
+        100,
+    )

@@ -1,0 +1,84 @@
+"""Join services with their endpoints at a bounded cost, for the node's rules and the gateway.
+
+`Catalog.backends` looks at every port of every endpoint for each port of a service. A tenant controls all of those
+numbers, so code that serves every tenant uses `PortIndex`, and keeps to a budget for each namespace.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import TypeVar
+from zlib import crc32
+
+from scheduler.model.catalog import Endpoint, Service, ServicePort
+from scheduler.model.types import PortMapping
+
+T = TypeVar("T")
+
+Backends = Sequence[tuple[Endpoint, PortMapping]]
+Wanted = tuple[str, int | str]
+"""A protocol, and the number or name of a container port."""
+
+
+def wanted_by(port: ServicePort) -> Wanted:
+    """Return the container port that a service's port leads to."""
+    return port.protocol, port.target_port or port.port
+
+
+class PortIndex:
+    """Finds a job's endpoints by port. `endpoints_of` is called at most once for each job ID."""
+
+    def __init__(self, endpoints_of: Callable[[str], Iterable[Endpoint]]) -> None:
+        self._endpoints_of = endpoints_of
+        self._by_port: dict[str, dict[Wanted, list[tuple[Endpoint, PortMapping]]]] = {}
+        self._published: dict[tuple[str, Wanted, bool, bool | None], Backends] = {}
+
+    def backends(self, service: Service, port: ServicePort, canary: bool | None = None) -> list[Backends]:
+        """Return `Catalog.backends` as one shared list for each job, in time proportional to the service's jobs.
+
+        `canary` keeps only the canaries, or only the others.
+        """
+        wanted, lists = wanted_by(port), []
+        for job in service.jobs:
+            if job not in self._by_port:
+                self._index(job)
+            if listening := self._by_port[job].get(wanted):
+                key = job, wanted, service.publish_not_ready, canary
+                if key not in self._published:
+                    published = ((each, to) for each, to in listening if service.publishes(each))
+                    self._published[key] = [(each, to) for each, to in published if canary in (None, each.canary)]
+                lists.append(self._published[key])
+        return lists
+
+    def _index(self, job: str) -> None:
+        by_port = self._by_port[job] = {}
+        for endpoint in self._endpoints_of(job):
+            for port in endpoint.ports:
+                for name in (port.container_port, port.name):
+                    listening = by_port.setdefault((port.protocol, name), [])
+                    if not listening or listening[-1][0] is not endpoint:  # the first match counts
+                        listening.append((endpoint, port))
+
+
+def fair_limit(sizes: Sequence[int], budget: int) -> int:
+    """Return the largest limit with which the sizes, each cut to it, fit in `budget`: their max-min fair share."""
+    for done, size in enumerate(sorted(sizes)):
+        share = budget // (len(sizes) - done)
+        if size > share:
+            return share
+        budget -= size
+    return max(sizes, default=0)
+
+
+def subset(lists: Sequence[Sequence[T]], limit: int, seed: str) -> list[T]:
+    """Return at most `limit` consecutive items of the joined lists. `seed` decides where they start."""
+    total = sum(map(len, lists))
+    skip = crc32(seed.encode()) % total if total > limit else 0
+    chosen: list[T] = []
+    limit = min(limit, total)
+    for items in (*lists, *lists):  # twice, to wrap around
+        if len(chosen) == limit:
+            break
+        chosen += items[skip : skip + limit - len(chosen)]
+        skip = max(0, skip - len(items))
+    return chosen
