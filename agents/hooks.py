@@ -22,6 +22,23 @@ class PrestartFailed(Exception):
     """The attempt cannot start. The message becomes the detail of its ``start-failed`` exit."""
 
 
+class NodeFault(PrestartFailed):
+    """The node cannot start the attempt, but another node might. It ends as ``node-fault``, and uses up no retry."""
+
+
+class PrestartDelayed(PrestartFailed):
+    """The attempt must wait for something that another node would not help with, such as a registry.
+
+    The message is shown as its progress, and the hook is called again until the attempt is ordered to stop. The delay
+    begins at `first_s` and doubles up to `longest_s`. The hook must not have added to the `Launch` yet.
+    """
+
+    def __init__(self, message: str, *, first_s: float = 1.0, longest_s: float = 30.0) -> None:
+        super().__init__(message)
+        self.first_s = first_s
+        self.longest_s = longest_s
+
+
 @dataclass(slots=True)
 class Launch:
     """One process of an attempt, while it is being prepared."""

@@ -19,7 +19,7 @@ from agents import pid_pressure
 from agents.disk_pressure import DiskCollector
 from agents.health.actions import RunAction
 from agents.health.monitor import HealthMonitor, health_of
-from agents.hooks import Hook, Launch, PrestartFailed
+from agents.hooks import Hook, Launch, NodeFault, PrestartDelayed, PrestartFailed
 from agents.init_containers import InitContainers, InitFailed
 from agents.metrics import MetricsTracker
 from agents.migration.migrator import Migrator
@@ -37,6 +37,7 @@ from agents.reconcile import (
 )
 from agents.reporter import Reporter
 from agents.sandboxer import events
+from agents.sandboxer.faults import is_node_error
 from agents.sandboxer.protocol import init_name, split_name
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
 from agents.security_context import apply_security_context
@@ -67,6 +68,8 @@ DETAIL_CHARS_MAX = 512
 TRACED_RETRIES_MAX = 3
 """How many retries of a rejected start get spans. Without a lease, a start is retried indefinitely."""
 _STATES = {"starting": STARTING, "running": RUNNING, "stopping": RUNNING, "exited": EXITED}
+_REFUSAL_REASONS = {events.JOURNAL_FAILED: ExitReason.NODE_FAULT, events.STALE_EPOCH: ExitReason.LOST}
+"""The exit reasons of rejected starts that are not the job's fault. A fenced epoch may have run before."""
 
 
 def to_status(record: WorkloadRecord) -> AllocationStatus:
@@ -274,15 +277,16 @@ class AllocRunner:
             await self._start_rejected(assignment, error)
         except (PrestartFailed, InitFailed) as error:
             await self._client.stop(*key)  # fence the epoch, as a failed exec would
-            reason = error.reason if isinstance(error, InitFailed) else ExitReason.START_FAILED
+            reason = ExitReason.NODE_FAULT if isinstance(error, NodeFault) else ExitReason.START_FAILED
+            reason = error.reason if isinstance(error, InitFailed) else reason
             detail = str(error)[:DETAIL_CHARS_MAX]
             span.fail(reason)
-            self._metrics.starts.failures += reason is ExitReason.START_FAILED
+            self._metrics.starts.failures += reason in (ExitReason.START_FAILED, ExitReason.NODE_FAULT)
             self.submit(self._reconciler.start_rejected(*key, detail, retry=False, reason=reason))
         else:
             if record is None:
                 return
-            if record.exit is not None and record.exit.reason == ExitReason.START_FAILED:
+            if record.exit is not None and record.exit.reason in (ExitReason.START_FAILED, ExitReason.NODE_FAULT):
                 span.fail(record.exit.reason)
                 self._metrics.starts.failures += 1
             else:
@@ -315,7 +319,7 @@ class AllocRunner:
             try:
                 launch = await self._prepare(assignment, container, span)
             except PrestartFailed as error:
-                raise PrestartFailed(f"init container {container.name}: {error}") from None
+                raise type(error)(f"init container {container.name}: {error}") from None
             launch.spec |= {"allocation": name, "ports": []}
             self._inits.starting(key, name)
             started = await self._request_start(order, launch)
@@ -338,16 +342,29 @@ class AllocRunner:
         launch.uid_base = self._client.hello.uid_base
         for hook in self._hooks:
             try:
-                await hook.prestart(launch)
+                await self._run_hook(hook, launch)
             except PrestartFailed:
                 raise
             except Exception as error:
                 log.error("hook failed", hook=type(hook).__name__, allocation=assignment.allocation, exc_info=error)
                 why = error.strerror if isinstance(error, OSError) else type(error).__name__  # its text may be secret
-                raise PrestartFailed(f"{type(hook).__name__} failed: {why}; see the agent's log") from None
+                failure = NodeFault if isinstance(error, OSError) and is_node_error(error) else PrestartFailed
+                raise failure(f"{type(hook).__name__} failed: {why}; see the agent's log") from None
             launch.progress("")
         apply_security_context(launch)
         return launch
+
+    async def _run_hook(self, hook: Hook, launch: Launch) -> None:
+        """Call a hook until it no longer asks for a delay. Each call sees the newest copy of the assignment."""
+        key, delay_s = (launch.assignment.allocation, launch.assignment.epoch), 0.0
+        while True:
+            try:
+                return await hook.prestart(launch)
+            except PrestartDelayed as delay:
+                launch.progress(str(delay))
+                delay_s = min(max(2 * delay_s, delay.first_s), delay.longest_s)
+            await asyncio.sleep(delay_s)
+            launch.assignment = self._reconciler.assignment(key) or launch.assignment
 
     async def _start_rejected(self, assignment: Assignment, error: SandboxerRefused) -> None:
         retry = error.retry_may_help and not await self._give_up_on_journal(assignment, error)
@@ -362,7 +379,8 @@ class AllocRunner:
             why=error.message, retry=retry,
         )  # fmt: skip
         detail = f"{error.reason}: {error.message}"[:DETAIL_CHARS_MAX]
-        self.submit(self._reconciler.start_rejected(assignment.allocation, assignment.epoch, detail, retry=retry))
+        reason = _REFUSAL_REASONS.get(error.reason, ExitReason.START_FAILED)
+        self.submit(self._reconciler.start_rejected(*key, detail, retry=retry, reason=reason))
         if retry and self._retry is None:
             self._retry = asyncio.get_running_loop().call_later(RETRY_S, self._replan)
 

@@ -17,7 +17,8 @@ from collections.abc import Iterator
 from pathlib import Path, PurePath
 from typing import Final
 
-from agents.hooks import Launch, PrestartFailed
+from agents.hooks import Launch, NodeFault, PrestartFailed
+from agents.sandboxer.faults import is_node_error
 from agents.sandboxer.protocol import directory_name
 from agents.sandboxer.spec import Mount
 from agents.secrets import ATTEMPT_BYTES_MAX
@@ -58,7 +59,8 @@ class SecretFiles:
                         if not directory.exists():
                             _write_volume(directory, source, launch.objects[key], launch)
                 except OSError as error:
-                    raise PrestartFailed(f"cannot write volume {volume.name} to {self._parent}: {error}") from None
+                    failure = NodeFault if is_node_error(error) else PrestartFailed
+                    raise failure(f"cannot write volume {volume.name} to {self._parent}: {error}") from None
                 if mount.sub_path and not (directory / mount.sub_path).exists():
                     if source.optional:
                         continue

@@ -22,7 +22,8 @@ from typing import Final
 
 import structlog
 
-from agents.hooks import Launch, PrestartFailed
+from agents.hooks import Launch, NodeFault, PrestartFailed
+from agents.sandboxer.faults import is_node_error
 from agents.sandboxer.linux import mounts, syscalls
 from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name, init_name
 from agents.sandboxer.spec import Mount
@@ -75,7 +76,8 @@ class Volumes:
                     source = await self._own_directory(launch, volume)
                     launch.mounts.append(Mount(str(source), wanted.mount_path, wanted.read_only, wanted.sub_path))
             except OSError as error:
-                raise PrestartFailed(f"volume {volume.name}: {error}") from None
+                failure = NodeFault if is_node_error(error) else PrestartFailed
+                raise failure(f"volume {volume.name}: {error}") from None
 
     def _host_path(self, wanted: HostPath, owner: tuple[int, int]) -> tuple[str, str]:
         """Return (allowed root, path below it). The sandboxer resolves the second beneath the first again."""

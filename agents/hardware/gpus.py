@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta, Struct
 
-from agents.hooks import Launch, PrestartFailed
+from agents.hooks import Launch, NodeFault
 from agents.sandboxer.spec import DEVICE_PATTERN
 from scheduler.model.agent_protocol import Key
 from scheduler.model.types import NO_GPUS, GpuIndex, Gpus, LabelValue, NumaNode
@@ -147,7 +147,7 @@ class GpuDevices:
         if not gpus:
             return
         if any(index >= len(gpus) for index in assigned):
-            raise PrestartFailed(f"it was assigned GPU {max(assigned)}, but the node now has only {len(gpus)}")
+            raise NodeFault(f"it was assigned GPU {max(assigned)}, but the node now has only {len(gpus)}")
         own = [device for index in assigned for device in gpus[index].devices]
         shared = [device for device in self._topology.shared_devices if assigned and Path(device).exists()]  # noqa: ASYNC240
         launch.spec["devices"] = [*own, *shared]

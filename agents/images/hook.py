@@ -9,12 +9,12 @@ import stat
 from pathlib import Path
 from typing import Any
 
-from agents.hooks import Launch, PrestartFailed
-from agents.images.pull import ImageConfig, PullFailed, credentials, missing_packages
+from agents.hooks import Launch, NodeFault, PrestartDelayed, PrestartFailed
+from agents.images.pull import DiskFault, ImageConfig, PullFailed, SourceUnavailable, credentials, missing_packages
 from agents.images.store import ImageStore
 from agents.sandboxer.spec import GROUPS_MAX, USER_ID_MAX
 from cluster.config.settings import ImagesSection
-from scheduler.model.agent_protocol import Key
+from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, Key
 from scheduler.model.images import ImageReference, parse_image
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -35,9 +35,9 @@ class ImageHook:
         if name is None:
             return
         if why := launch.drivers.get(launch.driver, "agent.drivers does not list it"):
-            raise PrestartFailed(f"this node cannot run images with the {launch.driver} driver: {why}")
+            raise NodeFault(f"this node cannot run images with the {launch.driver} driver: {why}")
         if packages := missing_packages():
-            raise PrestartFailed(f"this node cannot pull images: install {' and '.join(packages)}")
+            raise NodeFault(f"this node cannot pull images: install {' and '.join(packages)}")
         reference = parse_image(name)
         default_policy = "Always" if reference.tag == "latest" else "IfNotPresent"
         try:
@@ -54,13 +54,14 @@ class ImageHook:
                     ),
                 )
         except PullFailed as error:
-            raise PrestartFailed(f"cannot pull {name}: {''.join(filter(str.isprintable, str(error)))}") from None
+            raise _pull_failure(name, reference, error) from None
         if launch.driver == "microvm":
             launch.progress(f"building the disk of {name}")
             try:
                 await self.store.build_disk(image)
             except (PullFailed, OSError) as error:
-                raise PrestartFailed(f"cannot build the disk of {name}: {str(error) or 'it took too long'}") from None
+                failure = NodeFault if isinstance(error, DiskFault | OSError) else PrestartFailed
+                raise failure(f"cannot build the disk of {name}: {str(error) or 'it took too long'}") from None
         apply_image(launch, image.config, self.store.rootfs(image))
 
     async def collect(self, live: frozenset[Key]) -> None:
@@ -73,6 +74,16 @@ class ImageHook:
         path = Path(os.path.realpath(reference.path))
         if not any(path.is_relative_to(os.path.realpath(allowed)) for allowed in self._settings.layout_dirs):
             raise PullFailed(f"the agent's images.layout_dirs does not include {reference.path}")
+
+
+def _pull_failure(name: str, reference: ImageReference, error: PullFailed) -> PrestartFailed:
+    """Decide whether a failed pull is repeated, ends the attempt as a node fault, or counts against the job."""
+    why = "".join(filter(str.isprintable, str(error)))
+    if isinstance(error, SourceUnavailable) and reference.registry:
+        head = f"waiting for the registry of {name[:80]}: "
+        room = PROGRESS_CHARS_MAX - len(head)
+        return PrestartDelayed(head + (why if len(why) <= room else f"…{why[1 - room :]}"))  # the cause comes last
+    return (NodeFault if isinstance(error, DiskFault) else PrestartFailed)(f"cannot pull {name}: {why}")
 
 
 def apply_image(launch: Launch, config: ImageConfig, rootfs: Path) -> None:

@@ -20,6 +20,7 @@ from msgspec import Meta, Struct
 
 from agents.fingerprint import ARCHITECTURE
 from agents.hooks import PrestartFailed
+from agents.sandboxer.faults import names_disk_fault
 from agents.sandboxer.linux.uids import UID_MAX
 from agents.sandboxer.spec import USER_ID_MAX
 from cluster.config.settings import ImagesSection
@@ -49,8 +50,13 @@ _REFUSALS = {
     ),
     r"manifest unknown|name unknown|no descriptor found": "image not found; check the name and tag",
     r"digest did not match|does not match|mismatch": "the content does not match its digest",
+    r"source image rejected": "the node's signature policy rejects the image",
 }
 """Summaries of the errors that a retry does not fix, by a pattern in the tool's message."""
+_OUTAGE = re.compile(
+    r"(status|StatusCode|from registry):? (5\d\d|429)\b|too many requests|toomanyrequests:|unexpected EOF|x509: "
+)
+"""Errors that say nothing about the image, even if an error page contains one of `_REFUSALS`."""
 
 T = TypeVar("T")
 Digest = Annotated[str, Meta(pattern=r"^sha256:[0-9a-f]{64}$(?!\n)")]
@@ -62,6 +68,10 @@ class PullFailed(PrestartFailed):
 
 class SourceUnavailable(PullFailed):
     """The registry did not respond, or responded with an error that says nothing about the image."""
+
+
+class DiskFault(PullFailed):
+    """The node's disk is full or failing."""
 
 
 class Descriptor(Struct, frozen=True):
@@ -170,6 +180,8 @@ def tool_error(tool: str, line: str) -> PullFailed:
     text = re.sub(r'^.*? level=\w+ msg="(.*)"$', r"\1", line).replace('\\"', '"')
     mirror, _, text = text.rpartition("]): ") if "Mirrors also failed" in text else ("", "", text)
     message = "".join(c for c in text if c.isascii() and c.isprintable()).strip()[-240:]
+    if names_disk_fault(text) and not _OUTAGE.search(text):
+        return DiskFault(f"{tool}: {message}")
     if summary := _refusal(text):
         return PullFailed(f"{summary} ({message})")
     if mirror:
@@ -178,6 +190,8 @@ def tool_error(tool: str, line: str) -> PullFailed:
 
 
 def _refusal(text: str) -> str:
+    if _OUTAGE.search(text):
+        return ""
     return next((summary for pattern, summary in _REFUSALS.items() if re.search(pattern, text, re.IGNORECASE)), "")
 
 

@@ -39,6 +39,7 @@ from agents.disk_pressure import HEADROOM_PERCENT, is_full
 from agents.images.pull import (
     BLOBS,
     ROOTFS,
+    DiskFault,
     ImageConfig,
     Manifest,
     Puller,
@@ -201,7 +202,8 @@ class ImageStore:
                 image = await self._fetch(pull, staging, RECHECK_TIMEOUT_S if cached else RESOLVE_TIMEOUT_S)
         except TimeoutError:
             self.pulls.failures += 1
-            raise PullFailed(f"it took longer than images.pull_timeout_s ({self._settings.pull_timeout_s})") from None
+            why = f"it took longer than images.pull_timeout_s ({self._settings.pull_timeout_s})"
+            raise SourceUnavailable(why) from None
         except PullFailed as error:
             self.pulls.failures += 1
             if not isinstance(error, SourceUnavailable) or cached is None or cached.id not in self._images:
@@ -282,7 +284,7 @@ class ImageStore:
         if size_bytes > self._settings.image_bytes_max:
             raise PullFailed(f"it is larger than images.image_bytes_max ({self._settings.image_bytes_max})")
         if is_full(self._tmp):
-            raise PullFailed("the node's disk is full")
+            raise DiskFault("the node's disk is full")
 
     def _link_blobs(self, staging: Path, repository: str, manifest: Manifest) -> None:
         """Reuse the layers of public images and of the same repository."""

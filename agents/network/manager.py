@@ -22,7 +22,7 @@ import msgspec
 import structlog
 from msgspec import Struct
 
-from agents.hooks import Launch, PrestartFailed
+from agents.hooks import Launch, NodeFault
 from agents.network import host, names, ruleset
 from agents.network.dns_server import DnsServer, host_resolvers
 from agents.network.overlay import NodeCatalog
@@ -139,7 +139,7 @@ class NodeNetwork:
             log.warning("using the host network, without virtual IPs or service names", why=bridge_error)
             return
         for key, workload in self._workloads.items():
-            with contextlib.suppress(PrestartFailed):
+            with contextlib.suppress(NodeFault):
                 self._reserve(key, workload.ports if workload.address else ())
         self._changed.set()
         await self._update()
@@ -188,7 +188,7 @@ class NodeNetwork:
     # The hook.
 
     async def prestart(self, launch: Launch) -> None:
-        """Give the workload its address, rules, ``resolv.conf`` and port variables. Raises PrestartFailed."""
+        """Give the workload its address, rules, ``resolv.conf`` and port variables. Raises NodeFault."""
         assignment = launch.assignment
         mode = assignment.workload.network
         if mode == NONE:
@@ -202,13 +202,13 @@ class NodeNetwork:
             workload = self._register(assignment, on_host=mode == HOST)
             launch.mounts.append(Mount(self._resolv_conf(workload.namespace), "/etc/resolv.conf", read_only=True))
         except OSError as error:
-            raise PrestartFailed(f"preparing its network: {error.strerror or error}") from None
+            raise NodeFault(f"preparing its network: {error.strerror or error}") from None
         launch.spec["address"] = workload.address
         launch.env.update(port_variables(assignment.ports, on_host=mode == HOST))
         self._changed.set()
         await asyncio.shield(self._update())
         if self._failure:
-            raise PrestartFailed(f"preparing its network: {self._failure}")
+            raise NodeFault(f"preparing its network: {self._failure}")
 
     async def collect(self, live: frozenset[Key]) -> None:
         """See `Hook.collect`."""
@@ -224,9 +224,9 @@ class NodeNetwork:
     def _check_host_fallback(self, assignment: Assignment) -> None:
         why, workload = self._sandboxer_error or self._failure, assignment.workload
         if f"{workload.namespace}/{workload.job}" in self.catalog.policies:
-            raise PrestartFailed(f"this node cannot enforce ingress rules, because it has no bridge network: {why}")
+            raise NodeFault(f"this node cannot enforce ingress rules, because it has no bridge network: {why}")
         if workload.network == BRIDGE:
-            raise PrestartFailed(f"this node has no bridge network: {why}")
+            raise NodeFault(f"this node has no bridge network: {why}")
 
     def _register(self, assignment: Assignment, *, on_host: bool) -> LocalWorkload:
         key = assignment.allocation, assignment.epoch
@@ -254,7 +254,7 @@ class NodeNetwork:
                         held.shutdown(socket.SHUT_RD)
                 except OSError as error:
                     reason = "already in use" if error.errno == errno.EADDRINUSE else error.strerror
-                    raise PrestartFailed(f"port {port.host_port} of this node: {reason}") from None
+                    raise NodeFault(f"port {port.host_port} of this node: {reason}") from None
             self._reserved[key] = sockets.pop_all()
 
     def _resolv_conf(self, namespace: str) -> str:

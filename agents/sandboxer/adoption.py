@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from agents.sandboxer import core, events, fence, protocol
 from agents.sandboxer.cgroups.base import CgroupBackend
 from agents.sandboxer.drivers.process import PRE_EXEC_NAMES
-from agents.sandboxer.events import ExitStatus, RecoveredAttempt, RecoveredState
+from agents.sandboxer.events import NODE_FAULT, ExitStatus, RecoveredAttempt, RecoveredState
 from agents.sandboxer.fence import NO_LEASE, Lease
 from agents.sandboxer.linux.syscalls import LINUX, TICK_NS, ProcessStat
 from agents.sandboxer.spec import PROCESS, SIGTERM, AttemptMeta, Key, fence_scope
@@ -229,18 +229,18 @@ def _from_cgroup(
         return _from_exit_record(meta, entry.exited), None
     if not pid:
         never = ExitStatus(None, None, NOT_STARTED)
-        return RecoveredAttempt(meta, 0, unix_ms, never, oom_kills, "start-failed"), None
+        return RecoveredAttempt(meta, 0, unix_ms, never, oom_kills, NODE_FAULT), None
     ticks = int(identity.get("ticks", 0))
     init_pid = int(identity.get("init", 0))
     init_pidfd, _ = _open_verified(kernel, init_pid, int(identity.get("init_ticks", 0)), lambda: True)
     pidfd, verdict = _open_verified(kernel, pid, ticks, lambda: backend.contains(name, pid))
+    # This counts as lost, not as a node fault: the process may still exec before it is killed.
     pre_exec = verdict is Verdict.PRE_EXEC
     unseen = ExitStatus(None, None, NOT_STARTED if pre_exec else EXIT_UNOBSERVED)
-    reason = "start-failed" if pre_exec else ""
     status = None if pidfd >= 0 else unseen
     stop_reason = "" if entry is None else entry.stop_reason
     survivor = RecoveredAttempt(
-        meta, pid, unix_ms, status, oom_kills, reason, stop_reason=stop_reason, started_ns=ticks * TICK_NS,
+        meta, pid, unix_ms, status, oom_kills, "", stop_reason=stop_reason, started_ns=ticks * TICK_NS,
         health=None if entry is None else entry.health,
     )  # fmt: skip
     init_pid = init_pid if init_pidfd >= 0 else 0
@@ -267,12 +267,14 @@ def _from_journal(attempt: _JournalEntry, boot_id: str) -> RecoveredAttempt:
     if attempt.exited is not None:
         return _from_exit_record(attempt.meta, attempt.exited)
     if attempt.boot != boot_id:
-        status, reason = ExitStatus(None, None, REBOOTED), ""
+        detail = REBOOTED
     elif attempt.started_pid:
-        status, reason = ExitStatus(None, None, EXIT_UNOBSERVED), ""
-    else:  # never forked: the cgroup exists from before the fork until the exit is durable
-        status, reason = ExitStatus(None, None, NOT_STARTED), "start-failed"
-    return RecoveredAttempt(attempt.meta, attempt.started_pid, 0, status, 0, reason)
+        detail = EXIT_UNOBSERVED
+    else:
+        # The cgroup exists from before the fork until the exit is durable, so it probably never ran. That is not
+        # certain enough for a node fault: restarting the node's container also removes the cgroup.
+        detail = NOT_STARTED
+    return RecoveredAttempt(attempt.meta, attempt.started_pid, 0, ExitStatus(None, None, detail), 0, "")
 
 
 def _from_exit_record(meta: AttemptMeta, record: Record) -> RecoveredAttempt:

@@ -68,6 +68,8 @@ class Attempt:
     stop_reason: str = ""
     """The first reason for stopping it (STOPPED, LEASE, TIMEOUT, EVICTED or UNHEALTHY), or ""."""
     eviction: str = ""
+    node_fault: bool = False
+    """Whether the node caused its `failure` to start."""
     killed: bool = False
     """Whether SIGKILL was sent."""
     kill_at_ns: int | None = None
@@ -118,7 +120,7 @@ def exit_reason(attempt: Attempt) -> str:
     """Determine why an attempt ended, as an `ExitReason` value."""
     status = attempt.status
     if attempt.failure:
-        return "start-failed"
+        return events.NODE_FAULT if attempt.node_fault else events.START_FAILED
     exited_unprompted = status is not None and status.known and not attempt.stop_reason
     if attempt.oom_kills and (exited_unprompted or (status is not None and status.signal == SIGKILL)):
         return "oom"  # even if the main process exited before the whole cgroup could be killed
@@ -126,13 +128,16 @@ def exit_reason(attempt: Attempt) -> str:
         return attempt.stop_reason
     if status is None or not status.known:
         return "lost"
+    may_have_run = attempt.migration == events.SENDING and status.signal != SIGKILL
+    if attempt.migration and status.code != 0 and not may_have_run:
+        return "lost"  # the runtime could not save or restore it
     return "signaled" if status.signal is not None else "exited"
 
 
 def exit_fields(attempt: Attempt) -> dict[str, Any]:
     """Describe an attempt's exit, using the fields of the scheduler's `Exit`."""
     status = attempt.status or events.ExitStatus(None, None)
-    failed = attempt.reason == "start-failed"
+    failed = attempt.reason in (events.START_FAILED, events.NODE_FAULT)
     detail = attempt.failure or status.detail
     notes = []
     if attempt.reason == events.TIMEOUT:
@@ -305,7 +310,7 @@ class SandboxCore:
             case events.Executed():
                 return self._executed(attempt)
             case events.StartFailed():
-                return self._start_failed(attempt, event.reason, now_ns)
+                return self._start_failed(attempt, event, now_ns)
             case events.StartFenced():
                 attempt.stop_reason = attempt.stop_reason or events.LEASE
                 return self._drain(attempt, now_ns)
@@ -403,8 +408,9 @@ class SandboxCore:
         started = self._journal({"k": "started", "a": meta.allocation, "e": meta.epoch, "p": attempt.pid})
         return [started, self._announce("started", attempt), *self._reply_to_waiters(attempt)]
 
-    def _start_failed(self, attempt: Attempt, reason: str, now_ns: int) -> list[events.Effect]:
-        attempt.failure = attempt.failure or reason
+    def _start_failed(self, attempt: Attempt, event: events.StartFailed, now_ns: int) -> list[events.Effect]:
+        if not attempt.failure:
+            attempt.failure, attempt.node_fault = event.reason, event.node_fault
         return self._drain(attempt, now_ns)
 
     def _reply_to_waiters(self, attempt: Attempt) -> list[events.Effect]:
@@ -661,7 +667,8 @@ class SandboxCore:
             return effects
         attempt.stop_reason = survivor.stop_reason
         attempt.status = survivor.status
-        if survivor.reason == "start-failed":
+        if survivor.reason in (events.START_FAILED, events.NODE_FAULT):
+            attempt.node_fault = survivor.reason == events.NODE_FAULT
             attempt.failure = survivor.status.detail or "it was never started"
         if survivor.recorded:
             attempt.state, attempt.reason = AttemptState.EXITED, survivor.reason

@@ -23,6 +23,11 @@ EVICTED: Final = "evicted"
 UNHEALTHY: Final = "unhealthy"
 """A client requested the stop because a probe failed."""
 
+# Exit reasons of an attempt whose program never ran.
+START_FAILED: Final = "start-failed"
+NODE_FAULT: Final = "node-fault"
+"""The node is to blame, so the cluster repeats the attempt under every restart policy."""
+
 # The states of a running attempt that takes part in a live migration.
 SENDING: Final = "sending"
 """It may be running or paused."""
@@ -191,10 +196,11 @@ class Executed:
 
 @dataclass(frozen=True, slots=True)
 class StartFailed:
-    """Sandbox setup, fork or exec failed."""
+    """Sandbox setup, fork or exec failed. `node_fault` says that the node, not the job, is the cause."""
 
     key: Key
     reason: str
+    node_fault: bool = False
 
 
 @dataclass(frozen=True, slots=True)

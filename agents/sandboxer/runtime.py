@@ -10,14 +10,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from agents.sandboxer import adoption, events, fence, protocol
+from agents.sandboxer import adoption, events, faults, fence, protocol
 from agents.sandboxer.cgroups.base import CgroupBackend, Limits
 from agents.sandboxer.core import SandboxCore
 from agents.sandboxer.drivers import migration, process
 from agents.sandboxer.drivers.base import Child, Driver, ExecConfig, ExplainsExit, SpawnConfig
 from agents.sandboxer.execs import Execs
 from agents.sandboxer.linux import namespaces
-from agents.sandboxer.linux.network import NetworkAttachment
+from agents.sandboxer.linux.network import NetworkAttachment, NetworkUnavailable
 from agents.sandboxer.output import CHECK_S
 from agents.sandboxer.spec import AttemptMeta, Key, Spec
 
@@ -76,7 +76,8 @@ def _launch_failure(key: Key, error: OSError) -> events.Event:
     if isinstance(error, fence.LeaseExpiredError):
         return events.StartFenced(key)
     where = f" ({error.filename})" if error.filename else ""
-    return events.StartFailed(key, f"preparing its sandbox: {error.strerror or error}{where}")
+    node_fault = isinstance(error, NetworkUnavailable) or faults.is_node_error(error)
+    return events.StartFailed(key, f"preparing its sandbox: {error.strerror or error}{where}", node_fault)
 
 
 class Launcher:
@@ -483,7 +484,8 @@ class Runtime:
             return
         self._creating[key] = child
         self._loop.add_reader(child.creating, lambda: self._run(key, child, run))
-        late = events.StartFailed(key, f"the {spec.meta.driver} driver took more than {CREATE_TIMEOUT_S:.0f} s")
+        why = f"the {spec.meta.driver} driver took more than {CREATE_TIMEOUT_S:.0f} s"
+        late = events.StartFailed(key, why, node_fault=True)
         self._loop.call_later(CREATE_TIMEOUT_S, lambda: self._cancel_creation(key, late))
 
     def _cancel_creation(self, key: Key, outcome: events.Event) -> None:
@@ -536,7 +538,7 @@ class Runtime:
         if result == "":
             self.dispatch(events.Executed(handle.key))
         elif result is not None:
-            self.dispatch(events.StartFailed(handle.key, result))
+            self.dispatch(events.StartFailed(handle.key, result, faults.names_disk_fault(result)))
         # None: it was killed before reporting, and its exit status will say how.
 
     # -- adopting ---------------------------------------------------------------------------------

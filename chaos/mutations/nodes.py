@@ -106,7 +106,7 @@ def identify_by_pid(stat: ProcessStat | None, ticks: int, in_group: Callable[[],
 def exit_as_success(attempt: Attempt) -> dict[str, Any]:
     """`invented-exit-status`: report an unknown exit status as 0."""
     fields = _exit_fields(attempt)
-    if not fields["status_known"] and fields["reason"] != "start-failed":
+    if not fields["status_known"] and fields["reason"] not in ("start-failed", "node-fault"):
         fields |= {"code": 0, "status_known": True}
     return fields
 

@@ -176,7 +176,8 @@ def _has_pending(job: dict[str, Any]) -> bool:
 
 def _has_started(job: dict[str, Any]) -> bool:
     return any(
-        attempt["state"] == "running" or (attempt["exit"] and attempt["exit"]["reason"] not in ("start-failed", "lost"))
+        attempt["state"] == "running"
+        or (attempt["exit"] and attempt["exit"]["reason"] not in ("start-failed", "node-fault", "lost"))
         for allocation in job.get("allocations", ())
         for attempt in (allocation, *allocation["previous"])
     )

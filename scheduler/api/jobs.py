@@ -398,7 +398,7 @@ class JobHandlers:
             failure = error
         if failure is not None:
             head["reason"] = self._services.report_bug(failure)
-        if found["counts"]["placed"] and _may_take_long(job.spec.workload.task):
+        if _may_be_preparing(job.spec.workload.task, found["counts"]):
             head["progress"] = await self._progress(key)
         return {**hide_others(call.caller, state.store, head), **page}
 
@@ -421,7 +421,7 @@ class JobHandlers:
                 found = None if job is None else reason_only(state, job, self._services.report_bug(error))
         if job is None or found is None:
             raise self._services.job_not_found(key)
-        if _may_take_long(job.spec.workload.task) and counts(state.store, job)["placed"]:
+        if _may_be_preparing(job.spec.workload.task, counts(state.store, job)):
             for name, text in sorted((await self._progress(key)).items())[:1]:
                 found["reason"] += f"; {name}: {text}"
         if job.spec.autoscaling is not None:
@@ -525,7 +525,9 @@ def job_path(call: Call) -> tuple[str, str]:
     return namespace, name
 
 
-def _may_take_long(task: Task) -> bool:
-    """Return whether the task needs preparation on the node. Other jobs are shown without asking other replicas."""
+def _may_be_preparing(task: Task, state_counts: dict[str, int]) -> bool:
+    """Return whether a node may be preparing an attempt. Other jobs are shown without asking other replicas."""
+    if not state_counts["placed"] and not state_counts["unknown"]:  # after a node's return, it is unknown until it runs
+        return False
     references = any(not isinstance(value, str) for value in task.env.values())
     return bool(task.image or task.init_containers or task.volumes or task.env_from or references)

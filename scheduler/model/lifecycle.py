@@ -90,6 +90,15 @@ def exit_event(end: Exit) -> AttemptEvent:
     return AttemptEvent.FAILED
 
 
+def is_node_fault(end: Exit | None) -> bool:
+    """Return whether an attempt failed because of its node, and before its program ran.
+
+    Such an attempt is repeated under every restart policy and does not count towards `backoffLimit`. Its state is
+    still failed, so that the backoff applies and placement avoids the node.
+    """
+    return end is not None and end.reason == ExitReason.NODE_FAULT
+
+
 def should_restart(policy: RestartPolicy, ended: AllocationState, failures: int, backoff_limit: int) -> bool:
     """Return whether an allocation gets another attempt.
 

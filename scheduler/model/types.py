@@ -547,6 +547,8 @@ class ExitReason(StrEnum):
     OOM = "oom"
     STOPPED = "stopped"
     START_FAILED = "start-failed"
+    NODE_FAULT = "node-fault"
+    """The program never ran, because of a fault of the node such as a full disk. This uses up no retry."""
     LOST = "lost"
     LEASE = "lease"
     """The node stopped it because the node's lease expired."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from scheduler.model.lifecycle import HOLDING, backoff_ms, should_restart
+from scheduler.model.lifecycle import HOLDING, backoff_ms, is_node_fault, should_restart
 from scheduler.model.types import AllocationState, RestartPolicy
 from scheduler.state.pages import Int64s
 from scheduler.state.tables.allocations import IS_HOLDING, IS_LIVE, NONE, STATE_CODE, AttemptTable
@@ -27,7 +27,8 @@ def due_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
     4. For an unknown attempt: now, if its node is lost and its policy is `replace` or `stop`, except in a system job.
        Otherwise never.
     5. Now, if the attempt belongs to an earlier revision or run, or was stopped on purpose.
-    6. Otherwise the restart policy decides, with a backoff from the committed exit time.
+    6. Otherwise the restart policy decides, with a backoff from the committed exit time. An attempt that a
+       node fault kept from running is always repeated.
 
     A delay (`JobStatus.not_before_ms`) puts off any of these times.
     """
@@ -81,7 +82,8 @@ def _undelayed_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int |
         return 0 if replaceable and (superseded or job.policy is not RestartPolicy.NEVER) else None
     if superseded:
         return 0
-    if not should_restart(job.policy, state, attempts.failures[row], job.spec.backoff_limit):
+    restarts = should_restart(job.policy, state, attempts.failures[row], job.spec.backoff_limit)
+    if not restarts and not is_node_fault(attempts.exits.get(row)):
         return None
     return attempts.ended_ms[row] + backoff_ms(attempts.streak[row])
 

@@ -18,7 +18,16 @@ from scheduler.engine.rules.cpus import CpuPool
 from scheduler.engine.rules.resources import Amounts, port_key
 from scheduler.engine.usage import allocation_usage
 from scheduler.model.drivers import AUTO, PROCESS, choose, driver_of, node_drivers
-from scheduler.model.lifecycle import HOLDING, LIVE, STABLE_AFTER_MS, TRANSITIONS, AttemptEvent, exit_event, next_state
+from scheduler.model.lifecycle import (
+    HOLDING,
+    LIVE,
+    STABLE_AFTER_MS,
+    TRANSITIONS,
+    AttemptEvent,
+    exit_event,
+    is_node_fault,
+    next_state,
+)
 from scheduler.model.provisional import ProvisionalAttempt
 from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, PortMapping
 from scheduler.state.evaluations import due_ms, next_attempt, split_due
@@ -373,7 +382,7 @@ class StateStore:
         attempts = self.attempts
         if attempts.stop_index[row]:
             return
-        if ended is AllocationState.FAILED:
+        if ended is AllocationState.FAILED and not is_node_fault(attempts.exits.get(row)):
             attempts.failures[row] = attempts.failures[row] + 1
         started_ms = attempts.started_ms[row]
         stable = started_ms > 0 and time_ms - started_ms >= STABLE_AFTER_MS

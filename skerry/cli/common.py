@@ -278,7 +278,7 @@ def format_exit(exit_: dict[str, Any] | None) -> str:
     """Format an exit status, such as ``code 3``, ``signal 9 (oom)`` or ``unknown (lost)``."""
     if not exit_:
         return "-"
-    if exit_.get("reason") in ("start-failed", "timeout", "evicted", "unhealthy"):
+    if exit_.get("reason") in ("start-failed", "node-fault", "timeout", "evicted", "unhealthy"):
         return f"{exit_['reason']}: {exit_.get('detail') or 'no reason was reported'}"
     if not exit_.get("status_known"):
         return f"unknown ({exit_.get('reason')})"

@@ -219,7 +219,7 @@ async def _wait_for(
             current = await client.job(response["job"])
         exits = sorted({last_exit(a) for a in current["allocations"] if a["state"] == "failed" or a["waiting"]} - {"-"})
         what = "failed" if response["state"] == "failed" else "is crash-looping"
-        command = "job show" if all(text.startswith("start-failed") for text in exits) else "logs"
+        command = "job show" if all(text.startswith(("start-failed", "node-fault")) for text in exits) else "logs"
         raise JobFailed(
             f"job {response['job']} {what}: {', '.join(exits)}", hint=f"see `skerry {command} {response['job']}`"
         )

@@ -33,6 +33,7 @@ OK = Exit(code=0, signal=None, reason="exited", status_known=True)
 BAD = Exit(code=1, signal=None, reason="exited", status_known=True)
 OOM = Exit(code=None, signal=9, reason="oom", status_known=True)
 LOST = Exit(code=None, signal=None, reason="lost", status_known=False)
+NODE_FAULT = Exit(code=None, signal=None, reason="node-fault", status_known=False)
 STOPPED = Exit(code=None, signal=15, reason="stopped", status_known=True)
 
 

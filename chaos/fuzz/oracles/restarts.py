@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from scheduler.model.lifecycle import LIVE
 from scheduler.model.provisional import is_provisional
-from scheduler.model.types import AllocationState, RestartPolicy
+from scheduler.model.types import AllocationState, ExitReason, RestartPolicy
 from scheduler.state import FSM
 from scheduler.state.tables.jobs import JobRecord
 
@@ -34,6 +34,8 @@ class AttemptRecord(Struct, frozen=True):
     ended_ms: int
     inherited_failures: int = 0
     """For an adopted attempt, the failures before it. The state does not have the attempts of its fork."""
+    node_fault: bool = False
+    """Whether its node kept it from running. It is then repeated, and is not counted as a failure."""
 
 
 class RestartCounters(Struct, frozen=True):
@@ -83,11 +85,13 @@ def _history(state: FSM, record: JobRecord, ordinal: int) -> tuple[list[AttemptR
     adopted = next((row for row in rows if is_provisional(attempts.epoch[row])), None)
     if adopted is not None:
         rows = rows[: rows.index(adopted) + 1]
+    faults = [row for row in rows if (end := attempts.exits.get(row)) and end.reason == ExitReason.NODE_FAULT]
+    failed = [row for row in rows if attempts.state(row) is AllocationState.FAILED and row not in faults]
     history = [
         AttemptRecord(
             attempts.epoch[row], attempts.state(row), attempts.stop_index[row],
             attempts.placed_ms[row], attempts.started_ms[row], attempts.ended_ms[row],
-            attempts.failures[row] - (attempts.state(row) is AllocationState.FAILED) if row == adopted else 0,
+            attempts.failures[row] - (row in failed) if row == adopted else 0, row in faults,
         )
         for row in reversed(rows)
     ]  # fmt: skip
@@ -106,7 +110,7 @@ def _check_history(
             count = RestartCounters()
             continue
         count = _update_counters(count, before)
-        if not _should_restart(policy, before.state, count.failures, limit):
+        if not before.node_fault and not _should_restart(policy, before.state, count.failures, limit):
             return f"was restarted after {count.failures} failures (limit {limit}, last state {before.state.value})"
         # A negative delay is valid: the replacement was planned for a lost node, which then came back.
         delay_ms = after.placed_ms - before.ended_ms
@@ -116,7 +120,7 @@ def _check_history(
     if last.state in LIVE:
         return ""
     count = _update_counters(count, last)
-    expected = last.stopped_index > 0 or _should_restart(policy, last.state, count.failures, limit)
+    expected = last.stopped_index > 0 or last.node_fault or _should_restart(policy, last.state, count.failures, limit)
     if pending == expected or not complete:
         return ""
     verdict = "is pending a restart" if pending else "was not restarted"
@@ -124,7 +128,7 @@ def _check_history(
 
 
 def _update_counters(count: RestartCounters, ended: AttemptRecord) -> RestartCounters:
-    failed = ended.state is AllocationState.FAILED
+    failed = ended.state is AllocationState.FAILED and not ended.node_fault
     long_run = ended.started_ms > 0 and ended.ended_ms - ended.started_ms >= LONG_RUN_MS
     return RestartCounters(count.failures + failed, 1 if long_run else count.short_runs + 1)
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from agents.hooks import Launch, PrestartFailed
+from agents.hooks import Launch, NodeFault, PrestartDelayed, PrestartFailed
 from agents.images import pull, store
 from agents.images.hook import ImageHook
 from cluster.config.settings import ImagesSection
@@ -52,10 +52,13 @@ def root_of(launch: Launch) -> Path:
     return Path(launch.spec["rootfs"])
 
 
-async def assert_fails_cleanly(directory: Path, image: str, message: str, **settings: Any) -> None:
+async def assert_fails_cleanly(
+    directory: Path, image: str, message: str, kind: type = PrestartFailed, **settings: Any
+) -> None:
     hook = hook_in(directory, **settings)
-    with pytest.raises(PrestartFailed, match=message):
+    with pytest.raises(PrestartFailed, match=message) as raised:
         await start(hook, image)
+    assert raised.type is kind
     await hook.collect(frozenset())
     assert list((directory / "images").glob("*/*")) == []
 
@@ -123,7 +126,7 @@ async def test_pull_stops_before_it_exhausts_memory_or_disk(tmp_path: Path, monk
         with pytest.raises(pull.PullFailed, match="memory exhausted"):
             await pull.run_tool("tail", "/dev/zero")
     monkeypatch.setattr(store, "is_full", lambda _: True)
-    await assert_fails_cleanly(tmp_path, f"oci:{busybox(tmp_path / 'a')}", "disk is full", **allowed)
+    await assert_fails_cleanly(tmp_path, f"oci:{busybox(tmp_path / 'a')}", "disk is full", NodeFault, **allowed)
 
 
 async def test_pull_policy_and_an_unavailable_registry(tmp_path: Path) -> None:
@@ -138,8 +141,23 @@ async def test_pull_policy_and_an_unavailable_registry(tmp_path: Path) -> None:
         new = root_of(await start(hook, name))
         assert (new / "version").read_text() == "2"
     assert root_of(await start(hook_in(tmp_path), name)) == new
-    with pytest.raises(PrestartFailed, match="connection refused"):
+    with pytest.raises(PrestartDelayed, match=r"waiting for the registry.*connection refused"):
         await start(hook, f"{registry.address}/unknown:1")
+
+
+@pytest.mark.parametrize("status", [429, 503, 200])
+async def test_start_waits_for_a_registry_that_fails_or_breaks_off(tmp_path: Path, status: int) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        request, body = await reader.read(4096), "backend access denied"
+        code = 200 if request.startswith(b"GET /v2/ ") else status
+        length = len(body) + 1000 * (code == 200)
+        head = f"HTTP/1.1 {code} X\r\nRetry-After: 0\r\nConnection: close\r\nContent-Length: {length}"
+        writer.write(f"{head}\r\n\r\n{body}".encode())
+        writer.close()
+
+    async with await asyncio.start_server(respond, "127.0.0.1") as server:
+        image = f"127.0.0.1:{server.sockets[0].getsockname()[1]}/app:1"
+        await assert_fails_cleanly(tmp_path, image, "waiting for the registry", PrestartDelayed)
 
 
 async def test_private_image_needs_credentials_even_if_cached(tmp_path: Path) -> None:
@@ -162,6 +180,7 @@ async def test_private_image_needs_credentials_even_if_cached(tmp_path: Path) ->
 async def test_bad_images_fail_clearly_and_leave_nothing(registry: Registry, tmp_path: Path) -> None:
     allowed = {"layout_dirs": (str(tmp_path),)}
     await assert_fails_cleanly(tmp_path, f"{registry.address}/missing:1", "image not found")
+    await assert_fails_cleanly(tmp_path, f"oci:{tmp_path}/absent", "no such file", **allowed)
     escape = busybox(tmp_path / "escape", {"../../../../escaped": "x"})
     await assert_fails_cleanly(tmp_path, f"oci:{escape}", "images.layout_dirs does not include")
     await assert_fails_cleanly(tmp_path, f"oci:{escape}", "has a path outside the root", **allowed)
@@ -187,7 +206,7 @@ async def test_hanging_pull_times_out_or_is_cancelled(registry: Registry, tmp_pa
         hook = hook_in(tmp_path)
         cancelled, staying = (asyncio.create_task(start(hook, name, epoch)) for epoch in (1, 2))
         (other := tmp_path / "other").mkdir()
-        await assert_fails_cleanly(other, name, "longer than images.pull_timeout_s", pull_timeout_s=1)
+        await assert_fails_cleanly(other, name, "longer than images.pull_timeout_s", PrestartDelayed, pull_timeout_s=1)
         cancelled.cancel()
     finally:
         os.kill(registry.process.pid, signal.SIGCONT)

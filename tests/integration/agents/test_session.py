@@ -216,7 +216,7 @@ async def test_start_blocked_by_broken_journal_is_failed_and_fenced(tmp_path, re
     async with agent(settings_for(tmp_path, replica), box):
         await replica.until(lambda: replica.state(ALLOCATION, 50) == "exited")
     [report] = replica.reports(ALLOCATION)
-    assert (report.exit.reason, report.exit.detail) == ("start-failed", "journal-failed: no space")
+    assert (report.exit.reason, report.exit.detail) == ("node-fault", "journal-failed: no space")
     assert box.fenced == {ALLOCATION: 50}
 
 

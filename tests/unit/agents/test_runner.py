@@ -3,38 +3,73 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+from typing import Any
 from unittest.mock import AsyncMock, Mock
 
-from agents.hooks import PrestartFailed
+import pytest
+
+from agents.hooks import NodeFault, PrestartDelayed, PrestartFailed
 from agents.metrics import MetricsTracker
 from agents.reconcile import Reconciler
 from agents.reporter import Reporter
 from agents.runner import STEPS_PER_ITERATION, AllocRunner
+from scheduler.model.types import Exit
 from tests.unit.agents.test_reconcile import assignment, desired
 
 
-async def test_bug_in_a_hook_fails_only_its_attempt_and_is_not_quoted() -> None:
+async def exit_after(prestart: Any, started: list[AllocRunner] | None = None, collect: Any = None) -> Exit:
+    """Run an attempt whose only hook has this side effect and finally fails, and return its exit."""
     client, reconciler, reporter, reported = AsyncMock(), Reconciler(), Reporter(), asyncio.Event()
     client.events = lambda: AsyncMock()  # an empty stream
-    client.usage.return_value = Mock(workloads={}, throttling={}, stalled_us={}, node_stalled_us=(0, 0, 0))
-    hook = AsyncMock(prestart=AsyncMock(side_effect=KeyError("password")), collect=AsyncMock(side_effect=OSError))
+    client.usage = asyncio.Event().wait  # no sample ever arrives
+    hook = AsyncMock(prestart=AsyncMock(side_effect=prestart), collect=AsyncMock(side_effect=collect))
     metrics = MetricsTracker(lambda: 0)
     runner = AllocRunner(
         client, reconciler, reporter, metrics, emit=Mock(), on_report=reported.set, collector=None,
         hooks=[hook], clock=Mock(), run_action=Mock(),
     )  # fmt: skip
+    if started is not None:
+        started.append(runner)
     running = asyncio.create_task(runner.run(usage_s=1))
     await asyncio.sleep(0)
     runner.submit(reconciler.apply_desired(desired(20, assignment())))
     await asyncio.wait_for(reported.wait(), 10)
     (report,) = reporter.next(0, known_index=20, unknown=()).reports
-    assert (report.exit.reason, report.exit.detail) == (
-        "start-failed",
-        "AsyncMock failed: KeyError; see the agent's log",
-    )
     assert (running.done(), metrics.starts.failures) == (False, 1)
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
+    return report.exit
+
+
+async def test_bug_in_a_hook_fails_only_its_attempt_and_is_not_quoted() -> None:
+    end = await exit_after(KeyError("password"), collect=OSError)
+    assert (end.reason, end.detail) == ("start-failed", "AsyncMock failed: KeyError; see the agent's log")
+
+
+@pytest.mark.parametrize(
+    ("error", "reason"),
+    [
+        (NodeFault("nft failed"), "node-fault"),
+        (OSError(errno.ENOSPC, "No space left on device"), "node-fault"),
+        (OSError(errno.ENAMETOOLONG, "File name too long"), "start-failed"),
+    ],
+)
+async def test_only_errors_of_the_node_are_node_faults(error: Exception, reason: str) -> None:
+    assert (await exit_after(error)).reason == reason
+
+
+async def test_delayed_hook_is_called_again_and_its_reason_is_shown() -> None:
+    started, shown = list[AllocRunner](), []
+
+    def prestart(_: object) -> None:
+        shown.append(list(started[0].progress().values()))
+        if len(shown) < 3:
+            raise PrestartDelayed("the registry is down", first_s=0.001)
+        raise PrestartFailed("image not found")
+
+    assert (await exit_after(prestart, started)).detail == "image not found"
+    assert shown == [[], ["the registry is down"], ["the registry is down"]]
 
 
 async def test_large_set_is_started_over_many_iterations_of_the_event_loop() -> None:

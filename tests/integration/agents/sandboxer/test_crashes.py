@@ -173,10 +173,10 @@ async def test_fences_and_exits_outlive_the_sandboxer(rig: Rig) -> None:
 @pytest.mark.parametrize(
     ("step", "ran", "reasons"),
     [
-        ("intent-durable", False, {"start-failed"}),
-        ("group-made", False, {"start-failed"}),
-        ("forked", False, {"start-failed"}),
-        ("recorded", False, {"start-failed", "lost"}),
+        ("intent-durable", False, {"lost"}),
+        ("group-made", False, {"node-fault"}),
+        ("forked", False, {"node-fault"}),
+        ("recorded", False, {"lost"}),
         ("executed", True, {"exited"}),
         ("exit-seen", True, {"lost"}),
         ("exit-durable", True, {"exited"}),

@@ -194,7 +194,7 @@ def test_sandboxer_crash_mid_step_leaves_no_untracked_process(step) -> None:
         assert (record.state in ("running", "stopping")) == bool(running)
         if step in ("group-made", "forked", "recorded"):
             assert ran == []
-            assert ended.exit.reason == "start-failed" or step == "recorded"
+            assert ended.exit.reason == "node-fault" or step == "recorded"
             assert not ended.exit.status_known
         else:
             assert ran == [10]

@@ -321,7 +321,7 @@ def test_process_with_another_start_time_is_not_adopted(groups: NoCgroups, sleep
 @pytest.mark.parametrize(
     ("records", "reason", "detail"),
     [
-        (intent(), "start-failed", adoption.NOT_STARTED),
+        (intent(), "", adoption.NOT_STARTED),
         ([*intent(), {"k": "started", "a": "default/web.0", "e": 5, "p": 9}], "", adoption.EXIT_UNOBSERVED),
         (intent("another-boot"), "", adoption.REBOOTED),
     ],

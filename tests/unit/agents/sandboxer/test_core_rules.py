@@ -338,3 +338,29 @@ def test_unfinished_stop_is_resumed() -> None:
     driver = Driver(events.RecoveredState({}, (survivor(stop_reason="stopped"),)))
     assert of(driver.effects, events.Terminate)
     assert driver.core.next_deadline_ns() == 1000 * MS
+
+
+def test_start_that_the_node_could_not_make_is_a_node_fault() -> None:
+    driver = Driver()
+    driver.step(events.StartRequested(CALLER, spec()))
+    driver.step(events.StartFailed(spec().meta.key, "No space left on device", node_fault=True))
+    [reply] = of(driver.step(events.CgroupEmpty(spec().meta.key)), events.Reply)
+    assert reply.fields["record"]["exit"]["reason"] == "node-fault"
+
+
+@pytest.mark.parametrize(
+    ("state", "status", "reason"),
+    [
+        (events.SENDING, events.ExitStatus(None, 9), "lost"),
+        (events.RESUMING, events.ExitStatus(128, None), "lost"),
+        (events.SENDING, events.ExitStatus(1, None), "exited"),
+        (events.RESUMING, events.ExitStatus(0, None), "exited"),
+    ],
+)
+def test_workload_that_a_migration_destroys_is_lost(state: str, status: events.ExitStatus, reason: str) -> None:
+    driver, key = Driver(), spec().meta.key
+    driver.running()
+    driver.step(events.MigrationChanged(key, state))
+    driver.step(events.MainExited(key, status, 0))
+    [exited] = of(driver.step(events.CgroupEmpty(key)), events.Announce)
+    assert exited.record["exit"]["reason"] == reason

@@ -9,7 +9,7 @@ import pytest
 from chaos.fuzz.oracles.restarts import check_restarts
 from scheduler.model.types import RestartPolicy
 from scheduler.state import evaluations, store
-from tests.support.scheduler_world import BAD, LOST, OK, World, job
+from tests.support.scheduler_world import BAD, LOST, NODE_FAULT, OK, World, job
 
 ONE = "default/one.0"
 
@@ -36,7 +36,10 @@ def lived(seed: int) -> str:
                 world.register(node)
         elif (shown := world.state.allocation(f"default/{name}.0")) and chance < 0.9:
             if shown["state"] == "placed" and world.state.registration(shown["node"]).lost_index == 0:
-                world.runs(f"default/{name}.0")
+                if rng.random() < 0.2:
+                    world.ends(f"default/{name}.0", NODE_FAULT)
+                else:
+                    world.runs(f"default/{name}.0")
             elif shown["state"] in ("running", "stopping"):
                 world.ends(f"default/{name}.0", rng.choice((OK, BAD, BAD, BAD, LOST)))
         world.schedule()
@@ -72,3 +75,27 @@ def test_giving_up_too_early_is_detected(monkeypatch: pytest.MonkeyPatch) -> Non
 
     monkeypatch.setattr(store.StateStore, "_count_end", twice)
     assert any("was not restarted" in wrong for wrong in campaign())
+
+
+@pytest.mark.parametrize("policy", [RestartPolicy.ON_FAILURE, RestartPolicy.NEVER])
+def test_node_fault_is_repeated_elsewhere_after_a_backoff_and_uses_up_no_retry(policy: RestartPolicy) -> None:
+    world = World("a1", "a2")
+    world.submit(job(kind="batch", restart_policy=policy, backoff_limit=0))
+    nodes = []
+    for _ in range(3):
+        assert world.schedule().placed
+        nodes.append(world.formatted("default/web.0")["node"])
+        world.ends("default/web.0", NODE_FAULT)
+        assert not world.schedule().placed
+        world.now_ms += 30_000
+    assert nodes[0] != nodes[1]
+    world.schedule()
+    world.runs("default/web.0")
+    world.ends("default/web.0", BAD)
+    assert world.state.job_state("default/web") == "failed"
+    assert [each["failures"] for each in world.state.jobs()] == [1]
+
+
+def test_node_fault_that_is_not_repeated_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(evaluations, "is_node_fault", lambda end: False)
+    assert any("was not restarted" in wrong for wrong in map(lived, range(20)))
