@@ -194,6 +194,8 @@ def _convert_manifest(document: Json, bundle: Bundle, links: _Links) -> list[str
 
 
 def _workload(kind: str, spec: Fields, job: Json, labels: Json) -> None:
+    if kind in ("Pod", "StatefulSet"):
+        job["kubernetes_kind"] = kind
     if kind == "Pod":
         policy = spec.get("restartPolicy", str, "Always")
         if policy != "Always":

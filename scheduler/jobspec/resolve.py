@@ -272,6 +272,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         depends_on=_dependencies(spec),
         ingress=resolve_ingress(spec),
         consistency=spec.consistency,
+        kubernetes_kind=spec.kubernetes_kind,
         autoscaling=resolve_autoscaling(spec),
         **resolve_timing(spec),
     )

@@ -429,6 +429,14 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     """The deadline as a duration after the submission or the scheduled time, or 0."""
     deadline_at_ms: Annotated[int, Meta(ge=0, le=UNIX_MS_MAX)] = 0
     """The deadline as a Unix time, or 0."""
+    kubernetes_kind: Literal["Pod", "StatefulSet"] | None = None
+    """The kind of its manifest, where `Workload.kind` and `cron` do not tell it from other kinds."""
+
+    @property
+    def full_kind(self) -> str:
+        """Its kind, such as ``periodic batch job``. A job that is in use cannot be replaced by one of another."""
+        kind = f"{'periodic ' * (self.cron != NO_CRON)}{self.workload.kind} job"
+        return f"{self.kubernetes_kind} ({kind})" if self.kubernetes_kind else kind
 
     @property
     def has_deadline(self) -> bool:

@@ -93,7 +93,8 @@ def admitted_job(caller: Caller, store: StateStore, job: ResolvedJob) -> Resolve
         job = replace(job, workload=replace(workload, network="bridge"))
     if job.update.auto_rollback and (existing := store.jobs.get(key)) is not None:
         # A revision that fails on purpose must not bring back a privileged one.
-        stable = [each.spec for each in all_revisions(store, existing) if each.stable]
+        revisions = all_revisions(store, existing)
+        stable = [each.spec for each in revisions if each.stable and each.spec.full_kind == job.full_kind]
         for target in [spec for spec in stable if runtime_spec(spec) != runtime_spec(job)][-1:]:
             check_workload(caller, target.workload)
     return job

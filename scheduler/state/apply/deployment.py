@@ -309,7 +309,6 @@ def reconcile(
     """
     changes: list[Change] = []
     old_replicas = 0 if before is None else before.replicas
-    was_service = before is not None and before.workload.kind != "batch"
     is_periodic = job.spec.cron != NO_CRON or (before is not None and before.cron != NO_CRON)
     if job.is_system:
         follow_nodes(store, job, range(len(store.nodes)), index)
@@ -321,7 +320,7 @@ def reconcile(
     if not in_place:
         if job.status.rolling_out:
             changes = advance(store, job, index, time_ms)
-        elif job.spec.cron == NO_CRON or was_service:  # otherwise the next periodic run uses the new specification
+        elif job.spec.cron == NO_CRON:  # otherwise the next periodic run uses the new specification
             store.order_stops(job, 0, index)
     store.forget_surplus(job)
     if old_replicas == 0 and job.live == 0 and not (job.awaits_first_run or job.is_system or job.status.awaited):
@@ -450,13 +449,13 @@ def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
     """Return the newest stable revision that differs from the current one.
 
     If no revision ever became stable, return the newest that is still ready: it has outlasted the stalled rollout.
-    Revisions that could not run with the job's current replicas, whose host ports are taken, whose isolation is too
-    weak or that would exceed a limit are left out.
+    Revisions of another kind of job are left out. So are those that could not run with the job's current replicas,
+    whose host ports are taken, whose isolation is too weak or that would exceed a limit.
     """
     revisions = [
         each
         for each in store.jobs.revisions.get(job.number) or ()
-        if (each.spec.workload.kind == "system") == job.is_system
+        if each.spec.full_kind == job.spec.full_kind
         and not replicas_objection(spec := _carry_over(each.spec, job.spec))
         and check_job_ports(store, spec, 0) is None
         and isolation.check_job(store, spec, 0) is None

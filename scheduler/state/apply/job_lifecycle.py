@@ -66,8 +66,8 @@ def submitted_spec(store: StateStore, job: JobRecord | None, spec: ResolvedJob) 
 
 
 def check_replaces(job: JobRecord | None, name: str, command: SubmitJob, index: int) -> JobResult | None:
-    """Reject a submission that expects another version of the job, or cannot follow the current one."""
-    return _version_conflict(job, name, command.expected_version, index) or _kind_conflict(job, command.job, index)
+    """Reject a submission that expects another version of the job."""
+    return _version_conflict(job, name, command.expected_version, index)
 
 
 def scale(store: StateStore, index: int, command: ScaleJob) -> JobResult:
@@ -145,12 +145,21 @@ def _check_scale(job: JobRecord, index: int) -> JobResult | None:
     return _check_not_stopped(job, index)
 
 
-def _kind_conflict(job: JobRecord | None, spec: ResolvedJob, index: int) -> JobResult | None:
-    """Reject a change to or from kind system while attempts are live, because ordinals change their meaning."""
-    if job is None or not job.live or job.is_system == (spec.workload.kind == "system"):
+def check_kind(store: StateStore, job: JobRecord | None, spec: ResolvedJob, index: int) -> JobResult | None:
+    """Reject another kind of job under the name of one that is neither stopped nor finished.
+
+    In Kubernetes a Deployment and a CronJob may share a name, so this is more likely a collision than an update. A
+    change to or from kind system must also wait for all attempts to end, because ordinals change their meaning.
+    """
+    if job is None or job.spec.full_kind == spec.full_kind:
         return None
-    why = f"cannot change from kind {job.spec.workload.kind} to {spec.workload.kind} while it has live allocations"
-    return _unsupported(job, index, why, f"run `skerry stop {job.id}` and wait for it to exit, or use another name")
+    if not job.stopped and job.number not in store.jobs.finished:
+        why = f"is a {job.spec.full_kind} that is not stopped, so a {spec.full_kind} cannot replace it"
+        return _unsupported(job, index, why, f"use another name, or run `skerry stop {job.id}` first")
+    if job.live and job.is_system != (spec.workload.kind == "system"):
+        why = f"cannot change from a {job.spec.full_kind} to a {spec.full_kind} while it has live allocations"
+        return _unsupported(job, index, why, "wait for them to exit, or use another name")
+    return None
 
 
 def put(
@@ -176,8 +185,8 @@ def put(
 def check_limits(
     store: StateStore, job: JobRecord | None, index: int, spec: ResolvedJob, *, restarts: bool = False
 ) -> JobResult | None:
-    """Reject a specification because of its isolation, its number of replicas, its quota or its ports."""
-    if rejected := isolation.check_job(store, spec, index):
+    """Reject a specification because of its kind, its isolation, its number of replicas, its quota or its ports."""
+    if rejected := check_kind(store, job, spec, index) or isolation.check_job(store, spec, index):
         return rejected
     if job is not None and (objection := deployment.replicas_objection(spec)):
         why, hint = objection

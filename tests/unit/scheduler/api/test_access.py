@@ -120,7 +120,13 @@ def test_an_automatic_rollback_cannot_bring_back_a_privileged_revision() -> None
     world.schedule()
     world.runs("default/web.0")
     world.now_ms += 60_000  # long enough to be stable
-    world.submit(job(replicas=1, kind="batch"))
+    world.stop()
+    world.ends("default/web.0")
+    world.submit(job(replicas=1, kubernetes_kind="Pod", env={"V": "2"}))  # stable too, but no target for a service
+    world.schedule()
+    world.runs("default/web.0")
+    world.now_ms += 60_000
+    world.stop()
     world.ends("default/web.0")
     admitted_job(caller, world.state.store, plain)
     with pytest.raises(Forbidden, match="host-network"):

@@ -264,28 +264,20 @@ def test_only_the_last_missed_run_is_started() -> None:
     assert world.leader_looks() == []
 
 
-def test_a_job_that_never_ran_runs_at_once_without_its_schedule() -> None:
+def test_schedule_is_removed_only_from_a_stopped_job() -> None:
     world = clocked()
+    assert world.submit(job(kind="batch")).code == "bad-job-change"
+    world.stop()
     world.submit(job(kind="batch"))
     assert len(world.schedule().placed) == 1
 
 
-def test_a_job_that_ran_does_not_run_again_without_its_schedule() -> None:
-    world = clocked()
-    world.minute()
-    world.schedule()
-    world.runs("default/web.0")
-    world.ends("default/web.0", OK)
-    world.submit(job(kind="batch"))
-    assert not world.schedule().placed
-    assert world.word() == "complete"
-
-
-def test_service_changed_to_a_periodic_job_is_stopped_first() -> None:
+def test_stopped_service_can_become_a_periodic_job_while_it_exits() -> None:
     world = Clocked("a1")
     world.submit(job(kind="service"))
     world.schedule()
     world.runs("default/web.0")
+    world.stop()
     world.submit(job(kind="batch", cron=MINUTELY))
     assert len(world.state.desired_for("a1")[1]) == 1
     world.ends("default/web.0", BAD)

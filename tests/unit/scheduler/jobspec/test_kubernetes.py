@@ -71,6 +71,7 @@ def test_stateful_set_keeps_its_meaning() -> None:
     assert convert([RICH]).jobs == [
         {
             "name": "web",
+            "kubernetes_kind": "StatefulSet",
             "replicas": 3,
             "labels": {"app": "web"},
             "image": "app:1",

@@ -390,3 +390,14 @@ def test_history_does_not_show_the_values_of_environment_variables() -> None:
     side.merge()
     (change,) = merge_history(world.state.store, WEB)[0]["changes"]
     assert change == {"field": "env.KEY", "before": "(hidden)", "after": "(hidden)"}
+
+
+def test_later_job_of_another_kind_does_not_replace_a_service_from_another_fork() -> None:
+    world = World("a1", "a2")
+    first, second = Side(world, 1, "a1"), Side(world, 2, "a2")
+    first.submit(available())
+    second.now_ms += 1_000
+    second.submit(available(kind="batch"))
+    first.merge()
+    second.merge()
+    assert (decisions(world), spec_of(world)) == (["applied", "rejected"], available())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import permutations
 from typing import Any
 
 import pytest
@@ -9,11 +10,12 @@ import pytest
 from chaos.mutations.state import no_live_copy
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import explain, why_not_placed
+from scheduler.jobspec.kubernetes import convert
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.types import ResolvedJob
 from scheduler.state.apply import system_jobs
-from scheduler.state.apply.deployment import rollout_due
+from scheduler.state.apply.deployment import rollback_target, rollout_due
 from scheduler.state.fsm import FSM
 from tests.support.scheduler_world import STOPPED
 from tests.unit.chaos.checkers.test_against_fsm import Told
@@ -248,3 +250,36 @@ def test_stalled_rollout_continues_once_the_node_that_held_it_up_is_cordoned() -
     world.cordon("full")
     settle(world)
     assert world.state.rollout("default/daemon", world.now_ms)["phase"] == "done"
+
+
+def from_manifest(kind: str) -> ResolvedJob:
+    body: dict[str, Any] = {"containers": [{"name": "main", "image": "app:1"}]}
+    body = body if kind == "Pod" else {"template": {"spec": body}}
+    body = {"schedule": "0 3 * * *", "jobTemplate": {"spec": body}} if kind == "CronJob" else body
+    [job] = convert([{"apiVersion": "v1", "kind": kind, "metadata": {"name": "shop"}, "spec": body}]).jobs
+    return resolve_object(job)
+
+
+def test_another_kind_of_job_is_refused_until_the_job_is_stopped() -> None:
+    kinds = map(from_manifest, ("Deployment", "StatefulSet", "DaemonSet", "Job", "CronJob", "Pod"))
+    for first, second in permutations(kinds, 2):
+        world = Told("a1")
+        world.submit(first)
+        assert world.submit(second).code == "bad-job-change"
+        together = commands.SubmitJobs(((spec("other"), -1), (second, -1)), "both", world.now_ms)
+        assert world.apply(together).code == "bad-job-change"
+        assert [job.spec for job in world.state.store.jobs] == [first]
+        world.stop("shop")
+        assert world.submit(second).outcome == "replaced"
+
+
+def test_finished_job_gives_up_its_name_and_is_no_target_for_an_automatic_rollback() -> None:
+    world = Told("a1")
+    world.submit(spec("shop", kind="batch"))
+    settle(world)
+    world.ends("default/shop.0")
+    assert world.submit(spec("shop")).outcome == "replaced"
+    settle(world)
+    world.stop("shop")
+    world.submit(spec("shop", kubernetes_kind="Pod", env={"V": "2"}))
+    assert rollback_target(world.state.store, world.state.store.jobs.by_id["default/shop"]) is None

@@ -395,6 +395,7 @@ def test_rollback_after_scale_down_uses_max_unavailable_of_the_current_size() ->
 
 def test_batch_changed_back_to_a_service_gets_rolling_updates() -> None:
     cluster = deployed()
+    cluster.stop()
     cluster.submit(job(kind="batch"))
     spec = cluster.state.revision(WEB, 1)
     assert spec is not None
