@@ -282,7 +282,8 @@ class _Rollout:
 def surge_limits(trace: Trace) -> Finding:
     """Check that a job with `maxSurge` has at most that many additional allocations, and that drains wait for them.
 
-    Allocations that a scale-down left over do not count. Drains are checked only if `minReadySeconds` is 0.
+    Allocations that a scale-down left over do not count. Drains are checked only if `minReadySeconds` is 0, and not
+    for allocations that are tied to their node.
     """
     verdict = Verdict("surge-limits")
     for incarnation, events in applied_from_start(trace, *RunningAllocations.KINDS):
@@ -297,7 +298,7 @@ def surge_limits(trace: Trace) -> Finding:
                 del live[job][event.text("allocation")]
             elif do == "bind" and not is_destination(event):
                 live.setdefault(job, {})[event.text("allocation")] = event.number("epoch")
-            if job not in submitted or not (do == "bind" or (event.k == "roll" and moved)):
+            if job not in submitted or not (do == "bind" or (event.k == "roll" and moved and not event.f.get("tied"))):
                 continue
             verdict.checked += 1
             limits, seen = submitted[job].mapping("surge"), f"(as applied by {incarnation[0]})"

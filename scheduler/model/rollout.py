@@ -3,7 +3,8 @@
 An old allocation is *ready* while it runs and passes its probes. A new one is ready only after doing so for `ready_ms`.
 At most `unavailable_max` allocations may be unavailable for any reason (Kubernetes' ``maxUnavailable``), so a broken
 revision stalls its own rollout. Allocations that are not ready are replaced at once.
-Drains come after the update's own replacements, and also respect the job's disruption budget.
+Drains come after the update's own replacements, and also respect the job's disruption budget. Allocations that
+are tied to the draining node cannot become ready elsewhere, so they do not wait for each other or for a surge.
 
 A *surge* allocation is a temporary one, with an ordinal after the replicas. Each that is ready lets one more replica be
 replaced. An allocation therefore never has two wanted attempts, and surge needs no rules of its own for placement.
@@ -43,6 +44,8 @@ class Fleet(Struct, frozen=True, eq=False):
     """Since when the attempt runs and passes its probes, in Unix milliseconds. 0 if it does not, or is stopping."""
     surge: int = 0
     """How many of the allocations, at the end, are surge allocations."""
+    tied: NDArray[np.bool_] | None = None
+    """The allocation is or was on one draining node, the same for all, and can run nowhere else."""
 
 
 class Step(Struct, frozen=True):
@@ -64,6 +67,8 @@ class Step(Struct, frozen=True):
     """How many surge allocations are ready. `ready` leaves them out."""
     resumes: bool = False
     """All allocations are ready, so the rollout waits for none of them and its deadline starts again."""
+    tied: bool = False
+    """The allocations in `moved` are tied to their node, and were stopped without waiting for replacements."""
 
 
 NO_STEP: Final = Step((), (), Phase.DONE, 0, 0, None)
@@ -111,13 +116,18 @@ def next_step(
     budget = update.unavailable_max - (count - _count(ready)) if update.is_rolling else count
     rolled = _within_budget(rolled, ready, budget)
     moved = _within_budget(fleet.leaving & ~rolled, ready, budget - _count(rolled & ready))
+    tied = False
+    if fleet.tied is not None and update.is_rolling:
+        unavailable_elsewhere = _count(((~ready | rolled) & ~fleet.tied)[:count])
+        tied = unavailable_elsewhere < max(1, update.unavailable_max)
+        moved = (fleet.leaving & ~rolled & (fleet.tied | ~ready)) if tied else moved
     if needed:
         moved = _within_budget(moved, passes, _count(passes & ~rolled) - needed)
     stays = ~(rolled | moved)
     waiting = _count(((outdated | fleet.leaving) & passes & stays)[:count])
     surge = _surge(update, count, waiting, passes & stays, ready & stays)
     stop, moves = (tuple(flags.nonzero()[0].tolist()) for flags in (~stays, moved))
-    return Step(stop, moves, phase, updated, ready_count, due_ms, surge, _count(ready[count:]), resumes)
+    return Step(stop, moves, phase, updated, ready_count, due_ms, surge, _count(ready[count:]), resumes, tied)
 
 
 def _surge(update: UpdatePolicy, count: int, waiting: int, passes: NDArray[np.bool_], ready: NDArray[np.bool_]) -> int:

@@ -41,6 +41,7 @@ from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.namespaces import format_amounts
 from scheduler.state.tables.nodes import Registration
 from scheduler.state.tables.services import format_address
+from scheduler.state.ties import tie, tie_through_affinity
 
 LISTING_BATCH: Final = 128
 """Allocations encoded at a time. One batch takes a fraction of a millisecond."""
@@ -50,6 +51,8 @@ _STATE_NAMES: Final = tuple(state.value for state in STATES)
 _FEW: Final = 4
 """Up to this many allocations, a Python loop is faster than NumPy. Most jobs in long lists are this small."""
 _DRAINS_NAMED: Final = 8
+_TIED_JOBS_COMPARED: Final = 32
+"""How many tied jobs the pod affinity of each displaced job is matched against."""
 _POOL_NODES_LISTED: Final = 100
 """The most node names listed for a pool."""
 
@@ -62,11 +65,32 @@ def drain_blockers(store: StateStore, slot: int) -> list[dict[str, Any]]:
     return [{"job": job.id, "allocations": remaining[job.number], "why": _drain_reason(store, job)} for job in jobs]
 
 
-def displaced(store: StateStore, slot: int, now_ms: int) -> list[dict[str, Any]]:
-    """List ``{job, allocations}`` for service allocations that left a node and have not been ready anywhere since."""
+def displaced(store: StateStore, slot: int, now_ms: int) -> dict[str, list[dict[str, Any]]]:
+    """List the service allocations that left a draining node and have not been ready anywhere since.
+
+    Returns:
+        tied: [{allocation, why}] for those that can only wait for the node.
+        displaced: [{job, allocations}], with the number of the others.
+    """
+    left = sorted(_not_replaced(store, slot, now_ms), key=lambda each: (each[0].id, each[1]))
+    node = store.nodes.names[slot]
+    reasons = [tie(store, job, ordinal, node) if ordinal in job.pending else "" for job, ordinal in left]
+    anchors = {job.id: job for (job, _), why in zip(left, reasons, strict=True) if why and not job.live}
+    compared = list(islice(anchors.values(), _TIED_JOBS_COMPARED))
+    following = {job.id: tie_through_affinity(job, compared) for job in {job.id: job for job, _ in left}.values()}
+    tied, counts = [], Counter[str]()
+    for (job, ordinal), own_reason in zip(left, reasons, strict=True):
+        why = own_reason or following[job.id]
+        if why and ordinal in job.pending:
+            tied.append({"allocation": job.allocation(ordinal), "why": why})
+        else:
+            counts[job.id] += 1
+    return {"displaced": [{"job": job, "allocations": count} for job, count in counts.items()], "tied": tied}
+
+
+def _not_replaced(store: StateStore, slot: int, now_ms: int) -> Iterator[tuple[JobRecord, int]]:
     attempts, rows = store.attempts, store.attempts.used_rows()
     rows = rows[attempts.node.gather(rows) == slot]
-    counts = Counter[str]()
     for number, ordinal in dict.fromkeys((attempts.job[row], attempts.ordinal[row]) for row in rows.tolist()):
         job = store.jobs.by_number[number]
         if job.spec.workload.kind != "service":
@@ -82,8 +106,7 @@ def displaced(store: StateStore, slot: int, now_ms: int) -> list[dict[str, Any]]
             and not job.stopped
         )
         if (ordinal in job.pending or starting or gave_up) and not _has_been_ready(store, job, later, now_ms):
-            counts[job.id] += 1
-    return [{"job": job, "allocations": count} for job, count in sorted(counts.items())]
+            yield job, ordinal
 
 
 def _has_been_ready(store: StateStore, job: JobRecord, rows: Sequence[int], now_ms: int) -> bool:
@@ -608,7 +631,7 @@ def node_detail(store: StateStore, slot: int, now_ms: int) -> dict[str, Any]:
     placed = sorted(store.nodes.rows[slot], key=lambda row: (attempts.job[row], attempts.ordinal[row]))
     return {
         **node(store, slot),
-        **({"displaced": displaced(store, slot, now_ms)} if slot in store.nodes.draining else {}),
+        **(displaced(store, slot, now_ms) if slot in store.nodes.draining else {}),
         "allocations": [_attempt(store, row) for row in placed],
         "ports": [format_port(port) for port, holders in sorted(store.nodes.port_holders.items()) if slot in holders],
         "stops": [

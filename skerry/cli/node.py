@@ -35,6 +35,7 @@ from skerry.errors import ApiError, MigrationFailed, NotPlaced, UsageError
 
 T = TypeVar("T")
 JOBS_NAMED = 3
+TIED_NAMED = 20
 ABORT_S = 30.0
 """How long to wait for the outcome of a migration after its deadline."""
 
@@ -106,7 +107,7 @@ def show_node(target: Target, name: str) -> int:
         print_json(response)
         return 0
     echo(f"node {response['id']}: {response['state']}, isolation {response['isolation']['level']}")
-    for line in _drain_details(response):
+    for line in (*_drain_details(response), *_tied_details(response)):
         echo(f"  {line}")
     if response["isolation"].get("why"):
         print_note(f"  {response['isolation']['why']}")
@@ -165,7 +166,8 @@ def drain_node(target: Target, name: str, live: bool, wait: bool, wait_s: float)
     everything immediately, ignoring budgets, taint the node with drain=now:NoExecute.
 
     A service is stopped even if no other node has capacity, unless its disruption budget forbids that. --wait names
-    such services, and exits 3 if the node is not empty or they are not ready by the timeout.
+    such services, and exits 3 if the node is not empty or they are not ready by the timeout. It does not wait for
+    allocations that are tied to the node, such as by a local volume: they are listed, and start again after uncordon.
 
     \b
     Examples:
@@ -181,7 +183,7 @@ def drain_node(target: Target, name: str, live: bool, wait: bool, wait_s: float)
     else:
         left = response["allocations"] or response["displaced"]
         echo(f"node {name}: draining" if left else f"node {name}: drained, nothing is left on it")
-        for line in _drain_details(response):
+        for line in (*_drain_details(response), *_tied_details(response)):
             echo(f"  {line}")
     return 0
 
@@ -299,6 +301,11 @@ async def _drain(client: Client, name: str, wait_s: float) -> dict[str, Any]:
                 f"after {wait_s:g} s {name} is empty, but {reason}",
                 hint=f"add capacity or fix the job, or undo the drain with `skerry node uncordon {name}`",
             ) from None
+        if left["lost"]:
+            raise NotPlaced(
+                f"after {wait_s:g} s {name} is lost, so {len(remaining)} allocations may still run on it",
+                hint=f"start its agent again, or switch the machine off and run `skerry node rm {name}`",
+            ) from None
         raise NotPlaced(
             f"after {wait_s:g} s {len(remaining)} allocations are still on {name}: {reason}",
             hint=f"`skerry explain {remaining[0].rpartition('.')[0]}` shows the status; batch jobs are left to finish",
@@ -317,7 +324,13 @@ async def _drain_status(client: Client, name: str) -> dict[str, Any]:
         else:
             each["why"] = job["reason"] or "not ready yet"
     allocations = [each["id"] for each in node["allocations"]]
-    return {"allocations": allocations, "waits_for": node.get("waits_for", []), "displaced": displaced}
+    return {
+        "allocations": allocations,
+        "waits_for": node.get("waits_for", []),
+        "displaced": displaced,
+        "tied": node.get("tied", []),
+        "lost": node["state"] == "lost",
+    }
 
 
 def _drain_details(node: dict[str, Any]) -> list[str]:
@@ -332,6 +345,15 @@ def _drain_details(node: dict[str, Any]) -> list[str]:
         lines.append(f"{each['job']} has {each['allocations']} allocation(s) not running elsewhere: {reason}")
     if displaced[JOBS_NAMED:]:
         lines.append(f"so do {len(displaced) - JOBS_NAMED} other jobs (see `skerry node show -o json`)")
+    return lines
+
+
+def _tied_details(node: dict[str, Any]) -> list[str]:
+    """Name the allocations that a drain has stopped and that can only wait for the node."""
+    tied = node.get("tied", [])
+    lines = [f"{each['allocation']} waits for the node, because of {each['why']}" for each in tied[:TIED_NAMED]]
+    if tied[TIED_NAMED:]:
+        lines.append(f"so do {len(tied) - TIED_NAMED} other allocations (see `skerry node show -o json`)")
     return lines
 
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import numpy as np
 from msgspec.structs import replace
+from numpy.typing import NDArray
 
 from scheduler.errors import JobError
 from scheduler.jobspec.diff import diff_jobs
@@ -32,6 +33,7 @@ from scheduler.state.tables.allocations import IS_STOPPABLE, NONE, UNKNOWN_CODE
 from scheduler.state.tables.jobs import JobRecord, JobStatus, Revision, job_charge
 from scheduler.state.tables.usage import NO_CHARGE, difference, encoded_bytes
 from scheduler.state.tables.volumes import claims_of
+from scheduler.state.ties import tie
 
 REVISIONS_KEPT: Final = 10
 
@@ -437,7 +439,19 @@ def _fleet(store: StateStore, job: JobRecord) -> Fleet:
     if job.is_system:
         pinned = list(job.ordinal_on.values())
         return Fleet(old[pinned], leaving[pinned], since_ms[pinned])
-    return Fleet(old, leaving, since_ms, job.status.surge)
+    return Fleet(old, leaving, since_ms, job.status.surge, _tied(store, job, leaving) if leaving.any() else None)
+
+
+def _tied(store: StateStore, job: JobRecord, leaving: NDArray[np.bool_]) -> NDArray[np.bool_] | None:
+    """Return `Fleet.tied` for the node of the first leaving allocation, or None if that allocation can move."""
+    first = int(leaving.argmax())
+    slot = store.attempts.node[job.newest_row(first)]
+    if not tie(store, job, first, store.nodes.names[slot]):
+        return None
+    rows = job.newest[: job.wanted]
+    tied: NDArray[np.bool_] = rows != NONE
+    tied[tied] = store.attempts.node.gather(rows[tied]) == slot
+    return tied
 
 
 def _may_roll_back(store: StateStore, job: JobRecord) -> bool:
@@ -535,6 +549,8 @@ def _event(job: JobRecord, index: int, phase: Phase, step: Step, back_to: int = 
         fields["replaced"] = list(step.stop)
     if step.moved:
         fields["moved"] = list(step.moved)
+    if step.moved and step.tied:
+        fields["tied"] = True
     if job.status.surge:
         fields["surge"] = job.status.surge
     if back_to:

@@ -1,0 +1,43 @@
+"""Find out whether a job's allocations can run only on one node, so that a drain cannot move them.
+
+Only a rule that names the node is a tie. A label, a pool or a capacity that one node happens to have is not: another
+node could get it, and the drain should report that the allocation has nowhere to go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from scheduler.engine import constraints
+from scheduler.engine.rules.pod_affinity import term_matches
+from scheduler.engine.rules.selectors import NODE_NAME
+from scheduler.model.types import NODE_LABEL, NodeTerm
+from scheduler.state.store import StateStore
+from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.volumes import claims_of
+
+
+def tie(store: StateStore, job: JobRecord, ordinal: int, node: str) -> str:
+    """Return what ties an allocation to the node, such as ``its nodeSelector``, or ""."""
+    for volume in claims_of(job.spec.workload, ordinal):
+        if (row := store.volumes.named.get(volume)) is not None and row.node == node:
+            return "its local volume"
+    if (NODE_LABEL, node) in job.spec.node_selector:
+        return "its nodeSelector"
+    terms = job.spec.rules.node_terms
+    return "its node affinity" if terms and all(_names_only(term, node) for term in terms) else ""
+
+
+def _names_only(term: NodeTerm, node: str) -> bool:
+    named = [each for each in term.match_expressions if each.key == NODE_LABEL]
+    named += [each for each in term.match_fields if each.key == NODE_NAME]
+    return any(each.operator == "In" and each.values == (node,) for each in named)
+
+
+def tie_through_affinity(job: JobRecord, tied: Iterable[JobRecord]) -> str:
+    """Like `tie`, for a job that must share a node with one of the `tied` jobs, which run nowhere else."""
+    terms = [term for term in job.spec.rules.pod_affinity.required if term.topology_key == NODE_LABEL]
+    for other in tied if terms else ():
+        if term_matches(terms[0], job.namespace, other.namespace, other.group.labels, constraints.namespace_labels):
+            return f"its pod affinity to {other.id}"
+    return ""
