@@ -30,6 +30,7 @@ from agents.health import actions
 from agents.hooks import Hook
 from agents.images.hook import ImageHook
 from agents.images.pull import missing_packages
+from agents.local_volumes import LocalVolumes
 from agents.logs import LogFiles, LogService, ReadOutput
 from agents.metrics import MetricsTracker, Operations
 from agents.migration.transfer import Endpoint, TlsEndpoint
@@ -42,7 +43,7 @@ from agents.secret_files import SecretFiles
 from agents.secrets import SecretsHook
 from agents.session import Dialer
 from agents.settings import AgentSettings, settings_from
-from agents.volumes import Volumes
+from agents.volumes import VolumeDirectory, Volumes
 from cluster.config.loader import LoadedConfig
 from cluster.errors import ConfigError
 from cluster.identity.certificates import Credentials
@@ -104,6 +105,7 @@ class Agent:
         collector: DiskCollector | None = None,
         hooks: Sequence[Hook] = (),
         volumes: Volumes | None = None,
+        local_volumes: LocalVolumes | None = None,
         network: NodeNetwork | None = None,
         cached_images: Callable[[], tuple[str, ...]] = tuple,
         run_action: actions.RunAction = actions.run_action,
@@ -111,6 +113,7 @@ class Agent:
         new_endpoint: Callable[[], Endpoint] = TlsEndpoint,
     ) -> None:
         self._volumes = volumes
+        self._local_volumes = local_volumes
         self._new_endpoint = new_endpoint
         self._cached_images = cached_images
         self._images_sent: tuple[str, ...] | None = None
@@ -360,6 +363,8 @@ class Agent:
         self._accepted_ns = self.now_ns()
         self._reporter.session_started()
         self._images_sent = None
+        if self._local_volumes is not None:
+            self._local_volumes.session_started()
         self._admitted.set()
         self.wakeup.set()
 
@@ -367,7 +372,8 @@ class Agent:
         """Build the next heartbeat for the quorum."""
         before, self._images_sent = self._images_sent, self._cached_images()
         images = None if before == self._images_sent else self._images_sent
-        return replace(self.usage_heartbeat(), images=images, undecided=self._work.undecided())
+        volumes = None if self._local_volumes is None else self._local_volumes.next_update()
+        return replace(self.usage_heartbeat(), images=images, volumes=volumes, undecided=self._work.undecided())
 
     def usage_heartbeat(self) -> Heartbeat:
         """Build a heartbeat with the resource usage and progress."""
@@ -406,8 +412,8 @@ class Agent:
         """Reconcile against a desired set. Raises BadFrame for a delta whose base set was never received."""
         if not self._reconciler.can_apply(desired):
             raise BadFrame(f"a replica sent a delta against index {desired.since}, which this agent has not seen")
-        if self._volumes is not None:  # first, because an assignment may create a new volume of the same name
-            self._volumes.remove(desired.removed_volumes)
+        if self._local_volumes is not None:  # first, because an assignment may create a new volume of the same name
+            self._local_volumes.remove(desired.removed_volumes)
         if self._runner is not None:
             actions = self._reconciler.apply_desired(desired)
             self._work.note_decisions()
@@ -535,12 +541,16 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
             connect = partial(connect_sandboxer, settings, tracer)
             images = ImageHook(data_dir.directory, settings.images)
             volumes = Volumes(data_dir.directory, settings.host_paths, settings.system_paths)
-            hooks: list[Hook] = [images, SecretFiles(data_dir.directory), volumes, GpuDevices(settings.gpu_topology)]
+            local = LocalVolumes(settings.node, VolumeDirectory(data_dir.directory), tracer.emit)
+            hooks: list[Hook] = [
+                images, SecretFiles(data_dir.directory), local, volumes, GpuDevices(settings.gpu_topology),
+            ]  # fmt: skip
             collector = DiskCollector(data_dir.directory)
             async with contextlib.aclosing(NodeNetwork(settings)) as network:
                 await Agent(
                     settings, data_dir, tracer, connect, host=host, collector=collector, hooks=[*hooks, network],
                     volumes=volumes, network=network, cached_images=images.store.names, pulls=images.store.pulls,
+                    local_volumes=local,
                 ).run(stop, credentials)  # fmt: skip
             tracer.emit("note", text="agent ended")
         finally:

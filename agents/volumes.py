@@ -1,8 +1,9 @@
 """Provide ``emptyDir``, ``hostPath`` and local volumes, and measure workloads against their storage limits.
 
-Under the agent's data directory, ``volumes/local/NAMESPACE/NAME/data`` holds a local volume and
-``volumes/empty/ATTEMPT/NAME`` an ``emptyDir``. Those in memory are under `SHARED_MEMORY`, which needs no mount that
-could outlive the agent. A directory is deleted by renaming it into a trash directory, which a subprocess empties.
+Under the agent's data directory, ``volumes/local/NAMESPACE/NAME/data`` holds a local volume, with its index in the file
+``epoch`` beside it, and ``volumes/empty/ATTEMPT/NAME`` an ``emptyDir``. Those in memory are under `SHARED_MEMORY`,
+which needs no mount that could outlive the agent. A directory is deleted by renaming it into a trash directory, which a
+subprocess empties.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import asyncio
 import errno
 import hashlib
 import os
+import re
 import stat
 import subprocess
 import tempfile
@@ -23,14 +25,16 @@ from typing import Final
 import structlog
 
 from agents.hooks import Launch, NodeFault, PrestartFailed
+from agents.local_volumes import volume_ids
 from agents.sandboxer.faults import is_node_error
 from agents.sandboxer.linux import mounts, syscalls
 from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name, init_name
 from agents.sandboxer.spec import Mount
 from agents.security_context import apply_security_context
 from scheduler.model.agent_protocol import Assignment, Key
-from scheduler.model.task import HostPath, SecurityContext, Volume, local_volume_name, writes_volume
+from scheduler.model.task import HostPath, SecurityContext, Volume, writes_volume
 from scheduler.model.units import format_memory, parse_memory_bytes
+from scheduler.model.volumes import ABSENT, INDEX_MAX, UNLABELLED, VOLUME_ID_PATTERN
 
 log = structlog.get_logger(__name__)
 
@@ -40,11 +44,66 @@ TOOL_TIMEOUT_S: Final = 300.0
 """Longest time for one walk over a directory tree."""
 DEPTH_MAX: Final = 256
 FILES_PER_STEP: Final = 1000
+MARK: Final = "user.skerry.volume"
+"""An extended attribute that tells a volume that is empty from an empty mount point. A file in the volume would do the
+same, but programs such as initdb refuse a directory that is not empty.
+"""
 _TYPES: Final = {"Directory": stat.S_ISDIR, "File": stat.S_ISREG, "Socket": stat.S_ISSOCK}
 
 
+class VolumeDirectory:
+    """The local volumes under the agent's data directory. Implements `VolumeFiles`."""
+
+    def __init__(self, directory: Path) -> None:
+        self._disk = directory.resolve() / "volumes"
+        self._local = self._disk / "local"
+
+    async def scan(self) -> dict[str, int]:
+        """See `VolumeFiles.scan`."""
+        return await asyncio.to_thread(self._scan)
+
+    def _scan(self) -> dict[str, int]:
+        names = (f"{path.parent.name}/{path.name}" for path in self._local.glob("*/*"))
+        found = {name: _index_of(self._local / name) for name in names if re.match(VOLUME_ID_PATTERN, name)}
+        return {name: index for name, index in found.items() if index != ABSENT}
+
+    async def read(self, volume: str) -> int:
+        """See `VolumeFiles.read`."""
+        return await asyncio.to_thread(_index_of, self._local / volume)
+
+    async def create(self, volume: str, index: int, launch: Launch) -> None:
+        """See `VolumeFiles.create`."""
+        await asyncio.to_thread(self._create, self._local / volume, index, _owner(launch))
+
+    def _create(self, path: Path, index: int, owner: tuple[int, int]) -> None:
+        _private(self._disk)
+        path.mkdir(parents=True, exist_ok=True)
+        data = path / "data"
+        if data.exists() and _has_files(data):  # `read` could not see them, so do not give them a new index
+            raise OSError(f"{data} is not empty")
+        (path / "epoch").write_text(str(index))
+        _sync(path / "epoch")
+        _create_volume(data, owner)
+        try:
+            os.setxattr(data, MARK, b"")
+        except OSError as error:
+            if error.errno != errno.ENOTSUP:
+                raise
+        for directory in (data, path, path.parent, self._local, self._disk, self._disk.parent):
+            _sync(directory)
+
+    def remove(self, volume: str, index: int) -> None:
+        """See `VolumeFiles.remove`. `Volumes.collect` frees the disk space."""
+        try:
+            if re.match(VOLUME_ID_PATTERN, volume) and _index_of(self._local / volume) == index:
+                _discard(self._local / volume, self._disk)
+                log.info("volume deleted", volume=volume)
+        except OSError as error:
+            log.warning("cannot delete a volume", volume=volume, why=str(error))
+
+
 class Volumes:
-    """The prestart hook that mounts volumes.
+    """The prestart hook that mounts volumes. `LocalVolumes` has checked or created the local ones.
 
     Args:
         directory: The agent's data directory.
@@ -103,16 +162,15 @@ class Volumes:
         return str(root), below
 
     async def _own_directory(self, launch: Launch, volume: Volume) -> Path:
-        """Return the directory of an ``emptyDir`` or local volume, creating it on first use."""
+        """Return the directory of an ``emptyDir``, creating it on first use, or of a local volume."""
         assignment = launch.assignment
         if volume.local is None:
             path = self._empty_dir(assignment, volume)
             _private(path.parents[2])
+            if not path.exists():
+                await asyncio.to_thread(_create_volume, path, _owner(launch))
         else:
-            name = local_volume_name(volume.local, int(assignment.allocation.rpartition(".")[2]))
-            path = _private(self._disk) / "local" / assignment.workload.namespace / name / "data"
-        if not path.exists():
-            await asyncio.to_thread(_create_volume, path, _owner(launch), assignment.epoch if volume.local else 0)
+            path = _private(self._disk) / "local" / volume_ids(launch)[volume.name] / "data"
         group = _fs_group(launch)
         if group is not None and path.stat().st_gid != group and writes_volume(assignment.workload.task, volume.name):
             await _give_to_group(path, group)
@@ -121,22 +179,6 @@ class Volumes:
     def _empty_dir(self, assignment: Assignment, volume: Volume) -> Path:
         root = self._memory if volume.empty_dir and volume.empty_dir.medium else self._disk
         return root / "empty" / directory_name(assignment.allocation, assignment.epoch) / volume.name
-
-    def remove(self, removed: Iterable[tuple[str, int]]) -> None:
-        """Delete local volumes, given as (``NAMESPACE/NAME``, log index of the removal). Idempotent.
-
-        A volume that was created after the removal is kept. `collect` frees the disk space.
-        """
-        for name, index in removed:
-            path = self._disk / "local" / name
-            try:
-                if ".." not in path.parts and int((path / "epoch").read_text()) < index:
-                    _discard(path, self._disk)
-                    log.info("volume deleted", volume=name)
-            except (FileNotFoundError, NotADirectoryError):
-                continue
-            except (OSError, ValueError) as error:
-                log.warning("cannot delete a volume", volume=name, why=str(error))
 
     async def collect(self, live: frozenset[Key]) -> None:
         """Delete the ``emptyDir`` volumes of ended attempts, and empty the trash. Errors are logged, not raised."""
@@ -232,18 +274,60 @@ def _private(path: Path) -> Path:
     return path
 
 
-def _create_volume(path: Path, owner: tuple[int, int], epoch: int) -> None:
-    """Create a directory that every user of the workload may write. A local volume also records its first `epoch`."""
-    fresh = path.with_name(f".{path.name}")
+def _create_volume(path: Path, owner: tuple[int, int]) -> None:
+    """Create a directory that every user of the workload may write. An existing one may be a mount point, and stays."""
+    fresh = path if path.exists() else path.with_name(f".{path.name}")
     fresh.mkdir(parents=True, exist_ok=True)
     os.chown(fresh, *owner)
     fresh.chmod(0o777)
-    if epoch:
-        with (path.parent / "epoch").open("w") as file:
-            file.write(str(epoch))
-            file.flush()
-            os.fsync(file.fileno())
-    fresh.rename(path)
+    if fresh != path:
+        fresh.rename(path)
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _index_of(path: Path) -> int:
+    """Return the index of the local volume in this directory, or `ABSENT` if its data is gone or cannot be read."""
+    try:
+        if not _is_marked(path / "data") and not _has_files(path / "data"):
+            return ABSENT
+    except PermissionError:
+        pass  # without root, a workload can lock the agent out of its own directory
+    except OSError:
+        return ABSENT
+    try:
+        index = int((path / "epoch").read_text())
+    except (FileNotFoundError, ValueError):
+        return UNLABELLED
+    except OSError:
+        return ABSENT
+    return index if UNLABELLED < index <= INDEX_MAX else UNLABELLED
+
+
+def _is_marked(data: Path) -> bool:
+    """Return whether a directory has `MARK`, or its file system cannot store it. Raises OSError."""
+    try:
+        os.getxattr(data, MARK)
+    except OSError as error:
+        if error.errno not in (errno.ENODATA, errno.ENOTSUP):
+            raise
+        if error.errno == errno.ENODATA and _has_files(data):
+            with suppress(OSError):  # it was copied back, and its workload may empty it later
+                os.setxattr(data, MARK, b"")
+        return error.errno == errno.ENOTSUP
+    return True
+
+
+def _has_files(data: Path) -> bool:
+    """Return whether a directory holds more than a newly formatted file system does. Raises OSError."""
+    with os.scandir(data) as entries:
+        return any(entry.name != "lost+found" for entry in entries)
 
 
 def _create_beneath(root: Path, below: str, is_file: bool, owner: tuple[int, int]) -> None:

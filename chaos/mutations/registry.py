@@ -190,6 +190,12 @@ ALL = (
         _REPLICA, "scheduler.state.apply.plan_apply", "check_volumes", state.volumes_unchecked, "local-volumes",
     ),
     Mutation(
+        "missing-volume-recreated",
+        "a node that has lost its disk cannot tell a new volume from one whose data is gone",
+        _REPLICA, "scheduler.state.tables.volumes", "VolumeTable.assigned", state.only_ready_volumes_were_created,
+        "local-volumes",
+    ),
+    Mutation(
         "weak-job-admitted",
         "the minimum isolation can change between the validation of a job and its commit",
         _REPLICA, "scheduler.state.apply.isolation", "check_job", state.job_isolation_unchecked, "minimum-isolation",

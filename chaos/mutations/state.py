@@ -16,6 +16,7 @@ from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import AllocationStatus, Command, Placement, ReleaseLock
 from scheduler.model.rollout import Fleet, Step, _surge, next_step
 from scheduler.model.types import UpdatePolicy
+from scheduler.model.volumes import AssignedVolume, VolumeState
 from scheduler.state.apply.labels_taints import _eviction_deadlines
 from scheduler.state.apply.plan_apply import check_job
 from scheduler.state.apply.preemption import Rejection
@@ -28,6 +29,7 @@ from scheduler.state.tables.bookings import Bookings
 from scheduler.state.tables.jobs import JobRecord, Revision
 from scheduler.state.tables.services import DynamicPorts, ServiceTable
 from scheduler.state.tables.sessions_locks import LockTable, SessionTable
+from scheduler.state.tables.volumes import Claims, VolumeTable
 
 _apply = FSM._apply
 _order_stop_rows = StateStore.order_stop_rows
@@ -96,6 +98,12 @@ def always_room(store: StateStore, index: int, specs: object, *, restarts: bool 
 def volumes_unchecked(store: StateStore, job: JobRecord, ordinal: int, node: str) -> Rejection | None:
     """`volumes-not-rechecked`: commit a placement without rechecking its local volumes."""
     return None
+
+
+def only_ready_volumes_were_created(self: VolumeTable, claims: Claims) -> tuple[AssignedVolume, ...]:
+    """`missing-volume-recreated`: let a node create any volume that it does not have."""
+    rows = filter(None, map(self.named.get, claims))
+    return tuple(AssignedVolume(row.volume, row.index, row.state is VolumeState.READY) for row in rows)
 
 
 def job_isolation_unchecked(store: StateStore, spec: object, index: int) -> None:

@@ -15,6 +15,7 @@ from typing import Any, Final
 from agents.agent import Agent
 from agents.data_dir import DataDir
 from agents.health.actions import Action
+from agents.local_volumes import LocalVolumes
 from agents.logs import Chunk, Cursor
 from agents.sandboxer.linux.syscalls import TICK_NS
 from agents.sandboxer_client import CONNECT_TIMEOUT_S, SandboxClient, SandboxerUnavailable, WorkloadRecord
@@ -26,6 +27,7 @@ from chaos.sim.os.disk import SimAgentFiles
 from chaos.sim.os.kernel import Kernel, KernelFeatures, Workload
 from chaos.sim.sandboxer import SANDBOXER_DIRECTORY, SimSandboxer
 from chaos.sim.snooper import Snooper
+from chaos.sim.volumes import SimVolumeFiles
 from chaos.sim.world import ProcessHost, SimHost, SimProcess
 from cluster.telemetry.trace import Tracer
 from scheduler.model.agent_protocol import LogsRequest, ValuesReply, ValuesRequest
@@ -66,6 +68,7 @@ class SimNode:
         """Whether the agent should be running."""
         self.failures: list[str] = []
         """Exceptions with which agents exited."""
+        self._volume_files = SimVolumeFiles()
         self._kernel: Kernel | None = None
         self._stop: asyncio.Event | None = None
         self._rng = host.world.stream(f"node:{host.name}")
@@ -138,10 +141,11 @@ class SimNode:
         async def fetch(request: ValuesRequest) -> ValuesReply:
             return await agent.fetch_values(request)
 
+        volumes = LocalVolumes(self.name, self._volume_files, tracer.emit)
         agent: Agent = Agent(
             settings, home, tracer, lambda: self.connect(tracer),
             host=machine, read_output=_no_output, disk_is_full=lambda: self.host.disks.full,
-            hooks=[Snooper(self._overheard, fetch)],
+            hooks=[Snooper(self._overheard, fetch), volumes], local_volumes=volumes,
             run_action=self._probe, new_endpoint=lambda: SimEndpoint(self.name, machine.network, machine.rng.token(4)),
         )  # fmt: skip
         await agent.run(stop)
@@ -228,8 +232,9 @@ class SimNode:
         self.agent = self.sandboxer = None
 
     def wipe(self) -> None:
-        """Kill the agent and sandboxer and delete their identity and journal. Workloads may keep running."""
+        """Kill the agent and sandboxer and delete their identity, journal and volumes. Workloads may keep running."""
         self.crash("both")
+        self._volume_files = SimVolumeFiles()
         for directory in (AGENT_DIRECTORY, SANDBOXER_DIRECTORY):
             self.host.disks.wipe(directory)
 

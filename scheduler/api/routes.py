@@ -67,7 +67,7 @@ from scheduler.api.status import StatusHandler, StatusQuery
 from scheduler.api.trace import TRACE_MEDIA_TYPE, TraceHandlers, TraceQuery
 from scheduler.api.transactions import AtomicRequest, AtomicResponse, AtQuery, TransactionHandlers
 from scheduler.api.usage import NodeMetricsQuery, UsageQuery
-from scheduler.api.volumes import VolumeHandlers
+from scheduler.api.volumes import VolumeHandlers, VolumeQuery
 from scheduler.errors import (
     AllocationNotFound,
     ExecFailed,
@@ -411,7 +411,11 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             errors=(*_WRITE, AllocationNotFound),
         ),
         listing("/v1/volumes", volumes.ls, "List local volumes.", query=NamespaceListQuery),
-        write("/v1/volumes/{namespace}/{name}/remove", volumes.remove, "Remove a local volume and its data."),
+        write(
+            "/v1/volumes/{namespace}/{name}/remove", volumes.remove, "Remove a local volume and its data.",
+            query=VolumeQuery,
+        ),
+        write("/v1/volumes/{namespace}/{name}/adopt", volumes.adopt, "Adopt an unknown volume.", query=VolumeQuery),
         read("/v1/pools", pools.ls, "List node pools with their capacity and allocated resources.", query=ListQuery),
         read(pool, pools.show, "Show a pool.", errors=(PoolNotFound,)),
         write(pool, pools.set, "Create or configure a pool.", body=SetPoolRequest),

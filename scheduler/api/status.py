@@ -1,7 +1,7 @@
 """Cluster health and replica readiness endpoints. Both respond without a quorum.
 
 The cluster is ``unavailable`` if it cannot commit writes, ``degraded`` if it can but has alerts, else ``healthy``. A
-quarantined job raises a warning, which does not degrade the cluster.
+quarantined job or an unknown volume raises a warning, which does not degrade the cluster.
 """
 
 from __future__ import annotations
@@ -66,6 +66,8 @@ class StatusHandler:
         ]
         if suspects := self._services.state.suspect_nodes():
             alerts.append(alert("node", suspects, "ranked down for placement: jobs that work elsewhere fail there"))
+        if missing := sorted(state.store.volumes.missing):
+            alerts.append(alert("volume", missing, "files are missing (restore them, or use `skerry volume rm`)"))
         health = "unavailable" if not found.available else "degraded" if alerts else "healthy"
         tolerance = f"survives {found.survives} more replica {'failure' if found.survives == 1 else 'failures'}"
         return {
@@ -86,6 +88,7 @@ class StatusHandler:
                 *(line for row in rows for line in row.warning.splitlines()),
                 *route_warnings(rows),
                 *_quarantine_warnings(self._services.state),
+                *_unknown_volume_warnings(state),
             ],
             "replicas": [_row(row) for row in rows],
             "node_counts": counts,
@@ -182,6 +185,11 @@ def _quarantine_warnings(state: FSM) -> list[str]:
     if more := len(jobs.quarantined) - len(warnings):
         warnings.append(f"{more} more quarantined; see `skerry job ls --state quarantined`")
     return warnings
+
+
+def _unknown_volume_warnings(state: FSM) -> list[str]:
+    names = sorted(state.store.volumes.unknown.number_of)
+    return [alert("volume", names, "unknown to the cluster (use `skerry volume adopt` or `rm`)")] if names else []
 
 
 def _row(row: ReplicaStatus) -> dict[str, Any]:

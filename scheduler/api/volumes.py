@@ -2,16 +2,28 @@
 
 from __future__ import annotations
 
-from typing import Any
+from itertools import chain
+from typing import Annotated, Any, TypeVar
 
 import msgspec
+from msgspec import Meta, Struct
 
 from cluster.errors import BadRequest
 from cluster.http.server import Call
 from scheduler.api.services import Services, read_page, visible
-from scheduler.model.commands import RemoveVolume
+from scheduler.model.commands import AdoptVolume, RemoveVolume
+from scheduler.model.volumes import VolumeState
 from scheduler.state.store import StateStore
-from scheduler.state.tables.volumes import VolumeRow
+from scheduler.state.tables.volumes import UnknownVolume, VolumeRow
+
+C = TypeVar("C", RemoveVolume, AdoptVolume)
+
+
+class VolumeQuery(Struct, frozen=True):
+    """Query parameters that select an unknown volume."""
+
+    unknown_on: Annotated[str, Meta(max_length=63)] = ""
+    """The node that has it. Without this, a removal is about the volume that the cluster knows."""
 
 
 class VolumeHandlers:
@@ -21,29 +33,42 @@ class VolumeHandlers:
         self._services = services
 
     async def ls(self, call: Call) -> dict[str, Any]:
-        """List local volumes, each with its node and the allocations that use it."""
+        """List known and unknown local volumes, each with its node, its state and the allocations that use it."""
         await self._services.read_barrier(call.query)
         index, store = self._services.state.index, self._services.state.store
-        volumes = store.volumes.named
+        known, unknown = store.volumes.named, store.volumes.unknown
 
         def describe(name: str) -> dict[str, Any] | None:
-            return None if (row := volumes.get(name)) is None else _view(store, row)
+            row = known.get(name) or unknown.get(name)
+            return None if row is None else _view(store, row)
 
-        page = await read_page(call.query, "volumes", visible(call, volumes.number_of), describe)
-        return {"v": 1, "index": index, **page}
+        names = visible(call, chain(known.number_of, unknown.number_of))
+        return {"v": 1, "index": index, **await read_page(call.query, "volumes", names, describe)}
 
     async def remove(self, call: Call) -> dict[str, Any]:
         """Remove a volume that is not in use. Its node deletes the files as soon as it is connected."""
+        return await self._write(call, RemoveVolume)
+
+    async def adopt(self, call: Call) -> dict[str, Any]:
+        """Let jobs use an unknown volume."""
+        if not call.query.unknown_on:
+            raise BadRequest("unknown_on is missing", hint="name the node that has the unknown volume")
+        return await self._write(call, AdoptVolume, self._services.wall_ms())
+
+    async def _write(self, call: Call, kind: type[C], *more: int) -> dict[str, Any]:
         namespace, name = call.path["namespace"], call.path["name"]
         try:
-            command = msgspec.convert([RemoveVolume.__struct_config__.tag, namespace, name], RemoveVolume)
+            command = msgspec.convert([kind.__struct_config__.tag, namespace, name, call.query.unknown_on, *more], kind)
         except msgspec.ValidationError:
             shown = f"{namespace}/{name}"[:200]
             raise BadRequest(f"{shown!r} is not a valid volume name", hint="see `skerry volume ls`") from None
         return {"v": 1, "namespace": namespace, "name": name, **await self._services.write(command)}
 
 
-def _view(store: StateStore, row: VolumeRow) -> dict[str, Any]:
+def _view(store: StateStore, row: VolumeRow | UnknownVolume) -> dict[str, Any]:
     namespace, _, name = row.volume.partition("/")
+    head = {"namespace": namespace, "name": name, "node": row.node}
+    if isinstance(row, UnknownVolume):
+        return {**head, "state": VolumeState.UNKNOWN.value, "created_ms": 0, "users": []}
     users = [{"allocation": user.allocation, "writes": user.writes} for user in store.volumes.users(row)]
-    return {"namespace": namespace, "name": name, "node": row.node, "created_ms": row.created_ms, "users": users}
+    return {**head, "state": row.state.value, "created_ms": row.created_ms, "users": users}

@@ -21,6 +21,7 @@ from scheduler.model.node_metrics import ALLOCATIONS_MAX, NodeMetrics, UsageByAl
 from scheduler.model.secrets import Kind
 from scheduler.model.task import ObjectName
 from scheduler.model.types import DEFAULT_POOL, NO_CPUS, NO_GPUS, Capacity, Cpus, Gpus, PoolName, PortMapping, Workload
+from scheduler.model.volumes import AssignedVolume, InventoryUpdate
 
 SESSION_PATH = "/v1/agents"
 PROVISIONAL_PATH = "/v1/agents/provisional"
@@ -115,6 +116,7 @@ class Heartbeat(Struct, frozen=True, gc=False, array_like=True, tag=4):
     """Whether `usage` and `metrics` were left out to save CPU. The previous ones of this session then still apply."""
     unsteady: Annotated[tuple[Identity, ...], Meta(max_length=ALLOCATIONS_MAX)] = ()
     """The allocations that were starting or not ready during their sample in `usage`. It is left out with `usage`."""
+    volumes: InventoryUpdate | None = None
 
 
 class HeartbeatConfirmed(Struct, frozen=True, gc=False, array_like=True, tag=5):
@@ -163,6 +165,8 @@ class Assignment(Struct, frozen=True, gc=False, array_like=True):
     """Its job's priority, which protects it from the OOM killer."""
     min_ready_ms: int = 0
     """Its job's ``minReadySeconds``. Until it has been ready for this long, its usage counts as start-up work."""
+    volumes: tuple[AssignedVolume, ...] = ()
+    """Its local volumes. The assignment is sent again whenever these change."""
 
 
 class StopOrder(Struct, frozen=True, gc=False, array_like=True):
@@ -194,7 +198,7 @@ class Desired(Struct, frozen=True, gc=False, array_like=True, tag=6):
     gone: tuple[Key, ...] = ()
     """The attempts removed since the previous message, because the node reported their exit."""
     removed_volumes: tuple[tuple[str, int], ...] = ()
-    """The local volumes to delete, as (``namespace/name``, log index of the removal)."""
+    """The local volumes to delete, as (``namespace/name``, the volume's index)."""
 
 
 class Status(Struct, frozen=True, gc=False, array_like=True, tag=7):

@@ -43,6 +43,7 @@ from scheduler.model.types import (
     ResolvedJob,
     Taint,
 )
+from scheduler.model.volumes import Entries
 
 VERSION = 2
 """The newest command version that this build supports."""
@@ -523,6 +524,26 @@ class RemoveVolume(Struct, frozen=True, gc=False, array_like=True, tag=93):
 
     namespace: Name
     name: VolumeName
+    unknown_on: ShortText = ""
+    """Remove the unknown volume on this node instead of the one that the cluster knows."""
+
+
+class AdoptVolume(Struct, frozen=True, gc=False, array_like=True, tag=94):
+    """Make the unknown volume on a node the one that jobs get under its name."""
+
+    namespace: Name
+    name: VolumeName
+    unknown_on: ShortText
+    time_ms: TimeMs
+
+
+class ReportVolumes(Struct, frozen=True, gc=False, array_like=True, tag=95):
+    """Record which of these volumes a node has on its disk. `incarnation` identifies its sandboxer."""
+
+    node: Identity
+    incarnation: Identity
+    entries: Entries
+    time_ms: TimeMs
 
 
 class Reserve(Struct, frozen=True, gc=False, array_like=True, tag=61):
@@ -837,6 +858,8 @@ Command = (
     | PutRoute
     | RemoveRoute
     | RemoveVolume
+    | AdoptVolume
+    | ReportVolumes
     | RemoveNode
     | StartRuns
     | Reserve

@@ -108,7 +108,7 @@ class DesiredStateTracker:
         )
 
     def _attempt_changes(self, store: StateStore, slot: int) -> tuple[list[Key], list[Assignment | StopOrder]]:
-        """Return (attempts that are gone, attempts that are new, must now stop or whose migration has changed)."""
+        """Return (attempts that are gone, attempts that are new, must now stop or whose assignment has changed)."""
         rows, sent, new = store.nodes.rows[slot], self._sent, []
         # rows are in creation order, so all rows after the last sent one are new
         for row, epoch in reversed(rows.items()):
@@ -122,7 +122,7 @@ class DesiredStateTracker:
         stopped: list[int] = []
         if store.nodes.stops_index[slot] > self._index:
             stopped = [
-                row for row in sent if store.attempts.stop_index[row] > self._index or self._migrates(store, row)
+                row for row in sent if store.attempts.stop_index[row] > self._index or self._is_outdated(store, row)
             ]
         changed = []
         for row in (*stopped, *reversed(new)):
@@ -130,9 +130,14 @@ class DesiredStateTracker:
             changed.append(current)
         return gone, changed
 
-    def _migrates(self, store: StateStore, row: int) -> bool:
+    def _is_outdated(self, store: StateStore, row: int) -> bool:
+        """Return whether the migration or the volumes of a sent assignment have changed."""
         sent = self._sent[row]
-        return isinstance(sent, Assignment) and sent.migration != store.migrations.of(sent.allocation, sent.epoch)
+        if not isinstance(sent, Assignment):
+            return False
+        if sent.volumes and sent.volumes != store.volumes.assigned({each.volume: False for each in sent.volumes}):
+            return True
+        return sent.migration != store.migrations.of(sent.allocation, sent.epoch)
 
     def _stop_records(self, records: dict[Key, int], gone: list[Key], changed: list[Assignment | StopOrder]) -> None:
         """Add the changes in stop records for workloads that the state does not know."""

@@ -44,13 +44,21 @@ from scheduler.model.agent_protocol import (
     decode_frame,
     encode_frame,
 )
-from scheduler.model.commands import AllocationStatus, ReportMigration, ReportStatus, SetNodeImages, StopUnknown
+from scheduler.model.commands import (
+    AllocationStatus,
+    ReportMigration,
+    ReportStatus,
+    ReportVolumes,
+    SetNodeImages,
+    StopUnknown,
+)
 from scheduler.protocols import Trace
 from scheduler.replication.proposals import Proposer
 from scheduler.sessions.catalog import CatalogPublisher
 from scheduler.sessions.desired_state import DesiredStateTracker, split_frames
 from scheduler.sessions.reports import REPORTS_MAX, ReportBatcher
 from scheduler.sessions.secrets import ValueService
+from scheduler.sessions.volumes import InventoryTracker
 from scheduler.state import FSM
 from scheduler.state.apply.merge import is_past_merge
 from scheduler.state.apply.status_reports import STOP_RECORDS_MAX, bounded
@@ -243,6 +251,13 @@ class AgentSession:
         self._dirty = Wakeup()
         self._dirty.set()
         self._desired = DesiredStateTracker(state, hello.node, generation)
+        self._inventory = InventoryTracker(
+            state,
+            hello.node,
+            lambda entries: proposer.propose(
+                ReportVolumes(hello.node, hello.incarnation, entries, wall_ms()), timeout_s=PROPOSE_S
+            ),
+        )
         self._heartbeat = self._confirmed = 0
         self._addresses_sent: tuple[str, ...] = ()
         self._heartbeat_received = Wakeup()
@@ -268,6 +283,7 @@ class AgentSession:
                     self._push,
                     self._confirm,
                     self._commit_images,
+                    self._inventory.run,
                     self._commit,
                     self._send_values,
                     self._stop_unadopted,
@@ -352,6 +368,7 @@ class AgentSession:
                 if body.images is not None:
                     self._images = body.images
                     self._images_changed.set()
+                self._inventory.on_heartbeat(body.volumes)
                 if body.undecided:
                     self._has_undecided.set()
                 self._heartbeat_received.set()

@@ -41,7 +41,7 @@ from scheduler.state.apply import (
     status_reports,
     system_jobs,
 )
-from scheduler.state.apply.volumes import remove_volume
+from scheduler.state.apply.volumes import adopt_volume, remove_volume, report_volumes
 from scheduler.state.evaluations import next_attempt
 from scheduler.state.results import AtomicResult, JobResult, Result, StatusesResult, StatusResult
 from scheduler.state.snapshot import FrozenState, restore_store
@@ -250,6 +250,10 @@ class FSM:
                 return remove_route(store.routes, index, command)
             case commands.RemoveVolume():
                 return remove_volume(store, index, command)
+            case commands.AdoptVolume():
+                return adopt_volume(store, index, command)
+            case commands.ReportVolumes():
+                return report_volumes(store, index, command)
             case commands.SetProfile():
                 return namespaces.set_profile(store.profiles, index, command)
             case commands.SetLearnedPolicy():

@@ -199,7 +199,7 @@ class ServiceResult(Result, frozen=True, gc=False, kw_only=True):
 
 
 class VolumeResult(Result, frozen=True, gc=False, kw_only=True):
-    """The result of RemoveVolume. `outcome`: removed."""
+    """The result of RemoveVolume or AdoptVolume. `outcome`: removed | adopted."""
 
     outcome: str = ""
 

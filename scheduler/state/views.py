@@ -41,6 +41,7 @@ from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.namespaces import format_amounts
 from scheduler.state.tables.nodes import Registration
 from scheduler.state.tables.services import format_address
+from scheduler.state.tables.volumes import claims_of
 from scheduler.state.ties import tie, tie_through_affinity
 
 LISTING_BATCH: Final = 128
@@ -683,6 +684,7 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
         cpus=attempts.cpus.get(row, ()),
         priority=spec.priority,
         min_ready_ms=min_ready_ms(spec),
+        volumes=store.volumes.assigned(claims_of(workload, attempts.ordinal[row])) if workload.task.volumes else (),
         traceparent=traceparent_of(store, row) if job.traceparent else "",
     )
 

@@ -86,6 +86,9 @@ def restore(
     Then start the replica and let others join it. The old replicas are rejected; agents and their workloads are kept.
     A backup does not name its cluster, so pass the replica's --config or --tls-dir, or set cluster.name.
 
+    Local volumes that are newer than the backup are kept. Once their agents connect, `skerry volume ls` lists them as
+    unknown.
+
     \b
     Examples:
       skerry restore cluster.backup --config replica.toml

@@ -33,7 +33,7 @@ TOPICS = {
         "route": ("skerry.cli.route", "route", "Manage the HTTP routes of the gateways."),
         "secret": ("skerry.cli.secrets", "secret", "Manage passwords, keys and registry credentials for jobs."),
         "config-map": ("skerry.cli.secrets", "config_map", "Manage settings and configuration files for jobs."),
-        "volume": ("skerry.cli.volume", "volume", "List and remove local volumes."),
+        "volume": ("skerry.cli.volume", "volume", "List, adopt and remove local volumes."),
         "lock": ("skerry.cli.lock", "lock", "Use distributed locks, or run a command under one."),
     },
     "Watch the cluster": {

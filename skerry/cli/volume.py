@@ -1,4 +1,4 @@
-"""``skerry volume``: list and remove local volumes."""
+"""``skerry volume``: list, adopt and remove local volumes."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from scheduler.model.volumes import VolumeState
 from skerry.cli.common import (
     Target,
     call,
@@ -15,6 +16,13 @@ from skerry.cli.common import (
     print_result,
     target_options,
     watch_option,
+)
+from skerry.cli.completion import complete_nodes
+from skerry.cli.output import progress
+from skerry.errors import UsageError
+
+node_option = click.option(
+    "--node", default="", shell_complete=complete_nodes, help="The volume's node, if several have this name."
 )
 
 
@@ -36,31 +44,97 @@ def list_volumes(target: Target, namespace: str) -> int:
     """List local volumes with their nodes and the allocations that use them.
 
     \b
+    States:
+      new      its node has not created it yet
+      ready    its node has its files
+      missing  its files are gone, and its allocations wait for them
+      unknown  its node has files that the cluster has no record of
+
+    \b
     Examples:
       skerry volume ls -n shop
     """
     response = call(target, lambda client: client.volumes(namespace=namespace))
     rows = (
-        [f"{each['namespace']}/{each['name']}", each["node"], ", ".join(map(_user, each["users"])) or "-"]
+        [
+            f"{each['namespace']}/{each['name']}",
+            each["node"],
+            each["state"],
+            ", ".join(map(_user, each["users"])) or "-",
+        ]
         for each in response["volumes"]
     )
-    return print_list(target, response, ("volume", "node", "used by"), rows)
+    return print_list(target, response, ("volume", "node", "state", "used by"), rows)
 
 
 @volume.command("rm")
 @namespaced_argument("name", "VOLUME")
+@node_option
 @target_options
-def remove_volume(target: Target, name: str) -> int:
+def remove_volume(target: Target, name: str, node: str) -> int:
     """Remove a local volume and delete its data. It must not be in use.
+
+    If its files are missing, the allocations that wait for them start again with an empty volume.
 
     \b
     Examples:
       skerry volume rm data
-      skerry volume rm shop/data
+      skerry volume rm shop/data --node a2
     """
-    namespace, _, bare = name.rpartition("/")
-    response = call(target, lambda client: client.remove_volume(bare, namespace=namespace or "default"))
+    namespace, bare = _split(name)
+    copies = _copies(target, namespace, bare)
+    chosen = _choose(name, copies, node)
+    unknown_on = chosen["node"] if chosen and chosen["state"] == VolumeState.UNKNOWN else ""
+    response = call(target, lambda client: client.remove_volume(bare, namespace=namespace, unknown_on=unknown_on))
+    for other in copies:
+        if other is not chosen:
+            progress(f"note: {other['node']} still has a volume {name}, which is {other['state']}")
     return print_result(target, response, f"volume {name}: {response['outcome']}")
+
+
+@volume.command("adopt")
+@namespaced_argument("name", "VOLUME")
+@node_option
+@target_options
+def adopt_volume(target: Target, name: str, node: str) -> int:
+    """Let jobs use an unknown volume, such as one that is newer than a restored backup.
+
+    \b
+    Examples:
+      skerry volume adopt shop/data
+    """
+    namespace, bare = _split(name)
+    unknown = [each for each in _copies(target, namespace, bare) if each["state"] == VolumeState.UNKNOWN]
+    if (chosen := _choose(name, unknown, node)) is None:
+        raise UsageError(f"there is no unknown volume {name}", hint="see `skerry volume ls`")
+    response = call(target, lambda client: client.adopt_volume(bare, chosen["node"], namespace=namespace))
+    return print_result(target, response, f"volume {name}: {response['outcome']}")
+
+
+def _split(name: str) -> tuple[str, str]:
+    namespace, _, bare = name.rpartition("/")
+    return namespace or "default", bare
+
+
+def _copies(target: Target, namespace: str, name: str) -> list[dict[str, Any]]:
+    """Return the known volume of this name and the unknown ones."""
+    listed = call(target, lambda client: client.volumes(namespace=namespace))["volumes"]
+    return [each for each in listed if each["name"] == name]
+
+
+def _choose(name: str, copies: list[dict[str, Any]], node: str) -> dict[str, Any] | None:
+    """Return the volume that the user means, or None if there is none. Raises UsageError rather than guess."""
+    if node:
+        copies = [each for each in copies if each["node"] == node]
+        if not copies:
+            raise UsageError(f"{node} has no such volume {name}", hint="see `skerry volume ls`")
+    # On one node, only the unknown volume has files. Without a node, removing a missing volume deletes nothing.
+    preferred = VolumeState.UNKNOWN if node else VolumeState.MISSING
+    copies = [each for each in copies if each["state"] == preferred] or copies
+    if len(copies) > 1:
+        listed = ", ".join(f"{each['node']} ({each['state']})" for each in copies)
+        raise UsageError(f"several volumes are called {name}: {listed}", hint="choose one with --node")
+    return copies[0] if copies else None
 
 
 def _user(user: dict[str, Any]) -> str:

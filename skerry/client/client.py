@@ -461,12 +461,21 @@ class Client:
         return await self._call("POST", "/v1/scheduler/policy/mode", {"mode": mode})
 
     async def volumes(self, *, namespace: str = "") -> dict[str, Any]:
-        """List local volumes, by default of all namespaces: ``{volumes: [{namespace, name, node, users}]}``."""
+        """List local volumes, by default of all namespaces: ``{volumes: [{namespace, name, node, state, users}]}``."""
         return await self._list("/v1/volumes", "volumes", {"namespace": namespace})
 
-    async def remove_volume(self, name: str, *, namespace: str = "default") -> dict[str, Any]:
-        """Remove a local volume and delete its data. Fails with ``volume-in-use`` while an allocation uses it."""
-        return await self._call("POST", f"/v1/volumes/{quote(namespace, safe='')}/{quote(name, safe='')}/remove")
+    async def remove_volume(self, name: str, *, namespace: str = "default", unknown_on: str = "") -> dict[str, Any]:
+        """Remove a local volume and delete its data. Fails with ``volume-in-use`` while an allocation uses it.
+
+        With `unknown_on`, remove the unknown volume on that node instead of the one that the cluster knows.
+        """
+        path = f"/v1/volumes/{quote(namespace, safe='')}/{quote(name, safe='')}/remove"
+        return await self._call("POST", path, query={"unknown_on": unknown_on})
+
+    async def adopt_volume(self, name: str, unknown_on: str, *, namespace: str = "default") -> dict[str, Any]:
+        """Let jobs use the unknown volume on the node `unknown_on`, such as one that a restored backup lacks."""
+        path = f"/v1/volumes/{quote(namespace, safe='')}/{quote(name, safe='')}/adopt"
+        return await self._call("POST", path, query={"unknown_on": unknown_on})
 
     async def pools(self) -> dict[str, Any]:
         """List node pools with their offered and allocated resources."""

@@ -218,6 +218,7 @@ class SyncClient:
     set_profile = _blocking(Client.set_profile)
     volumes = _blocking(Client.volumes)
     remove_volume = _blocking(Client.remove_volume)
+    adopt_volume = _blocking(Client.adopt_volume)
     pools = _blocking(Client.pools)
     pool = _blocking(Client.pool)
     set_pool = _blocking(Client.set_pool)

@@ -76,3 +76,31 @@ def test_exceeding_ephemeral_storage_fails_the_attempt_with_the_reason(nodes: Cl
     limit = {"limits": {"ephemeral-storage": "1Mi"}}
     said = batch(nodes, tmp_path, "big", "head -c 3M /dev/urandom > /var/tmp/big; sleep 600", 1, resources=limit)
     assert "evicted: it exceeded its ephemeral-storage of 1Mi" in said
+
+
+def test_drain_names_a_tied_allocation_which_then_waits_for_its_missing_volume(nodes: Cluster, tmp_path: Path) -> None:
+    def states() -> list[tuple[str, str]]:
+        return [(each["name"], each["state"]) for each in nodes.json("volume", "ls")["volumes"]]
+
+    job = {
+        "name": "store", "command": ["/bin/sh", "-c", "touch /data/db; exec sleep 600"], "minReadySeconds": 0,
+        "terminationGracePeriodSeconds": 0, "volumes": [{"name": "data", "local": {"name": "store"}}],
+        "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+    }  # fmt: skip
+    (tmp_path / "job.json").write_text(json.dumps(job))
+    nodes.json("run", str(tmp_path / "job.json"), "--wait")
+    node = nodes.json("job", "show", "store")["allocations"][0]["node"]
+    volume = nodes.directory / node / "volumes/local/default/store"
+    until((volume / "data/db").exists)
+    drained = nodes.run("node", "drain", node, "--wait")
+    assert (drained.returncode, "default/store.0 waits for the node" in drained.stdout) == (0, True), drained
+    volume.rename(volume.with_name("stray"))
+    nodes.json("node", "uncordon", node)
+    until(lambda: states() == [("store", "missing"), ("stray", "unknown")])
+    until(lambda: f"are missing on {node}" in nodes.run("job", "show", "store").stdout)
+    assert "volume default/store: files are missing" in nodes.run("status").stdout
+    assert f"its files are missing on {node}" in nodes.run("events").stdout
+    nodes.json("volume", "rm", "store")
+    nodes.json("volume", "adopt", "stray")
+    until(lambda: states() == [("store", "ready"), ("stray", "ready")])
+    nodes.json("stop", "store")

@@ -300,7 +300,7 @@ def check_no_transient_attempts(state: FSM, nodes: Iterable[str]) -> str:
     """Check that no attempt on these nodes is in a transient state: placed, stopping or unknown.
 
     An attempt that has not started may wait for a secret that does not exist. If its node was lost meanwhile, it stays
-    unknown, because a node first reports an attempt when it runs.
+    unknown, because a node first reports an attempt when it runs. The same holds for a volume that a wipe destroyed.
     """
     transient = (AllocationState.PLACED, AllocationState.STOPPING, AllocationState.UNKNOWN)
     for node in nodes:
@@ -308,6 +308,9 @@ def check_no_transient_attempts(state: FSM, nodes: Iterable[str]) -> str:
             row = state.store.find(*key)
             waiting = not state.store.attempts.started_ms[row] and not state.store.attempts.stop_index[row]
             if waiting and state.store.objects.missing(state.store.job_of(row).spec.workload):
+                continue
+            claims = claims_of(state.store.job_of(row).spec.workload, state.store.attempts.ordinal[row])
+            if not state.store.attempts.stop_index[row] and any(each in state.store.volumes.missing for each in claims):
                 continue
             if attempt_state in transient:
                 return f"{key[0]} of epoch {key[1]} on {node} is still {attempt_state.value}"

@@ -596,7 +596,7 @@ class NodeTable:
             self.endpoints_changed[slot] = None
 
     def touch_stops(self, slot: int, index: int) -> None:
-        """Record that attempts on the node were ordered to stop at `index`, or that their migration changed."""
+        """Record that attempts on the node were ordered to stop at `index`, or their migration or volumes changed."""
         self.stops_index[slot] = index
         self.touch(slot, index)
 

@@ -96,6 +96,7 @@ POST   /v1/config-maps/{namespace}/{name}            submit                 own
 POST   /v1/config-maps/{namespace}/{name}/remove     submit                 own
 GET    /v1/volumes                                   read                   any
 POST   /v1/volumes/{namespace}/{name}/remove         operate                own
+POST   /v1/volumes/{namespace}/{name}/adopt          operate                own
 GET    /v1/namespaces                                read                   any
 GET    /v1/namespaces/{namespace}                    read                   own
 POST   /v1/namespaces/{namespace}                    operate                none

@@ -135,3 +135,10 @@ def test_forgotten_lease_bound_is_caught_when_a_node_is_cut_off_as_the_leader_di
     for breaks, expected in (((), set()), (("lease-bound-forgotten",), {"no-early-node-loss"})):
         with runner(breaks) as run:
             assert {each.checker for each in run(replace(plan, faults=faults), False).failures} == expected
+
+
+def test_recreated_volume_is_caught_when_its_node_is_wiped() -> None:
+    plan = draw_plan(5, "direct", available=False)  # its jobs share a local volume
+    wipes = tuple(Fault("wipe-agent", 9_128, 1_000, (name,)) for name in plan.profile.agent_names)
+    with runner(("missing-volume-recreated",)) as run:
+        assert {each.checker for each in run(replace(plan, faults=wipes), False).failures} == {"local-volumes"}

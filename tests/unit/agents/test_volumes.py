@@ -74,16 +74,6 @@ async def test_empty_dir_is_measured_and_deleted_with_its_attempt(hook: Volumes,
     assert not list((tmp_path / "memory").iterdir())
 
 
-async def test_removal_deletes_only_a_volume_that_is_older_than_it(hook: Volumes, tmp_path: Path) -> None:
-    (await mounted(hook, launch_of({"local": {"name": "data"}})) / "row").touch()
-    hook.remove([("default/data", 4)])
-    await hook.collect(frozenset())
-    assert (await mounted(hook, launch_of({"local": {"name": "data"}}, epoch=9)) / "row").exists()
-    hook.remove([("default/data", 7)])
-    await hook.collect(frozenset())
-    assert not any("row" in files for _, _, files in os.walk(tmp_path))
-
-
 @pytest.mark.parametrize("target", ["/", "..", "inner/../..", "/proc/self/root", "planted"])
 def test_sub_path_cannot_leave_its_volume(tmp_path: Path, target: str) -> None:
     (tmp_path / "volume/inner").mkdir(parents=True)

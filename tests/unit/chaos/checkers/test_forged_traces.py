@@ -313,6 +313,11 @@ def virtual_ips_overlap(made: TraceBuilder) -> None:
     first(made, "address", "n2")["count"] = 3
 
 
+def volume_created_again(made: TraceBuilder) -> None:
+    for do in ("create", "open", "create"):
+        made.emit("a1", "mount", do=do, volume="default/data", index=7, allocation="default/ring.0")
+
+
 def volume_removed_in_use(made: TraceBuilder) -> None:
     bind = first(made, "place", "n2", do="bind", allocation="default/ring.0")
     made.insert("n2", "volume", bind, do="remove", index=bind["index"], volume="default/data")
@@ -804,6 +809,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (release_refused, "locks-linearizable"),
     (done_again, "session-request-once"),
     (volume_removed_in_use, "local-volumes"),
+    (volume_created_again, "local-volumes"),
     (isolation_raised_over_a_process, "minimum-isolation"),
     (both_displaced, "disruption-budget"),
     (all_replaced, "rollout-limits"),

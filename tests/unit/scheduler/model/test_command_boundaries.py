@@ -138,6 +138,8 @@ def cluster() -> tuple[World, list[commands.Command]]:
         commands.SetPool("default", 200, 100, now),
         commands.RemovePool("default", now),
         commands.RemoveVolume("default", "data"),
+        commands.ReportVolumes("a1", "i1", (("default/data", 7),), 1),
+        commands.AdoptVolume("default", "data", "a1", 1),
         commands.PutRoute(RouteSpec(name="web", backends=(Backend(service="web"),)), ("default",)),
         commands.RemoveRoute("default", "web"),
         commands.PutService(ServiceSpec(name="web", selector={"app": "web"}, ports=(ServicePort(port=80),))),

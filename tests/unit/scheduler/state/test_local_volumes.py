@@ -115,7 +115,8 @@ def test_volume_outlives_its_job_and_a_snapshot_until_it_is_removed() -> None:
 
     connected = DesiredStateTracker(restored, "a2", 1)
     connected.next()
-    removal = (("default/data", world.apply(REMOVE).index),)
+    removal = tuple((row.volume, row.index) for row in restored.store.volumes.named)
+    world.apply(REMOVE)
     assert connected.has_changes()
     for tracker in (connected, DesiredStateTracker(restored, "a2", 1)):
         desired = tracker.next()
@@ -174,3 +175,15 @@ def test_one_volume_cannot_be_listed_under_two_names() -> None:
     volumes = [{"name": "a", "local": {"name": "v", "per_allocation": True}}, {"name": "b", "local": {"name": "v-0"}}]
     with pytest.raises(JobFileError, match="v-0 is also"):
         resolve_object({"name": "db", "command": ["x"], "volumes": volumes})
+
+
+def test_assignment_is_sent_again_once_its_volume_was_created() -> None:
+    world = bound_to_a2()
+    tracker = DesiredStateTracker(world.state, "a2", 1)
+    [volume] = (tracker.next() or pytest.fail("no message")).assignments[0].volumes
+    for incarnation in ("earlier", "i1"):
+        assert not tracker.has_changes()
+        world.apply(commands.ReportVolumes("a2", incarnation, ((volume.volume, volume.index),), world.now_ms))
+    assert tracker.has_changes()
+    [created] = (tracker.next() or pytest.fail("no message")).assignments[0].volumes
+    assert (volume.was_created, created.was_created) == (False, True)

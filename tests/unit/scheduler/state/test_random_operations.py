@@ -99,6 +99,8 @@ class Cluster(World):
             (0.5, commands.SetNodeTaints(node, (taint,), (), now)),
             (1, commands.SetNodeTaints(node, (), (("t", ""),), now)),
             (2, commands.RemoveNode(node, now)),
+            (1, commands.ReportVolumes(rng.choice(NODES), "i1", (("default/v", rng.choice([0, 1])),), 1)),
+            (1, commands.AdoptVolume("default", "v", rng.choice(NODES), 1)),
             (1, commands.RemoveVolume("default", rng.choice(["v", "v-0", "v-1", name]))),
             (0.5, commands.PutRoute(RouteSpec(name=name, backends=(Backend(service=rng.choice(JOBS)),)))),
             (0.3, commands.RemoveRoute("default", name)),

@@ -283,6 +283,8 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
         commands.RemoveSite("gone", 1),
         commands.SetNodeFacts(("a9",), NodeFacts("gone"), False),
         commands.AdvanceTime(),
+        commands.AdoptVolume("default", "gone", "a9", 1),
+        commands.ReportVolumes("a9", "i1", (("default/gone", 7),), 1),
         commands.RemoveObject("secret", "default", "gone", False, 1),
         commands.PutObject("secret", "default", "gone", (), b"", 1, 1),
         commands.Rebalance("default", "defragment", (PlannedMove(gone, 1, "a9", "a8", "why"),), gone, 1),
