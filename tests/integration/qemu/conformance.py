@@ -356,6 +356,7 @@ class Conformance(unittest.TestCase):
                 with contextlib.suppress(OSError):
                     os.rmdir(other)
 
+    @unittest.skipIf("WITHOUT_IMAGES" in os.environ, "runc is slow under emulation")
     def test_an_image_runs_in_its_cgroup_is_adopted_and_can_be_entered(self) -> None:
         self.client.ask("shutdown", stop_workloads=True)
         self.launch("oci")

@@ -174,8 +174,8 @@ def overlay(target: Path) -> None:
         archive(Path(directory), target)
 
 
-def boot(deadline_s: float, say: Any = None) -> tuple[dict[str, Any] | None, str]:
-    """Boot, run the suite, power off.
+def boot(deadline_s: float, say: Any = None, *, images: bool = True) -> tuple[dict[str, Any] | None, str]:
+    """Boot, run the suite, power off. Without `images`, the suite skips its slowest case, which uses runc.
 
     Returns:
         (its summary or None, everything the console said).
@@ -192,10 +192,9 @@ def boot(deadline_s: float, say: Any = None) -> tuple[dict[str, Any] | None, str
         command += ["-blockdev", "null-co,node-name=disk,read-zeroes=on", "-device", "nvme,drive=disk,serial=1"]
         command += ["-m", "1024", "-nographic", "-nodefaults", "-serial", "stdio", "-no-reboot"]
         command += ["-kernel", str(image), "-initrd", str(whole)]
-        command += [
-            "-append",
-            "console=ttyS0 quiet panic=-1 loglevel=3 mitigations=off cryptomgr.notests numa_balancing=disable",
-        ]
+        options = "console=ttyS0 quiet panic=-1 loglevel=3 mitigations=off cryptomgr.notests numa_balancing=disable"
+        # The kernel puts parameters that it does not know into init's environment.
+        command += ["-append", options if images else f"{options} WITHOUT_IMAGES=1"]
         with subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
         ) as machine:

@@ -12,6 +12,7 @@ import pytest
 from agents.hardware import cpus
 from scheduler.model.types import Limits
 from tests.integration.qemu import machine
+from tests.support.budget import SOAK
 from tests.support.scheduler_world import MIB, World, job
 
 BOOT_S_MAX = 500
@@ -24,14 +25,14 @@ def booted() -> tuple[dict[str, Any] | None, str]:
     """One boot for all that is asked of it: (the suite's summary, the console)."""
     missing = machine.missing_tools()
     assert not missing, f"apt-get install --no-install-recommends {' '.join(missing)}"
-    return machine.boot(BOOT_S_MAX)
+    return machine.boot(BOOT_S_MAX, images=SOAK)  # in CI, test_conformance.py runs that case on the host
 
 
 def test_the_conformance_suite_passes_on_cgroup_v2(booted: tuple[dict[str, Any] | None, str]) -> None:
     summary, console = booted
     assert summary is not None, console[-4000:]
     assert summary["failed"] == [], console[-8000:]
-    assert (summary["kind"], summary["ran"], summary["skipped"]) == ("v2", 14, 0)
+    assert (summary["kind"], summary["ran"], summary["skipped"]) == ("v2", 14, 0 if SOAK else 1)
 
 
 def test_in_a_container_on_cgroup_v2_an_agent_gets_limits_once_the_container_is_prepared(
