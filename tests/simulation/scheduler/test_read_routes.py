@@ -139,6 +139,7 @@ def test_reads_propose_nothing_after_a_node_was_removed_or_an_internal_error(
     api.until(lambda: api.call("GET", "/v1/volumes")["volumes"])
     api.isolate("a1")
     api.until(lambda: api.ask("/v1/nodes/a1/remove", {}).status == 200)
+    assert b"that node was removed" in api.ask("/v1/jobs/default/db").body, "also during its backoff"
     api.world.run_for(3)
 
     proposed: list[Any] = []
