@@ -10,6 +10,7 @@ import itertools
 import re
 import time
 from collections.abc import Awaitable, Callable
+from functools import cache
 from typing import Annotated, Any
 
 import msgspec
@@ -209,7 +210,8 @@ class JobHandlers:
         frozen = services.state.freeze()
 
         def simulate(checkpoint: Callable[[], None]) -> dict[str, Any]:
-            deadline_s = time.thread_time() + DRY_RUN_S
+            # It counts from the first round, because copying a large state could use it up.
+            deadline_s = cache(lambda: time.thread_time() + DRY_RUN_S)
             return dry_run(
                 frozen,
                 command,
@@ -217,7 +219,7 @@ class JobHandlers:
                 services.state.profiles,
                 reveal=sees_values(call.caller),
                 checkpoint=checkpoint,
-                is_late=lambda: time.thread_time() > deadline_s,
+                is_late=lambda: time.thread_time() > deadline_s(),
             )
 
         try:

@@ -69,16 +69,16 @@ def test_a_copied_directory_is_refused() -> None:
 
 def test_a_directory_of_a_newer_version_is_refused() -> None:
     disk = closed_store(FaultyDisk(Random(1)))
-    rewrite_identity(disk, format=3)
-    with pytest.raises(StoreTooNew, match="format 3") as caught:
+    rewrite_identity(disk, format=4)
+    with pytest.raises(StoreTooNew, match="format 4") as caught:
         opened(disk)
     assert caught.value.hint
 
 
 def test_directory_in_an_older_format_is_rejected() -> None:
     disk = closed_store(FaultyDisk(Random(1)))
-    rewrite_identity(disk, format=1)
-    with pytest.raises(StoreTooOld, match="format 1") as caught:
+    rewrite_identity(disk, format=2)
+    with pytest.raises(StoreTooOld, match="format 2") as caught:
         opened(disk)
     assert caught.value.hint
 
