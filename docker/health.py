@@ -19,6 +19,8 @@ TIMEOUT_S = 2.0
 API = "127.0.0.1:7200"
 CHAOS_API = "127.0.0.1:8474"
 CREDENTIALS = os.environ.get("SKERRY_SECURITY_TLS_DIR", "/run/skerry")
+if "SHARED_DATA_DIR" in os.environ:  # a health check does not inherit what the entry point exports
+    CREDENTIALS = f"{os.environ['SHARED_DATA_DIR']}/{socket.gethostname()}/tls"
 
 
 def get(address: str, path: str, *, token_file: str = "", tls: bool = True) -> bool:

@@ -284,6 +284,9 @@ def test_extra_agent_enrols_with_the_join_token(cluster: ComposeCluster) -> None
     cluster.command(*cluster.compose, "up", "-d", "--no-deps", "--scale", "agent=1", "agent")
     until(lambda: len(cluster.json("node", "ls")["nodes"]) == 5)
     assert cluster.anonymous_volumes() == []
+    cluster.forget_containers()
+    check = "docker", "exec", cluster.container("agent"), "health", "node", "n1:7100", "n2:7100", "n3:7100"
+    until(lambda: " 200 " in cluster.command(*check, code=None))
 
 
 def test_an_agent_killed_outright_leaves_no_cgroup_behind(cluster: ComposeCluster) -> None:
