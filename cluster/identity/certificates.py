@@ -35,8 +35,12 @@ from cluster.identity.tls import CA, CA_KEY, CERTIFICATE, KEY, link_client_conte
 
 CA_LIFETIME_S = 10 * 365 * 86_400
 PINNED_LIFETIME_S = 2 * 86_400
-BACKDATE_S = 3_600
-"""Certificates are valid from this long before they are issued, to tolerate clock skew."""
+BACKDATE_S = CA_LIFETIME_S
+"""Certificates are valid from this long before they are issued.
+
+A clock that was ahead then issues nothing that is invalid after its correction. That matters most for nodes, which need
+a valid certificate to get the next one. A later start date would protect nothing: the key did not exist before.
+"""
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 REFUSAL_LOG_INTERVAL_S = 5.0
 
@@ -67,6 +71,23 @@ def fingerprint(certificate_pem: str) -> str:
 def first_certificate(pem: str) -> str:
     """Return only the first certificate of a PEM text; raises ValueError."""
     return x509.load_pem_x509_certificate(pem.encode()).public_bytes(Encoding.PEM).decode()
+
+
+def issued_lifetime_s(starts_s: float, expires_s: float) -> float:
+    """Return the lifetime with which a certificate was issued, given its validity period in Unix seconds."""
+    period_s = expires_s - starts_s
+    return period_s - BACKDATE_S if period_s > BACKDATE_S else period_s
+
+
+def validity_problem(certificate: x509.Certificate) -> str:
+    """Return why a certificate is not valid by this machine's clock, as a predicate such as "expired on ...", or ""."""
+    now_s = time.time()
+    clock = f"this machine's clock says {datetime.fromtimestamp(now_s, UTC):%F %T} UTC"
+    if now_s < certificate.not_valid_before_utc.timestamp():
+        return f"is not valid before {certificate.not_valid_before_utc:%F %T} UTC ({clock})"
+    if now_s >= certificate.not_valid_after_utc.timestamp():
+        return f"expired on {certificate.not_valid_after_utc:%F %T} UTC ({clock})"
+    return ""
 
 
 def signing_request(directory: Path) -> str:
@@ -129,9 +150,9 @@ def _subject(cluster: str, name: str) -> x509.Name:
 
 
 def _builder(
-    subject: x509.Name, key: ec.EllipticCurvePublicKey, lifetime_s: float, *, is_ca: bool
+    subject: x509.Name, key: ec.EllipticCurvePublicKey, lifetime_s: float, *, is_ca: bool, now_s: float = 0.0
 ) -> x509.CertificateBuilder:
-    now = datetime.now(UTC)
+    now = datetime.fromtimestamp(now_s or time.time(), UTC)
     usage = x509.KeyUsage(
         digital_signature=True, key_cert_sign=is_ca, crl_sign=is_ca, content_commitment=False, key_encipherment=False,
         data_encipherment=False, key_agreement=False, encipher_only=False, decipher_only=False,
@@ -178,11 +199,14 @@ class Authority:
         (directory / CA).chmod(0o644)
         return cls(directory)
 
-    def sign(self, request_pem: str, principal: Principal, hosts: Iterable[str], lifetime_s: float) -> str:
+    def sign(
+        self, request_pem: str, principal: Principal, hosts: Iterable[str], lifetime_s: float, now_s: float = 0.0
+    ) -> str:
         """Issue a certificate in PEM. Only the public key is taken from the request.
 
         Args:
             hosts: Further DNS names and IP addresses under which clients reach a replica. Ignored for nodes.
+            now_s: The Unix time of issue. The default is this machine's clock.
 
         Raises:
             BadRequest: The signing request is not valid.
@@ -194,7 +218,7 @@ class Authority:
             usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
         subject = _subject(principal.cluster, f"{principal.role} {principal.name}")
         builder = (
-            _builder(subject, _requested_key(request_pem), lifetime_s, is_ca=False)
+            _builder(subject, _requested_key(request_pem), lifetime_s, is_ca=False, now_s=now_s)
             .issuer_name(self._certificate.subject)
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
             .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
@@ -232,7 +256,7 @@ class Credentials:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        ca = _load_certificate(directory / CA)
+        self._ca = ca = _load_certificate(directory / CA)
         self.ca_pem = ca.public_bytes(Encoding.PEM).decode()
         self.ca_expires_s = ca.not_valid_after_utc.timestamp()
         self.authority = Authority(directory) if (directory / CA_KEY).exists() else None
@@ -258,7 +282,19 @@ class Credentials:
     @property
     def renew_s(self) -> float:
         """When to renew the certificate, in Unix seconds: halfway through its lifetime."""
-        return (self._certificate.not_valid_before_utc.timestamp() + BACKDATE_S + self.expires_s) / 2
+        return (
+            self.expires_s - issued_lifetime_s(self._certificate.not_valid_before_utc.timestamp(), self.expires_s) / 2
+        )
+
+    @property
+    def problem(self) -> str:
+        """Why the certificate is not valid now, or "". See `validity_problem`."""
+        return validity_problem(self._certificate)
+
+    @property
+    def ca_problem(self) -> str:
+        """Why the CA is not valid now, or "". No renewal helps then."""
+        return validity_problem(self._ca)
 
     def require(self, cluster: str, role: Role, name: str) -> None:
         """Raise ConfigError unless the certificate is for this process, and is valid or can be renewed locally."""
@@ -269,10 +305,10 @@ class Credentials:
                 f"but this is {role} {name} of cluster {cluster}",
                 hint="check security.tls_dir, cluster.name and the ID",
             )
-        if self.expires_s <= time.time() and self.authority is None:
+        if self.problem and self.authority is None:
             raise ConfigError(
-                f"{self.directory / CERTIFICATE} expired on {self._certificate.not_valid_after_utc:%F %T} UTC",
-                hint="start with a new --join-token; the machine keeps its name"
+                f"{self.directory / CERTIFICATE} {self.problem}",
+                hint="if the clock is right, start with a new --join-token; the machine keeps its name"
                 + (f". Without a quorum, copy {CA_KEY} into this directory instead" if role is Role.REPLICA else ""),
             )
 
@@ -280,12 +316,14 @@ class Credentials:
         """Save a renewed certificate and use it for new connections. Open connections are not affected.
 
         Raises:
-            ValueError: It is not a certificate for this process's key.
+            ValueError: It is not a certificate for this process's key, or is not valid now.
             OSError: It cannot be saved.
         """
         certificate = x509.load_pem_x509_certificate(certificate_pem.encode())
         if certificate.public_key() != self._certificate.public_key():
             raise ValueError("the certificate is for another key")
+        if problem := validity_problem(certificate):
+            raise ValueError(f"the new certificate {problem}, so this clock or the issuer's is wrong")
         write_secret(self.directory / CERTIFICATE, certificate_pem)
         self._certificate = certificate
         self._load_contexts()

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import ssl
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -24,7 +23,7 @@ from cluster.errors import BadCertificate, BadJoinToken, ConfigError, PeerError,
 from cluster.http.problems import Problem, refusal_of
 from cluster.identity.certificates import Credentials, fingerprint, first_certificate, signing_request, write_secret
 from cluster.identity.principal import Role
-from cluster.identity.tls import CA, CERTIFICATE, expecting, link_client_context
+from cluster.identity.tls import CA, CERTIFICATE, expecting, link_client_context, unverified_context
 from cluster.net.interfaces import DialRefused, Network
 from cluster.net.tcp import AiohttpNetwork
 from raft.errors import SkerryError
@@ -136,10 +135,8 @@ async def enrol(
 
 
 async def _download_ca(address: str, pinned: str, routes: Mapping[str, str] | None) -> str:
-    unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    unverified.check_hostname, unverified.verify_mode = False, ssl.CERT_NONE
     try:
-        offered = await exchange(AiohttpNetwork(routes, unverified), address, CA_PATH, None)
+        offered = await exchange(AiohttpNetwork(routes, unverified_context()), address, CA_PATH, None)
         ca_pem = first_certificate(offered.certificate)  # a second certificate must not become trusted with it
     except (ValueError, PeerError):
         ca_pem = ""
@@ -188,7 +185,7 @@ async def exchange(
 
 
 class Renewer:
-    """Renews a process's certificate halfway through its lifetime, or at once if it lacks one of `hosts`.
+    """Renews a process's certificate halfway through its lifetime, or at once if it is invalid or lacks a host.
 
     Args:
         network: Dials with the process's current certificate.
@@ -219,32 +216,52 @@ class Renewer:
         credentials, pause_s = self._credentials, RETRY_S
         complete = set(self._hosts) <= set(credentials.hosts)
         while True:
-            if complete and (left_s := credentials.renew_s - time.time()) > 0:
+            if problem := credentials.ca_problem:
+                self._report_invalid_ca(problem)
+                await asyncio.sleep(RETRY_S)
+                continue
+            if complete and not credentials.problem and (left_s := credentials.renew_s - time.time()) > 0:
+                self.alert = ""
                 await asyncio.sleep(min(left_s, CHECK_S))
                 continue
             try:
-                credentials.install(await self._certificate())
+                await self._renew()
             except (SkerryError, OSError, ValueError) as error:
                 left_s = credentials.expires_s - time.time()
                 expiry = f"expires in {left_s / 3600:.1f} h" if left_s > 0 else "has expired"
+                if left_s > 0 and credentials.problem:
+                    expiry = credentials.problem
                 self.alert = f"the certificate of {credentials.principal.name} {expiry} and cannot be renewed: {error}"
                 log.warning(self.alert, hint=getattr(error, "hint", ""))
                 pause_s = min(2 * pause_s, CHECK_S, max(RETRY_S, left_s / 4) if left_s > 0 else CHECK_S)
             else:
                 self.alert, complete, pause_s = "", True, RETRY_S
                 log.info("renewed the certificate", valid_s=round(credentials.expires_s - time.time()))
+                if credentials.renew_s <= time.time():  # this clock is far ahead of the issuer's
+                    pause_s = min(CHECK_S, max(RETRY_S, (credentials.expires_s - time.time()) / 4))
             await asyncio.sleep(pause_s)
 
-    async def _certificate(self) -> str:
+    def _report_invalid_ca(self, problem: str) -> None:
+        is_new = not self.alert.startswith("the CA")
+        self.alert = f"the CA of {self._credentials.principal.name} {problem}"
+        if is_new:
+            log.error(self.alert, hint="correct the clock; if it is right, create a new CA with `skerry tls init`")
+
+    async def _renew(self) -> None:
+        """Install a new certificate. A replica whose clock yields an invalid one is skipped like one that is down."""
         credentials = self._credentials
         hosts = tuple(dict.fromkeys((*credentials.hosts, *self._hosts)))
         request = CertificateRequest(signing_request(credentials.directory), hosts)
         if credentials.authority is not None:
-            return credentials.authority.sign(request.signing_request, credentials.principal, hosts, self._lifetime_s)
-        failure: SkerryError = PeerNotReached("no other replica is known", hint="copy ca-key.pem to this replica")
+            signed = credentials.authority.sign(request.signing_request, credentials.principal, hosts, self._lifetime_s)
+            credentials.install(signed)
+            return
+        failure: Exception = PeerNotReached("no other replica is known", hint="copy ca-key.pem to this replica")
         for address in tuple(self._addresses()):
             try:
-                return (await exchange(self._network, address, RENEW_PATH, request)).certificate
-            except SkerryError as error:
+                credentials.install((await exchange(self._network, address, RENEW_PATH, request)).certificate)
+            except (SkerryError, ValueError) as error:
                 failure = failure if isinstance(failure, PeerError) and not failure.peer_retryable else error
+            else:
+                return
         raise failure

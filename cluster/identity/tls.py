@@ -18,8 +18,8 @@ CA, CERTIFICATE, KEY = "ca.pem", "cert.pem", "key.pem"
 CA_KEY, API_TOKEN, SECRETS_KEY = "ca-key.pem", "token", "secrets-key"
 """The files that only replicas have. A replica that enrolled with a join token does not get the CA's key."""
 
-_EXPIRED = 10
-"""OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED."""
+_NOT_YET_VALID, _EXPIRED = 9, 10
+"""OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED."""
 _UNKNOWN_ISSUER = (7, 18, 19, 20, 21)
 """OpenSSL's verification errors for a certificate that the trusted CA did not sign."""
 _REASONS = {
@@ -38,11 +38,24 @@ def is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
+def _original(error: BaseException | None) -> BaseException | None:
+    """Return OpenSSL's error, which aiohttp wraps."""
+    while error is not None and not getattr(error, "library", None):
+        error = error.__cause__
+    return error
+
+
+def is_validity_error(error: BaseException) -> bool:
+    """Return whether a handshake failed because a certificate has expired or is not valid yet."""
+    return getattr(_original(error), "verify_code", None) in (_NOT_YET_VALID, _EXPIRED)
+
+
 def describe_tls_error(error: BaseException | None) -> str:
     """Explain the TLS failure that caused `error`, or return "" if there was none."""
-    while error is not None and not getattr(error, "library", None):  # aiohttp wraps the original
-        error = error.__cause__
+    error = _original(error)
     if isinstance(error, ssl.SSLCertVerificationError):
+        if error.verify_code == _NOT_YET_VALID:
+            return "the peer's certificate or its CA is not valid yet: a clock is wrong, or was when it was issued"
         if error.verify_code == _EXPIRED:
             return "the peer's certificate has expired"
         if error.verify_code in _UNKNOWN_ISSUER:
@@ -151,6 +164,13 @@ def link_client_context(ca_pem: str, cluster: str = "") -> ssl.SSLContext:
     context.check_hostname = False  # links may pass through a proxy
     context.cluster = cluster
     context.load_verify_locations(cadata=ca_pem)
+    return context
+
+
+def unverified_context() -> ssl.SSLContext:
+    """Create a context that accepts any server. Nothing secret may be sent through it."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context
 
 

@@ -242,7 +242,7 @@ class CertificateIssuer:
 
     def _sign(self, authority: Authority, request: CertificateRequest, principal: Principal) -> str:
         lifetime_s = self._config.security.certificate_lifetime_s
-        return authority.sign(request.signing_request, principal, request.hosts, lifetime_s)
+        return authority.sign(request.signing_request, principal, request.hosts, lifetime_s, self._wall_ms() / 1000)
 
     def _authority(self) -> Authority:
         if self._credentials.authority is None:

@@ -28,7 +28,7 @@ from agents.network.host import blocking_chain
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.isolation import CAP_SYS_ADMIN
 from agents.sandboxer.linux import firewall, namespaces, network, seccomp, syscalls, uids
-from cluster.identity.certificates import BACKDATE_S
+from cluster.identity.certificates import issued_lifetime_s
 from cluster.runtime.bounded_clock import kernel_error_us
 from raft.errors import SkerryError
 from scheduler.model.drivers import AVAILABLE, DRIVERS, OCI, driver_label, node_drivers
@@ -252,9 +252,9 @@ def check_certificates(by_address: dict[str, Any], authorities: list[Any], now_s
     """Check the expiry of certificates, given as `ssl` returns them. Replicas renew theirs halfway."""
     overdue, left_s = [], []
     for address, certificate in by_address.items():
-        issued_s, expires_s = (ssl.cert_time_to_seconds(certificate[key]) for key in ("notBefore", "notAfter"))
+        starts_s, expires_s = (ssl.cert_time_to_seconds(certificate[key]) for key in ("notBefore", "notAfter"))
         left_s.append(expires_s - now_s)
-        if left_s[-1] < (expires_s - issued_s - BACKDATE_S) / 4:
+        if left_s[-1] < issued_lifetime_s(starts_s, expires_s) / 4:
             overdue.append(address)
     expiry = f"the first expires in {min(left_s) / DAY_S:.1f} days"
     problem = f"{', '.join(overdue)} not renewed; {expiry}" if overdue else ""

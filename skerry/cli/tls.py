@@ -348,7 +348,7 @@ def with_identity(load: Callable[[], LoadedConfig], role: Role, join_token: str 
     if not config.security.tls_dir:
         return loaded
     directory = Path(config.security.tls_dir)
-    if join_token and (not (directory / CERTIFICATE).exists() or Credentials(directory).expires_s <= time.time()):
+    if join_token and (not (directory / CERTIFICATE).exists() or Credentials(directory).problem):
         _enrol(loaded, role, join_token)
         loaded = load()  # a replica has received files that settings default to
         config = loaded.config

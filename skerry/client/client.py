@@ -20,7 +20,7 @@ from zlib import crc32
 
 import msgspec
 
-from cluster.identity.tls import describe_tls_error
+from cluster.identity.tls import describe_tls_error, is_validity_error
 from cluster.runtime.clock import SystemClock
 from raft.errors import OutcomeUnknown, SkerryError
 from scheduler.errors import LockLost
@@ -1070,7 +1070,8 @@ class Client:
             ) from None
         except OSError as error:
             if isinstance(error, NotSent) and describe_tls_error(error):
-                raise Unreachable(f"cannot connect to {address}: {_cause(error)}", hint=TLS_HINT) from None
+                hint = await self._connection.validity_hint(address) if is_validity_error(error) else TLS_HINT
+                raise Unreachable(f"cannot connect to {address}: {_cause(error)}", hint=hint) from None
             reason, hint = f"no response from {address}: {_cause(error)}", CHECK_HINT
             if address.startswith("http:") and not isinstance(error, NotSent):
                 hint += " If it uses TLS, leave out http:// and pass --ca-file (SKERRY_CA_FILE)"

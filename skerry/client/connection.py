@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import os
 import ssl
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
 from cluster.errors import ClearText
-from cluster.identity.tls import api_client_context, is_loopback
+from cluster.identity.tls import api_client_context, is_loopback, unverified_context
 
 if TYPE_CHECKING:
     import aiohttp
 
 CA_VARIABLE, CLEAR_TEXT_VARIABLE = "SKERRY_CA_FILE", "SKERRY_ALLOW_CLEAR_TEXT"
+INSPECT_TIMEOUT_S = 1.0
 
 
 def clear_text_allowed() -> bool:
@@ -56,6 +60,30 @@ class Connection:
                 hint=f"use https://; on a trusted network, pass --allow-clear-text or set {CLEAR_TEXT_VARIABLE}=true",
             )
         return f"{scheme}://{rest}"
+
+    async def validity_hint(self, url: str) -> str:
+        """Return the hint for a server whose certificate or CA has expired or is not valid yet.
+
+        OpenSSL's error has no dates, so the certificate is read over an unverified connection that sends nothing.
+        """
+        from cryptography import x509  # slow to import, like the next
+
+        from cluster.identity.certificates import validity_problem
+
+        certificates = [("the CA", each) for each in (self.tls.get_ca_certs(binary_form=True) if self.tls else ())]
+        parts = urlsplit(url)
+        with contextlib.suppress(OSError):
+            async with asyncio.timeout(INSPECT_TIMEOUT_S):
+                _, writer = await asyncio.open_connection(parts.hostname, parts.port or 443, ssl=unverified_context())
+            served = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+            writer.transport.abort()
+            certificates.append(("the server's certificate", served))
+        advice = "check the clocks of this machine and of the replica"
+        for name, encoded in certificates:
+            with contextlib.suppress(ValueError, x509.InvalidVersion):
+                if problem := validity_problem(x509.load_der_x509_certificate(encoded)):
+                    return f"{name} {problem}; {advice}"
+        return advice
 
     def connector(self) -> aiohttp.TCPConnector:
         """Create an aiohttp connector that trusts the CA."""
