@@ -6,6 +6,7 @@ are positive, and 0 means "none".
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import Annotated, TypeVar
 
 import msgspec
@@ -47,6 +48,19 @@ NOOP, COMMAND, CONFIGURATION = 0, 1, 2
 
 NO_REPLY = -1
 """The `sequence` of an Append that only announces a commit. Followers do not reply unless they reject it."""
+
+
+class Space(IntEnum):
+    """How much room a replica has for its log, best first.
+
+    - OK: Nothing has failed for lack of space.
+    - LOW: The disk is full, but entries still fit into the space that was allocated in advance.
+    - NONE: The replica cannot append. It can still vote.
+    """
+
+    OK = 0
+    LOW = 1
+    NONE = 2
 
 
 class Entry(Struct, frozen=True, array_like=True, gc=False):
@@ -130,7 +144,7 @@ class AppendReply(Struct, frozen=True, gc=False, array_like=True, tag=2):
     (§5.3).
 
     A reply to a timed heartbeat echoes `sent_ns` and reports the follower's election timeout (`timeout_ns`) and recent
-    write latency (`write_ns`). Otherwise these are 0.
+    write latency (`write_ns`). Otherwise these are 0. Every reply reports the follower's `space`.
     """
 
     term: Term
@@ -142,6 +156,7 @@ class AppendReply(Struct, frozen=True, gc=False, array_like=True, tag=2):
     sent_ns: int = 0
     timeout_ns: Annotated[int, Meta(ge=0)] = 0
     write_ns: Annotated[int, Meta(ge=0)] = 0
+    space: Space = Space.OK
 
 
 class VoteRequest(Struct, frozen=True, gc=False, array_like=True, tag=3):

@@ -47,6 +47,7 @@ from chaos.checkers.provisional import (
     later_edit_wins,
     revoked_edit_rejected,
 )
+from chaos.checkers.raft_disks import full_leader_hands_over
 from chaos.checkers.raft_elections import (
     ElectedByQuorum,
     ElectionSafety,
@@ -157,6 +158,7 @@ _RULES = (
 CHECKERS: dict[str, Checker] = {
     **{rule.name: RuleChecker(rule) for rule in _RULES},
     "cut-off-leader-steps-down": cut_off_leader_steps_down,
+    "full-leader-hands-over": full_leader_hands_over,
     "no-stale-read": no_stale_read,
     "linearizable": linearizable,
     "locks-linearizable": locks_linearizable,

@@ -95,6 +95,10 @@ def transfer_to_lagging(self: LeadershipTransfer) -> None:
     state.send(self._transferee, TimeoutNow(state.term))
 
 
+def stay_on_full_disk(self: LeadershipTransfer) -> None:
+    """`full-leader-stays`: a leader with a full disk does not hand over."""
+
+
 def ignore_lost_quorum(self: Replication) -> None:
     """`no-check-quorum`: a leader without a quorum does not step down."""
     self._check_quorum_deadline_ns = self._quorum_deadline_ns()

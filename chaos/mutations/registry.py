@@ -76,6 +76,12 @@ ALL = (
         "cut-off-leader-steps-down",
     ),
     Mutation(
+        "full-leader-stays",
+        "a leader with a full disk blocks all writes, although the other replicas could commit them",
+        _REPLICA, "raft.core.transfer", "LeadershipTransfer.leave_full_disk", consensus.stay_on_full_disk,
+        "full-leader-hands-over",
+    ),
+    Mutation(
         "transfer-to-lagging-member",
         "a transfer target that lacks entries cannot win, but deposes the leader by trying",
         _REPLICA, "raft.core.transfer", "LeadershipTransfer._send_timeout_now", consensus.transfer_to_lagging,

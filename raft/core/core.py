@@ -29,6 +29,7 @@ from raft.core.events import (
     SnapshotLost,
     SnapshotReceived,
     SnapshotTaken,
+    SpaceChanged,
     StateDropped,
     Tick,
     TransferLeadership,
@@ -63,6 +64,7 @@ from raft.messages import (
     SnapshotHeader,
     SnapshotId,
     SnapshotReply,
+    Space,
     TimeoutNow,
     VoteReply,
     VoteRequest,
@@ -83,6 +85,8 @@ RaftMessage = (
 )
 """Messages of the Raft protocol proper, as opposed to bootstrap and digest messages. Most frequent first."""
 _RESPONSES = (AppendReply, VoteReply, SnapshotReply)
+STALLED_NS = 5_000_000_000
+"""A replica reports that it cannot append once a write has taken this long."""
 
 
 class Core:
@@ -135,6 +139,8 @@ class Core:
                 self._membership.request(event)
             case PeerGone():
                 self._elections.leader_gone(event.peer)
+            case SpaceChanged():
+                state.space = event.space
             case WritesTimed():
                 self._slow_disk_detector.on_writes_timed(event)
             case SnapshotTaken():
@@ -154,13 +160,15 @@ class Core:
             self._membership.advance()
         if state.diverged:
             self._digests.advance()
+        if state.space and state.is_leader:
+            self._transfer.leave_full_disk()
         if self._transfer.in_progress:
             self._transfer.advance()
         if self._refetch.retry_deadline_ns != NEVER_NS:
             self._refetch.advance()
         if state.is_leader:
             self._leases.advance()
-        self._reads.advance(may_write=not (self._transfer.in_progress or state.disk_full))
+        self._reads.advance(may_write=not (self._transfer.in_progress or state.space))
         return state.finish_step()
 
     def next_deadline_ns(self) -> int:
@@ -177,7 +185,9 @@ class Core:
     @property
     def _rejection_code(self) -> str:
         """The error code with which a leader rejects proposals, or "" if it accepts them."""
-        return "handing-over" if self._transfer.in_progress else self._digests.rejection_code
+        if self._transfer.in_progress:
+            return "handing-over"
+        return self._digests.rejection_code or ("disk-full" if self._replication.lacks_space() else "")
 
     # -- time ----------------------------------------------------------------------------------
 
@@ -207,7 +217,6 @@ class Core:
         state = self._state
         if (started_ns := state.unstable.oldest_write_ns) is not None:
             state.observe_write(state.now_ns - started_ns)
-        state.disk_full = event.full
         state.unstable.completed(event.write, event.last_term, event.last_index, state.log)
         state.announce_durable(event.write)
         if state.is_leader:
@@ -357,6 +366,18 @@ class Core:
     def slow_disks(self) -> tuple[tuple[str, int], ...]:
         """On a leader, (replica, write latency in ns) for each slow disk. Empty otherwise."""
         return self._slow_disk_detector.disks if self.role is Role.LEADER else ()
+
+    @property
+    def space(self) -> Space:
+        """The room on the local disk."""
+        return self._state.space
+
+    @property
+    def can_append(self) -> bool:
+        """Whether the local disk takes entries: it has room, and no write has stalled."""
+        state = self._state
+        started_ns = state.unstable.oldest_write_ns
+        return state.space is not Space.NONE and (started_ns is None or state.now_ns - started_ns < STALLED_NS)
 
     @property
     def voted_for(self) -> str | None:

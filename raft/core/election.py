@@ -11,7 +11,7 @@ from __future__ import annotations
 from raft.core.events import Role
 from raft.core.quorum import jointly_lost, jointly_won, majority
 from raft.core.state import NEVER_NS, State
-from raft.messages import TimeoutNow, VoteReply, VoteRequest
+from raft.messages import Space, TimeoutNow, VoteReply, VoteRequest
 
 TIEBREAK_RANGE = 1 << 16
 
@@ -69,7 +69,8 @@ class Elections:
         state = self._state
         if state.role is Role.FOLLOWER and state.leader == peer:
             state.leader_heard_ns = -NEVER_NS
-            self.timeout(f"the connection to {peer} closed and reconnecting is refused")
+            if state.space is Space.OK:  # otherwise it only becomes willing to vote
+                self.timeout(f"the connection to {peer} closed and reconnecting is refused")
 
     def on_timeout_now(self, sender: str, message: TimeoutNow) -> None:
         """Campaign at once, without a pre-vote, to complete a leadership transfer (dissertation §3.10).

@@ -12,7 +12,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 from raft.core.confchange import Change
-from raft.messages import Base, Configuration, Entry, HardState, Message, Snapshot, SnapshotChunk, SnapshotId
+from raft.messages import Base, Configuration, Entry, HardState, Message, Snapshot, SnapshotChunk, SnapshotId, Space
 
 
 class Role(StrEnum):
@@ -354,14 +354,19 @@ class Persisted(Struct, frozen=True, gc=False):
     Attributes:
         last_term, last_index: The end of the log at the time of the write, so that a suffix overwritten since then
         never counts as durable.
-        full: The disk is full except for the space reserved for terms and votes.
     """
 
     now_ns: int
     write: int
     last_term: int
     last_index: int
-    full: bool = False
+
+
+class SpaceChanged(Struct, frozen=True, gc=False):
+    """The room on the local disk has changed."""
+
+    now_ns: int
+    space: Space
 
 
 class WritesTimed(Struct, frozen=True, gc=False):
@@ -430,6 +435,7 @@ Event = (
     | PeerGone
     | ReadRequested
     | Persisted
+    | SpaceChanged
     | WritesTimed
     | ApplyDone
     | Digested

@@ -23,6 +23,7 @@ from raft.messages import (
     Entry,
     SnapshotChunk,
     SnapshotReply,
+    Space,
     decode_configuration,
 )
 
@@ -70,7 +71,7 @@ def on_append(state: State, sender: str, message: Append) -> None:
     # Entries are acknowledged only once they are durable. A heartbeat is answered at once with what is already durable,
     # so that a slow disk does not look like a lost follower.
     if message.sequence != NO_REPLY:
-        reply = AppendReply(state.term, True, match, 0, 0, message.sequence, *_timing_fields(state, message))
+        reply = AppendReply(state.term, True, match, 0, 0, message.sequence, *_status_fields(state, message))
         state.send(sender, reply, after_persist=match > state.unstable.index)
     if min(message.commit_index, last) > state.commit_index:
         commit(state, min(message.commit_index, last))
@@ -128,13 +129,14 @@ def _conflict_reply(state: State, message: Append) -> AppendReply:
 
 
 def _rejection(state: State, message: Append, hint_term: int, hint_index: int) -> AppendReply:
-    times = _timing_fields(state, message)
-    return AppendReply(state.term, False, message.prev_index, hint_term, hint_index, message.sequence, *times)
+    status = _status_fields(state, message)
+    return AppendReply(state.term, False, message.prev_index, hint_term, hint_index, message.sequence, *status)
 
 
-def _timing_fields(state: State, message: Append) -> tuple[int, int, int]:
-    """Return the timing fields of a heartbeat reply: echoed send time, election timeout and write latency."""
-    return (message.sent_ns, state.timeout_ns, state.write_ns) if message.sent_ns else (0, 0, 0)
+def _status_fields(state: State, message: Append) -> tuple[int, int, int, Space]:
+    """Return the last fields of a reply: echoed send time, election timeout, write latency and room on the disk."""
+    timing = (message.sent_ns, state.timeout_ns, state.write_ns) if message.sent_ns else (0, 0, 0)
+    return *timing, state.space
 
 
 def check_chunk(chunk: SnapshotChunk) -> None:
@@ -194,5 +196,5 @@ def _commit_if_present(state: State, index: int, term: int) -> bool:
 def _acknowledge(state: State, index: int) -> None:
     """Acknowledge the committed `index`. By Leader Completeness, the leader's log matches up to there."""
     if state.role is Role.FOLLOWER and state.leader is not None:
-        reply = AppendReply(state.term, True, index, 0, 0, 0)
+        reply = AppendReply(state.term, True, index, 0, 0, 0, space=state.space)
         state.send(state.leader, reply, after_persist=index > state.unstable.index)

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Mapping
 from enum import StrEnum
 
-from raft.messages import SnapshotId
+from raft.messages import SnapshotId, Space
 
 
 class ProgressState(StrEnum):
@@ -39,6 +39,7 @@ class Progress:
         heard_ns: Time of its last reply in this term; `started_ns` before the first.
         started_ns: When this leader started tracking it.
         timeout_ns, write_ns: Its reported election timeout and write latency; 0 until reported.
+        space: The room on its disk, as last reported.
         probe_sent: A probe is in flight. The next one waits for a reply or a heartbeat.
         probed_again: A probe that made no progress was already repeated since the last heartbeat.
         snapshot: The snapshot being sent, in the SNAPSHOT state or for a refetch.
@@ -62,6 +63,7 @@ class Progress:
         self.started_ns = now_ns
         self.timeout_ns = 0
         self.write_ns = 0
+        self.space = Space.OK
         self.probe_sent = False
         self.probed_again = False
         self.inflight_bytes = 0

@@ -13,7 +13,7 @@ from __future__ import annotations
 from raft.core.events import Apply, Committed, Proposal, ProposalAppended, ProposalRefused, Role
 from raft.core.log import entry_bytes
 from raft.core.progress import Progress, ProgressState, track_members
-from raft.core.quorum import jointly_agreed
+from raft.core.quorum import jointly_agreed, jointly_won
 from raft.core.snapshots import SnapshotSender
 from raft.core.state import NEVER_NS, State
 from raft.messages import (
@@ -26,6 +26,7 @@ from raft.messages import (
     Configuration,
     Entry,
     SnapshotReply,
+    Space,
     encode_configuration,
 )
 
@@ -137,6 +138,16 @@ class Replication:
             self.broadcast_append()
         if code:
             self._reject(proposals[len(accepted) :], code)
+
+    def lacks_space(self) -> bool:
+        """Return whether full disks keep a new entry from committing: the leader's own, or too many followers'."""
+        state = self._state
+        if state.space is Space.NONE:
+            return True
+        if all(progress.space is not Space.NONE for progress in state.progress.values()):
+            return False
+        can_append = {progress.store: progress.space is not Space.NONE for progress in state.progress.values()}
+        return not jointly_won(state.halves, {**can_append, state.config.store_id: True})
 
     def _fit_to_limits(self, proposals: tuple[Proposal, ...]) -> tuple[tuple[Proposal, ...], str]:
         """Return the longest prefix of the batch that fits the limits, and the error code for the rest.
@@ -261,7 +272,7 @@ class Replication:
         progress = state.progress[sender]
         if progress.state is ProgressState.SNAPSHOT:
             self.snapshot_sender.on_contact(sender, progress)
-        progress.heard_ns = state.now_ns
+        progress.heard_ns, progress.space = state.now_ns, reply.space
         if reply.sent_ns:
             self._record_timing(sender, progress, reply)
         progress.sequence_acked = max(progress.sequence_acked, min(reply.sequence, self.sequence))

@@ -34,6 +34,7 @@ from raft.messages import (
     HardState,
     Message,
     Snapshot,
+    Space,
     decode_configuration,
 )
 from raft.protocols import Rng
@@ -140,7 +141,7 @@ class State:
         is_sole_voter: Whether it is the only voter.
         admitted: Whether this replica accepts entries: it has a configuration, or one is known to list its store.
         configuration_settled: Whether a leader has no automatic configuration change to make.
-        disk_full: Whether the last write left space only for terms and votes.
+        space: The room on the local disk.
         timeout_ns: The current election timeout T.
         last_append_ns: When the log last grew, or the process started. Used by `LeaderLease`, like the next two.
         released_term: The term whose leader has released its lease.
@@ -170,7 +171,8 @@ class State:
         self.members: dict[str, str] = {}
         self.peers: tuple[str, ...] = tuple(peer for peer in config.peers if peer != config.id)
         self.is_voter = self.is_sole_voter = self.admitted = self.configuration_settled = self._invited = False
-        self.diverged = self.disk_full = False
+        self.diverged = False
+        self.space = Space.OK
         self.refetch_after: int | None = None
         self._election_timeout = AdaptiveTimeout(config.election_timeout_ns, config.max_timeout_ns)
         self._disk_timeout = AdaptiveTimeout(config.election_timeout_ns, config.max_local_timeout_ns)
@@ -296,11 +298,17 @@ class State:
         self.reset_election_timer()
 
     def reset_election_timer(self) -> None:
-        """Reset the election timer to a random time in [T, 2T], which keeps split votes rare (§5.2)."""
+        """Reset the election timer to a random time in [T, 2T], which keeps split votes rare (§5.2).
+
+        A replica with a full disk waits 2T longer, so that the others go first. It must still campaign in the end,
+        because it may be the only one whose log is long enough to win.
+        """
         timeout = self.timeout_ns
         if self.role is Role.CANDIDATE:  # votes must be written to disk first
             timeout = max(timeout, self._disk_timeout.timeout_ns)
         self.election_deadline_ns = self.now_ns + timeout + self.rng.below(timeout + 1)
+        if self.space is not Space.OK:
+            self.election_deadline_ns += 2 * timeout
 
     def leader_is_active(self) -> bool:
         """Return whether the leader was heard from within the election timeout (§6: leader stickiness)."""

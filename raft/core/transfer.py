@@ -1,4 +1,4 @@
-"""Leadership transfer (dissertation §3.10), on request or because the leader's disk is slow.
+"""Leadership transfer (dissertation §3.10), on request or because the leader's disk is slow or full.
 
 During a transfer the leader appends nothing, so that a voter can catch up. The first voter with the whole log on disk
 is sent `TimeoutNow`. It skips the pre-vote and bypasses leader stickiness, but is otherwise elected normally, so safety
@@ -19,6 +19,8 @@ SLOW_NS = 20_000_000
 SLOW_FACTOR = 5
 PERIODS = 3
 """Consecutive periods for which the leader's disk must be slow before it transfers leadership."""
+RETRY_TIMEOUTS = 4
+"""Election timeouts between the attempts of a leader with a full disk. Each attempt blocks proposals for up to one."""
 
 
 class LeadershipTransfer:
@@ -36,6 +38,7 @@ class LeadershipTransfer:
         self._transferee: str | None = None
         self.deadline_ns = NEVER_NS
         self.in_progress = False
+        self._full_disk_retry_ns = 0
 
     def request(self, event: TransferLeadership) -> None:
         """Start or join a transfer. Rejected if this replica is not the leader or no voter is eligible."""
@@ -53,6 +56,19 @@ class LeadershipTransfer:
         """Try to transfer leadership to one of `targets` (None: any voter), without a caller to notify."""
         if not self.in_progress:
             self._begin(targets)
+
+    def leave_full_disk(self) -> None:
+        """Try to transfer leadership to a voter with more room. Called after every step of a full leader.
+
+        The successor must be strictly better off, so that equally full disks do not trade leadership.
+        """
+        state = self._state
+        if self.in_progress or state.now_ns < self._full_disk_retry_ns:
+            return
+        # `match` is 0 until the first reply, and so long the follower's space is unknown.
+        targets = tuple([peer for peer, one in state.progress.items() if one.match and one.space < state.space])
+        if targets and self._begin(targets):
+            self._full_disk_retry_ns = state.now_ns + RETRY_TIMEOUTS * state.timeout_ns
 
     def _begin(self, targets: tuple[str, ...] | None) -> bool:
         """Start a transfer if any voter is eligible, and return whether it started."""
@@ -78,12 +94,13 @@ class LeadershipTransfer:
             self._send_timeout_now()
 
     def _send_timeout_now(self) -> None:
-        """Send `TimeoutNow` to the most recently heard voter that has the whole log, if there is one."""
+        """Send `TimeoutNow` to a voter that has the whole log: the one with most room, then the most recently heard."""
         state = self._state
         last = state.log.last_index
         ready = [peer for peer in self._successors(self._targets) if state.progress[peer].match == last]
         if ready:
-            self._transferee = max(ready, key=lambda peer: (state.progress[peer].heard_ns, peer))
+            progress = state.progress
+            self._transferee = max(ready, key=lambda peer: (-progress[peer].space, progress[peer].heard_ns, peer))
             leases = state.configuration is not None and state.configuration.lease_ns > 0
             # A commit in this term implies that the leases of earlier leaders have expired.
             released = leases and state.log.term_at(state.commit_index) == state.term
@@ -91,7 +108,10 @@ class LeadershipTransfer:
             state.send(self._transferee, TimeoutNow(state.term, released))
 
     def _successors(self, targets: tuple[str, ...] | None) -> list[str]:
-        """Return the other voters that replied within the election timeout and are not receiving a snapshot."""
+        """Return the other voters that replied within the election timeout and are not receiving a snapshot.
+
+        A voter with less room would hand the leadership back. Only a diverged leader, which cannot serve, accepts one.
+        """
         state = self._state
         configuration = state.configuration
         assert configuration is not None, "a leader has a configuration"
@@ -102,6 +122,7 @@ class LeadershipTransfer:
             if configuration.voters.get(peer) == progress.store
             and progress.state is not ProgressState.SNAPSHOT
             and progress.heard_ns >= since_ns
+            and (progress.space <= state.space or state.diverged)
             and (targets is None or peer in targets)
         ]
 

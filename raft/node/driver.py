@@ -2,7 +2,7 @@
 
 The driver adds timers, futures and background threads to `RawNode`. Events are processed while a write is in flight,
 and new entries are batched into the next write. A failed write, or an exception from the core or the state machine, is
-raised from `run` and never retried.
+raised from `run` and never retried. Only a write that could not begin for lack of space waits until there is some.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raft.core.core import Core
 from raft.core.events import Proposal, RoleChanged
 from raft.core.progress import ProgressState
 from raft.core.state import CoreConfig
-from raft.errors import SkerryError, StoreError
+from raft.errors import DiskFull, SkerryError, StoreError
 from raft.messages import Message, Snapshot
 from raft.node.pending import (
     Outcome,
@@ -201,7 +201,7 @@ class Driver:
 
     def status(self) -> DriverStatus:
         """Return this replica's status, including follower progress if it is the leader."""
-        return status_of(self._node.core, self._node.applier.index, disk_full=self._store.full)
+        return status_of(self._node.core, self._node.applier.index)
 
     def receive(self, sender: str, message: Message, store: str) -> None:
         """Queue a peer's message, or drop it if the inbox is full. `store` comes from the peer's handshake."""
@@ -410,7 +410,15 @@ class Driver:
 
     def _write_in_thread(self, batch: Batch) -> None:
         written = write_batch(self._store, batch, self._clock, self._write_submitted_ns)
-        self._from_thread(self._run_guarded, self._on_written, written)
+        if isinstance(written.error, DiskFull):
+            self._from_thread(self._run_guarded, self._on_no_segment, batch)
+        else:
+            self._from_thread(self._run_guarded, self._on_written, written)
+
+    def _on_no_segment(self, batch: Batch) -> None:
+        """Repeat a batch later. That is safe, because no write failed, and entries replace their earlier copies."""
+        self._node.on_no_space()
+        self._call_later(_PREALLOCATE_S, lambda: self._run_guarded(self._writer.submit, batch))
 
     def _preallocate_in_thread(self, _: None) -> None:
         try:

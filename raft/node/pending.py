@@ -208,7 +208,7 @@ def rejection_error(code: str, leader: str | None) -> SkerryError:
         case "no-successor":
             return NoSuccessor(
                 "no other voter became the leader within an election timeout",
-                hint="another voter must be reachable and have the whole log; see `skerry status`",
+                hint="another voter must be reachable, and have the whole log and disk space; see `skerry status`",
             )
         case "overloaded":
             return Overloaded("too many bytes are waiting to be committed", hint="retry later")
@@ -218,7 +218,10 @@ def rejection_error(code: str, leader: str | None) -> SkerryError:
                 hint="retry later; if this persists, the disk is full or too slow for snapshots",
             )
         case "disk-full":
-            return DiskFull("the disk has no space for the log", hint="free space on the disk of the data directory")
+            return DiskFull(
+                "too few replicas have disk space for the log",
+                hint="free space on the disks of the data directories; `skerry status` names the replicas",
+            )
         case "no-quorum":
             return no_quorum_error()
     raise AssertionError(f"unknown rejection code {code}")

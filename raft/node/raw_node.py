@@ -13,6 +13,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from msgspec.structs import replace
+
 from raft.core.confchange import Change
 from raft.core.core import Core
 from raft.core.events import (
@@ -45,6 +47,7 @@ from raft.core.events import (
     Send,
     SendChunk,
     SlowDisks,
+    SpaceChanged,
     Split,
     TakeChunk,
     TakeDigest,
@@ -58,11 +61,11 @@ from raft.core.events import (
 )
 from raft.core.state import CoreConfig
 from raft.errors import Overloaded, ProtocolViolation
-from raft.messages import ENTRY_BYTES_MAX, Append, Message
+from raft.messages import ENTRY_BYTES_MAX, Append, Message, Space
 from raft.node.pending import PendingCalls, membership_error, rejection_error
 from raft.node.state_machine import Applier, Digester, Snapshotter
 from raft.node.telemetry import Counters, Tracer, quantile_ns
-from raft.node.workers import PROPOSAL_OVERHEAD_BYTES, Job, WriteQueue, WriteResult
+from raft.node.workers import Job, WriteQueue, WriteResult
 from raft.protocols import Clock, Observer, Rng, StateMachine, Transport
 from raft.storage.log_store import LogStore
 
@@ -72,6 +75,8 @@ INBOX_MAX = 4096
 """Maximum queued messages. Further messages are dropped, which Raft tolerates."""
 PROPOSALS_PER_STEP = 512
 PROPOSALS_WAITING_MAX = 65_536
+HEADROOM_BYTES_MIN = 1024
+"""With less allocated space left on a full disk, a replica does not wait for an entry to be refused."""
 _LATE_NS = 5_000_000
 _PAUSE_NS = 1_000_000
 
@@ -137,6 +142,8 @@ class RawNode:
         self._reads: dict[tuple[bool, int], list[int]] = {}
         self._snapshot_calls: list[tuple[int, int]] = []
         self._late_until_ns = 0
+        self._refused = False
+        """Whether an entry was refused since the disk became full."""
         self._uncommitted: deque[tuple[int, int]] = deque()
         """(last index, time of the append) of each batch of proposals in this term."""
         self._leaderless_since_ns: int | None = None
@@ -280,9 +287,32 @@ class RawNode:
         self.counters.written_bytes += result.size_bytes
         self._write_queue.written(result.write)
         end = result.last_term, result.last_index
-        self._step(Persisted(self._clock.now_ns(), result.write, *end, full=self._store.full))
+        self._step(Persisted(self._clock.now_ns(), result.write, *end))
         for effect in self._write_queue.released():
             self._transport.send(effect.to, effect.message)
+
+    def on_no_space(self) -> None:
+        """Record that entries did not fit on the disk."""
+        self._refused = True
+        self._update_space()
+
+    def _update_space(self) -> None:
+        """Tell the core if the room on the disk has changed.
+
+        After one refusal, the replica counts as unable to append until space is freed, even if a smaller entry would
+        fit. Otherwise leadership and the cluster's status would change with the size of each write.
+        """
+        if not (self._store.full or self.snapshots.cannot_write):
+            self._refused, space = False, Space.OK
+        elif self._refused or (self._store.full and self._store.headroom_bytes < HEADROOM_BYTES_MIN):
+            space = Space.NONE
+        else:
+            space = Space.LOW
+        if self.snapshots.cannot_receive:
+            space = Space.NONE
+        if space is not self.core.space:
+            self.tracer.space(space)
+            self._step(SpaceChanged(self._clock.now_ns(), space))
 
     def report_write_latency(self) -> None:
         """Report the p99 write latency since the last call to the core."""
@@ -295,6 +325,7 @@ class RawNode:
 
         Returns whether there are pending writes.
         """
+        self._update_space()
         while True:
             if self.applier.has_work:
                 self._apply_batch()
@@ -341,8 +372,9 @@ class RawNode:
         while inbox and now_ns < until_ns:
             sender, store, message = inbox.popleft()
             self.counters.received += 1
-            if type(message) is Append and self._store.full:
-                message = self._write_queue.strip_if_full(message)
+            if type(message) is Append and self._store.full and not self._write_queue.fits(message.entries):
+                self.on_no_space()
+                message = replace(message, entries=())  # it falls behind, but keeps following and can still vote
             try:
                 self._step(Received(now_ns, sender, message, store))
             except ProtocolViolation as violation:
@@ -354,12 +386,8 @@ class RawNode:
     def _step_proposals(self) -> None:
         waiting = self._proposals
         batch = tuple([waiting.popleft() for _ in range(min(PROPOSALS_PER_STEP, len(waiting)))])
-        if self._store.full and not self._write_queue.has_space(
-            sum(len(one.data) + PROPOSAL_OVERHEAD_BYTES for one in batch)
-        ):
-            for proposal in batch:
-                self._do_rejected(ProposalRefused(proposal.id, "disk-full", self.core.leader))
-            return
+        if self._store.full and self.core.role is Role.LEADER and not self._write_queue.fits(batch):
+            self.on_no_space()  # the core now rejects the batch, and hands over if it can
         now_ns, last_index = self._clock.now_ns(), self.core.last_index
         self._step(Proposed(now_ns, batch))
         if self.core.last_index > last_index:
@@ -392,6 +420,7 @@ class RawNode:
             callback()
 
     def _do_rejected(self, effect: ProposalRefused | ReadRefused | TransferRefused | ChangeRefused) -> None:
+        self._refused |= effect.code == "log-full"  # lasting only while snapshots do not fit on the disk
         why = effect.why if isinstance(effect, ChangeRefused) else ""
         self.calls.fail(
             effect.id, membership_error(effect.code, why) if why else rejection_error(effect.code, effect.leader)

@@ -130,6 +130,7 @@ class Snapshotter:
     Attributes:
         paused: No local snapshot is started, because the state has diverged.
         queued: Jobs not yet collected by `jobs`.
+        cannot_write: The last local snapshot did not fit on the disk.
     """
 
     def __init__(
@@ -164,7 +165,14 @@ class Snapshotter:
         self._not_due_at = -1
         self._not_before_ns = 0
         self.paused = False
+        self.cannot_write = False
+        self._receive_failed_at = -1
         self._closing = False
+
+    @property
+    def cannot_receive(self) -> bool:
+        """Whether the leader's snapshot did not fit on the disk, and the log has not grown since."""
+        return self._receive_failed_at == self._core.last_index
 
     def recover(self) -> None:
         """Restore the state machine from the snapshot found at startup."""
@@ -240,11 +248,13 @@ class Snapshotter:
         if job.error is None:
             snapshot: Snapshot = job.result
             self._counters.snapshots += 1
+            self.cannot_write = False
             self._tracer.snapshot("snapshot-write", snapshot, job.duration_ns)
             self._step(SnapshotTaken(self._clock.now_ns(), snapshot))
             self._collect_garbage()
         elif not isinstance(job.error, Interrupted):
             self._raise_unless_full(job.error, "no snapshot can be written")
+            self.cannot_write, self._requested_after = True, 0  # only a retry can tell that there is space again
             self._not_before_ns = self._clock.now_ns() + RETRY_NS
 
     def _collect_garbage(self) -> None:
@@ -296,6 +306,7 @@ class Snapshotter:
         self._writing_chunk = False
         if job.error is not None:
             self._raise_unless_full(job.error, "a snapshot cannot be received")
+            self._receive_failed_at = self._core.last_index
             return
         self._counters.chunks_taken += 1
         offset, snapshot = job.result
@@ -308,6 +319,7 @@ class Snapshotter:
         """Restore the state machine from an installed or refetched snapshot."""
         self._restore(effect.snapshot, "state-refetch" if self.paused else "snapshot-install")
         self._counters.installed += 1
+        self.cannot_write, self._receive_failed_at = False, -1
         if self.paused:
             self._collect_garbage()
 

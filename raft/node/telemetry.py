@@ -24,7 +24,7 @@ from raft.core.events import (
     VoteCast,
 )
 from raft.errors import ProtocolViolation
-from raft.messages import Configuration, Entry, Message, Snapshot
+from raft.messages import Configuration, Entry, Message, Snapshot, Space
 from raft.node.workers import WriteResult
 from raft.protocols import Observer
 
@@ -121,6 +121,13 @@ class Counters:
 def hex_hash(value: int) -> str:
     """Format a prefix hash as 16 hex digits."""
     return f"{value:016x}"
+
+
+_SPACE_NOTES = {
+    Space.OK: "the disk has space again",
+    Space.LOW: "the disk is full; the log continues in preallocated space",
+    Space.NONE: "the disk is full; no entries can be appended",
+}
 
 
 class Tracer:
@@ -246,6 +253,10 @@ class Tracer:
         self._emit(
             "note", text=f"{details}; the fastest takes {effect.best_ns / 1e6:.1f} ms" if details else "no disk is slow"
         )
+
+    def space(self, space: Space) -> None:
+        """Trace a change of the room on the local disk."""
+        self._emit("note", text=_SPACE_NOTES[space], space=space.name.lower())
 
     def configuration(self, effect: Reconfigured) -> None:
         """Trace that a new configuration took effect."""
@@ -373,11 +384,12 @@ class DriverStatus(Struct, frozen=True):
     learners: tuple[str, ...]
     outgoing: tuple[str, ...]
     disk_full: bool
+    can_append: bool
     election_timeout_ms: int
     progress: tuple[FollowerStatus, ...]
 
 
-def status_of(core: Core, applied_index: int, *, disk_full: bool) -> DriverStatus:
+def status_of(core: Core, applied_index: int) -> DriverStatus:
     """Build the status of a core whose state machine has applied `applied_index`."""
     configuration = core.configuration
     return DriverStatus(
@@ -394,7 +406,8 @@ def status_of(core: Core, applied_index: int, *, disk_full: bool) -> DriverStatu
         voters=tuple(sorted(configuration.voters)) if configuration else (),
         learners=tuple(sorted(configuration.learners)) if configuration else (),
         outgoing=tuple(sorted(configuration.outgoing)) if configuration else (),
-        disk_full=disk_full,
+        disk_full=core.space is not Space.OK,
+        can_append=core.can_append,
         election_timeout_ms=core.timeout_ns // 1_000_000,
         progress=tuple(
             FollowerStatus(

@@ -14,10 +14,9 @@ from queue import SimpleQueue
 from typing import Any, Generic, TypeVar
 
 from msgspec import Struct
-from msgspec.structs import replace
 
-from raft.core.events import Persist, Send
-from raft.messages import Append, Base, Entry, HardState
+from raft.core.events import Persist, Proposal, Send
+from raft.messages import Base, Entry, HardState
 from raft.protocols import Clock, Worker
 from raft.storage.log_store import ENTRY_OVERHEAD_BYTES, FRAME_OVERHEAD_BYTES, LogStore
 
@@ -145,16 +144,9 @@ class WriteQueue:
             return True
         return self._waiting_bytes + self._writing_bytes + size_bytes <= self._store.headroom_bytes
 
-    def strip_if_full(self, message: Append) -> Append:
-        """Return the Append, stripped to a heartbeat if its entries do not fit on disk.
-
-        A follower with a full disk then falls behind, but keeps following its leader and can still vote.
-        """
-        if not message.entries or self.has_space(
-            sum(len(entry.data) + PROPOSAL_OVERHEAD_BYTES for entry in message.entries)
-        ):
-            return message
-        return replace(message, entries=())
+    def fits(self, items: Sequence[Entry] | Sequence[Proposal]) -> bool:
+        """Return whether these entries or proposals fit on disk in addition to all pending writes."""
+        return not items or self.has_space(sum(len(item.data) + PROPOSAL_OVERHEAD_BYTES for item in items))
 
 
 class JobQueue(StrEnum):

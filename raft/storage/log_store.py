@@ -223,9 +223,7 @@ class LogStore:
                 return
             try:
                 self._create_spare(0, should_continue=lambda: not self._closing)
-            except DiskFull:
-                self.full = True
-            except FillInterrupted:
+            except (DiskFull, FillInterrupted):
                 return
 
     def interrupt(self) -> None:
@@ -242,7 +240,7 @@ class LogStore:
 
         Raises:
             StoreError: The disk failed, and the store is now unusable.
-            DiskFull: No segment could be created, and the frame was not written.
+            DiskFull: No segment could be created, and the frame was not written. The call may be repeated.
         """
         if self._broken is not None:
             raise self._broken
@@ -344,12 +342,12 @@ class LogStore:
     def _next_segment(self, size: int) -> None:
         """Switch to the first spare segment that has `size` free bytes, creating one if needed."""
         with self._create_lock:
+            if all(spare.free_bytes < size for spare in self._spares):
+                self._create_spare(size, should_continue=lambda: True)
             passed = [(self._live.number, self._highest)]
-            while self._spares and self._spares[0].free_bytes < size:
+            while self._spares[0].free_bytes < size:
                 passed.append((self._spares[0].number, 0))
                 self._spares.pop(0).close()
-            if not self._spares:
-                self._create_spare(size, should_continue=lambda: True)
             self._live.close()
             with self._segments_lock:
                 self._live = self._spares.pop(0)
@@ -369,6 +367,7 @@ class LogStore:
                 should_continue=should_continue,
             )
         except DiskFull:
+            self.full = True
             raise
         except StoreError as error:
             self._broken = error

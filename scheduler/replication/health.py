@@ -76,6 +76,8 @@ class ReplicaStatus(Struct, frozen=True, array_like=True):
     """The bound on the wall clock's error, or None if it is unknown."""
     provisional_sessions: tuple[str, ...] = ()
     """The nodes on which this replica schedules available jobs while it has no quorum."""
+    can_append: bool = True
+    """False if its disk is full or hangs. It then counts towards no quorum for writes."""
 
 
 class QuorumHealth(Struct, frozen=True):
@@ -189,7 +191,7 @@ def quorum_health(rows: Sequence[ReplicaStatus]) -> QuorumHealth:
     """Evaluate the quorum from the replicas' statuses.
 
     The cluster is available if a replica reports that it leads the highest known term, and a majority of the voters
-    follow it. During joint consensus this must hold for both voter sets.
+    follow it and can append. During joint consensus this must hold for both voter sets.
     """
     reachable = [row for row in rows if row.role != UNREACHABLE]
     term = max((row.term for row in reachable), default=0)
@@ -199,17 +201,27 @@ def quorum_health(rows: Sequence[ReplicaStatus]) -> QuorumHealth:
         row.id for row in reachable
         if leader is not None and row.leader == leader.id and row.term == term and row.role != LEARNER
     ]  # fmt: skip
-    survives = min(sum(voter in following for voter in voters) - majority(len(voters)) for voters in voter_sets)
-    if leader is None or survives < 0:
+    if leader is None or _spare_voters(voter_sets, following) < 0:
         why = _unavailable_reason(rows, voter_sets, leader.id if leader else None, following)
         return QuorumHealth(False, 0, leader.id if leader else None, term, why)
     if leader.consistency == ConsistencyStatus.SPLIT:
         return QuorumHealth(
             False, 0, leader.id, term, "the replicas' states differ, no majority agrees: writes are halted"
         )
+    stuck = [row.id for row in reachable if not row.can_append]
+    following = [replica for replica in following if replica not in stuck]
+    survives = _spare_voters(voter_sets, following)
+    if survives < 0 or not leader.can_append:
+        why = f"{', '.join(stuck)} cannot append to the log (the disk is full or hangs): writes are halted"
+        return QuorumHealth(False, 0, leader.id, term, why)
     if any(route.via and not route.direct for row in rows for route in row.routes):
         survives = _survives_with_relays(rows, voter_sets, following, min(survives, RELAY_FAILURES_MAX))
     return QuorumHealth(True, survives, leader.id, term)
+
+
+def _spare_voters(voter_sets: Sequence[Sequence[str]], working: Sequence[str]) -> int:
+    """Return how many more of the voters work than a quorum needs. It is negative if there are too few."""
+    return min(sum(voter in working for voter in voters) - majority(len(voters)) for voters in voter_sets)
 
 
 def _survives_with_relays(

@@ -34,7 +34,7 @@ from raft.core.state import CoreConfig
 from raft.errors import Removed, SkerryError, StoreCorrupt
 from raft.messages import Entry, Message
 from raft.node.driver import Driver
-from raft.node.telemetry import describe_slow_disks
+from raft.node.telemetry import DriverStatus, describe_slow_disks
 from raft.storage.log_store import LogStore
 from scheduler.api import usage
 from scheduler.api.events import EventStreamHandler
@@ -142,6 +142,13 @@ def lease_timing(config: Config) -> LeaseTiming:
         renewals_per_s=lease.renewals_per_s,
         lease_ns_max=lease.duration_max_ms * MS_NS,
     )
+
+
+def _disk_alert(status: DriverStatus) -> str:
+    disk = f"the disk of replica {status.id}"
+    if status.can_append:
+        return f"{disk} is full" if status.disk_full else ""
+    return f"{disk} {'is full' if status.disk_full else 'hangs'}, and it cannot append to its log"
 
 
 class Replica:
@@ -804,7 +811,7 @@ class Replica:
             self.consistency_guard.alert,
             self.node_leases.alert,
             *self.node_leases.duplicate_alerts(),
-            self._disk_alert(),
+            _disk_alert(status),
             self.provisional.alert,
             self.commit_clock.alert,
             self.audit_log.alert,
@@ -830,10 +837,8 @@ class Replica:
             routes=self.links.routes(),
             clock_error_us=self.commit_clock.error_us,
             provisional_sessions=tuple(self.provisional_sessions.by_node()),
+            can_append=status.can_append,
         )
-
-    def _disk_alert(self) -> str:
-        return f"the disk of replica {self.node} is full" if self.driver.status().disk_full else ""
 
     def _leader(self) -> str | None:
         return self.driver.leader

@@ -70,6 +70,9 @@ async def test_a_full_disk_refuses_writes_serves_reads_and_recovers_by_itself(cl
     assert accepted, "what was allocated before is used"
     assert set(await cluster.jobs("n1")) == set(accepted), "reads are confirmed and answered"
 
+    summary = (await cluster.call("GET", "/v1/status", via="n1"))["summary"]
+    assert summary.startswith("unavailable; n1 cannot append")
+
     rubbish.unlink()
 
     async def takes_writes() -> bool:
@@ -77,4 +80,5 @@ async def test_a_full_disk_refuses_writes_serves_reads_and_recovers_by_itself(cl
 
     await cluster.until(takes_writes)
     assert set(await cluster.jobs("n1")) == {*accepted, "default/after"}
+    assert (await cluster.call("GET", "/v1/status", via="n1"))["health"] == "healthy"
     assert process.returncode is None, "it is the same process"

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Iterable
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
+from chaos.checkers import CHECKERS
 from chaos.fuzz.campaign import without_gc
 from chaos.fuzz.faults import Fault
 from chaos.fuzz.knobs import KNOBS, draw_knobs, override_knobs
@@ -19,6 +21,9 @@ from chaos.fuzz.mutation_score import Detection, MutationScore, markdown, run_un
 from chaos.fuzz.plan import draw_plan
 from chaos.fuzz.run import runner
 from chaos.mutations import MUTATIONS
+from chaos.scenario.schema import parse_scenario
+from chaos.sim.scenarios import run_scenario
+from chaos.trace.reader import read_trace
 from raft.core import quorum
 from scheduler.state.apply import plan_apply
 from tests.support.budget import sample
@@ -142,3 +147,16 @@ def test_recreated_volume_is_caught_when_its_node_is_wiped() -> None:
     wipes = tuple(Fault("wipe-agent", 9_128, 1_000, (name,)) for name in plan.profile.agent_names)
     with runner(("missing-volume-recreated",)) as run:
         assert {each.checker for each in run(replace(plan, faults=wipes), False).failures} == {"local-volumes"}
+
+
+def test_leader_that_stays_on_a_full_disk_is_caught(tmp_path: Path) -> None:
+    text = """
+        duration = "6s"
+        settings.raft.snapshot_entries = 8
+        cluster = { replicas = 3, agents = 1 }
+        load = { rate = "6/s", jobs = 4, replicas = 1 }
+        at = [{ t = "100ms", for = "5800ms", fault = "full-disk", target = "leader" }]
+    """
+    for breaks, ok in (([], True), (["full-leader-stays"], False)):
+        run_scenario(parse_scenario(f'name = "full"\nbreaks = {breaks}\n{text}', "full.toml"), out=tmp_path / str(ok))
+        assert CHECKERS["full-leader-hands-over"](read_trace(tmp_path / str(ok))).ok is ok

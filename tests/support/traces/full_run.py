@@ -69,9 +69,17 @@ def full_run() -> TraceBuilder:
     timestamped(made)
     merged(made)
     learned(made)
+    disk_filled(made)
     for node in ALL:
         made.emit(node, "note", text="end")
     return made
+
+
+def disk_filled(made: TraceBuilder) -> None:
+    """The leader's disk is full for a moment."""
+    leader = [line["n"] for line in made.lines("role") if line["role"] == "leader"][-1]
+    for space in ("low", "ok"):
+        made.emit(leader, "note", text=f"space: {space}", space=space)
 
 
 def merged(made: TraceBuilder) -> None:

@@ -263,11 +263,20 @@ async def test_power_cuts_under_load_lose_nothing_acknowledged() -> None:
 
 
 async def test_a_full_disk_refuses_proposals_and_keeps_voting() -> None:
+    def none_can_append() -> bool:
+        return not any(one.driver.status().can_append for one in cluster.replicas.values())
+
     async with DriverCluster(capacity_bytes=300_000) as cluster:
         leader = await cluster.leader()
         await cluster.until(lambda: all(one.store.full for one in cluster.replicas.values()), "full disks")
+        while not none_can_append():  # each leads in turn
+            leader = await cluster.leader()
+            with pytest.raises((DiskFull, NotLeader)):
+                await leader.driver.propose(bytes(400_000), timeout_s=5)
+            await cluster.until(lambda old=leader: old.driver.core.role != "leader" or none_can_append(), "a transfer")
+        leader = await cluster.leader()
         with pytest.raises(DiskFull) as caught:
-            await asyncio.gather(*(leader.driver.propose(bytes(10_000), timeout_s=5) for _ in range(100)))
+            await leader.driver.propose(b"x", timeout_s=5)
         assert caught.value.hint
         assert leader.driver.status().disk_full
         cluster.isolate(leader.name)
@@ -276,8 +285,23 @@ async def test_a_full_disk_refuses_proposals_and_keeps_voting() -> None:
         await cluster.until(lambda: leader.driver.leader == new.name, "the old leader to follow")
         for disk in cluster.disks.values():
             disk.disk.capacity_bytes = None
-        await cluster.until(lambda: not any(one.store.full for one in cluster.replicas.values()), "space")
+        await cluster.until(lambda: not any(one.driver.core.space for one in cluster.replicas.values()), "space")
+        new = await cluster.leader()
+        await cluster.until(lambda: not any(one.space for one in new.driver.core.progress.values()), "their replies")
         await new.driver.propose(bytes(10_000), timeout_s=5)
+
+
+async def test_write_that_needs_a_larger_segment_waits_for_space() -> None:
+    async with DriverCluster() as cluster:
+        leader = await cluster.leader()
+        poor = cluster.followers(leader)[0]
+        await cluster.until(lambda: not poor.store.needs_spare, "a spare segment")
+        poor.disk.disk.capacity_bytes = sum(poor.disk.open(name).size() for name in poor.disk.names())
+        outcome = await leader.driver.propose(bytes(400_000), timeout_s=5)
+        await cluster.until(lambda: not poor.driver.status().can_append, "the write to wait")
+        poor.disk.disk.capacity_bytes = None
+        await cluster.until(lambda: poor.driver.core.durable_index >= outcome.index, "the write")
+        assert poor.driver.status().can_append
 
 
 async def test_a_follower_with_a_full_disk_stays_and_catches_up_later() -> None:

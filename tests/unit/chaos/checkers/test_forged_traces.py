@@ -182,6 +182,13 @@ def leads_on_alone(made: TraceBuilder) -> None:
             line["hlc"] += 1
 
 
+def leads_on_with_a_full_disk(made: TraceBuilder) -> None:
+    freed = next(line for line in made.lines("note") if line.get("space") == "ok")
+    made.remove(lambda line: line is freed)
+    made.ms += 5000
+    made.emit(freed["n"], "note", text="the disk has space again", space="ok")
+
+
 def old_read(made: TraceBuilder) -> None:
     last(made, "op", "n1", op="read", ph="ok")["value"]["index"] -= 1
 
@@ -754,6 +761,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (snapshot_without_configuration, "configuration-agreement"),
     (other_digest, "equal-digests"),
     (one_guess_an_entry, "bounded-catch-up"),
+    (leads_on_with_a_full_disk, "full-leader-hands-over"),
     (leads_on_alone, "cut-off-leader-steps-down"),
     (old_read, "no-stale-read"),
     (version_never_given, "linearizable"),
@@ -1020,6 +1028,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "session-request-once": lambda line: line["k"] == "lock",
     "no-early-session-expiry": lambda line: line["k"] == "session",
     "cut-off-leader-steps-down": lambda line: line["k"] == "store",
+    "full-leader-hands-over": lambda line: "space" in line,
     "no-stale-read": lambda line: line["k"] == "op",
     "linearizable": lambda line: line["k"] == "op",
     "no-acknowledged-placement-lost": lambda line: line["k"] == "op",

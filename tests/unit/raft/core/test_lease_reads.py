@@ -13,12 +13,12 @@ from raft.core.events import (
     Committed,
     Effect,
     Event,
-    Persisted,
     ReadReady,
     ReadRefused,
     ReadRequested,
     Role,
     RoleChanged,
+    SpaceChanged,
     Tick,
     TransferLeadership,
 )
@@ -30,6 +30,7 @@ from raft.messages import (
     Entry,
     ReadIndexRequest,
     ReadIndexResponse,
+    Space,
     encode_configuration,
 )
 from tests.support.raft.manual_cluster import MS, ManualCluster, T, store_of
@@ -85,11 +86,11 @@ def test_lease_is_not_renewed_while_the_disk_is_full() -> None:
     table = led()
     core = table["n1"]
     last = core.last_index
-    table.step("n1", Persisted(table.now, 1, core.term, last, full=True))
+    table.step("n1", SpaceChanged(table.now, Space.LOW))
     read(table, "n1", 1)
     table.settle()
     assert (core.last_index, table.seen("n1", ReadReady)) == (last, [ReadReady(1, last)])
-    table.step("n1", Persisted(table.now, 1, core.term, last))
+    table.step("n1", SpaceChanged(table.now, Space.OK))
     read(table, "n1", 2)
     assert core.last_index == last + 1
 

@@ -146,3 +146,16 @@ def test_bootstrap_names_the_missing_replica() -> None:
     )
     assert not found.available
     assert found.why.startswith("bootstrap is waiting for n3:")
+
+
+@pytest.mark.parametrize(
+    ("full", "survives"), [((), 1), (("n2",), 0), (("n1",), None), (("n2", "n3"), None), (("n1", "n2", "n3"), None)]
+)
+def test_only_replicas_that_can_append_count(full: tuple[str, ...], survives: int | None) -> None:
+    rows = [
+        ReplicaStatus(name, "leader" if name == "n1" else "follower", 2, "n1", can_append=name not in full)
+        for name in ("n1", "n2", "n3")
+    ]
+    found = quorum_health(rows)
+    assert (found.survives if found.available else None) == survives
+    assert found.available or found.why.startswith(f"{', '.join(full)} cannot append")
