@@ -163,8 +163,20 @@ class Retirement(Struct, frozen=True):
     reason: str
 
 
+def retired_directory(store_id: str) -> str:
+    """Return the name of the subdirectory that keeps a retired store's files."""
+    return f"retired-{store_id}"
+
+
 def retire(
-    disk: Disk, damage: StoreCorrupt, *, node_id: str, cluster_name: str, rng: Rng, segment_bytes: int
+    disk: Disk,
+    damage: StoreCorrupt,
+    *,
+    node_id: str,
+    cluster_name: str,
+    rng: Rng,
+    segment_bytes: int,
+    accept_copy: bool = False,
 ) -> Retirement:
     """Move a corrupt store's files to ``retired-<store id>/`` and create an empty store with a new id.
 
@@ -179,8 +191,8 @@ def retire(
     if identity is None:  # otherwise a crash below would leave what looks like a new directory
         identity = new_identity(node=node_id, cluster=cluster_name, inode=disk.inode(), rng=rng, replaces="unknown")
         write_identity(disk, identity)
-    check_identity(identity, node=node_id, cluster=cluster_name, inode=disk.inode())
-    directory = f"retired-{identity.store}"
+    check_identity(identity, node=node_id, cluster=cluster_name, inode=identity.inode if accept_copy else disk.inode())
+    directory = retired_directory(identity.store)
     for name in disk.names():
         if name != IDENTITY_NAME:
             disk.set_aside(name, directory)

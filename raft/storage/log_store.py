@@ -71,7 +71,7 @@ FRAME_OVERHEAD_BYTES = FRAME_HEADER_BYTES + 128
 """Upper bound on the bytes that a frame adds to its entries: header, hard state and padding."""
 _RESERVE_SHARE = 64
 _RESERVE_BYTES_MIN = 4096
-_DIVERGED_NAME = "state-diverged"
+DIVERGED_NAME = "state-diverged"
 
 
 class LogStore:
@@ -110,7 +110,7 @@ class LogStore:
         self.hard_state = replayed.hard_state
         self.last_index, self.last_term = _end(merged)
         self.torn_bytes = replayed.torn_bytes
-        self.diverged = _DIVERGED_NAME in disk.names()
+        self.diverged = DIVERGED_NAME in disk.names()
         self.full = False
         self.frames = 0
         self._disk = disk
@@ -164,7 +164,13 @@ class LogStore:
                 if not retire_damaged:
                     raise
                 retired = retire(
-                    disk, damage, node_id=node_id, cluster_name=cluster_name, rng=rng, segment_bytes=segment_bytes
+                    disk,
+                    damage,
+                    node_id=node_id,
+                    cluster_name=cluster_name,
+                    rng=rng,
+                    segment_bytes=segment_bytes,
+                    accept_copy=accept_copy,
                 )
                 store = cls._recover(disk, node_id, cluster_name, rng, segment_bytes, accept_copy)
                 store.retired = retired
@@ -270,11 +276,11 @@ class LogStore:
     def mark_diverged(self, diverged: bool) -> None:
         """Durably set or clear the marker that the snapshots hold a diverged state. Blocks; raises OSError."""
         if diverged:
-            file = self._disk.open(_DIVERGED_NAME, create=True)
+            file = self._disk.open(DIVERGED_NAME, create=True)
             file.sync()
             file.close()
-        elif _DIVERGED_NAME in self._disk.names():
-            self._disk.remove(_DIVERGED_NAME)
+        elif DIVERGED_NAME in self._disk.names():
+            self._disk.remove(DIVERGED_NAME)
         self._disk.sync_directory()
         self.diverged = diverged
 

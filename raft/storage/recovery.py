@@ -1,8 +1,8 @@
 """Crash recovery: replay the log segments, repair a torn last write and pick the snapshot to start from.
 
-Frame n+1 is written only after frame n is synced, so only the last frame can be incomplete. A damaged frame with no
-later frame after it was never acknowledged, and is erased. Any other damage may affect acknowledged data and raises
-`StoreCorrupt`.
+Frame n+1 is written only after frame n is synced, so only the last frame can be incomplete. Segments are filled with
+zeros in advance, so an incomplete frame has zeros where its write did not arrive. Such a frame is erased, and reported
+as torn. Any other damage may affect acknowledged data and raises `StoreCorrupt`, even in the last frame.
 
 The last intact frame is rewritten and synced, because after a failed sync it may exist only in the page cache. Leading
 segments may be missing if an intact snapshot covers their entries.
@@ -19,6 +19,7 @@ from raft.messages import Base, Entry, HardState, Snapshot
 from raft.protocols import Disk
 from raft.storage.segments import (
     ALIGNMENT_BYTES,
+    FRAME_HEADER_BYTES,
     FRAME_MAGIC,
     SEGMENT_HEADER_BYTES,
     FrameBody,
@@ -35,6 +36,8 @@ from raft.storage.segments import (
 _CHUNK_BYTES = 1 << 20
 _ZEROS = bytes(_CHUNK_BYTES)
 
+SECTOR_BYTES = 512
+"""A disk writes at least this much atomically."""
 SNAPSHOTS_KEPT = 2
 
 
@@ -206,7 +209,7 @@ def _read_segment(result: Replay, segment: Segment, *, after_damage: bool) -> _R
 
 
 def _raise_unless_torn(data: bytes, offset: int, segment: Segment, sequence: int) -> None:
-    """Raise StoreCorrupt if anything was written after the damaged frame `sequence` at `offset`."""
+    """Raise StoreCorrupt unless the damaged frame `sequence` at `offset` is the last, and is partly unwritten."""
     where = f"segment {segment.number} at byte {offset}"
     header = decode_header(data, offset)
     if header is not None and not _all_zero(data[offset + header.size :]):
@@ -217,6 +220,20 @@ def _raise_unless_torn(data: bytes, offset: int, segment: Segment, sequence: int
         if later is not None and later.segment_id == segment.id and later.sequence > sequence:
             raise corrupt_error(f"{where} is damaged, and frame {later.sequence} follows at byte {found}")
         found = data.find(FRAME_MAGIC, found + 1)
+    if not _is_partly_unwritten(data, offset, header):
+        entries = f" (entries {header.first_index} to {header.last_index})" if header and header.last_index else ""
+        raise corrupt_error(f"the last record{entries}, in {where}, was written completely and has changed since")
+
+
+def _is_partly_unwritten(data: bytes, offset: int, header: FrameHeader | None) -> bool:
+    """Return whether the last frame lacks its end or one of its sectors, as after a power loss during its write."""
+    written_end = len(data.rstrip(b"\0"))
+    if header is None and written_end <= offset + FRAME_HEADER_BYTES:
+        return True
+    if header is not None and written_end < offset + FRAME_HEADER_BYTES + header.length:
+        return True
+    sectors = range(offset - offset % SECTOR_BYTES, written_end, SECTOR_BYTES)
+    return any(_all_zero(data[max(start, offset) : start + SECTOR_BYTES]) for start in sectors)
 
 
 def _repair(result: Replay, dirty: _ReadEnd | None) -> None:

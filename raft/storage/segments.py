@@ -190,12 +190,17 @@ def open_segment(disk: Disk, name: str, store_id: str) -> Segment:
     return Segment(file, number=number, segment_id=segment_id, capacity=capacity)
 
 
+def segment_id_in(data: bytes) -> int | None:
+    """Return the segment id in a file's header without verifying it, or None if the file is too short."""
+    return _HEADER.unpack_from(data, 8)[2] if len(data) >= SEGMENT_HEADER_BYTES else None
+
+
 def corrupt_error(reason: str) -> StoreCorrupt:
     """Return the error for log damage that is not just a torn last write."""
     return StoreCorrupt(
         f"the log is damaged beyond a torn tail: {reason}",
-        hint="this store is retired and never votes again; keep it for inspection, start the replica with an empty"
-        " directory and let it join under a new store id",
+        hint="if other replicas have a quorum, start this one with an empty directory and let it join; otherwise"
+        " restore a backup, or see what `skerry recover` can save",
     )
 
 

@@ -18,7 +18,9 @@ from raft.errors import SkerryError, StoreCorrupt, StoreError
 from raft.messages import COMMAND, Base, Configuration, Snapshot, decode_configuration
 from raft.protocols import File, Frozen, Rng
 from raft.storage.disk import LOCK_NAME, RealDisk, RealFile
+from raft.storage.identity import retired_directory
 from raft.storage.log_store import LogStore, PreviousGeneration, force_new_cluster
+from raft.storage.salvage import Salvage
 from raft.storage.snapshots import Reader
 from scheduler.state import FSM
 
@@ -115,11 +117,12 @@ def restore(backup: Path, directory: Path, owner: DirectoryOwner, rng: Rng, wall
 
 
 def open_survivor(
-    directory: Path, owner: DirectoryOwner, rng: Rng, until_index: int | None = None
-) -> tuple[LogStore, PreviousGeneration]:
+    directory: Path, owner: DirectoryOwner, rng: Rng, until_index: int | None = None, *, salvage: bool = False
+) -> tuple[LogStore | Salvage, PreviousGeneration]:
     """Open the data directory of a surviving replica, or a copy of it. The caller closes the store.
 
-    The returned history ends at `until_index`, by default at the end of the log.
+    The returned history ends at `until_index`, by default at the end of the log. With `salvage`, a corrupt store
+    is read as far as possible, even if the replica has already replaced it with one that is still empty.
 
     Raises:
         RestoreError: It never joined a cluster, its state has diverged, or `until_index` is out of range.
@@ -128,12 +131,47 @@ def open_survivor(
     """
     if not (directory / "identity.json").exists():
         raise RestoreError(f"{directory} holds no replica", hint="name the data directory of the survivor")
-    store = _open(directory, owner, rng, accept_copy=True)
+    store = _open_or_salvage(directory, owner, rng) if salvage else _open(directory, owner, rng, accept_copy=True)
     try:
         return store, _previous_generation(store, directory, until_index)
     except BaseException:
         store.close()
         raise
+
+
+def _open_or_salvage(directory: Path, owner: DirectoryOwner, rng: Rng) -> LogStore | Salvage:
+    try:
+        store = _open(directory, owner, rng, accept_copy=True)
+    except StoreCorrupt as error:
+        damage = error.message
+    else:
+        retired = directory / retired_directory(store.replaces)
+        if store.last_index or not retired.is_dir():
+            return store
+        store.close()
+        directory, damage = retired, f"the store was corrupt, and its files are in {retired}"
+    disk = RealDisk(directory)
+    try:
+        disk.lock()
+        return Salvage(disk, damage)
+    except BaseException as error:
+        disk.close()
+        if isinstance(error, OSError):
+            raise StoreError(f"{directory} could not be read: {error}", hint="check the disk") from error
+        raise
+
+
+def recover_damaged(
+    salvage: Salvage, previous: PreviousGeneration, directory: Path, owner: DirectoryOwner, rng: Rng, wall_us: int
+) -> RestoreResult:
+    """Like `recover`, into a new store. The corrupt one's files are kept in a subdirectory, so this can be repeated."""
+    state = _replay(salvage, previous.end.index)
+    salvage.close()
+    store = _open(directory, owner, rng, accept_copy=True, retire_damaged=True)
+    try:
+        return _result(previous, force_new_cluster(store, owner.node, previous, _freezer(state), wall_us))
+    finally:
+        store.close()
 
 
 def recover(store: LogStore, previous: PreviousGeneration, owner: DirectoryOwner, wall_us: int) -> RestoreResult:
@@ -149,7 +187,7 @@ def recover(store: LogStore, previous: PreviousGeneration, owner: DirectoryOwner
     return _result(previous, configuration)
 
 
-def _previous_generation(store: LogStore, directory: Path, until_index: int | None) -> PreviousGeneration:
+def _previous_generation(store: LogStore | Salvage, directory: Path, until_index: int | None) -> PreviousGeneration:
     recovered, configurations = store.recovered, ConfigurationHistory()
     configurations.appended(recovered.entries)
     if recovered.snapshot is not None:
@@ -172,7 +210,7 @@ def _previous_generation(store: LogStore, directory: Path, until_index: int | No
     return PreviousGeneration(configurations.current, Base(end, log.term_at(end), log.hash_at(end)))
 
 
-def _replay(store: LogStore, until_index: int) -> FSM:
+def _replay(store: LogStore | Salvage, until_index: int) -> FSM:
     """Return the state after applying the log up to and including `until_index`."""
     recovered, state = store.recovered, FSM()
     if recovered.snapshot is not None:
@@ -206,7 +244,9 @@ def _result(previous: PreviousGeneration, configuration: Configuration) -> Resto
     return RestoreResult(configuration.cluster_id, configuration.generation, previous.end.index, before)
 
 
-def _open(directory: Path, owner: DirectoryOwner, rng: Rng, *, accept_copy: bool = False) -> LogStore:
+def _open(
+    directory: Path, owner: DirectoryOwner, rng: Rng, *, accept_copy: bool = False, retire_damaged: bool = False
+) -> LogStore:
     return LogStore.open(
         RealDisk(directory),
         node_id=owner.node,
@@ -214,6 +254,7 @@ def _open(directory: Path, owner: DirectoryOwner, rng: Rng, *, accept_copy: bool
         rng=rng,
         segment_bytes=owner.segment_bytes,
         accept_copy=accept_copy,
+        retire_damaged=retire_damaged,
     )
 
 

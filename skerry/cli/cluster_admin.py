@@ -132,6 +132,9 @@ def recover(
     Stop the replica first. Without --accept-data-loss, the command only reports what would be lost. The other replicas
     are rejected afterwards: empty their data directories and let them join again.
 
+    If the replica's files are damaged, a snapshot replaces the part of the log that it covers. The log is cut off at
+    any later damage, and the damaged files are kept in a subdirectory.
+
     If a log entry crashes every replica, pass the index before it as --until-index.
 
     \b
@@ -139,12 +142,20 @@ def recover(
       skerry recover --config replica.toml
       skerry recover --id n1 --dir data --tls-dir tls
     """
+    from raft.storage.salvage import Salvage
     from scheduler.replication import restore as recovery
 
     loaded = _replica_settings(config, settings, id_, directory, tls_dir)
-    owner = _owner(loaded)
-    store, previous = recovery.open_survivor(Path(loaded.config.replica.data_dir), owner, SystemRng(), until_index)
+    owner, directory = _owner(loaded), Path(loaded.config.replica.data_dir)
+    store, previous = recovery.open_survivor(directory, owner, SystemRng(), until_index, salvage=True)
     try:
+        if isinstance(store, Salvage):
+            lost = f"entries {store.last_index + 1} to {store.seen_index} are lost"
+            if store.seen_index <= store.last_index:
+                lost = "no later entry was found"
+            progress(f"warning: {store.damage}; everything up to index {store.last_index} is intact, and {lost}")
+        elif store.torn_bytes:
+            progress(f"warning: the record after index {store.last_index} was incomplete, and has been discarded")
         if not accept_data_loss:
             others = ", ".join(each for each in sorted(previous.configuration.voters) if each != owner.node) or "others"
             kept, last = previous.end.index, store.last_index
@@ -155,7 +166,11 @@ def recover(
                 hint="restore a majority if you can; otherwise pick the survivor with the highest term, "
                 "then index, and repeat with --accept-data-loss",
             )
-        return _print_restored(owner, recovery.recover(store, previous, owner, _wall_us()), output)
+        if isinstance(store, Salvage):
+            result = recovery.recover_damaged(store, previous, directory, owner, SystemRng(), _wall_us())
+        else:
+            result = recovery.recover(store, previous, owner, _wall_us())
+        return _print_restored(owner, result, output)
     finally:
         store.close()
 

@@ -107,15 +107,30 @@ def test_a_flipped_bit_never_changes_what_is_read(offset: int, bit: int) -> None
     store.close()
     disk = disk.reopen()
     disk.rot(segment_name(1), offset, 1 << bit)
-    in_last = places[-1][0] <= offset < places[-1][1]
-    in_earlier = SEGMENT_HEADER_BYTES <= offset < places[-1][0]
     try:
         found = opened(disk)
     except StoreCorrupt:
-        assert offset < places[-1][0], "a damaged last frame is torn, not corrupt"
-    else:
-        assert not in_earlier, "damage before the last frame touches promises"
-        assert content(found) == (HardState(1, "n2"), entries(1, 5 if in_last else 6))
+        return
+    assert not SEGMENT_HEADER_BYTES <= offset < places[-1][1], "every frame may have been acknowledged"
+    assert content(found) == (HardState(1, "n2"), entries(1, 6))
+
+
+def test_every_changed_byte_of_the_last_frame_is_corruption_and_every_missing_end_is_torn() -> None:
+    original = FaultyDisk(Random(1))
+    filled(original).close()
+    original = original.reopen()
+    start, end = frames(original)[-1]
+    written_end = len(original.open(segment_name(1)).read_at(0, end).rstrip(b"\0"))
+    for offset in range(start, end):
+        disk = original.copy()
+        disk.rot(segment_name(1), offset, 0x80)
+        with pytest.raises(StoreCorrupt, match="the last record"):
+            LogStore.open(disk, node_id="n1", cluster_name="blue", rng=SeededRng(1), accept_copy=True)
+        if start < offset < written_end:
+            disk = original.copy()
+            disk.open(segment_name(1)).write_at(offset, bytes(end - offset))
+            store = LogStore.open(disk, node_id="n1", cluster_name="blue", rng=SeededRng(1), accept_copy=True)
+            assert (store.last_index, store.torn_bytes > 0) == (5, True)
 
 
 @settings(max_examples=examples(60), deadline=None)
@@ -228,7 +243,9 @@ def test_erased_torn_frame_never_reappears() -> None:
     torn = disk.open(name).read_at(start, end - start)
     store.close()
     disk = disk.reopen()
-    disk.rot(name, start + 75)
+    file = disk.open(name)
+    file.write_at(start + 75, bytes(end - start - 75))
+    file.sync()
     opened(disk).close()
     disk = disk.reopen()
     assert disk.open(name).read_at(start, len(torn)) == bytes(len(torn))

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from cluster.runtime.rng import SeededRng
+from raft.core.log import Log
 from raft.errors import SkerryError, StoreCloned, StoreCorrupt, StoreLocked, StoreTooNew
 from raft.messages import (
     COMMAND,
@@ -24,9 +25,18 @@ from raft.messages import (
 )
 from raft.storage.disk import RealDisk, RealFile
 from raft.storage.log_store import LogStore
+from raft.storage.segments import SEGMENT_HEADER_BYTES, segment_name
 from raft.storage.snapshots import SnapshotStore, file_name
 from scheduler.model.commands import SetOwners, encode
-from scheduler.replication.restore import DirectoryOwner, RestoreError, inspect, open_survivor, recover, restore
+from scheduler.replication.restore import (
+    DirectoryOwner,
+    RestoreError,
+    inspect,
+    open_survivor,
+    recover,
+    recover_damaged,
+    restore,
+)
 from scheduler.state import FSM
 
 OWNER = DirectoryOwner("n1", "reef", 1 << 16)
@@ -183,3 +193,53 @@ def test_copy_can_be_recovered_and_starts_only_afterwards(tmp_path: Path) -> Non
     recover(store, ancestry, OWNER, WALL_US)
     store.close()
     assert reopened(copy)[0].generation > ancestry.configuration.generation
+
+
+def damaged(directory: Path, flipped: str) -> None:
+    """Write a log of 8 frames, one entry each, and a snapshot at index 5. Then flip a byte, given as PART:INDEX."""
+    store = LogStore.open(
+        RealDisk(directory), node_id="n1", cluster_name="reef", rng=SeededRng(1), segment_bytes=1 << 16
+    )
+    configuration = encode_configuration(Configuration("d" * 32, 1, {**STORES, "n1": store.store_id}))
+    entries = [Entry(1, 1, CONFIGURATION, configuration), *(Entry(1, i, COMMAND, owners(i - 1)) for i in range(2, 9))]
+    starts, state = [0, SEGMENT_HEADER_BYTES], FSM()
+    for entry in entries:
+        starts.append(starts[-1] + store.append(HardState(1, None), [entry]))
+    for entry in entries[1:5]:
+        state.apply(entry.index, 1, entry.data)
+    base = Base(5, 1, Log(entries).hash_at(5))
+    store.snapshots.write(SnapshotHeader(base, base, 1, configuration), state.freeze().chunks())
+    store.close()
+    part, index = flipped.split(":")
+    data = bytearray((directory / segment_name(1)).read_bytes())
+    data[starts[int(index)] + {"header": 20, "body": 80}[part]] ^= 0x40
+    (directory / segment_name(1)).write_bytes(data)
+
+
+@pytest.mark.parametrize("was_retired", [False, True])
+@pytest.mark.parametrize(
+    ("flipped", "kept"),
+    [("header:0", 8), ("header:1", 8), ("body:1", 8), ("header:5", 8), ("body:5", 8), ("body:6", 5), ("body:8", 7)],
+)
+def test_damage_that_a_snapshot_covers_loses_nothing(
+    tmp_path: Path, flipped: str, kept: int, was_retired: bool
+) -> None:
+    damaged(tmp_path, flipped)
+    if was_retired:
+        disk = RealDisk(tmp_path)
+        LogStore.open(
+            disk, node_id="n1", cluster_name="reef", rng=SeededRng(3), segment_bytes=1 << 16, retire_damaged=True
+        ).close()
+    before = {file: file.read_bytes() for file in tmp_path.rglob("*.seg")}
+    salvage, previous = open_survivor(tmp_path, OWNER, SeededRng(4), salvage=True)
+    assert (salvage.last_index, salvage.seen_index) == (kept, 8)
+    assert before == {file: file.read_bytes() for file in tmp_path.rglob("*.seg")}, "a preview changes nothing"
+    assert recover_damaged(salvage, previous, tmp_path, OWNER, SeededRng(5), WALL_US).index == kept
+    assert reopened(tmp_path)[1].store.shards.epoch == kept - 1
+
+
+def test_damage_at_the_start_of_a_log_without_a_snapshot_cannot_be_recovered(tmp_path: Path) -> None:
+    damaged(tmp_path, "body:1")
+    next(tmp_path.glob("snap*")).unlink()
+    with pytest.raises(SkerryError, match="neither a snapshot nor"):
+        open_survivor(tmp_path, OWNER, SeededRng(4), salvage=True)
