@@ -406,6 +406,7 @@ def metrics_page() -> Iterator[str]:
         links=MagicMock(routes=lambda: [PeerRoute("n2", (), 1, True)], router=MagicMock(outcomes={"any": 1})),
         credentials=stub,
         commit_clock=stub,
+        log_damaged=False,
         wall_ms=lambda: 0,
     )
     config = MagicMock(http=Config().http, trace=Config().trace)

@@ -321,6 +321,9 @@ class ImageStore:
             if image_id in self._images:
                 self._used_s[image_id] = now_s
                 os.utime(self._cache / image_id)
+        for image_id in [image_id for image_id in self._images if self._used_s[image_id] > now_s]:
+            self._used_s[image_id] = now_s  # the clock was set back
+            os.utime(self._cache / image_id)
         unused = sorted(self._images.keys() - in_use, key=self._used_s.__getitem__)
         for image_id in unused:
             idle = now_s - self._used_s[image_id] >= IDLE_S_MIN

@@ -105,11 +105,12 @@ class Ping(Struct, frozen=True, gc=False, array_like=True, tag=2):
 
 
 class Pong(Struct, frozen=True, gc=False, array_like=True, tag=3):
-    """The reply to a `Ping`, sent on the reverse link; `at_ns` is the sender's clock (0 if unspecified)."""
+    """The reply to a `Ping`, sent on the reverse link, with the sender's monotonic and wall clocks (0 if unknown)."""
 
     link: Counter
     number: Counter
     at_ns: Annotated[int, Meta(ge=0)] = 0
+    wall_ns: int = 0
 
 
 class Request(Struct, frozen=True, gc=False, array_like=True, tag=4):

@@ -22,6 +22,7 @@ from cluster.identity.principal import authorization
 from cluster.identity.tls import expecting
 from cluster.net.interfaces import BROKEN, GOING_AWAY, NORMAL, Channel, ChannelClosed, Client, DialFailed, DialRefused
 from cluster.runtime.clock import Wakeup
+from cluster.runtime.majority_clock import MajorityClock
 from cluster.telemetry.trace import Tracer
 from cluster.transport.framing import (
     BATCH_BYTES,
@@ -84,6 +85,7 @@ class LinkContext(msgspec.Struct):
 
     Attributes:
         on_rejected: Called with (peer, code) when a peer rejects the handshake.
+        wall_clock: Is told to the peers, and learns their wall clocks.
         client: Set while the transport is running.
     """
 
@@ -95,7 +97,12 @@ class LinkContext(msgspec.Struct):
     log: Any
     ping_ns: int
     on_rejected: Callable[[str, str], None]
+    wall_clock: MajorityClock | None = None
     client: Client | None = None
+
+    def pong(self, ping: Ping) -> Pong:
+        """Return the reply to a ping."""
+        return Pong(ping.link, ping.number, self.clock.now_ns(), self.wall_clock.local_ns() if self.wall_clock else 0)
 
 
 async def dial(context: LinkContext, peer: str, address: str) -> tuple[Channel, Welcome]:
@@ -361,6 +368,8 @@ class PeerLink:
             self._unresponsive_reported = False
             if 0 <= (later_pings := self._pings - pong.number) < len(self._pings_sent_ns):
                 self.rtt_ns = session.last_pong_ns - self._pings_sent_ns[-1 - later_pings]
+                if self._context.wall_clock is not None:
+                    self._context.wall_clock.observe(self.peer, pong.wall_ns, self.rtt_ns)
             while self._attempts:  # the connection was only slow, and replacing it would lose the messages in flight
                 self._attempts.pop().cancel()
             return True

@@ -329,9 +329,12 @@ class Router:
         if isinstance(item, Relayed | LinkReports):
             return "malformed"
         if isinstance(item, Ping):
-            self._post(envelope.path[::-1], encode_item(Pong(item.link, item.number, self._context.clock.now_ns())))
+            self._post(envelope.path[::-1], encode_item(self._context.pong(item)))
         elif isinstance(item, Pong):
-            self._link_to(origin).on_pong(item, incarnation)
+            link = self._link_to(origin)
+            link.on_pong(item, incarnation)
+            if self._context.wall_clock is not None:
+                self._context.wall_clock.observe(origin, item.wall_ns, link.rtt_ns)
         else:
             self._on_item(self._link_to(origin).trace, envelope, item)
         return ""

@@ -13,6 +13,7 @@ from cluster.config.settings import Topology
 from cluster.identity.principal import Gate
 from cluster.net.interfaces import Network, UpgradeHandler
 from cluster.runtime.clock import Wakeup
+from cluster.runtime.majority_clock import MajorityClock
 from cluster.telemetry.trace import Tracer
 from cluster.transport.framing import (
     LINK_PATH,
@@ -102,6 +103,7 @@ class PeerTransport:
         ping_ns: The interval between pings.
         sampled_methods: Frequent RPC methods, which are traced by sampling.
         on_rejected: Called with (peer, code) when a peer rejects our handshake.
+        wall_clock: Learns the peers' wall clocks from their pongs.
     """
 
     def __init__(
@@ -122,6 +124,7 @@ class PeerTransport:
         sampled_methods: Collection[str] = (),
         on_rejected: Callable[[str, str], None] = lambda peer, code: None,
         topology: Topology = "star",
+        wall_clock: MajorityClock | None = None,
     ) -> None:
         self._identity = identity
         self._addresses: dict[str, str] = {}
@@ -132,7 +135,7 @@ class PeerTransport:
         self._on_peer_down = on_peer_down
         self._log = structlog.get_logger("links").bind(node=identity.node)
         self._context = LinkContext(
-            self._current_identity, gate.link_token, clock, rng, tracer, self._log, ping_ns, on_rejected
+            self._current_identity, gate.link_token, clock, rng, tracer, self._log, ping_ns, on_rejected, wall_clock
         )
         self._links: dict[str, PeerLink] = {}
         self._relayed: dict[str, RelayedLink] = {}
@@ -335,7 +338,7 @@ class PeerTransport:
                 link.trace.received(item.message, f"{peer}/{inbound.incarnation}/{item.counter}", size_bytes)
             self._deliver(peer, item.message, inbound.store_id)
         elif isinstance(item, Ping):
-            link.send_control(Pong(item.link, item.number, self._clock.now_ns()))
+            link.send_control(self._context.pong(item))
         elif isinstance(item, Pong):
             if link.on_pong(item) and self.router is not None:
                 self.router.measured(link)

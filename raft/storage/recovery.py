@@ -222,7 +222,7 @@ def _raise_unless_torn(data: bytes, offset: int, segment: Segment, sequence: int
         found = data.find(FRAME_MAGIC, found + 1)
     if not _is_partly_unwritten(data, offset, header):
         entries = f" (entries {header.first_index} to {header.last_index})" if header and header.last_index else ""
-        raise corrupt_error(f"the last record{entries}, in {where}, was written completely and has changed since")
+        raise corrupt_error(f"the last record{entries} of {where} was written completely and has changed since")
 
 
 def _is_partly_unwritten(data: bytes, offset: int, header: FrameHeader | None) -> bool:

@@ -1,7 +1,8 @@
 """The commands in the Raft log, with their versioning and encoding. Every change of replicated state is one of them.
 
 A command carries all times, IDs and choices, so that apply is deterministic. `time_ms` is the proposer's Unix time in
-milliseconds. It is used for display and backoff, never for safety.
+milliseconds. It is used for display and timers, never for safety.
+Apply replaces one that is far from the leader's time.
 """
 
 from __future__ import annotations
@@ -721,6 +722,10 @@ class JoinToken(Struct, frozen=True, gc=False, array_like=True):
     uses: int
     """How many more machines may enrol with it."""
     expires_ms: TimeMs
+    created_ms: TimeMs = 0
+    """When it was stored, which apply sets."""
+    set_back_ms: TimeMs = 0
+    """How far both times were moved because the clock was set back. See `scheduler.state.apply.clock_steps`."""
 
     @property
     def id(self) -> str:
@@ -773,6 +778,10 @@ class ApiToken(Struct, frozen=True, gc=False, array_like=True, kw_only=True):
     """The ID of the token that created it, or "" for the bootstrap token."""
     index: Serial = 0
     """The log index of its creation, which apply sets."""
+    created_ms: TimeMs = 0
+    """When it was stored, which apply sets."""
+    set_back_ms: TimeMs = 0
+    """How far both times were moved because the clock was set back. See `scheduler.state.apply.clock_steps`."""
 
     @property
     def id(self) -> str:

@@ -26,6 +26,7 @@ from scheduler.provisional.fork import Entry, Fork, drop_outdated, next_index, s
 from scheduler.provisional.journal import Checkpoint, Journal
 from scheduler.replication.proposals import Applied, Proposer
 from scheduler.state import FSM
+from scheduler.state.apply.clock_steps import plausible_hlc
 from scheduler.state.apply.deployment import rollout_due
 from scheduler.state.results import Result
 from scheduler.state.store import StateStore
@@ -368,7 +369,8 @@ class ProvisionalService:
             entries, index = list[Entry](), self.state.index
             for command, token, _ in batch:
                 index = next_index(fork.ledger.origin, index, self._wall_ms())
-                entries.append(Entry(index, self._trace.stamp_send()[2], token, command))
+                hlc = plausible_hlc(self._trace.stamp_send()[2], self._wall_ms())  # the tracer's never goes back
+                entries.append(Entry(index, hlc, token, command))
             try:
                 await self._persist(fork, entries, rewrite=is_new or self._journal.needs_checkpoint)
             except OutcomeUnknown as error:

@@ -108,6 +108,10 @@ class RaftStateMachine:
         if not published:
             for kind, fields in (*result.changes, *result.traced):
                 self._observer.emit(kind, **fields)
+            if step_ms := self.state.step_ms:
+                text = f"the time in the log steps by {step_ms / 1000:+,.0f} s"
+                self._log.warning(text, index=entry.index, hint="a clock was set, or there was no leader meanwhile")
+                self._observer.emit("note", text=text, step_ms=step_ms, step_index=entry.index)
             self.event_broker.add(entry.index, result.changes, self.state.command_time_ms)
         return result
 

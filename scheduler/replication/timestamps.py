@@ -1,12 +1,14 @@
 """Commit timestamps: stamp log entries, hold responses for commit wait, and make a timestamp safe to read at.
 
 The leader stamps each entry, and apply raises the stamp above the previous entry's. Timestamps therefore increase along
-the log whatever the clocks do. Only commit wait relies on the clock's error bound (Spanner, OSDI 2012, §4.1.2).
+the log unless the clock is set far back (`clock_steps`). Only commit wait
+relies on the clock's error bound (Spanner, OSDI 2012, §4.1.2).
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Final
 
 from cluster.config.settings import ClockSection
@@ -16,6 +18,7 @@ from scheduler.errors import ClockUncertain, TimestampInFuture
 from scheduler.model import commands
 from scheduler.replication.proposals import Proposer
 from scheduler.state import FSM
+from scheduler.state.apply.clock_steps import step_ms
 
 FUTURE_US_MAX: Final = 1_000_000
 """A read waits for a timestamp that is up to this far ahead of the leader's clock, because the client's may differ."""
@@ -36,9 +39,16 @@ _HINT: Final = (
 
 
 class CommitClock:
-    """Chooses the timestamps of this replica's entries while it leads, and waits until they have passed."""
+    """Chooses the timestamps of this replica's entries while it leads, and waits until they have passed.
 
-    def __init__(self, node: str, clock: BoundedClock, settings: ClockSection, state: FSM) -> None:
+    Args:
+        overruled: Returns `MajorityClock.problem`.
+    """
+
+    def __init__(
+        self, node: str, clock: BoundedClock, settings: ClockSection, state: FSM, overruled: Callable[[], str] = str
+    ) -> None:
+        self._overruled = overruled
         self._node = node
         self._clock = clock
         self._waits = settings.commit_wait
@@ -86,6 +96,8 @@ class CommitClock:
                 return
             if (problem := self._problem(now)) or now is None:
                 raise OutcomeUnknown(f"commit wait cannot finish: {problem}", hint=_HINT)
+            if step_ms(timestamp_us, now.latest_us) < 0:
+                raise OutcomeUnknown("commit wait cannot finish: the clock was set back", hint="retry the request")
             await asyncio.sleep(max(SLEEP_S_MIN, (timestamp_us + 1 - now.earliest_us) / 1e6))
 
     def _problem(self, now: Interval | None) -> str:
@@ -94,7 +106,10 @@ class CommitClock:
             return f"{clock} is not synchronised, and clock.error_ms is not set"
         if now.error_us > self._error_us_max:
             return f"{clock} may be wrong by more than clock.error_max_ms ({self._error_us_max // 1000} ms)"
-        if self._state.store.jobs.history.now_us > now.latest_us + 2 * self._error_us_max:
+        if overruled := self._overruled():
+            return f"{clock} {overruled}"
+        log_us = self._state.store.jobs.history.now_us
+        if log_us > now.latest_us + 2 * self._error_us_max and not step_ms(log_us, now.latest_us):
             return f"{clock} is behind the newest commit timestamp, so a clock has exceeded its error bound"
         return ""
 

@@ -49,6 +49,7 @@ def add_metrics(
     rebalancer: Rebalancer,
     credentials: Credentials | None,
     commit_clock: CommitClock,
+    log_damaged: bool,
     wall_ms: Callable[[], int],
     links: PeerTransport,
     gc_pauses: Durations,
@@ -70,6 +71,8 @@ def add_metrics(
         labels=("status",),
     )
     read("disk_full", "1 while the disk is full", lambda: driver.status().disk_full)
+    read("can_append", "0 while the disk is too full for the log, or hangs", lambda: driver.core.can_append)
+    read("log_damaged", "1 if the log was corrupt at the start, or its last record incomplete", lambda: log_damaged)
     read(
         "clock_error_seconds",
         "Bound on the wall clock's error; +Inf if it is unknown",

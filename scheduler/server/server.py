@@ -24,6 +24,7 @@ from cluster.identity.principal import Gate, Principal
 from cluster.net.interfaces import Listening, ListenLimits
 from cluster.runtime.bounded_clock import BoundedClock
 from cluster.runtime.host import Host, SystemHost
+from cluster.runtime.majority_clock import MajorityClock
 from cluster.telemetry.audit import AuditLog
 from cluster.telemetry.metrics import Metrics
 from cluster.transport.framing import RETIRED_STORE
@@ -44,6 +45,7 @@ from scheduler.api.services import Services
 from scheduler.api.usage import UsageHandlers
 from scheduler.controllers import autoscaler, rebalancer
 from scheduler.controllers.autoscaler import AUTOSCALER_RPC, Autoscaler
+from scheduler.controllers.clock import ClockController
 from scheduler.controllers.deployment import DeploymentController
 from scheduler.controllers.eviction import EvictionController
 from scheduler.controllers.gc import GcController
@@ -87,6 +89,7 @@ from scheduler.sessions.registry import SessionDenied, SessionRegistry
 from scheduler.sessions.relay import AgentRelay
 from scheduler.sessions.secrets import ValueService
 from scheduler.state import FSM
+from scheduler.state.apply.clock_steps import STEP_MS
 from scheduler.state.results import decode_result, encode_result
 
 STOP_S = 1.8
@@ -180,6 +183,7 @@ class Replica:
         self.node = settings.id
         self._log = log
         self._clock = host.clock
+        self._wall_clock = MajorityClock(host.clock, lambda: 1000 * self.state.store.jobs.history.now_us)
         read_keys = read_keys or partial(read_key_file, config.security.secrets_key_file)
         self._keyring = Keyring(settings.id, read_keys, host.rng)
         self._stop = asyncio.Event()
@@ -203,7 +207,8 @@ class Replica:
             meta={"nodes": sorted(settings.peers), "backend": "process", "role": "replica"},
         )
         self._store_id = store.store_id
-        self._report_retired_store(store)
+        self._log_damage = self._report_log_damage(store)
+        self._end_at_start, self._is_repaired = store.last_index, False
         audit_directory = Path(settings.data_dir, "audit")
         self.audit_log = AuditLog(audit_directory, settings.id, config.security.audit_bytes_max, self._wall_ms)
         self.state = FSM(profiles)
@@ -244,6 +249,7 @@ class Replica:
             sampled_methods=(health.STATUS_RPC, renewals.RENEW, renewals.RENEW_CLIENTS, AUTOSCALER_RPC, REBALANCER_RPC),
             on_rejected=self._link_rejected,
             topology=config.links.topology,
+            wall_clock=self._wall_clock,
         )
         self.driver = Driver(
             config=core_config(config, store.store_id, bootstrap=not store.replaces and not settings.join),
@@ -300,10 +306,17 @@ class Replica:
         self.driver.on_members.append(self._members_changed)
         self._members_changed()
 
-    def _report_retired_store(self, store: LogStore) -> None:
+    def _report_log_damage(self, store: LogStore) -> str:
+        """Log and trace any damage that opening the store found, and return a line about it for the status, or ""."""
         retired = store.retired
+        if retired is None and not store.torn_bytes:
+            return ""
         if retired is None:
-            return
+            text = f"replica {self.node} discarded an incomplete log record after index {store.last_index} at its start"
+            hint = "harmless after a power loss; otherwise the disk lost a write that may have been acknowledged"
+            self._log.warning(text, hint=hint)
+            self.tracer.emit("note", text=text)
+            return text
         text = f"store {retired.store} is corrupt and was retired: {retired.reason}"
         self._log.error(
             text,
@@ -312,11 +325,12 @@ class Replica:
             store=store.store_id,
         )
         self.tracer.emit("note", text=f"{text}; restarting empty as store {store.store_id}")
+        return f"replica {self.node} found its log damaged at its start, and began again with an empty one"
 
     def _add_commit_clock(self) -> None:
         settings = self.config.clock
-        clock = BoundedClock(self._clock.wall_ns, self._host.clock_error_us, settings.error_ms * 1000)
-        self.commit_clock = CommitClock(self.node, clock, settings, self.state)
+        clock = BoundedClock(self._wall_clock.wall_ns, self._host.clock_error_us, settings.error_ms * 1000)
+        self.commit_clock = CommitClock(self.node, clock, settings, self.state, lambda: self._wall_clock.problem)
         if settings.commit_wait or settings.error_ms:  # tells the checkers what to expect of the timestamps
             self.tracer.emit("clock", commit_wait=settings.commit_wait, error_ms=settings.error_ms)
 
@@ -414,6 +428,7 @@ class Replica:
                 self.shard_controller.run,
                 self.node_leases.run,
                 self.client_leases.run,
+                ClockController(**shared).run,
                 self.gc_controller.run,
                 self.migration_controller.run,
                 lambda: self.deployment_controller.supervise(self.deployment_controller.run),
@@ -578,6 +593,7 @@ class Replica:
             rebalancer=self.rebalancer,
             credentials=self._credentials,
             commit_clock=self.commit_clock,
+            log_damaged=bool(self._log_damage),
             wall_ms=self._wall_ms,
             links=self.links,
             gc_pauses=self._host.gc_pauses,
@@ -730,7 +746,8 @@ class Replica:
         stores = [self.state.store]
         if principal.role == "node" and self.provisional.fork is not None:  # after a restart, the fork knows more
             stores.append(self.provisional.state.store)
-        return any(each.identities.is_revoked(principal.role, principal.name, principal.enrolled_ms) for each in stores)
+        enrolment, latest_ms = (principal.role, principal.name, principal.enrolled_ms), self._wall_ms() + STEP_MS
+        return any(each.identities.is_revoked(*enrolment, latest_ms) for each in stores)
 
     def _deliver(self, sender: str, message: Message, store: str) -> None:
         self.driver.receive(sender, message, store)
@@ -770,6 +787,7 @@ class Replica:
 
     def _members_changed(self) -> None:
         self.links.set_peers(self._replicas())
+        self._wall_clock.retain(self._replicas())
 
     def _replicas(self) -> dict[str, str]:
         """Return each replica's address: the one in the Raft configuration, else the locally configured one.
@@ -807,13 +825,19 @@ class Replica:
 
     def _status(self) -> ReplicaStatus:
         status = self.driver.status()
+        # Until a leader has brought this replica up to date, what it lost may be missing from the cluster.
+        self._is_repaired = self._is_repaired or (
+            status.leader is not None and status.applied_index > self._end_at_start
+        )
+        warnings = (describe_slow_disks(self.driver.core.slow_disks), self._log_damage if self._is_repaired else "")
         alerts = (
+            "" if self._is_repaired else self._log_damage,
             self.consistency_guard.alert,
             self.node_leases.alert,
             *self.node_leases.duplicate_alerts(),
             _disk_alert(status),
             self.provisional.alert,
-            self.commit_clock.alert,
+            self.commit_clock.alert or self._skew_alert(),
             self.audit_log.alert,
             self._renewer.alert if self._renewer else "",
         )
@@ -831,7 +855,7 @@ class Replica:
             self.driver.consistency.value,
             status.election_timeout_ms,
             self._host.version,
-            describe_slow_disks(self.driver.core.slow_disks),
+            "\n".join(warning for warning in warnings if warning),
             progress=self.sessions.progress(),
             topology=self.config.links.topology,
             routes=self.links.routes(),
@@ -839,6 +863,10 @@ class Replica:
             provisional_sessions=tuple(self.provisional_sessions.by_node()),
             can_append=status.can_append,
         )
+
+    def _skew_alert(self) -> str:
+        problem = self._wall_clock.problem
+        return problem and f"the clock of replica {self.node} {problem}; it uses their time"
 
     def _leader(self) -> str | None:
         return self.driver.leader
@@ -877,4 +905,4 @@ class Replica:
         return [peer for peer in self.driver.replicating_followers if peer in linked]
 
     def _wall_ms(self) -> int:
-        return self._clock.wall_ns() // 1_000_000
+        return self._wall_clock.wall_ns() // 1_000_000

@@ -21,6 +21,7 @@ from scheduler.model.types import ResolvedJob
 from scheduler.state import views
 from scheduler.state.apply import (
     atomic,
+    clock_steps,
     deadlines,
     dependencies,
     deployment,
@@ -83,6 +84,8 @@ class FSM:
         self.store = StateStore()
         self.command_time_ms = 0
         """The Unix time of the last applied command, or 0 if it has none. Only the event stream uses it."""
+        self.step_ms = 0
+        """How far the time in the log stepped with the last applied command, or 0. It is only reported."""
         self._digest: tuple[int, str] | None = None
 
     def apply(self, index: int, term: int, data: bytes) -> Result:
@@ -111,7 +114,10 @@ class FSM:
             )
         else:
             self.store.command_version = envelope.version
+            self.step_ms = clock_steps.follow(self.store, envelope.stamp_us)
             self.store.jobs.history.advance(envelope.stamp_us)
+            if (command := clock_steps.with_leader_time(envelope.command, envelope.stamp_us)) is not envelope.command:
+                envelope = replace(envelope, command=command)
             self.command_time_ms = self.store.command_time_ms = getattr(envelope.command, "time_ms", 0)
             self.store.bookings.work = 0
             result = self._apply(index, envelope.command)

@@ -221,12 +221,12 @@ class StateStore:
         """Add a provisional attempt in its last known state, and return its row. The caller has checked every rule."""
         attempts, ordinal = self.attempts, attempt.ordinal
         if attempt.exit is None:
-            row = self.place(job, ordinal, slot, index=index, time_ms=attempt.placed_ms, adopted=attempt)
+            row = self.place(job, ordinal, slot, index=index, time_ms=min(attempt.placed_ms, time_ms), adopted=attempt)
             if self.nodes.entries[slot].lost_index:
                 attempts.set_state(row, _UNKNOWN)
                 attempts.lost_index[row] = index
             elif attempt.started_ms:
-                attempts.ready_ms[row] = attempt.ready_ms
+                attempts.ready_ms[row] = min(attempt.ready_ms, time_ms)
                 self.note_started(row, attempt.started_ms)
             self.nodes.touch_endpoints(slot)
         else:  # it holds nothing, so it needs no free capacity

@@ -18,6 +18,7 @@ from scheduler.model.commands import MergeProvisional, Placement, Plan, StopJob,
 from scheduler.model.provisional import Decision, Edit, JobMerge, MergeDecision, ProvisionalAttempt, origin_replica
 from scheduler.model.types import ALL_POOLS, AllocationState, ExitReason, ResolvedJob, TaintEffect, format_taint, job_id
 from scheduler.state.apply import deployment, job_lifecycle, plan_apply, preemption, services
+from scheduler.state.apply.clock_steps import plausible_hlc
 from scheduler.state.apply.status_reports import RUNNING, UNREADY
 from scheduler.state.results import Change, JobResult, Result
 from scheduler.state.store import StateStore
@@ -177,6 +178,7 @@ class _JobMerger:
     def _merge_edit(self, edit: Edit) -> None:
         job, origin, winner = self._store.jobs.get(self._part.job), self._command.origin, self._vector.winner
         in_force = None if job is None or job.stopped else job.spec
+        edit = replace(edit, hlc=plausible_hlc(edit.hlc, self._command.time_ms))  # later edits must be able to win
         decision, reason = (
             self._check_request(job, edit)
             or check_tokens(self._store, edit)

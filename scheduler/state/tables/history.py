@@ -75,6 +75,12 @@ class JobHistory:
         """Set the timestamp of the next command: the leader's stamp, but always above the previous timestamp."""
         self.now_us = max(stamp_us, self.now_us + 1)
 
+    def restart(self, now_us: int) -> None:
+        """Go back to an earlier timestamp, and forget all versions: their timestamps would be used again."""
+        for past in list(self._by_age.values()):
+            self._drop_oldest(past.namespace)
+        self.now_us = self._horizon_us = now_us
+
     def add(self, ended: JobVersion) -> None:
         """Keep a version that the current command replaces or removes."""
         namespace = ended.spec.workload.namespace

@@ -6,6 +6,7 @@ enrolled again since. A replica that lags behind therefore never rejects a newer
 
 from __future__ import annotations
 
+from math import inf
 from typing import Final
 
 from msgspec import Struct
@@ -28,7 +29,7 @@ from scheduler.state.results import EnrolResult, Result
 from scheduler.state.tables.usage import ChargedRows, LimitUsage
 
 REVOCATION_MS: Final = 366 * 86_400_000
-"""How long a revocation is kept: longer than any certificate lasts."""
+"""How long a revocation is kept at least: longer than any certificate lasts."""
 
 
 class Enrolment(Struct, frozen=True, gc=False, array_like=True):
@@ -71,10 +72,15 @@ class IdentityTable:
         self.tokens.rebuild()
         self.enrolments.rebuild()
 
-    def is_revoked(self, role: str, name: str, enrolled_ms: int) -> bool:
-        """Return whether the certificates of this enrolment are revoked. Clear-text credentials (0) never are."""
+    def is_revoked(self, role: str, name: str, enrolled_ms: int, latest_ms: float = inf) -> bool:
+        """Return whether the certificates of this enrolment are revoked. Clear-text credentials (0) never are.
+
+        Args:
+            latest_ms: An upper bound on the current Unix time. A certificate that claims a later enrolment was issued
+                offline with a fast clock, and is not newer than the revocation that it seems to follow.
+        """
         row = self.enrolments.get(f"{role}/{name}")
-        return row is not None and 0 < enrolled_ms < row.since_ms
+        return row is not None and (0 < enrolled_ms < row.since_ms or enrolled_ms > max(latest_ms, row.since_ms))
 
     def revoke(self, role: str, name: str, time_ms: int) -> None:
         """Revoke all current certificates of a name."""
@@ -93,17 +99,21 @@ def _token_charge(token: ApiToken) -> tuple[str, Amounts]:
 
 
 def create_api_token(table: IdentityTable, index: int, command: CreateApiToken) -> Result:
-    """Store an API token, and forget expired ones. The result has the index at which it was first stored."""
+    """Store an API token. The result has the index at which it was first stored.
+
+    Expired tokens are forgotten only to make room, because they may have expired by a wrong clock.
+    """
     tokens, token = table.api_tokens, command.token
-    for expired in [each for each in tokens if each.has_expired(command.time_ms)]:
-        tokens.remove(expired.id)
+    if tokens.excess(token):
+        for expired in [each for each in tokens if each.has_expired(command.time_ms)]:
+            tokens.remove(expired.id)
     if (stored := tokens.get(token.id)) is not None:
         return Result(index=stored.index)
     if token.parent and token.parent not in tokens:
         return Result(index=index, code="unauthorized", message="the token was revoked", hint="use another token")
     if excess := tokens.excess(token):
         return Result(index=index, **excess.error())
-    tokens.put(replace(token, index=index))
+    tokens.put(replace(token, index=index, created_ms=command.time_ms))
     return Result(index=index)
 
 
@@ -120,16 +130,18 @@ def revoke_api_token(table: IdentityTable, index: int, command: RevokeApiToken) 
 
 
 def create_token(table: IdentityTable, index: int, command: CreateJoinToken) -> Result:
-    """Store a join token, and forget expired tokens and old revocations."""
-    for token in [token for token in table.tokens if token.expires_ms <= command.time_ms]:
-        table.tokens.remove(token.id)
-    for row in [row for row in table.enrolments if not row.key and row.since_ms + REVOCATION_MS < command.time_ms]:
-        table.enrolments.remove(row.subject)
+    """Store a join token, and forget expired tokens and old revocations if room is short. See `create_api_token`."""
+    if len(table.tokens) >= JOIN_TOKENS_MAX:
+        for token in [token for token in table.tokens if token.expires_ms <= command.time_ms]:
+            table.tokens.remove(token.id)
+    if len(table.enrolments) >= ENROLMENTS_MAX // 2:
+        for row in [row for row in table.enrolments if not row.key and row.since_ms + REVOCATION_MS < command.time_ms]:
+            table.enrolments.remove(row.subject)
     if len(table.tokens) >= JOIN_TOKENS_MAX:
         message = f"there are {JOIN_TOKENS_MAX} join tokens"
         return Result(index=index, code="too-many-join-tokens", message=message, hint="revoke some, or share one")
     if command.token.id not in table.tokens:  # a repeated proposal must not restore used-up uses
-        table.tokens.put(command.token)
+        table.tokens.put(replace(command.token, created_ms=command.time_ms))
     return Result(index=index)
 
 

@@ -149,6 +149,10 @@ class Reservations:
         """Replace the reservation."""
         self._rows[0] = reservation
 
+    def clear(self) -> None:
+        """End the reservation, if there is one."""
+        self._rows.discard(0)
+
     def end(self, job: JobRecord) -> None:
         """End the job's reservation, if it has one."""
         if (current := self._rows.get(0)) is not None and current.job == job.number:

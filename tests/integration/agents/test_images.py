@@ -222,6 +222,9 @@ async def test_only_unused_images_are_evicted_oldest_first(tmp_path: Path, monke
     restarted = hook_in(tmp_path, cache_bytes=28 << 20)
     await restarted.collect(frozenset({("default/web.0", 0), ("default/web.0", 1)}))
     assert all(root.exists() for root in roots), "an image outlives its last use by a while"
+    for used in restarted.store._used_s:
+        restarted.store._used_s[used] += 86_400  # as recorded by a fast clock
+    await restarted.collect(frozenset({("default/web.0", 0), ("default/web.0", 1)}))
     monkeypatch.setattr(store, "IDLE_S_MIN", 0)
     await restarted.collect(frozenset({("default/web.0", 0)}))
     assert [root.exists() for root in roots] == [True, True, False]

@@ -152,9 +152,9 @@ def test_recreated_volume_is_caught_when_its_node_is_wiped() -> None:
 def test_leader_that_stays_on_a_full_disk_is_caught(tmp_path: Path) -> None:
     text = """
         duration = "6s"
-        settings.raft.snapshot_entries = 8
+        settings.raft.snapshot_entries = 16
         cluster = { replicas = 3, agents = 1 }
-        load = { rate = "6/s", jobs = 4, replicas = 1 }
+        load = { rate = "12/s", jobs = 4, replicas = 1 }
         at = [{ t = "100ms", for = "5800ms", fault = "full-disk", target = "leader" }]
     """
     for breaks, ok in (([], True), (["full-leader-stays"], False)):

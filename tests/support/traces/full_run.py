@@ -77,7 +77,8 @@ def full_run() -> TraceBuilder:
 
 def disk_filled(made: TraceBuilder) -> None:
     """The leader's disk is full for a moment."""
-    leader = [line["n"] for line in made.lines("role") if line["role"] == "leader"][-1]
+    elections = [line for line in made.lines("role") if line["role"] == "leader"]
+    leader = max(elections, key=lambda line: line["t"])["n"]
     for space in ("low", "ok"):
         made.emit(leader, "note", text=f"space: {space}", space=space)
 

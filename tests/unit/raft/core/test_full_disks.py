@@ -7,7 +7,7 @@ from itertools import product
 import pytest
 
 from raft.core.core import STALLED_NS
-from raft.core.events import PeerGone, ProposalRefused, SpaceChanged, TransferLeadership, TransferRefused
+from raft.core.events import PeerGone, ProposalRefused, RoleChanged, SpaceChanged, TransferLeadership, TransferRefused
 from raft.messages import Space
 from tests.support.raft.manual_cluster import ManualCluster
 
@@ -33,7 +33,7 @@ def leader_of(table: ManualCluster) -> str:
     return leader
 
 
-@pytest.mark.parametrize("spaces", product(Space, repeat=3), ids=lambda spaces: "-".join(s.name for s in spaces))
+@pytest.mark.parametrize("spaces", list(product(Space, repeat=3)), ids=lambda spaces: "-".join(s.name for s in spaces))
 def test_voter_with_most_room_leads_and_accepts_what_a_quorum_can_append(spaces: tuple[Space, ...]) -> None:
     table = led_by_n1(*spaces)
     leader = leader_of(table)
@@ -61,7 +61,10 @@ def test_full_replica_campaigns_last_but_can_still_win() -> None:
     assert table["n2"].next_deadline_ns() > table["n3"].next_deadline_ns()
     table.step("n2", PeerGone(table.now, "n1"))
     assert table["n2"].role == "follower"
-    table.elect("n2", among=["n2", "n3"])
+    table.now = table["n2"].next_deadline_ns()
+    table.tick("n2")
+    table.settle(["n2", "n3"])
+    assert "leader" in [each.role for each in table.seen("n2", RoleChanged)]
     assert table["n3"].role == "leader", "n2 won, and handed over"
 
 

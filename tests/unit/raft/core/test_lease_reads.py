@@ -86,7 +86,10 @@ def test_lease_is_not_renewed_while_the_disk_is_full() -> None:
     table = led()
     core = table["n1"]
     last = core.last_index
-    table.step("n1", SpaceChanged(table.now, Space.LOW))
+    for name in ("n3", "n2", "n1"):  # otherwise it would hand over
+        table.step(name, SpaceChanged(table.now, Space.LOW))
+        table.beat("n1")
+        table.settle()
     read(table, "n1", 1)
     table.settle()
     assert (core.last_index, table.seen("n1", ReadReady)) == (last, [ReadReady(1, last)])

@@ -191,7 +191,7 @@ def test_damage_at_the_end_of_a_full_segment_is_not_a_torn_tail() -> None:
     filled(disk, 150).close()
     disk = disk.reopen()
     disk.rot(segment_name(1), frames(disk, 1)[-1][0] + 80)
-    with pytest.raises(StoreCorrupt, match="written after it") as caught:
+    with pytest.raises(StoreCorrupt, match=r"the last record .* of segment 1") as caught:
         opened(disk)
     assert caught.value.hint
 

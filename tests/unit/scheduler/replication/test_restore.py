@@ -46,7 +46,7 @@ WALL_US = 1_800_000_000_000_000
 
 
 def owners(epoch: int) -> bytes:
-    return encode(SetOwners(epoch, ("n1",), "n1", "", epoch * 100_000))
+    return encode(SetOwners(epoch, ("n1",), "n1", "", epoch * 100_000), stamp_us=epoch)
 
 
 @pytest.fixture

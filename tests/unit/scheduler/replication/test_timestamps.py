@@ -60,3 +60,11 @@ async def test_uncertain_clock_stops_only_job_writes(monkeypatch, error_us, log_
     assert machine.clock.stamp(Reserve(1)) == 0
     with pytest.raises(OutcomeUnknown):
         await machine.clock.wait_past(NOW_US + log_ahead_us)
+
+
+async def test_commit_wait_works_again_after_the_clock_is_set_far_back(monkeypatch) -> None:
+    machine, wrong_us = Machine(monkeypatch, 1000, commit_wait=True), NOW_US + 86_400 * 10**6
+    machine.state.store.jobs.history.advance(wrong_us)
+    assert (machine.clock.stamp(WRITE), machine.clock.alert) == (NOW_US + 1000, "")
+    with pytest.raises(OutcomeUnknown, match="set back"):
+        await machine.clock.wait_past(wrong_us)

@@ -1,0 +1,160 @@
+"""Keep the state consistent when the time in the log jumps.
+
+The leader stamps every entry, and commits one at least every `TICK_MS`. Two consecutive stamps that differ by more than
+`STEP_MS` are therefore a *step*: the cluster's clock was set, or it had no leader for that long. The step is applied
+before the entry's command, so no command ever sees a timer from before it.
+
+- Backwards, every timer that now begins in the future moves back by the step, and so keeps its remaining time.
+- Forwards, the gap does not count towards timers whose expiry destroys something. An outage looks the same as a wrong
+  clock, and should not count either.
+
+Times that only describe the past, such as when a job was created, stay as they were recorded: the clock may be wrong
+now rather than before. A time that never goes back would need none of this, but would stay wrong for as long as the
+clock was ahead. A new field that holds the start or end of a timer must be added here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from scheduler.model import commands
+from scheduler.model.commands import ApiToken, Command, JoinToken
+from scheduler.state.pages import NamedRows
+from scheduler.state.store import StateStore
+from scheduler.state.tables.bookings import Booking
+from scheduler.state.tables.jobs import JobRecord
+
+STEP_MS: Final = 300_000
+TICK_MS: Final = 60_000
+RERUN_AFTER_MS: Final = 3 * 3_600_000
+"""After a larger step back, scheduled times that ran early run again when they are really due, as in Vixie cron."""
+HLC_COUNTER_BITS: Final = 16
+
+Token = TypeVar("Token", ApiToken, JoinToken)
+
+
+def step_ms(log_us: int, stamp_us: int) -> int:
+    """Return the signed size of the step from the log's time to a stamp, or 0 if there is none or either is unset."""
+    log_ms, stamp_ms = log_us // 1000, stamp_us // 1000
+    return stamp_ms - log_ms if stamp_ms and log_ms > STEP_MS and abs(stamp_ms - log_ms) > STEP_MS else 0
+
+
+def with_leader_time(command: Command, stamp_us: int) -> Command:
+    """Return the command with the leader's time if its proposer's clock was far from that."""
+    if isinstance(command, commands.Once):
+        inner = with_leader_time(command.command, stamp_us)  # type: ignore[arg-type]
+        return command if inner is command.command else replace(command, command=inner)
+    time_ms = getattr(command, "time_ms", 0)
+    if stamp_us and time_ms and abs(time_ms - stamp_us // 1000) > STEP_MS:
+        return replace(command, time_ms=stamp_us // 1000)
+    return command
+
+
+def plausible_hlc(hlc: int, now_ms: int) -> int:
+    """Return a hybrid logical time, or the one of `now_ms` if it is far ahead of that."""
+    return hlc if hlc >> HLC_COUNTER_BITS <= now_ms + STEP_MS else now_ms << HLC_COUNTER_BITS
+
+
+def follow(store: StateStore, stamp_us: int) -> int:
+    """Apply the step to this stamp, if there is one, and return its size like `step_ms`."""
+    by_ms, now_ms = step_ms(store.jobs.history.now_us, stamp_us), stamp_us // 1000
+    if not by_ms:
+        return 0
+    if by_ms > 0:
+        _skip_gap(store, by_ms, now_ms)
+    else:
+        _set_back(store, by_ms, now_ms)
+        _restart_timestamps(store, stamp_us)
+    _move_tokens(store.identities.api_tokens, by_ms, now_ms)
+    _move_tokens(store.identities.tokens, by_ms, now_ms)
+    store.jobs.unblock_events += 1
+    return by_ms
+
+
+def _skip_gap(store: StateStore, by_ms: int, now_ms: int) -> None:
+    _move_expiring(store, lambda time_ms: min(time_ms + by_ms, now_ms))
+    for number in sorted(store.jobs.rolling):
+        job = store.jobs.by_number[number]
+        job.status = replace(job.status, resumed_ms=now_ms)
+        store.jobs.save(job)
+
+
+def _move_expiring(store: StateStore, move: Callable[[int], int]) -> None:
+    """Move the starts of retention periods and of tolerations."""
+    store.jobs.finished = {number: move(since_ms) for number, since_ms in store.jobs.finished.items()}
+    for slot in store.nodes.slot_of.values():
+        entry = store.nodes.entries[slot]
+        if entry.tainted_ms is not UNSET:
+            tainted_ms = {taint: move(since_ms) for taint, since_ms in entry.tainted_ms.items()}
+            store.nodes.put(slot, replace(entry, tainted_ms=tainted_ms))
+
+
+def _set_back(store: StateStore, by_ms: int, now_ms: int) -> None:
+    def move(time_ms: int) -> int:
+        return time_ms if time_ms <= now_ms else max(1, min(time_ms + by_ms, now_ms))
+
+    _move_expiring(store, move)
+    attempts = store.attempts
+    rows = attempts.used_rows()
+    for column in (attempts.placed_ms, attempts.ready_ms, attempts.ended_ms):
+        for row in rows[column.gather(rows) > now_ms].tolist():
+            column[row] = move(column[row])
+    for job in store.jobs:
+        _set_job_back(store, job, move, forget_after_ms=now_ms if -by_ms > RERUN_AFTER_MS else None)
+    for migration in store.migrations.active:
+        moved_ms = move(migration.began_ms) - migration.began_ms
+        began_ms, deadline_ms = migration.began_ms + moved_ms, migration.deadline_ms + moved_ms
+        store.migrations.put(replace(migration, began_ms=began_ms, deadline_ms=deadline_ms))
+    store.reservations.clear()  # the controller chooses one again
+    for vector in list(store.merges.vectors):
+        if (hlc := plausible_hlc(vector.winner.hlc, now_ms)) != vector.winner.hlc:
+            store.merges.vectors.put(replace(vector, winner=replace(vector.winner, hlc=hlc)))
+
+
+def _set_job_back(store: StateStore, job: JobRecord, move: Callable[[int], int], forget_after_ms: int | None) -> None:
+    """Move a job's timers. The periodic controller rewinds `cursor_ms` itself, and a gang restarts its own timer."""
+    before, after_ms = job.status, job.spec.deadline_after_ms
+    is_relative = before.deadline_ms and after_ms
+    job.status = replace(
+        before,
+        time_ms=move(before.time_ms),
+        resumed_ms=move(before.resumed_ms),
+        run_ms=move(before.run_ms),
+        recent_runs_ms=tuple(at for at in before.recent_runs_ms if forget_after_ms is None or at <= forget_after_ms),
+        deadline_ms=move(before.deadline_ms - after_ms) + after_ms if is_relative else before.deadline_ms,
+        not_before_ms=0,
+        not_before_reason="",
+    )
+    if job.status != before:
+        store.jobs.save(job)
+    if job.number in store.bookings.rows and store.bookings.outcome(job) is None:
+        store.bookings.put(job.number, Booking())  # the next forecast books it again
+    if len(job.pending):
+        store.update_pending_many(job)
+
+
+def _restart_timestamps(store: StateStore, stamp_us: int) -> None:
+    """Continue the commit timestamps from this stamp. Reads at earlier ones see only jobs that have not changed."""
+    jobs, last_us = store.jobs, stamp_us - 1
+    jobs.history.restart(last_us)
+    for job in jobs:
+        row = jobs.rows[job.number]
+        if max([row.timestamp_us, *(request.timestamp_us for request in job.requests.values())]) > last_us:
+            for request_id, request in job.requests.items():
+                job.requests[request_id] = replace(request, timestamp_us=min(request.timestamp_us, last_us))
+            timestamp_us = min(row.timestamp_us, last_us)
+            jobs.rows[job.number] = replace(row, timestamp_us=timestamp_us, requests=tuple(job.requests.items()))
+
+
+def _move_tokens(tokens: NamedRows[Token], by_ms: int, now_ms: int) -> None:
+    """Keep the lifetime of tokens that were created in the future. A step forwards undoes that, and no more."""
+    for token in list(tokens):
+        moved_ms = min(by_ms, token.set_back_ms) if by_ms > 0 or token.created_ms > now_ms else 0
+        if moved_ms and token.expires_ms is not None:
+            created_ms, expires_ms = max(0, token.created_ms + moved_ms), max(0, token.expires_ms + moved_ms)
+            set_back_ms = token.set_back_ms - moved_ms
+            tokens.put(replace(token, created_ms=created_ms, expires_ms=expires_ms, set_back_ms=set_back_ms))
