@@ -29,6 +29,7 @@ from agents.hardware.gpus import GpuDevices
 from agents.health import actions
 from agents.hooks import Hook
 from agents.images.hook import ImageHook
+from agents.images.pinning import PinningHook
 from agents.images.pull import missing_packages
 from agents.local_volumes import LocalVolumes
 from agents.logs import LogFiles, LogService, ReadOutput
@@ -62,10 +63,10 @@ from scheduler.model.agent_protocol import (
     HeartbeatConfirmed,
     LogsReply,
     LogsRequest,
+    PinnedRequest,
     SessionAccepted,
     Status,
     ValuesReply,
-    ValuesRequest,
 )
 from scheduler.model.catalog import CatalogGap, CatalogUpdate
 from scheduler.model.provisional import is_provisional
@@ -146,7 +147,8 @@ class Agent:
         self._work = ProvisionalWork(self._reconciler, self._capacity, data_dir, self._submit, tracer.emit)
         self._provisional = ProvisionalSession(self, self._work, self._dialer, settings, tracer, host)
         self._accepted_ns = 0
-        self._hooks = (SecretsHook(settings.node, settings.address, self.fetch_values, tracer.emit), *hooks)
+        secrets = SecretsHook(settings.node, settings.address, self.fetch_values, tracer.emit)
+        self._hooks: tuple[Hook, ...] = (secrets, PinningHook(self.fetch_values), *hooks)
         self._network = network
         self._client: SandboxClient | None = None
         self._sandboxer_incarnation = ""
@@ -246,8 +248,8 @@ class Agent:
         if self._runner is not None:
             self._runner.submit(actions)
 
-    async def fetch_values(self, request: ValuesRequest) -> ValuesReply:
-        """Ask a replica for a secret or config map. Only provisional attempts may use a fork's. Raises SessionLost."""
+    async def fetch_values(self, request: PinnedRequest) -> ValuesReply:
+        """Ask a replica for an object or a digest. Only provisional attempts may ask a fork. Raises SessionLost."""
         session = self._provisional.session if is_provisional(request.epoch) else None
         return await (session or self._dialer).values(request)
 

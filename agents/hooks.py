@@ -6,7 +6,7 @@ as an image pull does. A stop order cancels them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -63,6 +63,8 @@ class Launch:
     """The values of the task's secrets and config maps, by (kind, name). An optional one that is missing is empty."""
     registry_auth: bytes = field(default=b"", repr=False)
     """The Docker config JSON, ``{"auths": {...}}``, merged from `imagePullSecrets`, or empty. Keep it off the disk."""
+    pin_image: Callable[[str, str], Awaitable[str]] | None = None
+    """Offer (image, digest) as the revision's pin, and return the digest that is pinned. It may be another node's."""
     working_dir: str | None = None
     mounts: list[Mount] = field(default_factory=list)
     spec: dict[str, Any] = field(default_factory=dict)

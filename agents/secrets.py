@@ -13,7 +13,7 @@ from typing import Any, Final
 from agents.errors import SessionLost
 from agents.hooks import Launch, PrestartFailed, expand
 from agents.sandboxer.spec import ENVIRONMENT_MAX, STRING_BYTES_MAX
-from scheduler.model.agent_protocol import Key, ValuesReply, ValuesRequest
+from scheduler.model.agent_protocol import Key, PinnedRequest, ValuesReply, ValuesRequest
 from scheduler.model.secrets import (
     CONFIG_MAP,
     REGISTRY_AUTH_KEY,
@@ -28,7 +28,7 @@ from scheduler.model.secrets import (
 )
 from scheduler.model.task import EnvSource
 
-Fetch = Callable[[ValuesRequest], Awaitable[ValuesReply]]
+Fetch = Callable[[PinnedRequest], Awaitable[ValuesReply]]
 """Sends a request to a replica. Raises SessionLost."""
 
 REQUESTS_MAX: Final = 16

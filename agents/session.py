@@ -42,13 +42,13 @@ from scheduler.model.agent_protocol import (
     HeartbeatConfirmed,
     LogsReply,
     LogsRequest,
+    PinnedRequest,
     SessionAccepted,
     SessionMessage,
     SessionRefused,
     Status,
     StatusCommitted,
     ValuesReply,
-    ValuesRequest,
     decode_frame,
     encode_frame,
 )
@@ -240,8 +240,8 @@ class Session:
                     reply.set_result(ValuesReply(number, error="the session with the replica ended"))
             self._tracer.emit("conn", peer=self._replica, what="closed", why=reason)
 
-    async def values(self, request: ValuesRequest) -> ValuesReply:
-        """Ask for the values of a secret or config map. Raises SessionLost if there is no response in time."""
+    async def values(self, request: PinnedRequest) -> ValuesReply:
+        """Ask for an object's values or an image's digest. Raises SessionLost if there is no response in time."""
         self._value_requests_sent += 1
         number = self._value_requests_sent
         reply: asyncio.Future[ValuesReply] = asyncio.get_running_loop().create_future()
@@ -649,7 +649,7 @@ class Dialer:
         """Whether a session is currently open."""
         return self._session is not None
 
-    async def values(self, request: ValuesRequest) -> ValuesReply:
+    async def values(self, request: PinnedRequest) -> ValuesReply:
         """Call `Session.values` on the current session. Raises SessionLost if there is none."""
         if self._session is None:
             raise SessionLost("the agent is not connected to a replica")

@@ -9,9 +9,11 @@ import stat
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from agents.hooks import Launch, NodeFault, PrestartDelayed, PrestartFailed
 from agents.images.pull import DiskFault, ImageConfig, PullFailed, SourceUnavailable, credentials, missing_packages
-from agents.images.store import ImageStore
+from agents.images.store import Image, ImageStore
 from agents.sandboxer.spec import GROUPS_MAX, USER_ID_MAX
 from cluster.config.settings import ImagesSection
 from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, Key
@@ -39,20 +41,10 @@ class ImageHook:
         if packages := missing_packages():
             raise NodeFault(f"this node cannot pull images: install {' and '.join(packages)}")
         reference = parse_image(name)
-        default_policy = "Always" if reference.tag == "latest" else "IfNotPresent"
         try:
             self._check_allowed(reference)
             with launch.span.child("pull image", {"image": name}):
-                image = await self.store.acquire(
-                    (launch.assignment.allocation, launch.assignment.epoch),
-                    reference,
-                    policy=launch.container.image_pull_policy or default_policy,
-                    auths=credentials(launch.registry_auth, "an image pull secret"),
-                    uid_base=launch.uid_base,
-                    progress=lambda status: launch.progress(
-                        f"pulling {name}: {status}" if status else f"pulling {name}"
-                    ),
-                )
+                image = await self._acquire_pinned(launch, name, reference)
         except PullFailed as error:
             raise _pull_failure(name, reference, error) from None
         if launch.driver == "microvm":
@@ -67,6 +59,32 @@ class ImageHook:
     async def collect(self, live: frozenset[Key]) -> None:
         """See `Hook.collect`."""
         await self.store.collect(live)
+
+    async def _acquire_pinned(self, launch: Launch, name: str, reference: ImageReference) -> Image:
+        """Get the image that the revision has pinned. If it has none yet, resolve the tag and offer the result."""
+        policy, digest = launch.container.image_pull_policy, dict(launch.assignment.images).get(name)
+        if not digest:
+            asks = reference.tag == "latest" or (bool(reference.tag) and launch.assignment.is_update)
+            image = await self._acquire(launch, name, reference, policy or ("Always" if asks else "IfNotPresent"))
+            if digest is None:  # the job file names a digest
+                return image
+            assert launch.pin_image is not None, "the pinning hook runs first"
+            resolved = image.digest_of(reference)
+            if (digest := await launch.pin_image(name, resolved)) == resolved:
+                return image
+        # The registry has nothing new to say about a digest, and may have deleted it since the tag moved.
+        pinned = replace(reference, digest=digest)
+        return await self._acquire(launch, name, pinned, "Never" if policy == "Never" else "IfNotPresent")
+
+    async def _acquire(self, launch: Launch, name: str, reference: ImageReference, policy: str) -> Image:
+        return await self.store.acquire(
+            (launch.assignment.allocation, launch.assignment.epoch),
+            reference,
+            policy=policy,
+            auths=credentials(launch.registry_auth, "an image pull secret"),
+            uid_base=launch.uid_base,
+            progress=lambda status: launch.progress(f"pulling {name}: {status}" if status else f"pulling {name}"),
+        )
 
     def _check_allowed(self, reference: ImageReference) -> None:
         if reference.registry:

@@ -28,7 +28,7 @@ from scheduler.model.images import ImageReference, registry_name
 
 TOOLS = {"skopeo": "skopeo", "umoci": "umoci", "prlimit": "util-linux", "setpriv": "util-linux", "tar": "tar"}
 """The programs that a pull needs, and their packages."""
-LAYOUT, ROOTFS = "layout", "rootfs"
+LAYOUT, ROOTFS, SOURCE = "layout", "rootfs", "source"
 BLOBS = f"{LAYOUT}/blobs/sha256"
 DOCUMENT_BYTES_MAX = 4 << 20
 LAYERS_MAX = 256
@@ -209,13 +209,20 @@ class Puller:
         self, reference: ImageReference, auths: dict[str, Any], staging: Path, settings: ImagesSection
     ) -> None:
         self._reference = reference
+        self._layout = f"oci:{reference.path}:{reference.tag}"
+        """skopeo's name for the image, if it is in a layout."""
         self._auths = auths
         self._staging = staging
         self._settings = settings
 
-    async def resolve(self) -> tuple[str, Manifest]:
-        """Return the digest and the manifest of the image for this machine's platform."""
-        data = await self._skopeo("inspect", "--raw", self._source())
+    async def resolve(self) -> tuple[str, str, Manifest]:
+        """Return the digest that the reference has on all platforms, and the digest and manifest for this one."""
+        if self._reference.digest and not self._reference.registry:
+            await self._select_in_layout(self._reference.digest)
+        data = await self._skopeo("inspect", "--raw", self._source(self._reference.digest))
+        source_digest = _digest(data)
+        if self._reference.digest not in ("", source_digest):
+            raise PullFailed("the content does not match its digest")
         manifest = _decode(data, Manifest, "manifest")
         if manifest.manifests:
             platforms = {
@@ -231,7 +238,7 @@ class Puller:
             manifest = _decode(data, Manifest, "manifest")
         if manifest.config is None:
             raise PullFailed("the manifest is neither an OCI nor a Docker schema 2 image")
-        return "sha256:" + hashlib.sha256(data).hexdigest(), manifest
+        return source_digest, _digest(data), manifest
 
     async def download(self, digest: str) -> ImageConfig:
         """Copy the blobs that `BLOBS` does not have yet, and return the image's configuration."""
@@ -282,10 +289,26 @@ class Puller:
         index = _decode(_read(self._staging / LAYOUT / "index.json"), Manifest, "index")
         return _decode(_read(self._staging / BLOBS / index.manifests[0].file_name), Manifest, "manifest")
 
-    def _source(self, digest: str = "") -> str:
+    async def _select_in_layout(self, digest: str) -> None:
+        """If the tag has moved, pull from a layout that lists only the pinned manifest. skopeo cannot name a digest."""
+        with suppress(PullFailed):
+            if _digest(await self._skopeo("inspect", "--raw", self._layout)) == digest:
+                return
+        blobs, source = Path(self._reference.path, "blobs"), self._staging / SOURCE
+        if not (blobs / digest.replace(":", "/")).exists():
+            raise PullFailed(f"this node's layout lacks {digest}, which the job's revision has pinned")
+        data = _read(blobs / digest.replace(":", "/"))
+        kind = "index" if _decode(data, Manifest, "manifest").manifests else "manifest"
+        descriptor = {"mediaType": f"application/vnd.oci.image.{kind}.v1+json", "digest": digest, "size": len(data)}
+        source.mkdir()
+        (source / "blobs").symlink_to(blobs)
+        (source / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": [descriptor]}))
+        self._layout = f"oci:{SOURCE}"
+
+    def _source(self, digest: str) -> str:
         reference = self._reference
         if not reference.registry:
-            return str(reference)
+            return self._layout
         return f"docker://{ImageReference(reference.registry, reference.path, digest=digest) if digest else reference}"
 
     async def _run(self, *command: str, fds: Sequence[int] = ()) -> bytes:
@@ -320,6 +343,10 @@ class Puller:
                 insecure = host in self._settings.insecure_registries or bool(_LOOPBACK.fullmatch(host))
                 text += f"[[{table}]]\nlocation = {json.dumps(location)}\ninsecure = {json.dumps(insecure)}\n"
         return text
+
+
+def _digest(data: bytes) -> str:
+    return "sha256:" + hashlib.sha256(data).hexdigest()
 
 
 def _memory_file(text: str = "") -> BinaryIO:

@@ -12,6 +12,7 @@ links, so deleting one needs no reference counts.
 
 A name is cached together with a *scope*: a hash of the job's credentials, or "" if the pull needed none from the job.
 A job can use a cached name only with the same scope or "". Otherwise it must ask the registry.
+A tag is also cached as ``NAME:TAG@DIGEST``. That name stays with its image when the tag moves.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import asyncio
 import hashlib
 import json
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -34,6 +36,7 @@ from weakref import WeakValueDictionary
 import msgspec
 import structlog
 from msgspec import Struct
+from msgspec.structs import replace
 
 from agents.disk_pressure import HEADROOM_PERCENT, is_full
 from agents.images.pull import (
@@ -67,6 +70,7 @@ IDLE_S_MIN = 120.0
 NAMES_MAX = 64
 """Names per image. The oldest is dropped first."""
 METADATA = "image.json"
+_PINNED = re.compile(r"(:[\w.-]+)@sha256:\w+$")
 
 
 class Image(Struct):
@@ -80,6 +84,11 @@ class Image(Struct):
     """Its disk usage. Shared blobs count in full."""
     names: list[tuple[str, str]] = []
     """(full name, scope) pairs."""
+
+    def digest_of(self, reference: ImageReference) -> str:
+        """Return the digest through which a reference last led to this image, or "" if that is not known."""
+        pinned = (name.rpartition("@") for name, _ in reversed(self.names))
+        return reference.digest or next((digest for tag, _, digest in pinned if tag == str(reference)), "")
 
 
 @dataclass(slots=True)
@@ -121,7 +130,7 @@ class ImageStore:
     def names(self) -> tuple[str, ...]:
         """Return the names of the largest images, sorted."""
         by_size = sorted(self._images.values(), key=lambda image: -image.size_bytes)
-        names = dict.fromkeys(name for image in by_size for name, _ in image.names)
+        names = dict.fromkeys(_PINNED.sub(r"\1", name) for image in by_size for name, _ in image.names)
         return tuple(sorted(list(names)[:NODE_IMAGES_MAX]))
 
     async def acquire(
@@ -170,7 +179,7 @@ class ImageStore:
             _save(rootfs.parent, image)
 
     def _find(self, reference: ImageReference, scope: str, uid_base: int) -> Image | None:
-        images = [image for image in self._images.values() if image.uid_base == uid_base]
+        images = [image for image in self._images.values() if image.uid_base == uid_base and image.digest_of(reference)]
         return next((image for each in (scope, "") for image in images if (str(reference), each) in image.names), None)
 
     async def _join(self, new: _Pull, progress: Callable[[str], None]) -> Image:
@@ -222,7 +231,7 @@ class ImageStore:
         puller = Puller(reference, pull.auths, staging, self._settings)
         try:
             async with asyncio.timeout(resolve_timeout_s):
-                digest, manifest = await puller.resolve()
+                source_digest, digest, manifest = await puller.resolve()
         except TimeoutError:
             raise SourceUnavailable(f"no response within {resolve_timeout_s:g} s") from None
         # The repository is part of the ID. Otherwise a copy of a private manifest, served elsewhere, would unlock it.
@@ -235,7 +244,8 @@ class ImageStore:
                     image = await self._build(pull, puller, staging, Image(pull.image_id, repository), digest, manifest)
                 self._add(staging, image)
                 log.info("image pulled", image=str(reference), digest=digest, size_bytes=image.size_bytes)
-        self._name(self._images[pull.image_id], (str(reference), pull.scope))
+        for each in (reference, replace(reference, digest=source_digest)):
+            self._name(self._images[pull.image_id], (str(each), pull.scope))
         return self._images[pull.image_id]
 
     async def _build(

@@ -103,7 +103,7 @@ from chaos.checkers.scheduler_policies import (
 )
 from chaos.checkers.scheduler_shards import MinimalShardMovement, NoStaleOwner, OneOwnerPerShard
 from chaos.checkers.scheduler_volumes import local_volumes
-from chaos.checkers.secrets import secrets_only_where_needed
+from chaos.checkers.secrets import revision_keeps_its_values, secrets_only_where_needed
 from chaos.checkers.timestamps import atomic_submission, external_consistency, repeatable_reads, timestamps_increase
 
 _RULES = (
@@ -193,6 +193,7 @@ CHECKERS: dict[str, Checker] = {
     "deterministic-apply": deterministic_apply,
     "start-requires-placement": start_requires_placement,
     "secrets-only-where-needed": secrets_only_where_needed,
+    "revision-keeps-its-values": revision_keeps_its_values,
     "no-impersonation": no_impersonation,
     "relayed-by-members": relayed_by_members,
     "at-most-one-process": at_most_one_process,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from chaos.checkers.base import Finding, Verdict
 from chaos.trace.events import Event, Trace
+from scheduler.model.provisional import is_provisional
 
 
 def secrets_only_where_needed(trace: Trace) -> Finding:
@@ -37,4 +38,24 @@ def secrets_only_where_needed(trace: Trace) -> Finding:
             wanted = [key for secret, key in needs[attempt] if secret == name]
             if "" not in wanted and (extra := [key for key in event.sequence("keys") if key not in wanted]):
                 verdict.violated(f"{sent}, which does not refer to its key {extra[0]}", event)
+    return verdict.finding("no secret was delivered")
+
+
+def revision_keeps_its_values(trace: Trace) -> Finding:
+    """Check that all attempts of a revision receive the same version of a secret, unless the secret was removed."""
+    verdict = Verdict("revision-keeps-its-values")
+    removed = {event.text("object") for event in trace.kind("object") if event.text("do") == "removed"}
+    first_sent: dict[tuple[str, str, str], Event] = {}
+    for event in trace.kind("secret"):
+        job, name = event.text("allocation").rpartition(".")[0], event.text("name")
+        # Two forks, or a fork and the quorum, can give the same number to different revisions.
+        if "revision" not in event.f or is_provisional(event.number("epoch")):
+            continue
+        if f"{job.partition('/')[0]}/{name}" in removed:
+            continue
+        verdict.checked += 1
+        first = first_sent.setdefault((job, str(event.sequence("revision")), name), event)
+        if first.number("written") != event.number("written"):
+            attempts = f"{first.text('allocation')} and {event.text('allocation')}"
+            verdict.violated(f"{attempts} have one revision, but got two versions of secret {name}", first, event)
     return verdict.finding("no secret was delivered")

@@ -17,11 +17,13 @@ from raft.protocols import Clock
 from scheduler.leases.nodes import NodeLeaseManager
 from scheduler.leases.renewals import RenewRequest, RenewResponse
 from scheduler.leases.table import LeaseHolder, LeaseTable, LeaseTiming, _Entry
-from scheduler.model.agent_protocol import Desired, HeartbeatConfirmed, StopOrder
+from scheduler.model.agent_protocol import Desired, HeartbeatConfirmed, StopOrder, ValuesRequest
+from scheduler.model.pins import ObjectPin
 from scheduler.model.secrets import Need, Values
 from scheduler.model.types import Workload
 from scheduler.sessions import secrets
 from scheduler.state.store import StateStore
+from scheduler.state.tables.secrets import ObjectRow
 
 FAR_NS = 3_000 * 1_000_000_000
 """Just below one hour, the furthest deadline that the sandboxer accepts."""
@@ -131,3 +133,10 @@ def workload_on_any_node(store: StateStore, node: str, allocation: str, epoch: i
 def all_values(values: Values, needs: list[Need]) -> Values:
     """`secret-with-all-keys`: send a whole secret although the attempt refers to one key."""
     return values
+
+
+def current_version(
+    store: StateStore, namespace: str, request: ValuesRequest, pin: ObjectPin | None
+) -> ObjectRow | None:
+    """`pin-ignored`: send the current version of a secret instead of the one that the revision has pinned."""
+    return store.objects.get(request.kind, namespace, request.name)

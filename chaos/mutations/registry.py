@@ -342,6 +342,11 @@ ALL = (
         _REPLICA, "scheduler.sessions.secrets", "needed_values", nodes.all_values, "secrets-only-where-needed",
     ),
     Mutation(
+        "pin-ignored",
+        "scaling out, or a rollback, would run an old revision with the newest values",
+        _REPLICA, "scheduler.sessions.secrets", "version_to_send", nodes.current_version, "revision-keeps-its-values",
+    ),
+    Mutation(
         "no-fencing",
         "the sandboxer's deadline never comes, so a workload runs on after its lease",
         _AGENT, "agents.lease", "deadline_ns", nodes.far_deadline_ns, "at-most-one-process",

@@ -23,7 +23,7 @@ from raft.errors import Overloaded, SkerryError
 from scheduler.api.heavy_reads import encode_in_thread, run_cancellable
 from scheduler.api.profiles import check_profile
 from scheduler.api.security.access import HIDDEN, admitted_job, check_workload, hide_others, sees_values
-from scheduler.api.security.secrets import missing_objects
+from scheduler.api.security.secrets import object_warnings
 from scheduler.api.services import (
     WRITE_S,
     NamespaceListQuery,
@@ -54,6 +54,7 @@ from scheduler.model.lifecycle import JobState
 from scheduler.model.task import Task
 from scheduler.model.types import NAME_PATTERN, NO_CRON, REPLICAS_MAX, RequestId, ResolvedJob, job_id
 from scheduler.replication.proposals import Applied
+from scheduler.state.apply import pinning
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.views import AllocationListing, counts, describe_drain, job_summary
 
@@ -192,7 +193,7 @@ class JobHandlers:
         expected = "pending" if job.cron == NO_CRON else "scheduled"
         response = await self._traced_write("submit", name, body.request_id, propose(), expected)
         span.set({"version": response.version, "index": response.index, "outcome": response.outcome})
-        return replace(response, warnings=await missing_objects(self._services, job.workload), trace_id=span.trace_id)
+        return replace(response, warnings=await object_warnings(self._services, job), trace_id=span.trace_id)
 
     async def plan(self, call: Call) -> dict[str, Any]:
         """Report what submitting a job would do, without changing anything."""
@@ -232,7 +233,7 @@ class JobHandlers:
                 for stop in response["stops"]
             ]
         response = hide_others(call.caller, services.state.store, response)
-        return {"v": 1, "index": frozen.index, **response, "warnings": await missing_objects(services, job.workload)}
+        return {"v": 1, "index": frozen.index, **response, "warnings": await object_warnings(services, job)}
 
     def _admit(self, call: Call) -> ResolvedJob:
         """Resolve the job in the body, and check that the caller may run it."""
@@ -296,7 +297,8 @@ class JobHandlers:
         if spec.update.canary:  # otherwise the rollback would wait for a manual promotion
             promote = PromoteJob(namespace, name, response.version, self._services.wall_ms())
             await self._services.proposer.propose(promote, timeout_s=WRITE_S)
-        return response
+        gone = pinning.deleted(state.store, spec)
+        return replace(response, warnings=tuple(f"{each} was deleted, so the current one is used" for each in gone))
 
     async def recover(self, call: Call) -> JobWriteResponse:
         """Submit the specification of a provisional edit that lost, with the caller's own permissions."""

@@ -14,7 +14,7 @@ from raft.errors import SkerryError
 from scheduler.api.jobs import ANY_VERSION, JobHandlers, JobObject, JobWriteResponse, job_path
 from scheduler.api.profiles import check_profile
 from scheduler.api.security.access import admitted_job, sees_values
-from scheduler.api.security.secrets import missing_objects
+from scheduler.api.security.secrets import object_warnings
 from scheduler.api.services import READ_S, WRITE_S, Services
 from scheduler.errors import CommandRejected, JobFileError, JobNotFound, TimestampTooOld
 from scheduler.jobspec.cron import check_fires
@@ -99,7 +99,7 @@ class TransactionHandlers(JobHandlers):
         for each, spec in zip(result.jobs, specs.values(), strict=True):
             expected = "pending" if spec.cron == NO_CRON else "scheduled"
             response = self._response(each.job, replace(applied, result=each), expected)
-            responses.append(replace(response, warnings=await missing_objects(services, spec.workload)))
+            responses.append(replace(response, warnings=await object_warnings(services, spec)))
         return AtomicResponse(1, result.index, result.timestamp_us, tuple(responses))
 
     async def _admit_all(self, call: Call) -> dict[str, ResolvedJob]:

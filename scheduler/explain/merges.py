@@ -8,6 +8,7 @@ from typing import Any
 from scheduler.jobspec.diff import diff_jobs
 from scheduler.model.provisional import MergeDecision
 from scheduler.model.types import ResolvedJob
+from scheduler.state.apply.pinning import without_pins
 from scheduler.state.store import StateStore
 
 
@@ -28,15 +29,18 @@ def lost_edit(store: StateStore, job: str) -> dict[str, Any] | None:
     since = max(vector.edited_index, vector.winner.index)
     for each in reversed(vector.decisions):
         if each.index >= since and each.decision in ("conflict", "rejected"):
-            is_moot = each.spec == _running_spec(store, job) and (each.spec is not None or job in store.jobs.by_id)
+            is_moot = (each.spec and without_pins(each.spec)) == _running_spec(store, job) and (
+                each.spec is not None or job in store.jobs.by_id
+            )
             return None if is_moot else _describe(store, job, each)
     return None
 
 
 def losing_spec(store: StateStore, job: str, edit: str) -> ResolvedJob | None:
-    """Return the specification of the lost edit with this ID, if it is still kept."""
+    """Return the specification of the lost edit with this ID, without its pins, if it is still kept."""
     vector = store.merges.vectors.get(job)
-    return next((each.spec for each in (vector.decisions if vector else ()) if _edit_id(each) == edit), None)
+    spec = next((each.spec for each in (vector.decisions if vector else ()) if _edit_id(each) == edit), None)
+    return spec and without_pins(spec)
 
 
 def _edit_id(decision: MergeDecision) -> str:
@@ -45,13 +49,13 @@ def _edit_id(decision: MergeDecision) -> str:
 
 def _running_spec(store: StateStore, job: str) -> ResolvedJob | None:
     record = store.jobs.get(job)
-    return None if record is None or record.stopped else record.spec
+    return None if record is None or record.stopped else without_pins(record.spec)
 
 
 def _describe(store: StateStore, job: str, decision: MergeDecision) -> dict[str, Any]:
     described = {name: getattr(decision, name) for name in decision.__struct_fields__ if name != "spec"}
-    if decision.spec is not None and decision.spec != _running_spec(store, job):
+    if decision.spec is not None and without_pins(decision.spec) != _running_spec(store, job):
         record = store.jobs.get(job)
-        changes = diff_jobs(record.spec, decision.spec) if record else []
+        changes = diff_jobs(record.spec, without_pins(decision.spec)) if record else []
         described |= {"edit": _edit_id(decision), "changes": changes}
     return described

@@ -226,7 +226,7 @@ def _driver_choice(state: FSM, record: JobRecord, row: int, best: str | None) ->
             "performance": round(drivers.performance(name, labels), 3) if name in offered else None,
             "score": None if why else round(drivers.utility(name, task, labels), 3),
         })  # fmt: skip
-    chosen = drivers.choose(task, rules.allowed_drivers(), labels)
+    chosen = drivers.choose(task, rules.allowed_drivers(), labels, record.spec.pins.driver)
     chosen = (store.attempts.drivers.get(row) or drivers.PROCESS) if is_live else chosen if chosen in offered else ""
     choice = {"node": entry.node, "security_weight": drivers.security_weight(task), "chosen": chosen, "table": rows}
     return {"drivers": choice}

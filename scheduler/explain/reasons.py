@@ -80,7 +80,7 @@ def reason(
         )
         stopping = "; stopping allocations are placed again once their exit is reported" if counts["stopping"] else ""
         past = f"; ended: {ended}" if ended else ""
-        missing = store.objects.missing(job.spec.workload) if counts["placed"] else ()
+        missing = store.objects.missing(job.spec) if counts["placed"] else ()
         live += "".join(f"; {why}" for why in missing)
         return f"{_schedule_note(state, job)}{live}{past}{stopping}{_last_exit(state, row)}"
     wanted = job.desired + job.status.surge

@@ -9,12 +9,16 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from scheduler.model.drivers import AUTO
+from scheduler.model.pins import ABSENT, Pins
 from scheduler.model.redaction import redacted
 from scheduler.model.types import ResolvedJob, Workload
 from scheduler.model.units import format_cpu, format_duration, format_gpu, format_memory, format_time
 
 _INLINE: Final = ("workload", "task", "rules", "update", "cron")
 """Structs whose own name does not appear in job file paths."""
+
+DIGEST_CHARS_SHOWN: Final = len("sha256:") + 12
 
 _RENAMED: Final = {
     "extended": "resources.requests",
@@ -85,6 +89,9 @@ def _diff(path: str, before: Any, after: Any, shown_before: Any, shown_after: An
     """Compare `before` with `after`, and describe the differences with the values to be shown in their place."""
     if before == after or path in ("proportions.", "drivers."):  # they follow from fields that are compared
         return
+    if isinstance(before, Pins):
+        yield from _diff_pins(before, after)
+        return
     if isinstance(before, Workload):
         if (old := _ports(before)) != (new := _ports(after)):
             yield {"field": "ports", "before": old, "after": new}
@@ -101,6 +108,26 @@ def _diff(path: str, before: Any, after: Any, shown_before: Any, shown_after: An
         name, formatter = _FORMATTED.get(path.rstrip("."), ("", msgspec.to_builtins))
         field = name or _renamed(path.rstrip("."))
         yield {"field": field, "before": formatter(shown_before), "after": formatter(shown_after)}
+
+
+def _diff_pins(before: Pins, after: Pins) -> Iterator[dict[str, Any]]:
+    """Compare what both revisions have pinned. A reference that only one of them has is a change of another field."""
+    old, new = _pinned(before), _pinned(after)
+    for field, (identity, shown) in new.items():
+        if field in old and old[field][0] != identity:
+            yield {"field": field, "before": old[field][1], "after": shown}
+
+
+def _pinned(pins: Pins) -> dict[str, tuple[int | str, str]]:
+    """Return (identity, text) for each pin that is set, by its name in a diff."""
+    found: dict[str, tuple[int | str, str]] = {}
+    for pin in pins.objects:
+        if pin.index:
+            found[f"{pin.kind} {pin.name}"] = pin.index, "absent" if pin.index == ABSENT else f"version {pin.version}"
+    found |= {f"image {name}": (digest, digest[:DIGEST_CHARS_SHOWN]) for name, digest in pins.images if digest}
+    if pins.driver not in ("", AUTO):
+        found["driver"] = pins.driver, pins.driver
+    return found
 
 
 def _ports(workload: Workload) -> list[dict[str, Any]]:

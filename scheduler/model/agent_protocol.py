@@ -18,6 +18,7 @@ from scheduler.model.commands import AllocationStatus, Epoch, Identity, Labels, 
 from scheduler.model.images import ImageNames
 from scheduler.model.migration import REPORTS_MAX, Migration, MigrationReport
 from scheduler.model.node_metrics import ALLOCATIONS_MAX, NodeMetrics, UsageByAllocation
+from scheduler.model.pins import ImageDigest, ImageName
 from scheduler.model.secrets import Kind
 from scheduler.model.task import ObjectName
 from scheduler.model.types import DEFAULT_POOL, NO_CPUS, NO_GPUS, Capacity, Cpus, Gpus, PoolName, PortMapping, Workload
@@ -167,6 +168,10 @@ class Assignment(Struct, frozen=True, gc=False, array_like=True):
     """Its job's ``minReadySeconds``. Until it has been ready for this long, its usage counts as start-up work."""
     volumes: tuple[AssignedVolume, ...] = ()
     """Its local volumes. The assignment is sent again whenever these change."""
+    images: tuple[tuple[str, str], ...] = ()
+    """Its revision's `Pins.images`. For an empty digest, the agent must send a `DigestRequest` before it starts."""
+    is_update: bool = False
+    """Whether its revision replaces an earlier one. A tag is then resolved by the registry, and not by the cache."""
 
 
 class StopOrder(Struct, frozen=True, gc=False, array_like=True):
@@ -350,14 +355,29 @@ class ValuesRequest(Struct, frozen=True, gc=False, array_like=True, tag=23):
     id: Serial = 0
 
 
+class DigestRequest(Struct, frozen=True, gc=False, array_like=True, tag=25):
+    """An agent's request to pin an image of an attempt's revision to `digest`, unless it has been pinned already."""
+
+    allocation: Identity
+    epoch: Epoch
+    image: ImageName
+    digest: ImageDigest
+    id: Serial = 0
+
+
+PinnedRequest = ValuesRequest | DigestRequest
+
+
 class ValuesReply(Struct, frozen=True, gc=False, array_like=True, tag=24):
-    """The response to a `ValuesRequest`. It is sent only after a read barrier."""
+    """The response to a `ValuesRequest` or `DigestRequest`. It is sent only after a read barrier."""
 
     id: int
     values: dict[str, bytes] | None = None
     """The values that the attempt refers to, or None if the object does not exist or `error` is set."""
     error: str = ""
     """Why the request was refused or the values cannot be decrypted."""
+    digest: ImageDigest = ""
+    """The digest that the image is pinned to."""
 
     def __repr__(self) -> str:
         return f"ValuesReply(id={self.id}, error={self.error!r})"
@@ -380,6 +400,7 @@ SessionMessage = (
     | Status
     | StatusCommitted
     | ValuesRequest
+    | DigestRequest
     | ValuesReply
     | LogsRequest
     | LogsReply

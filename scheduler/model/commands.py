@@ -19,6 +19,7 @@ from scheduler.model.drivers import Isolation
 from scheduler.model.images import ImageNames
 from scheduler.model.learning import LearnedPolicy, Mode, PolicyDecision
 from scheduler.model.migration import REPORTS_MAX, TIMEOUT_MS, TIMEOUT_MS_MAX, MigrationReport, Why
+from scheduler.model.pins import ImageDigest, ImageName
 from scheduler.model.provisional import JobMerge, ProvisionalIndex
 from scheduler.model.rebalancing import MOVES_MAX, PlannedMove, RebalancePolicy, Strategy
 from scheduler.model.resources import CpuPercent, MemoryPercent
@@ -474,6 +475,25 @@ class RemoveObject(Struct, frozen=True, gc=False, array_like=True, tag=86):
     time_ms: TimeMs
 
 
+class ReencryptSecret(Struct, frozen=True, gc=False, array_like=True, tag=87):
+    """Replace the ciphertext of one version of a secret with that of the same values under another key."""
+
+    namespace: Name
+    name: ObjectName
+    index: Serial
+    """The log index that wrote the version."""
+    payload: bytes
+
+
+class PinRevision(Struct, frozen=True, gc=False, array_like=True, tag=88):
+    """Pin what the revision of a starting attempt has not pinned yet: its objects, and `image` if that is set."""
+
+    allocation: Identity
+    epoch: Epoch
+    image: ImageName = ""
+    digest: ImageDigest = ""
+
+
 class SetPool(Struct, frozen=True, gc=False, array_like=True, tag=64):
     """Create a node pool, or change its overcommit factors or rebalancing policy."""
 
@@ -860,6 +880,8 @@ Command = (
     | SetNamespace
     | PutObject
     | RemoveObject
+    | ReencryptSecret
+    | PinRevision
     | SetPool
     | RemovePool
     | PutService

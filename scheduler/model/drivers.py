@@ -156,10 +156,12 @@ def utility(driver: str, task: Task, labels: Mapping[str, str]) -> float:
     return weight * DRIVERS[driver].security + (1 - weight) * performance(driver, labels)
 
 
-def choose(task: Task, allowed: Sequence[str], labels: Mapping[str, str]) -> str:
-    """Return the allowed driver with the highest `utility` on a node. The more secure one wins a tie.
+def choose(task: Task, allowed: Sequence[str], labels: Mapping[str, str], preferred: str = "") -> str:
+    """Return `preferred` if the node has it, or else the driver with the highest `utility`. Security decides a tie.
 
     The result is always one of `allowed`. If the node has none of them, the attempt then fails to start.
     """
     offered = node_drivers(labels)
+    if preferred in allowed and preferred in offered:
+        return preferred
     return max(allowed, key=lambda name: (name in offered, utility(name, task, labels), DRIVERS[name].security))

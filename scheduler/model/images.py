@@ -22,7 +22,10 @@ _HOST = re.compile(r"(?:[A-Za-z0-9][A-Za-z0-9.-]*|\[[0-9a-fA-F:]+\])(?::[0-9]{1,
 
 
 class ImageReference(Struct, frozen=True):
-    """An image in a registry, or in an OCI layout if `registry` is empty. It has either a tag or a digest."""
+    """An image in a registry, or in an OCI layout if `registry` is empty.
+
+    A job file gives it a tag or a digest. It has both once the tag is pinned, and the digest then decides.
+    """
 
     registry: str
     path: str
@@ -33,7 +36,7 @@ class ImageReference(Struct, frozen=True):
     def __str__(self) -> str:
         """Return the full name, such as ``docker.io/library/redis:7``."""
         prefix = f"{self.registry}/" if self.registry else LAYOUT
-        return f"{prefix}{self.path}@{self.digest}" if self.digest else f"{prefix}{self.path}:{self.tag}"
+        return prefix + self.path + (f":{self.tag}" if self.tag else "") + (f"@{self.digest}" if self.digest else "")
 
 
 def registry_name(host: str) -> str:

@@ -9,6 +9,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
+from scheduler.model.pins import NO_PINS, Pins
 from scheduler.model.types import REPLICAS_MAX, Exit, PortNumber, ResolvedJob
 
 PROVISIONAL_BASE: Final = 1 << 52
@@ -80,6 +81,8 @@ class JobMerge(Struct, frozen=True, gc=False, array_like=True):
     """The digest of the specification that the wanted attempts run."""
     addresses: tuple[tuple[Count, Count], ...] = ()
     """The job's virtual IPs as (first offset, count): its service's, followed by those of its allocations."""
+    pins: Pins = NO_PINS
+    """The pins of the wanted attempts. Some may have been set after the last edit."""
 
 
 class MergeDecision(Struct, frozen=True, gc=False, array_like=True):

@@ -57,9 +57,14 @@ def needs_of(task: Task) -> dict[tuple[Kind, str], list[Need]]:
     return grouped
 
 
+def visible_objects(task: Task) -> list[tuple[Kind, str]]:
+    """Return the (kind, name) of each object that a process of the task receives. None receives `imagePullSecrets`."""
+    return list(needs_of(replace(task, image_pull_secrets=()) if task.image_pull_secrets else task))
+
+
 def sees_secrets(task: Task) -> bool:
-    """Return whether any process of the task receives a secret. Only the agent sees `imagePullSecrets`."""
-    return any(kind == SECRET for kind, _ in needs_of(replace(task, image_pull_secrets=())))
+    """Return whether any process of the task receives a secret."""
+    return any(kind == SECRET for kind, _ in visible_objects(task))
 
 
 def _variable_needs(container: Container) -> Iterator[Need]:

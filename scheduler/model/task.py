@@ -359,7 +359,7 @@ class Container(Struct, frozen=True, kw_only=True, omit_defaults=True):
     image: Annotated[str, Meta(min_length=1, max_length=512)] | None = None
     """The container image, such as `redis:7` or `oci:/srv/layout:TAG`. Without one, a program of the node runs."""
     image_pull_policy: Literal["IfNotPresent", "Always", "Never"] | None = field(default=None, name="imagePullPolicy")
-    """When to ask the registry. Default: `Always` for the tag `latest` or no tag, otherwise `IfNotPresent`."""
+    """How each revision resolves the tag. Default: `Always` for `latest` and in updates, otherwise `IfNotPresent`."""
     command: Arguments = ()
     """The program and its arguments. It replaces the image's entrypoint, and is required without an image."""
     args: Arguments = ()

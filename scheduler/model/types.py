@@ -15,6 +15,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from cluster.config.quantities import UnitError
 from scheduler.model.autoscaling import Autoscaling
+from scheduler.model.pins import NO_PINS, Pins
 from scheduler.model.sites import SitePreferences
 from scheduler.model.task import NAME_PATTERN as NAME_PATTERN
 from scheduler.model.task import Name as Name
@@ -431,6 +432,8 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     """The deadline as a Unix time, or 0."""
     kubernetes_kind: Literal["Pod", "StatefulSet"] | None = None
     """The kind of its manifest, where `Workload.kind` and `cron` do not tell it from other kinds."""
+    pins: Pins = NO_PINS
+    """Apply fills these in. Only a rollback submits a job that has them."""
 
     @property
     def full_kind(self) -> str:

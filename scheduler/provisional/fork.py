@@ -291,9 +291,8 @@ class Fork:
         addresses = ((service.address, 1), *service.blocks) if service and service.has_job else ()
         empty = JobMerge(name, self.ledger.changed[name], addresses=addresses)
         rows = [row for row in job.newest.tolist() if row != NONE and store.attempts.epoch[row] >= self.ledger.first]
-        last = replace(
-            empty, attempts=tuple(self._attempt(job, row) for row in rows), runtime_digest=runtime_digest(job.spec)
-        )
+        attempts = tuple(self._attempt(job, row) for row in rows)
+        last = replace(empty, attempts=attempts, runtime_digest=runtime_digest(job.spec), pins=job.spec.pins)
         groups, size = [list[Edit]()], len(msgspec.msgpack.encode(last))
         for edit in reversed(self.ledger.edits.get(name, [])):
             length = len(msgspec.msgpack.encode(edit))

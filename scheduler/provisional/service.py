@@ -46,7 +46,7 @@ LOST_AFTER_LEASES: Final = 2
 
 _ALLOWED: Final = (
     commands.SubmitJob, commands.ScaleJob, commands.StopJob, commands.RegisterNode, commands.ReportStatuses,
-    commands.NodesLost, commands.Plan, commands.RollOut, commands.QuarantineJob,
+    commands.NodesLost, commands.Plan, commands.RollOut, commands.QuarantineJob, commands.PinRevision,
 )  # fmt: skip
 """A fork ignores the other commands that sessions propose, such as stop records for workloads that it does not know."""
 

@@ -27,6 +27,7 @@ from scheduler.model.agent_protocol import (
     AgentReply,
     AgentRequest,
     Desired,
+    DigestRequest,
     ExecReply,
     ExecRequest,
     Frame,
@@ -35,6 +36,7 @@ from scheduler.model.agent_protocol import (
     HeartbeatConfirmed,
     LogsReply,
     LogsRequest,
+    PinnedRequest,
     SessionMessage,
     SessionRefused,
     Status,
@@ -234,7 +236,7 @@ class AgentSession:
         self._renewals = renewals
         self._joined_addresses = joined_addresses
         self._values = values
-        self._value_requests: asyncio.Queue[ValuesRequest] = asyncio.Queue(VALUE_REQUESTS_MAX)
+        self._value_requests: asyncio.Queue[PinnedRequest] = asyncio.Queue(VALUE_REQUESTS_MAX)
         self._reports = reports
         self._pushes = pushes
         self._lease_ms = lease_ms
@@ -375,7 +377,7 @@ class AgentSession:
             case Status():
                 if not self._statuses.full():  # otherwise the agent resends it
                     self._statuses.put_nowait(body)
-            case ValuesRequest():
+            case ValuesRequest() | DigestRequest():
                 if not self._value_requests.full():  # otherwise the agent asks again
                     self._value_requests.put_nowait(body)
             case LogsReply() | ExecReply():
@@ -417,7 +419,7 @@ class AgentSession:
                 return
 
     async def _send_values(self) -> None:
-        """Answer requests for secrets and config maps. One read barrier covers all that arrived before it."""
+        """Answer requests for objects and image digests. One read barrier covers all that arrived before it."""
         queue = self._value_requests
         while True:
             batch = [await queue.get()]
@@ -425,6 +427,9 @@ class AgentSession:
             try:
                 await self._proposer.barrier(timeout_s=BARRIER_S)
                 for request in batch:
+                    if self._is_current() and (pin := self._values.pin_command(self.node, request)):
+                        applied = await self._proposer.propose(pin, timeout_s=PROPOSE_S)
+                        await self._wait_applied(applied.index, timeout_s=PROPOSE_S)
                     if self._is_current():
                         await self._connection.send(self._values.answer(self.node, request))
                     else:

@@ -33,6 +33,7 @@ from scheduler.state.apply import (
     learning,
     merge,
     node_lifecycle,
+    pinning,
     plan_apply,
     preemption,
     rebalancing,
@@ -56,7 +57,7 @@ from scheduler.state.tables.usage import OVER_LIMIT, encoded_bytes
 _ATTEMPTS_ONLY: Final = (
     commands.Plan, commands.ReportStatus, commands.ReportStatuses, commands.SubmitJob, commands.SubmitJobs,
     commands.StopJob, commands.ScaleJob, commands.AutoscaleJob, commands.RestartJob, commands.RollOut,
-    commands.PromoteJob, commands.StartRuns,
+    commands.PromoteJob, commands.StartRuns, commands.PinRevision,
 )  # fmt: skip
 """The commands that can change attempts on many nodes, but never change a node itself."""
 _NODE_COMMANDS: Final = (commands.RegisterNode, commands.SetNodeImages, commands.SetNodeLabels, commands.SetNodeTaints)
@@ -126,6 +127,8 @@ class FSM:
                 changes = handover.follow(self.store, index, getattr(timed, "time_ms", 0))
                 result = replace(result, changes=(*result.changes, *changes))
             self._propagate(index, envelope.command, result)
+            if self.store.jobs.released:
+                secrets.drop_released(self.store.objects, self.store.jobs)
         self.advance(index, term)
         return result
 
@@ -239,7 +242,11 @@ class FSM:
                 rejected = isolation.check_minimum(store, index, command)
                 return rejected or namespaces.set_namespace(store.namespaces, index, command)
             case commands.PutObject():
-                return secrets.put(store.objects, index, command)
+                return secrets.put(store.objects, store.jobs, index, command)
+            case commands.ReencryptSecret():
+                return secrets.reencrypt(store.objects, index, command)
+            case commands.PinRevision():
+                return pinning.pin_revision(store, index, command)
             case commands.RemoveObject():
                 return secrets.remove(store.objects, store.jobs, index, command)
             case commands.SetPool():

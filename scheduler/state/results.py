@@ -179,7 +179,7 @@ class NamespaceResult(Result, frozen=True, gc=False, kw_only=True):
 
 
 class ObjectResult(Result, frozen=True, gc=False, kw_only=True):
-    """The result of PutObject or RemoveObject. `outcome`: created | replaced | removed."""
+    """The result of a command on an object. `outcome`: created | replaced | removed | re-encrypted | unchanged."""
 
     version: int = 0
     outcome: str = ""

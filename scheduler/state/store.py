@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from scheduler.engine.rules.cpus import CpuPool
 from scheduler.engine.rules.resources import Amounts, port_key
 from scheduler.engine.usage import allocation_usage
-from scheduler.model.drivers import AUTO, PROCESS, choose, driver_of, node_drivers
+from scheduler.model.drivers import AUTO, PROCESS, choose, driver_of
 from scheduler.model.lifecycle import (
     HOLDING,
     LIVE,
@@ -152,6 +152,8 @@ class StateStore:
             attempts.mappings[row] = mappings
         if (driver := self._choose_driver(job, slot, before if behind else NONE)) != PROCESS:
             attempts.drivers[row] = driver
+        if job.spec.pins.driver == AUTO:
+            self.jobs.set_pins(job, job.version, replace(job.spec.pins, driver=driver))
         attempts.replaceable[row] = int(job.spec.workload.on_disconnect == "replace")
         if behind:
             attempts.link(before, row)
@@ -185,13 +187,13 @@ class StateStore:
         return row
 
     def _choose_driver(self, job: JobRecord, slot: int, source: int) -> str:
-        """Return a new attempt's driver. A migration from the row `source` keeps its driver if the node has it."""
+        """Return a new attempt's driver: if the node has it, that of the migrating row `source` or of the revision."""
         task = job.spec.workload.task
         if task.runtime_class_name != AUTO:
             return driver_of(task, task)
         allowed, labels = job.spec.rules.allowed_drivers(), self.nodes.entries[slot].all_labels()
-        kept = None if source == NONE else self.attempts.drivers.get(source)
-        return kept if kept and kept in allowed and kept in node_drivers(labels) else choose(task, allowed, labels)
+        kept = job.spec.pins.driver if source == NONE else self.attempts.drivers.get(source, PROCESS)
+        return choose(task, allowed, labels, kept)
 
     def promote(self, row: int) -> None:
         """Make an attempt that was placed `behind` the newest one, which must be stopping or have ended."""

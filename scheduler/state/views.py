@@ -685,6 +685,8 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
         priority=spec.priority,
         min_ready_ms=min_ready_ms(spec),
         volumes=store.volumes.assigned(claims_of(workload, attempts.ordinal[row])) if workload.task.volumes else (),
+        images=spec.pins.images,
+        is_update=bool(spec.pins.images) and job.revision_start > 1,
         traceparent=traceparent_of(store, row) if job.traceparent else "",
     )
 

@@ -620,7 +620,8 @@ def scale_job(target: Target, name: str, replicas: int, request_id: str | None, 
 def restart_job(target: Target, name: str, request_id: str | None, wait: bool, wait_s: float) -> int:
     """Replace all allocations, following the job's update strategy.
 
-    The new allocations read the current secrets and config maps. A batch job runs again from the start.
+    This creates a revision that takes the current secrets, config maps and image tags. A batch job runs again from the
+    start. A periodic job uses the revision from its next run on.
 
     \b
     Examples:
@@ -670,9 +671,9 @@ def job_history(target: Target, name: str) -> int:
     rows = []
     for revision in response["revisions"]:
         when = _format_time(revision["time_ms"])
-        rollback = f"rolled back from {revision['rolled_back_from']}" if revision["rolled_back_from"] else ""
-        changed = ["restarted"] * revision["restarted"] + [format_change(change) for change in revision["changes"]]
-        rows.append([revision["version"], when, "yes" if revision["stable"] else "", rollback or "; ".join(changed)])
+        changed = [f"rolled back from {revision['rolled_back_from']}"] if revision["rolled_back_from"] else []
+        changed += ["restarted"] * revision["restarted"] + [format_change(change) for change in revision["changes"]]
+        rows.append([revision["version"], when, "yes" if revision["stable"] else "", "; ".join(changed)])
     if rows:
         print_table(("version", "since", "stable", "change"), rows)
     else:
@@ -765,12 +766,16 @@ def promote_job(target: Target, name: str, version: int | None) -> int:
 def rollback_job(target: Target, name: str, version: int | None, request_id: str | None) -> int:
     """Roll back to an earlier revision. This creates a new version and keeps the current replica count.
 
+    The revision gets back the secrets, config maps and images that it ran with.
+
     \b
     Examples:
       skerry job rollback web
       skerry job rollback web --to 3
     """
-    return _print_job_result(target, call(target, lambda client: client.rollback(name, version, request_id=request_id)))
+    response = call(target, lambda client: client.rollback(name, version, request_id=request_id))
+    _print_warnings(response)
+    return _print_job_result(target, response)
 
 
 def _print_job_result(target: Target, response: dict[str, Any]) -> int:

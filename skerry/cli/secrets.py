@@ -79,7 +79,7 @@ def put_secret(target: Target, name: str, registry: str | None, username: str | 
     """Create a secret, or replace all its values.
 
     The PATH - means standard input. Prefer it to KEY=VALUE, which ends up in the shell's history.
-    Running workloads keep their values until `skerry job restart`.
+    Jobs keep their old values until `skerry job restart`.
 
     \b
     Examples:
@@ -99,7 +99,7 @@ def put_secret(target: Target, name: str, registry: str | None, username: str | 
 def put_config_map(target: Target, name: str, **sources: Any) -> int:
     """Create a config map, or replace all its values.
 
-    The PATH - means standard input. Running workloads keep their values until `skerry job restart`.
+    The PATH - means standard input. Jobs keep their old values until `skerry job restart`.
 
     \b
     Examples:
@@ -112,9 +112,9 @@ def put_config_map(target: Target, name: str, **sources: Any) -> int:
 def _print_put(target: Target, kind: Kind, response: dict[str, Any]) -> int:
     name = describe(kind, response["namespace"], response["name"])
     lines = [f"{name}: {response['outcome']}, version {response['version']}"]
-    if response["outcome"] == "replaced" and response["used_by"]:
-        lines.append("running workloads keep their old values; to apply the change, run:")
-        lines += [f"  skerry job restart {job}" for job in response["used_by"]]
+    if response["outdated"]:
+        lines.append("jobs keep their old values; to apply the change, run:")
+        lines += [f"  skerry job restart {job}" for job in response["outdated"]]
         lines += [f"  and {omitted} more jobs"] if (omitted := response.get("used_by_omitted")) else []
     return print_result(target, response, "\n".join(lines))
 

@@ -624,7 +624,8 @@ class Client:
         """Create a secret, or replace all its values. Running workloads keep their values until they restart.
 
         Returns:
-            ``{v, namespace, name, version, index, outcome, used_by}``. `outcome` is created, replaced or unchanged.
+            ``{v, namespace, name, version, index, outcome, used_by, outdated}``. `outcome` is created, replaced,
+            re-encrypted or unchanged. `outdated` lists the jobs in `used_by` that need a restart to get these values.
         """
         return await self._call("POST", _object_path("secrets", namespace, name), {"data": dict(data)})
 

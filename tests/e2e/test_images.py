@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -75,3 +76,27 @@ def test_failed_init_container_fails_the_attempt(cluster: Cluster) -> None:
     submit(cluster, "bad", "--wait", code=1, **batch, initContainers=[failing])
     end = cluster.json("job", "show", "bad")["allocations"][0]["exit"]
     assert (end["reason"], end["detail"]) == ("start-failed", "init container migrate: exited with code 3: no database")
+
+
+def test_revision_keeps_its_image_and_values_and_a_rollback_returns_to_them(cluster: Cluster, tmp_path: Path) -> None:
+    def publish(version: str) -> str:
+        cluster.json("config-map", "put", "pinned", f"MODE={version}")
+        return registry.push(images.busybox(tmp_path / version, {"/version": version}), "app:latest")
+
+    with images.Registry(tmp_path) as registry:
+        script = 'echo "$(cat /version)/$MODE"; [ "$MODE" = good ] && exec sleep 600'
+        submit(
+            cluster, "pinned", "--wait", image=publish("good"), command=["sh", "-c", script],
+            envFrom=[{"configMapRef": {"name": "pinned"}}], terminationGracePeriodSeconds=0, minReadySeconds=1,
+        )  # fmt: skip
+        publish("bad")
+        cluster.json("job", "scale", "pinned", "2", "--wait")
+        until(lambda: "good/good" in output(cluster, "pinned.1"))
+        cluster.json("job", "restart", "pinned")
+        until(lambda: "bad/bad" in output(cluster, "pinned.0"))
+    newest = cluster.json("job", "history", "pinned")["revisions"][0]
+    assert [change["field"].split()[0] for change in newest["changes"]] == ["config-map", "image"]
+    assert not newest["stable"]
+    cluster.json("job", "rollback", "pinned")
+    until(lambda: "good/good" in output(cluster, "pinned.0"))
+    cluster.json("stop", "pinned")

@@ -177,6 +177,15 @@ def test_secret_reaches_the_workload_and_no_file(small: Cluster, tmp_path: Path)
     small.json("stop", "image")
     eventually(lambda: len(in_memory()) == 1)
 
+    # The job pins the first version, which must be readable after the key is rotated.
+    old_key = (small.directory / "secrets-key").read_text()
+    (small.directory / "secrets-key").write_text(f"{'cd' * 32}\n{old_key}")
+    login = ("secret", "put", "registry", "unused=1")
+    assert [small.json(*put, "more=1")["outcome"], small.json(*login)["outcome"]] == ["re-encrypted", "replaced"]
+    (small.directory / "secrets-key").write_text("cd" * 32)
+    small.json("job", "scale", "web", "2")
+    check_output(small, "web.1")
+
     (small.directory / "secrets-key").write_text("ab" * 32)
     assert "lacks key" in small.json("secret", "put", "other", "a=b", code=1)["error"]["message"]
 

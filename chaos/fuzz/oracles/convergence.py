@@ -307,7 +307,7 @@ def check_no_transient_attempts(state: FSM, nodes: Iterable[str]) -> str:
         for key, attempt_state in sorted(attempts_on(state, node).items()):
             row = state.store.find(*key)
             waiting = not state.store.attempts.started_ms[row] and not state.store.attempts.stop_index[row]
-            if waiting and state.store.objects.missing(state.store.job_of(row).spec.workload):
+            if waiting and state.store.objects.missing(state.store.job_of(row).spec):
                 continue
             claims = claims_of(state.store.job_of(row).spec.workload, state.store.attempts.ordinal[row])
             if not state.store.attempts.stop_index[row] and any(each in state.store.volumes.missing for each in claims):

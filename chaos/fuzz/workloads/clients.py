@@ -191,7 +191,8 @@ def request_of(call: Call) -> tuple[str, dict[str, Any] | None]:
         case "list":
             return "/v1/jobs", None
         case "put-secret":
-            return f"/v1/secrets/default/{call.target}", {"data": dict.fromkeys(("password", "unused"), _PASSWORD)}
+            data = {"password": _PASSWORD, "unused": _PASSWORD, call.request: ""}  # so that each call is a change
+            return f"/v1/secrets/default/{call.target}", {"data": data}
         case "quota":
             return f"/v1/namespaces/{call.target}", {"put": {"allocations": str(call.limit)}}
         case "share":

@@ -462,15 +462,21 @@ def _affinity_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
 
 
 def _secret_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
-    """Maybe submit a job that needs one key of a secret. The secret may be put later, so that the job waits for it."""
+    """Maybe submit a job that needs one key of a secret. The secret may be put later, so that the job waits for it.
+
+    The secret is then changed and the job is scaled out, which must not give its revision the new value.
+    """
     if rng.randrange(100) >= SECRET_PERCENT:
         return []
     job = _job(rng, "private", batch=rng.random() < 0.5) | {"replicas": 2, "nodeSelector": {}}
     job["env"] = {"PASSWORD": {"secretKeyRef": {"name": "login", "key": "password"}}}
     put_ms, submit_ms = (rng.randint(START_MS, 4_000) for _ in range(2))
+    changed_ms = max(put_ms, submit_ms, end_ms // 2)
     return [
         _call(rng, profile, put_ms, "put-secret", "login", 1),
         _call(rng, profile, submit_ms, "submit", "private", 1, job=job),
+        _call(rng, profile, changed_ms, "put-secret", "login", 2),
+        _call(rng, profile, changed_ms + 1_000, "submit", "private", 2, job=job | {"replicas": 3}),
     ]
 
 

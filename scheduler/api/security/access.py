@@ -22,7 +22,8 @@ from scheduler.model.routes import RouteSpec
 from scheduler.model.secrets import SECRET, needs_of
 from scheduler.model.types import ResolvedJob, Workload, job_id
 from scheduler.state import FSM
-from scheduler.state.apply.deployment import all_revisions, runtime_spec
+from scheduler.state.apply.deployment import all_revisions
+from scheduler.state.apply.pinning import same_file
 from scheduler.state.store import StateStore
 
 HIDDEN = "(another namespace)"
@@ -95,7 +96,7 @@ def admitted_job(caller: Caller, store: StateStore, job: ResolvedJob) -> Resolve
         # A revision that fails on purpose must not bring back a privileged one.
         revisions = all_revisions(store, existing)
         stable = [each.spec for each in revisions if each.stable and each.spec.full_kind == job.full_kind]
-        for target in [spec for spec in stable if runtime_spec(spec) != runtime_spec(job)][-1:]:
+        for target in [spec for spec in stable if not same_file(spec, job)][-1:]:
             check_workload(caller, target.workload)
     return job
 

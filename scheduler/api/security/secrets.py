@@ -16,11 +16,14 @@ from scheduler.api.security.access import check_existing_job
 from scheduler.api.services import NAMES_LISTED_MAX, READ_S, WRITE_S, Services, read_page, visible
 from scheduler.encryption import key_id_of
 from scheduler.errors import ObjectNotFound
-from scheduler.model.commands import PutObject, RemoveObject
+from scheduler.model.commands import PutObject, ReencryptSecret, RemoveObject
 from scheduler.model.limits import OBJECT_BYTES_MAX
-from scheduler.model.secrets import SECRET, Kind, Values, describe
+from scheduler.model.secrets import SECRET, Kind, Values, describe, needs_of
 from scheduler.model.task import KEYS_MAX, NAME_PATTERN, DataKey, ObjectName
-from scheduler.model.types import Workload
+from scheduler.model.types import ResolvedJob, job_id
+from scheduler.state.apply import pinning
+from scheduler.state.apply.job_lifecycle import submitted_spec
+from scheduler.state.store import StateStore
 from scheduler.state.tables.secrets import ObjectRow, users
 
 JOBS_PER_CHUNK = 1000
@@ -73,6 +76,7 @@ class ObjectHandlers:
         """Create or replace an object.
 
         The command is conditional on the version that was read, so a delayed duplicate cannot undo a later write.
+        All stored versions of a secret are encrypted with the first key afterwards, which is how keys are rotated.
         """
         services, key, data = self._services, self._key(call), _checked(call.body.data)
         await self._check_users(call, key)
@@ -80,12 +84,15 @@ class ObjectHandlers:
             await services.proposer.barrier(timeout_s=READ_S)
             table = services.state.store.objects
             if self._kind == SECRET:  # a replica with another key would write a secret that no other can read
-                stored = (row for _, row in table.named.rows.items() if row.kind == SECRET)
+                stored = (row for row in table.stored() if row.kind == SECRET)
                 services.keyring.check_covers((row.namespace, row.name, row.payload) for row in stored)
             old, payload = table.get(*key), services.keyring.encode(*key, data)
-            same_key = old is not None and (self._kind != SECRET or key_id_of(old.payload) == key_id_of(payload))
-            if old is not None and same_key and services.keyring.decode(*key, old.payload) == data:
-                return await self._written(key, old.version, old.index, "unchanged")
+            versions = [*table.old_of(*key), old] if old is not None and self._kind == SECRET else []
+            rotated = [row for row in versions if key_id_of(row.payload) != key_id_of(payload)]
+            for row in rotated:
+                await self._reencrypt(row)
+            if old is not None and services.keyring.decode(*key, old.payload) == data:
+                return await self._written(key, old.version, old.index, "re-encrypted" if rotated else "unchanged")
             command = PutObject(*key, tuple(sorted(data)), payload, old.index if old else 0, services.wall_ms())
             applied = await services.proposer.propose(command, timeout_s=WRITE_S)
             if applied.result.code != "version-conflict" or not remaining:
@@ -93,8 +100,13 @@ class ObjectHandlers:
         result = applied.checked_result()
         return await self._written(key, result.version, result.index, result.outcome)
 
+    async def _reencrypt(self, row: ObjectRow) -> None:
+        keyring, key = self._services.keyring, (row.kind, row.namespace, row.name)
+        payload = keyring.encode(*key, keyring.decode(*key, row.payload))
+        await self._services.write(ReencryptSecret(row.namespace, row.name, row.index, payload))
+
     async def remove(self, call: Call) -> dict[str, Any]:
-        """Remove an object. Running workloads keep their values."""
+        """Remove an object and its old versions. Running workloads keep their values."""
         key = self._key(call)
         await self._check_users(call, key)
         command = RemoveObject(*key, call.body.force, self._services.wall_ms())
@@ -120,7 +132,15 @@ class ObjectHandlers:
         _, namespace, name = key
         used_by = (await self._users(namespace)).get(key, [])
         written = {"version": version, "index": index, "outcome": outcome, **_used_by(used_by)}
-        return {"v": 1, "namespace": namespace, "name": name, **written}
+        outdated = [job for job in used_by[:NAMES_LISTED_MAX] if self._pins_another(job, key, index)]
+        return {"v": 1, "namespace": namespace, "name": name, **written, "outdated": outdated}
+
+    def _pins_another(self, name: str, key: tuple[Kind, str, str], index: int) -> bool:
+        """Return whether a job needs a restart to get the version of an object that `index` wrote."""
+        store = self._services.state.store
+        job = store.jobs.get(name)
+        pin = None if job is None else job.spec.pins.object(key[0], key[2])
+        return pin is not None and pin.index != index and store.objects.is_pinned(key[1], pin)
 
     async def _read(self, call: Call) -> ObjectRow:
         key = self._key(call)
@@ -141,15 +161,26 @@ class ObjectHandlers:
         return self._kind, namespace, name
 
 
-async def missing_objects(services: Services, workload: Workload) -> tuple[str, ...]:
-    """Return a warning for each secret or config map that the workload's allocations would wait for."""
-    if not services.state.store.objects.missing(workload):
+async def object_warnings(services: Services, spec: ResolvedJob) -> tuple[str, ...]:
+    """Warn about each secret or config map that a submitted job waits for, or whose change it does not apply."""
+    if not _warnings(services.state.store, spec):
         return ()
     try:
         await services.proposer.barrier(timeout_s=READ_S)  # this replica may not have applied a recent put
     except SkerryError:
         return ()
-    return tuple(f"{why}; allocations wait until it is put" for why in services.state.store.objects.missing(workload))
+    return _warnings(services.state.store, spec)
+
+
+def _warnings(store: StateStore, spec: ResolvedJob) -> tuple[str, ...]:
+    if not needs_of(spec.workload.task):
+        return ()
+    name = job_id(spec.workload.namespace, spec.workload.job)
+    spec = submitted_spec(store, store.jobs.get(name), spec)
+    return (
+        *(f"{why}; allocations wait until it is put" for why in store.objects.missing(spec)),
+        *(f"{each} has changed; `skerry job restart {name}` applies that" for each in pinning.outdated(store, spec)),
+    )
 
 
 def _is_valid(text: str, kind: Any) -> bool:

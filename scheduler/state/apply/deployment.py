@@ -1,7 +1,8 @@
 """Apply RollOut and PromoteJob, and keep each job's revision history.
 
-A revision is a job's specification apart from its replicas, priority and disruption budget. A running attempt is
-described by the revision that it was placed with, so attempts are stopped when their revision leaves the history.
+A revision is a job's specification apart from its replicas, priority and disruption budget, together with its pins
+(`scheduler.state.apply.pinning`). A running attempt is described by the revision that it was placed with, so attempts
+are stopped when their revision leaves the history.
 """
 
 from __future__ import annotations
@@ -192,6 +193,7 @@ def _describe_revision(revision: Revision, before: Revision | None, *, reveal: b
         "stable": revision.stable,
         "rolled_back_from": revision.rolled_back_from or None,
         "restarted": revision.restarted,
+        **({"images": dict(revision.spec.pins.images)} if revision.spec.pins.images else {}),
         "changes": [] if before is None else diff_jobs(before.spec, revision.spec, reveal=reveal),
     }
 
@@ -377,8 +379,8 @@ def revise(
     """
     rolling_out = job.version > 0 and not job.stopped and spec.update.is_rolling and not job.status.awaited
     awaited = still_awaited(job, spec)
-    changed = _is_new_revision(job, spec)
-    if changed or restarts:
+    is_new = _is_new_revision(job, spec) or restarts or rolled_back_from > 0
+    if is_new:
         archive_revision(store, job, index)
     job.version += 1
     store.nominations.drop_all(job.number)
@@ -393,7 +395,7 @@ def revise(
         run_ms=before.run_ms,
         cursor_ms=0 if spec.cron == NO_CRON else max(before.cursor_ms, time_ms),
         recent_runs_ms=before.recent_runs_ms,
-        stable=before.stable and not changed,
+        stable=before.stable and not is_new,
         created_ms=time_ms if job.stopped else before.created_ms or time_ms,
         surge=0 if job.is_system else before.surge,
         nodes=before.nodes if job.is_system else (),
@@ -460,7 +462,7 @@ def _may_roll_back(store: StateStore, job: JobRecord) -> bool:
 
 
 def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
-    """Return the newest stable revision that differs from the current one.
+    """Return the newest stable revision that differs from the current one. After a restart, it need not differ.
 
     If no revision ever became stable, return the newest that is still ready: it has outlasted the stalled rollout.
     Revisions of another kind of job are left out. So are those that could not run with the job's current replicas,
@@ -473,25 +475,28 @@ def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
         and not replicas_objection(spec := _carry_over(each.spec, job.spec))
         and check_job_ports(store, spec, 0) is None
         and isolation.check_job(store, spec, 0) is None
-        and store.usage.excess(job.namespace, growth(store, spec)) is None
+        and store.usage.excess(job.namespace, growth(store, spec, restarts=True)) is None
     ]
     usable = [each for each in revisions if each.stable] or [
         each
         for each in revisions
         if each.spec.workload.kind != "batch" and store.attempts.ready_since_ms(_rows_of(store, job, each)).any()
     ]
-    return next((each for each in reversed(usable) if runtime_spec(each.spec) != runtime_spec(job.spec)), None)
+    if not job.status.restarted:
+        usable = [each for each in usable if runtime_spec(each.spec) != runtime_spec(job.spec)]
+    return usable[-1] if usable else None
 
 
 def rollback_spec(store: StateStore, job: JobRecord, version: int | None) -> ResolvedJob | None:
     """Return an earlier revision (by default the last) with the job's current replicas, priority and budget.
 
     It also keeps the dependencies, and the update strategy and autoscaling if the revision can use them. The default
-    skips restarts.
+    skips restarts that changed no pin.
     """
     revisions = all_revisions(store, job)
     for revision, following in reversed(list(pairwise(revisions))):
-        if not following.restarted if version is None else revision.version <= version <= revision.last_version:
+        differs = not following.restarted or following.spec.pins != revision.spec.pins
+        if differs if version is None else revision.version <= version <= revision.last_version:
             return _carry_over(revision.spec, job.spec)
     return None
 

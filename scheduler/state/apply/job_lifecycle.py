@@ -31,7 +31,7 @@ from scheduler.model.lifecycle import BACKOFF_MAX_MS
 from scheduler.model.proportions import scaled
 from scheduler.model.resources import requests_of
 from scheduler.model.types import NO_CRON, ResolvedJob, job_id
-from scheduler.state.apply import admission, deadlines, deployment, gc, isolation, services, sites
+from scheduler.state.apply import admission, deadlines, deployment, gc, isolation, pinning, services, sites
 from scheduler.state.apply.dependencies import check_cycle
 from scheduler.state.evaluations import due_ms
 from scheduler.state.results import Change, JobResult, Result
@@ -59,7 +59,7 @@ def submit(store: StateStore, index: int, command: SubmitJob) -> JobResult:
 
 def submitted_spec(store: StateStore, job: JobRecord | None, spec: ResolvedJob) -> ResolvedJob:
     """Return what submitting `spec` makes of a job. An autoscaled service keeps its count, within the new bounds."""
-    spec = isolation.narrowed(store, spec)
+    spec = pinning.with_pins(store, job, isolation.narrowed(store, spec))
     if spec.autoscaling is None or job is None or job.stopped or job.spec.workload.kind != "service":
         return spec
     return scaled(spec, spec.autoscaling.bounded(job.replicas))
@@ -110,7 +110,10 @@ def is_outdated(job: JobRecord, command: AutoscaleJob) -> bool:
 
 
 def restart(store: StateStore, index: int, command: RestartJob) -> JobResult:
-    """Roll out a new revision with the same specification. A batch job runs again from the start."""
+    """Roll out a new revision of the same job file, with new pins.
+
+    A batch job runs again from the start. A periodic job uses the revision from its next run on.
+    """
     name = job_id(command.namespace, command.name)
     job, digest = store.jobs.get(name), request_digest("restart", [name])
     if job is None:
@@ -119,9 +122,7 @@ def restart(store: StateStore, index: int, command: RestartJob) -> JobResult:
         done := repeated_result(job, name, command.request_id, digest, index) or _check_not_stopped(job, index)
     ) is not None:
         return done
-    if job.spec.cron != NO_CRON:
-        return _unsupported(job, index, "is periodic", "each of its runs starts new allocations anyway")
-    submission = SubmitJob(job.spec, command.request_id, -1, command.time_ms)
+    submission = SubmitJob(pinning.with_current_pins(store, job.spec), command.request_id, -1, command.time_ms)
     return put(store, job, index, submission, digest, outcome="restarted")
 
 

@@ -17,7 +17,7 @@ from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import MergeProvisional, Placement, Plan, StopJob, SubmitJob
 from scheduler.model.provisional import Decision, Edit, JobMerge, MergeDecision, ProvisionalAttempt, origin_replica
 from scheduler.model.types import ALL_POOLS, AllocationState, ExitReason, ResolvedJob, TaintEffect, format_taint, job_id
-from scheduler.state.apply import deployment, job_lifecycle, plan_apply, preemption, services
+from scheduler.state.apply import deployment, job_lifecycle, pinning, plan_apply, preemption, services
 from scheduler.state.apply.clock_steps import plausible_hlc
 from scheduler.state.apply.status_reports import RUNNING, UNREADY
 from scheduler.state.results import Change, JobResult, Result
@@ -123,6 +123,14 @@ def _subject(edit: Edit) -> str:
     return f"{edit.action}{amount} (request {edit.request_id})"
 
 
+def _with_merged_pins(store: StateStore, job: JobRecord | None, edit: Edit) -> ResolvedJob:
+    """Return an edit's specification with the fork's pins, unless it restarts nothing or their versions are gone."""
+    is_rollback = not edit.digest
+    if job is not None and not job.stopped and not is_rollback and pinning.same_file(job.spec, edit.spec):
+        return replace(edit.spec, pins=job.spec.pins)
+    return pinning.with_objects_pinned(store, edit.spec) if pinning.deleted(store, edit.spec) else edit.spec
+
+
 def _never_ran(attempt: ProvisionalAttempt) -> bool:
     """Return whether an attempt ended before it started through no fault of its own, as when its node refused it."""
     blameless = (ExitReason.LOST, ExitReason.STOPPED, ExitReason.EVICTED)
@@ -215,7 +223,8 @@ class _JobMerger:
         store, index, time_ms = self._store, self._index, self._command.time_ms
         result: JobResult
         if edit.action != "stop":
-            spec = job_lifecycle.submitted_spec(store, job, edit.spec) if edit.action == "submit" else edit.spec
+            spec = _with_merged_pins(store, job, edit)
+            spec = job_lifecycle.submitted_spec(store, job, spec) if edit.action == "submit" else spec
             submission = SubmitJob(spec, edit.request_id, -1, time_ms)
             result = job_lifecycle.put(store, job, index, submission, edit.digest)
         elif job is not None:
@@ -229,6 +238,8 @@ class _JobMerger:
 
     def _merge_attempts(self, attempts: list[ProvisionalAttempt]) -> None:
         job = self._store.jobs.get(self._part.job)
+        if attempts and job is not None:
+            self._take_pins(job)
         is_current = bool(attempts) and job is not None and runtime_digest(job.spec) == self._part.runtime_digest
         subjects: dict[Verdict, list[str]] = {}
         for attempt in attempts:
@@ -250,6 +261,13 @@ class _JobMerger:
         for verdict, names in subjects.items():
             more = f" and {len(names) - SUBJECTS_MAX} more" if len(names) > SUBJECTS_MAX else ""
             self._record(", ".join(names[:SUBJECTS_MAX]) + more, *verdict)
+
+    def _take_pins(self, job: JobRecord) -> None:
+        """Take over what the fork's attempts pinned, if they then run the job's current revision."""
+        spec = replace(job.spec, pins=pinning.completed(job.spec.pins, self._part.pins))
+        is_usable = spec.pins != job.spec.pins and not pinning.deleted(self._store, spec)
+        if is_usable and runtime_digest(spec) == self._part.runtime_digest:
+            self._store.jobs.set_pins(job, job.version, spec.pins)
 
     def _objection(self, job: JobRecord, attempt: ProvisionalAttempt, *, is_current: bool) -> str:
         """Return why an attempt cannot be adopted, or ""."""

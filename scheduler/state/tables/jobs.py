@@ -17,11 +17,13 @@ from scheduler.engine.rules.resources import Amounts, format_port, port_key
 from scheduler.engine.usage import allocation_usage
 from scheduler.errors import JobError
 from scheduler.model.autoscaling import Decision
+from scheduler.model.pins import Pins
 from scheduler.model.resources import capacity_fields, requests_of
 from scheduler.model.task import has_local_volumes
 from scheduler.model.types import JOB_LABEL, NO_CRON, Capacity, ResolvedJob, RestartPolicy, allocation_id, job_id
 from scheduler.state.pages import Int64s, Objects, Section, Value
 from scheduler.state.tables.history import JobHistory, JobVersion
+from scheduler.state.tables.pin_counts import PinCounts
 from scheduler.state.tables.queue import JobQueue, PendingAllocations
 from scheduler.state.tables.selections import Selections
 from scheduler.state.tables.usage import NO_CHARGE, LimitUsage, encoded_bytes
@@ -142,7 +144,7 @@ class JobStatus(Struct, frozen=True, gc=False, array_like=True):
     awaited: tuple[str, ...] = ()
     """The dependencies that the job waits for. Nothing is placed until this is empty."""
     restarted: bool = False
-    """The revision was created by `RestartJob`, and equals the previous one."""
+    """The revision was created by `RestartJob`. It differs from the previous one at most in its pins."""
     resumed_ms: int = 0
     """When the rollout was last promoted, or went on with nothing to wait for. Its deadline counts from then."""
     deadline_ms: int = 0
@@ -412,6 +414,12 @@ class JobTable:
         self.queue = JobQueue()
         """Jobs with allocations that are ready to place."""
         self.gpu_demand = GpuDemand()
+        self.pinned = PinCounts()
+        """The versions of secrets and config maps that any retained revision pins."""
+        self.released: list[int] = []
+        """Those that left `pinned` during the current command. `FSM.apply` then deletes their values."""
+        self.needed = PinCounts()
+        """The versions that `active_specs` pin."""
         self.finished: dict[int, int] = {}
         """Finished jobs: number -> finish time in Unix milliseconds, oldest first."""
 
@@ -528,6 +536,35 @@ class JobTable:
         specs = (record.spec, *(revision.spec for revision in self.revisions.get(record.number) or ()))
         set_member(self.with_timed_tolerations, record.number, any(spec.shortest_toleration_s for spec in specs))
         set_member(self.with_workload_rules, record.number, has_workload_rules(record.spec.rules))
+        self.released += self.pinned.put(record.number, specs)
+        self.needed.put(record.number, self.active_specs(record))
+
+    def active_specs(self, record: JobRecord) -> list[ResolvedJob]:
+        """Return the specifications that the job may still start attempts with, without being changed by a user.
+
+        During a rollout, these are the revisions back to the last stable one: they may still run, and an automatic
+        rollback may return to them.
+        """
+        specs = [] if record.stopped else [record.spec]
+        for revision in reversed(self.revisions.get(record.number) or ()) if record.status.rolling_out else ():
+            specs.append(revision.spec)
+            if revision.stable:
+                break
+        return specs
+
+    def set_pins(self, record: JobRecord, version: int, pins: Pins) -> None:
+        """Replace the pins of the revision that a version belongs to. This creates no version."""
+        # A change of schedule archives a revision whose attempts stay current.
+        first, last = (record.revision_start, record.version) if version >= record.revision_start else (version,) * 2
+        if revisions := self.revisions.get(record.number):
+            self.revisions[record.number] = tuple(
+                _with_pins(each, pins) if each.version <= last and first <= each.last_version else each
+                for each in revisions
+            )
+        if version >= record.revision_start:
+            record.spec = replace(record.spec, pins=pins)
+            record.spec_bytes = encoded_bytes(record.spec)  # nothing else in the record is derived from the pins
+        self.save(record)
 
     def update_queue(self, record: JobRecord) -> None:
         """Update `pending` and `queue` after the record's pending allocations changed."""
@@ -573,6 +610,8 @@ class JobTable:
         self.gangs.pop(record.number, None)
         self.available.pop(record.number, None)
         self.gpu_demand.drop(record.number)
+        self.released += self.pinned.put(record.number, ())
+        self.needed.put(record.number, ())
         self.rolling.pop(record.number, None)
         self.periodic.pop(record.number, None)
         self.budgeted.pop(record.number, None)
@@ -624,6 +663,11 @@ class JobTable:
     def _put_counters(self, value: tuple[int, tuple[tuple[int, int], ...]]) -> None:
         self.next_number, finished = value
         self.finished = dict(finished)
+
+
+def _with_pins(revision: Revision, pins: Pins) -> Revision:
+    spec = replace(revision.spec, pins=pins)
+    return replace(revision, spec=spec, size_bytes=encoded_bytes(spec))
 
 
 def job_charge(

@@ -1,25 +1,34 @@
-"""The table of secrets and config maps, and the commands that change it. Nothing here decrypts."""
+"""The table of secrets and config maps, and the commands that change it. Nothing here decrypts.
+
+A version that a put replaces is kept as an *old version* for as long as a retained revision pins it. Old versions have
+a limit of their own. If they shared that of the current ones, a namespace that is full could not correct a value.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from scheduler.engine.rules.resources import Amounts
-from scheduler.model.commands import PutObject, RemoveObject
-from scheduler.model.secrets import Kind, describe, needs_of, unmet
-from scheduler.model.types import Workload
+from scheduler.model.commands import PutObject, ReencryptSecret, RemoveObject
+from scheduler.model.pins import ABSENT, ObjectPin
+from scheduler.model.secrets import SECRET, Kind, describe, needs_of, unmet
+from scheduler.model.types import ResolvedJob
 from scheduler.state.pages import Section
 from scheduler.state.results import ObjectResult
 from scheduler.state.tables.jobs import JobRecord, JobTable
-from scheduler.state.tables.usage import ChargedRows, LimitUsage
+from scheduler.state.tables.usage import ChargedRows, Excess, LimitUsage
 
 JOBS_NAMED_MAX = 3
+OLD_BYTES = "old-object-bytes"
+OLD_ROW_BYTES = 512
+"""What an old version counts in addition to its values, so that its limit also bounds their number."""
 
 
 class ObjectRow(Struct, frozen=True, gc=False, array_like=True):
-    """A secret or config map. See `PutObject` for `keys` and `payload`."""
+    """A version of a secret or config map. See `PutObject` for `keys` and `payload`."""
 
     kind: Kind
     namespace: str
@@ -28,7 +37,7 @@ class ObjectRow(Struct, frozen=True, gc=False, array_like=True):
     payload: bytes
     version: int
     index: int
-    """The log index of the last change."""
+    """The log index that wrote this version."""
     updated_ms: int
 
     @property
@@ -48,26 +57,79 @@ class ObjectTable:
         self.named: ChargedRows[ObjectRow] = ChargedRows(
             ObjectRow, lambda row: _id(row.kind, row.namespace, row.name), usage, ObjectRow.charge
         )
+        self.old: ChargedRows[ObjectRow] = ChargedRows(ObjectRow, lambda row: str(row.index), usage, _old_charge)
+        self._old_in: dict[str, dict[int, ObjectRow]] = {}
+        """Derived: the old versions by namespace and index."""
 
     def get(self, kind: Kind, namespace: str, name: str) -> ObjectRow | None:
         """Return an object, if it exists."""
         return self.named.get(_id(kind, namespace, name))
 
-    def missing(self, workload: Workload) -> list[str]:
-        """Describe each object that keeps the workload from starting because it, or one of its keys, is missing."""
-        reasons = []
-        for (kind, name), needs in needs_of(workload.task).items():
-            row = self.get(kind, workload.namespace, name)
-            reasons.append(unmet(workload.namespace, needs, None if row is None else row.keys))
+    def version(self, namespace: str, pin: ObjectPin) -> ObjectRow | None:
+        """Return the version that a pin names, if it is stored."""
+        row = self.get(pin.kind, namespace, pin.name)
+        if row is not None and row.index != pin.index:
+            row = self._old_in.get(namespace, {}).get(pin.index)
+        return row if row is not None and (row.kind, row.name) == (pin.kind, pin.name) else None
+
+    def is_pinned(self, namespace: str, pin: ObjectPin) -> bool:
+        """Return whether a pin is in force. It is not before it is set, and after its version has been deleted."""
+        return pin.index == ABSENT or self.version(namespace, pin) is not None
+
+    def old_in(self, namespace: str) -> list[ObjectRow]:
+        """Return the old versions of a namespace, oldest first."""
+        return sorted(self._old_in.get(namespace, {}).values(), key=lambda row: row.index)
+
+    def old_of(self, kind: Kind, namespace: str, name: str) -> list[ObjectRow]:
+        """Return the old versions of an object, oldest first."""
+        return [row for row in self.old_in(namespace) if (row.kind, row.name) == (kind, name)]
+
+    def stored(self) -> Iterator[ObjectRow]:
+        """Yield all current and old versions."""
+        return (row for table in (self.named, self.old) for _, row in table.rows.items())
+
+    def keep_old(self, row: ObjectRow) -> None:
+        """Add or replace an old version."""
+        self.old.put(row)
+        self._old_in.setdefault(row.namespace, {})[row.index] = row
+
+    def drop_old(self, indexes: Iterable[int]) -> None:
+        """Delete the old versions with these indexes. Other indexes are ignored."""
+        for index in indexes:
+            if (row := self.old.get(str(index))) is not None:
+                self.old.remove(str(index))
+                del self._old_in[row.namespace][index]
+                if not self._old_in[row.namespace]:
+                    del self._old_in[row.namespace]
+
+    def missing(self, spec: ResolvedJob) -> list[str]:
+        """Describe each object that keeps a revision from starting because it, or one of its keys, is missing."""
+        namespace, reasons = spec.workload.namespace, []
+        pinned = {(pin.kind, pin.name) for pin in spec.pins.objects if self.is_pinned(namespace, pin)}
+        for (kind, name), needs in needs_of(spec.workload.task).items():
+            if (kind, name) not in pinned:
+                row = self.get(kind, namespace, name)
+                reasons.append(unmet(namespace, needs, None if row is None else row.keys))
         return [reason for reason in reasons if reason]
 
     def rebuild(self) -> None:
         """Rebuild the derived data after loading."""
         self.named.rebuild()
+        self.old.rebuild()
+        for row in self.old:
+            self._old_in.setdefault(row.namespace, {})[row.index] = row
 
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections."""
-        return {"objects/rows": self.named.rows}
+        return {"objects/rows": self.named.rows, "objects/old": self.old.rows}
+
+
+def _old_bytes(row: ObjectRow) -> int:
+    return row.size_bytes + OLD_ROW_BYTES
+
+
+def _old_charge(row: ObjectRow) -> tuple[str, Amounts]:
+    return row.namespace, {OLD_BYTES: _old_bytes(row)}
 
 
 def _id(kind: Kind, namespace: str, name: str) -> str:
@@ -79,23 +141,18 @@ def users(
 ) -> dict[tuple[Kind, str, str], list[str]]:
     """Return the sorted IDs of the live jobs that refer to each (kind, namespace, name). "" means all namespaces.
 
-    During a rollout, a job also needs the objects of the revisions back to the last stable one: they may still run, and
-    a rollback may return to them. `among` limits the search to some jobs.
+    A job needs the objects of all its `JobTable.active_specs`. `among` limits the search to some jobs.
     """
     found: dict[tuple[Kind, str, str], list[str]] = {}
     for job in jobs if among is None else among:
         if namespace in ("", job.namespace) and not job.stopped and job.number not in jobs.finished:
-            needs = list(needs_of(job.spec.workload.task))
-            for revision in reversed(jobs.revisions.get(job.number) or ()) if job.status.rolling_out else ():
-                needs += needs_of(revision.spec.workload.task)
-                if revision.stable:
-                    break
+            needs = [key for spec in jobs.active_specs(job) for key in needs_of(spec.workload.task)]
             for kind, name in dict.fromkeys(needs):
                 found.setdefault((kind, job.namespace, name), []).append(job.id)
     return {key: sorted(ids) for key, ids in found.items()}
 
 
-def put(table: ObjectTable, index: int, command: PutObject) -> ObjectResult:
+def put(table: ObjectTable, jobs: JobTable, index: int, command: PutObject) -> ObjectResult:
     """Create or replace an object, unless it has changed since the proposer read it."""
     key = command.kind, command.namespace, command.name
     old = table.get(*key)
@@ -105,12 +162,52 @@ def put(table: ObjectTable, index: int, command: PutObject) -> ObjectResult:
     row = ObjectRow(*key, command.keys, command.payload, old.version + 1 if old else 1, index, command.time_ms)
     if excess := table.named.excess(row):
         return ObjectResult(index=index, **excess.error())
+    if old is not None and old.index in jobs.pinned and (excess := _retire(table, jobs, old)):
+        return ObjectResult(index=index, **excess.error())
     table.named.put(row)
     return _changed(index, row, "replaced" if old else "created")
 
 
+def _retire(table: ObjectTable, jobs: JobTable, row: ObjectRow) -> Excess | None:
+    """Keep a pinned version that is being replaced. If it is needed and has no room, return why and change nothing.
+
+    The namespace's versions that only the history of a job pins make room, oldest first.
+    """
+    excess = table.old.excess(row)
+    growth, evicted = _old_bytes(row), []
+    for each in table.old_in(row.namespace) if excess else ():
+        if each.index not in jobs.needed:
+            evicted.append(each.index)
+            growth -= _old_bytes(each)
+            if (excess := table.old.usage.excess(row.namespace, {OLD_BYTES: growth})) is None:
+                break
+    if excess:
+        return excess if row.index in jobs.needed else None
+    table.drop_old(evicted)
+    table.keep_old(row)
+    return None
+
+
+def drop_released(table: ObjectTable, jobs: JobTable) -> None:
+    """Delete the old versions that lost their last pin during a command, and did not get another."""
+    table.drop_old([index for index in jobs.released if index not in jobs.pinned])
+    jobs.released.clear()
+
+
+def reencrypt(table: ObjectTable, index: int, command: ReencryptSecret) -> ObjectResult:
+    """Replace the payload of a version that is still stored. It keeps its index, so its pins stay in force."""
+    row = table.version(command.namespace, ObjectPin(SECRET, command.name, command.index))
+    if row is None or len(command.payload) != len(row.payload):  # the same values always have the same size
+        return ObjectResult(index=index, outcome="unchanged")
+    if str(row.index) in table.old:
+        table.keep_old(replace(row, payload=command.payload))
+    else:
+        table.named.put(replace(row, payload=command.payload))
+    return _changed(index, row, "re-encrypted")
+
+
 def remove(table: ObjectTable, jobs: JobTable, index: int, command: RemoveObject) -> ObjectResult:
-    """Remove an object, unless a live job refers to it and the command is not forced."""
+    """Remove an object and its old versions, unless a live job refers to it and the command is not forced."""
     key = command.kind, command.namespace, command.name
     row = table.get(*key)
     if row is None:
@@ -125,6 +222,7 @@ def remove(table: ObjectTable, jobs: JobTable, index: int, command: RemoveObject
             hint="stop or change these jobs first, or pass --force; their next attempts would then wait for it",
         )
     table.named.remove(_id(*key))
+    table.drop_old([each.index for each in table.old_of(*key)])
     return _changed(index, row, "removed")
 
 

@@ -21,6 +21,7 @@ from agents.images.hook import ImageHook
 from cluster.config.settings import ImagesSection
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import Assignment
+from scheduler.model.images import parse_image
 from scheduler.model.task import Container
 from tests.support import images
 from tests.support.images import Entry, Registry, busybox
@@ -158,6 +159,40 @@ async def test_start_waits_for_a_registry_that_fails_or_breaks_off(tmp_path: Pat
     async with await asyncio.start_server(respond, "127.0.0.1") as server:
         image = f"127.0.0.1:{server.sockets[0].getsockname()[1]}/app:1"
         await assert_fails_cleanly(tmp_path, image, "waiting for the registry", PrestartDelayed)
+
+
+@pytest.mark.parametrize("source", ["registry", "layout"])
+async def test_nodes_run_the_pinned_digest_after_the_tag_has_moved(
+    registry: Registry, tmp_path: Path, source: str
+) -> None:
+    def publish(version: str) -> str:
+        layout = busybox(tmp_path / "layout", {"/version": version})
+        return registry.push(layout, "pinned:1") if source == "registry" else f"oci:{layout}"
+
+    async def pin_image(image: str, digest: str) -> str:
+        return pins.setdefault(image, digest)
+
+    async def version_on(node: str, *, knows_pin: bool, is_update: bool = False) -> str:
+        (tmp_path / node).mkdir(exist_ok=True)
+        known = ((name, pins[name] if knows_pin else ""),)
+        workload = resolve_object({"name": "web", "image": name}).workload
+        launch = Launch.of(Assignment("default/web.0", 1, 0, workload, images=known, is_update=is_update))
+        launch.drivers, launch.uid_base, launch.pin_image = {"oci": ""}, UID_BASE, pin_image
+        await hook_in(tmp_path / node, layout_dirs=(str(tmp_path),)).prestart(launch)
+        return (root_of(launch) / "version").read_text()
+
+    name, pins = publish("1"), dict[str, str]()
+    assert await version_on("first", knows_pin=False) == "1"
+    publish("2")
+    assert await version_on("racing", knows_pin=False) == "1"
+    assert hook_in(tmp_path / "racing").store.names() == (str(parse_image(name)),)
+    first_revision, pins = pins, {}
+    assert await version_on("first", knows_pin=False, is_update=True) == "2"
+    pins = first_revision
+    assert await version_on("first", knows_pin=True) == "1"
+    pins = {name: "sha256:" + "0" * 64}
+    with pytest.raises(PrestartFailed, match=r"image not found|layout lacks"):
+        await version_on("first", knows_pin=True)
 
 
 async def test_private_image_needs_credentials_even_if_cached(tmp_path: Path) -> None:

@@ -370,6 +370,7 @@ def delivered(made: TraceBuilder) -> None:
     attempt = {"allocation": bound["allocation"], "epoch": bound["epoch"]}
     made.emit(bound["node"], "secret", do="need", keys=[["db", "password"]], **attempt)
     sent = {"index": bound["index"], "node": bound["node"], "name": "db", "keys": ["password"]}
+    sent |= {"revision": [1, 1], "written": 2}
     made.emit(made.leader, "secret", do="send", **sent, **attempt)
     made.emit(made.leader, "impostor", replica=made.leader, attack="joined a forbidden pool", accepted=False)
     relayed = {"m": "n1/relayed/1", "type": "request", "method": "row", "bytes": 9, "via": ["n2"]}

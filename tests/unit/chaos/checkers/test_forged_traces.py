@@ -387,6 +387,12 @@ def secret_with_another_key(made: TraceBuilder) -> None:
     _delivery(made)["keys"] = ["password", "root"]
 
 
+def secret_of_another_version(made: TraceBuilder) -> None:
+    sent = _delivery(made)
+    fields = {key: value for key, value in sent.items() if key not in ("i", "t", "n", "inc", "lc", "hlc", "k")}
+    made.insert(sent["n"], "secret", sent, **fields | {"written": 3})
+
+
 def impostor_accepted(made: TraceBuilder) -> None:
     made.lines("impostor")[0]["accepted"] = True
 
@@ -797,6 +803,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (secret_to_another_node, "secrets-only-where-needed"),
     (secret_after_the_end, "secrets-only-where-needed"),
     (secret_with_another_key, "secrets-only-where-needed"),
+    (secret_of_another_version, "revision-keeps-its-values"),
     (impostor_accepted, "no-impersonation"),
     (relayed_in_another_name, "relayed-by-members"),
     (relayed_too_far, "relayed-by-members"),
@@ -1019,6 +1026,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "exit-after-last-process": lambda line: line["k"] == "run" and line["do"] == "began",
     "no-stray-signals": lambda line: line["k"] == "run" and line["do"] == "ended",
     "secrets-only-where-needed": lambda line: line["k"] == "secret",
+    "revision-keeps-its-values": lambda line: line["k"] == "secret",
     "no-impersonation": lambda line: line["k"] == "impostor",
     "relayed-by-members": lambda line: "via" in line,
     "at-most-one-effect": lambda line: line["k"] == "effect",

@@ -134,6 +134,8 @@ def cluster() -> tuple[World, list[commands.Command]]:
         commands.PromoteJob("default", "web", 1, now),
         commands.SetNamespace("default", {"cpu": 5000}, ("memory",), 2, now),
         commands.PutObject("config-map", "default", "web", ("k",), b"\x80", 0, 0),
+        commands.ReencryptSecret("default", "web", 1, b"\x80"),
+        commands.PinRevision("default/web.0", 1, "app:1", "sha256:" + "a" * 64),
         commands.RemoveObject("config-map", "default", "web", False, 0),
         commands.SetPool("default", 200, 100, now),
         commands.RemovePool("default", now),

@@ -20,6 +20,7 @@ PUBLIC = {
     "drop", "add", "size_limit", "Function.memory", "schedule", "zone", "Workload.job", "Workload.namespace",
     "Workload.kind", "Workload.ports", "on_disconnect", "network", "protocols", "node_selector", "labels", "drivers",
     "pool", "profile", "depends_on", "average_value", "ModelSource.name", "ModelSource.key",
+    "ObjectPin.name", "Pins.images", "Pins.driver",
 }  # fmt: skip
 """By the name of the field, or by ``Struct.field``."""
 

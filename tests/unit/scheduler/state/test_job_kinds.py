@@ -16,6 +16,7 @@ from scheduler.model import commands
 from scheduler.model.types import ResolvedJob
 from scheduler.state.apply import system_jobs
 from scheduler.state.apply.deployment import rollback_target, rollout_due
+from scheduler.state.apply.pinning import without_pins
 from scheduler.state.fsm import FSM
 from tests.support.scheduler_world import STOPPED
 from tests.unit.chaos.checkers.test_against_fsm import Told
@@ -268,7 +269,7 @@ def test_another_kind_of_job_is_refused_until_the_job_is_stopped() -> None:
         assert world.submit(second).code == "bad-job-change"
         together = commands.SubmitJobs(((spec("other"), -1), (second, -1)), "both", world.now_ms)
         assert world.apply(together).code == "bad-job-change"
-        assert [job.spec for job in world.state.store.jobs] == [first]
+        assert [without_pins(job.spec) for job in world.state.store.jobs] == [first]
         world.stop("shop")
         assert world.submit(second).outcome == "replaced"
 

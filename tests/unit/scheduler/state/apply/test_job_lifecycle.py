@@ -242,6 +242,8 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
         commands.AutoscaleJob("default/gone", 1, 1, 2, "load", 1),
         commands.RemoveGateway("gone", 1),
         commands.RestartJob("default", "gone", "r", 1),
+        commands.PinRevision("default/gone.0", 1),
+        commands.ReencryptSecret("default", "gone", 1, b""),
         commands.QuarantineJob("default/gone", 1, "error", 1),
         commands.PromoteJob("default", "gone", 1, 1),
         commands.RollOut((commands.RolloutTarget("default/gone", 1),), 1),
