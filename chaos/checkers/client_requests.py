@@ -54,7 +54,8 @@ class _Applied:
         self._installs = snapshot_installs(trace)
         self._ranges = trace.derive(AppliedRanges)
         for event in trace.kind("job"):
-            self.jobs.setdefault(event.number("index"), []).append(event)
+            if event.text("do") != "collect":  # a submission may collect other jobs to make room
+                self.jobs.setdefault(event.number("index"), []).append(event)
         for event in trace.kind("apply", "job", "place", "node"):
             if event.n in trace.voters:
                 incarnation, index = (event.n, event.inc), event.number("index")

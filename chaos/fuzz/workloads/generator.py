@@ -53,8 +53,8 @@ SCHEDULERS: Final = ("binpack", "balanced", "fragmentation") * 4
 """Scheduler profiles. Each entry is used by 1% of the jobs."""
 QUOTA_PERCENT: Final = 20
 """Percentage of seeds with a quota."""
-SHARE_PERCENT: Final = 10
-"""Percentage of seeds in which a namespace's shares of jobs and replicas are small."""
+SHARE_PERCENT: Final = 25
+"""Percentage of seeds in which the `TEAM` namespace has small shares of jobs and replicas."""
 OVERCOMMIT_PERCENT: Final = 25
 """Percentage of seeds that overcommit the nodes and fill them."""
 EVICTED_PERCENT: Final = 20
@@ -557,10 +557,10 @@ def _quota_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
 
 
 def _share_calls(rng: Random, profile: Profile, end_ms: int) -> list[Call]:
-    """Maybe set shares that are too small for the workload."""
+    """Maybe set small shares for `TEAM`. Probes and the other workloads need room in the default namespace."""
     if rng.randrange(100) >= SHARE_PERCENT:
         return []
-    return [_call(rng, profile, rng.randint(START_MS, end_ms // 4), "share", "default", 1, limit=rng.randint(3, 8))]
+    return [_call(rng, profile, rng.randint(START_MS, end_ms // 4), "share", TEAM, 1, limit=rng.randint(2, 5))]
 
 
 def _eviction_calls(rng: Random, profile: Profile, calls: list[Call], end_ms: int) -> list[Call]:
