@@ -22,7 +22,14 @@ from cluster.telemetry import spans
 from raft.errors import Overloaded, SkerryError
 from scheduler.api.heavy_reads import encode_in_thread, run_cancellable
 from scheduler.api.profiles import check_profile
-from scheduler.api.security.access import HIDDEN, admitted_job, check_workload, hide_others, sees_values
+from scheduler.api.security.access import (
+    HIDDEN,
+    admitted_job,
+    check_rollback_targets,
+    check_workload,
+    hide_others,
+    sees_values,
+)
 from scheduler.api.security.secrets import object_warnings
 from scheduler.api.services import (
     WRITE_S,
@@ -257,6 +264,9 @@ class JobHandlers:
 
     async def restart(self, call: Call) -> JobWriteResponse:
         """Replace a job's allocations according to its update strategy."""
+        store = self._services.state.store
+        if (job := store.jobs.get(job_id(*job_path(call)))) is not None and job.spec.update.auto_rollback:
+            check_rollback_targets(call.caller, store, job, job.spec)
         return await self._change(RestartJob(*job_path(call), call.body.request_id, self._services.wall_ms()))
 
     async def _change(self, command: ScaleJob | RestartJob) -> JobWriteResponse:

@@ -23,8 +23,8 @@ from scheduler.model.secrets import SECRET, needs_of
 from scheduler.model.types import ResolvedJob, Workload, job_id
 from scheduler.state import FSM
 from scheduler.state.apply.deployment import all_revisions
-from scheduler.state.apply.pinning import same_file
 from scheduler.state.store import StateStore
+from scheduler.state.tables.jobs import JobRecord
 
 HIDDEN = "(another namespace)"
 _WORKLOAD_PERMISSIONS = frozenset(
@@ -93,12 +93,18 @@ def admitted_job(caller: Caller, store: StateStore, job: ResolvedJob) -> Resolve
     if not workload.network and Permission.HOST_NETWORK not in caller.permissions:
         job = replace(job, workload=replace(workload, network="bridge"))
     if job.update.auto_rollback and (existing := store.jobs.get(key)) is not None:
-        # A revision that fails on purpose must not bring back a privileged one.
-        revisions = all_revisions(store, existing)
-        stable = [each.spec for each in revisions if each.stable and each.spec.full_kind == job.full_kind]
-        for target in [spec for spec in stable if not same_file(spec, job)][-1:]:
-            check_workload(caller, target.workload)
+        check_rollback_targets(caller, store, existing, job)
     return job
+
+
+def check_rollback_targets(caller: Caller, store: StateStore, existing: JobRecord, spec: ResolvedJob) -> None:
+    """Raise Forbidden if `spec` could fail on purpose, and so bring back a revision that the caller may not run.
+
+    Every revision counts. The caller can make a rollback skip the newest stable one, for example by taking its port.
+    """
+    for revision in all_revisions(store, existing):
+        if revision.spec.full_kind == spec.full_kind:
+            check_workload(caller, revision.spec.workload)
 
 
 def _check_affinity(caller: Caller, job: ResolvedJob) -> None:

@@ -114,7 +114,8 @@ def test_a_job_stays_privileged_while_an_earlier_version_runs() -> None:
         check_existing_job(Caller(scope=Scope.SUBMIT), world.state.store, "default/web")
 
 
-def test_an_automatic_rollback_cannot_bring_back_a_privileged_revision() -> None:
+@pytest.mark.parametrize("kind", ["Pod", ""], ids=["newest-target", "older-target"])
+def test_an_automatic_rollback_cannot_bring_back_a_privileged_revision(kind: str) -> None:
     world, plain, caller = World("a1"), job(replicas=1), Caller(scope=Scope.SUBMIT)
     world.submit(replace(plain, workload=replace(plain.workload, network="host")))
     world.schedule()
@@ -122,7 +123,7 @@ def test_an_automatic_rollback_cannot_bring_back_a_privileged_revision() -> None
     world.now_ms += 60_000  # long enough to be stable
     world.stop()
     world.ends("default/web.0")
-    world.submit(job(replicas=1, kubernetes_kind="Pod", env={"V": "2"}))  # stable too, but no target for a service
+    world.submit(job(replicas=1, kubernetes_kind=kind, env={"V": "2"}))  # stable too, but a rollback can skip it
     world.schedule()
     world.runs("default/web.0")
     world.now_ms += 60_000
