@@ -15,13 +15,15 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from cluster.errors import Forbidden
 from cluster.http.server import Call
 from scheduler.api.heavy_reads import Turns, encode_in_thread
 from scheduler.api.security.access import check_serves_routes
 from scheduler.api.services import Services
 from scheduler.model.catalog import Catalog, Endpoint
+from scheduler.model.limits import EXPORT_TARGETS_MAX
 from scheduler.model.routes import Match, RouteSpec
-from scheduler.model.types import PortMapping
+from scheduler.model.types import PortMapping, job_id
 
 CHUNK_ENTRIES = 500
 """Entries to encode at a time. A catalog with no more than this many needs no thread."""
@@ -61,7 +63,13 @@ class ExportHandlers:
         await self._services.read_barrier(call.query)
         async with self._turns.take(call) if call.caller.namespaces else nullcontext():
             await self._services.catalog.refresh()
-            return await export(self._services.catalog.feed.catalog, lambda catalog: build(catalog, includes))
+            catalog = self._services.catalog.feed.catalog
+            if call.caller.namespaces and (count := _count_targets(catalog, includes)) > EXPORT_TARGETS_MAX:
+                raise Forbidden(
+                    f"the export would have {count} targets, and this token may export {EXPORT_TARGETS_MAX}",
+                    hint="use a token that is not limited to namespaces, or remove services and routes",
+                )
+            return await export(catalog, lambda catalog: build(catalog, includes))
 
 
 async def export(catalog: Catalog, build: Callable[[Catalog], Any]) -> bytes:
@@ -73,15 +81,21 @@ async def export(catalog: Catalog, build: Callable[[Catalog], Any]) -> bytes:
 
 
 def _is_small(catalog: Catalog) -> bool:
-    """Return whether an export has few entries. It repeats each endpoint for every port and route that leads to it."""
+    """Return whether any export of the catalog has few entries."""
     sizes = [len(catalog.services), len(catalog.routes), len(catalog.nodes), len(catalog.policies)]
-    endpoints = sum(map(len, catalog.endpoints.values()))
-    if sum(sizes) + endpoints > CHUNK_ENTRIES:
+    if sum(sizes) + sum(map(len, catalog.endpoints.values())) > CHUNK_ENTRIES:
         return False
-    repeats = sum(len(each.ports) for each in catalog.services.values())
-    repeats += sum(len(each.backends) for each in catalog.routes.values())
-    jobs = sum(len(each.jobs) for each in catalog.services.values())
-    return repeats * (endpoints + jobs) <= CHUNK_ENTRIES * 10
+    return _count_targets(catalog, lambda _: True) <= CHUNK_ENTRIES
+
+
+def _count_targets(catalog: Catalog, includes: Includes) -> int:
+    """Estimate the size of an export, which repeats an endpoint for every service port and route that leads to it."""
+    services = [each for each in catalog.services.values() if includes(each.namespace)]
+    endpoints = {each.id: sum(len(catalog.endpoints.get(job, ())) or 1 for job in each.jobs) for each in services}
+    backends = (job_id(route.namespace, each.service) for route in catalog.routes.values() for each in route.backends)
+    return sum(len(each.ports) * endpoints[each.id] for each in services) + sum(
+        endpoints.get(name, 0) for name in backends
+    )
 
 
 def _encoded(value: Any) -> Iterator[bytes]:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor
@@ -29,6 +30,9 @@ EXPLANATIONS_PER_TENANT_MAX: Final = 256
 DRY_RUN_WAIT_S: Final = 15.0
 EXPLANATION_WAIT_S: Final = 3.0
 POLL_S: Final = 0.1
+THREAD_BURST_S, THREAD_SLICE_S, THREAD_PAUSE_S = 0.05, 0.005, 0.015
+"""After a burst, a tenant's dry run alternates work and pauses. While it works, the event loop waits for the GIL after
+every system call."""
 
 _DRY_RUN_THREADS: Final = ThreadPoolExecutor(DRY_RUNS_MAX, "dry-run")
 _ENCODER_THREADS: Final = ThreadPoolExecutor(2, "response")
@@ -116,7 +120,14 @@ async def run_cancellable(call: Call, work: Callable[[Callable[[], None]], T]) -
     """
     abandoned = threading.Event()
 
+    pause_at_s = 0.0
+
     def checkpoint() -> None:
+        nonlocal pause_at_s
+        if call.caller.namespaces and (used_s := time.thread_time()) > pause_at_s:
+            if pause_at_s:
+                abandoned.wait(THREAD_PAUSE_S)
+            pause_at_s = used_s + (THREAD_SLICE_S if pause_at_s else THREAD_BURST_S)
         if abandoned.is_set():
             raise _Abandoned
 

@@ -144,6 +144,9 @@ JOB_REQUIREMENTS_MAX: Final = _fixed(128, "count", "The labels and expressions i
 JOB_VALUES_MAX: Final = _fixed(2_048, "count", "The values of these labels and expressions.")
 # This keeps the work for services times endpoints linear in the endpoints.
 SERVICES_PER_JOB_MAX: Final = _fixed(32, "count", "The selector services that select one job.")
+EXPORT_TARGETS_MAX: Final = _fixed(
+    20_000, "count", "The targets in an export for Traefik or Prometheus, if the token is limited to namespaces."
+)
 # In base64, an object of this size still fits into one API request.
 OBJECT_BYTES_MAX: Final = _fixed(512 * KIB, "bytes", "The keys and values of one secret or config map.")
 # Gateways download all routes whenever the catalog changes.

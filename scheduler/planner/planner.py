@@ -735,7 +735,8 @@ class Planner:
                     with jobs.guard(reserved[0], "planning"):
                         cycle.hold_reservation(*reserved, is_local)
                     reserved = None
-                cycle.schedule_priority(priority, is_local, left_out)
+                if cycle.budget > 0:  # every job may have a priority of its own
+                    cycle.schedule_priority(priority, is_local, left_out)
             cycle.repack_if_needed(now_ms)
             cycle.release_reservation()
         if left_out or cycle.budget > 0:

@@ -128,9 +128,9 @@ def check_siege(directory: Path, shares: Mapping[str, int], *options: str, attac
 def test_small_shares(tmp_path: Path) -> None:
     """Other tests keep the CPUs busy, so this one tolerates long pauses. It shows that the shares hold end to end."""
     shares = {name: limit.share // 25 for name, limit in LIMITS.items()}
-    shares |= {"job-bytes": 1 << 20, "object-bytes": 2 << 20, "history-bytes": 300_000, "host-ports": 32}
+    shares |= {"job-bytes": 1 << 20, "object-bytes": 4 << 20, "history-bytes": 300_000, "host-ports": 32}
     shares |= {"service-ports": 200, "node-ports": 8, "volumes": 32, "services": 44, "jobs": 120, "request-ids": 300}
-    shares |= {"affinity-terms": 64, "dependencies": 84}
+    shares |= {"old-object-bytes": 1 << 20, "affinity-terms": 64, "dependencies": 84}
     options = ("--set=raft.election_timeout_ms=2000", "--set=http.tenant_time_percent=50")
     check_siege(tmp_path, shares, *options, attack_s=2, clients=32)
 

@@ -31,6 +31,7 @@ NEED_A_PARTITION = ("merge-bytes", "provisional-edits", "provisional-bytes")
 """The limits that only a replica without a quorum adds to."""
 RETRIED = ("overloaded", "too-many-requests", "no-quorum", "outcome-unknown", "not-leader")
 LARGE_JOBS = 3
+LARGE_OBJECT_BYTES = 500_000
 SMALL = {"requests": {"cpu": "1m", "memory": "1Mi", "pids": 1}}
 PERMISSIONS = ["secrets", "host-network"]
 Document = dict[str, Any]
@@ -165,9 +166,12 @@ class HostileTenant:
     async def _put(self, method: str, path: str, body: Document) -> bool:
         return "code" not in await self._patiently(method, path, body)
 
-    async def _count_then_bytes(self, store: Callable[[int, int], Awaitable[bool]], *sizes: int) -> None:
-        """Store objects of size 0 until there are too many, and then replace them with the largest that still fit."""
-        stored: list[int] = []
+    async def _count_then_bytes(self, store: Callable[[int, int], Awaitable[bool]], *sizes: int) -> list[int]:
+        """Store objects of size 0 until there are too many, and then replace them with the largest that still fit.
+
+        Returns the numbers of the replaced ones, largest first.
+        """
+        stored, replaced = list[int](), list[int]()
 
         async def store_small(number: int) -> bool:
             if is_stored := await store(number, 0):
@@ -177,14 +181,16 @@ class HostileTenant:
         await self._until_refused(store_small)
         for size in sizes:
             while stored and await store(stored[-1], size):
-                stored.pop()
+                replaced.append(stored.pop())
+        return replaced
 
     async def fill(self) -> None:
         """Use up every share."""
         await self._run_workloads()
         await self._fill_services()
         await self._count_then_bytes(self._put_route, 16, 4)
-        await self._count_then_bytes(self._put_object, 500_000, 20_000)
+        objects = await self._count_then_bytes(self._put_object, LARGE_OBJECT_BYTES, 20_000)
+        await self._pin_old_values(next(number for number in objects if number % 2))
         token = {"scope": "read", "namespaces": [NAMESPACE]}
         await self._until_refused(lambda number: self._put("POST", "/v1/tokens", token | {"name": f"t{number}"}))
         await self._fill_jobs()
@@ -233,6 +239,14 @@ class HostileTenant:
     async def _put_object(self, number: int, size_bytes: int) -> bool:
         kind, data = ("secrets", "config-maps")[number % 2], base64.b64encode(self._random.randbytes(size_bytes))
         return await self._put("POST", f"/v1/{kind}/{NAMESPACE}/o{number}", {"data": {"k": data.decode()}})
+
+    async def _pin_old_values(self, config_map: int) -> None:
+        """Replace a large config map again and again, each time with one more job that pins its value."""
+        volumes = [{"name": "pinned", "configMap": {"name": f"o{config_map}"}}]
+        mounts = [{"name": "pinned", "mountPath": "/tmp/pinned"}]
+        for number in range(await self._left("old-object-bytes") // LARGE_OBJECT_BYTES):
+            assert await self._submit(job(f"pinning{number}", volumes=volumes, volumeMounts=mounts))
+            assert await self._put_object(config_map, LARGE_OBJECT_BYTES)
 
     async def _fill_jobs(self) -> None:
         stuck = {"replicas": 1, "priority": 1_000_000, "nodeSelector": {"no": "where"}}

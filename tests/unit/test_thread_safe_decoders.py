@@ -22,6 +22,8 @@ IN_THREADS = sorted(
         ROOT / "chaos" / "fuzz" / "soak.py",
     )
 )
+CONVERT_KNOWN_TYPES = ("scheduler/state/sharing.py",)
+"""These convert only to row types, for which the replica's own store has made a decoder on the main thread."""
 
 
 @pytest.mark.parametrize("name", IN_THREADS)
@@ -30,4 +32,6 @@ def test_decoders_are_created_at_import_time(name: str) -> None:
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
             typed = any(keyword.arg == "type" for keyword in node.keywords)
             assert not (node.func.attr == "decode" and typed), f"{name}:{node.lineno}: make a decoder at import"
-            assert node.func.attr != "convert", f"{name}:{node.lineno}: make a decoder at import"
+            assert node.func.attr != "convert" or name in CONVERT_KNOWN_TYPES, (
+                f"{name}:{node.lineno}: make a decoder at import"
+            )

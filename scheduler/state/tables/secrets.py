@@ -105,7 +105,7 @@ class ObjectTable:
     def missing(self, spec: ResolvedJob) -> list[str]:
         """Describe each object that keeps a revision from starting because it, or one of its keys, is missing."""
         namespace, reasons = spec.workload.namespace, []
-        pinned = {(pin.kind, pin.name) for pin in spec.pins.objects if self.is_pinned(namespace, pin)}
+        pinned = [(pin.kind, pin.name) for pin in spec.pins.objects if self.is_pinned(namespace, pin)]
         for (kind, name), needs in needs_of(spec.workload.task).items():
             if (kind, name) not in pinned:
                 row = self.get(kind, namespace, name)

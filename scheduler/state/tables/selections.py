@@ -22,12 +22,13 @@ class Selections:
         self.services_of: dict[str, dict[str, None]] = {}
         self.changed: dict[str, None] = {}
         self._workloads = workloads
-        self._specs: dict[str, dict[str, ServiceSpec]] = {}
-        """By namespace and service ID."""
+        self._specs: dict[tuple[str, tuple[str, str]], dict[str, ServiceSpec]] = {}
+        """By namespace and one label of the selector, and then by service ID."""
 
     def selecting(self, namespace: str, labels: Mapping[str, str]) -> list[str]:
         """Return the services that would select a job with these labels."""
-        return [service for service, spec in self._specs.get(namespace, {}).items() if spec.selects(labels)]
+        candidates = (self._specs.get((namespace, label), {}) for label in labels.items() if self._specs)
+        return [service for specs in candidates for service, spec in specs.items() if spec.selects(labels)]
 
     def selected(self, spec: ServiceSpec) -> list[str]:
         """Return the jobs that a service would select."""
@@ -48,16 +49,16 @@ class Selections:
 
     def put_service(self, service: str, spec: ServiceSpec) -> None:
         """Add a service that is not in the index."""
-        self._specs.setdefault(spec.namespace, {})[service] = spec
+        self._specs.setdefault(_key(spec), {})[service] = spec
         self.jobs_of[service] = {}
         for job in self.selected(spec):
             self._link(service, job)
 
     def remove_service(self, service: str, spec: ServiceSpec) -> None:
         """Remove a service that is in the index."""
-        del self._specs[spec.namespace][service]
-        if not self._specs[spec.namespace]:
-            del self._specs[spec.namespace]
+        del self._specs[_key(spec)][service]
+        if not self._specs[_key(spec)]:
+            del self._specs[_key(spec)]
         for job in self.jobs_of.pop(service):
             del self.services_of[job][service]
             if not self.services_of[job]:
@@ -66,3 +67,7 @@ class Selections:
     def _link(self, service: str, job: str) -> None:
         self.jobs_of[service][job] = None
         self.services_of.setdefault(job, {})[service] = None
+
+
+def _key(spec: ServiceSpec) -> tuple[str, tuple[str, str]]:
+    return spec.namespace, min(spec.selector.items())

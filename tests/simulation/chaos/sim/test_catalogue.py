@@ -96,5 +96,8 @@ def test_leader_with_an_uncertain_clock_rejects_writes_until_it_recovers(tmp_pat
 
 @pytest.mark.parametrize(("name", "bug"), [("commit-wait", "no-commit-wait"), ("clock-jump", "timestamp-from-clock")])
 def test_timestamp_bug_is_caught_by_its_checker(name, bug, tmp_path):
-    result = run_scenario(replace(load_scenario(name), breaks=(bug,)), out=tmp_path)
+    scenario = load_scenario(name)
+    # The other replicas would overrule a clock that is an hour ahead, so that it never reached the log.
+    steps = tuple(replace(step, offset="30s") if step.offset == "3600s" else step for step in scenario.at)
+    result = run_scenario(replace(scenario, at=steps, breaks=(bug,)), out=tmp_path)
     assert [finding.name for finding in result.invariants if finding.ok is False] == [MUTATIONS[bug].checker]

@@ -123,7 +123,8 @@ def test_an_automatic_rollback_cannot_bring_back_a_privileged_revision(kind: str
     world.now_ms += 60_000  # long enough to be stable
     world.stop()
     world.ends("default/web.0")
-    world.submit(job(replicas=1, kubernetes_kind=kind, env={"V": "2"}))  # stable too, but a rollback can skip it
+    other = job(replicas=1, env={"V": "2"}, **({"kubernetes_kind": kind} if kind else {}))
+    assert not world.submit(other).code  # it becomes stable too, but a rollback can skip it
     world.schedule()
     world.runs("default/web.0")
     world.now_ms += 60_000

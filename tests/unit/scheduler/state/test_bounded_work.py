@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from cluster.auth import Caller, Scope
 from cluster.errors import Forbidden
-from scheduler.api.exports import _is_small
+from scheduler.api.catalog import NamespaceQuery
+from scheduler.api.exports import ExportHandlers, _is_small
 from scheduler.api.security.access import admitted_job
 from scheduler.controllers.worker import DECISIONS
 from scheduler.errors import JobFileError
@@ -21,8 +24,10 @@ from scheduler.model.catalog import ServicePort, ServiceSpec
 from scheduler.model.limits import JOB_ITEMS_MAX, LIMITS, SERVICES_PER_JOB_MAX
 from scheduler.model.types import ResolvedJob
 from scheduler.planner.planner import FAILED_CYCLES_MAX, Planner
+from scheduler.sessions.catalog import CatalogPublisher
 from scheduler.state import FSM
 from scheduler.state.catalog import STEP_ENTRIES, CatalogFeed, Cursor
+from tests.support.api_calls import api_call
 from tests.support.scheduler_world import World
 
 SMALL = {"requests": {"cpu": "1m", "memory": "1Mi", "pids": 1}}
@@ -219,3 +224,20 @@ def test_export_of_few_entries_with_many_combinations_is_not_small() -> None:
         put_service(world, f"web{number}", ports=64, app="web")
     feed.refresh()
     assert not _is_small(feed.catalog)
+
+
+async def test_tenant_cannot_export_every_combination() -> None:
+    world = World("a1")
+    submit(world, "web", replicas=40, labels={"app": "web"}, ports=[{"containerPort": 80}])
+    world.schedule()
+    for number in range(8):
+        put_service(world, f"web{number}", ports=64, app="web")
+    services: Any = SimpleNamespace(read_barrier=AsyncMock(), catalog=CatalogPublisher(CatalogFeed(world.state), list))
+
+    async def export(namespace: str) -> bytes:
+        call = api_call(query=NamespaceQuery(), caller=Caller(scope=Scope.READ, namespaces=(namespace,)))
+        return await ExportHandlers(services).prometheus(call)
+
+    with pytest.raises(Forbidden, match="targets"):
+        await export("noisy")
+    assert await export("shop") == b"[]"

@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from scheduler.state.pages import PAGE_ROWS, Column, Table, fill
+from scheduler.state.sharing import Loader
 from scheduler.state.tables.queue import PendingAllocations
 
 
@@ -34,13 +35,13 @@ def test_frozen_pages_do_not_see_later_writes() -> None:
     column.grow(3 * PAGE_ROWS)
     column[1], column[PAGE_ROWS], column[2 * PAGE_ROWS] = 5, 6, 7
     frozen, still = column.freeze(), column.snapshot()
-    before = [page.packed() for page in frozen]
+    before = [list(page.parts()) for page in frozen]
     column[1] = 50
     column[2] = 51
     fill([column, still], PAGE_ROWS + 1, (52, 0))
     assert (still[1], still[2], column[1], column[2]) == (5, 0, 50, 51)
     assert (still[PAGE_ROWS + 1], column[PAGE_ROWS + 1]) == (0, 52)
-    assert [page.packed() for page in frozen] == before
+    assert [list(page.parts()) for page in frozen] == before
     assert frozen[2] is column.freeze()[2], "an untouched page is shared, not copied"
     assert frozen[0] is not column.freeze()[0]
     assert frozen[1] is not column.freeze()[1]
@@ -56,7 +57,7 @@ def test_unwritten_pages_use_no_memory() -> None:
     assert others[0] is others[1] is blank is not written
     read = Column()
     for page in table.columns["b"].freeze():
-        read.load(page._encode())
+        read.load(*page.parts(), Loader())
     assert read._pages[0] is blank
     read[1] = 5
     assert (read[1], read[PAGE_ROWS + 1], table.columns["b"][1]) == (5, 0, 0)
