@@ -12,7 +12,10 @@ from collections.abc import Mapping
 from typing import Final
 
 PRESSURE_PERCENT: Final = 80
-"""Above this share of the capacity, workloads are evicted. The rest lets the others grow until the next sample."""
+"""How much of the spare capacity workloads may use beyond their requests. The rest lets others grow between samples.
+
+Use within a request does not count, or one large workload could get all that exceed theirs evicted.
+"""
 
 
 def evictions(used: Mapping[str, tuple[int, int]], capacity: int) -> list[str]:
@@ -20,7 +23,9 @@ def evictions(used: Mapping[str, tuple[int, int]], capacity: int) -> list[str]:
 
     Each is the one furthest above its request, in the namespace that is furthest above its requests.
     """
-    surplus = sum(pids for pids, _ in used.values()) - capacity * PRESSURE_PERCENT // 100
+    within_requests = sum(min(pids, request) for pids, request in used.values())
+    allowed = within_requests + (capacity - within_requests) * PRESSURE_PERCENT // 100
+    surplus = sum(pids for pids, _ in used.values()) - allowed
     if surplus <= 0:
         return []
     excess: Counter[str] = Counter()

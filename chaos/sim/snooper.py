@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Awaitable, Callable
 
 from agents.errors import SessionLost
 from agents.hooks import Launch
-from agents.secrets import Fetch
-from scheduler.model.agent_protocol import Key, ValuesRequest
+from scheduler.model.agent_protocol import Key, ValuesReply, ValuesRequest
 from scheduler.model.secrets import needs_of
 
 
@@ -19,7 +19,9 @@ class Snooper:
         fetch: Asks this node's replica.
     """
 
-    def __init__(self, overheard: list[ValuesRequest], fetch: Fetch) -> None:
+    def __init__(
+        self, overheard: list[ValuesRequest], fetch: Callable[[ValuesRequest], Awaitable[ValuesReply]]
+    ) -> None:
         self._overheard = overheard
         self._fetch = fetch
         self._replayed = 0

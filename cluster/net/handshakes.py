@@ -15,6 +15,10 @@ from collections.abc import Callable
 from typing import cast
 
 from cluster.net.interfaces import ListenLimits
+from cluster.runtime.clock import Pacer
+
+PER_ITERATION = 4
+"""Handshakes that begin in one event loop iteration. Each takes about a millisecond of cryptography."""
 
 
 class Handshakes(asyncio.Protocol):
@@ -31,6 +35,7 @@ class Handshakes(asyncio.Protocol):
         self._limits = limits
         self._shutdown_s = shutdown_s
         self._pending: dict[socket.socket, None] = {}
+        self._pacer = Pacer(PER_ITERATION)
         self._tasks: set[asyncio.Task[None]] = set()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -63,6 +68,7 @@ class Handshakes(asyncio.Protocol):
 
     async def _complete(self, connection: socket.socket) -> None:
         try:
+            await self._pacer.wait()
             with contextlib.suppress(OSError):  # the context has reported why
                 await asyncio.get_running_loop().connect_accepted_socket(
                     self._protocol, connection, ssl=self._tls, ssl_handshake_timeout=self._limits.header_timeout_s,

@@ -17,6 +17,8 @@ JOBS_PER_BATCH = 64
 """Jobs checked and applied before yielding to the event loop. A batch takes a few milliseconds."""
 ALLOCATIONS_PER_BATCH = 20_000
 """A batch also ends with the job that takes it to this many allocations."""
+ALLOCATIONS_PER_REVISION = 500
+"""Checking whether a job could be rolled back to one revision costs as much as this many allocations."""
 
 
 def batches(store: StateStore, numbers: Iterable[int]) -> Iterator[list[int]]:
@@ -24,7 +26,9 @@ def batches(store: StateStore, numbers: Iterable[int]) -> Iterator[list[int]]:
     batch, allocations = list[int](), 0
     for number in numbers:
         batch.append(number)
-        allocations += job.wanted if (job := store.jobs.by_number.get(number)) else 0
+        if job := store.jobs.by_number.get(number):
+            targets = store.jobs.revisions.get(number, ()) if job.spec.update.auto_rollback else ()
+            allocations += job.wanted + ALLOCATIONS_PER_REVISION * len(targets)
         if len(batch) >= JOBS_PER_BATCH or allocations >= ALLOCATIONS_PER_BATCH:
             yield batch
             batch, allocations = [], 0

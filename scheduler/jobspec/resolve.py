@@ -357,9 +357,10 @@ def _node_selector(given: dict[str, str], task: Task) -> tuple[tuple[str, str], 
 
 
 def _task(spec: JobSpec) -> Task:
-    """Extract the task. The environment is sorted so that its order in the file does not affect the encoding."""
+    """Extract the task. Environments are sorted, because a snapshot does not keep the order of a map."""
     fields = {name: getattr(spec, name) for name in Task.__struct_fields__}
-    return Task(**fields | {"env": dict(sorted(spec.env.items()))})
+    inits = tuple(msgspec.structs.replace(each, env=dict(sorted(each.env.items()))) for each in spec.init_containers)
+    return Task(**fields | {"env": dict(sorted(spec.env.items())), "init_containers": inits})
 
 
 def _spec(value: Mapping[str, Any]) -> JobSpec:

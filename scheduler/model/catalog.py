@@ -15,11 +15,11 @@ from msgspec import Meta, Struct, field
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
+from scheduler.model.limits import SELECTOR_LABELS_MAX
 from scheduler.model.routes import Backend, RouteSpec
 from scheduler.model.types import (
     ALL_NAMESPACES,
     JOB_LABEL,
-    LABELS_MAX,
     PORTS_MAX,
     IngressRule,
     LabelKey,
@@ -64,7 +64,7 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     """The service's DNS name within its namespace."""
     namespace: Name = "default"
     """The namespace of the service and of the jobs that it selects."""
-    selector: Annotated[dict[LabelKey, LabelValue], Meta(min_length=1, max_length=LABELS_MAX)]
+    selector: Annotated[dict[LabelKey, LabelValue], Meta(min_length=1, max_length=SELECTOR_LABELS_MAX)]
     """The labels that a job must have. Every job has the label `skerry/job` with its name."""
     ports: Annotated[tuple[ServicePort, ...], Meta(max_length=PORTS_MAX)] = ()
     """The service's ports. Only a headless service may have none."""

@@ -925,7 +925,8 @@ class _Versioned(Struct, array_like=True):
     command: msgspec.Raw
 
 
-_encoder = msgspec.msgpack.Encoder()
+# Maps are sorted as in a snapshot. Otherwise a replica that restored one could iterate them in another order.
+_encoder = msgspec.msgpack.Encoder(order="deterministic")
 _decoder = msgspec.msgpack.Decoder(Envelope)
 _version_decoder = msgspec.msgpack.Decoder(_Versioned)
 
@@ -990,3 +991,15 @@ def _check_version(version: int) -> None:
             f"the log holds a command of version {version}, but this replica supports up to {VERSION}",
             hint="start the version of Skerry that wrote this data directory, or use an empty directory",
         )
+
+
+def namespace_of(command: Command) -> str:
+    """Return the namespace that a command is about, or "" if it has none. For several jobs, that of the first."""
+    match command:
+        case SubmitJob():
+            return command.job.workload.namespace
+        case SubmitJobs():
+            return command.jobs[0][0].workload.namespace
+        case PutService() | PutRoute():
+            return command.spec.namespace
+    return getattr(command, "namespace", "")

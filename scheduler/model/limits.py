@@ -142,6 +142,7 @@ JOB_ITEMS_MAX: Final = _fixed(10_000, "count", "The values in all lists and maps
 JOB_TERMS_MAX: Final = _fixed(32, "count", "The pod affinity terms and spread constraints of one job.")
 JOB_REQUIREMENTS_MAX: Final = _fixed(128, "count", "The labels and expressions in all placement rules of one job.")
 JOB_VALUES_MAX: Final = _fixed(2_048, "count", "The values of these labels and expressions.")
+SELECTOR_LABELS_MAX: Final = _fixed(16, "count", "The labels in the selector of one service.")
 # This keeps the work for services times endpoints linear in the endpoints.
 SERVICES_PER_JOB_MAX: Final = _fixed(32, "count", "The selector services that select one job.")
 EXPORT_TARGETS_MAX: Final = _fixed(

@@ -16,7 +16,7 @@ from raft.protocols import Observer
 from scheduler.errors import CommandTooNew
 from scheduler.replication.events import EventBroker
 from scheduler.state import FSM
-from scheduler.state.results import AtomicResult, JobResult, Result
+from scheduler.state.results import Result
 from scheduler.state.snapshot import FrozenState
 
 BATCH_NS_MAX: Final = 5_000_000
@@ -28,7 +28,7 @@ class RaftStateMachine:
 
     Args:
         now_ns: Monotonic nanoseconds.
-        charge: Is told the namespace of each command that changes a job, and the nanoseconds that it took.
+        charge: Is told the namespace of each command that has one, and the nanoseconds that it took.
 
     Attributes:
         state: The replicated state, read-only for all other components.
@@ -66,11 +66,11 @@ class RaftStateMachine:
         results: list[Result | None] = []
         began_ns = now_ns = self._now_ns()
         for entry in entries:
-            results.append(result := self._apply_one(entry))
+            result = self._apply_one(entry)
+            results.append(result)
             before_ns, now_ns = now_ns, self._now_ns()
-            changed = result.jobs[0] if isinstance(result, AtomicResult) and result.jobs else result
-            if isinstance(changed, JobResult):
-                self._charge(changed.job.partition("/")[0], now_ns - before_ns)
+            if result is not None and self.state.command_namespace:
+                self._charge(self.state.command_namespace, now_ns - before_ns)
             if now_ns - began_ns >= BATCH_NS_MAX:
                 break
         self.event_broker.wake()

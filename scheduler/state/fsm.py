@@ -85,6 +85,8 @@ class FSM:
         self.store = StateStore()
         self.command_time_ms = 0
         """The Unix time of the last applied command, or 0 if it has none. Only the event stream uses it."""
+        self.command_namespace = ""
+        """The namespace that the last applied command was sent for, or "". Its tenant is charged for the time."""
         self.step_ms = 0
         """How far the time in the log stepped with the last applied command, or 0. It is only reported."""
         self._digest: tuple[int, str] | None = None
@@ -120,6 +122,7 @@ class FSM:
             if (command := clock_steps.with_leader_time(envelope.command, envelope.stamp_us)) is not envelope.command:
                 envelope = replace(envelope, command=command)
             self.command_time_ms = self.store.command_time_ms = getattr(envelope.command, "time_ms", 0)
+            self.command_namespace = commands.namespace_of(envelope.command)
             self.store.bookings.work = 0
             result = self._apply(index, envelope.command)
             if self.store.migrations.active:

@@ -157,6 +157,8 @@ class Objects(Generic[T]):
                 self._make_writable(page)
             del self._pages[page][number]
             self._count -= 1
+            if not self._pages[page]:
+                self._pages[page] = {}  # a dict never shrinks, and some numbers are never used again
 
     def items(self) -> Iterator[tuple[int, T]]:
         """Yield (number, value) pairs, ascending."""

@@ -129,6 +129,7 @@ def _rebuild_usage(store: StateStore, rows: Int64s) -> None:
         job = store.jobs.by_number[number]
         job.per_node.update(zip((pairs[members] % len(nodes)).tolist(), counts[members].tolist(), strict=True))
         job.live = int(counts[members].sum())
+        store.jobs.workloads.note_loaded(job.id)
     versions = attempts.version.gather(live)  # all attempts of one job version request the same
     _, first, counts = np.unique(jobs * (versions.max(initial=0) + 1) + versions, return_index=True, return_counts=True)
     for row, count in zip(live[first].tolist(), counts.tolist(), strict=True):

@@ -19,10 +19,11 @@ from typing import Any
 
 import aiohttp
 import msgspec
+from msgspec.json import encode
 
 from scheduler.jobspec.schema import PREFERRED, REQUIRED
 from scheduler.model.commands import ATOMIC_JOBS_MAX
-from scheduler.model.limits import JOB_TERMS_MAX, SERVICES_PER_JOB_MAX
+from scheduler.model.limits import JOB_TERMS_MAX, SELECTOR_LABELS_MAX, SERVICES_PER_JOB_MAX
 from scheduler.model.task import VOLUMES_MAX
 from scheduler.model.types import DEPENDENCIES_MAX, PORTS_MAX, REPLICAS_MAX
 
@@ -55,7 +56,7 @@ class Api:
         return Api(self.session, self.info, (await self.call("POST", "/v1/tokens", request))["token"])
 
     async def raw(self, method: str, path: str, body: object = None, *, url: str = "") -> tuple[int, bytes]:
-        data = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
+        data = body if body is None or isinstance(body, bytes) else encode(body)
         headers = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/json"}
         target = (url or next(self._urls)) + path
         async with self.session.request(method, target, data=data, headers=headers, ssl=self._tls) as response:
@@ -224,7 +225,7 @@ class HostileTenant:
         await self._until_refused(lambda number: service(number, 4, {"app": "db"}, on_nodes=True))
         await self._until_refused(lambda number: service(number, min(count, PORTS_MAX), web), SERVICES_PER_JOB_MAX)
         await self._count_then_bytes(
-            lambda number, size: service(number, 0, long_labels(number, size) or {"a": "b"}), 60, 4
+            lambda number, size: service(number, 0, long_labels(number, size) or {"a": "b"}), SELECTOR_LABELS_MAX, 4
         )
 
     async def _put_route(self, number: int, size: int) -> bool:
@@ -304,12 +305,17 @@ class HostileTenant:
     async def attack(self, clients: int) -> None:
         """Send expensive requests from this many clients at once, until cancelled. Some clients do not wait."""
         api, jobs, huge = self.api, f"/v1/jobs/{NAMESPACE}", (await self.usage())["replicas"]["share"] * 3 // 4
-        many_values = msgspec.json.encode({"job": job("bomb", args=["a"] * 250_000), "request_id": "bomb"})
+        many_values = encode({"job": job("bomb", args=["a"] * 250_000), "request_id": "bomb"})
         ruled = [
             {"job": job(f"ruled{seed}", affinity=node_rules(seed), schedule="0 0 29 2 1", kind="batch")}
             for seed in range(40)
         ]
-        many_jobs = msgspec.json.encode({"jobs": ruled, "request_id": "many"})
+        many_jobs = encode({"jobs": ruled, "request_id": "many"})
+
+        # Encoded once, because the attacker shares the CPUs with the replicas.
+        large = [msgspec.Raw(encode(each)) for seed in range(4) for each in largest_jobs("large0", seed)]
+        gangs = [msgspec.Raw(encode(ruled_gang(seed))) for seed in range(4)]
+        plans = [encode({"job": job("plan", replicas=REPLICAS_MAX, affinity=node_rules(1))}), encode({"job": gangs[0]})]
 
         def pick() -> str:
             return self._random.choice(self._names)
@@ -318,12 +324,12 @@ class HostileTenant:
             lambda: api.write(f"{jobs}/huge/scale", replicas=self._random.choice((0, huge))),
             lambda: api.write(f"{jobs}/{pick()}/restart"),
             lambda: api.write(f"{jobs}/large{self._random.randrange(LARGE_JOBS)}/rollback"),
-            lambda: api.write("/v1/jobs", job=self._random.choice(largest_jobs("large0", next(self._numbers)))),
-            lambda: api.write("/v1/jobs", job=ruled_gang(next(self._numbers))),
+            lambda: api.write("/v1/jobs", job=self._random.choice(large)),
+            lambda: api.write("/v1/jobs", job=self._random.choice(gangs)),
             lambda: api.raw("POST", "/v1/jobs/atomic", many_jobs),
             lambda: api.raw("POST", "/v1/jobs", many_values),
-            lambda: api.raw("POST", "/v1/plan", {"job": job("plan", replicas=REPLICAS_MAX, affinity=node_rules(1))}),
-            lambda: api.raw("POST", "/v1/plan", {"job": ruled_gang(1)}),
+            lambda: api.raw("POST", "/v1/plan", plans[0]),
+            lambda: api.raw("POST", "/v1/plan", plans[1]),
             lambda: api.raw("GET", f"/v1/explain/{NAMESPACE}/{pick()}"),
             lambda: api.raw("GET", f"{jobs}/{self._random.choice(('huge', 'web', 'large1', 'absent'))}"),
             lambda: api.raw("GET", f"{jobs}/large{self._random.randrange(LARGE_JOBS)}/history"),

@@ -11,7 +11,7 @@ at the groups that an index suggests and that have workloads.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final, Protocol
 
@@ -186,6 +186,8 @@ class WorkloadIndex:
         self._cells = 0
         self._counters_by_job: dict[str, list[tuple[DomainCounter, int]]] = {}
         """Job -> (counter, weight) for each counter that its workloads count in."""
+        self._active: dict[str, None] = {}
+        """The jobs that a new counter must look at: those with workloads of any kind, or in `_counters_by_job`."""
         self._counters_by_key: dict[Hashable, list[DomainCounter]] = {}
         """Index key -> the counters restricted to it. Unrestricted counters are under None."""
         self._assumed: ExtraWorkloads | None = None
@@ -204,6 +206,8 @@ class WorkloadIndex:
                 self._drop_counters()
             self.drop(job)
         self._groups[job] = group
+        if group.counts:
+            self._active[job] = None
         for key in group.index_keys():
             self._jobs_by_key.setdefault(key, {})[job] = None
         self._count_topologies(group, 1)
@@ -213,6 +217,7 @@ class WorkloadIndex:
         """Remove a group that has no workloads left."""
         group = self._groups.pop(job, None)
         self._counters_by_job.pop(job, None)
+        self._active.pop(job, None)
         self.generation += 1
         for key in () if group is None else group.index_keys():
             del self._jobs_by_key[key][job]
@@ -248,8 +253,15 @@ class WorkloadIndex:
         if self._counters:
             for counter, weight in self.counters_of(job):
                 counter.add(slot, number * weight)
-            if job in self._groups and not self._has_workloads(job):
-                del self._counters_by_job[job]  # so that new counters need not look at it
+        if job in self._groups and self._has_workloads(job):
+            self._active[job] = None
+        else:
+            self._active.pop(job, None)
+            self._counters_by_job.pop(job, None)
+
+    def note_loaded(self, job: str) -> None:
+        """Record that a group has workloads, after its counts were filled in bulk. No counter may exist yet."""
+        self._active[job] = None
 
     def _has_workloads(self, job: str) -> bool:
         return bool(self._groups[job].counts) or job in self._hypothetical
@@ -261,6 +273,7 @@ class WorkloadIndex:
             if job not in self._groups:
                 return ()
             counters = self._counters_by_job[job] = self._find_counters(self._groups[job])
+            self._active[job] = None
         return counters
 
     def weight(self, counter: DomainCounter, job: str) -> int:
@@ -331,8 +344,7 @@ class WorkloadIndex:
         for key in dict.fromkeys([None] if query.index_keys is None else query.index_keys):
             self._counters_by_key.setdefault(key, []).append(counter)
         for job in self._candidate_jobs(query):
-            is_relevant = self._has_workloads(job) or job in self._counters_by_job
-            if is_relevant and (weight := query.weigh(self._groups[job])):
+            if weight := query.weigh(self._groups[job]):
                 for counts in (self._groups[job].counts, self._hypothetical.get(job, {})):
                     for slot, number in counts.items():
                         counter.add(slot, weight * number)
@@ -340,10 +352,15 @@ class WorkloadIndex:
                     self._counters_by_job[job].append((counter, weight))
         return counter
 
-    def _candidate_jobs(self, query: CountQuery) -> Iterable[str]:
+    def _candidate_jobs(self, query: CountQuery) -> list[str]:
         """Return the jobs whose workloads may count."""
-        keys = query.index_keys
-        return self._groups if keys is None else {job: None for key in keys for job in self._jobs_by_key.get(key, ())}
+        if query.index_keys is None:
+            return list(self._active)
+        found: dict[str, None] = {}
+        for key in dict.fromkeys(query.index_keys):
+            fewer, more = sorted((self._jobs_by_key.get(key, {}), self._active), key=len)
+            found |= dict.fromkeys(filter(more.__contains__, fewer))
+        return list(found)
 
     def counted_jobs(self, counter: DomainCounter) -> Iterator[tuple[str, int]]:
         """Yield (job, weight) for each job that has workloads and counts in a counter."""

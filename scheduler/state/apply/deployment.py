@@ -469,22 +469,29 @@ def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
     whose host ports are taken, whose isolation is too weak or that would exceed a limit.
     """
     revisions = [
-        each
-        for each in store.jobs.revisions.get(job.number) or ()
-        if each.spec.full_kind == job.spec.full_kind
-        and not replicas_objection(spec := _carry_over(each.spec, job.spec))
-        and check_job_ports(store, spec, 0) is None
-        and isolation.check_job(store, spec, 0) is None
-        and store.usage.excess(job.namespace, growth(store, spec, restarts=True)) is None
+        each for each in store.jobs.revisions.get(job.number) or () if each.spec.full_kind == job.spec.full_kind
     ]
-    usable = [each for each in revisions if each.stable] or [
+    # The checks are expensive, and are repeated for as long as a rollout is stalled. So they come last.
+    usable = [each for each in revisions if each.stable and _could_run(store, job, each)] or [
         each
         for each in revisions
-        if each.spec.workload.kind != "batch" and store.attempts.ready_since_ms(_rows_of(store, job, each)).any()
+        if each.spec.workload.kind != "batch"
+        and store.attempts.ready_since_ms(_rows_of(store, job, each)).any()
+        and _could_run(store, job, each)
     ]
     if not job.status.restarted:
         usable = [each for each in usable if runtime_spec(each.spec) != runtime_spec(job.spec)]
     return usable[-1] if usable else None
+
+
+def _could_run(store: StateStore, job: JobRecord, revision: Revision) -> bool:
+    spec = _carry_over(revision.spec, job.spec)
+    return (
+        not replicas_objection(spec)
+        and check_job_ports(store, spec, 0) is None
+        and isolation.check_job(store, spec, 0) is None
+        and store.usage.excess(job.namespace, growth(store, spec, restarts=True)) is None
+    )
 
 
 def rollback_spec(store: StateStore, job: JobRecord, version: int | None) -> ResolvedJob | None:

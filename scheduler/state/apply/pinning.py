@@ -56,7 +56,7 @@ def with_current_pins(store: StateStore, spec: ResolvedJob) -> ResolvedJob:
     """Return the specification of a new revision: its objects are at their current versions, and its tags are open."""
     task = spec.workload.task
     pins = Pins(
-        objects=tuple(ObjectPin(*key) for key in visible_objects(task)),
+        objects=tuple(ObjectPin(*key) for key in sorted(visible_objects(task))),
         images=tuple((name, "") for name in tagged_images(task)),
         driver=AUTO if task.runtime_class_name == AUTO else "",
     )

@@ -30,6 +30,8 @@ REMOVALS_MAX: Final = 256
 
 Claims = dict[str, bool]
 """By volume ID, ``namespace/name``: whether the allocation writes to it."""
+USERS_CHECKED = 4
+"""How many earlier users of a volume a placement examines, to drop those that have ended."""
 
 
 class VolumeUser(Struct, frozen=True, array_like=True):
@@ -168,7 +170,8 @@ class VolumeTable:
             return VolumeRule()
         first, conflict = rows[0], ""
         for row in rows:
-            writer = next((user for user in self.users(row) if user.writes), None) if claims[row.volume] else None
+            writers = (user for user in row.users if user.writes and self._is_live(user.allocation, user.epoch))
+            writer = next(writers, None) if claims[row.volume] else None
             if row.node != first.node:
                 conflict = f"volume {first.volume} is on {first.node}, but volume {row.volume} is on {row.node}"
             elif writer is not None:
@@ -179,7 +182,10 @@ class VolumeTable:
         """Record a placement, and bind its new volumes to `node`."""
         for volume, writes in claims.items():
             row = self.named.get(volume) or VolumeRow(volume, node, time_ms, (), epoch)
-            self.put(replace(row, users=(*self.users(row), VolumeUser(allocation, epoch, writes))))
+            # A volume can have any number of readers. So only the first few are checked, and go to the back if live.
+            checked = self.users(replace(row, users=row.users[:USERS_CHECKED]))
+            users = (*row.users[USERS_CHECKED:], *checked, VolumeUser(allocation, epoch, writes))
+            self.put(replace(row, users=users))
 
     def put(self, row: VolumeRow) -> None:
         """Add or change a volume. Its node must stay the same."""

@@ -26,6 +26,7 @@ from scheduler.model.types import ResolvedJob
 from scheduler.planner.planner import FAILED_CYCLES_MAX, Planner
 from scheduler.sessions.catalog import CatalogPublisher
 from scheduler.state import FSM
+from scheduler.state.apply.deployment import rollout_due
 from scheduler.state.catalog import STEP_ENTRIES, CatalogFeed, Cursor
 from tests.support.api_calls import api_call
 from tests.support.scheduler_world import World
@@ -118,6 +119,41 @@ def test_rules_that_name_other_jobs_have_a_share(limit: str, fields: dict[str, A
         submit(world, f"web{number}", **fields)
     assert limit in world.submit(spec("web", **fields)).message
     submit(world, "web", "shop", **fields)
+
+
+def test_anti_affinity_holds_after_a_restore_and_ignores_idle_jobs() -> None:
+    world = World("a1")
+    submit(world, "db")
+    world.schedule()
+    for number in range(300):
+        submit(world, f"idle{number}", replicas=0)
+    world.state.restore(world.state.index, 1, list(world.state.freeze().chunks()))
+    submit(world, "web", affinity={"podAntiAffinity": {REQUIRED: pod_terms(32, "skerry/node")}})
+    assert calls_in(world.schedule) < 32 * 300
+    assert world.state_of("noisy/web.0") == "pending"
+
+
+def test_placing_a_reader_does_not_look_at_all_readers_of_its_volume() -> None:
+    world = World("a1")
+    volumes = {"volumes": [{"name": "v", "local": {"name": "v"}}]}
+    fields = volumes | {"volumeMounts": [{"name": "v", "mountPath": "/v", "readOnly": True}]}
+    submit(world, "readers", replicas=200, **fields)
+    while world.schedule().placed:
+        pass
+    submit(world, "reader", **fields)
+    assert calls_in(lambda: world.plan(world.at("noisy/reader.0", "a1"))) < 500
+    row = world.state.store.volumes.named.get("noisy/v")
+    assert row is not None
+    assert len(world.state.store.volumes.users(row)) == 201
+
+
+def test_stalled_rollout_does_not_match_every_revision_against_every_service() -> None:
+    world = World("a1")
+    for number in range(200):
+        put_service(world, f"s{number}", app="web", tier="other")
+    for version in range(11):
+        submit(world, "web", labels={"app": "web"}, env={"V": str(version)}, strategy={"auto_rollback": True})
+    assert calls_in(lambda: rollout_due(world.state.store, world.now_ms + 3_600_000)) < 1_000
 
 
 def test_invented_label_keys_leave_nothing_in_the_topology() -> None:

@@ -331,3 +331,18 @@ def test_merge_adopts_a_forks_pins_unless_their_version_is_gone(is_replaced: boo
     assert decisions(world) == ["applied", "applied", "evicted" if is_replaced else "adopted"]
     assert (value(world), digest(world, NEW)) == ((b"new", NEW) if is_replaced else (b"old", OLD))
     assert len(history(world)) == 1
+
+
+def test_restart_pins_the_same_objects_after_a_restore() -> None:
+    world = World("a1")
+    env = {name: {"configMapKeyRef": {"name": name.lower(), "key": "k"}} for name in ("DB", "API")}
+    world.submit(
+        resolve_object(
+            {"name": "web", "command": ["x"], "initContainers": [{"name": "i", "command": ["x"], "env": env}]}
+        )
+    )
+    restored = FSM()
+    restored.restore(world.state.index, 1, world.state.freeze().chunks())
+    world.apply(commands.RestartJob("default", "web", "again", world.now_ms))
+    restored.apply(world.state.index, 1, world.log[-1])
+    assert restored.digest() == world.state.digest()
