@@ -344,7 +344,7 @@ def limits_page() -> Iterator[str]:
     """Document the limits on what a cluster stores."""
 
     def amount(value: int, unit: Unit) -> str:
-        return f"{format_memory(value)}B" if unit == "bytes" else f"{value:,}"
+        return format_memory(value) if unit == "bytes" else f"{value:,}"
 
     yield "# Limits"
     yield (

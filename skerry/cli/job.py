@@ -42,6 +42,7 @@ from skerry.cli.output import echo, escape_controls, format_age, print_json, pri
 from skerry.client.client import Client, new_request_id, split_job
 from skerry.errors import JobFailed, NotComplete, NotPlaced, UsageError
 
+PLAN_ROWS_MAX = 100
 ENDED_STATES = {"complete", "failed"}
 TERMINAL_STATES = {*ENDED_STATES, "stopped"}
 """Job states in which nothing more will be placed."""
@@ -543,7 +544,9 @@ def _print_plan(response: dict[str, Any]) -> None:
     if stops or places:
         print()
         rows = [[name, stops.get(name), places.get(name)] for name in {**stops, **places}]
-        print_table(("allocation", "stops on", "starts on"), rows)
+        print_table(("allocation", "stops on", "starts on"), rows[:PLAN_ROWS_MAX])
+        if len(rows) > PLAN_ROWS_MAX:
+            echo(f"and {len(rows) - PLAN_ROWS_MAX} more; -o json lists them")
     if response["steps"] > 1:
         echo(f"\nin {response['steps']} steps, each after the previous one is ready")
     if response["truncated"]:

@@ -44,7 +44,7 @@ def list_namespaces(target: Target) -> int:
     """
     response = call(target, lambda client: client.namespaces())
     rows = ([n["namespace"], n["weight"], f"{n['share_percent']}%", _format_usage(n)] for n in response["namespaces"])
-    return print_list(target, response, ("namespace", "weight", "share", "used / quota"), rows)
+    return print_list(target, response, ("namespace", "weight", "of cluster", "used / quota"), rows)
 
 
 @namespace.command("show")
@@ -123,7 +123,7 @@ def remove_namespace(target: Target, name: str) -> int:
       skerry namespace rm shop
     """
     response = call(target, lambda client: client.remove_namespace(name))
-    return print_result(target, response, f"namespace {name}: has no quota and weight 1")
+    return print_result(target, response, f"namespace {name}: has no quota, weight 1 and the default shares")
 
 
 def _parse_quota(text: str) -> tuple[str, str]:

@@ -146,7 +146,9 @@ def users(
     found: dict[tuple[Kind, str, str], list[str]] = {}
     for job in jobs if among is None else among:
         if namespace in ("", job.namespace) and not job.stopped and job.number not in jobs.finished:
-            needs = [key for spec in jobs.active_specs(job) for key in needs_of(spec.workload.task)]
+            specs = jobs.active_specs(job)  # their pins name each object once, however many of its keys they use
+            needs = [(pin.kind, pin.name) for spec in specs for pin in spec.pins.objects]
+            needs += [(SECRET, each.name) for spec in specs for each in spec.workload.task.image_pull_secrets]
             for kind, name in dict.fromkeys(needs):
                 found.setdefault((kind, job.namespace, name), []).append(job.id)
     return {key: sorted(ids) for key, ids in found.items()}
