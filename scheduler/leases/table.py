@@ -261,9 +261,12 @@ class LeaseTable:
         self._declared[overdue.node] = now_ns
 
     def cancel_loss(self, node: str) -> None:
-        """Clear a rejected loss proposal, so that the node can renew again."""
-        self._proposed.pop(node, None)
-        self._declared.pop(node, None)
+        """Clear a rejected loss proposal, so that the node can renew again.
+
+        A proposal that was retried is rejected because its first copy took effect. That loss still counts.
+        """
+        if self._proposed.pop(node, None) is not None:
+            self._declared.pop(node, None)
 
     def _pause_reason(self, silent: int, now_ns: int) -> str:
         """Return why loss detection must pause, or "". Many silent nodes at once suggest a network fault."""

@@ -227,13 +227,16 @@ def test_a_storms_pause_ends_a_minute_after_the_last_node_fell_due() -> None:
     assert len(made.check_expiry(due + STORM_WINDOW_NS, no_grace).lost) == 5
 
 
-def test_those_declared_within_the_minute_count_towards_a_storm() -> None:
+@pytest.mark.parametrize("retried", [False, True])
+def test_those_declared_within_the_minute_count_towards_a_storm(retried: bool) -> None:
     made = table(nodes=10)
     for number in range(3, 10):
         made.receive(f"a{number + 1}", "inc", 1, 12 * S)
     for overdue in made.check_expiry(16 * S, no_grace).lost:
         made.begin_loss(overdue, 16 * S)
         made.remove(overdue.node)
+        if retried:  # the second copy of the proposal is rejected
+            made.cancel_loss(overdue.node)
     for number in range(4, 10):
         made.receive(f"a{number + 1}", "inc", 2, 22 * S)
     assert made.check_expiry(23 * S, no_grace).paused, "the fourth of ten within a minute"
