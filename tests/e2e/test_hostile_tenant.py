@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import gc
 import itertools
 import json
 import re
 import time
+import warnings
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -115,7 +117,9 @@ async def besiege(cluster: IsolatedCluster, shares: Mapping[str, int], attack_s:
 
 def check_siege(directory: Path, shares: Mapping[str, int], *options: str, attack_s: float, clients: int) -> None:
     with isolated_cluster(directory, "--no-gateway", *options, replicas=3, agents=2) as cluster:
-        asyncio.run(besiege(cluster, shares, attack_s, clients))
+        with warnings.catch_warnings(action="ignore", category=ResourceWarning):
+            asyncio.run(besiege(cluster, shares, attack_s, clients))
+            gc.collect()  # the attacker abandons connections, whose TLS shutdown may outlast the event loop
         before = memory_mib(cluster, "VmRSS")
         cluster.run("dev", "stop").check_returncode()
         cluster.start("--no-ui", "--no-gateway")
