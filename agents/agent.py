@@ -475,7 +475,6 @@ async def connect_sandboxer(settings: AgentSettings, tracer: Tracer) -> SandboxC
         cgroups=settings.cgroups,
         drivers=settings.drivers,
         driver_settings=settings.driver_settings,
-        bridge_subnet=settings.bridge_subnet,
         users=settings.workload_users,
         trace_dir=str(settings.trace_directory.absolute()) if settings.trace_directory else None,
         trace_roll_bytes=settings.trace_roll_bytes,

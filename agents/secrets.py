@@ -108,7 +108,7 @@ class SecretsHook:
             "metadata.namespace": workload.namespace,
             "spec.nodeName": self._node,
             "status.hostIP": self._address,
-            "status.podIP": assignment.address or self._address,
+            "status.podIP": launch.spec.get("address") or self._address,
         }
 
 

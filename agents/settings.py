@@ -65,11 +65,11 @@ class AgentSettings(Struct, frozen=True, kw_only=True):
     cgroups: str = "auto"
     drivers: tuple[str, ...] = ("oci",)
     driver_settings: dict[str, str] = {}
-    bridge_subnet: str = ""
+    network_mtu: int = 0
     dns_servers: tuple[str, ...] = ()
     open_firewall: bool = False
     gateway_addresses: tuple[str, ...] = ()
-    namespace_ports: int = 8192
+    namespace_entries: int = 65_536
     workload_users: str = ""
     images: ImagesSection = ImagesSection()
     host_paths: tuple[str, ...] = ()
@@ -133,10 +133,10 @@ def settings_from(loaded: LoadedConfig) -> AgentSettings:
             "microvm_kernel": agent.microvm_kernel and str(Path(agent.microvm_kernel).absolute()),
             "microvm_accelerator": agent.microvm_accelerator,
         },
-        bridge_subnet=agent.bridge_subnet,
+        network_mtu=agent.network_mtu,
         dns_servers=_dns_servers(loaded),
         open_firewall=agent.open_firewall,
-        namespace_ports=agent.namespace_ports,
+        namespace_entries=agent.namespace_entries,
         gateway_addresses=agent.gateway_addresses,
         workload_users=agent.workload_users,
         images=config.images,

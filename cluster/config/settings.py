@@ -69,6 +69,20 @@ class ClusterSection(_Section, frozen=True):
     ] = 0
 
 
+class NetworkSection(_Section, frozen=True):
+    """The workload network. Set it the same on all replicas. It is fixed once a node has a subnet."""
+
+    range: Annotated[
+        Subnet, Meta(description="addresses of workloads; no route of any node may overlap it", min_length=1)
+    ] = "10.192.0.0/10"
+    subnet_prefix: Annotated[
+        int, Meta(ge=20, le=29, description="size of each node's part of the range; a /24 holds 253 allocations")
+    ] = 24
+    vxlan_port: Annotated[
+        int, Meta(ge=1, le=65535, description="UDP port on which nodes exchange workload traffic")
+    ] = 4789
+
+
 class ReplicaSection(_Section, frozen=True):
     """A scheduler replica."""
 
@@ -151,24 +165,24 @@ class AgentSection(_Section, frozen=True):
     microvm_accelerator: Annotated[
         Literal["auto", "kvm", "tcg"], Meta(description="auto = KVM if a guest boots with it, otherwise TCG emulation")
     ] = "auto"
-    bridge_subnet: Annotated[
-        Subnet, Meta(description="subnet for workloads on the bridge network; empty = a free /22 of 10.192.0.0/10")
-    ] = ""
+    network_mtu: Annotated[
+        int, Meta(ge=0, le=65_000, description="MTU of the path to other nodes; 0 = that of agent.address's interface")
+    ] = 0
     dns_servers: Annotated[
         tuple[str, ...],
         Meta(description="name servers for names outside the cluster; empty = those of /etc/resolv.conf", max_length=3),
     ] = ()
     open_firewall: Annotated[
-        bool, Meta(description="accept workload traffic in the iptables FORWARD chain, which Docker sets to drop")
-    ] = False
+        bool, Meta(description="accept workload traffic in the iptables FORWARD chain if its policy is to drop")
+    ] = True
     gateway_addresses: Annotated[
         tuple[Ipv4Network, ...],
         Meta(description="addresses or networks of gateways that may reach jobs with ingress rules", max_length=64),
     ] = ()
-    namespace_ports: Annotated[
+    namespace_entries: Annotated[
         int,
-        Meta(ge=64, description="ports of allocations, and ports of services, that get rules in each namespace"),
-    ] = 8192
+        Meta(ge=64, description="firewall entries for each namespace's services, and as many for its policies"),
+    ] = 65_536
     workload_users: Annotated[
         Users, Meta(description="host UID range for workloads when the agent runs as root; empty = an unused range")
     ] = ""
@@ -443,6 +457,7 @@ class Config(_Section, frozen=True):
     """All settings."""
 
     cluster: ClusterSection = field(default_factory=ClusterSection)
+    network: NetworkSection = field(default_factory=NetworkSection)
     replica: ReplicaSection = field(default_factory=ReplicaSection)
     agent: AgentSection = field(default_factory=AgentSection)
     images: ImagesSection = field(default_factory=ImagesSection)

@@ -17,7 +17,7 @@ from scheduler.api.security.access import check_serves_routes, shown_route
 from scheduler.api.services import ReadQuery, Services, read_page, visible
 from scheduler.errors import RouteNotFound, ServiceNotFound
 from scheduler.jobspec.routes import parse_route
-from scheduler.model.catalog import Catalog, CatalogUpdate, ServiceSpec
+from scheduler.model.catalog import SERVICE_RANGE, Catalog, CatalogUpdate, ServiceSpec
 from scheduler.model.commands import PutRoute, PutService, RemoveRoute, RemoveService
 from scheduler.model.provisional import PROVISIONAL_BASE, is_provisional
 from scheduler.model.routes import RouteSpec
@@ -140,10 +140,15 @@ class CatalogHandlers:
         def document(catalog: Catalog) -> dict[str, Any]:
             full = (catalog if overlay is None else catalog.combined(overlay)).full()
             return head | {
-                "service_range": full.service_range, "services": full.services, "endpoints": full.endpoints,
-                "policies": full.policies, "nodes": dict(full.nodes),
+                "service_range": SERVICE_RANGE,
+                "network": full.network,
+                "services": full.services,
+                "endpoints": full.endpoints,
+                "policies": full.policies,
+                "jobs": full.jobs,
+                "nodes": {each.node: {"address": each.address, "subnet": each.subnet} for each in full.nodes},
                 "routes": {name: shown_route(call.caller, route) for name, route in catalog.routes.items()},
-            }  # fmt: skip
+            }
 
         return await export(_routed(feed.catalog) if query.routed else feed.catalog, document)
 
@@ -206,7 +211,7 @@ def _routed(catalog: Catalog) -> Catalog:
     services = {name: catalog.services[name] for name in names if name in catalog.services}
     jobs = (job for service in services.values() for job in service.jobs)
     endpoints = {job: catalog.endpoints[job] for job in jobs if job in catalog.endpoints}
-    return Catalog(catalog.generation, catalog.index, catalog.service_range, services, endpoints, routes=catalog.routes)
+    return Catalog(catalog.generation, catalog.index, None, services, endpoints, routes=catalog.routes)
 
 
 def _describe(call: Call, feed: CatalogFeed, route: RouteSpec) -> dict[str, Any]:

@@ -82,7 +82,7 @@ async def export(catalog: Catalog, build: Callable[[Catalog], Any]) -> bytes:
 
 def _is_small(catalog: Catalog) -> bool:
     """Return whether any export of the catalog has few entries."""
-    sizes = [len(catalog.services), len(catalog.routes), len(catalog.nodes), len(catalog.policies)]
+    sizes = [len(catalog.services), len(catalog.routes), len(catalog.nodes), len(catalog.policies), len(catalog.jobs)]
     if sum(sizes) + sum(map(len, catalog.endpoints.values())) > CHUNK_ENTRIES:
         return False
     return _count_targets(catalog, lambda _: True) <= CHUNK_ENTRIES

@@ -131,7 +131,6 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "host-taken": 409,
     "hosts-required": 403,
     "port-taken": 409,
-    "no-free-address": 422,
     "too-many-gateways": 429,
     "no-such-volume": 404,
     "volume-in-use": 409,
@@ -180,10 +179,10 @@ SCHEDULER_STATUSES: dict[str, int] = {
 
 _REJECTIONS = {
     "/v1/": "not-upgraded log-full disk-full over-limit",
-    "/v1/jobs": "version-conflict request-id-reused port-taken over-quota no-free-address "
+    "/v1/jobs": "version-conflict request-id-reused port-taken over-quota "
     "journal-full clock-uncertain dependency-cycle isolation-too-weak bad-job-change deadline-infeasible "
     "selected-too-often",
-    "/v1/services": "selected-too-often port-taken no-free-address",
+    "/v1/services": "selected-too-often port-taken",
     "/v1/routes": "host-taken hosts-required isolation-too-weak",
     "/v1/nodes": "bad-node-state bad-node-mark node-not-lost serial-reused answer-forgotten",
     "/v1/namespaces": "bad-quota isolation-too-weak too-many-namespaces",

@@ -102,6 +102,10 @@ def reason(
         return f"{waiting}; {leaving}"
     if reached := blocking_quota(state, job):
         return f"{waiting}; {reached['reason']}; {reached['change']}"
+    if full := store.without_addresses(job):
+        waiting += f"; the subnet has too few free addresses on {_format_nodes([store.nodes.names[at] for at in full])}"
+        if not nearest:
+            return f"{waiting}: add nodes, or stop other allocations there"
     if exhausted := store.dynamic_ports.exhausted(job.namespace, job.free_ports_needed):
         names = _format_nodes([store.nodes.names[slot] for slot in exhausted])
         waiting += f"; too few dynamic host ports are free on {names}"

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec, Port
 from scheduler.model.catalog import DYNAMIC_PORTS
-from scheduler.model.types import IngressRule
+from scheduler.model.types import NetworkRule
 
 
 def resolve_network(spec: JobSpec) -> dict[str, Any]:
@@ -26,7 +26,7 @@ def resolve_network(spec: JobSpec) -> dict[str, Any]:
     }
 
 
-def resolve_ingress(spec: JobSpec) -> tuple[IngressRule, ...] | None:
+def resolve_ingress(spec: JobSpec) -> tuple[NetworkRule, ...] | None:
     """Return the ingress rules with their namespaces filled in. Raises JobFileError."""
     if spec.ingress is None:
         return None

@@ -30,10 +30,10 @@ from scheduler.model.types import (
     TERMS_MAX,
     TOLERATIONS_MAX,
     Extended,
-    IngressRule,
     LabelKey,
     LabelValue,
     Name,
+    NetworkRule,
     NodeTerm,
     Percentage,
     PodAffinityTerm,
@@ -228,7 +228,7 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     """Resource requests and limits."""
     ports: Annotated[tuple[Port, ...], Meta(max_length=PORTS_MAX)] = ()
     """The ports that the workload listens on. A job with ports is a service under its own name."""
-    ingress: Annotated[tuple[IngressRule, ...], Meta(max_length=TERMS_MAX)] | None = None
+    ingress: Annotated[tuple[NetworkRule, ...], Meta(max_length=TERMS_MAX)] | None = None
     """The workloads that may connect to this job. Default: everyone. An empty list allows nobody."""
     network: Literal["host", "none", "bridge"] | None = None
     """The workload's network. Default: `bridge` on nodes that support it, otherwise `host`."""

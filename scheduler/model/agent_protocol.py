@@ -33,7 +33,7 @@ UNDECIDED_MAX = 1024
 NODE_HEALTH_PATH = "/v1/agents/health"
 """A GET with a node's credentials returns 200 if this replica holds that node's session, and 503 otherwise."""
 FRAME_BYTES_MAX = 4 << 20
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
 PROGRESS_MAX = 256
 PROGRESS_CHARS_MAX = 200
 
@@ -150,10 +150,8 @@ class Assignment(Struct, frozen=True, gc=False, array_like=True):
     """Its resource requests, which determine its share under contention."""
     ports: tuple[PortMapping, ...] = ()
     """Its ports, with the dynamic host ports filled in."""
-    address: str = ""
-    """The allocation's virtual IP, or "" if it has no ports."""
     labels: tuple[tuple[str, str], ...] = ()
-    """The labels from its job file, which ingress rules select."""
+    """The labels from its job file, which network policies select."""
     traceparent: str = ""
     """The trace that its start belongs to, if any."""
     origin: str = ""

@@ -1,4 +1,4 @@
-"""Services and the service catalog: which names and virtual IPs exist, and where their traffic goes.
+"""Services and the service catalog: which names and addresses exist, where traffic goes, and what is allowed.
 
 The catalog is a function of the replicated state. Replicas send it to agents as `CatalogUpdate` messages, first in full
 and then as deltas, and `Catalog` applies them. Endpoints are listed once per attempt, however many services select
@@ -9,24 +9,26 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct, field
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from scheduler.model.limits import SELECTOR_LABELS_MAX
+from scheduler.model.network import ClusterNetwork, NodeSubnet
 from scheduler.model.routes import Backend, RouteSpec
 from scheduler.model.types import (
-    ALL_NAMESPACES,
     JOB_LABEL,
+    NAMESPACE_NAME,
     PORTS_MAX,
-    IngressRule,
     LabelKey,
     LabelValue,
     Name,
+    NetworkRule,
     PortMapping,
     PortNumber,
+    Requirement,
 )
 
 SERVICE_RANGE: Final = "242.64.0.0/10"
@@ -69,7 +71,7 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     ports: Annotated[tuple[ServicePort, ...], Meta(max_length=PORTS_MAX)] = ()
     """The service's ports. Only a headless service may have none."""
     headless: bool = False
-    """Resolve the name to the virtual IPs of the allocations, instead of one for the service."""
+    """Resolve the name to the addresses of the allocations, instead of a virtual IP."""
     publish_not_ready: bool = False
     """Also send traffic to allocations that are not ready."""
 
@@ -121,12 +123,12 @@ class Service(Struct, frozen=True):
 
 
 class Endpoint(Struct, frozen=True, gc=False):
-    """A live attempt that has ports."""
+    """A live attempt that has an address or ports."""
 
     allocation: str
     epoch: int
     address: str
-    """The allocation's own virtual IP. All its attempts have the same one."""
+    """Its own address, or its node's on the host network. It is "" until the node has reported it."""
     node: str
     node_address: str
     ports: tuple[PortMapping, ...]
@@ -142,34 +144,47 @@ class Endpoint(Struct, frozen=True, gc=False):
         return self.allocation.rpartition(".")[0]
 
     @property
+    def is_bridged(self) -> bool:
+        """Whether it has an address of its own."""
+        return self.address not in ("", self.node_address)
+
+    @property
     def hostname(self) -> str:
         """Its DNS label under each service that selects it, such as ``redis-0``."""
         return self.allocation.partition("/")[2].replace(".", "-")
 
 
+class JobEntry(Struct, frozen=True, array_like=True):
+    """What policies and names need to know about a job with endpoints. A job with only defaults has no entry."""
+
+    id: str
+    labels: tuple[tuple[str, str], ...] = ()
+    subdomain: str | None = None
+
+    def all_labels(self) -> dict[str, str]:
+        """Return the labels that policies see. A job cannot forge the two that hold its name and namespace."""
+        namespace, _, name = self.id.partition("/")
+        return {**dict(self.labels), JOB_LABEL: name, NAMESPACE_NAME: namespace}
+
+
 class Policy(Struct, frozen=True):
-    """The ingress rules of a job. A job without a policy accepts everyone."""
+    """The connections that some jobs of one namespace may accept and open.
 
-    job: str
-    rules: tuple[IngressRule, ...]
+    As in Kubernetes, a job is unrestricted in a direction until a policy has rules for it, even an empty list. The
+    rules of all its policies then add up. Every rule has a namespace or a ``cidr``.
+    """
 
-    def allows(self, port: PortMapping | None, namespace: str, job: str, labels: Mapping[str, str]) -> bool:
-        """Return whether a workload may connect to a port of this job.
+    id: str
+    """A job's ID for the rules in its job file, or else ``NAMESPACE/policy:NAME``."""
+    ingress: tuple[NetworkRule, ...] | None = None
+    egress: tuple[NetworkRule, ...] | None = None
+    selector: tuple[Requirement, ...] | None = None
+    """The jobs that it applies to. None for the rules in a job file."""
 
-        Args:
-            port: The destination, or None for a port that the job does not declare.
-            namespace: The caller's namespace.
-            job: The name of the caller's job.
-            labels: The caller's labels, from its `Assignment`.
-        """
-        has = {**labels, JOB_LABEL: job}
-        names = () if port is None else (port.container_port, port.name)
-        return any(
-            rule.namespace in (namespace, ALL_NAMESPACES)
-            and rule.labels.items() <= has.items()
-            and (not rule.ports or any(each in rule.ports for each in names))
-            for rule in self.rules
-        )
+    @property
+    def namespace(self) -> str:
+        """The namespace of its jobs."""
+        return self.id.partition("/")[0]
 
 
 class CatalogUpdate(Struct, frozen=True, tag=20, array_like=True):
@@ -182,17 +197,19 @@ class CatalogUpdate(Struct, frozen=True, tag=20, array_like=True):
     services: tuple[Service, ...] = ()
     endpoints: tuple[Endpoint, ...] = ()
     policies: tuple[Policy, ...] = ()
-    nodes: tuple[tuple[str, str], ...] = ()
-    """(node, address). Only policies need these, so they are listed only while a policy exists."""
+    nodes: tuple[NodeSubnet, ...] = ()
+    jobs: tuple[JobEntry, ...] = ()
     gone_services: tuple[str, ...] = ()
     gone_endpoints: tuple[tuple[str, int], ...] = ()
     """(allocation, epoch)."""
     gone_policies: tuple[str, ...] = ()
     gone_nodes: tuple[str, ...] = ()
+    gone_jobs: tuple[str, ...] = ()
     page: int = 0
     more: bool = False
     """Whether another page follows."""
-    service_range: str = SERVICE_RANGE
+    network: ClusterNetwork | None = None
+    """The cluster's network settings. Only an update with `nodes` needs to have them."""
 
 
 class CatalogGap(Exception):
@@ -204,65 +221,77 @@ class Catalog(Struct, eq=False):
 
     generation: int = 0
     index: int = 0
-    service_range: str = SERVICE_RANGE
+    network: ClusterNetwork | None = None
     services: dict[str, Service] = {}
     """By ``namespace/name``."""
     endpoints: dict[str, dict[tuple[str, int], Endpoint]] = {}
     """By job ID, then by (allocation, epoch)."""
     policies: dict[str, Policy] = {}
-    """By job ID."""
-    nodes: dict[str, str] = {}
-    """Addresses by node. Empty unless a policy exists."""
+    """By `Policy.id`."""
+    nodes: dict[str, NodeSubnet] = {}
+    """The nodes that have a bridge network, by name."""
+    jobs: dict[str, JobEntry] = {}
     routes: dict[str, RouteSpec] = {}
     """By ``namespace/name``. Only `/v1/catalog` carries them; agents do not need them."""
     _pages: list[CatalogUpdate] = field(default_factory=list)
 
-    def apply(self, update: CatalogUpdate) -> bool:
-        """Take one page, and return whether it completed an update that was applied. Raises CatalogGap."""
+    def apply(self, update: CatalogUpdate) -> CatalogUpdate | None:
+        """Take one page. If that completes an update and it is applied, return all of it. Raises CatalogGap."""
         if update.page == 0:
             self._pages = []
         if update.page != len(self._pages):
             raise CatalogGap(f"page {update.page} of catalog {update.index} follows {len(self._pages)} pages")
         self._pages.append(update)
         if update.more:
-            return False
+            return None
         pages, self._pages = self._pages, []
         if (update.generation, update.index) <= (self.generation, self.index):
-            return False
+            return None
         if not update.since:
-            self.services, self.endpoints, self.policies, self.nodes = {}, {}, {}, {}
+            self.services, self.endpoints, self.policies, self.nodes, self.jobs = {}, {}, {}, {}, {}
         elif (update.generation, update.since) != (self.generation, self.index):
             raise CatalogGap(f"a catalog delta starts at {update.since}, but the catalog is at {self.index}")
-        for page in pages:
-            self.merge(page)
-        return True
+        whole = join_pages(pages)
+        self.merge(whole)
+        return whole
 
     def merge(self, update: CatalogUpdate) -> None:
         """Apply an update's entries without checking its order."""
-        self.generation, self.index, self.service_range = update.generation, update.index, update.service_range
+        self.generation, self.index, self.network = update.generation, update.index, update.network or self.network
         for name in update.gone_services:
             self.services.pop(name, None)
-        for job in update.gone_policies:
-            self.policies.pop(job, None)
+        for name in update.gone_policies:
+            self.policies.pop(name, None)
         for node in update.gone_nodes:
             self.nodes.pop(node, None)
+        for job in update.gone_jobs:
+            self.jobs.pop(job, None)
         for key in update.gone_endpoints:
             job = key[0].rpartition(".")[0]
             self.endpoints.get(job, {}).pop(key, None)
             if not self.endpoints.get(job):
                 self.endpoints.pop(job, None)
         self.services.update((each.id, each) for each in update.services)
-        self.policies.update((each.job, each) for each in update.policies)
-        self.nodes.update(update.nodes)
+        self.policies.update((each.id, each) for each in update.policies)
+        self.nodes.update((each.node, each) for each in update.nodes)
+        self.jobs.update((each.id, each) for each in update.jobs)
         for each in update.endpoints:
             self.endpoints.setdefault(each.job, {})[each.allocation, each.epoch] = each
+
+    def endpoint(self, key: tuple[str, int]) -> Endpoint | None:
+        """Return the endpoint of an (allocation, epoch), if it has one."""
+        return self.endpoints.get(key[0].rpartition(".")[0], {}).get(key)
+
+    def job(self, job: str) -> JobEntry:
+        """Return a job's entry, or the defaults."""
+        return self.jobs.get(job) or JobEntry(job)
 
     def copy(self) -> Catalog:
         """Return a copy that later updates do not change."""
         endpoints = {job: dict(of_job) for job, of_job in self.endpoints.items()}
         return Catalog(
-            self.generation, self.index, self.service_range, dict(self.services), endpoints, dict(self.policies),
-            dict(self.nodes), self.routes,
+            self.generation, self.index, self.network, dict(self.services), endpoints, dict(self.policies),
+            dict(self.nodes), dict(self.jobs), self.routes,
         )  # fmt: skip
 
     def combined(self, overlay: CatalogUpdate) -> Catalog:
@@ -270,9 +299,7 @@ class Catalog(Struct, eq=False):
 
         A selector service only gains jobs. A virtual IP that has an owner here is never given to another.
         """
-        owners = {each.address: each.allocation for of_job in self.endpoints.values() for each in of_job.values()}
-        owners |= {each.address: each.id for each in self.services.values()}
-        owners.pop("", None)
+        owners = {each.address: each.id for each in self.services.values() if each.address}
         services = []
         for each in overlay.services:
             known = self.services.get(each.id)
@@ -280,13 +307,9 @@ class Catalog(Struct, eq=False):
                 services.append(replace(known, jobs=tuple(sorted(dict.fromkeys(known.jobs + each.jobs)))))
             elif owners.get(each.address, each.id) == each.id:
                 services.append(each)
-        endpoints = tuple(
-            each if owners.get(each.address, each.allocation) == each.allocation else replace(each, address="")
-            for each in overlay.endpoints
-        )
         gone = tuple(name for name in overlay.gone_services if name in self.services and self.services[name].is_own)
         result = self.copy()
-        result.merge(replace(overlay, services=tuple(services), endpoints=endpoints, gone_services=gone))
+        result.merge(replace(overlay, services=tuple(services), gone_services=gone))
         result.generation, result.index = self.generation, self.index
         return result
 
@@ -295,14 +318,8 @@ class Catalog(Struct, eq=False):
         endpoints = tuple(each for of_job in self.endpoints.values() for each in of_job.values())
         return CatalogUpdate(
             self.generation, self.index, 0, tuple(self.services.values()), endpoints, tuple(self.policies.values()),
-            tuple(self.nodes.items()), service_range=self.service_range,
+            tuple(self.nodes.values()), tuple(self.jobs.values()), network=self.network,
         )  # fmt: skip
-
-    def allocations(self, job: str) -> list[Endpoint]:
-        """Return the endpoint that each allocation's own virtual IP leads to: a ready one, or else the newest."""
-        endpoints = self.endpoints.get(job, {}).values()  # a provisional epoch is high even if its attempt is old
-        ranked = sorted(endpoints, key=lambda e: (e.allocation, e.ready, not e.terminating, e.epoch))
-        return list({each.allocation: each for each in ranked}.values())
 
     def members(self, service: Service) -> list[Endpoint]:
         """Return the endpoints that a service publishes. A headless service resolves to their addresses."""
@@ -334,25 +351,74 @@ class Catalog(Struct, eq=False):
         return [(each, port) for each, port in backends if backend.revision is None or each.canary == canary]
 
 
-LISTS: Final = (
-    "services", "endpoints", "policies", "nodes", "gone_services", "gone_endpoints", "gone_policies", "gone_nodes",
-)  # fmt: skip
+_KINDS: Final = ("services", "endpoints", "policies", "nodes", "jobs")
+LISTS: Final = (*_KINDS, *(f"gone_{kind}" for kind in _KINDS))
 """The fields of `CatalogUpdate` that hold entries."""
+
+
+class CatalogChanges(Struct):
+    """The sum of several updates: the newest value of each changed entry by its key, or None if it is gone."""
+
+    services: dict[str, Service | None] = {}
+    endpoints: dict[tuple[str, int], Endpoint | None] = {}
+    policies: dict[str, Policy | None] = {}
+    nodes: dict[str, NodeSubnet | None] = {}
+    jobs: dict[str, JobEntry | None] = {}
+    network: ClusterNetwork | None = None
+
+    def __len__(self) -> int:
+        return sum(len(getattr(self, kind)) for kind in _KINDS)
+
+    def add(self, delta: CatalogUpdate) -> None:
+        """Add the next update."""
+        self.services |= dict.fromkeys(delta.gone_services) | {each.id: each for each in delta.services}
+        self.endpoints |= dict.fromkeys(delta.gone_endpoints) | {(e.allocation, e.epoch): e for e in delta.endpoints}
+        self.policies |= dict.fromkeys(delta.gone_policies) | {each.id: each for each in delta.policies}
+        self.nodes |= dict.fromkeys(delta.gone_nodes) | {each.node: each for each in delta.nodes}
+        self.jobs |= dict.fromkeys(delta.gone_jobs) | {each.id: each for each in delta.jobs}
+        self.network = delta.network or self.network
+
+    @classmethod
+    def between(cls, old: Catalog, new: CatalogUpdate) -> CatalogChanges:
+        """Return what turns a catalog into the full set `new`, in time proportional to both."""
+        before, changes = cls(), cls()
+        before.add(old.full())
+        changes.add(new)
+        for kind in _KINDS:
+            entries = getattr(changes, kind)
+            for key, entry in getattr(before, kind).items():
+                if entries.setdefault(key, None) == entry:
+                    del entries[key]
+        return changes
+
+    def as_update(self, index: int, generation: int = 0, since: int = 0) -> CatalogUpdate:
+        """Return one update with all the changes."""
+        lists: dict[str, Any] = {}
+        for kind in _KINDS:
+            entries = getattr(self, kind)
+            lists[kind] = tuple(each for each in entries.values() if each is not None)
+            lists[f"gone_{kind}"] = tuple(key for key, each in entries.items() if each is None)
+        return CatalogUpdate(generation, index, since, network=self.network, **lists)
 
 
 def paginate(update: CatalogUpdate, bytes_max: int) -> list[CatalogUpdate]:
     """Split an update into pages of at most about `bytes_max` encoded bytes each. No single entry is split."""
     if len(encode(update)) <= bytes_max:
         return [update]
-    empty = CatalogUpdate(update.generation, update.index, update.since, service_range=update.service_range)
+    empty = CatalogUpdate(update.generation, update.index, update.since, network=update.network)
     pages = [replace(empty, **{name: part}) for name in LISTS for part in _halve(getattr(update, name), bytes_max)]
     return [replace(page, page=number, more=number < len(pages) - 1) for number, page in enumerate(pages)]
 
 
 def join_pages(pages: list[CatalogUpdate]) -> CatalogUpdate:
     """Inverse of `paginate`."""
-    lists = {name: tuple(entry for page in pages for entry in getattr(page, name)) for name in LISTS}
-    return replace(pages[0], more=False, **lists)
+    if len(pages) == 1:
+        return pages[0]
+    # The pages may come from several deltas in a row, so a later page overrides an earlier one.
+    changes = CatalogChanges()
+    for page in pages:
+        changes.add(page)
+    return changes.as_update(pages[-1].index, pages[0].generation, pages[0].since)
 
 
 def _halve(entries: tuple[object, ...], bytes_max: int) -> Iterator[tuple[object, ...]]:

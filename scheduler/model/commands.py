@@ -19,6 +19,7 @@ from scheduler.model.drivers import Isolation
 from scheduler.model.images import ImageNames
 from scheduler.model.learning import LearnedPolicy, Mode, PolicyDecision
 from scheduler.model.migration import REPORTS_MAX, TIMEOUT_MS, TIMEOUT_MS_MAX, MigrationReport, Why
+from scheduler.model.network import ClusterNetwork
 from scheduler.model.pins import ImageDigest, ImageName
 from scheduler.model.provisional import JobMerge, ProvisionalIndex
 from scheduler.model.rebalancing import MOVES_MAX, PlannedMove, RebalancePolicy, Strategy
@@ -38,6 +39,7 @@ from scheduler.model.types import (
     Cpus,
     Exit,
     Gpus,
+    Ipv4Address,
     LabelKey,
     LabelValue,
     Name,
@@ -124,6 +126,8 @@ class RegisterNode(Struct, frozen=True, gc=False, array_like=True, tag=1):
     bridge: bool = True
     """Whether the node has a bridge network. Without one, workloads use the host network by default."""
     cpus: Cpus = NO_CPUS
+    network: ClusterNetwork | None = None
+    """The proposing replica's network settings. With them, a node that has a bridge gets a subnet."""
 
 
 class SubmitJob(Struct, frozen=True, gc=False, array_like=True, tag=2):
@@ -245,7 +249,7 @@ class AllocationStatus(Struct, frozen=True, gc=False, array_like=True):
     epoch: Epoch
     sequence: Sequence
     state: ShortText
-    """running | exited"""
+    """running | exited, or starting for a report that only gives the address while init containers run."""
     pid: Annotated[int, Meta(ge=0, le=1 << 31)]
     cgroup: str
     exit: Exit | None
@@ -253,6 +257,8 @@ class AllocationStatus(Struct, frozen=True, gc=False, array_like=True):
     """Whether a running attempt passes its startup and readiness probes. Without them, it is ready at once."""
     probe_failure: str = ""
     """The last failure of one of its probes."""
+    address: Ipv4Address = ""
+    """Its address in the node's subnet, if it has one."""
 
 
 class ReportStatus(Struct, frozen=True, gc=False, array_like=True, tag=5):

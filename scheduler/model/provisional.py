@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from scheduler.model.pins import NO_PINS, Pins
-from scheduler.model.types import REPLICAS_MAX, Exit, PortNumber, ResolvedJob
+from scheduler.model.types import REPLICAS_MAX, Exit, Ipv4Address, PortNumber, ResolvedJob
 
 PROVISIONAL_BASE: Final = 1 << 52
 """Forks number their commands from here. That is above every log index, and still exact as a JSON number."""
@@ -67,6 +67,7 @@ class ProvisionalAttempt(Struct, frozen=True, gc=False, array_like=True):
     ended_ms: Count = 0
     failures: Count = 0
     """The allocation's failed attempts so far."""
+    address: Ipv4Address = ""
 
 
 class JobMerge(Struct, frozen=True, gc=False, array_like=True):
@@ -79,8 +80,8 @@ class JobMerge(Struct, frozen=True, gc=False, array_like=True):
     attempts: tuple[ProvisionalAttempt, ...] = ()
     runtime_digest: bytes = b""
     """The digest of the specification that the wanted attempts run."""
-    addresses: tuple[tuple[Count, Count], ...] = ()
-    """The job's virtual IPs as (first offset, count): its service's, followed by those of its allocations."""
+    virtual_ip: Count = 0
+    """The offset of the virtual IP of the job's service, or 0."""
     pins: Pins = NO_PINS
     """The pins of the wanted attempts. Some may have been set after the last edit."""
 

@@ -87,7 +87,7 @@ class FieldReference(_Fields, frozen=True):
     """A fact about the allocation, as in Kubernetes' downward API."""
 
     field_path: Literal["metadata.name", "metadata.namespace", "spec.nodeName", "status.hostIP", "status.podIP"]
-    """The fact. `metadata.name` is `JOB-INDEX`, and `status.podIP` is the allocation's virtual IP."""
+    """The fact. `metadata.name` is `JOB-INDEX`, and `status.podIP` is the allocation's address."""
 
 
 class EnvSource(_Fields, frozen=True):

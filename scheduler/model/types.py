@@ -7,8 +7,9 @@ millicores, memory in bytes, and times in the unit that their name ends with.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
+from ipaddress import IPv4Network
 from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
@@ -21,7 +22,7 @@ from scheduler.model.task import NAME_PATTERN as NAME_PATTERN
 from scheduler.model.task import Name as Name
 from scheduler.model.task import PortNumber as PortNumber
 from scheduler.model.task import Task
-from scheduler.model.units import CPUS_MAX, GPUS_MAX, NUMA_NODES_MAX
+from scheduler.model.units import CPUS_MAX, GPUS_MAX, NUMA_NODES_MAX, whole_number
 
 PoolName = Annotated[str, Meta(pattern=rf"^(?!all$){NAME_PATTERN[1:]}", description="DNS label other than all")]
 RequestId = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._:-]{1,128}$(?!\n)")]
@@ -40,6 +41,22 @@ LabelValue = Annotated[
 RESOURCE_PATTERN = r"^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$(?!\n)"
 ResourceName = Annotated[
     str, Meta(pattern=RESOURCE_PATTERN, max_length=KEY_MAX, description="named resource, such as example.com/fpga")
+]
+
+_OCTET = r"(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
+_IPV4 = rf"({_OCTET}\.){{3}}{_OCTET}"
+Ipv4Address = Annotated[str, Meta(pattern=rf"^({_IPV4})?$(?!\n)")]
+"""An IPv4 address, or ""."""
+Cidr = Annotated[
+    str, Meta(pattern=rf"^{_IPV4}/(3[0-2]|[12]?[0-9])$(?!\n)", description="IPv4 range, such as 10.0.0.0/8")
+]
+RulePort = Annotated[
+    str,
+    Meta(
+        pattern=r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?(/(TCP|UDP))?$(?!\n)",
+        max_length=67,
+        description="port, such as http, 53/UDP or 8000-8100",
+    ),
 ]
 
 EXTENDED_MAX = 16
@@ -66,6 +83,7 @@ BACKOFF_LIMIT_MAX = 1_000
 SPREAD_MAX = 1_000_000
 """Limit of maxSkew and minDomains. `TERMS_MAX` such skews in 32-bit fixed point fit in int64."""
 PORTS_MAX = 64
+NETWORK_RULES_MAX = 64
 DEPENDENCIES_MAX = 32
 DEFAULT_POOL = "default"
 """The pool of nodes and jobs that do not name one."""
@@ -78,7 +96,7 @@ POOL_LABEL = "skerry/pool"
 JOB_LABEL = "skerry/job"
 """The label that holds the job's name on all its workloads."""
 ALL_NAMESPACES = "*"
-"""The namespace of an ingress rule that matches every namespace."""
+"""The namespace of a network rule that matches every namespace."""
 NAMESPACE_NAME = "kubernetes.io/metadata.name"
 """The only label of a namespace. Its value is the namespace's name."""
 OUT_OF_SERVICE = "skerry/out-of-service"
@@ -151,6 +169,31 @@ class Requirement(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     key: LabelKey
     operator: Literal["In", "NotIn", "Exists", "DoesNotExist", "Gt", "Lt"]
     values: Annotated[tuple[LabelValue, ...], Meta(max_length=VALUES_MAX)] = ()
+
+
+def accepts(requirement: Requirement, value: str | None) -> bool:
+    """Return whether a label value satisfies the requirement. None stands for a missing label."""
+    operator, values = requirement.operator, requirement.values
+    if operator == "In":
+        return value is not None and value in values
+    if operator == "NotIn":
+        return value is None or value not in values
+    if operator == "Exists":
+        return value is not None
+    if operator == "DoesNotExist":
+        return value is None
+    have = None if value is None else whole_number(value)
+    bound = whole_number(values[0]) if values else None
+    if have is None or bound is None:
+        return False
+    return have > bound if operator == "Gt" else have < bound
+
+
+def matches(requirements: Sequence[Requirement] | None, labels: Mapping[str, str]) -> bool:
+    """Return whether the labels meet all requirements. `None` matches nothing, an empty selector everything."""
+    if requirements is None:
+        return False
+    return all(accepts(requirement, labels.get(requirement.key)) for requirement in requirements)
 
 
 class NodeTerm(Struct, frozen=True, gc=False, forbid_unknown_fields=True, rename="camel"):
@@ -248,15 +291,59 @@ class PortMapping(Struct, frozen=True, gc=False, rename="camel"):
     host_port: int
 
 
-class IngressRule(Struct, frozen=True, forbid_unknown_fields=True):
-    """Workloads that may connect to a job."""
+class PortMatch(Struct, frozen=True, gc=False):
+    """One entry of `NetworkRule.ports`: a port name, or the numbers from `first` to `last`."""
+
+    protocols: tuple[str, ...]
+    name: str = ""
+    first: int = 0
+    last: int = 0
+
+    @classmethod
+    def parse(cls, port: int | str) -> PortMatch:
+        """Parse ``80``, ``53/UDP``, ``8000-8100`` or ``http``. Raises ValueError for an invalid number or range."""
+        text, _, protocol = str(port).partition("/")
+        protocols = (protocol,) if protocol else ("TCP", "UDP")
+        if not (numbers := re.fullmatch(r"([0-9]+)(?:-([0-9]+))?", text)):
+            return cls(protocols, name=text)
+        first, last = int(numbers[1]), int(numbers[2] or numbers[1])
+        if not 1 <= first <= last <= 65535:
+            raise ValueError(f"{text} is not a port or an ascending range of ports from 1 to 65535")
+        return cls(protocols, first=first, last=last)
+
+
+class NetworkRule(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Allows connections from or to some peers: workloads that are selected by namespace and label, or a range."""
 
     namespace: Annotated[str, Meta(pattern=rf"(^\*$(?!\n))|{NAME_PATTERN}", max_length=63)] | None = None
-    """The callers' namespace, or `*` for all. Default: the job's own."""
+    """The peers' namespace, or `*` for all. Default: the job's own."""
     labels: Annotated[dict[LabelKey, LabelValue], Meta(max_length=LABELS_MAX)] = field(default_factory=dict)
-    """Labels that the callers must have. Every job has the label `skerry/job` with its name."""
-    ports: Annotated[tuple[PortNumber | Name, ...], Meta(max_length=PORTS_MAX)] = ()
-    """The container ports or port names that they may connect to. Default: all."""
+    """Labels that the peers must have. Every job has the label `skerry/job` with its name."""
+    expressions: Annotated[tuple[Requirement, ...], Meta(max_length=REQUIREMENTS_MAX)] = field(
+        default=(), name="matchExpressions"
+    )
+    """Further conditions on the peers' labels. The key `kubernetes.io/metadata.name` is their namespace."""
+    cidr: Cidr | None = None
+    """The peers' address range, instead of a namespace and labels. `0.0.0.0/0` is everyone."""
+    excluded: Annotated[tuple[Cidr, ...], Meta(max_length=TERMS_MAX)] = field(default=(), name="except")
+    """The parts of `cidr` that the rule does not allow."""
+    ports: Annotated[tuple[PortNumber | RulePort, ...], Meta(max_length=PORTS_MAX)] = ()
+    """The destination's ports, such as `80`, `53/UDP`, `8000-8100` or a port's name. Default: all traffic."""
+
+    def __post_init__(self) -> None:
+        """Raise ValueError if the fields contradict each other. This also runs on decoding."""
+        if self.cidr is None and self.excluded:
+            raise ValueError("except needs a cidr")
+        if self.cidr is not None and (self.namespace or self.labels or self.expressions):
+            raise ValueError("a rule has either a cidr, or a namespace and labels; write two rules")
+        for part in self.excluded:
+            if not IPv4Network(part, strict=False).subnet_of(IPv4Network(self.cidr, strict=False)):
+                raise ValueError(f"except: {part} is not within {self.cidr}")
+        for port in self.ports:
+            PortMatch.parse(port)
+
+
+NetworkRules = Annotated[tuple[NetworkRule, ...], Meta(max_length=NETWORK_RULES_MAX)]
 
 
 class Workload(Struct, frozen=True, gc=False, array_like=True):
@@ -276,6 +363,8 @@ class Workload(Struct, frozen=True, gc=False, array_like=True):
     """One for each of `ports`, or empty if they equal the host ports."""
     protocols: tuple[str, ...] = ()
     """TCP | UDP, one for each of `ports`; empty: all TCP."""
+    subdomain: Name | None = None
+    """The service under which its allocations have their full names. None means the job's own name."""
 
     def __post_init__(self) -> None:
         """Raise ValueError if the port fields are inconsistent. This also runs on decoding."""
@@ -415,7 +504,7 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     """The scheduling profile. Empty selects that of the namespace or the cluster."""
     available_min: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
     """The disruption budget: how many allocations preemption and drains must leave available."""
-    ingress: tuple[IngressRule, ...] | None = None
+    ingress: NetworkRules | None = None
     """Who may connect, with every namespace filled in. None means everyone."""
     proportions: Proportions = Proportions()
     """What `rollout.scaled` computes `update` and `available_min` from."""
@@ -434,6 +523,8 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     """The kind of its manifest, where `Workload.kind` and `cron` do not tell it from other kinds."""
     pins: Pins = NO_PINS
     """Apply fills these in. Only a rollback submits a job that has them."""
+    egress: NetworkRules | None = None
+    """What it may connect to, with every namespace filled in. None means everything."""
 
     @property
     def full_kind(self) -> str:

@@ -364,11 +364,11 @@ class SchedulingCycle:
             movable and self._repacker.can_repack(request),
             self.table.view.node_count <= _SMALL_CLUSTER_NODES,
         )
-        excluded, with_ports = self._state.excluded_nodes(job), self._with_free_ports(job)
-        movable = movable and not with_ports
+        excluded, with_network = self._state.excluded_nodes(job), self._with_network(job)
+        movable = movable and not with_network
         for key, ordinal in self._unplaced(job):
             if picker is None:
-                picker = NodePicker(self.table, job.id, request, with_ports, self._withheld)
+                picker = NodePicker(self.table, job.id, request, with_network, self._withheld)
                 self.budget -= picker.setup_cost
             penalties = self._state.store.failures.penalties(job, ordinal)
             movable = movable and not penalties  # repacking ignores penalties
@@ -376,7 +376,7 @@ class SchedulingCycle:
             self.budget -= picker.cost
             victims = None
             if slot is None:
-                preempted = self._preempt(job, request, within=[*with_ports, *gang.excluding(self.table, excluded)])
+                preempted = self._preempt(job, request, within=[*with_network, *gang.excluding(self.table, excluded)])
                 if preempted is None:
                     self._mark_unschedulable(job, request)
                     if movable:
@@ -395,11 +395,9 @@ class SchedulingCycle:
             if limit == 0 or self.budget <= 0:
                 return
 
-    def _with_free_ports(self, job: JobRecord) -> list[DomainFilter]:
-        """Return filters that reject the nodes with too few dynamic host ports. Normally there are none."""
-        return gang.excluding(
-            self.table, self._state.store.dynamic_ports.exhausted(job.namespace, job.free_ports_needed)
-        )
+    def _with_network(self, job: JobRecord) -> list[DomainFilter]:
+        """Return filters that reject the nodes with too few addresses or host ports. Normally there are none."""
+        return gang.excluding(self.table, self._state.store.without_network(job))
 
     def _place_pinned(self, job: JobRecord, limit: int) -> None:
         """Like `_place_allocations`, where each allocation may be pinned to another node and none holds up the rest."""
@@ -407,7 +405,7 @@ class SchedulingCycle:
         # Ruling out nodes in one step keeps those that are full from using up the budget of every cycle.
         priority = PRIORITY_LOWEST if job.spec.preemption == "Never" else job.spec.priority
         usable = within_reach(self._state, self.table, priority, request).copy()
-        usable[store.dynamic_ports.exhausted(job.namespace, job.free_ports_needed)] = False
+        usable[store.without_network(job)] = False
         any_usable = usable.any()
         for key, ordinal in self._unplaced(job):
             if not any_usable or (job.is_system and not usable[job.status.nodes[ordinal]]):
@@ -494,7 +492,7 @@ class SchedulingCycle:
         *, preempts: bool = False,
     ) -> bool:  # fmt: skip
         """Place these allocations on nodes that pass `within`. Place none and return False unless all fit."""
-        within = [*within, *self._with_free_ports(job)]
+        within = [*within, *self._with_network(job)]
         cache, picker = self.table.cache, NodePicker(self.table, job.id, request, within, self._withheld)
         found, victims = list[InFlightPlacement](), list[Victims]()
         stopping, slot, freed_for = dict(self._stopping), None, 0
@@ -617,7 +615,7 @@ class SchedulingCycle:
         """Return whether only freed capacity can help the job, whatever happens to affinity and spread."""
         if request.ports or self.table.needs_hardware(request) or self._state.store.failures.repeated(job):
             return False
-        if job.is_pinned or self._state.store.dynamic_ports.exhausted(job.namespace, job.free_ports_needed):
+        if job.is_pinned or self._state.store.without_network(job):
             return False
         return not self.table.has_workload_rules(request) or lacks_capacity(
             self._state, self.table, job.spec.priority, request

@@ -24,10 +24,10 @@ from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.engine.rules import gpus
 from scheduler.engine.rules.cpus import CpuPool
 from scheduler.engine.rules.domain_counts import DomainFilter, combined_mask
-from scheduler.engine.rules.selectors import Int64s, Mask, matches
+from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import FIT_THRESHOLD
-from scheduler.model.types import JOB_LABEL, PRIORITY_MAX, GpuShare, Requirement
+from scheduler.model.types import JOB_LABEL, PRIORITY_MAX, GpuShare, Requirement, matches
 from scheduler.state.fsm import FSM
 from scheduler.state.tables.budgets import ProtectedAttempts
 from scheduler.state.tables.jobs import JobRecord, JobTable

@@ -87,7 +87,7 @@ class ForkFeed(CatalogFeed):
                 if overrides(each) and each != base.endpoints.get(job, {}).get(key)
             ),
             policies=policies,
-            nodes=tuple(now.nodes.items()) if policies else (),
+            jobs=tuple(each for job, each in now.jobs.items() if job in jobs and each != base.jobs.get(job)),
             gone_services=tuple(job for job in jobs if job in known and job not in now.services),
             gone_endpoints=tuple(
                 key

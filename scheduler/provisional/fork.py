@@ -288,8 +288,8 @@ class Fork:
         """Yield a job's merge in parts that each fit in a command. The attempts go with the last edits."""
         store, job = self.state.store, self.state.store.jobs.by_id[name]
         service = store.services.named.get(name)
-        addresses = ((service.address, 1), *service.blocks) if service and service.has_job else ()
-        empty = JobMerge(name, self.ledger.changed[name], addresses=addresses)
+        virtual_ip = service.address if service and service.has_job else 0
+        empty = JobMerge(name, self.ledger.changed[name], virtual_ip=virtual_ip)
         rows = [row for row in job.newest.tolist() if row != NONE and store.attempts.epoch[row] >= self.ledger.first]
         attempts = tuple(self._attempt(job, row) for row in rows)
         last = replace(empty, attempts=attempts, runtime_digest=runtime_digest(job.spec), pins=job.spec.pins)
@@ -314,6 +314,7 @@ class Fork:
             placed_ms=attempts.placed_ms[row], started_ms=attempts.started_ms[row], ready_ms=attempts.ready_ms[row],
             host_ports=tuple(port for port in held if port in DYNAMIC_PORTS), wanted=wanted,
             exit=end and _shortened(end), ended_ms=attempts.ended_ms[row], failures=attempts.failures[row],
+            address=store.address_of(row),
         )  # fmt: skip
 
 

@@ -66,6 +66,7 @@ from scheduler.leases.renewals import RenewalForwarder
 from scheduler.leases.table import MS_NS, LeaseTiming
 from scheduler.model.agent_protocol import PROVISIONAL_PATH, PROVISIONAL_REFUSAL, SESSION_PATH
 from scheduler.model.commands import VERSION, Command, RegisterNode
+from scheduler.model.network import ClusterNetwork
 from scheduler.protocols import NoTrace
 from scheduler.provisional.catalog import ForkFeed
 from scheduler.provisional.journal import Journal
@@ -504,6 +505,7 @@ class Replica:
             timing=lease_timing(config),
             sessions_max=config.links.connections_max - min(PEER_CONNECTIONS, config.links.connections_max // 2),
             admissions_per_s=config.links.admissions_per_s,
+            network=ClusterNetwork(config.network.range, config.network.subnet_prefix, config.network.vxlan_port),
         )
         self._add_provisional(registry)
         self.sessions = registry(

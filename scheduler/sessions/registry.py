@@ -37,6 +37,7 @@ from scheduler.model.agent_protocol import (
     SessionAccepted,
 )
 from scheduler.model.commands import RegisterNode
+from scheduler.model.network import ClusterNetwork
 from scheduler.model.node_metrics import NodeMetrics
 from scheduler.model.resources import vector
 from scheduler.model.types import NAME_PATTERN
@@ -117,11 +118,13 @@ class SessionRegistry:
         timing: LeaseTiming,
         sessions_max: int,
         admissions_per_s: int,
+        network: ClusterNetwork | None = None,
         check_open: Callable[[], None] = lambda: None,
         for_agent: Callable[[Desired], Desired] = lambda desired: desired,
         is_member: Callable[[str], bool] = lambda _: True,
         catalog: CatalogFeed | None = None,
     ) -> None:
+        self._network = network
         self._check_open = check_open
         self._for_agent = for_agent
         self._is_member = is_member
@@ -413,6 +416,7 @@ class SessionRegistry:
             cpus=hello.cpus,
             pool=hello.pool,
             bridge=hello.bridge,
+            network=self._network,
         )
         applied = await self._proposer.propose(command, timeout_s=REGISTER_S)
         if applied.result.code:

@@ -15,7 +15,19 @@ from msgspec import Raw, Struct
 from msgspec.structs import replace
 
 from scheduler.model.agent_protocol import FRAME_BYTES_MAX
-from scheduler.model.catalog import LISTS, Catalog, CatalogUpdate, Endpoint, Policy, Service, ServicePort, paginate
+from scheduler.model.catalog import (
+    LISTS,
+    Catalog,
+    CatalogChanges,
+    CatalogUpdate,
+    Endpoint,
+    JobEntry,
+    Policy,
+    Service,
+    ServicePort,
+    paginate,
+)
+from scheduler.model.network import NodeSubnet
 from scheduler.model.routes import Backend
 from scheduler.model.types import PortMapping
 from scheduler.state.apply.deployment import canary_versions
@@ -34,7 +46,11 @@ JOBS_LISTED_MAX: Final = 100
 STEP_ENTRIES: Final = 500
 """How many entries are derived or encoded at a time: a few milliseconds of work."""
 _ITEMS_PER_ENTRY: Final = 16
-"""This many jobs, ports or labels inside a service or policy are as much work as another entry."""
+"""This many jobs, ports or labels inside an entry are as much work as another entry."""
+_BYTES_PER_ENTRY: Final = 256
+"""The same for the encoded rules of a policy."""
+_UNEVEN: Final = ("services", "policies", "jobs")
+"""The lists whose entries differ much in size."""
 
 
 class Cursor(Struct):
@@ -69,51 +85,28 @@ class _Delta:
     def __init__(self, since: int, version: int, update: CatalogUpdate) -> None:
         self.since, self.version, self.index = since, version, update.index
         self.size = sum(len(getattr(update, name)) for name in LISTS)
-        self.size += sum(map(_extra_size, update.services)) + sum(map(_extra_size, update.policies))
+        self.size += sum(_extra_size(each) for name in _UNEVEN for each in getattr(update, name))
         self.parts = [_Part(update)] if self.size <= STEP_ENTRIES else list(map(_Part, _split(update)))
 
 
-def _extra_size(entry: Service | Policy) -> int:
+def _extra_size(entry: Service | Policy | JobEntry) -> int:
     """Return how many further entries a large one counts as."""
     if isinstance(entry, Service):
         return (len(entry.jobs) + len(entry.ports)) // _ITEMS_PER_ENTRY
-    return sum(1 + len(rule.labels) + len(rule.ports) for rule in entry.rules) // _ITEMS_PER_ENTRY
+    if isinstance(entry, JobEntry):
+        return len(entry.labels) // _ITEMS_PER_ENTRY
+    return len(msgspec.msgpack.encode(entry)) // _BYTES_PER_ENTRY
 
 
 def _split(update: CatalogUpdate) -> Iterator[CatalogUpdate]:
     for name in LISTS:
         entries = getattr(update, name)
         starts: Sequence[int] = range(0, len(entries), STEP_ENTRIES)
-        if entries and name in ("services", "policies"):
+        if entries and name in _UNEVEN:
             sizes = list(accumulate((1 + _extra_size(each) for each in entries[:-1]), initial=0))
             starts = list(dict.fromkeys(bisect_left(sizes, size) for size in range(0, sizes[-1] + 1, STEP_ENTRIES)))
         for first, end in pairwise((*starts, len(entries))):
-            yield CatalogUpdate(0, update.index, **{name: entries[first:end]})
-
-
-class _Changes(Struct):
-    """The newest value of each changed entry by its key, or None if it is gone."""
-
-    services: dict[str, Service | None] = {}
-    endpoints: dict[tuple[str, int], Endpoint | None] = {}
-    policies: dict[str, Policy | None] = {}
-    nodes: dict[str, tuple[str, str] | None] = {}
-
-    def __len__(self) -> int:
-        return sum(map(len, msgspec.structs.astuple(self)))
-
-    def add(self, delta: CatalogUpdate) -> None:
-        self.services |= dict.fromkeys(delta.gone_services) | {each.id: each for each in delta.services}
-        self.endpoints |= dict.fromkeys(delta.gone_endpoints) | {(e.allocation, e.epoch): e for e in delta.endpoints}
-        self.policies |= dict.fromkeys(delta.gone_policies) | {each.job: each for each in delta.policies}
-        self.nodes |= dict.fromkeys(delta.gone_nodes) | {each[0]: each for each in delta.nodes}
-
-    def as_update(self, index: int) -> CatalogUpdate:
-        lists: dict[str, Any] = {}
-        for name, entries in msgspec.structs.asdict(self).items():
-            lists[name] = tuple(each for each in entries.values() if each is not None)
-            lists[f"gone_{name}"] = tuple(key for key, each in entries.items() if each is None)
-        return CatalogUpdate(0, index, **lists)
+            yield CatalogUpdate(0, update.index, network=update.network, **{name: entries[first:end]})
 
 
 class CatalogFeed:
@@ -132,7 +125,7 @@ class CatalogFeed:
         self._state = state
         self._store: StateStore | None = None
         self._deltas: deque[_Delta] = deque(maxlen=DELTAS_KEPT)
-        self._changes: _Changes | None = None
+        self._changes: CatalogChanges | None = None
         """Those after `sealed_version`. None while a new store's catalog is built, which no delta leads to."""
         self._has_changed = False
         self._index = 0
@@ -206,7 +199,7 @@ class CatalogFeed:
         """Make one delta of the changes since the last call. Does nothing in the middle of a large change."""
         if not self._has_changed and self.version != self.sealed_version:
             self._deltas.extend(self._after(self.sealed_version))
-            self.sealed_version, self._changes = self.version, _Changes()
+            self.sealed_version, self._changes = self.version, CatalogChanges()
 
     def refresh(self) -> None:
         """Bring `catalog` up to date with the state."""
@@ -228,7 +221,7 @@ class CatalogFeed:
             if entries <= 0:
                 break
             slots.append(slot)
-            entries -= 1 + len(store.nodes.with_ports.get(slot, ())) + len(self._on_node.get(slot, ())) // 4
+            entries -= 1 + len(store.nodes.with_endpoints.get(slot, ())) + len(self._on_node.get(slot, ())) // 4
         delta = self._delta(store, _take(self._slots, slots), names)
         if delta != CatalogUpdate(0, delta.index):
             self.catalog.merge(delta)
@@ -241,7 +234,7 @@ class CatalogFeed:
             self.version, self._has_changed = self.version + 1, False
             self._index = self.catalog.index = self._state.index
         if self._changes is None:
-            self.sealed_version, self._changes = self.version, _Changes()
+            self.sealed_version, self._changes = self.version, CatalogChanges()
         elif len(self._changes) > STEP_ENTRIES:
             self.seal()
         return True
@@ -257,7 +250,7 @@ class CatalogFeed:
         if is_new:
             self._store, self.catalog, self._changes, self._has_changed = store, Catalog(), None, True
             self._on_node, self._kinds, self._canaries = {}, {}, {}
-            self._slots = dict.fromkeys(store.nodes.with_ports)
+            self._slots = dict.fromkeys(store.nodes.slot_of.values())
             self._names = dict.fromkeys([*store.services.named.number_of, *store.jobs.networked])
             self._deltas.clear()
         if is_new or store.routes.changed:
@@ -296,15 +289,32 @@ class CatalogFeed:
             for key, old in before.items():
                 gone_endpoints.append(key)
                 self._count(old, -1)
-        addresses: dict[str, str | None] = dict.fromkeys(now.nodes) if gone_policies else {}
-        if policies or len(now.policies) > len(gone_policies):
-            listed = [store.nodes.names[slot] for slot in slots] if now.policies else store.nodes.slot_of
-            addresses = {name: entry.address if (entry := store.nodes.entry(name)) else None for name in listed}
-        nodes, gone_nodes = _compare(now.nodes, addresses)
+        on_slots = [store.nodes.names[slot] for slot in slots]
+        nodes, gone_nodes = _compare(now.nodes, {name: _node(store, name) for name in on_slots})
+        touched = {key[0].rpartition(".")[0]: None for key in (*endpoints, *gone_endpoints)}
+        jobs, gone_jobs = _compare(now.jobs, {name: self._job(store, name) for name in (*names, *touched)})
         return CatalogUpdate(
-            0, self._state.index, 0, tuple(services.values()), tuple(endpoints.values()), tuple(policies.values()),
-            tuple(nodes.items()), gone_services, tuple(gone_endpoints), gone_policies, gone_nodes,
-        )  # fmt: skip
+            0,
+            self._state.index,
+            services=tuple(services.values()),
+            endpoints=tuple(endpoints.values()),
+            policies=tuple(policies.values()),
+            nodes=tuple(nodes.values()),
+            jobs=tuple(jobs.values()),
+            gone_services=gone_services,
+            gone_endpoints=tuple(gone_endpoints),
+            gone_policies=gone_policies,
+            gone_nodes=gone_nodes,
+            gone_jobs=gone_jobs,
+            network=store.nodes.subnets.network if nodes else None,
+        )
+
+    def _job(self, store: StateStore, name: str) -> JobEntry | None:
+        job = store.jobs.get(name)
+        if job is None or name not in self._kinds:
+            return None
+        entry = JobEntry(name, job.spec.rules.labels, job.spec.workload.subdomain)
+        return None if entry == JobEntry(name) else entry
 
     def _count(self, endpoint: Endpoint, change: int) -> None:
         job, kind = endpoint.job, _kind(endpoint)
@@ -320,8 +330,7 @@ class CatalogFeed:
         if row is None:
             return None
         if (spec := row.spec) is not None:
-            rows = map(store.services.named.get, store.jobs.selections.jobs_of[name])
-            jobs = sorted(each.id for each in rows if each is not None and each.has_job)
+            jobs = sorted(store.jobs.selections.jobs_of[name])
             address = "" if spec.headless else format_address(row.address)
             return Service(spec.namespace, spec.name, address, spec.ports, tuple(jobs), spec.publish_not_ready)
         if job is None or job.stopped or not job.spec.workload.ports:
@@ -405,16 +414,23 @@ def _compare(before: Mapping[K, V], after: Mapping[K, V | None]) -> tuple[dict[K
 
 def _policy(store: StateStore, name: str) -> Policy | None:
     job = store.jobs.get(name)
-    return None if job is None or job.spec.ingress is None else Policy(name, job.spec.ingress)
+    if job is None or (job.spec.ingress is None and job.spec.egress is None):
+        return None
+    return Policy(name, job.spec.ingress, job.spec.egress)
+
+
+def _node(store: StateStore, name: str) -> NodeSubnet | None:
+    entry = store.nodes.entry(name)
+    return NodeSubnet(name, entry.address, entry.subnet) if entry and entry.subnet and entry.bridge else None
 
 
 def _endpoints(store: StateStore, slot: int, canaries: Mapping[str, range]) -> dict[tuple[str, int], Endpoint]:
     attempts, node, found = store.attempts, store.nodes.entries[slot], {}
-    for row in store.nodes.with_ports.get(slot, ()):
+    for row in store.nodes.with_endpoints.get(slot, ()):
         job, ordinal = store.job_of(row), attempts.ordinal[row]
         key = job.allocation(ordinal), attempts.epoch[row]
         found[key] = Endpoint(
-            *key, store.services.address_of(job.id, ordinal), node.node, node.address, attempts.mappings[row],
+            *key, store.address_of(row), node.node, node.address, attempts.mappings.get(row, ()),
             attempts.is_ready(row), terminating=bool(attempts.stop_index[row] or node.lost_index),
             canary=attempts.version[row] in canaries.get(job.id, ()),
         )  # fmt: skip
@@ -422,7 +438,14 @@ def _endpoints(store: StateStore, slot: int, canaries: Mapping[str, range]) -> d
 
 
 def _serves(service: Service, endpoint: Endpoint) -> bool:
-    return not service.ports or any(port.target(endpoint.ports) for port in service.ports)
+    if not service.ports or not service.address:
+        return True
+    return any(_is_number(port) or port.target(endpoint.ports) for port in service.ports)
+
+
+def _is_number(port: ServicePort) -> bool:
+    """Return whether a port's target is a number, which a job on the bridge network need not declare."""
+    return not isinstance(port.target_port, str)
 
 
 def _warnings(store: StateStore, service: Service) -> list[str]:
@@ -438,8 +461,13 @@ def _warnings(store: StateStore, service: Service) -> list[str]:
 
 def _missing_ports(service: Service, job: JobRecord) -> list[str]:
     declared = job.spec.workload.port_mappings()
-    missing = [f"port {p.target_port or p.port}/{p.protocol}" for p in service.ports if p.target(declared) is None]
+    is_bridged = job.spec.workload.network != "host"
+    missing = [
+        port for port in service.ports if port.target(declared) is None and not (is_bridged and _is_number(port))
+    ]
     return [
-        f"job {job.id} matches the selector but does not declare {what}; add it to the job's ports"
-        for what in missing or ([] if declared else ["a port"])
+        f"job {job.id} matches the selector but does not declare port {port.target_port or port.port}/{port.protocol}; "
+        "add it to the job's ports"
+        for port in needed
+        if port.target(declared) is None
     ]

@@ -121,6 +121,9 @@ def _rebuild_usage(store: StateStore, rows: Int64s) -> None:
     epochs = attempts.epoch.gather(live)
     for slot, members in _groups(slots):
         nodes.rows[slot] = dict(zip(live[members].tolist(), epochs[members].tolist(), strict=True))
+        nodes.count_addresses(slot)
+    for row in live[attempts.address.gather(live) != 0].tolist():
+        nodes.add_endpoint(attempts.node[row], row)
     for priority, members in _groups(priorities):
         amounts = attempts.vectors(live[members], nodes.capacities.resources)
         nodes.by_priority.allocate_many(live[members], slots[members], amounts, priority)
@@ -170,7 +173,7 @@ def _count_holding(store: StateStore) -> dict[int, int]:
     return dict(zip(numbers.tolist(), counts.tolist(), strict=True))
 
 
-FORMAT: Final = 7
+FORMAT: Final = 8
 """The version of the stream and the digest. Raise it whenever the bytes of a page change."""
 CHUNK_BYTES: Final = 256 << 10
 _OBJECT_BYTES_MAX: Final = PAGE_BYTES_MAX

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Sequence
+from ipaddress import IPv4Address, IPv4Network
 from typing import Any, Final
 
 import numpy as np
@@ -37,6 +38,7 @@ from scheduler.state.tables.allocations import (
     IS_LIVE,
     IS_STOPPABLE,
     NONE,
+    ON_HOST,
     UNKNOWN_CODE,
     AttemptTable,
     Failures,
@@ -230,6 +232,7 @@ class StateStore:
             elif attempt.started_ms:
                 attempts.ready_ms[row] = min(attempt.ready_ms, time_ms)
                 self.note_started(row, attempt.started_ms)
+            self.note_address(row, attempt.address)
             self.nodes.touch_endpoints(slot)
         else:  # it holds nothing, so it needs no free capacity
             before = job.newest_row(ordinal)
@@ -326,6 +329,50 @@ class StateStore:
             attempts.lost_index[row] = 0
             self.update_pending(self.job_of(row), attempts.ordinal[row])
 
+    def note_address(self, row: int, address: str) -> None:
+        """Record the address that a node reports for a live attempt, which is "" outside the bridge network.
+
+        An address outside the node's subnet is ignored, so a node cannot attract or pass for another's traffic.
+        """
+        attempts, slot = self.attempts, self.attempts.node[row]
+        if attempts.address[row] and not address:
+            return
+        node = self.nodes.entries[slot]
+        mode = self.jobs.spec_of(self.job_of(row), attempts.version[row]).workload.network
+        if address and node.subnet and IPv4Address(address) in IPv4Network(node.subnet):
+            attempts.address[row] = int(IPv4Address(address))
+        elif mode == "host" or (not mode and not node.bridge):
+            attempts.address[row] = ON_HOST
+        else:
+            return
+        self.nodes.add_endpoint(slot, row)
+
+    def address_of(self, row: int) -> str:
+        """Return the address of a live attempt, which is its node's on the host network, or ""."""
+        number = self.attempts.address[row]
+        if number == ON_HOST:
+            return self.nodes.entries[self.attempts.node[row]].address
+        return str(IPv4Address(number)) if number else ""
+
+    def without_addresses(self, job: JobRecord) -> list[int]:
+        """Return the slots of the nodes whose subnet has too few free addresses for the job.
+
+        A gang's plan must not be rejected in part, so a node needs an address for each member that would fit on it.
+        """
+        nodes = self.nodes
+        if not job.needs_address or not job.spec.gang:
+            return sorted(nodes.without_addresses) if job.needs_address else []
+        cpu, lacking = max(1, job.need.cpu_millicores), []
+        for slot in nodes.slot_of.values():
+            members = min(job.replicas - job.live, nodes.allocatable[0][slot] // cpu)
+            if (free := nodes.free_addresses(slot)) is not None and free < max(1, members):
+                lacking.append(slot)
+        return lacking
+
+    def without_network(self, job: JobRecord) -> list[int]:
+        """Return the slots of the nodes that lack addresses or dynamic host ports for the job. Normally none do."""
+        return [*self.without_addresses(job), *self.dynamic_ports.exhausted(job.namespace, job.free_ports_needed)]
+
     def end(self, row: int, end: Exit, *, index: int, time_ms: int) -> Change:
         """Record that an attempt has ended. This is the only operation that frees capacity."""
         attempts = self.attempts
@@ -345,6 +392,8 @@ class StateStore:
             fields = resource_fields_of(need, ports)
         fields = fields | self.hardware_fields(row)
         self.nodes.release(slot, row, need, ports, attempts.priority[row])
+        if attempts.address[row]:
+            attempts.address[row] = 0
         if ports:
             attempts.mappings.discard(row)
             self.nodes.count_dynamic(slot, job.namespace, ports, -1)

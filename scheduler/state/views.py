@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from ipaddress import IPv4Address
 from itertools import chain, islice, takewhile
 from typing import Any, Final
 
@@ -237,6 +238,8 @@ def describe_attempts(
             "exit": None if end is None else msgspec.to_builtins(end), "ready": attempts.is_ready(row),
             "restarts": attempts.restarts[row], "placed_ms": attempts.placed_ms[row],
         })  # fmt: skip
+        if attempts.address[row] > 0:
+            found[-1]["address"] = str(IPv4Address(attempts.address[row]))
         if ports := attempts.mappings.get(row):
             found[-1]["ports"] = [msgspec.to_builtins(port) for port in ports]
         if failure := attempts.probe_failures.get(row):
@@ -547,6 +550,7 @@ def node(store: StateStore, slot: int) -> dict[str, Any]:
         "boot_id": entry.boot_id,
         "generation": entry.generation,
         "address": entry.address,
+        **({"subnet": entry.subnet, "free_addresses": store.nodes.free_addresses(slot)} if entry.subnet else {}),
         "created_ms": entry.created_ms,
     }
 
@@ -668,7 +672,6 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
     if workload.task.runtime_class_name == AUTO:
         task = msgspec.structs.replace(workload.task, runtime_class_name=attempts.drivers.get(row) or PROCESS)
         workload = msgspec.structs.replace(workload, task=task)
-    address = store.services.address_of(job.id, attempts.ordinal[row]) if workload.ports else ""
     devices = () if gpus is None else gpus.devices
     return Assignment(
         name,
@@ -678,7 +681,6 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
         devices,
         attempts.need(row),
         ports=attempts.mappings[row] if workload.ports else (),
-        address=address,
         labels=spec.rules.labels,
         migration=store.migrations.of(name, epoch) if store.migrations.active else None,
         cpus=attempts.cpus.get(row, ()),

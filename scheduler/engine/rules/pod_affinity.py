@@ -19,8 +19,8 @@ from scheduler.engine.rules.domain_counts import (
     preferred_terms,
     required_label,
 )
-from scheduler.engine.rules.selectors import Int64s, Mask, Topology, matches
-from scheduler.model.types import PodAffinityRules, PodAffinityTerm
+from scheduler.engine.rules.selectors import Int64s, Mask, Topology
+from scheduler.model.types import PodAffinityRules, PodAffinityTerm, matches
 
 Namespaces = Callable[[str], Mapping[str, str] | None]
 """Returns the labels of a namespace, or None if it does not exist."""

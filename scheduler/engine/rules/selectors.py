@@ -13,7 +13,13 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from scheduler.model.types import LABEL_KEY_PATTERN, LABEL_VALUE_PATTERN, NodeTerm, Requirement, WeightedNodeTerm
+from scheduler.model.types import (
+    LABEL_KEY_PATTERN,
+    LABEL_VALUE_PATTERN,
+    NodeTerm,
+    Requirement,
+    WeightedNodeTerm,
+)
 from scheduler.model.units import whole_number
 
 Mask = NDArray[np.bool_]
@@ -41,31 +47,6 @@ def _is_valid(requirement: Requirement) -> bool:
     if operator in ("Exists", "DoesNotExist"):
         return not values
     return operator in ("Gt", "Lt") and len(values) == 1 and whole_number(values[0]) is not None
-
-
-def accepts(requirement: Requirement, value: str | None) -> bool:
-    """Return whether a label value satisfies the requirement. None stands for a missing label."""
-    operator, values = requirement.operator, requirement.values
-    if operator == "In":
-        return value is not None and value in values
-    if operator == "NotIn":
-        return value is None or value not in values
-    if operator == "Exists":
-        return value is not None
-    if operator == "DoesNotExist":
-        return value is None
-    have = None if value is None else whole_number(value)
-    bound = whole_number(values[0]) if values else None
-    if have is None or bound is None:
-        return False
-    return have > bound if operator == "Gt" else have < bound
-
-
-def matches(requirements: Sequence[Requirement] | None, labels: Mapping[str, str]) -> bool:
-    """Return whether the labels meet all requirements. `None` matches nothing, an empty selector everything."""
-    if requirements is None:
-        return False
-    return all(accepts(requirement, labels.get(requirement.key)) for requirement in requirements)
 
 
 def mask_of(slots_with: NodeSlots, count: int) -> Mask:

@@ -13,8 +13,8 @@ from typing import Final
 import numpy as np
 
 from scheduler.engine.rules.domain_counts import CountQuery, DomainFilter, WorkloadIndex, namespace_key, required_label
-from scheduler.engine.rules.selectors import Int64s, Mask, Topology, matches
-from scheduler.model.types import SpreadConstraint
+from scheduler.engine.rules.selectors import Int64s, Mask, Topology
+from scheduler.model.types import SpreadConstraint, matches
 
 HOSTNAME: Final = "kubernetes.io/hostname"
 _FIXED: Final = 1 << 32

@@ -61,11 +61,9 @@ def _shrink(
         name: excess for name, more in growth.items() if (excess := store.usage.excess(namespace, {name: more}, others))
     }
     for job in candidates:
-        addresses = store.services.named.get(job.id) if "virtual-ips" in lacking else None
-        freed = {**job.charge, "virtual-ips": addresses.size + (addresses.spec is None)} if addresses else job.charge
-        if any(freed.get(name) for name in lacking):
+        if any(job.charge.get(name) for name in lacking):
             garbage.append(job)
-            growth.subtract(freed)
+            growth.subtract(job.charge)
             for name in [name for name in lacking if not store.usage.excess(namespace, {name: growth[name]}, others)]:
                 del lacking[name]
         if not lacking or len(garbage) >= gc.COLLECTED_AT_ONCE:

@@ -14,7 +14,7 @@ from scheduler.engine.usage import allocation_usage
 from scheduler.model.commands import SubmitJob, SubmitJobs
 from scheduler.model.resources import requests_of
 from scheduler.model.types import ResolvedJob, job_id
-from scheduler.state.apply import admission, deadlines, gc, job_lifecycle, services, sites
+from scheduler.state.apply import admission, deadlines, gc, job_lifecycle, sites
 from scheduler.state.apply.dependencies import check_cycle
 from scheduler.state.results import AtomicResult, JobResult
 from scheduler.state.store import StateStore
@@ -80,9 +80,6 @@ def _checks(store: StateStore, index: int, submissions: Mapping[str, SubmitJob])
         if isinstance(late := deadlines.admit(store, job, each.job, index, each.time_ms), JobResult):
             yield late
     yield _over_quota(store, index, specs)
-    yield services.check_addresses(
-        store, {name: spec.replicas for name, spec in specs.items() if spec.workload.ports}, index
-    )
 
 
 def _rejected(reason: JobResult) -> AtomicResult:

@@ -158,8 +158,6 @@ def growth(store: StateStore, spec: ResolvedJob, *, restarts: bool = False) -> d
         revisions = max(outcomes, key=lambda kept: sum(revision.size_bytes for revision in kept))
     is_booked = spec.has_deadline and (spec.cron == NO_CRON if job is None else job.is_booked)
     charge = job_charge(spec, encoded_bytes(spec), revisions, is_active=True, is_booked=is_booked)
-    if spec.workload.ports:
-        charge["virtual-ips"] = store.services.missing(name, spec.replicas)
     return difference(charge, NO_CHARGE if job is None else job.charge)
 
 

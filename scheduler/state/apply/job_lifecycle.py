@@ -215,7 +215,7 @@ def put_checked(
         store.update_pending_many(job)
     rollout_events = [] if created else deployment.mark_stable(store, job, index, command.time_ms)
     rollout_events += _put_version(store, job, command, index, created=created, restarts=restarts)
-    rollout_events += services.assign_addresses(store, job, job.replicas, index)
+    rollout_events += services.assign_virtual_ip(store, job, index)
     return _accept(store, job, index, command, digest, outcome, rollout_events)
 
 

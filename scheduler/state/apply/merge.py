@@ -107,7 +107,7 @@ def check_node(store: StateStore, job: JobRecord, attempt: ProvisionalAttempt) -
         return f"host port {taken[0]} is taken"
     with plan_apply.ignoring_attempts(store, [job.newest_row(attempt.ordinal)]):
         rejection = plan_apply.check_constraints(store, job, attempt.node)
-    rejection = rejection or services.check_placement_ports(store, job, attempt.ordinal, attempt.node)
+    rejection = rejection or services.check_placement_network(store, job, attempt.node)
     rejection = rejection or plan_apply.check_quota(store, job) or check_capacity(store, job, attempt)
     return rejection[1] if rejection else ""
 
@@ -158,7 +158,7 @@ class _JobMerger:
     def run(self) -> list[Change]:
         store, part = self._store, self._part
         progress = self._vector.progress(self._command.origin)
-        self._changes += store.services.claim(part.job, part.addresses, self._index)
+        self._changes += store.services.claim(part.job, part.virtual_ip, self._index)
         for edit in part.edits:
             self._skip_own_submission(edit)
             if not is_decided(progress, edit):
@@ -310,7 +310,6 @@ class _JobMerger:
         row = store.adopt(job, slot, attempt, index=index, time_ms=self._command.time_ms)
         if attempt.exit is None:
             plan = Plan((), self._replica, "adopted after a partition", self._command.time_ms, store.shards.epoch)
-            self._changes += services.assign_addresses(store, job, attempt.ordinal + 1, index)
             placement = _placement(job, attempt, attempts.attempt[row])
             kind, fields = plan_apply.bind_event(store, plan, placement, job, row, index)
             fields = fields | {"epoch": attempt.epoch}

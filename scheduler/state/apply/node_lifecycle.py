@@ -168,6 +168,7 @@ def register(store: StateStore, index: int, command: RegisterNode) -> NodeResult
     if old is None:
         return _join(store, index, command)
     rejected = reject_if_in_use(store, index, old, command) or _too_many_resources(store, index, command)
+    rejected = rejected or _no_subnet(store, index, command, old.subnet)
     if rejected is not None:
         return rejected
     outcome = "returned" if has_returned(old, command) else _outcome(old, command)
@@ -183,6 +184,7 @@ def register(store: StateStore, index: int, command: RegisterNode) -> NodeResult
     entry = _registration(command, old.state, old.generation + 1, index, old.created_ms)
     settled = is_settled(store, slot, old, outcome)
     entry = replace(entry, given_labels=old.given_labels, given_taints=old.given_taints, settled=settled)
+    entry = replace(entry, subnet=old.subnet or _take_subnet(store, command))
     entry = with_taint_times(store, old, entry, command.time_ms)
     nodes.put(slot, entry)
     nodes.touch(slot, index)
@@ -255,14 +257,49 @@ def _join(store: StateStore, index: int, command: RegisterNode) -> NodeResult:
             message=f"{NODES_MAX} nodes are registered",
             hint="start another cluster",
         )
-    if (rejected := _too_many_resources(store, index, command)) is not None:
+    rejected = _too_many_resources(store, index, command) or _no_subnet(store, index, command, "")
+    if rejected is not None:
         return rejected
     entry = _registration(command, NodeState.READY, 1, index, command.time_ms)
+    entry = replace(entry, subnet=_take_subnet(store, command))
     slot = store.nodes.add(entry)
     changes = [_node_event("register", entry, index)]
     if slot in store.nodes.evicting:
         changes.append(labels_taints_event(entry, index, command.time_ms, ()))
     return NodeResult(index=index, node=command.node, generation=1, outcome="registered", changes=tuple(changes))
+
+
+def _no_subnet(store: StateStore, index: int, command: RegisterNode, subnet: str) -> NodeResult | None:
+    """Reject a node that needs a subnet and cannot get one. `subnet` is the one that it has."""
+    subnets, network = store.nodes.subnets, command.network
+    if subnet or not command.bridge or network is None:
+        return None
+    if subnets.taken and network != subnets.network:
+        return NodeResult(
+            index=index,
+            node=command.node,
+            code="network-mismatch",
+            message=f"this replica is set to {network}, but the cluster's nodes use {subnets.network}",
+            hint="give all replicas the cluster's network settings; they can change only while no node has a subnet",
+        )
+    if subnets.find(network) is None:
+        return NodeResult(
+            index=index,
+            node=command.node,
+            code="no-free-subnet",
+            message=f"all {network.subnet_count} subnets of the cluster's range {network.range} belong to other nodes",
+            hint="remove nodes that are gone with `skerry node rm`",
+        )
+    return None
+
+
+def _take_subnet(store: StateStore, command: RegisterNode) -> str:
+    """Return a new subnet for a node with a bridge, or else "". The caller has checked that one is free."""
+    if not command.bridge or command.network is None:
+        return ""
+    number = store.nodes.subnets.find(command.network)
+    assert number is not None, "the registration was checked"
+    return store.nodes.subnets.take(command.network, number)
 
 
 def _too_many_resources(store: StateStore, index: int, command: RegisterNode) -> NodeResult | None:
@@ -352,5 +389,6 @@ def _node_event(do: str, entry: Registration, index: int) -> Change:
         "pool": entry.pool,
         "address": entry.address,
         "state": entry.display_state,
+        **({"subnet": entry.subnet} if entry.subnet else {}),
     }
     return "node", fields

@@ -28,7 +28,7 @@ from scheduler.state.apply.preemption import (
     nominate,
     victims_of,
 )
-from scheduler.state.apply.services import assign_addresses, check_placement_ports
+from scheduler.state.apply.services import check_placement_network
 from scheduler.state.evaluations import next_attempt
 from scheduler.state.results import Change, PlanResult, RejectedPlacement
 from scheduler.state.store import StateStore
@@ -107,8 +107,6 @@ def apply_plan(store: StateStore, index: int, plan: Plan) -> PlanResult:
         cpus = free_cpus(store, job, ordinal, placement) if job.exclusive_cpus else None
         row = store.place(job, ordinal, slot, index=index, time_ms=plan.time_ms, cpus=cpus)
         placed.append((placement.allocation, placement.attempt, index))
-        if job.spec.workload.ports:
-            changes += assign_addresses(store, job, ordinal + 1, index)
         changes.append(bind_event(store, plan, placement, job, row, index))
     return PlanResult(index=index, placed=tuple(placed), refused=tuple(rejected), changes=tuple(changes))
 
@@ -236,7 +234,7 @@ def check_rules(
         or check_node(store, job, ordinal, placement, others)
         or check_volumes(store, job, ordinal, placement.node)
         or check_constraints(store, job, placement.node)
-        or check_placement_ports(store, job, ordinal, placement.node)
+        or check_placement_network(store, job, placement.node)
     )
 
 

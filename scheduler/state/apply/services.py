@@ -1,14 +1,12 @@
-"""Apply PutService and RemoveService, and check the virtual IPs and ports of jobs and placements."""
+"""Apply PutService and RemoveService, and check the ports and addresses of jobs and placements."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Final
 
 from msgspec.structs import replace
 
 from scheduler.engine.rules.resources import port_key
-from scheduler.model.catalog import SERVICE_RANGE
 from scheduler.model.commands import PutService, RemoveService
 from scheduler.model.limits import SERVICES_PER_JOB_MAX
 from scheduler.model.types import JOB_LABEL, ResolvedJob, job_id
@@ -16,8 +14,6 @@ from scheduler.state.results import Change, JobResult, ServiceResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 
-_EXHAUSTED: Final = f"the service range {SERVICE_RANGE} has too few free virtual IPs"
-_EXHAUSTED_HINT: Final = "remove services, or stop jobs with ports and wait until they are garbage collected"
 _SELECTED_HINT: Final = "remove a service or narrow its selector; one service can have several ports"
 
 
@@ -41,10 +37,7 @@ def put_service(store: StateStore, index: int, command: PutService) -> ServiceRe
         if holder := _node_port_holder(store, name, port):
             message = f"nodePort {port[0]} is taken by {holder}"
             return ServiceResult(index=index, code="port-taken", message=message, hint="choose another nodePort")
-    row = table.grown(name, 0)
-    if row is None:
-        return ServiceResult(index=index, code="no-free-address", message=_EXHAUSTED, hint=_EXHAUSTED_HINT)
-    row = replace(row, spec=spec)
+    row = replace(table.with_address(name), spec=spec)
     if excess := table.named.excess(row):
         return ServiceResult(index=index, **excess.error())
     changes = table.put(row, index)
@@ -70,7 +63,7 @@ def remove_service(store: StateStore, index: int, command: RemoveService) -> Ser
 
 
 def check_job_ports(store: StateStore, spec: ResolvedJob, index: int) -> JobResult | None:
-    """Reject a job that too many services select, whose host port is a node port, or that lacks virtual IPs."""
+    """Reject a job that too many services select, or whose host port is a node port."""
     workload = spec.workload
     name = job_id(workload.namespace, workload.job)
     selecting = store.jobs.selections.selecting(
@@ -79,33 +72,26 @@ def check_job_ports(store: StateStore, spec: ResolvedJob, index: int) -> JobResu
     if len(selecting) > SERVICES_PER_JOB_MAX:
         message = f"{len(selecting)} services would select {name}, more than {SERVICES_PER_JOB_MAX}"
         return JobResult(index=index, job=name, code="selected-too-often", message=message, hint=_SELECTED_HINT)
-    if not workload.ports:
-        return None
     for port in workload.host_ports():
         if service := store.services.node_ports.get(port):
             return JobResult(
                 index=index, job=name, code="port-taken", message=f"host port {port[0]} is the nodePort of {service}",
                 hint="choose another hostPort, or leave it out to get a dynamic one",
             )  # fmt: skip
-    return check_addresses(store, {name: spec.replicas}, index)
-
-
-def check_addresses(store: StateStore, replicas: Mapping[str, int], index: int) -> JobResult | None:
-    """Reject jobs, given as replicas by ID, for which too few virtual IPs are left."""
-    if name := store.services.first_without_room(replicas):
-        return JobResult(index=index, job=name, code="no-free-address", message=_EXHAUSTED, hint=_EXHAUSTED_HINT)
     return None
 
 
-def check_placement_ports(store: StateStore, job: JobRecord, ordinal: int, node: str) -> tuple[str, str] | None:
-    """Check that a placement can get its dynamic host ports and its virtual IP."""
-    if not job.spec.workload.ports:
-        return None
-    if rejection := check_host_ports(store, job, node):
-        return rejection
-    if excess := store.usage.excess(job.namespace, {"virtual-ips": store.services.missing(job.id, ordinal + 1)}):
-        return "no-free-address", f"{excess.message}; {excess.hint}"
-    return ("no-free-address", _EXHAUSTED) if store.services.grown(job.id, ordinal + 1) is None else None
+def check_placement_network(store: StateStore, job: JobRecord, node: str) -> tuple[str, str] | None:
+    """Check that a placement can get its address and its dynamic host ports."""
+    return check_address(store, job, node) or check_host_ports(store, job, node)
+
+
+def check_address(store: StateStore, job: JobRecord, node: str) -> tuple[str, str] | None:
+    """Check that the node's subnet has an address left, if the job needs one."""
+    slot = store.nodes.slot_of[node]
+    if slot in store.nodes.without_addresses and job.needs_address:
+        return "no-free-address", f"all addresses of the node's subnet {store.nodes.entries[slot].subnet} are in use"
+    return None
 
 
 def check_host_ports(store: StateStore, job: JobRecord, node: str) -> tuple[str, str] | None:
@@ -117,7 +103,8 @@ def check_host_ports(store: StateStore, job: JobRecord, node: str) -> tuple[str,
     return "no-free-port", f"the node's address has too few dynamic host ports left; {share}"
 
 
-def assign_addresses(store: StateStore, job: JobRecord, allocations: int, index: int) -> list[Change]:
-    """Give virtual IPs to a job with ports and to its first `allocations`. The caller has checked that they fit."""
-    row = store.services.grown(job.id, allocations) if job.spec.workload.ports else None
-    return [] if row is None else store.services.put(replace(row, has_job=True), index)
+def assign_virtual_ip(store: StateStore, job: JobRecord, index: int) -> list[Change]:
+    """Give a job with ports the virtual IP of its own service, unless it has one."""
+    if not job.spec.workload.ports:
+        return []
+    return store.services.put(replace(store.services.with_address(job.id), has_job=True), index)

@@ -11,6 +11,7 @@ from scheduler.state.results import Change, StatusesResult, StatusResult, StopsR
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE, AttemptTable
 
+STARTING = "starting"
 RUNNING = "running"
 UNREADY = "unready"
 """In the trace, the state of a running attempt that is not ready."""
@@ -56,7 +57,10 @@ def report(store: StateStore, index: int, command: ReportStatus) -> StatusResult
     accepted: list[tuple[str, int, int, str]] = []
     for status in command.reports:
         row = _row_on(store, slot, status)
-        if row == NONE:
+        if status.state == STARTING:  # it has no sequence number, and repeating it does no harm
+            if store.is_live(row):
+                store.note_address(row, status.address)
+        elif row == NONE:
             _handle_unknown(store, slot, status, unknown, index)
         elif not store.is_live(row):
             stale += 1
@@ -164,6 +168,7 @@ def _apply(
     if status.ready != (attempts.ready_ms[row] > 0):
         attempts.ready_ms[row] = max(1, time_ms) if status.ready else 0
     store.note_started(row, time_ms)
+    store.note_address(row, status.address)
 
 
 def bounded(status: AllocationStatus) -> AllocationStatus:

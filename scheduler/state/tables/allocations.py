@@ -32,12 +32,14 @@ UNKNOWN_CODE: Final = STATE_CODE[AllocationState.UNKNOWN]
 PLACED_CODE: Final = STATE_CODE[AllocationState.PLACED]
 RUNNING_CODE: Final = STATE_CODE[AllocationState.RUNNING]
 NONE: Final = -1
+ON_HOST: Final = -1
+"""The address of an attempt on the host network."""
 _NO_RESOURCES: Final[dict[str, int]] = {}
 
 _COLUMNS: Final = (
     "job", "ordinal", "attempt", "epoch", "node", "state", "version", "cpu", "memory", "pids", "storage",
     "pid", "sequence", "placed_ms", "started_ms", "ended_ms", "streak", "failures", "stop_index", "previous",
-    "fence", "lost_index", "priority", "replaceable", "ready_ms", "restarts",
+    "fence", "lost_index", "priority", "replaceable", "ready_ms", "restarts", "address",
 )  # fmt: skip
 
 _PLACED: Final = (
@@ -108,6 +110,8 @@ class AttemptTable:
         """Since when the node reports the attempt as ready, in Unix milliseconds, or 0. Use `is_ready`."""
         self.restarts = c["restarts"]
         """How many attempts in a row before this one ended or were lost without being stopped, in this revision."""
+        self.address = c["address"]
+        """A live attempt's IPv4 address as a number, `ON_HOST`, or 0 until its node has reported one."""
         self._placed = tuple(c[name] for name in _PLACED)
         self.ports: Objects[tuple[int, ...]] = Objects(tuple[int, ...])
         self.mappings: Objects[tuple[PortMapping, ...]] = Objects(tuple[PortMapping, ...], _share_names)

@@ -301,6 +301,11 @@ class JobRecord(Struct, eq=False, gc=False):
         return ordinal < self.wanted and not (self.is_system and self.status.nodes[ordinal] == _NONE)
 
     @property
+    def needs_address(self) -> bool:
+        """Whether its allocations take an address from their node's subnet."""
+        return self.spec.workload.network in ("", "bridge")
+
+    @property
     def free_ports_needed(self) -> int:
         """How many dynamic host ports must be free on a node. All nodes of a gang may share one address."""
         return self.dynamic_ports * (self.replicas if self.spec.gang else 1)
@@ -404,9 +409,9 @@ class JobTable:
         self.with_timed_tolerations: dict[int, None] = {}
         """Numbers of the jobs with `tolerationSeconds` in any retained revision."""
         self.networked: dict[str, None] = {}
-        """IDs of the jobs that have had ports or ingress rules."""
+        """IDs of the jobs that have had ports, network rules, labels or a subdomain."""
         self.networked_changed: dict[str, None] = {}
-        """Those of them that changed since the catalog was last updated."""
+        """The IDs in `networked` of the jobs that changed since the last catalog update."""
         self.unblock_events = 0
         """Counts changes that may unblock a job without freeing capacity: budgets, quotas, priorities and stops."""
         self.pending: dict[str, None] = {}
@@ -513,7 +518,7 @@ class JobTable:
         self.recharge(record)
         if self.workloads.put(record.id, record.group):
             self.selections.put_job(record.id, record.namespace, record.group.labels)
-        if record.spec.workload.ports or record.spec.ingress is not None or record.id in self.networked:
+        if record.id in self.networked or _shapes_catalog(record.spec):
             self.networked[record.id] = self.networked_changed[record.id] = None
         self.gpu_demand.put(record.number, record.spec)
         set_member(self.gangs, record.number, record.spec.gang)
@@ -712,3 +717,9 @@ def set_member(index: dict[int, None], key: int, is_member: bool) -> None:
 def is_ordinal(text: str) -> bool:
     """Return whether `text` is a canonical ordinal, as at the end of an allocation id."""
     return text.isdigit() and text.isascii() and len(text) <= 9 and (text[0] != "0" or text == "0")
+
+
+def _shapes_catalog(spec: ResolvedJob) -> bool:
+    """Return whether the catalog has more to say about a job than its endpoints."""
+    has_rules = spec.ingress is not None or spec.egress is not None
+    return has_rules or bool(spec.workload.ports or spec.workload.subdomain or spec.rules.labels)

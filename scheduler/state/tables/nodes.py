@@ -24,6 +24,7 @@ from scheduler.engine.rules.selectors import Mask, Topology
 from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import RemovePool, SetPool
 from scheduler.model.limits import POOLS_MAX
+from scheduler.model.network import ClusterNetwork
 from scheduler.model.rebalancing import NO_REBALANCING, RebalancePolicy, Round
 from scheduler.model.resources import EXTENDED_FROM, NO_OVERCOMMIT, Overcommit, amounts_of, vector
 from scheduler.model.types import (
@@ -268,6 +269,8 @@ class Registration(Struct, frozen=True):
     bridge: bool = True
     """Whether the node has a bridge network. Without one, workloads use the host network by default."""
     cpus: Cpus = NO_CPUS
+    subnet: str = ""
+    """Its part of the cluster's range. It gets one when it first has a bridge, and keeps it until it is removed."""
 
     @property
     def is_schedulable(self) -> bool:
@@ -299,6 +302,39 @@ def identity_hash(text: str) -> int:
     return int.from_bytes(blake2b(text.encode(), digest_size=8).digest(), "little") >> 1
 
 
+class Subnets:
+    """Assigns subnets to nodes in turn, so that the subnet of a removed node is reused as late as possible.
+
+    A removed node may still be running workloads behind a partition.
+    """
+
+    def __init__(self) -> None:
+        self.network: ClusterNetwork | None = None
+        self.taken: set[str] = set()
+        self._cursor = 0
+
+    def find(self, network: ClusterNetwork) -> int | None:
+        """Return the number of the next free subnet, or None."""
+        count = network.subnet_count
+        if len(self.taken) >= count:
+            return None
+        numbers = (number % count for number in range(self._cursor, self._cursor + count))
+        return next(number for number in numbers if network.subnet(number) not in self.taken)
+
+    def take(self, network: ClusterNetwork, number: int) -> str:
+        """Return the subnet that `find` has found, and continue after it."""
+        self.network, self._cursor = network, number + 1
+        return network.subnet(number)
+
+    def section(self) -> Section:
+        """Return the replicated section."""
+
+        def load(value: tuple[ClusterNetwork | None, int]) -> None:
+            self.network, self._cursor = value
+
+        return Value(tuple[ClusterNetwork | None, int], lambda: (self.network, self._cursor), load)
+
+
 class NodeTable:
     """All nodes, by slot. `pools` supplies the overcommit factors."""
 
@@ -319,8 +355,11 @@ class NodeTable:
         self.stops = StopRecords()
         self.port_holders: dict[int, dict[int, int]] = {}
         """port → slot → row."""
-        self.with_ports: dict[int, dict[int, None]] = {}
-        """The rows of the live attempts that have ports, by slot."""
+        self.with_endpoints: dict[int, dict[int, None]] = {}
+        """The rows of the live attempts that have an address or ports, by slot."""
+        self.subnets = Subnets()
+        self.without_addresses: dict[int, None] = {}
+        """Slots of the nodes that have as many live attempts as their subnet has addresses."""
         self.dynamic_held = Counter[str]()
         """How many dynamic host ports are held, by node address."""
         self.dynamic_held_by: dict[str, Counter[str]] = {}
@@ -328,7 +367,7 @@ class NodeTable:
         self._dynamic_held_on: dict[int, Counter[str]] = {}
         """The same by slot and namespace."""
         self.endpoints_changed: dict[int, None] = {}
-        """Slots whose registration or attempts with ports changed since the catalog was last updated."""
+        """Slots whose registration or endpoints changed since the catalog was last updated."""
         self.draining: dict[int, None] = {}
         """Slots of the draining nodes."""
         self.evicting: dict[int, None] = {}
@@ -412,9 +451,10 @@ class NodeTable:
         old = self.entries[slot]
         gone = replace(
             old, capacity=Capacity(0, 0, 0), state=NodeState.READY, generation=old.generation + 1, labels={}, taints=(),
-            given_labels={}, given_taints=(), gpus=NO_GPUS, cpus=NO_CPUS, tainted_ms=UNSET,
+            given_labels={}, given_taints=(), gpus=NO_GPUS, cpus=NO_CPUS, tainted_ms=UNSET, subnet="",
         )  # fmt: skip
         self.removed[slot] = index
+        self.subnets.taken.discard(old.subnet)
         self.put(slot, gone)
         self.touch(slot, index)
         del self.slot_of[old.node]
@@ -436,6 +476,8 @@ class NodeTable:
             self.label_index.put(slot, registration)
 
     def _note_state(self, slot: int, registration: Registration) -> None:
+        if registration.subnet:
+            self.subnets.taken.add(registration.subnet)
         set_member(self.draining, slot, registration.state is NodeState.DRAINING)
         set_member(
             self.evicting, slot, any(taint.effect is TaintEffect.NO_EXECUTE for taint in registration.all_taints())
@@ -459,6 +501,7 @@ class NodeTable:
         own: dict[str, Section] = {
             "nodes/entries": self.entries, "nodes/stops": self.stops.pages, "nodes/removed": self.removed,
             "nodes/lease": Value(int, lambda: self.lease_bound_ms, partial(setattr, self, "lease_bound_ms")),
+            "nodes/subnets": self.subnets.section(),
         }  # fmt: skip
         return {**self.table.sections("nodes"), **own}
 
@@ -476,7 +519,23 @@ class NodeTable:
         self.table.columns["generation"][slot] = registration.generation
         self.table.columns["ready"][slot] = int(registration.is_schedulable)
         self._update_capacity(slot, registration)
+        self.count_addresses(slot)
         self.endpoints_changed[slot] = None
+
+    def free_addresses(self, slot: int) -> int | None:
+        """Return how many more attempts a node has addresses for, or None if it has no subnet.
+
+        Every live attempt counts, as for Kubernetes' ``maxPods``, because only the agent knows which addresses it has
+        handed out.
+        """
+        entry, network = self.entries[slot], self.subnets.network
+        if network is None or not entry.subnet or not entry.bridge:
+            return None
+        return max(0, network.addresses_per_node - len(self.rows[slot]))
+
+    def count_addresses(self, slot: int) -> None:
+        """Update `without_addresses` after a change of the node or its attempts."""
+        set_member(self.without_addresses, slot, self.free_addresses(slot) == 0)
 
     def _update_capacity(self, slot: int, registration: Registration) -> None:
         self.track_resources(registration.capacity.extended)
@@ -530,6 +589,7 @@ class NodeTable:
         self._add(slot, amounts, 1)
         self.by_priority.allocate(slot, priority, row, amounts)
         self.rows[slot][row] = epoch
+        self.count_addresses(slot)
         if ports:
             self.hold_ports(slot, row, ports)
 
@@ -539,7 +599,12 @@ class NodeTable:
             holders = self.port_holders.setdefault(port, {})
             assert slot not in holders, "two attempts hold one port"
             holders[slot] = row
-            self.with_ports.setdefault(slot, {})[row] = None
+            self.add_endpoint(slot, row)
+
+    def add_endpoint(self, slot: int, row: int) -> None:
+        """List a live attempt in the catalog."""
+        self.with_endpoints.setdefault(slot, {})[row] = None
+        self.endpoints_changed[slot] = None
 
     def count_dynamic(self, slot: int, namespace: str, ports: tuple[int, ...], sign: int) -> None:
         """Count the dynamic ones among an attempt's port keys as held, or as free again if `sign` is -1."""
@@ -562,16 +627,18 @@ class NodeTable:
         self._add(slot, amounts, -1)
         self.by_priority.free(slot, priority, row, amounts)
         del self.rows[slot][row]
+        if slot in self.without_addresses:
+            self.count_addresses(slot)
         for port in ports:
             holders = self.port_holders[port]
             assert holders.pop(slot) == row, "a port is freed by its holder"
             if not holders:
                 del self.port_holders[port]
-        if ports:
+        if row in self.with_endpoints.get(slot, ()):
             self.touch_endpoints(slot)
-            del self.with_ports[slot][row]
-            if not self.with_ports[slot]:
-                del self.with_ports[slot]
+            del self.with_endpoints[slot][row]
+            if not self.with_endpoints[slot]:
+                del self.with_endpoints[slot]
 
     def _add(self, slot: int, amounts: Sequence[int], sign: int) -> None:
         taken = self.capacities.allocated[slot]
@@ -587,12 +654,12 @@ class NodeTable:
         assert index >= next(reversed(self._changed.values()), 0), "`changed_since` stops at the first older change"
         self._changed[slot] = index
         self._changed.move_to_end(slot)
-        if slot in self.with_ports:
+        if slot in self.with_endpoints:
             self.endpoints_changed[slot] = None
 
     def touch_endpoints(self, slot: int) -> None:
         """Record that the node's attempts changed in a way that matters only to the catalog."""
-        if slot in self.with_ports:
+        if slot in self.with_endpoints:
             self.endpoints_changed[slot] = None
 
     def touch_stops(self, slot: int, index: int) -> None:

@@ -5,11 +5,9 @@ Both allocators continue after the last value that they handed out, so a freed v
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
 from collections.abc import Mapping
-from copy import copy
 from ipaddress import IPv4Network
-from itertools import pairwise
+from itertools import chain
 from typing import Final
 
 from msgspec import Struct
@@ -26,48 +24,33 @@ from scheduler.state.tables.usage import ChargedRows, LimitUsage, encoded_bytes,
 
 _RANGE: Final = IPv4Network(SERVICE_RANGE)
 ADDRESSES: Final = _RANGE.num_addresses - 1
-"""Virtual IPs are stored as offsets into the range, from 1 up to but excluding this."""
+"""Virtual IPs are stored as offsets into the range, from 1 up to but excluding this.
 
-Block = tuple[int, int]
-"""Consecutive virtual IPs: (first offset, count)."""
+The limits on jobs and services are far lower, so the range cannot run out.
+"""
 
 
 class ServiceRow(Struct, frozen=True, array_like=True):
-    """The virtual IPs of one ``namespace/name``. A job and a service of the same name share the row."""
+    """The virtual IP of one ``namespace/name``. A job and a service of the same name share the row."""
 
     id: str
     address: int = 0
     """The service's virtual IP."""
-    blocks: tuple[Block, ...] = ()
-    """The virtual IPs of the job's allocations, in order of their ordinals. Each growth at least doubles the total."""
     has_job: bool = False
     """Whether a job of this name has had ports and is not yet garbage collected."""
     spec: ServiceSpec | None = None
 
-    @property
-    def size(self) -> int:
-        """How many allocations have a virtual IP."""
-        return sum(count for _, count in self.blocks)
-
     def charge(self) -> tuple[str, Amounts]:
         """Return the namespace, and what the row counts against the limits."""
-        charge = {"virtual-ips": self.size + bool(self.address)}
+        charge: Amounts = {}
         if self.spec is not None:
-            charge |= {
+            charge = {
                 "services": 1,
                 "service-bytes": encoded_bytes(self.spec),
                 "service-ports": len(self.spec.ports),
                 "node-ports": len(self.spec.node_ports()),
             }
         return namespace_of(self.id), charge
-
-    def address_of(self, ordinal: int) -> str:
-        """Return an allocation's virtual IP, or "" if it has none."""
-        for first, count in self.blocks:
-            if ordinal < count:
-                return format_address(first + ordinal)
-            ordinal -= count
-        return ""
 
 
 def format_address(offset: int) -> str:
@@ -76,7 +59,7 @@ def format_address(offset: int) -> str:
 
 
 class ServiceTable:
-    """Selector services, and the virtual IPs of services and allocations."""
+    """Selector services, and the virtual IPs of all services."""
 
     def __init__(self, usage: LimitUsage, selections: Selections) -> None:
         self._selections = selections
@@ -87,74 +70,17 @@ class ServiceTable:
         """(node port, protocol) -> service ID."""
         self.changed: dict[str, None] = {}
         """IDs of the rows that changed since the catalog was last updated."""
-        self._taken: list[Block] = []
-        """Sorted."""
+        self._taken: set[int] = set()
         self._cursor = 1
 
-    def address_of(self, job: str, ordinal: int) -> str:
-        """Return an allocation's virtual IP, or "" if it has none."""
-        row = self.named.get(job)
-        return "" if row is None else row.address_of(ordinal)
+    def with_address(self, name: str) -> ServiceRow:
+        """Return the row of a name, with a free virtual IP if it has none. Nothing changes until the row is `put`."""
+        return self.named.get(name) or ServiceRow(name, self.next_free())
 
-    def missing(self, name: str, allocations: int) -> int:
-        """Return how many virtual IPs `grown` adds."""
-        row = self.named.get(name) or ServiceRow(name)
-        lacking = allocations - row.size
-        return (max(lacking, row.size) if lacking > 0 else 0) + (not row.address)
-
-    def grown(self, name: str, allocations: int) -> ServiceRow | None:
-        """Return the row with enough virtual IPs for the service and `allocations`, or None if too few are free.
-
-        Nothing changes until the row is `put`.
-        """
-        row = self.named.get(name) or ServiceRow(name)
-        if not (count := self.missing(name, allocations)):
-            return row
-        first = self.find_block(count)
-        blocks = self._find_scattered(count) if first is None else [(first, count)]
-        if not blocks:
-            return None
-        if not row.address:
-            first, length = blocks[0]
-            row, blocks[0] = replace(row, address=first), (first + 1, length - 1)
-        return replace(row, blocks=(*row.blocks, *(block for block in blocks if block[1])))
-
-    def _find_scattered(self, count: int) -> list[Block]:
-        """Return the first free blocks that add up to `count`, or none if too few addresses are free.
-
-        Without this, a namespace could block every large job with a few addresses that are spread over the range.
-        """
-        found = []
-        for before, after in pairwise([(0, 1), *self._taken, (ADDRESSES, 0)]):
-            if length := min(count, after[0] - sum(before)):
-                found.append((sum(before), length))
-                count -= length
-            if not count:
-                return found
-        return []
-
-    def first_without_room(self, allocations: Mapping[str, int]) -> str:
-        """Return the first name that could not be `grown` after those before it, or "". Nothing changes."""
-        trial = copy(self)
-        for name, count in allocations.items():
-            if (row := trial.grown(name, count)) is None:
-                return name
-            held = _blocks(self.named.get(name) or ServiceRow(name))
-            if len(allocations) > 1 and (taken := [block for block in _blocks(row) if block not in held]):
-                trial._taken, trial._cursor = sorted([*trial._taken, *taken]), sum(taken[-1])
-        return ""
-
-    def find_block(self, count: int) -> int | None:
-        """Return the first offset of `count` consecutive free addresses, or None."""
-        for first in (self._cursor, 1):
-            for position in range(max(0, bisect_left(self._taken, (first, 0)) - 1), len(self._taken)):
-                start, length = self._taken[position]
-                if first + count <= start:
-                    break
-                first = max(first, start + length)
-            if first + count <= ADDRESSES:
-                return first
-        return None
+    def next_free(self) -> int:
+        """Return the offset of the first free virtual IP from the cursor on."""
+        offsets = chain(range(self._cursor, ADDRESSES), range(1, self._cursor))
+        return next(offset for offset in offsets if offset not in self._taken)
 
     def put(self, row: ServiceRow, index: int) -> list[Change]:
         """Store a row, or remove it if it has neither a job nor a service. Returns the `address` trace events."""
@@ -169,47 +95,36 @@ class ServiceTable:
         if row.spec != old.spec:
             self._index_spec(row.id, row.spec)
         self.changed[row.id] = None
-        if row.has_job != old.has_job:
-            self.changed |= self._selections.services_of.get(row.id, {})
-        before, after = _blocks(old), _blocks(row)
-        freed, taken = [b for b in before if b not in after], [b for b in after if b not in before]
-        for block in freed:
-            del self._taken[bisect_left(self._taken, block)]
-        for block in taken:
-            insort(self._taken, block)
-            self._cursor = sum(block)
-        return [
-            ("address", {"do": do, "index": index, "owner": row.id, "first": format_address(first), "count": count})
-            for do, blocks in (("free", freed), ("assign", taken))
-            for first, count in blocks
-        ]
+        if row.address == old.address:
+            return []
+        if row.address:
+            self._taken.add(row.address)
+            self._cursor = row.address + 1
+        else:
+            self._taken.discard(old.address)
+        do, address = "assign" if row.address else "free", format_address(row.address or old.address)
+        return [("address", {"do": do, "index": index, "owner": row.id, "address": address})]
 
     def continue_at(self, offset: int) -> None:
         """Hand out the next virtual IPs from this offset on."""
         self._cursor = offset
 
-    def claim(self, job: str, blocks: tuple[Block, ...], index: int) -> list[Change]:
-        """Give a job the virtual IPs that it had provisionally, if they extend those that it has and are free.
+    def claim(self, job: str, offset: int, index: int) -> list[Change]:
+        """Give a job the virtual IP that it had provisionally, if it has none and that one is free.
 
-        They must also fit in its namespace's share. The first block is the service's.
         Returns the `address` trace events.
         """
-        row, cursor = self.named.get(job) or ServiceRow(job), self._cursor
-        have = _blocks(row)
-        if len(blocks) <= len(have) or blocks[: len(have)] != have or blocks[0][1] != 1:
+        if job in self.named or not 0 < offset < ADDRESSES or offset in self._taken:
             return []
-        taken = sorted([*self._taken, *blocks[len(have) :], (0, 1), (ADDRESSES, 1)])
-        if taken[-1] != (ADDRESSES, 1) or any(not a[1] or sum(a) > b[0] for a, b in pairwise(taken)):
-            return []
-        claimed = replace(row, address=blocks[0][0], blocks=blocks[1:], has_job=True)
-        changes = [] if self.named.excess(claimed) else self.put(claimed, index)
+        cursor = self._cursor
+        changes = self.put(ServiceRow(job, offset, has_job=True), index)
         self._cursor = cursor
         return changes
 
     def release_job(self, job: str, index: int) -> list[Change]:
-        """Free the virtual IPs of a job that is garbage collected."""
+        """Free the virtual IP of a job that is garbage collected."""
         row = self.named.get(job)
-        return [] if row is None else self.put(replace(row, has_job=False, blocks=()), index)
+        return [] if row is None else self.put(replace(row, has_job=False), index)
 
     def _index_spec(self, name: str, spec: ServiceSpec | None) -> None:
         if (old := self.specs.pop(name, None)) is not None:
@@ -224,7 +139,7 @@ class ServiceTable:
     def rebuild(self) -> None:
         """Rebuild the derived data after loading."""
         self.named.rebuild()
-        self._taken = sorted(block for row in self.named for block in _blocks(row))
+        self._taken = {row.address for row in self.named}
         for row in self.named:
             self._index_spec(row.id, row.spec)
 
@@ -232,10 +147,6 @@ class ServiceTable:
         """Return the replicated sections."""
         cursor: Value[int] = Value(int, lambda: self._cursor, lambda value: setattr(self, "_cursor", value))
         return {"services/rows": self.named.rows, "services/cursor": cursor}
-
-
-def _blocks(row: ServiceRow) -> tuple[Block, ...]:
-    return ((row.address, 1), *row.blocks) if row.address else ()
 
 
 class DynamicPorts:
