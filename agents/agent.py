@@ -13,7 +13,6 @@ import resource
 import signal
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import structlog
 import uvloop
@@ -35,6 +34,7 @@ from agents.local_volumes import LocalVolumes
 from agents.logs import LogFiles, LogService, ReadOutput
 from agents.metrics import MetricsTracker, Operations
 from agents.migration.transfer import Endpoint, TlsEndpoint
+from agents.network.manager import NodeNetwork
 from agents.provisional import ProvisionalSession, ProvisionalWork
 from agents.reconcile import Action, Reconciler
 from agents.reporter import Reporter
@@ -71,9 +71,6 @@ from scheduler.model.agent_protocol import (
 from scheduler.model.catalog import CatalogGap, CatalogUpdate
 from scheduler.model.provisional import is_provisional
 from scheduler.model.types import LABELS_MAX, LEAVING, NO_CPUS, TAINTS_MAX, Taint, TaintEffect
-
-if TYPE_CHECKING:
-    from agents.network.manager import NodeNetwork
 
 log = structlog.get_logger(__name__)
 
@@ -149,6 +146,8 @@ class Agent:
         self._accepted_ns = 0
         secrets = SecretsHook(settings.node, settings.address, self.fetch_values, tracer.emit)
         self._hooks: tuple[Hook, ...] = (secrets, PinningHook(self.fetch_values), *hooks)
+        if network is not None:
+            self._hooks = (network.addresses, *self._hooks, network)
         self._network = network
         self._client: SandboxClient | None = None
         self._sandboxer_incarnation = ""
@@ -214,8 +213,9 @@ class Agent:
             clock=self._clock, run_action=self._run_action, withhold=self._provisional.offer,
             new_endpoint=self._new_endpoint, memory_bytes=self._capacity.memory_bytes, pids=self._capacity.pids,
         )  # fmt: skip
-        await runner.adopt()
+        addresses = await runner.adopt()
         if self._network is not None:
+            self._network.addresses.adopt(addresses)
             self._network.retain(self._reconciler.live())
             await self._network.attach(client.hello.bridge_error)
         if client.incarnation != self._sandboxer_incarnation:
@@ -515,8 +515,6 @@ async def run_agent(loaded: LoadedConfig) -> int:
 
 
 async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
-    from agents.network.manager import NodeNetwork  # the simulator imports this module, and needs no dnspython
-
     # Each host port holds a descriptor, and the usual 1024 would leave none for a session.
     soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
@@ -549,7 +547,7 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
             collector = DiskCollector(data_dir.directory)
             async with contextlib.aclosing(NodeNetwork(settings)) as network:
                 await Agent(
-                    settings, data_dir, tracer, connect, host=host, collector=collector, hooks=[*hooks, network],
+                    settings, data_dir, tracer, connect, host=host, collector=collector, hooks=hooks,
                     volumes=volumes, network=network, cached_images=images.store.names, pulls=images.store.pulls,
                     local_volumes=local,
                 ).run(stop, credentials)  # fmt: skip

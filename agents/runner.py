@@ -81,6 +81,7 @@ def to_status(record: WorkloadRecord) -> AllocationStatus:
     return AllocationStatus(
         record.allocation, record.epoch, record.sequence, _STATES[record.state], record.pid, record.cgroup, exit_info,
         ready=health.ready and record.state == events.RUNNING, probe_failure=health.failure,
+        address=record.address,
     )  # fmt: skip
 
 
@@ -146,9 +147,10 @@ class AllocRunner:
         self._renewed = asyncio.Event()
         self.starts_allowed = True
 
-    async def adopt(self) -> None:
-        """Adopt the sandboxer's existing workloads. Raises SandboxerGone."""
-        records = [record for record in await self._client.list() if not self._inits.observe(record)]
+    async def adopt(self) -> dict[Key, str]:
+        """Adopt the sandboxer's existing workloads, and return the addresses that they hold. Raises SandboxerGone."""
+        listed = await self._client.list()
+        records = [record for record in listed if not self._inits.observe(record)]
         self._adopted = records
         for record in records:
             if record.state in ("running", "stopping"):
@@ -161,6 +163,7 @@ class AllocRunner:
             log.info("workloads adopted", records=len(records), sandboxer=self._client.incarnation)
         statuses = [to_status(record) for record in records]
         self._pending = self._reconciler.adopt(statuses, self._client.hello.sequence, self._inits.running())
+        return {(split_name(each.allocation)[0], each.epoch): each.address for each in listed if each.address}
 
     def progress(self) -> dict[str, str]:
         """Return what the allocations that are being prepared are waiting for."""
@@ -326,6 +329,8 @@ class AllocRunner:
             if started is None:
                 return False
             self._inits.observe(started)
+            if started.address:  # it may wait for a peer whose policy must first learn this address
+                self.submit([Report(AllocationStatus(*key, 0, STARTING, 0, "", None, address=started.address))])
         self._initializing[key] = assignment
         self._progress[key] = f"init container {container.name}"
         record = await self._inits.wait(key, name)

@@ -149,8 +149,6 @@ class SandboxerOptions(Struct, frozen=True, kw_only=True):
     """Parent of the node's cgroups in each hierarchy, such as ``/my.slice``. None means the root."""
     cgroups: str = "auto"
     """auto | v1 | hybrid | v2 | none."""
-    bridge_subnet: str = ""
-    """Subnet for bridge networking, such as ``10.200.4.0/22``. Empty picks a free one."""
     users: str = ""
     """Host UIDs for workloads: ``FIRST:COUNT`` or ``off``. Empty uses the default range."""
     runc: str = "runc"
@@ -219,8 +217,6 @@ def launch(directory: Path, options: SandboxerOptions) -> str:
         command += ["--wasmtime", str(wasmtime.origin)]
     if options.cgroup_root:
         command += ["--cgroup-root", options.cgroup_root]
-    if options.bridge_subnet:
-        command += ["--bridge-subnet", options.bridge_subnet]
     if options.users:
         command += ["--users", options.users]
     if options.trace_dir:

@@ -89,6 +89,18 @@ def _restore_logging() -> Iterator[None]:
             root.removeHandler(handler)
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _protect_host_firewall(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Keep agents from opening this machine's own FORWARD chain. In a network namespace of a test, they may."""
+    directory, machine = tmp_path_factory.mktemp("iptables"), os.readlink("/proc/self/ns/net")
+    for name in ("iptables-nft", "iptables-legacy"):
+        if real := shutil.which(name):
+            refuse = f'[ "$2" = -A ] && [ "$(readlink /proc/self/ns/net)" = "{machine}" ] && exit 1'
+            (directory / name).write_text(f'#!/bin/sh\n{refuse}\nexec {real} "$@"\n')
+            (directory / name).chmod(0o755)
+    os.environ["PATH"] = f"{directory}:{os.environ['PATH']}"
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="update the expected output of the Raft transcripts")
 

@@ -8,7 +8,6 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from ipaddress import IPv4Address, IPv4Network
-from pathlib import Path
 from typing import Any, Final
 
 import dns.exception
@@ -17,9 +16,8 @@ import dns.message
 import dns.opcode
 import dns.rcode
 
-from agents.network.names import parse_resolv_conf
+from agents.network.resolver_process import host_resolvers
 
-HOST_RESOLV_CONF: Final = Path("/etc/resolv.conf")
 TASKS_MAX, TASKS_PER_CLIENT_MAX = 512, 64
 """Limits on open TCP connections plus forwarded UDP queries."""
 UPSTREAM_TIMEOUT_S: Final = 1.5
@@ -28,42 +26,33 @@ IDLE_TIMEOUT_S: Final = 10.0
 QUERY_BYTES_MAX: Final = 512
 UDP_BYTES_MIN, UDP_BYTES_MAX, MESSAGE_BYTES_MAX = 512, 1232, 65_535
 WAKE_S_MAX: Final = 0.002
-"""How long one iteration of the event loop keeps reading UDP queries. A flood must not starve the heartbeats."""
+"""How long one iteration of the event loop keeps reading UDP queries. A flood must not starve the other work."""
 
 Resolve = Callable[[dns.message.Message, str], dns.message.Message | None]
 """Takes a query and the client's address, and returns the response, or None to forward the query."""
 
 
-def host_resolvers() -> tuple[list[str], list[str]]:
-    """Return the host's current name servers and search list."""
-    try:
-        return parse_resolv_conf(HOST_RESOLV_CONF.read_text(errors="replace"))
-    except OSError:
-        return [], []
-
-
 class DnsServer:
-    """Listen on `address` for clients in `clients`. Raises OSError if the port is in use.
+    """Serve the clients in `clients` on the sockets that `resolver_process.listen` has returned.
 
-    Args:
-        port: 0 picks a free one.
-        upstream: The name servers to forward to. Empty means the host's.
+    `upstream` are the name servers to forward to. Empty means the host's.
     """
 
     def __init__(
-        self, address: str, port: int, clients: IPv4Network, resolve: Resolve, upstream: Sequence[str] = ()
+        self,
+        tcp: socket.socket,
+        udp: socket.socket,
+        clients: IPv4Network,
+        resolve: Resolve,
+        upstream: Sequence[str] = (),
     ) -> None:
         self._clients, self._resolve, self._upstream = clients, resolve, upstream
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
         self._turn = asyncio.Lock()
         self._busy: Counter[str] = Counter()
-        with contextlib.ExitStack() as stack:
-            self._tcp = stack.enter_context(socket.create_server((address, port)))
-            self._udp = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
-            self.port: int = self._tcp.getsockname()[1]
-            self._udp.bind((address, self.port))
-            stack.pop_all()
+        self._tcp, self._udp = tcp, udp
+        self.port: int = tcp.getsockname()[1]
         for listener, readable in ((self._tcp, self._accept), (self._udp, self._receive)):
             listener.setblocking(False)
             self._loop.add_reader(listener.fileno(), readable)

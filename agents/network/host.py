@@ -8,13 +8,13 @@ import json
 import re
 import socket
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
-from agents.network.ruleset import Target, Translations
 from agents.sandboxer.linux import firewall
 
+IPTABLES_FORWARD, LEGACY_FORWARD = "ip filter FORWARD", "FORWARD of iptables-legacy"
 _NETLINK_NETFILTER, _GET_GENERATION = 12, 10 << 8 | 16
 _GENERATION_ID: Final = slice(24, 28)
 """Follows the netlink header, the nfgenmsg and the attribute's header."""
@@ -45,12 +45,12 @@ async def run(tool: str, *arguments: str, script: str = "") -> str:
     return output.decode(errors="replace")
 
 
-def generation() -> bytes:
+def generation() -> int:
     """Return the kernel's counter of nftables transactions, which is much cheaper than listing a table."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as link:
         link.settimeout(1.0)
         link.send(struct.pack("=IHHII4x", 20, _GET_GENERATION, 1, 0, 0))
-        return link.recv(4096)[_GENERATION_ID]
+        return int.from_bytes(link.recv(4096)[_GENERATION_ID])
 
 
 def uplinks() -> tuple[str, ...]:
@@ -73,14 +73,30 @@ def enable_forwarding(interfaces: Iterable[str]) -> str:
     return ""
 
 
-async def open_firewall(bridge: str) -> None:
-    """Insert the node's accept rules into the host's FORWARD chain, unless they are there. Raises OSError."""
-    await asyncio.to_thread(Path(firewall.state_path(bridge, "opened")).touch)
-    for rule in firewall.accept_rules(bridge):
-        try:
-            await run("iptables", "-w", "-C", *rule)
-        except OSError:
-            await run("iptables", "-w", "-I", *rule)
+async def open_firewall(interfaces: Sequence[str], *, allowed: bool) -> str:
+    """Accept traffic in the iptables FORWARD chain if that drops it, and return a chain that still does, or "".
+
+    The rules are appended. They thus override the chain's policy, but none of the operator's own rules.
+
+    Args:
+        interfaces: The prefixes of the interfaces to accept, the node's bridge first.
+        allowed: Whether the chain may be changed.
+
+    Raises:
+        OSError: A tool is missing or fails.
+    """
+    chain = await blocking_chain(interfaces[0])
+    if not allowed or chain not in (IPTABLES_FORWARD, LEGACY_FORWARD):
+        return chain
+    tool = "iptables-nft" if chain == IPTABLES_FORWARD else "iptables-legacy"
+    for prefix in interfaces:
+        await asyncio.to_thread(Path(firewall.state_path(prefix, firewall.OPENED)).write_text, tool)
+        for rule in firewall.accept_rules(prefix):
+            try:
+                await run(tool, "-w", "-C", *rule)
+            except OSError:
+                await run(tool, "-w", "-A", *rule)
+    return await blocking_chain(interfaces[0])
 
 
 async def blocking_chain(bridge: str) -> str:
@@ -95,26 +111,5 @@ async def blocking_chain(bridge: str) -> str:
         if "filter" in (await asyncio.to_thread(Path("/proc/net/ip_tables_names").read_text)).split():
             rules = await run("iptables-legacy", "-w", "-S")
             if "-P FORWARD DROP" in rules and not mentions.search(rules):
-                return "FORWARD of iptables-legacy"
+                return LEGACY_FORWARD
     return ""
-
-
-def stale_flows(old: Translations, new: Translations) -> Iterator[tuple[str, ...]]:
-    """Yield conntrack filters for the flows that would otherwise keep going to the wrong place, perhaps repeatedly.
-
-    These are UDP flows that reached a host port before it was published, UDP flows to a removed endpoint, and
-    unanswered TCP handshakes with a removed endpoint of another node. The next packet of each is translated again.
-    """
-    for protocol, address, port in new:
-        if protocol == "udp" and not address and (protocol, address, port) not in old:
-            yield "-p", "udp", "--dport", str(port), "--reply-port-src", str(port)
-    removed: dict[tuple[str, int, int], list[Target]] = {}  # many ports share their targets, before and after
-    for key, before in old.items():
-        (protocol, _, port), after = key, new.get(key, ())
-        change = protocol, id(before), id(after)
-        if change not in removed:
-            removed[change] = sorted(each for each in set(before) - set(after) if protocol == "udp" or each.remote)
-        for each in removed[change]:
-            flows = ("-p", protocol, "--dport", str(port), "--dst-nat", "--reply-src", each.address)
-            state = ("--state", "SYN_SENT") if protocol == "tcp" else ()
-            yield (*flows, "--reply-port-src", str(each.port), *state)

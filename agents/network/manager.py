@@ -1,4 +1,4 @@
-"""Keep a node's firewall rules and DNS server in step with the catalog and the node's workloads."""
+"""Keep a node's routes, firewall rules and DNS server in step with the catalog and the node's workloads."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import errno
 import itertools
-import os
 import re
 import socket
 import time
@@ -17,95 +16,87 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final, TypeVar
 
-import dns.message
 import msgspec
 import structlog
-from msgspec import Struct
 
-from agents.hooks import Launch, NodeFault
-from agents.network import host, names, ruleset
-from agents.network.dns_server import DnsServer, host_resolvers
-from agents.network.overlay import NodeCatalog
-from agents.network.ruleset import LocalWorkload
+from agents.hooks import Launch, NodeFault, PrestartDelayed
+from agents.network import files, host, routing
+from agents.network.addresses import AddressPool
+from agents.network.policy import LocalWorkload, policies_of
+from agents.network.resolver_process import DOMAIN, ResolverOptions, ensure_resolver, host_resolvers, resolv_conf
+from agents.network.ruleset import STALE_FLOWS_MAX, ConntrackFilter, Node, Ruleset
 from agents.sandboxer.linux import firewall
-from agents.sandboxer.linux.netlink import Netlink
-from agents.sandboxer.linux.network import BRIDGE, GATEWAY_OFFSET, HOST, NONE, Bridge, next_address
+from agents.sandboxer.linux.network import BRIDGE, GATEWAY_OFFSET, HOST, HOST_FALLBACK, NONE, Bridge, tunnel_name
 from agents.sandboxer.spec import Mount
 from agents.settings import AgentSettings
+from cluster.runtime.version import build_version
 from scheduler.model.agent_protocol import Assignment, Key
-from scheduler.model.catalog import Catalog, CatalogUpdate
+from scheduler.model.catalog import LISTS, Catalog, CatalogUpdate
+from scheduler.model.network import ClusterNetwork
 from scheduler.model.types import PortMapping
 
 log = structlog.get_logger(__name__)
 
 CHECK_INTERVAL_S: Final = 1.0
-FIREWALL_CHECK_EVERY: Final = 5
-"""The host's own chains can be large, so only every fifth check lists them."""
-DNS_PORT: Final = 1023
-"""Port 53 is translated to this one, so that a resolver on the host can keep listening on all addresses."""
-STALE_FLOWS_MAX: Final = 1024
-"""For each namespace."""
+SLOW_CHECK_EVERY: Final = 5
+"""The host's own chains and the routes can be many, so only every fifth check lists them."""
+RESOLVER_EXITS_MAX: Final = 3
 INCOMPLETE_HOLD_S: Final = 300.0
 """The least time between two changes of the warning about incomplete rules. Each change makes the agent reconnect."""
 
 T = TypeVar("T")
 
-_SavedCatalog = tuple[CatalogUpdate, CatalogUpdate | None]
-"""The committed catalog, and a fork's overlay."""
-
-
-class _State(Struct, frozen=True):
-    """The node's file in `firewall.STATE_DIRECTORY`, for its next agent and for the other nodes on the machine."""
-
-    cluster: str
-    node: str
-    workloads: tuple[LocalWorkload, ...]
-
 
 class NodeNetwork:
     """The node's network, and the prestart hook that connects a workload to it.
 
-    The hook chooses the workload's address and returns once the rules for it are in the kernel. All rules stay there
-    when the agent exits.
+    The hook returns once the rules for the workload's address are in the kernel. The rules, the routes and the DNS
+    server all stay when the agent exits.
 
     Work that grows with the catalog runs in a thread, so that heartbeats do not wait for it. It is not the default
     pool's, which log reads and volumes can fill.
+
+    Attributes:
+        addresses: The hook that chooses the address. It must run earlier.
     """
 
     def __init__(self, settings: AgentSettings) -> None:
         self._settings = settings
-        self._directory = settings.directory / "network"
-        self._bridge = Bridge(settings.cluster, settings.node, settings.bridge_subnet)
+        self._directory = settings.directory.absolute() / "network"
+        self._bridge = Bridge(settings.cluster, settings.node)
         self._state_file = Path(firewall.state_path(self._bridge.name))
-        self._catalogs = NodeCatalog()
-        with contextlib.suppress(OSError, msgspec.MsgspecError):  # the first session sends a new one
-            saved = (self._directory / "catalog").read_bytes()
-            self._catalogs = NodeCatalog(*msgspec.msgpack.decode(saved, type=_SavedCatalog))
-        self._saved_catalog = self.catalog.generation, self.catalog.index, self._catalogs.overlay
-        state = _read_state(self._state_file)
-        self._workloads: dict[Key, LocalWorkload] = (
-            {(w.allocation, w.epoch): w for w in state.workloads} if state else {}
-        )
-        self._saved_state = b""
+        with contextlib.closing(files.CatalogReader(self._directory / "catalog")) as reader:
+            reader.refresh()
+        self._catalogs = reader.catalogs
+        self._catalog_file = files.CatalogWriter(self._directory / "catalog")
+        self.addresses = AddressPool(files.read_address_history(self._directory / "addresses"))
+        self._workloads = {(each.allocation, each.epoch): each for each in files.read_workloads(self._state_file)}
+        self._saved_workloads: tuple[LocalWorkload, ...] | None = None
         self._reserved: dict[Key, contextlib.ExitStack] = {}
-        self._last_address = ""
-        self._subnet = IPv4Network("0.0.0.0/32")
-        self._dns: DnsServer | None = None
         self._sandboxer_error = ""
+        self._bridge_error = ""
+        """Why the node has no bridge network."""
         self._failure = ""
         """Why the last update failed."""
         self._warnings: dict[str, str] = {}
-        self._applied: ruleset.Ruleset | None = None
+        self._rules: Ruleset | None = None
+        self._tunnel: routing.Tunnel | None = None
+        self._mtu = 0
+        self._is_set_up = False
+        """Whether the bridge, the route to the range and the DNS server are known to exist."""
+        self._is_table_current = False
+        """Whether the kernel has the last script, so that the next needs to hold only the changes."""
         self._listing = ""
         """The table as nft listed it after the last update. "" until it has been listed."""
-        self._generation = b""
-        self._firewall_changed = False
+        self._resolver_exits = 0
+        """How many checks in a row have found the DNS server dead."""
+        self._generation = 0
+        self._firewall_changed = True
         self._uplinks: tuple[str, ...] = ()
-        self._stale_flows: dict[str, deque[tuple[str, ...]]] = {}
+        self._stale_flows: dict[str, deque[ConntrackFilter]] = {}
         """By namespace. The namespaces take turns."""
         self._thread = ThreadPoolExecutor(1, "network")
         self._incomplete_until_s = 0.0
-        self._incomplete: tuple[str, ...] = ()
         self._lock = asyncio.Lock()
         self._changed = asyncio.Event()
         self._frozen = False
@@ -118,37 +109,47 @@ class NodeNetwork:
     @property
     def has_bridge(self) -> bool:
         """Whether workloads get the bridge network by default."""
-        return self._applied is not None
+        return not self._bridge_error
 
     @property
     def problems(self) -> list[str]:
         """Network problems and their remedies, for the node's status. The sandboxer reports its own."""
         problems = [each for each in self._warnings.values() if each]
-        if self._failure and self._applied is None:
-            problems.append(f"no bridge network ({self._failure}): jobs use the host network, without service names")
-        elif self._failure:
-            problems.append(f"cannot update the network rules ({self._failure})")
-        if self._applied is None and self.catalog.policies:
-            problems.append("ingress rules treat this node's workloads as the node itself, and accept them")
+        if self._bridge_error and not self._sandboxer_error:
+            problems.append(f"no bridge network ({self._bridge_error}): {HOST_FALLBACK}")
+        if self._failure:
+            problems.append(f"the workload network does not work ({self._failure})")
         return problems
 
     async def attach(self, bridge_error: str) -> None:
-        """Set the network up, unless the sandboxer has no bridge because of `bridge_error`."""
+        """Set the network up as far as it is known, unless the sandboxer has no bridge because of `bridge_error`."""
         self._sandboxer_error = bridge_error
-        if bridge_error:
-            log.warning("using the host network, without virtual IPs or service names", why=bridge_error)
+        self._bridge_error = bridge_error or await self._probe()
+        self.addresses.enabled = self.has_bridge
+        if self._bridge_error:
+            log.warning(HOST_FALLBACK, why=self._bridge_error)
             return
         for key, workload in self._workloads.items():
             with contextlib.suppress(NodeFault):
                 self._reserve(key, workload.ports if workload.address else ())
-        self._changed.set()
+        self._invalidate()
         await self._update()
-        await self._check()
         await self._check_firewall()
 
+    async def _probe(self) -> str:
+        """Return why the kernel would reject the node's rules, or "". A node that has had a bridge keeps it."""
+        if self._settings.node in self.catalog.nodes:
+            return ""
+        rules = Ruleset(self._node(ClusterNetwork(), IPv4Network("10.192.0.0/29"), dns_port=1))
+        try:
+            await host.run("nft", "--check", "-f", "-", script=rules.table.take_all())
+        except OSError as error:
+            return str(error)
+        return ""
+
     async def run(self) -> None:
-        """Apply changes, and repair the rules if somebody else changes them, until cancelled."""
-        if self._sandboxer_error:
+        """Apply changes, and repair the network if somebody else changes it, until cancelled."""
+        if self._bridge_error:
             return
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._check_periodically())
@@ -163,9 +164,7 @@ class NodeNetwork:
             self._frozen = True
 
     async def aclose(self) -> None:
-        """Stop serving DNS, and release the host ports."""
-        if self._dns is not None:
-            await self._dns.close()
+        """Release the host ports."""
         for sockets in self._reserved.values():
             sockets.close()
         self._thread.shutdown(wait=False)
@@ -188,27 +187,34 @@ class NodeNetwork:
     # The hook.
 
     async def prestart(self, launch: Launch) -> None:
-        """Give the workload its address, rules, ``resolv.conf`` and port variables. Raises NodeFault."""
-        assignment = launch.assignment
-        mode = assignment.workload.network
-        if mode == NONE:
+        """Give the workload its rules, names, ``resolv.conf`` and port variables. Raises NodeFault."""
+        assignment, workload = launch.assignment, launch.assignment.workload
+        if workload.network == NONE:
             return
-        if self._applied is None:
+        if self._bridge_error:
             self._check_host_fallback(assignment)
             launch.spec["network"] = HOST
             launch.env.update(port_variables(assignment.ports, on_host=True))
             return
-        try:
-            workload = self._register(assignment, on_host=mode == HOST)
-            launch.mounts.append(Mount(self._resolv_conf(workload.namespace), "/etc/resolv.conf", read_only=True))
-        except OSError as error:
-            raise NodeFault(f"preparing its network: {error.strerror or error}") from None
-        launch.spec["address"] = workload.address
-        launch.env.update(port_variables(assignment.ports, on_host=mode == HOST))
+        key, address = (assignment.allocation, assignment.epoch), launch.spec.get("address", "")
+        if address:
+            self._reserve(key, assignment.ports)
+        self._workloads[key] = LocalWorkload(*key, address, assignment.ports, assignment.labels)
         self._changed.set()
         await asyncio.shield(self._update())
         if self._failure:
             raise NodeFault(f"preparing its network: {self._failure}")
+        if self._rules is None:
+            raise PrestartDelayed("waiting for the node's subnet", first_s=0.05, longest_s=2.0)
+        try:
+            resolv_conf_path = self._resolv_conf(self._rules.node.gateway, workload.namespace)
+        except OSError as error:
+            raise NodeFault(f"preparing its network: {error.strerror or error}") from None
+        launch.mounts.append(Mount(resolv_conf_path, "/etc/resolv.conf", read_only=True))
+        launch.env.update(port_variables(assignment.ports, on_host=not address))
+        if address:
+            launch.spec["mtu"] = self._mtu
+            launch.spec["domain"] = f"{workload.subdomain or workload.job}.{workload.namespace}.svc.{DOMAIN}"
 
     async def collect(self, live: frozenset[Key]) -> None:
         """See `Hook.collect`."""
@@ -216,28 +222,22 @@ class NodeNetwork:
 
     def retain(self, live: Collection[Key]) -> None:
         """Release the addresses and ports of all attempts except `live`."""
+        live = frozenset(live)
+        self.addresses.retain(live)
         for key in self._workloads.keys() - live:
             del self._workloads[key]
             self._reserved.pop(key, contextlib.ExitStack()).close()
             self._changed.set()
 
     def _check_host_fallback(self, assignment: Assignment) -> None:
-        why, workload = self._sandboxer_error or self._failure, assignment.workload
-        if f"{workload.namespace}/{workload.job}" in self.catalog.policies:
-            raise NodeFault(f"this node cannot enforce ingress rules, because it has no bridge network: {why}")
-        if workload.network == BRIDGE:
-            raise NodeFault(f"this node has no bridge network: {why}")
-
-    def _register(self, assignment: Assignment, *, on_host: bool) -> LocalWorkload:
-        key = assignment.allocation, assignment.epoch
-        if key not in self._workloads:
-            address = ""
-            if not on_host:
-                used = {each.address for each in self._workloads.values()}
-                address = self._last_address = next_address(self._subnet, used, self._last_address)
-                self._reserve(key, assignment.ports)
-            self._workloads[key] = LocalWorkload(*key, address, assignment.ports, dict(assignment.labels))
-        return self._workloads[key]
+        mode = assignment.workload.network
+        workload = LocalWorkload(assignment.allocation, assignment.epoch, "", labels=assignment.labels)
+        if mode != HOST and policies_of(self.catalog, workload, self.catalog.policies.values()):
+            raise NodeFault(
+                f"this node cannot enforce network policies, because it has no bridge network: {self._bridge_error}"
+            )
+        if mode == BRIDGE:
+            raise NodeFault(f"this node has no bridge network: {self._bridge_error}")
 
     def _reserve(self, key: Key, ports: tuple[PortMapping, ...]) -> None:
         """Bind the host ports, because the rules would silently take a port away from another program."""
@@ -257,17 +257,13 @@ class NodeNetwork:
                     raise NodeFault(f"port {port.host_port} of this node: {reason}") from None
             self._reserved[key] = sockets.pop_all()
 
-    def _resolv_conf(self, namespace: str) -> str:
+    def _resolv_conf(self, gateway: str, namespace: str) -> str:
         """Return the path of a namespace's ``resolv.conf``."""
         path = self._directory / f"{namespace}.resolv.conf"
-        text = names.resolv_conf(str(self._subnet[GATEWAY_OFFSET]), namespace, host_resolvers()[1]).encode()
+        text = resolv_conf(gateway, namespace, host_resolvers()[1]).encode()
         if not path.exists() or path.read_bytes() != text:
-            _replace(path, text, 0o644)
+            files.replace_file(path, text, 0o644)
         return str(path)
-
-    def _resolve(self, query: dns.message.Message, client: str) -> dns.message.Message | None:
-        namespace = next((each.namespace for each in self._workloads.values() if each.address == client), "default")
-        return names.answer(query, self.catalog, namespace, self._subnet)
 
     # Updating the kernel.
 
@@ -283,83 +279,129 @@ class NodeNetwork:
             except OSError as error:
                 failure = str(error.strerror or error)
                 if failure != self._failure:
-                    log.error("cannot update the network rules", why=failure)
+                    log.error("cannot update the workload network", why=failure)
                 self._failure = failure
+            except asyncio.CancelledError:  # the thread may still be changing the rules, or the update is lost
+                self._rules = None
+                raise
             else:
                 self._failure = ""
 
     async def _apply(self) -> None:
-        settings = self._settings
-        subnet = self._bridge.ensure()
-        if self._dns is None or subnet != self._subnet:
-            await self._listen(subnet)
-        assert self._dns is not None
-        catalog, workloads = self.catalog.copy(), tuple(self._workloads.values())  # as `_save` finds them
-        await self._save()
-        with contextlib.closing(Netlink()) as netlink:  # the node may have no default route
-            netlink.add_route(self._bridge.index, catalog.service_range)
-        self._uplinks = host.uplinks()
-        node = ruleset.Node(
-            name=settings.node, address=settings.address if ruleset.is_ipv4(settings.address) else "127.0.0.1",
-            bridge=self._bridge.name, subnet=str(subnet), gateway=str(subnet[GATEWAY_OFFSET]), dns_port=self._dns.port,
-            workloads=workloads, neighbours=self._neighbours(), uplinks=self._uplinks,
-            http_gateways=settings.gateway_addresses, namespace_ports=settings.namespace_ports,
-        )  # fmt: skip
-        rules = await self._in_thread(ruleset.build, catalog, node)
-        self._incomplete = rules.incomplete
-        self._warn_of_incomplete_rules()
-        if self._applied is not None and rules.script == self._applied.script:
+        self._save_workloads()
+        own, network = self.catalog.nodes.get(self._settings.node), self.catalog.network
+        if own is not None and network is not None:
+            await self._set_up(network, IPv4Network(own.subnet))
+        if self._rules is None or self._tunnel is None:
             return
-        await host.run("nft", "-f", "-", script=rules.script)
-        before, self._applied, self._listing = self._applied, rules, ""
-        self._warn("forwarding", host.enable_forwarding(node.uplinks))
-        if before is not None:
-            for namespace, flows in (await self._in_thread(_stale_flows, before, rules)).items():
-                self._stale_flows.setdefault(namespace, deque(maxlen=STALE_FLOWS_MAX)).extend(flows)
+        rules, workloads = self._rules, self._save_workloads()
+        update = self._catalogs.take_update()
+        await self._save_catalog(update)  # first, so that the next agent does not go back to older rules
+        delta, stale_flows = await self._in_thread(_update_rules, rules, update, workloads)
+        try:
+            await self._write_table(rules)
+        finally:
+            await self._in_thread(self._tunnel.update, delta, rules.catalog.nodes)
+        for namespace, flows in stale_flows.items():
+            self._stale_flows.setdefault(namespace, deque(maxlen=STALE_FLOWS_MAX)).extend(flows)
+        self._warn_of_incomplete_rules()
+
+    async def _set_up(self, network: ClusterNetwork, subnet: IPv4Network) -> None:
+        """Create the bridge and the DNS server if necessary. Start with new rules if the node has changed."""
+        if subnet != self.addresses.subnet:
+            self.addresses.set_subnet(subnet)
+        known = self._rules and self._rules.node
+        if self._is_set_up and known and (known.network, known.subnet) == (network, subnet):
+            return
+        settings = self._settings
+        await self._in_thread(routing.claim_range, self._bridge, network.range, subnet)
+        options = ResolverOptions(
+            gateway=str(subnet[GATEWAY_OFFSET]),
+            subnet=str(subnet),
+            catalog_file=str(self._directory / "catalog"),
+            workloads_file=str(self._state_file),
+            upstream=settings.dns_servers,
+            version=build_version(),
+        )
+        node = self._node(network, subnet, await self._in_thread(ensure_resolver, self._bridge.name, options))
+        if node != known:
+            self._mtu = await self._in_thread(routing.workload_mtu, settings.address, settings.network_mtu)
+            self._rules, self._tunnel = Ruleset(node), routing.Tunnel(node, self._mtu)
+            self._is_table_current = False
+            self._catalogs.start_over()
+        self._is_set_up = True
+
+    def _node(self, network: ClusterNetwork, subnet: IPv4Network, dns_port: int) -> Node:
+        settings = self._settings
+        return Node(
+            cluster=settings.cluster,
+            name=settings.node,
+            address=settings.address,
+            network=network,
+            subnet=subnet,
+            dns_port=dns_port,
+            http_gateways=settings.gateway_addresses,
+            namespace_entries=settings.namespace_entries,
+        )
+
+    async def _write_table(self, rules: Ruleset) -> None:
+        was_current, self._is_table_current = self._is_table_current, False
+        if was_current:
+            try:
+                await self._run_nft(await self._in_thread(rules.table.take_changes))
+            except OSError as error:
+                log.warning("writing the network rules again, because a change failed", why=str(error))
+                was_current = False
+        if not was_current:
+            self._uplinks = host.uplinks()
+            rules.set_uplinks(self._uplinks)
+            await self._run_nft(await self._in_thread(rules.table.take_all))
+            self._warn("forwarding", host.enable_forwarding(self._uplinks))
+        self._is_table_current = True
+
+    async def _run_nft(self, script: str) -> None:
+        if not script:
+            return
+        await host.run("nft", "-f", "-", script=script)
+        self._listing = ""
+        if host.generation() == self._generation + 1:  # nobody else has changed anything
+            self._generation += 1
 
     async def _in_thread(self, function: Callable[..., T], *arguments: object) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
 
     def _warn_of_incomplete_rules(self) -> None:
         problem = ""
-        if self._incomplete:
+        if self._rules is not None and (incomplete := self._rules.enforcer.incomplete):
             problem = (
-                f"the services and ingress rules of namespace {', '.join(self._incomplete[:3])} need too many network "
-                "rules, so some of its addresses refuse connections: remove some, or raise agent.namespace_ports"
+                f"the network policies of namespace {', '.join(incomplete[:3])} need too many firewall entries, so "
+                "some connections that they allow are dropped: simplify them, or raise agent.namespace_entries"
             )
         if problem != self._warnings.get("size", "") and time.monotonic() >= self._incomplete_until_s:
             self._incomplete_until_s = time.monotonic() + INCOMPLETE_HOLD_S
             self._warn("size", problem)
 
-    async def _listen(self, subnet: IPv4Network) -> None:
-        if self._dns is not None:
-            await self._dns.close()
-        self._dns, self._subnet, gateway = None, subnet, str(subnet[GATEWAY_OFFSET])
+    def _save_workloads(self) -> tuple[LocalWorkload, ...]:
+        """Save the workloads and their addresses if they have changed, and return them."""
+        workloads = tuple(self._workloads.values())
+        if workloads != self._saved_workloads:
+            files.replace_file(self._state_file, msgspec.json.encode(workloads))
+            self._saved_workloads = workloads
+            with contextlib.suppress(OSError):  # without it, addresses are only reused sooner
+                files.replace_file(self._directory / "addresses", msgspec.json.encode(self.addresses.history()))
+        return workloads
+
+    async def _save_catalog(self, update: CatalogUpdate) -> None:
+        """Save an update that has just been taken. A full disk must not keep dead endpoints in the rules."""
+        catalogs, problem = self._catalogs, ""
         try:
-            self._dns = DnsServer(gateway, DNS_PORT, subnet, self._resolve, self._settings.dns_servers)
-        except OSError:
-            self._dns = DnsServer(gateway, 0, subnet, self._resolve, self._settings.dns_servers)
-
-    async def _save(self) -> None:
-        """Save what the rules are computed from, first, so that the next agent does not go back to older rules."""
-        settings, committed, overlay = self._settings, self._catalogs.committed, self._catalogs.overlay
-        version = committed.generation, committed.index, overlay
-        state = msgspec.json.encode(_State(settings.cluster, settings.node, tuple(self._workloads.values())))
-        if state != self._saved_state or not self._state_file.exists():
-            _replace(self._state_file, state, 0o600)
-            self._saved_state = state
-        if version != self._saved_catalog:
-            try:
-                await self._in_thread(_save_catalog, self._directory / "catalog", committed.copy(), overlay)
-            except OSError as error:  # a full disk must not keep dead endpoints in the rules
-                log.warning("cannot save the catalog", why=str(error))
-            self._saved_catalog = version
-
-    def _neighbours(self) -> dict[str, tuple[LocalWorkload, ...]]:
-        """Return the workloads of the cluster's other nodes in this network namespace."""
-        bridges = (name for _, name in socket.if_nameindex() if re.fullmatch("sk[0-9a-f]{8}", name))
-        states = (_read_state(Path(firewall.state_path(name))) for name in bridges if name != self._bridge.name)
-        return {each.node: each.workloads for each in states if each and each.cluster == self._settings.cluster}
+            if not update.since or self._catalog_file.needs_snapshot:
+                await self._in_thread(self._catalog_file.write_snapshot, (catalogs.committed.full(), catalogs.overlay))
+            elif any(getattr(update, name) for name in LISTS):
+                await self._in_thread(self._catalog_file.append, update)
+        except OSError as error:
+            problem = f"names resolve to outdated addresses, because the catalog cannot be saved: {error.strerror}"
+        self._warn("catalog", problem)
 
     def _warn(self, topic: str, problem: str) -> None:
         if problem and problem != self._warnings.get(topic):
@@ -372,28 +414,40 @@ class NodeNetwork:
         for number in itertools.count(1):
             await asyncio.sleep(CHECK_INTERVAL_S)
             await self._check()
-            if number % FIREWALL_CHECK_EVERY == 0:
+            if number % SLOW_CHECK_EVERY == 0:
+                await self._check_routes()
                 await self._check_firewall()
 
     async def _check(self) -> None:
-        """Notice failed updates, new interfaces and other programs' changes to the packet filter."""
+        """Notice failed updates, new interfaces, a dead DNS server and other programs' changes to the packet filter."""
         async with self._lock:
-            if self._frozen:
+            if self._failure or self._warnings.get("catalog"):
+                self._changed.set()
+            if self._frozen or self._rules is None:
                 return
             self._warn_of_incomplete_rules()
             turned_off = "0" in map(firewall.forwarding().get, self._uplinks) and not self._warnings.get("forwarding")
-            if self._failure or turned_off or host.uplinks() != self._uplinks:
+            if turned_off or host.uplinks() != self._uplinks:
                 self._invalidate()
+            self._check_resolver()
             with contextlib.suppress(OSError):  # the next check tries again
-                if self._applied is not None and (generation := host.generation()) != self._generation:
+                if (generation := host.generation()) != self._generation:
                     self._generation, self._firewall_changed = generation, True
-                    self._changed.set()  # another node on this machine may have new workloads
                     await self._check_table()
 
+    def _check_resolver(self) -> None:
+        self._resolver_exits = 0 if firewall.resolver_pid(self._bridge.name) else self._resolver_exits + 1
+        if self._resolver_exits:
+            self._is_set_up = False
+            self._changed.set()
+        log_file = firewall.state_path(self._bridge.name, firewall.RESOLVER_LOG)
+        problem = f"names do not resolve, because the DNS server keeps exiting: see {log_file}"
+        self._warn("dns", problem if self._resolver_exits >= RESOLVER_EXITS_MAX else "")
+
     def _invalidate(self) -> None:
-        """Make the next update write the table even if its text is the same."""
-        if self._applied is not None:
-            self._applied = self._applied._replace(script="")
+        """Make the next update check the bridge and the DNS server, and write the whole table."""
+        self._is_set_up = self._is_table_current = False
+        self._saved_workloads = None
         self._changed.set()
 
     async def _check_table(self) -> None:
@@ -406,23 +460,31 @@ class NodeNetwork:
             self._invalidate()
         self._listing = listing
 
+    async def _check_routes(self) -> None:
+        async with self._lock:
+            if self._frozen or self._rules is None or self._tunnel is None:
+                return
+            with contextlib.suppress(OSError):  # the next check tries again
+                if not await self._in_thread(self._tunnel.check, self._bridge):
+                    log.warning("repairing the routes, which another program has changed")
+                    self._invalidate()
+
     async def _check_firewall(self) -> None:
         if not self._firewall_changed:
             return
-        self._firewall_changed = False
+        self._firewall_changed, settings = False, self._settings
         try:
             async with self._lock:
-                if self._settings.open_firewall and not self._frozen:
-                    await host.open_firewall(self._bridge.name)
-            chain = await host.blocking_chain(self._bridge.name)
+                interfaces = self._bridge.name, tunnel_name(settings.cluster)
+                chain = await host.open_firewall(interfaces, allowed=settings.open_firewall and not self._frozen)
         except (OSError, ValueError) as error:
             self._firewall_changed = True
             self._warn("firewall", f"cannot check or open the host's firewall: {error}")
             return
-        remedy = "accept the interfaces sk* in it" if self._settings.open_firewall else "set agent.open_firewall=true"
+        remedy = "accept the interfaces sk* in it" if settings.open_firewall else "set agent.open_firewall=true"
         problem = (
-            f"the host's firewall drops forwarded traffic (chain {chain}; Docker does this), so workloads cannot reach "
-            f"services or other machines: {remedy}"
+            f"the host's firewall drops forwarded traffic (chain {chain}), so workloads cannot reach each other or "
+            f"other machines: {remedy}"
         )
         self._warn("firewall", chain and problem)
 
@@ -453,32 +515,8 @@ def port_variables(ports: tuple[PortMapping, ...], *, on_host: bool) -> dict[str
     return variables
 
 
-def _stale_flows(old: ruleset.Ruleset, new: ruleset.Ruleset) -> dict[str, list[tuple[str, ...]]]:
-    """Return the conntrack filters for a change, by namespace. No list is empty."""
-    stale = {}
-    for name in old.translations | new.translations:
-        flows = host.stale_flows(old.translations.get(name, {}), new.translations.get(name, {}))
-        if distinct := dict.fromkeys(itertools.islice(flows, STALE_FLOWS_MAX)):
-            stale[name] = list(distinct)
-    return stale
-
-
-def _save_catalog(path: Path, committed: Catalog, overlay: CatalogUpdate | None) -> None:
-    _replace(path, msgspec.msgpack.encode((committed.full(), overlay)), 0o600)
-
-
-def _read_state(path: Path) -> _State | None:
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=_State)
-    except (OSError, msgspec.MsgspecError):
-        return None
-
-
-def _replace(path: Path, data: bytes, mode: int) -> None:
-    """Replace a file atomically. It is not synced, because no workload survives a power loss."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    temporary = path.with_name(f"{path.name}.new")
-    with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-        file.write(data)
-        os.fchmod(file.fileno(), mode)
-    temporary.replace(path)
+def _update_rules(
+    rules: Ruleset, update: CatalogUpdate, workloads: tuple[LocalWorkload, ...]
+) -> tuple[CatalogUpdate, dict[str, list[ConntrackFilter]]]:
+    delta = rules.delta_to(update)
+    return delta, rules.update(delta, workloads)

@@ -1,12 +1,14 @@
-"""Answer DNS queries for services from the catalog, following Kubernetes' DNS specification (version 1.1)."""
+"""Answer DNS queries from the catalog, following Kubernetes' DNS specification (version 1.1). No I/O."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Address, IPv4Network
 from itertools import islice
 from typing import Final, NamedTuple
 
+import dns.exception
 import dns.flags
 import dns.message
 import dns.rcode
@@ -14,16 +16,14 @@ import dns.rdataclass
 import dns.rdatatype
 import dns.rrset
 
-from scheduler.model.backends import wanted_by
-from scheduler.model.catalog import Catalog, Endpoint, Service
+from agents.network.resolver_process import DOMAIN
+from scheduler.model.catalog import SERVICE_RANGE, Catalog, CatalogUpdate, Endpoint, Service
 
-DOMAIN: Final = "cluster.local"
 TTL_S: Final = 5
 RECORDS_MAX: Final = 500
 """Keeps an answer within the 64 KiB of a DNS message."""
-PORTS_SEARCHED_MAX: Final = 32_768
-"""How many ports of endpoints one query for SRV records looks at."""
-SERVERS_MAX: Final = 3
+PORTS_SEARCHED_MAX: Final = 1024
+"""How many pairs of an endpoint and a port one query for SRV records looks at."""
 _SOA: Final = f"ns.{DOMAIN}. hostmaster.{DOMAIN}. 1 7200 1800 86400 1"
 """Its last number lets resolvers cache a missing name for only a second."""
 
@@ -33,107 +33,181 @@ class Records(NamedTuple):
 
     addresses: Sequence[str] = ()
     srv: Sequence[str] = ()
+    ptr: Sequence[str] = ()
 
 
-def answer(
-    query: dns.message.Message, catalog: Catalog, namespace: str, subnet: IPv4Network
-) -> dns.message.Message | None:
-    """Return the response to a query with one question, or None if the host's resolvers must answer it.
+class Zone:
+    """The cluster's names. An update takes time in proportion to its size.
 
     Args:
-        namespace: The caller's. Programs such as nginx ignore the search list, so short names are resolved here too.
-        subnet: The node's subnet. Reverse lookups of its addresses and of virtual IPs are not forwarded.
+        gateway: This node's address in its subnet. It stands for a loopback address, which a workload cannot reach.
     """
-    question = query.question[0]
-    labels = [label.decode("latin-1").lower() for label in question.name.labels[:-1]]
-    if labels[-2:] == DOMAIN.split("."):
-        found = _lookup(catalog, labels[:-3]) if labels[-3:-2] == ["svc"] else None
-        if labels[:-2] in ([], ["svc"]):
-            found = Records()
-    elif _is_private_reverse(labels, (subnet, IPv4Network(catalog.service_range))):
-        found = None
-    else:
-        names = ([*labels, namespace], labels[:-1] if labels[-1:] == ["svc"] else labels)
-        found = next((records for name in names if len(name) > 1 and (records := _lookup(catalog, name))), None)
-        if found is None and len(labels) != 1:  # a single label is a service that does not exist
+
+    def __init__(self, gateway: str) -> None:
+        self._gateway = gateway
+        self._reset()
+
+    def _reset(self) -> None:
+        self._catalog = Catalog()
+        self._of_allocation: dict[str, list[Endpoint]] = {}
+        self._at_address: dict[str, list[Endpoint]] = {}
+        self._service_at: dict[str, Service] = {}
+        self._names_in = Counter[str]()
+        """How many services and endpoints each namespace has."""
+
+    def update(self, update: CatalogUpdate) -> None:
+        """Apply a full set or the next delta."""
+        if not update.since:
+            self._reset()
+        catalog = self._catalog
+        for name in (*update.gone_services, *(each.id for each in update.services)):
+            if (old_service := catalog.services.get(name)) is not None:
+                self._service_at.pop(old_service.address, None)
+                self._names_in[old_service.namespace] -= 1
+        for key in (*update.gone_endpoints, *((each.allocation, each.epoch) for each in update.endpoints)):
+            if (old := catalog.endpoint(key)) is not None and old.address:
+                _unlist(self._of_allocation, old.allocation, old)
+                self._names_in[old.allocation.partition("/")[0]] -= 1
+                if old.is_bridged:
+                    _unlist(self._at_address, old.address, old)
+        catalog.merge(update)
+        for service in update.services:
+            self._service_at[service.address] = service
+            self._names_in[service.namespace] += 1
+        for each in update.endpoints:
+            if each.address:
+                self._of_allocation.setdefault(each.allocation, []).append(each)
+                self._names_in[each.allocation.partition("/")[0]] += 1
+            if each.is_bridged:
+                self._at_address.setdefault(each.address, []).append(each)
+
+    def answer(self, query: dns.message.Message, namespace: str) -> dns.message.Message | None:
+        """Return the response to a query with one question, or None if the host's resolvers must answer it.
+
+        `namespace` is the caller's. Programs such as nginx ignore the search list, so short names are resolved too.
+        """
+        question = query.question[0]
+        labels = [label.decode("latin-1").lower() for label in question.name.labels[:-1]]
+        if labels[-2:] == DOMAIN.split("."):
+            found = self._lookup_in_domain(labels[:-2])
+        elif labels[4:] == ["in-addr", "arpa"] and self._is_ours(address := ".".join(reversed(labels[:4]))):
+            found = self._reverse(address)
+        else:
+            names = ([*labels, namespace], labels[:-1] if labels[-1:] == ["svc"] else labels)
+            found = next((records for name in names if len(name) > 1 and (records := self._lookup(name))), None)
+            if found is None and len(labels) != 1:  # a single label is a service that does not exist
+                return None
+        return _response(query, found)
+
+    def _is_ours(self, address: str) -> bool:
+        """Return whether `address` is a valid address of the service range or the cluster's range."""
+        network = self._catalog.network
+        try:
+            parsed = IPv4Address(address)
+        except ValueError:
+            return False
+        return parsed in IPv4Network(SERVICE_RANGE) or (network is not None and parsed in IPv4Network(network.range))
+
+    def _reverse(self, address: str) -> Records | None:
+        if (service := self._service_at.get(address)) is not None:
+            return Records(ptr=[f"{service.name}.{service.namespace}.svc.{DOMAIN}."])
+        if not (endpoints := self._at_address.get(address)):
             return None
+        endpoint = max(endpoints, key=_rank)
+        namespace, _, job_name = endpoint.job.partition("/")
+        subdomain = self._catalog.job(endpoint.job).subdomain or job_name
+        return Records(ptr=[f"{endpoint.hostname}.{subdomain}.{namespace}.svc.{DOMAIN}."])
+
+    def _lookup_in_domain(self, labels: list[str]) -> Records | None:
+        match labels:
+            case [] | ["svc"] | ["pod"] | [_, "pod"]:
+                return Records()
+            case [namespace, "svc"]:
+                return Records() if self._names_in[namespace] else None
+            case [dashed, _, "pod"] if self._is_ours(address := dashed.replace("-", ".")):
+                return Records([address])
+            case [*name, "svc"]:
+                return self._lookup(name)
+        return None
+
+    def _lookup(self, labels: list[str]) -> Records | None:
+        """Look up ``[HOST | _PORT._PROTOCOL].SERVICE.NAMESPACE``. None means that the name does not exist."""
+        *prefix, name, namespace = labels
+        service_id = f"{namespace}/{name}"
+        service = self._catalog.services.get(service_id)
+        if service is None and service_id in self._catalog.endpoints:  # a job without ports is a headless service
+            service = Service(namespace, name, "", (), (service_id,))
+        if len(prefix) == 1:
+            return self._member(prefix[0], service_id, service)
+        if service is None:
+            return None
+        if prefix:
+            records = self._srv(service, prefix)
+            return Records(srv=records) if records else None
+        members = islice(self._members(service), RECORDS_MAX)
+        addresses = [service.address] if service.address else sorted({self._address(each) for each in members})
+        return Records(addresses, self._srv(service, None))
+
+    def _member(self, host: str, service_id: str, service: Service | None) -> Records | None:
+        """Look up one allocation, whether or not it is ready. Clustered servers must find each other to get ready."""
+        namespace, _, subdomain = service_id.partition("/")
+        job_name, _, ordinal = host.rpartition("-")
+        job = f"{namespace}/{job_name}"
+        endpoints = self._of_allocation.get(f"{job}.{ordinal}")
+        is_selected = service is not None and job in service.jobs
+        if not endpoints or not (is_selected or subdomain in (job_name, self._catalog.job(job).subdomain)):
+            return None
+        return Records([self._address(max(endpoints, key=_rank))])
+
+    def _address(self, endpoint: Endpoint) -> str:
+        return self._gateway if endpoint.address.startswith("127.") else endpoint.address
+
+    def _members(self, service: Service) -> Iterator[Endpoint]:
+        """Like `Catalog.members`, but lazy and unsorted, because an answer holds only a few."""
+        endpoints = (each for job in service.jobs for each in self._catalog.endpoints.get(job, {}).values())
+        return (each for each in endpoints if each.address and service.publishes(each))
+
+    def _srv(self, service: Service, prefix: list[str] | None) -> list[str]:
+        """Return the SRV records of the port that `prefix` names, or of all ports."""
+        name = f"{service.name}.{service.namespace}.svc.{DOMAIN}."
+        ports = [port for port in service.ports if prefix in (None, [f"_{port.name}", f"_{port.protocol.lower()}"])]
+        if service.address or not ports:
+            return [f"0 100 {port.port} {name}" for port in ports]
+        records = []
+        pairs = ((each, port) for each in self._members(service) for port in ports)
+        for each, port in islice(pairs, PORTS_SEARCHED_MAX):
+            declared = port.target(each.ports)
+            number = declared.container_port if declared else port.target_port or port.port
+            if isinstance(number, int):
+                records.append(f"0 100 {number} {each.hostname}.{name}")
+        return sorted(records[:RECORDS_MAX])
+
+
+def _rank(endpoint: Endpoint) -> tuple[bool, bool, int]:
+    """Order the attempts of an allocation. The epoch comes last, because that of an old provisional one is high."""
+    return endpoint.ready, not endpoint.terminating, endpoint.epoch
+
+
+def _unlist(index: dict[str, list[Endpoint]], key: str, endpoint: Endpoint) -> None:
+    index[key].remove(endpoint)
+    if not index[key]:
+        del index[key]
+
+
+def _response(query: dns.message.Message, found: Records | None) -> dns.message.Message:
+    question = query.question[0]
     response = dns.message.make_response(query, recursion_available=True)
     response.flags |= dns.flags.AA
     if found is None:
         response.set_rcode(dns.rcode.NXDOMAIN)
     elif question.rdclass == dns.rdataclass.IN:
-        texts = {dns.rdatatype.A: found.addresses, dns.rdatatype.SRV: found.srv}.get(question.rdtype)
-        if texts:
-            rrset = dns.rrset.from_text_list(question.name, TTL_S, "IN", question.rdtype, texts[:RECORDS_MAX])
-            response.answer.append(rrset)
+        by_type = {dns.rdatatype.A: found.addresses, dns.rdatatype.SRV: found.srv, dns.rdatatype.PTR: found.ptr}
+        if texts := by_type.get(question.rdtype):
+            try:
+                rrset = dns.rrset.from_text_list(question.name, TTL_S, "IN", question.rdtype, texts[:RECORDS_MAX])
+                response.answer.append(rrset)
+            except dns.exception.DNSException:  # such as a job's name and ordinal that are too long for a label
+                response.set_rcode(dns.rcode.SERVFAIL)
     if not response.answer:
         response.authority.append(dns.rrset.from_text(f"{DOMAIN}.", 1, "IN", "SOA", _SOA))
     return response
-
-
-def _is_private_reverse(labels: list[str], networks: Sequence[IPv4Network]) -> bool:
-    if labels[4:] != ["in-addr", "arpa"]:
-        return False
-    try:
-        address = IPv4Address(".".join(reversed(labels[:4])))
-    except ValueError:
-        return False
-    return any(address in network for network in networks)
-
-
-def _lookup(catalog: Catalog, labels: list[str]) -> Records | None:
-    """Look up ``[HOST | _PORT._PROTOCOL].SERVICE.NAMESPACE``. None means that the name does not exist."""
-    if len(labels) < 2:
-        return Records() if any([each.namespace] == labels for each in catalog.services.values()) else None
-    *prefix, name, namespace = labels
-    service = catalog.services.get(f"{namespace}/{name}")
-    if service is None:
-        return None
-    if not prefix:
-        members = islice(_members(catalog, service), RECORDS_MAX)
-        addresses = [service.address] if service.address else sorted(each.address for each in members)
-        return Records([each for each in addresses if each], _srv(catalog, service, None))
-    if len(prefix) == 1:
-        job_name, _, ordinal = prefix[0].rpartition("-")
-        job = f"{namespace}/{job_name}"
-        allocation, endpoints = f"{job}.{ordinal}", catalog.endpoints.get(job, {}) if job in service.jobs else {}
-        address = next((e.address for e in endpoints.values() if e.allocation == allocation and e.address), "")
-        return Records([address]) if address else None
-    records = _srv(catalog, service, prefix)
-    return Records(srv=records) if records else None
-
-
-def _members(catalog: Catalog, service: Service) -> Iterator[Endpoint]:
-    """Like `Catalog.members`, but lazy and unsorted, because an answer holds only a few."""
-    endpoints = (each for job in service.jobs for each in catalog.endpoints.get(job, {}).values())
-    return filter(service.publishes, endpoints)
-
-
-def _srv(catalog: Catalog, service: Service, prefix: list[str] | None) -> list[str]:
-    """Return the SRV records of the port that `prefix` names, or of all ports."""
-    name = f"{service.name}.{service.namespace}.svc.{DOMAIN}."
-    ports = [port for port in service.ports if prefix in (None, [f"_{port.name}", f"_{port.protocol.lower()}"])]
-    if service.address or not ports:
-        return [f"0 100 {port.port} {name}" for port in ports]
-    wanted = set(map(wanted_by, ports))
-    candidates = ((each, port) for each in _members(catalog, service) for port in each.ports)
-    records = (
-        f"0 100 {port.container_port} {each.hostname}.{name}"
-        for each, port in islice(candidates, PORTS_SEARCHED_MAX)
-        if (port.protocol, port.container_port) in wanted or (port.protocol, port.name) in wanted
-    )
-    return sorted(islice(records, RECORDS_MAX))
-
-
-def parse_resolv_conf(text: str) -> tuple[list[str], list[str]]:
-    """Return the name servers and the search list of a ``resolv.conf``."""
-    lines = [line.partition("#")[0].partition(";")[0].split() for line in text.splitlines()]
-    servers = [words[1] for words in lines if len(words) > 1 and words[0] == "nameserver"]
-    searches = [words[1:] for words in lines if words[:1] in (["search"], ["domain"])]
-    return servers[:SERVERS_MAX], [each for each in searches[-1] if each != "."] if searches else []
-
-
-def resolv_conf(server: str, namespace: str, host_search: Sequence[str]) -> str:
-    """Return a workload's ``resolv.conf``."""
-    search = dict.fromkeys((f"{namespace}.svc.{DOMAIN}", f"svc.{DOMAIN}", DOMAIN, *host_search[:3]))
-    return f"nameserver {server}\nsearch {' '.join(search)}\noptions ndots:5\n"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from scheduler.model.catalog import Catalog, CatalogUpdate, join_pages
+from scheduler.model.catalog import Catalog, CatalogChanges, CatalogUpdate, join_pages
 
 
 class NodeCatalog:
@@ -16,13 +16,36 @@ class NodeCatalog:
             self.committed.merge(committed)
         self.overlay = overlay
         self._pages: list[CatalogUpdate] = []
+        self._changes: CatalogChanges | None = None
+        """What has changed in `current` since `take_update`. None if only a full set can tell."""
         self._combine()
+
+    def take_update(self) -> CatalogUpdate:
+        """Return the changes of `current` since the last call: a delta, or a full set if its `since` is 0."""
+        changes, self._changes = self._changes, CatalogChanges()
+        if changes is None:
+            return self.current.full()
+        return changes.as_update(self.current.index, self.current.generation, since=1)
+
+    def start_over(self) -> None:
+        """Make the next `take_update` return a full set."""
+        self._changes = None
+
+    def replay(self, delta: CatalogUpdate) -> None:
+        """Apply a delta that an earlier `take_update` has returned."""
+        self.committed.merge(delta)
+        if self._changes is not None:
+            self._changes.add(delta)
 
     def on_committed(self, update: CatalogUpdate) -> bool:
         """Take a page from the quorum, and return whether `current` may have changed. Raises CatalogGap."""
-        changed = self.committed.apply(update)
+        if (applied := self.committed.apply(update)) is not None:
+            if not applied.since:
+                self._changes = None
+            elif self._changes is not None:
+                self._changes.add(applied)
         if self.overlay is None or update.more:
-            return changed
+            return applied is not None
         self.overlay = _unmerged(self.overlay, self.committed)
         return self._combine()
 
@@ -42,6 +65,7 @@ class NodeCatalog:
         return self._combine()
 
     def _combine(self) -> bool:
+        self._changes = None
         self.current = self.committed if self.overlay is None else self.committed.combined(self.overlay)
         return True
 
@@ -50,7 +74,7 @@ def _unmerged(overlay: CatalogUpdate, committed: Catalog) -> CatalogUpdate:
     """Keep only the entries that fill a gap in the committed catalog until the merge reaches it.
 
     Once a job has a ready committed endpoint, its other endpoints get no traffic. They stay listed so that their
-    ingress rules still protect them.
+    names resolve and policies know their addresses.
     """
     endpoints = []
     for each in overlay.endpoints:
@@ -69,6 +93,6 @@ def _unmerged(overlay: CatalogUpdate, committed: Catalog) -> CatalogUpdate:
             if each.id not in committed.services or (not each.is_own and not serving.isdisjoint(each.jobs))
         ),
         endpoints=tuple(endpoints),
-        policies=tuple(each for each in overlay.policies if each.job in listed and each.job not in committed.policies),
-        nodes=tuple(each for each in overlay.nodes if each[0] not in committed.nodes),
+        policies=tuple(each for each in overlay.policies if each.id in listed and each.id not in committed.policies),
+        jobs=tuple(each for each in overlay.jobs if each.id in listed and each.id not in committed.endpoints),
     )

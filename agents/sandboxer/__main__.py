@@ -51,7 +51,6 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--cluster", required=True)
     parser.add_argument("--cgroup-root", default="", help="parent of the node's cgroups in each hierarchy")
     parser.add_argument("--cgroups", choices=detect.KINDS, default="auto")
-    parser.add_argument("--bridge-subnet", default="", help="subnet for bridge networking; default: a free one")
     parser.add_argument(
         "--users", default="", help="host UIDs for workloads, as FIRST:COUNT or off; default: an unused range"
     )
@@ -144,7 +143,6 @@ class Sandboxer:
         self._network = Network(
             options.cluster,
             options.node,
-            options.bridge_subnet,
             namespaces=self._isolation.features.namespaces,
             bridge_error=self._isolation.bridge_error,
         )

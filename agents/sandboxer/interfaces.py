@@ -11,6 +11,7 @@ from typing import Any, Protocol
 from agents.sandboxer.events import ExitStatus
 from agents.sandboxer.linux.network import NetworkAttachment
 from agents.sandboxer.linux.syscalls import ProcessStat
+from agents.sandboxer.spec import Spec
 
 
 class Kernel(Protocol):
@@ -69,7 +70,7 @@ class Outputs(Protocol):
 class Network(Protocol):
     """Workload networking. See `network.Network`."""
 
-    def connect(self, name: str, mode: str, address: str) -> NetworkAttachment: ...
+    def connect(self, name: str, spec: Spec) -> NetworkAttachment: ...
     def address(self, name: str) -> str: ...
     def disconnect(self, name: str) -> None: ...
     def adopt(self, name: str, record: dict[str, Any]) -> None: ...

@@ -58,7 +58,7 @@ def probe(cgroups: str, tree: str, directory: str, uid_range: str = "") -> Isola
     bridge_error = _probe_bridge(rootless, namespace_error)
     level = DEGRADED if reasons else FULL.format(backend.kind, network.HOST if bridge_error else network.BRIDGE)
     if bridge_error:
-        reasons.append(f"no bridge network ({bridge_error}): jobs use the host network, without service names")
+        reasons.append(f"no bridge network ({bridge_error}): {network.HOST_FALLBACK}")
     features = IsolationFeatures(
         namespaces=not namespace_error,
         rootless=rootless and not namespace_error,

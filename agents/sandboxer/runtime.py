@@ -125,7 +125,7 @@ class Launcher:
         self._backend.create(name, outer, adoption.encode_identity(spec.meta, self._boot_id, {}))
         opened: list[int] = []
         try:
-            attachment = self._network.connect(name, spec.network, spec.address)
+            attachment = self._network.connect(name, spec)
             opened += self._outputs.open(name, self._uid_base + spec.user.uid, self._uid_base + spec.user.gid)
             cgroup_fds = self._backend.join_fds(name)
             opened += cgroup_fds
@@ -183,6 +183,7 @@ class Launcher:
             stderr=output[1],
             cgroup_fds=cgroup_fds,
             hostname=namespaces.hostname_of(allocation),
+            domain=spec.domain,
             incoming=spec.incoming,
             own_network=attachment.own_namespace,
             veth=attachment.veth,

@@ -172,6 +172,10 @@ class Spec:
     network: str = ""
     address: str = ""
     """The bridge address that the agent has chosen."""
+    gateway: str = ""
+    mtu: int = 1500
+    domain: str = ""
+    """What follows the hostname in the workload's full name."""
     mounts: tuple[Mount, ...] = ()
     user: User = ROOT
     capabilities: tuple[str, ...] = tuple(CAPABILITIES)
@@ -243,6 +247,9 @@ def parse(fields: Any) -> Spec:
         denied_devices=_devices(fields, "denied_devices"),
         network=_network(fields.get("network", "")),
         address=_address(fields.get("address", "")),
+        gateway=_address(fields.get("gateway", "")),
+        mtu=_number({"mtu": 1500, **fields}, "mtu", 68, 65_535),
+        domain=_checked_string(fields.get("domain", ""), "domain"),
         mounts=_mounts(fields.get("mounts", [])),
         user=_user(fields.get("user", {})),
         capabilities=_capabilities(fields.get("capabilities", list(CAPABILITIES))),

@@ -28,6 +28,7 @@ from agents.sandboxer.journal import (
 from agents.sandboxer.linux.network import NetworkAttachment
 from agents.sandboxer.runtime import Runtime
 from agents.sandboxer.server import RequestHandler
+from agents.sandboxer.spec import Spec
 from chaos.sim.loop.incarnation import Incarnation
 from chaos.sim.loop.tasks import SimHandle
 from chaos.sim.net.unix_socket import AgentEnd, SocketEnd, connect
@@ -319,7 +320,7 @@ class NullOutputs:
 class HostNetwork:
     """A stub for workload networking: every workload uses the host's network."""
 
-    def connect(self, name: str, mode: str, address: str) -> NetworkAttachment:
+    def connect(self, name: str, spec: Spec) -> NetworkAttachment:
         """Return a connection to the host's network."""
         return NetworkAttachment(own_namespace=False)
 

@@ -462,9 +462,7 @@ def _warnings(store: StateStore, service: Service) -> list[str]:
 def _missing_ports(service: Service, job: JobRecord) -> list[str]:
     declared = job.spec.workload.port_mappings()
     is_bridged = job.spec.workload.network != "host"
-    missing = [
-        port for port in service.ports if port.target(declared) is None and not (is_bridged and _is_number(port))
-    ]
+    needed = [port for port in service.ports if not (is_bridged and _is_number(port))]
     return [
         f"job {job.id} matches the selector but does not declare port {port.target_port or port.port}/{port.protocol}; "
         "add it to the job's ports"

@@ -76,6 +76,7 @@ class ClusterLayout(Struct, frozen=True):
     Attributes:
         addresses: The address of each replica and agent, if they run in network namespaces. There is then no proxy.
         agent_subnet: The /24 of the agents, if only they run in network namespaces.
+        network_range: The range of the workloads' addresses. It is chosen at the first start.
     """
 
     cluster: str
@@ -88,6 +89,7 @@ class ClusterLayout(Struct, frozen=True):
     addresses: dict[str, str] = {}
     tls: bool = True
     agent_subnet: str = ""
+    network_range: str = ""
 
     @property
     def gateway(self) -> str:
@@ -328,7 +330,9 @@ def _common_settings(directory: Path, layout: ClusterLayout, name: str) -> dict[
 
 def _replica_settings(directory: Path, layout: ClusterLayout, member: Replica) -> dict[str, Any]:
     host = layout.host_of(member.id)
+    network = {"network.range": layout.network_range, "network.subnet_prefix": 22} if layout.network_range else {}
     return _common_settings(directory, layout, member.id) | {
+        **network,
         "security.api_token_file": str(directory / "token"),
         "replica.id": member.id,
         "security.secrets_key_file": str(directory / "secrets-key"),

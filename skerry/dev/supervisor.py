@@ -13,8 +13,11 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from chaos.backends.netns.namespaces import PrivateNetwork
 from chaos.explain.sentence import pluralise
+from cluster.config.loader import load
 from raft.errors import Removed
 from scheduler.replication.health import UNREACHABLE
 from skerry.client.client import Client
@@ -23,7 +26,7 @@ from skerry.client.discovery import DEV_LOCK
 from skerry.dev.control import SOCKET, ControlServer
 from skerry.dev.detached import remove_networks, stop_sandboxer
 from skerry.dev.layout import HOST, ClusterLayout, taken_ports, write_files, write_private
-from skerry.dev.network import NodeNamespaces
+from skerry.dev.network import NodeNamespaces, reserve_range
 from skerry.dev.processes import Child, ProcessTable, Request
 from skerry.errors import ApiError, DevError, Unreachable
 from skerry.ui.access import login_url
@@ -172,7 +175,7 @@ class Supervisor:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, self._stopping.set)
-        lock = self._take_lock()
+        lock, reservation = self._take_lock(), None
         try:
             (self._directory / "dev.json").unlink(missing_ok=True)
             if self._network:
@@ -186,6 +189,9 @@ class Supervisor:
                     f"port {taken[0]} of this cluster is in use by another program",
                     hint=f"stop that program, or use another --dir (ports are kept in {self._directory})",
                 )
+            if os.geteuid() == 0 and "network.range" not in self._settings:
+                network_range, reservation = reserve_range(self._layout.cluster, self._layout.network_range)
+                self._layout = replace(self._layout, network_range=network_range)
             write_files(self._directory, self._layout, self._settings)
             if self._ui_port is not None and self._network is None:
                 self._ui = OnDemandServer(self._directory, self._ui_port, ["ui", f"--dir={self._directory}"])
@@ -202,6 +208,8 @@ class Supervisor:
             await self._stopping.wait()
         finally:
             await self._stop_all()
+            if reservation is not None:
+                reservation.close()
             os.close(lock)
 
     def _gateway_server(self, port: int) -> OnDemandServer:
@@ -263,9 +271,12 @@ class Supervisor:
     async def _find_network_problems(self) -> None:
         nodes = (await self._status()).get("nodes", ())
         reasons = (each for node in nodes for each in re.split(r"; (?![^()]*\))", node["isolation"]["why"]))
-        self._warnings = list(dict.fromkeys(each for each in reasons if re.search("bridge|forward|firewall", each)))
+        self._warnings = list(
+            dict.fromkeys(each for each in reasons if re.search("bridge|forward|firewall|workload network", each))
+        )
         if self._nodes:
-            open_it = self._settings.get("agent.open_firewall", "").lower() == "true"
+            key = "agent.open_firewall"
+            open_it = load(None, {}, {key: self._settings.get(key)}).config.agent.open_firewall
             self._warnings += filter(None, [await self._nodes.check_firewall(open_it=open_it)])
 
     async def _wait_for_chaos_api(self) -> None:

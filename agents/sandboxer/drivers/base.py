@@ -43,6 +43,7 @@ class SpawnConfig:
     """Open ``cgroup.procs`` files."""
     die_with_parent: bool
     hostname: str = ""
+    domain: str = ""
     incoming: bool = False
     """Start the main process but not the command, because the state arrives by migration. See `migration`."""
     own_network: bool = False

@@ -116,7 +116,9 @@ def _open_layers(config: SpawnConfig) -> dict[str, int]:
 def _write_etc(config: SpawnConfig, root: int) -> None:
     """Replace the image's network files, which may be symlinks."""
     directory = mounts.open_or_create(root, "etc", syscalls.RESOLVE_IN_ROOT)
-    for name, text in etc.network_files(config.hostname, config.address, host_network=not config.own_network).items():
+    for name, text in etc.network_files(
+        config.hostname, config.address, config.domain, host_network=not config.own_network
+    ).items():
         with contextlib.suppress(FileNotFoundError):
             os.unlink(name, dir_fd=directory)
         fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644, dir_fd=directory)

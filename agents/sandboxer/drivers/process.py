@@ -302,7 +302,7 @@ def _enter_namespaces(config: SpawnConfig, progress: _SetupProgress) -> None:
         config.setup.prepare()
     progress.step = "setting up its file system"
     user = config.user if config.uid_base or config.user.uid else User(os.geteuid(), os.getegid())
-    files = etc.network_files(config.hostname, config.address, host_network=not config.own_network)
+    files = etc.network_files(config.hostname, config.address, config.domain, host_network=not config.own_network)
     files |= etc.account_files(user, filesystem.SCRATCH)
     filesystem.enter(config.directory, config.data_dir, files, config.mounts, config.devices)
     progress.own_root = True

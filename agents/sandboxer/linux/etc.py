@@ -14,12 +14,13 @@ _SYSTEM_ID_MAX: Final = 999
 _NOBODY: Final = 65_534
 
 
-def network_files(hostname: str, address: str, *, host_network: bool) -> dict[str, str]:
+def network_files(hostname: str, address: str, domain: str = "", *, host_network: bool) -> dict[str, str]:
     """Return the contents of ``hostname``, ``hosts`` and ``resolv.conf``. `address` is the workload's IP, or "".
 
     ``resolv.conf`` is the node's. The agent may mount another over it.
     """
-    own = f"{address or '127.0.0.1'}\t{hostname}\n"
+    full_name = f"{hostname}.{domain}\t" if domain else ""  # ``hostname -f`` prints the first name
+    own = f"{address or '127.0.0.1'}\t{full_name}{hostname}\n"
     local = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n"
     hosts = (_read("/etc/hosts") if host_network else "") or local
     return {

@@ -7,11 +7,20 @@ when it has stopped the workloads for good.
 from __future__ import annotations
 
 import contextlib
+import fcntl
+import json
 import os
+import signal
+import time
 from typing import Final
 
 STATE_DIRECTORY: Final = "/run/skerry/network"
-"""Holds ``BRIDGE.json``, the node's workloads, and ``BRIDGE.opened`` while it has rules in the host's own chains."""
+"""Holds ``BRIDGE.json`` with the node's workloads, and files with the following suffixes."""
+OPENED: Final = "opened"
+"""The interfaces with this prefix have rules in the host's own chains. The file names the tool that added them."""
+RESOLVER: Final = "resolver"
+"""The record of the node's DNS server, which holds a lock on it."""
+RESOLVER_LOG: Final = "log"
 INTERFACE_SETTINGS: Final = "/proc/sys/net/ipv4/conf"
 ENABLED_BY_SKERRY: Final = "2"
 """The kernel forwards if ``forwarding`` is not 0. This value tells every agent on the machine that the setting is ours
@@ -63,16 +72,48 @@ def restore_forwarding() -> None:
             set_forwarding(name, "0")
 
 
+def resolver_pid(bridge: str) -> int:
+    """Return the PID of a node's DNS server, or 0 if it has none that is alive."""
+    with contextlib.suppress(OSError, ValueError, KeyError), open(state_path(bridge, RESOLVER), "rb") as record:
+        try:
+            fcntl.flock(record, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return int(json.load(record)["pid"])
+    return 0
+
+
+def stop_resolver(bridge: str) -> None:
+    """Kill a node's DNS server, and wait briefly until its sockets are closed."""
+    if pid := resolver_pid(bridge):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    deadline_s = time.monotonic() + 2
+    while resolver_pid(bridge) and time.monotonic() < deadline_s:
+        time.sleep(0.002)
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(state_path(bridge, RESOLVER))
+
+
+def close_firewall(prefix: str) -> None:
+    """Remove the accept rules of the interfaces with this prefix, if there are any."""
+    with contextlib.suppress(FileNotFoundError):
+        with open(state_path(prefix, OPENED)) as file:
+            tool = file.read()
+        for rule in accept_rules(prefix):
+            while not _run(tool, "-w", "-D", *rule):  # two nodes may have added the tunnel's rules at once
+                pass
+        os.unlink(state_path(prefix, OPENED))
+
+
 def remove(bridge: str) -> None:
-    """Remove a node's nftables table, accept rules and state. Raises OSError."""
+    """Remove a node's DNS server, nftables table, accept rules and state. Raises OSError."""
     if not has_state(bridge):
         return
-    if os.path.exists(state_path(bridge, "opened")):
-        for rule in accept_rules(bridge):
-            _run("iptables", "-w", "-D", *rule)  # fails if somebody has removed the rule already
+    stop_resolver(bridge)
+    close_firewall(bridge)
     if error := _run("nft", f"add table inet {bridge}; delete table inet {bridge}"):
         raise OSError(f"cannot delete the nftables table {bridge}: {error}")
-    for suffix in ("opened", "json.new", "json"):
+    for suffix in (RESOLVER_LOG, "json.new", "json"):
         with contextlib.suppress(FileNotFoundError):
             os.unlink(state_path(bridge, suffix))
 

@@ -1,10 +1,12 @@
-"""A small rtnetlink client for interfaces, addresses and routes."""
+"""A small rtnetlink client for interfaces, addresses, routes and neighbours."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 import struct
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network
@@ -17,7 +19,12 @@ _REQUEST, _ACK, _DUMP, _CREATE, _EXCLUSIVE, _APPEND = 0x1, 0x4, 0x300, 0x400, 0x
 _NAME, _LINK_INFO, _NETNS_FD, _ALIAS, _FAMILIES = 3, 18, 28, 20, 26
 _NESTED, _INET_CONF, _FORWARDING, _ROUTE_LOCALNET = 0x8000, 1, 1, 26
 _INFO_KIND, _INFO_DATA, _VETH_PEER = 1, 2, 1
-_DEL_ROUTE: Final = 25
+_DEL_ROUTE, _NEW_NEIGHBOUR, _DEL_NEIGHBOUR, _REPLACE = 25, 28, 29, 0x100
+_HARDWARE_ADDRESS, _MTU = 1, 4
+_VXLAN_ID, _VXLAN_LOCAL, _VXLAN_LEARNING, _VXLAN_PORT = 1, 4, 7, 15
+_NEIGHBOUR_ADDRESS, _NEIGHBOUR_HARDWARE, _PERMANENT, _SELF, _AF_BRIDGE = 1, 2, 0x80, 0x2, 7
+_METRIC, _ON_LINK, _ANY_SCOPE = 6, 4, 255
+_LOCAL_ROUTE, _BROADCAST, _BLACKHOLE, _UNREACHABLE, _PROHIBIT = 2, 3, 6, 7, 8
 _ADDRESS, _LOCAL = 1, 2
 _DESTINATION, _OUTPUT, _GATEWAY = 1, 4, 5
 _MAIN_TABLE, _STATIC, _UNICAST = 254, 4, 1
@@ -38,6 +45,19 @@ class Interface:
     index: int
     name: str
     alias: str
+    mtu: int
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """One IPv4 route as the kernel lists it. `index` is that of its interface, or 0."""
+
+    destination: IPv4Network
+    index: int
+    metric: int
+    is_local: bool
+    """Whether it leads to this machine."""
+    is_unreachable: bool
 
 
 class Netlink:
@@ -61,16 +81,42 @@ class Netlink:
         """Create a bridge, bring it up and set its alias. Raises FileExistsError if the name is taken."""
         body = _interface(0, _UP) + _text(_NAME, name) + _attribute(_LINK_INFO, _text(_INFO_KIND, "bridge"))
         self._request(_NEW_LINK, _CREATE | _EXCLUSIVE, body)
-        set_alias = _INTERFACE.pack(socket.AF_UNSPEC, 0, socket.if_nametoindex(name), 0, 0) + _text(_ALIAS, alias)
-        self._request(_NEW_LINK, 0, set_alias)
+        self.set_alias(self.index(name), alias)
 
-    def add_veth(self, name: str, peer: str, peer_network: int | None) -> None:
+    def set_alias(self, index: int, alias: str) -> None:
+        """Set an interface's alias."""
+        self._request(_NEW_LINK, 0, _interface(index, 0) + _text(_ALIAS, alias))
+
+    def add_vxlan(self, name: str, vni: int, port: int, source: str, hardware: bytes) -> None:
+        """Create a VXLAN device that does not learn. `source` may be "". Raises FileExistsError if it exists."""
+        options = _number(_VXLAN_ID, vni) + _attribute(_VXLAN_LEARNING, b"\0")
+        options += _attribute(_VXLAN_PORT, port.to_bytes(2))
+        if source:
+            options += _attribute(_VXLAN_LOCAL, IPv4Address(source).packed)
+        info = _attribute(_LINK_INFO, _text(_INFO_KIND, "vxlan") + _attribute(_INFO_DATA, options))
+        body = _interface(0, 0) + _text(_NAME, name) + _attribute(_HARDWARE_ADDRESS, hardware) + info
+        self._request(_NEW_LINK, _CREATE | _EXCLUSIVE, body)
+
+    def set_neighbour(self, index: int, address: str, hardware: bytes, *, remove: bool = False) -> None:
+        """Add, replace or remove the permanent ARP entry of `address`."""
+        self._neighbour(socket.AF_INET, index, address, hardware, remove=remove)
+
+    def set_forwarding_entry(self, index: int, hardware: bytes, address: str, *, remove: bool = False) -> None:
+        """Add, replace or remove the entry by which a VXLAN device sends frames for `hardware` to `address`."""
+        self._neighbour(_AF_BRIDGE, index, address, hardware, remove=remove)
+
+    def _neighbour(self, family: int, index: int, address: str, hardware: bytes, *, remove: bool) -> None:
+        body = struct.pack("=BxxxiHBx", family, index, _PERMANENT, _SELF if family == _AF_BRIDGE else 0)
+        body += _attribute(_NEIGHBOUR_ADDRESS, IPv4Address(address).packed) + _attribute(_NEIGHBOUR_HARDWARE, hardware)
+        self._request(_DEL_NEIGHBOUR if remove else _NEW_NEIGHBOUR, 0 if remove else _CREATE | _REPLACE, body)
+
+    def add_veth(self, name: str, peer: str, peer_network: int | None, mtu: int = 1500) -> None:
         """Create a veth pair: `name` is up; `peer` is down, in namespace fd `peer_network`."""
-        peer_body = _interface(0, 0) + _text(_NAME, peer)
+        peer_body = _interface(0, 0) + _text(_NAME, peer) + _number(_MTU, mtu)
         if peer_network is not None:
             peer_body += _number(_NETNS_FD, peer_network)
         pair = _text(_INFO_KIND, "veth") + _attribute(_INFO_DATA, _attribute(_VETH_PEER, peer_body))
-        body = _interface(0, _UP) + _text(_NAME, name) + _attribute(_LINK_INFO, pair)
+        body = _interface(0, _UP) + _text(_NAME, name) + _number(_MTU, mtu) + _attribute(_LINK_INFO, pair)
         self._request(_NEW_LINK, _CREATE | _EXCLUSIVE, body)
 
     def index(self, name: str) -> int:
@@ -86,20 +132,31 @@ class Netlink:
             body = _attribute(kind | _NESTED, body)
         self._request(_NEW_LINK, 0, _interface(index, 0) + body)
 
-    def add_route(self, index: int, destination: str, gateway: str = "") -> None:
-        """Add an IPv4 route through an interface, after any other routes to the same destination. Idempotent."""
-        try:
-            self._request(_NEW_ROUTE, _CREATE | _APPEND, _route(index, destination, gateway))
-        except FileExistsError:
-            return
+    def add_route(self, index: int, destination: str, gateway: str = "", *, on_link: bool = False) -> None:
+        """Add an IPv4 route through an interface, after any other routes to the same destination. Idempotent.
+
+        With `on_link`, the gateway needs no route of its own.
+        """
+        scope, via = (_UNIVERSE, _attribute(_GATEWAY, IPv4Address(gateway).packed)) if gateway else (_LINK_SCOPE, b"")
+        body = _route(destination, _UNICAST, scope, _ON_LINK if on_link else 0) + _number(_OUTPUT, index) + via
+        with contextlib.suppress(FileExistsError):
+            self._request(_NEW_ROUTE, _CREATE | _APPEND, body)
 
     def remove_route(self, index: int, destination: str) -> None:
-        """Remove a route that `add_route` added without a gateway."""
-        self._request(_DEL_ROUTE, 0, _route(index, destination, ""))
+        """Remove a route that `add_route` added. Raises ProcessLookupError if there is none."""
+        self._request(_DEL_ROUTE, 0, _route(destination, _UNICAST, _ANY_SCOPE) + _number(_OUTPUT, index))
 
-    def set_up(self, index: int) -> None:
-        """Bring an interface up."""
-        self._request(_NEW_LINK, 0, _interface(index, _UP))
+    def add_unreachable(self, destination: str, metric: int) -> None:
+        """Add a route that rejects packets. Idempotent."""
+        self._request(_NEW_ROUTE, _CREATE | _REPLACE, _route(destination, _UNREACHABLE) + _number(_METRIC, metric))
+
+    def remove_unreachable(self, destination: str, metric: int) -> None:
+        """Remove a route that `add_unreachable` added. Raises ProcessLookupError if there is none."""
+        self._request(_DEL_ROUTE, 0, _route(destination, _UNREACHABLE) + _number(_METRIC, metric))
+
+    def set_up(self, index: int, mtu: int = 0) -> None:
+        """Bring an interface up, and set its MTU unless that is 0."""
+        self._request(_NEW_LINK, 0, _interface(index, _UP) + (_number(_MTU, mtu) if mtu else b""))
 
     def remove(self, index: int) -> None:
         """Remove an interface and its veth peer. Raises OSError (ENODEV) if it does not exist."""
@@ -122,18 +179,20 @@ class Netlink:
             index = _INTERFACE.unpack_from(body)[2]
             fields = dict(_attributes(body[_INTERFACE.size :]))
             name, alias = (fields.get(kind, b"").rstrip(b"\0").decode(errors="replace") for kind in (_NAME, _ALIAS))
-            found.append(Interface(index, name, alias))
+            found.append(Interface(index, name, alias, _integer(fields, _MTU)))
         return found
 
-    def routes(self) -> list[tuple[IPv4Network, int]]:
-        """Return (destination, interface index) for every IPv4 route except default routes."""
+    def routes(self) -> list[Route]:
+        """Return the IPv4 routes of all tables, except default routes."""
         found = []
         request = _ROUTE.pack(socket.AF_INET, 0, 0, 0, 0, 0, 0, 0, 0)
         for body in self._dump(_GET_ROUTE, request):
             fields = dict(_attributes(body[_ROUTE.size :]))
             if _DESTINATION in fields and body[1]:
                 network = IPv4Network((fields[_DESTINATION], body[1]), strict=False)
-                found.append((network, int.from_bytes(fields.get(_OUTPUT, b""), "little")))
+                index, metric, kind = _integer(fields, _OUTPUT), _integer(fields, _METRIC), _ROUTE.unpack_from(body)[7]
+                is_unreachable = kind in (_BLACKHOLE, _UNREACHABLE, _PROHIBIT)
+                found.append(Route(network, index, metric, kind in (_LOCAL_ROUTE, _BROADCAST), is_unreachable))
         return found
 
     def _request(self, kind: int, flags: int, body: bytes) -> None:
@@ -167,11 +226,14 @@ class Netlink:
                 yield kind, body
 
 
-def _route(index: int, destination: str, gateway: str) -> bytes:
-    network, scope = IPv4Network(destination), _UNIVERSE if gateway else _LINK_SCOPE
-    body = _ROUTE.pack(socket.AF_INET, network.prefixlen, 0, 0, _MAIN_TABLE, _STATIC, scope, _UNICAST, 0)
-    body += _attribute(_DESTINATION, network.network_address.packed) + _number(_OUTPUT, index)
-    return body + (_attribute(_GATEWAY, IPv4Address(gateway).packed) if gateway else b"")
+def _route(destination: str, kind: int, scope: int = _UNIVERSE, flags: int = 0) -> bytes:
+    network = IPv4Network(destination)
+    body = _ROUTE.pack(socket.AF_INET, network.prefixlen, 0, 0, _MAIN_TABLE, _STATIC, scope, kind, flags)
+    return body + _attribute(_DESTINATION, network.network_address.packed)
+
+
+def _integer(fields: dict[int, bytes], kind: int) -> int:
+    return int.from_bytes(fields.get(kind, b""), sys.byteorder)
 
 
 def _interface(index: int, flags: int) -> bytes:

@@ -15,22 +15,22 @@ import errno
 import hashlib
 import os
 import socket
-from collections.abc import Iterator
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network
 from typing import Any, Final
 
 from agents.sandboxer.linux import firewall, syscalls
 from agents.sandboxer.linux.netlink import Interface, Netlink
+from agents.sandboxer.spec import Spec
 
 WORKLOAD_INTERFACE: Final = "eth0"
 OWNER_PREFIX: Final = "skerry "
 HOST, NONE, BRIDGE = "host", "none", "bridge"
-POOL: Final = IPv4Network("10.192.0.0/10")
-SUBNET_PREFIX: Final = 22
-"""Allows about 1,000 workloads per node and 4,000 nodes per machine."""
+HOST_FALLBACK: Final = "jobs use the host network, without addresses of their own, service names or network policies"
 GATEWAY_OFFSET: Final = 1
 FIRST_OFFSET: Final = 2
+_HOST_BITS: Final = 0xFFF
+"""Enough of an address to tell it from the others of the largest subnet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,8 +42,7 @@ class VethConfig:
     address: str
     gateway: str
     """The node's address on the bridge."""
-    routed: bool
-    """Whether the workload may reach more than the gateway. That needs the agent's firewall rules."""
+    mtu: int
 
 
 def configure_namespace(veth: VethConfig | None, host_netlink: Netlink | None) -> None:
@@ -53,14 +52,13 @@ def configure_namespace(veth: VethConfig | None, host_netlink: Netlink | None) -
     if veth is not None:
         assert host_netlink is not None, "the host netlink socket must be opened before unsharing"
         namespace_fd = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-        host_netlink.add_veth(veth.interface, WORKLOAD_INTERFACE, namespace_fd)
+        host_netlink.add_veth(veth.interface, WORKLOAD_INTERFACE, namespace_fd, veth.mtu)
         os.close(namespace_fd)
         outside = host_netlink.index(veth.interface)
         _configure_inside(netlink, veth)
         host_netlink.add_address(outside, veth.gateway, 32)
         host_netlink.add_route(outside, veth.address)
-        if veth.routed:
-            host_netlink.allow_routing(outside)
+        host_netlink.allow_routing(outside)
         host_netlink.close()
     netlink.close()
 
@@ -77,8 +75,7 @@ def _configure_inside(netlink: Netlink, veth: VethConfig) -> None:
     netlink.set_up(inside)
     netlink.add_address(inside, veth.address, 32)
     netlink.add_route(inside, veth.gateway)
-    if veth.routed:
-        netlink.add_route(inside, "0.0.0.0/0", veth.gateway)
+    netlink.add_route(inside, "0.0.0.0/0", veth.gateway)
 
 
 class NetworkUnavailable(OSError):
@@ -113,38 +110,46 @@ class NetworkAttachment:
 
 
 class Bridge:
-    """A node's bridge. The agent and the sandboxer each have an instance, and either may create the interface.
+    """A node's bridge. The agent creates it, and the sandboxer removes it together with the rest of the network."""
 
-    Args:
-        subnet: The subnet of a new bridge. Empty picks a free one.
-    """
-
-    def __init__(self, cluster: str, node: str, subnet: str = "") -> None:
+    def __init__(self, cluster: str, node: str) -> None:
         self.name = bridge_name(cluster, node)
-        self._owner = f"{OWNER_PREFIX}{cluster}/{node} "
-        try:
-            self._configured_subnet = IPv4Network(subnet, strict=False) if subnet else None
-        except ValueError as error:
-            raise NetworkUnavailable(f"{subnet} is not a valid bridge subnet") from error
-        self.index = 0
-        self._subnet: IPv4Network | None = None
+        self.route_metric = int(self.name[2:], 16) | 1 << 31
+        """Marks the node's unreachable route to the cluster's range, which belongs to no interface."""
+        self._tunnel = tunnel_name(cluster)
+        self._cluster_owner = f"{OWNER_PREFIX}{cluster}/"
+        self._owner = f"{self._cluster_owner}{node} "
 
-    def ensure(self) -> IPv4Network:
-        """Create the bridge if necessary, and return its subnet. Raises OSError."""
-        with contextlib.suppress(OSError):
-            if self._subnet is not None and socket.if_nametoindex(self.name) == self.index:
-                return self._subnet
+    def subnet(self) -> IPv4Network | None:
+        """Return the subnet of the existing bridge, or None. Raises OSError."""
         found = self._find()
-        subnet = None if found is None else self._subnet_of(found)
+        try:
+            return None if found is None else IPv4Network(found.alias.removeprefix(self._owner))
+        except ValueError:
+            return None
+
+    def ensure(self, subnet: IPv4Network) -> int:
+        """Create the bridge unless it exists with this subnet, and return its index. Raises OSError."""
         with contextlib.closing(Netlink()) as netlink:
-            if subnet is None:
-                if found is not None:
+            if self.subnet() != subnet:
+                if (found := self._find()) is not None:
                     netlink.remove(found.index)
-                subnet = self._subnet or self._choose_subnet(netlink)
                 netlink.add_bridge(self.name, f"{self._owner}{subnet}")
-            self.index, self._subnet = socket.if_nametoindex(self.name), subnet
-            netlink.add_address(self.index, str(subnet[GATEWAY_OFFSET]), subnet.prefixlen)
-        return subnet
+            index = netlink.index(self.name)
+            netlink.set_up(index)
+            netlink.add_address(index, str(subnet[GATEWAY_OFFSET]), subnet.prefixlen)
+        return index
+
+    def cluster_interfaces(self, interfaces: list[Interface]) -> list[Interface]:
+        """Return the bridges, veths and tunnel of all nodes of this cluster."""
+        prefixes = [each.name for each in interfaces if each.alias.startswith(self._cluster_owner)]
+        return [each for each in interfaces if each.name.startswith((self.name, self._tunnel, *prefixes))]
+
+    def remove_range_route(self, netlink: Netlink) -> None:
+        """Remove the node's unreachable route, if it has one."""
+        for route in netlink.routes():
+            if route.is_unreachable and route.metric == self.route_metric:
+                netlink.remove_unreachable(str(route.destination), route.metric)
 
     def remove_veths(self, used: set[str]) -> None:
         """Remove this node's veth interfaces, except those named in `used`."""
@@ -155,31 +160,27 @@ class Bridge:
                         netlink.remove(item.index)
 
     def remove(self) -> bool:
-        """Remove the node's interfaces and firewall rules, and return whether there were any. Raises OSError.
+        """Remove the node's interfaces, routes, rules and DNS server. Return whether it had any. Raises OSError.
 
-        The last node on a machine also turns forwarding off again.
+        A cluster's last node on a machine also removes the tunnel. The very last one turns forwarding off again.
         """
+        self.remove_veths(set())
         found = self._find()
         if found is None and not firewall.has_state(self.name):
             return False
-        self.remove_veths(set())
         with contextlib.closing(Netlink()) as netlink:
             if found is not None:
                 netlink.remove(found.index)
-            if not any(item.alias.startswith(OWNER_PREFIX) for item in netlink.interfaces()):
+            left = netlink.interfaces()
+            if not any(item.alias.startswith(self._cluster_owner) for item in left):
+                with contextlib.suppress(OSError):  # there is none, or another node is removing it too
+                    netlink.remove(netlink.index(self._tunnel))
+                firewall.close_firewall(self._tunnel)
+            if not any(item.alias.startswith(OWNER_PREFIX) for item in left):
                 firewall.restore_forwarding()
+            self.remove_range_route(netlink)
         firewall.remove(self.name)
         return True
-
-    def _choose_subnet(self, netlink: Netlink) -> IPv4Network:
-        """Return the configured subnet, or the first one that overlaps no route, starting at a hash of the name."""
-        if self._configured_subnet:
-            return self._configured_subnet
-        taken = [network for network, _ in netlink.routes()]
-        for subnet in _candidate_subnets(self.name):
-            if not any(subnet.overlaps(other) for other in taken):
-                return subnet
-        raise NetworkUnavailable(f"no subnet of {POOL} is free")
 
     def _find(self) -> Interface | None:
         """Return this node's bridge, or None. Raises NetworkUnavailable if the name belongs to another owner."""
@@ -189,12 +190,6 @@ class Bridge:
             raise NetworkUnavailable(f"the interface {self.name} belongs to another node")
         return found
 
-    def _subnet_of(self, bridge: Interface) -> IPv4Network | None:
-        try:
-            return IPv4Network(bridge.alias.removeprefix(self._owner))
-        except ValueError:
-            return None
-
 
 class Network:
     """Attach a node's workloads to its network.
@@ -202,20 +197,18 @@ class Network:
     `bridge_error` says why bridge mode is unavailable, if it is. `namespaces` is whether network namespaces work.
     """
 
-    def __init__(self, cluster: str, node: str, subnet: str, *, namespaces: bool, bridge_error: str) -> None:
-        self._bridge = Bridge(cluster, node, subnet)
+    def __init__(self, cluster: str, node: str, *, namespaces: bool, bridge_error: str) -> None:
+        self._bridge = Bridge(cluster, node)
         self._namespaces = namespaces
         self._bridge_error = bridge_error
         self._addresses: dict[str, str] = {}
-        self._last = ""
 
-    def connect(self, name: str, mode: str, address: str) -> NetworkAttachment:
-        """Allocate a network for attempt `name`. Raises NetworkUnavailable or another OSError.
+    def connect(self, name: str, spec: Spec) -> NetworkAttachment:
+        """Prepare the network of attempt `name`. Raises NetworkUnavailable or another OSError.
 
-        `address` is the one that the agent has prepared its rules for. Without one, the workload gets a free address
-        and reaches only the node.
+        The agent chooses the address. Without one, a workload that names no mode has only loopback.
         """
-        kind = mode or (HOST if self._bridge_error else BRIDGE)
+        kind = spec.network or (HOST if self._bridge_error else BRIDGE if spec.address else NONE)
         if kind == HOST:
             return NetworkAttachment(own_namespace=False)
         if not self._namespaces:
@@ -224,14 +217,15 @@ class Network:
             return NetworkAttachment(own_namespace=True)
         if self._bridge_error:
             raise NetworkUnavailable(f"this node has no bridge network: {self._bridge_error}")
-        subnet, used = self._bridge.ensure(), set(self._addresses.values())
-        if address and (address in used or IPv4Address(address) not in subnet):
-            raise NetworkUnavailable(f"{address} is not a free address of {subnet}")
-        self._addresses[name] = self._last = address or next_address(subnet, used, self._last)
-        interface = self._interface(self._last, subnet)
+        if not spec.address or not spec.gateway:
+            raise NetworkUnavailable("the bridge network needs an address and a gateway")
+        if spec.address in self._addresses.values():
+            raise NetworkUnavailable(f"another workload has the address {spec.address}")
+        self._addresses[name] = spec.address
+        interface = self._interface(spec.address)
         with contextlib.suppress(OSError), contextlib.closing(Netlink()) as netlink:
             netlink.remove(socket.if_nametoindex(interface))  # the kernel removes a predecessor's only after a delay
-        return NetworkAttachment(True, VethConfig(interface, self._last, str(subnet[GATEWAY_OFFSET]), bool(address)))
+        return NetworkAttachment(True, VethConfig(interface, spec.address, spec.gateway, spec.mtu))
 
     def address(self, name: str) -> str:
         """Return the bridge address of attempt `name`, or ""."""
@@ -243,41 +237,31 @@ class Network:
 
     def adopt(self, name: str, record: dict[str, Any]) -> None:
         """Restore the address of an adopted attempt."""
-        self._addresses[name] = self._last = str(IPv4Address(record["ip"]))
+        self._addresses[name] = str(IPv4Address(record["ip"]))
 
     def remove_stale(self) -> None:
         """Remove unused interfaces left by a killed sandboxer."""
         if not self._bridge_error:
             with contextlib.suppress(OSError):
-                used = {self._interface(address, self._bridge.ensure()) for address in self._addresses.values()}
-                self._bridge.remove_veths(used)
+                self._bridge.remove_veths(set(map(self._interface, self._addresses.values())))
 
     def close(self) -> None:
         """Remove the node's interfaces and firewall rules. Raises OSError."""
         if not self._bridge_error:
             self._bridge.remove()
 
-    def _interface(self, address: str, subnet: IPv4Network) -> str:
-        return f"{self._bridge.name}-{int(IPv4Address(address)) - int(subnet.network_address):x}"
-
-
-def next_address(subnet: IPv4Network, used: set[str], last: str) -> str:
-    """Return the first free address after `last`, round-robin, so that addresses are not reused immediately.
-
-    Raises:
-        NetworkUnavailable: All addresses are in use.
-    """
-    count = subnet.num_addresses - FIRST_OFFSET - 1
-    start = int(IPv4Address(last)) - int(subnet[FIRST_OFFSET]) + 1 if last else 0
-    for step in range(count):
-        if (address := str(subnet[FIRST_OFFSET + (start + step) % count])) not in used:
-            return address
-    raise NetworkUnavailable(f"all addresses of {subnet} are in use")
+    def _interface(self, address: str) -> str:
+        return f"{self._bridge.name}-{int(IPv4Address(address)) & _HOST_BITS:x}"
 
 
 def bridge_name(cluster: str, node: str) -> str:
     """Return a node's bridge name. Its ten characters leave five for the veth suffix."""
     return "sk" + hashlib.blake2b(f"{cluster}/{node}".encode(), digest_size=4).hexdigest()
+
+
+def tunnel_name(cluster: str) -> str:
+    """Return the name of a cluster's VXLAN device."""
+    return f"{bridge_name(cluster, '')}v"
 
 
 def probe_bridge() -> str:
@@ -292,12 +276,4 @@ def _probe_in_child() -> None:
     netlink = Netlink()
     netlink.add_bridge("sk", "probe")
     netlink.add_veth("sk-1", WORKLOAD_INTERFACE, None)
-    netlink.add_address(socket.if_nametoindex(WORKLOAD_INTERFACE), "10.192.0.2", SUBNET_PREFIX)
-
-
-def _candidate_subnets(name: str) -> Iterator[IPv4Network]:
-    count = 1 << (SUBNET_PREFIX - POOL.prefixlen)
-    size = 1 << (32 - SUBNET_PREFIX)
-    first = int.from_bytes(hashlib.blake2b(name.encode(), digest_size=4).digest()) % count
-    for step in range(count):
-        yield IPv4Network((int(POOL.network_address) + (first + step) % count * size, SUBNET_PREFIX))
+    netlink.add_address(socket.if_nametoindex(WORKLOAD_INTERFACE), "10.192.0.2", 32)

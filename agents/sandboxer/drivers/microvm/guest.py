@@ -119,6 +119,7 @@ def initramfs(guest: Guest, config: SpawnConfig) -> bytes:
         "MEMORY": config.limits.memory_bytes or "max",
         "PIDS": config.limits.pids or "max",
         "ADDRESS": ADDRESS if config.veth else "",
+        "MTU": str(min(config.veth.mtu, 1500)) if config.veth else "",
         "GATEWAY": GATEWAY,
     }
     files = {
@@ -140,7 +141,7 @@ def initramfs(guest: Guest, config: SpawnConfig) -> bytes:
 
 
 def _run_script(config: SpawnConfig) -> str:
-    files = etc.network_files(config.hostname, ADDRESS if config.veth else "", host_network=False)
+    files = etc.network_files(config.hostname, ADDRESS if config.veth else "", config.domain, host_network=False)
     for mount in config.mounts:
         if mount.target == "/etc/resolv.conf" and config.veth:
             files["resolv.conf"] = _read(mount.source).decode().replace(config.veth.gateway, GATEWAY)

@@ -54,7 +54,7 @@ echo 0 65535 >/proc/sys/net/ipv4/ping_group_range
 ip link set lo up
 if [ -n "$ADDRESS" ]; then
   ip address add "$ADDRESS/30" dev eth0
-  ip link set eth0 up
+  ip link set eth0 mtu "$MTU" up
   ip route add default via "$GATEWAY"
 fi
 

@@ -1,0 +1,76 @@
+"""The node's DNS server. It is a process of its own, so that names resolve while the agent is down.
+
+The agent starts it (`resolver_process`) and tells it nothing afterwards. Before each answer, it reads what the agent
+has added to its files. dnsmasq was rejected, because it needs a restart for new SRV records, and cannot resolve a short
+name in the namespace of the workload that asks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import sys
+from ipaddress import IPv4Network
+from pathlib import Path
+from typing import Final
+
+import dns.message
+import msgspec
+
+from agents.network.dns_server import DnsServer
+from agents.network.files import CatalogReader, read_workloads
+from agents.network.names import Zone
+from agents.network.resolver_process import ResolverOptions
+
+CHECK_INTERVAL_S: Final = 1.0
+
+
+class Resolver:
+    """Answers queries from the agent's files."""
+
+    def __init__(self, options: ResolverOptions) -> None:
+        self._workloads_file = Path(options.workloads_file)
+        self._reader = CatalogReader(Path(options.catalog_file))
+        self._zone = Zone(options.gateway)
+        self._namespace_of: dict[str, str] = {}
+        self._workloads_version = (0, 0)
+
+    def refresh(self) -> None:
+        """Read what has changed in the files."""
+        if self._reader.refresh():
+            self._zone.update(self._reader.catalogs.take_update())
+        with contextlib.suppress(OSError):
+            status = self._workloads_file.stat()
+            if (status.st_ino, status.st_mtime_ns) != self._workloads_version:
+                self._workloads_version = status.st_ino, status.st_mtime_ns
+                self._namespace_of = {each.address: each.namespace for each in read_workloads(self._workloads_file)}
+
+    def resolve(self, query: dns.message.Message, client: str) -> dns.message.Message | None:
+        """See `dns_server.Resolve`."""
+        self.refresh()
+        return self._zone.answer(query, self._namespace_of.get(client, "default"))
+
+
+async def serve(options: ResolverOptions, tcp: socket.socket, udp: socket.socket) -> None:
+    """Serve until the node's network or data directory has been removed."""
+    resolver = Resolver(options)
+    server = DnsServer(tcp, udp, IPv4Network(options.subnet), resolver.resolve, options.upstream)
+    while _is_needed(options):
+        resolver.refresh()  # so that the first query after a quiet time finds no backlog
+        await asyncio.sleep(CHECK_INTERVAL_S)
+    await server.close()
+
+
+def _is_needed(options: ResolverOptions) -> bool:
+    return Path(options.workloads_file).exists() and Path(options.catalog_file).parents[1].exists()
+
+
+def main(arguments: list[str]) -> None:
+    """Run with the options in JSON, and the descriptors of the TCP and UDP sockets."""
+    tcp, udp = (socket.socket(fileno=int(fd)) for fd in arguments[1:])
+    asyncio.run(serve(msgspec.json.decode(arguments[0], type=ResolverOptions), tcp, udp))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

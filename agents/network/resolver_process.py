@@ -1,0 +1,124 @@
+"""Start the node's DNS server as a detached process, or adopt the one that an earlier agent started.
+
+The server inherits a lock on its record in `firewall.STATE_DIRECTORY`. The lock thus says whether it is alive, and the
+PID in a locked record cannot belong to another process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from agents.sandboxer.linux import firewall
+
+DOMAIN: Final = "cluster.local"
+DNS_PORT: Final = 1023
+"""Port 53 is translated to this one, so that a resolver on the host can keep listening on all addresses."""
+HOST_RESOLV_CONF: Final = Path("/etc/resolv.conf")
+SERVERS_MAX: Final = 3
+
+
+class ResolverOptions(Struct, frozen=True, kw_only=True):
+    """A server's settings. One with other settings is replaced."""
+
+    gateway: str
+    subnet: str
+    catalog_file: str
+    workloads_file: str
+    upstream: tuple[str, ...]
+    """The name servers to forward to. Empty means the host's."""
+    version: str
+    """Skerry's version, because the files' format may change with it."""
+
+
+class _Record(Struct, frozen=True):
+    pid: int
+    port: int
+    options: ResolverOptions
+
+
+def ensure_resolver(bridge: str, options: ResolverOptions) -> int:
+    """Make sure that a server with these options runs, and return its port. Blocks briefly. Raises OSError.
+
+    The sockets are bound here, so queries wait in the kernel while the server starts.
+    """
+    path = Path(firewall.state_path(bridge, firewall.RESOLVER))
+    if firewall.resolver_pid(bridge):
+        with contextlib.suppress(msgspec.MsgspecError):
+            running = msgspec.json.decode(path.read_bytes(), type=_Record)
+            if running.options == options:
+                return running.port
+        firewall.stop_resolver(bridge)
+    try:
+        tcp, udp = listen(options.gateway, DNS_PORT)
+    except OSError:
+        tcp, udp = listen(options.gateway, 0)
+    with tcp, udp, path.open("wb") as record:
+        fcntl.flock(record, fcntl.LOCK_EX)
+        pid = _spawn(bridge, options, (tcp.fileno(), udp.fileno()), record.fileno())
+        port: int = tcp.getsockname()[1]
+        record.write(msgspec.json.encode(_Record(pid, port, options)))
+    return port
+
+
+def _spawn(bridge: str, options: ResolverOptions, sockets: tuple[int, int], lock_fd: int) -> int:
+    command = [sys.executable, "-m", "agents.network.resolver", msgspec.json.encode(options).decode()]
+    log = Path(firewall.state_path(bridge, firewall.RESOLVER_LOG))
+    root = Path(__file__).resolve().parents[2]
+    with log.open("wb") as errors:  # the shell exits at once, so the server is no child of the agent
+        started = subprocess.run(  # noqa: S603 - our own module
+            ["/bin/sh", "-c", '"$@" >&2 & echo $!', "sh", *command, *map(str, sockets)],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=errors,
+            pass_fds=(*sockets, lock_fd),
+            env={"PATH": os.defpath, "PYTHONPATH": str(root)},
+            cwd="/",
+            start_new_session=True,
+            check=False,
+        )
+    if started.returncode:
+        raise OSError(f"cannot start the DNS server; see {log}")
+    return int(started.stdout)
+
+
+def listen(address: str, port: int) -> tuple[socket.socket, socket.socket]:
+    """Return a listening TCP socket and a UDP socket with the same port. 0 picks a free one. Raises OSError."""
+    with contextlib.ExitStack() as stack:
+        tcp = stack.enter_context(socket.create_server((address, port)))
+        udp = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+        udp.bind((address, tcp.getsockname()[1]))
+        stack.pop_all()
+    return tcp, udp
+
+
+def host_resolvers() -> tuple[list[str], list[str]]:
+    """Return the host's current name servers and search list."""
+    try:
+        return parse_resolv_conf(HOST_RESOLV_CONF.read_text(errors="replace"))
+    except OSError:
+        return [], []
+
+
+def parse_resolv_conf(text: str) -> tuple[list[str], list[str]]:
+    """Return the name servers and the search list of a ``resolv.conf``."""
+    lines = [line.partition("#")[0].partition(";")[0].split() for line in text.splitlines()]
+    servers = [words[1] for words in lines if len(words) > 1 and words[0] == "nameserver"]
+    searches = [words[1:] for words in lines if words[:1] in (["search"], ["domain"])]
+    return servers[:SERVERS_MAX], [each for each in searches[-1] if each != "."] if searches else []
+
+
+def resolv_conf(server: str, namespace: str, host_search: Sequence[str]) -> str:
+    """Return a workload's ``resolv.conf``."""
+    search = dict.fromkeys((f"{namespace}.svc.{DOMAIN}", f"svc.{DOMAIN}", DOMAIN, *host_search[:3]))
+    return f"nameserver {server}\nsearch {' '.join(search)}\noptions ndots:5\n"
