@@ -67,7 +67,7 @@ class AgentSettings(Struct, frozen=True, kw_only=True):
     driver_settings: dict[str, str] = {}
     network_mtu: int = 0
     dns_servers: tuple[str, ...] = ()
-    open_firewall: bool = False
+    open_firewall: bool = True
     gateway_addresses: tuple[str, ...] = ()
     namespace_entries: int = 65_536
     workload_users: str = ""

@@ -117,6 +117,8 @@ class NodeNetwork:
         problems = [each for each in self._warnings.values() if each]
         if self._bridge_error and not self._sandboxer_error:
             problems.append(f"no bridge network ({self._bridge_error}): {HOST_FALLBACK}")
+        if self._bridge_error and self.catalog.policies:
+            problems.append("network policies do not restrict the workloads that already run on this node")
         if self._failure:
             problems.append(f"the workload network does not work ({self._failure})")
         return problems

@@ -1,8 +1,9 @@
-"""Names, virtual IPs, policy and outbound access on a cluster whose nodes have their own network namespaces."""
+"""Addresses, names, virtual IPs, policy and outbound access on real clusters."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import signal
@@ -24,7 +25,7 @@ from agents.sandboxer.linux.network import bridge_name
 from chaos.backends.netns.namespaces import Namespace
 from skerry.dev.control import DevControl
 from tests.integration.sandbox_rig import alive
-from tests.support.isolated_cluster import RESOLVER, IsolatedCluster, isolated_cluster
+from tests.support.isolated_cluster import RESOLVER, IsolatedCluster, isolated_cluster, isolated_network
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
@@ -37,13 +38,38 @@ while True:
         connection.sendall(os.environ["SKERRY_NODE"].encode())
 """
 CLIENT = """
-import socket, sys
+import os, socket, sys
 for name in sys.argv[1:]:
     try:
-        print(name, socket.create_connection((name, 6379), 10).recv(9).decode())
+        print(name, socket.create_connection((name, 6379), float(os.environ.get("TIMEOUT", 20))).recv(9).decode())
     except OSError as error:
         print(name, type(error).__name__)
 """
+
+
+PEER = """
+import os, socket, threading
+def serve(connection, source):
+    connection.sendall(f"{source[0]} {socket.gethostbyaddr(source[0])[0]} {socket.getfqdn()}\\n".encode())
+    while data := connection.recv(99):
+        connection.sendall(data)
+server = socket.create_server((os.environ["POD_IP"], 6379))
+while True:
+    threading.Thread(target=serve, args=server.accept()).start()
+"""
+TALKER = """
+import socket, time
+connection = socket.create_connection(("peer-0.peer", 6379), 20)
+print(connection.recv(999).decode(), end="", flush=True)
+while True:
+    connection.sendall(b".")
+    assert connection.recv(1) == b"."
+    socket.create_connection(("peer", 6379), 20).close()
+    with open("/out/rounds", "a") as file:
+        file.write(".")
+    time.sleep(0.05)
+"""
+POD_IP = {"POD_IP": {"fieldRef": {"fieldPath": "status.podIP"}}}
 
 
 def run(cluster: IsolatedCluster, name: str, node: str, program: str, *arguments: str, **fields: Any) -> None:
@@ -75,6 +101,8 @@ def sockets() -> Iterator[list[socket.socket]]:
     opened: list[socket.socket] = []
     yield opened
     for each in opened:
+        with contextlib.suppress(OSError):
+            each.shutdown(socket.SHUT_RDWR)  # this wakes the thread that waits on it
         each.close()
 
 
@@ -93,6 +121,8 @@ def serve_internet(sockets: list[socket.socket]) -> None:
     def resolve() -> None:
         while True:
             wire, peer = resolver.recvfrom(512)
+            if not wire:
+                return
             response = dns.message.make_response(dns.message.from_wire(wire), recursion_available=True)
             if str(response.question[0]) == "db.test. IN A":
                 response.answer.append(dns.rrset.from_text("db.test.", 60, "IN", "A", INTERNET))
@@ -106,12 +136,93 @@ def serve_internet(sockets: list[socket.socket]) -> None:
         threading.Thread(target=target, daemon=True).start()
 
 
-def test_default_job_resolves_names_and_calls_out(tmp_path: Path, sockets: list[socket.socket]) -> None:
-    with isolated_cluster(tmp_path, "--set=agent.labels=at=a1", agents=1, node_namespaces=False) as cluster:
+def allocation(cluster: IsolatedCluster, job: str) -> dict[str, Any]:
+    return dict(cluster.json("job", "show", job)["allocations"][0])
+
+
+def machine_state() -> str:
+    return shell("ip -br link; ip route show table all type unreachable; ip -4 route; iptables -S; nft list tables")
+
+
+def test_plain_cluster_works_behind_dockers_firewall_and_leaves_nothing(
+    tmp_path: Path, sockets: list[socket.socket]
+) -> None:
+    cluster = IsolatedCluster(tmp_path / "dev")
+    with isolated_network():
         serve_internet(sockets)
-        assert ask(cluster, "lookup", "a1", "db.test") == {"db.test": "internet"}
-        cluster.json("dev", "stop")
-        assert (shell("nft list ruleset"), firewall.forwarding()) == ("", {"lo": "0", "eth0": "0"})
+        shell("iptables -P FORWARD DROP; iptables -N DOCKER-USER; iptables -A FORWARD -j DOCKER-USER")
+        before = machine_state()
+        try:
+            labels = [f"--set={node}:agent.labels=at={node}" for node in ("a1", "a2")]
+            assert cluster.start("--replicas=1", "--agents=2", "--no-ui", *labels)["warnings"] == []
+            run(cluster, "redis", "a1", SERVER, "6379", ports=[{"containerPort": 6379}])
+            answers = ask(cluster, "lookup", "a2", "db.test", "redis", "redis-0.redis")
+            assert answers == {"db.test": "internet", "redis": "a1", "redis-0.redis": "a1"}
+            resolver = firewall.resolver_pid(bridge_name(cluster.name, "a1"))
+        finally:
+            cluster.json("dev", "stop")
+        assert (machine_state(), firewall.forwarding()) == (before, {"lo": "0", "eth0": "0"})
+        assert resolver
+        eventually(lambda: not alive(resolver))
+
+
+def test_allocation_has_one_address_that_outlives_agents_and_replicas(tmp_path: Path) -> None:
+    (out := tmp_path / "out").mkdir(mode=0o777)
+    out.chmod(0o777)
+    labels = [f"--set={node}:agent.labels=at={node}" for node in ("a1", "a2")]
+    with isolated_cluster(tmp_path, *labels, f"--host-path={out}", agents=2) as cluster:
+        run(cluster, "peer", "a1", PEER, env=POD_IP, ingress=[{"labels": {"role": "talker"}}])
+        address = allocation(cluster, "peer")["address"]
+        cluster.json("job", "restart", "peer", "--wait")
+        assert allocation(cluster, "peer")["address"] == address
+        wait = "import socket; socket.create_connection(('peer', 6379), 20)"
+        run(
+            cluster, "talker", "a2", TALKER, labels={"role": "talker"},
+            initContainers=[{"name": "wait", "command": ["/usr/bin/python3", "-S", "-c", wait]}],
+            volumes=[{"name": "out", "hostPath": {"path": str(out)}}],
+            volumeMounts=[{"name": "out", "mountPath": "/out"}],
+        )  # fmt: skip
+
+        def talks_on() -> None:
+            rounds = out / "rounds"
+            eventually(rounds.exists)
+            before = rounds.stat().st_size
+            eventually(lambda: rounds.stat().st_size > before + 3)
+
+        talks_on()
+        talker = allocation(cluster, "talker")
+        names = [f"{job}-0.{job}.default.svc.cluster.local" for job in ("talker", "peer")]
+        assert cluster.run("logs", "talker").stdout.split()[-3:] == [talker["address"], *names]
+        assert cluster.on_node("a2", "bash", "-c", f": </dev/tcp/{address}/6379").returncode == 0
+        for command in (("kill", "n1"), ("kill", "a1"), ("kill", "a2"), ("start", "a1"), ("start", "a2")):
+            control(cluster, *command)
+            talks_on()
+        control(cluster, "start", "n1")
+        eventually(lambda: cluster.run("job", "show", "talker").returncode == 0)
+        talks_on()
+        assert (talker["restarts"], allocation(cluster, "talker")["epoch"]) == (0, talker["epoch"])
+        assert alive(talker["pid"]), "it would have exited at the first error"
+
+
+def test_provisional_work_gets_addresses_and_names_and_keeps_them_in_the_merge(tmp_path: Path) -> None:
+    labels = [f"--set={node}:agent.labels=at={node}" for node in ("a1", "a2")]
+    with isolated_cluster(tmp_path, *labels, "--no-gateway", replicas=3, agents=2) as cluster:
+        run(cluster, "old", "a1", SERVER, "6379", consistency="available")
+        for replica in ("n2", "n3"):
+            control(cluster, "kill", replica)
+        cluster.environment |= {"SKERRY_ADDRESS": cluster.info["apis"]["n1"]}
+        cluster.environment |= {"SKERRY_TOKEN_FILE": str(cluster.directory / "token")}
+        cluster.environment |= {"SKERRY_CA_FILE": cluster.info["ca_file"]}
+        eventually(lambda: "provisional" in cluster.run("job", "show", "old").stdout)
+        run(cluster, "new", "a1", SERVER, "6379", consistency="available", ingress=[{"labels": {"role": "api"}}])
+        before = {job: allocation(cluster, job)["address"] for job in ("old", "new")}
+        assert before["old"] != before["new"]
+        answers = ask(cluster, "api", "a2", "old", "new-0.new", consistency="available", labels={"role": "api"})
+        assert answers == {"old": "a1", "new-0.new": "a1"}
+        control(cluster, "start", "n2")
+        eventually(lambda: "adopted" in cluster.run("job", "merges", "new").stdout)
+        assert {job: allocation(cluster, job)["address"] for job in before} == before
+        assert ask(cluster, "later", "a2", "new", labels={"role": "api"}) == {"new": "a1"}
 
 
 def test_workloads_connect_by_name_across_nodes(tmp_path: Path, sockets: list[socket.socket]) -> None:
@@ -127,7 +238,7 @@ def test_workloads_connect_by_name_across_nodes(tmp_path: Path, sockets: list[so
         assert ask(cluster, "api", "a3", "db.test", *names, "vault", "nobody", labels={"role": "api"}) == {
             "db.test": "internet", **dict.fromkeys(names, "a1"), "vault": "a2", "nobody": "gaierror",
         }  # fmt: skip
-        assert ask(cluster, "other", "a3", "vault") == {"vault": "ConnectionRefusedError"}
+        assert ask(cluster, "other", "a3", "vault", env={"TIMEOUT": "1.5"}) == {"vault": "TimeoutError"}
         assert ask(cluster, "host", "a2", "redis", network="host") == {"redis": "a1"}
         with socket.create_connection((cluster.address_of("a1"), 7000), 10) as connection:
             assert connection.recv(9) == b"a1"

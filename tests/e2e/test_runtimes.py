@@ -60,3 +60,27 @@ def test_sandbox_reaches_another_by_name_and_has_its_volumes_secrets_and_user(cl
     assert "gvisor" in cluster.run("job", "show", "untrusted").stdout
     refused = submit(cluster, "auto.yaml", code=1, **job | {"runtimeClassName": "oci", "security_weight": None})
     assert "isolation-too-weak" in json.dumps(refused)
+
+
+@pytest.mark.parametrize("driver", ["oci", "gvisor"])
+def test_workload_binds_its_own_address_and_name(cluster: Cluster, driver: str) -> None:
+    serve = (
+        "mkdir /tmp/cgi-bin; printf '#!/bin/sh\\necho; echo $REMOTE_ADDR' >/tmp/cgi-bin/who; chmod +x /tmp/cgi-bin/who"
+    )
+    job = {
+        "name": driver,
+        "namespace": "peers",
+        "replicas": 2,
+        "runtimeClassName": driver,
+        "image": f"oci:{cluster.directory.parent}/busybox:latest",
+        "command": ["sh", "-c", f"{serve}; exec httpd -f -p $POD_IP:81 -h /tmp"],
+        "env": {"POD_IP": {"fieldRef": {"fieldPath": "status.podIP"}}},
+        "readinessProbe": {"tcpSocket": {"port": 81}, "periodSeconds": 1},
+        "terminationGracePeriodSeconds": 0,
+    }
+    assert cluster.run("run", "-", "--wait", "--wait-timeout=90", stdin=json.dumps(job)).returncode == 0
+    address = cluster.json("job", "show", f"peers/{driver}")["allocations"][0]["address"]
+    script = f"hostname -f; echo $POD_IP; until wget -qO- {driver}-1.{driver}:81/cgi-bin/who; do sleep 0.1; done"
+    said = cluster.run("exec", f"peers/{driver}.0", "--", "sh", "-c", script).stdout
+    assert said.split() == [f"{driver}-0.{driver}.peers.svc.cluster.local", address, address]
+    cluster.json("stop", f"peers/{driver}")

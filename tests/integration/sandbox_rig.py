@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import re
 import signal
@@ -11,6 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
+from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +27,7 @@ from scheduler.model.agent_protocol import NO_CAPACITY, Assignment
 from scheduler.model.task import Task
 from scheduler.model.types import Capacity, Limits, Workload
 from tests.support.guest_kernel import guest_kernel
+from tests.support.network_range import own_range
 
 DEADLINE_S = 30.0
 BOOT_DEADLINE_S = 200.0
@@ -111,6 +114,16 @@ both_drivers = pytest.mark.parametrize("driver", ["process", "oci"])
 """Marks the contract suite: the tests that every driver must pass. Select it with ``-k oci``."""
 
 
+_ADDRESSES = itertools.cycle(IPv4Network(own_range("rig")).hosts())
+
+
+def on_bridge(launch: Launch) -> Launch:
+    """Give a workload that asks for the bridge network an address, as the agent does. It has no firewall rules."""
+    if launch.assignment.workload.network == "bridge" and "address" not in launch.spec:
+        launch.spec |= {"gateway": str(next(_ADDRESSES)), "address": str(next(_ADDRESSES))}
+    return launch
+
+
 class ImageClient(SandboxClient):
     """Starts workloads with the oci driver, in an image that borrows the node's /usr, so that its commands work."""
 
@@ -121,7 +134,7 @@ class ImageClient(SandboxClient):
             self.rootfs.mkdir()
             for name in ("bin", "sbin", "lib", "lib64"):
                 (self.rootfs / name).symlink_to(f"usr/{name}")
-        launch = launch or Launch.of(assignment)
+        launch = on_bridge(launch or Launch.of(assignment))
         if "rootfs" not in launch.spec:
             shared = set(re.findall(r"/tmp/skerry-shared-\w+", " ".join(launch.argv)))
             launch.mounts += [Mount("/usr", "/usr", read_only=True), *(Mount(path, path) for path in shared)]
@@ -133,7 +146,7 @@ class RigClient(SandboxClient):
     """A client that mounts `VISIBLE` into workloads without an image, as the agent does with its system paths."""
 
     async def start(self, assignment: Assignment, *, launch: Launch | None = None, **options: Any) -> WorkloadRecord:
-        launch = launch or Launch.of(assignment)
+        launch = on_bridge(launch or Launch.of(assignment))
         if "rootfs" not in launch.spec and launch.driver == "process":
             launch.mounts += [mount for mount in VISIBLE if mount not in launch.mounts]
         return await super().start(assignment, launch=launch, **options)

@@ -29,6 +29,9 @@ from scheduler.model.agent_protocol import (
     decode_frame,
     encode_frame,
 )
+from scheduler.model.catalog import CatalogUpdate
+from scheduler.model.network import ClusterNetwork, NodeSubnet
+from tests.support.network_range import own_range
 
 WAIT_S = 20.0
 TOKEN = "a-link-token"
@@ -163,6 +166,9 @@ class FakeReplica:
                     return
                 self._socket = socket
                 await self.say(SessionAccepted(self.cluster_id, self.name, self.name, self.lease_ms))
+                network = ClusterNetwork(own_range())
+                own = NodeSubnet(body.node, body.address, network.subnet(0))
+                await self.say(CatalogUpdate(0, 1, nodes=(own,), network=network))
                 if self.pushes_on_hello:
                     await self.push()
             case Heartbeat():

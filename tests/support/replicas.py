@@ -17,6 +17,7 @@ import aiohttp
 import msgspec
 
 from tests.support.fork_server import ForkedProcess
+from tests.support.network_range import own_range
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAM = """
@@ -145,6 +146,7 @@ class ReplicaCluster:
             for peer, port in self.link_ports.items()
         )
         return {
+            "SKERRY_NETWORK_RANGE": own_range(),
             "SKERRY_CLUSTER_NAME": "test",
             "SKERRY_REPLICA_ID": name,
             "SKERRY_REPLICA_DATA_DIR": str(self.directory / name),

@@ -1,4 +1,4 @@
-"""Firewall rules and DNS in a real kernel: two nodes on one machine, and another machine next to it.
+"""Firewall rules and DNS in a real kernel: two nodes on one machine, and a hand-made one on another machine.
 
 The workloads only sleep. The tests open sockets in their network namespaces.
 """
@@ -8,11 +8,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import os
+import re
+import signal
 import socket
+import struct
 import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
+import dns.exception
 import dns.message
 import dns.query
 import dns.rcode
@@ -20,15 +25,19 @@ import pytest
 from msgspec.structs import replace
 
 from agents.hooks import Launch, PrestartFailed
-from agents.network import manager
+from agents.network import manager, resolver_process
 from agents.network.manager import NodeNetwork
+from agents.network.ruleset import Ruleset
 from agents.sandboxer.linux import firewall
-from agents.sandboxer.linux.network import bridge_name
+from agents.sandboxer.linux.netlink import Netlink
+from agents.sandboxer.linux.network import bridge_name, tunnel_name
 from agents.settings import AgentSettings
 from chaos.backends.netns.namespaces import Namespace
-from scheduler.model.catalog import CatalogUpdate, Endpoint, Policy, Service, ServicePort
-from scheduler.model.types import IngressRule, PortMapping
+from scheduler.model.catalog import CatalogUpdate, Endpoint, JobEntry, Policy, Service, ServicePort
+from scheduler.model.network import ClusterNetwork, NodeSubnet
+from scheduler.model.types import NetworkRule, PortMapping
 from tests.integration.sandbox_rig import CLUSTER, Rig, assignment, until
+from tests.support.catalogs import NODE, history
 from tests.support.isolated_cluster import isolated_network
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
@@ -38,11 +47,16 @@ PORTS = (PortMapping("http", "TCP", 80, 61000), PortMapping("echo", "UDP", 7, 61
 SERVICE = Service(
     "n", "web", VIP, (ServicePort(port=80, node_port=30080), ServicePort(port=7, protocol="UDP")), ("n/web",)
 )
+NETWORK, REMOTE_SUBNET = ClusterNetwork("10.200.0.0/16"), "10.200.9.0/24"
+REMOTE = Endpoint("n/web.1", 1, "10.200.9.2", "remote", THERE, PORTS, ready=True)
+VNI = replace(NODE, cluster=CLUSTER).vni
 TIMEOUT_S, SILENCE_S = 5.0, 0.2
 
 
 class Place:
     """A network namespace in which the test opens sockets."""
+
+    endpoint: Endpoint
 
     def __init__(self, namespace: Namespace, cleanup: contextlib.ExitStack, address: str = "") -> None:
         self.namespace = cleanup.enter_context(contextlib.closing(namespace))
@@ -60,13 +74,14 @@ class Place:
     def connect(self, address: str, port: int, source: str = "", timeout_s: float = TIMEOUT_S) -> str:
         client = self.socket(address=source)
         client.settimeout(timeout_s)
-        return {0: "open", errno.ECONNREFUSED: "refused", errno.EAGAIN: "dropped"}[client.connect_ex((address, port))]
+        results = {0: "open", errno.ECONNREFUSED: "refused", errno.EAGAIN: "dropped", errno.EHOSTUNREACH: "no route"}
+        return results[client.connect_ex((address, port))]
 
 
 class Node:
-    def __init__(self, rig: Rig, cleanup: contextlib.ExitStack) -> None:
+    def __init__(self, rig: Rig, number: int, cleanup: contextlib.ExitStack) -> None:
         self.rig, self._cleanup = rig, cleanup
-        self.gateway = ""
+        self.subnet, self.gateway = NETWORK.subnet(number), f"10.200.{number}.1"
 
     async def start_agent(self, **settings: Any) -> None:
         self.network = NodeNetwork(
@@ -84,16 +99,15 @@ class Node:
         await asyncio.gather(self._task, return_exceptions=True)
         await self.network.aclose()
 
-    async def run(self, allocation: str, ports: tuple[PortMapping, ...] = (), **labels: str) -> Place:
-        launch = Launch.of(replace(assignment(allocation, "sleep", "100"), ports=ports, labels=tuple(labels.items())))
+    async def run(self, allocation: str, ports: tuple[PortMapping, ...] = ()) -> Place:
+        launch = Launch.of(replace(assignment(allocation, "sleep", "100"), ports=ports))
+        await self.network.addresses.prestart(launch)
         await self.network.prestart(launch)
         record = await self.rig.client.start(launch.assignment, launch=launch)
         assert record.exit is None
-        self.gateway = str(self.network._subnet[1])
-        return Place(Namespace(f"/proc/{record.pid}/ns/net"), self._cleanup, record.address)
-
-    def endpoint(self, allocation: str) -> Endpoint:
-        return Endpoint(allocation, 1, f"242.64.1.{allocation[-1]}", self.rig.node, HERE, PORTS, ready=True)
+        place = Place(Namespace(f"/proc/{record.pid}/ns/net"), self._cleanup, record.address)
+        place.endpoint = Endpoint(allocation, 1, record.address, self.rig.node, HERE, ports, ready=True)
+        return place
 
 
 class World:
@@ -108,13 +122,23 @@ class World:
         )
         with self.outside.namespace.entered():
             shell(f"ip link set eth0 up && for a in {THERE} {STRANGER}; do ip address add $a/24 dev eth0; done")
+            # The other machine is a node with two workloads. It routes everything through this one.
+            shell(
+                f"ip link add vx up address 02:53:c6:12:00:02 mtu 1450 type vxlan id {VNI} dstport 4789 remote {HERE} "
+                f"local {THERE} nolearning && ip link set lo up && ip route add default via {HERE} && "
+                "for a in 1 2 3; do ip address add 10.200.9.$a/32 dev vx; done && "
+                "ip neighbour add 10.200.0.0 lladdr 02:53:c6:12:00:01 dev vx && "
+                f"ip route add {NETWORK.range} via 10.200.0.0 dev vx onlink"
+            )
 
-    async def publish(self, *endpoints: Endpoint, **more: Any) -> None:
+    async def publish(self, *endpoints: Endpoint, healthy: bool = True, **more: Any) -> None:
         self._index += 1
+        own = [NodeSubnet(node.rig.node, HERE, node.subnet) for node in self.nodes]
+        more = {"services": (SERVICE,), "nodes": (*own, NodeSubnet("remote", THERE, REMOTE_SUBNET)), **more}
         for node in self.nodes:
-            node.network.on_catalog(CatalogUpdate(0, self._index, services=(SERVICE,), endpoints=endpoints, **more))
+            node.network.on_catalog(CatalogUpdate(0, self._index, endpoints=endpoints, network=NETWORK, **more))
             await node.network._update()
-            assert node.network.problems == []
+            assert (node.network.problems == []) == healthy, node.network.problems
 
 
 def shell(command: str) -> str:
@@ -131,28 +155,41 @@ def isolated(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.fixture
 async def world(isolated: None, make_rig: Callable[..., Rig]) -> AsyncIterator[World]:
     with contextlib.ExitStack() as cleanup:
-        made = World([Node(make_rig(), cleanup), Node(make_rig(), cleanup)], cleanup)
+        made = World([Node(make_rig(), number, cleanup) for number in (1, 2)], cleanup)
         await asyncio.gather(*(node.rig.connect() for node in made.nodes))
         for node in made.nodes:
             await node.start_agent()
         yield made
         for node in made.nodes:
-            assert firewall.forwarding()["eth0"] != "0", "the last node turns it off"
             await node.stop_agent()
             await node.rig.client.shutdown(stop_workloads=True)
             assert bridge_name(CLUSTER, node.rig.node) not in shell("nft list ruleset; ip link; ls /run/skerry/network")
         assert firewall.forwarding() == {"lo": "0", "eth0": "0"}
+        assert "10.200." not in shell("ip route show table all")
+        assert tunnel_name(CLUSTER) not in shell("nft list ruleset; ip link; ls /run/skerry/network")
 
 
-async def test_every_caller_reaches_ports_and_virtual_ips(world: World) -> None:
+def source_seen(caller: Place, listener: socket.socket, *destination: Any, source: str = "") -> str:
+    assert caller.connect(*destination, source) == "open", (caller.address, destination)
+    connection, (seen, _) = listener.accept()
+    connection.close()
+    return str(seen)
+
+
+async def test_every_caller_reaches_addresses_ports_and_virtual_ips(world: World) -> None:
+    await world.publish()
     first, second = world.nodes
     web, near, far = await first.run("n/web.0", PORTS), await first.run("n/near.0"), await second.run("n/far.0")
-    web.socket(port=80)
-    echo = web.socket(socket.SOCK_DGRAM, 7)
+    http, undeclared, echo = web.socket(port=80), web.socket(port=81), web.socket(socket.SOCK_DGRAM, 7)
     assert near.connect(VIP, 80) == world.machine.connect(VIP, 80) == "refused"
-    await world.publish(first.endpoint("n/web.0"))
-    for caller in (web, near, far, world.machine):
-        for destination in ((VIP, 80), ("242.64.1.0", 80), (HERE, 61000), (HERE, 30080)):
+    await world.publish(web.endpoint)
+    for caller in (near, far):
+        for destination in ((web.address, 80), (VIP, 80), (HERE, 61000), (HERE, 30080)):
+            assert source_seen(caller, http, *destination) == caller.address
+        assert source_seen(caller, undeclared, web.address, 81) == caller.address
+    assert source_seen(world.outside, undeclared, web.address, 81, source=REMOTE.address) == REMOTE.address
+    for caller in (web, world.machine):
+        for destination in ((web.address, 80), (VIP, 80), (HERE, 61000), (HERE, 30080)):
             assert caller.connect(*destination) == "open", (caller.address, destination)
         assert caller.connect(VIP, 81) == "refused"
     for caller, address in ((world.machine, "127.0.0.1"), (world.outside, HERE)):
@@ -164,64 +201,146 @@ async def test_every_caller_reaches_ports_and_virtual_ips(world: World) -> None:
     with pytest.raises(PrestartFailed, match="port 61000 of this node: already in use"):
         await second.run("n/web.1", PORTS)
 
-    remote = world.outside.socket(port=61000)
-    await world.publish(Endpoint("n/web.1", 1, "242.64.1.1", "remote", THERE, PORTS, ready=True))
-    for caller, destination in ((near, (VIP, 80)), (world.machine, (VIP, 80)), (world.outside, (HERE, 30080))):
-        assert caller.connect(*destination) == "open"
-        connection, (source, _) = remote.accept()
-        connection.close()
-        assert source == HERE
+    remote = world.outside.socket(port=80, address=REMOTE.address)
+    await world.publish(REMOTE)
+    for destination in ((REMOTE.address, 80), (VIP, 80)):
+        assert source_seen(near, remote, *destination) == near.address
+    for destination in ((REMOTE.address, 80), (VIP, 80), ("127.0.0.1", 30080)):
+        assert source_seen(world.machine, remote, *destination) in (first.gateway, second.gateway)
+    assert source_seen(world.outside, remote, HERE, 30080, source=STRANGER).endswith(".0"), "not the node's own"
+    with near.namespace.entered():
+        assert "mtu 1450" in shell("ip link show eth0")
 
+
+async def test_no_packet_for_the_range_leaves_by_the_default_route(world: World) -> None:
+    await world.publish()
+    caller = await world.nodes[0].run("n/caller.0")
+    shell(f"ip route add default via {THERE}")
     with world.outside.namespace.entered():
-        shell(f"ip route add default via {HERE}")
-    assert world.outside.connect(web.address, 80, timeout_s=SILENCE_S) == "dropped", "only through published ports"
+        shell("ip address add 10.200.77.7/32 dev lo; ip address add 203.0.113.9/32 dev lo")
+    listener = world.outside.socket(socket.SOCK_DGRAM, 9000)
+    with pytest.raises(OSError, match="No route to host"):
+        world.machine.socket(socket.SOCK_DGRAM).sendto(b"leaked", ("10.200.77.7", 9000))
+    caller.socket(socket.SOCK_DGRAM).sendto(b"leaked", ("10.200.77.7", 9000))
+    caller.socket(socket.SOCK_DGRAM).sendto(b"outbound", ("203.0.113.9", 9000))
+    data, (source, _) = listener.recvfrom(99)
+    assert (data, source) == (b"outbound", HERE)
 
 
 async def test_policy_holds_on_every_path(world: World) -> None:
+    await world.publish()
     first, second = world.nodes
-    remote = Endpoint("n/web.1", 1, "242.64.1.1", "remote", THERE, PORTS, ready=False)
-    policy = Policy("n/web", (IngressRule("n", {"role": "api"}, ("http",)),))
-    await world.publish(first.endpoint("n/web.0"), remote, policies=(policy,), nodes=(("remote", THERE),))
     web = await first.run("n/web.0", PORTS)
-    for place, port in ((web, 80), (web, 81), (world.outside, 61000), (world.outside, 61005), (world.outside, 443)):
-        place.socket(port=port)
-    paths = [(VIP, 80), ("242.64.1.0", 80), ("242.64.1.1", 80), (HERE, 61000), (HERE, 30080), (THERE, 61000)]
-    for node in (second, first):
-        allowed = await node.run("n/api.0", role="api")
-        denied = [await node.run("n/other.0"), await node.run("m/api.0", role="api")]
-        for path in (*paths, (node.gateway, 61000), *([(web.address, 80)] if node is first else [])):
-            assert [each.connect(*path) for each in (allowed, *denied)] == ["open", "refused", "refused"], path
-    assert allowed.connect(web.address, 81) == "refused", "the rule names one port"
-    assert (allowed.connect(THERE, 443), allowed.connect(THERE, 61005)) == ("open", "refused"), "61005 is unknown"
-    assert world.outside.connect(HERE, 61000, THERE) == "open"
-    assert world.outside.connect(HERE, 61000, STRANGER, SILENCE_S) == "dropped"
-    assert world.outside.connect(HERE, 30080, THERE, SILENCE_S) == "dropped"
+    allowed = [await node.run(f"n/api.{number}") for number, node in enumerate(world.nodes)]
+    denied = [await first.run("n/other.0"), await second.run("m/api.0")]
+    remote_api, remote_other = replace(REMOTE, allocation="n/api.7"), replace(REMOTE, address="10.200.9.3", ready=False)
+    await world.publish(
+        *(each.endpoint for each in (web, *allowed, *denied)), remote_api, remote_other,
+        policies=(Policy("n/web", (NetworkRule("n", {"role": "api"}, ports=("http",)),)),),
+        jobs=tuple(JobEntry(job, (("role", "api"),)) for job in ("n/api", "m/api")),
+    )  # fmt: skip
+    web.socket(port=80)
+    web.socket(port=81)
+    for path in ((web.address, 80), (VIP, 80), (HERE, 61000), (HERE, 30080)):
+        assert [each.connect(*path) for each in (*allowed, web, world.machine)] == ["open"] * 4, path
+        assert [each.connect(*path, timeout_s=SILENCE_S) for each in denied] == ["dropped"] * 2, path
+    assert allowed[0].connect(web.address, 81, timeout_s=SILENCE_S) == "dropped", "the rule names one port"
+    outside = world.outside
+    assert outside.connect(web.address, 80, remote_api.address) == "open"
+    assert outside.connect(web.address, 80, remote_other.address, SILENCE_S) == "dropped"
+    assert outside.connect(web.address, 80, "10.200.9.1") == outside.connect(HERE, 61000, THERE) == "open", "a node"
+    assert outside.connect(HERE, 61000, STRANGER, SILENCE_S) == "dropped"
 
-    # Even a workload that could configure its own network cannot use another's address or the node's loopback.
-    listener = world.machine.socket(socket.SOCK_DGRAM, 9000)
-    with denied[0].namespace.entered():
+    # A workload that calls another node's host port does not pass for its own node.
+    listener = outside.socket(port=61000)
+    assert denied[0].connect(THERE, 61000) == "open"
+    connection, (source, port) = listener.accept()
+    connection.close()
+    masqueraded = outside.socket(socket.SOCK_DGRAM, port, THERE)
+    echo = web.socket(socket.SOCK_DGRAM, 7)
+    masqueraded.sendto(b"workload", (HERE, 61001))
+    outside.socket(socket.SOCK_DGRAM, address=THERE).sendto(b"node", (HERE, 61001))
+    assert (source, echo.recv(9)) == (HERE, b"node")
+
+
+async def test_egress_rules_allow_only_what_they_name_and_dns(world: World) -> None:
+    await world.publish()
+    node = world.nodes[0]
+    client, web = await node.run("n/client.0"), await node.run("n/web.0", PORTS)
+    rules = (
+        NetworkRule("n", {"skerry/job": "web"}, ports=("http",)),
+        NetworkRule(cidr="198.18.0.0/24", excluded=(f"{THERE}/32", f"{HERE}/32")),
+    )
+    await world.publish(web.endpoint, REMOTE, policies=(Policy("n/client", egress=rules),))
+    for place, port in ((web, 80), (web, 81), (world.outside, 80), (world.machine, 80)):
+        place.socket(port=port)
+    for address in (web.address, REMOTE.address, VIP, STRANGER):
+        assert client.connect(address, 80) == "open", address
+    for destination in ((web.address, 81), ("10.200.9.3", 80), (THERE, 80), (HERE, 80), (node.gateway, 80)):
+        assert client.connect(*destination, timeout_s=SILENCE_S) == "dropped", destination
+    assert client.connect(node.gateway, 53) == "open"
+    client.socket(port=80)
+    assert web.connect(client.address, 80) == "open", "replies pass"
+
+
+def vxlan_packet(source: str, destination: str, text: bytes) -> bytes:
+    """Return the payload of a VXLAN packet for this machine's tunnel, with a UDP datagram to port 9000."""
+    udp = struct.pack("!HHHH", 9000, 9000, 8 + len(text), 0) + text
+    head, addresses = (
+        struct.pack("!BxH4xBB", 0x45, 20 + len(udp), 64, 17),
+        socket.inet_aton(source) + socket.inet_aton(destination),
+    )
+    checksum = -sum(struct.unpack("!9H", head + addresses)) % 0xFFFF
+    ethernet = bytes.fromhex("0253c6120001 0253c6120002 0800")
+    return struct.pack("!II", 0x08 << 24, VNI << 8) + ethernet + head + checksum.to_bytes(2) + addresses + udp
+
+
+async def test_nobody_can_forge_a_source_address(world: World) -> None:
+    await world.publish()
+    node, outside = world.nodes[0], world.outside
+    victim, trusted, attacker = [await node.run(f"n/{name}.0") for name in ("victim", "trusted", "attacker")]
+    listener, beyond = victim.socket(socket.SOCK_DGRAM, 9000), outside.socket(socket.SOCK_DGRAM, 4790)
+    on_node = world.machine.socket(socket.SOCK_DGRAM, 9000)
+    with attacker.namespace.entered():  # as if it could configure its own network
         shell(
-            f"ip address add {allowed.address} dev eth0 && ip address del 127.0.0.1/8 dev lo && "
+            f"ip address add {trusted.address} dev eth0 && ip address del 127.0.0.1/8 dev lo && "
             "echo 1 >/proc/sys/net/ipv4/conf/eth0/route_localnet"
         )
-    denied[0].socket(socket.SOCK_DGRAM, address=allowed.address).sendto(b"spoofed", (first.gateway, 9000))
-    honest = denied[0].socket(socket.SOCK_DGRAM, address=denied[0].address)
-    honest.sendto(b"loopback", ("127.0.0.1", 9000))
-    honest.sendto(b"honest", (first.gateway, 9000))
-    assert listener.recv(9) == b"honest"
+    with outside.namespace.entered():
+        shell(f"ip route add {victim.address} via {HERE}")
+        shell("iptables -t nat -A PREROUTING -p udp --dport 4789 -j REDIRECT --to-ports 4790")
+
+    def send(place: Place, source: str, data: bytes, *destination: Any) -> None:
+        place.socket(socket.SOCK_DGRAM, address=source).sendto(data, destination)
+
+    send(attacker, trusted.address, b"own veth", victim.address, 9000)
+    send(attacker, attacker.address, vxlan_packet(REMOTE.address, victim.address, b"own node"), HERE, 4789)
+    send(outside, STRANGER, vxlan_packet(REMOTE.address, victim.address, b"stranger"), HERE, 4789)
+    send(outside, THERE, vxlan_packet(trusted.address, victim.address, b"local subnet"), HERE, 4789)
+    send(outside, REMOTE.address, b"no tunnel", victim.address, 9000)
+    send(outside, STRANGER, b"routed", victim.address, 9000)
+    send(outside, THERE, vxlan_packet(REMOTE.address, victim.address, b"honest"), HERE, 4789)
+    assert listener.recv(99) == b"honest"
+    send(attacker, attacker.address, vxlan_packet(trusted.address, REMOTE.address, b"other node"), THERE, 4789)
+    send(attacker, attacker.address, b"no VXLAN", THERE, 4789)
+    assert beyond.recv(99) == b"no VXLAN"
+    send(attacker, attacker.address, b"loopback", "127.0.0.1", 9000)
+    send(attacker, attacker.address, b"honest", node.gateway, 9000)
+    assert on_node.recv(99) == b"honest"
 
 
-async def test_rules_and_names_survive_updates_restarts_and_flushes(world: World) -> None:
+async def test_rules_routes_and_names_survive_updates_restarts_and_flushes(world: World) -> None:
+    await world.publish()
     first, second = world.nodes
     old, new = await first.run("n/web.0", PORTS), world.outside
     client = await second.run("n/client.0")
-    await world.publish(first.endpoint("n/web.0"))
+    await world.publish(old.endpoint)
     listener, connection, flow = old.socket(port=80), client.socket(), client.socket(socket.SOCK_DGRAM)
-    old_echo, new_echo = old.socket(socket.SOCK_DGRAM, 7), new.socket(socket.SOCK_DGRAM, 61001)
+    old_echo, new_echo = old.socket(socket.SOCK_DGRAM, 7), new.socket(socket.SOCK_DGRAM, 7)
     connection.connect((VIP, 80))
     flow.sendto(b"one", (VIP, 7))
     assert old_echo.recv(9) == b"one"
-    await world.publish(Endpoint("n/web.1", 1, "242.64.1.1", "remote", THERE, PORTS, ready=True))
+    await world.publish(REMOTE)
 
     def moved() -> bool:
         flow.sendto(b"two", (VIP, 7))
@@ -229,38 +348,97 @@ async def test_rules_and_names_survive_updates_restarts_and_flushes(world: World
             return new_echo.recv(9) == b"two"
         return False
 
-    new_echo.settimeout(0.01)
-    await until(moved, "the UDP flow moves to the new endpoint")
-    new.socket(port=61000)
-    await second.stop_agent()
-    assert client.connect(VIP, 80) == "open"
-    await second.start_agent()
-    connection.sendall(b"still here")
-    with listener.accept()[0] as accepted:
-        assert accepted.recv(99) == b"still here"
-    shell("nft flush ruleset")
-    await until(lambda: client.connect(VIP, 80, timeout_s=0.05) == "open", "the rules are repaired")
-
-    def lookup(name: str, ask: Callable[..., dns.message.Message]) -> dns.message.Message:
+    def lookup(name: str, ask: Callable[..., dns.message.Message] = dns.query.udp) -> dns.message.Message:
         with client.namespace.entered():
             return ask(dns.message.make_query(name, "A"), second.gateway, timeout=TIMEOUT_S)
 
+    new_echo.settimeout(0.01)
+    await until(moved, "the UDP flow moves to the new endpoint")
+    new.socket(port=80)
+    bridge = bridge_name(CLUSTER, second.rig.node)
+    resolver = firewall.resolver_pid(bridge)
+    await second.stop_agent()
+    assert client.connect(VIP, 80) == "open"
     for ask in (dns.query.udp, dns.query.tcp):
-        assert str((await asyncio.to_thread(lookup, "web", ask)).answer[0][0]) == VIP
-        assert (await asyncio.to_thread(lookup, "example.test", ask)).rcode() == dns.rcode.SERVFAIL
-    with new.namespace.entered():
-        shell(f"ip route add default via {HERE}")
-    assert new.connect(second.gateway, manager.DNS_PORT, timeout_s=SILENCE_S) == "dropped", "not an open resolver"
+        assert str(lookup("web-1.web", ask).answer[0][0]) == REMOTE.address
+        assert lookup("example.test", ask).rcode() == dns.rcode.SERVFAIL
+    await second.start_agent()
+    assert firewall.resolver_pid(bridge) == resolver
+    connection.sendall(b"still here")
+    with listener.accept()[0] as accepted:
+        assert accepted.recv(99) == b"still here"
+    for damage in (
+        "nft flush ruleset",
+        f"ip link delete {tunnel_name(CLUSTER)}",
+        f"ip route flush root {NETWORK.range} type unreachable",
+    ):
+        shell(damage)
+        await until(lambda: client.connect(VIP, 80, timeout_s=0.05) == "open", f"{damage} is repaired")
+    await until(lambda: shell("ip route").count("unreachable") == 2, "the range is unreachable again")
+    os.kill(resolver, signal.SIGKILL)
+    await until(lambda: firewall.resolver_pid(bridge) not in (0, resolver), "the DNS server is started again")
+    assert str(lookup("web").answer[0][0]) == VIP
+    assert new.connect(second.gateway, resolver_process.DNS_PORT, REMOTE.address) == "open"
+    with new.namespace.entered(), pytest.raises(dns.exception.Timeout):  # not an open resolver
+        dns.query.udp(dns.message.make_query("web.n", "A"), second.gateway, SILENCE_S, resolver_process.DNS_PORT)
+
+    await world.publish(nodes=tuple(NodeSubnet(node.rig.node, HERE, node.subnet) for node in world.nodes))
+    tunnel = tunnel_name(CLUSTER)
+    assert shell(f"ip route show dev {tunnel}; ip neighbour show dev {tunnel}; bridge fdb show dev {tunnel}") == ""
 
 
-async def test_blocking_firewall_is_reported_and_opened_on_request(world: World) -> None:
+async def test_firewall_that_drops_forwarded_traffic_is_opened_unless_forbidden(world: World) -> None:
+    await world.publish(REMOTE)
+    for node in world.nodes:
+        await node.stop_agent()
+        await node.start_agent(open_firewall=False)
     node = world.nodes[0]
     workload = await node.run("n/out.0")
-    world.outside.socket(port=443)
+    world.outside.socket(port=80)
     shell("iptables -P FORWARD DROP")
     await until(lambda: "agent.open_firewall" in "".join(node.network.problems), "the remedy is reported")
-    assert workload.connect(THERE, 443, timeout_s=SILENCE_S) == "dropped"
+    assert workload.connect(THERE, 80, timeout_s=SILENCE_S) == "dropped"
     await node.stop_agent()
-    await node.start_agent(open_firewall=True)
+    await node.start_agent()
     assert node.network.problems == []
-    assert workload.connect(THERE, 443) == "open"
+    assert workload.connect(THERE, 80) == workload.connect(VIP, 80) == "open"
+    assert world.outside.connect(HERE, 30080, STRANGER) == "open"
+
+
+async def test_overlapping_range_and_missing_vxlan_are_clear_errors(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def unsupported(*_: object) -> None:
+        raise OSError(errno.EOPNOTSUPP, "Operation not supported")
+
+    node = world.nodes[0]
+    shell(f"ip route add 10.0.0.0/8 via {THERE}")
+    await world.publish(healthy=False)
+    with pytest.raises(
+        PrestartFailed, match=r"range 10.200.0.0/16 overlaps this machine's route to 10.0.0.0/8 on eth0"
+    ):
+        await node.run("n/web.0")
+    assert "10.200." not in shell("ip route")
+    with monkeypatch.context() as patched:
+        patched.setattr(Netlink, "add_vxlan", unsupported)
+        shell("ip route delete 10.0.0.0/8")
+        await world.publish(healthy=False)
+        with pytest.raises(PrestartFailed, match="the kernel has no VXLAN: run `modprobe vxlan`"):
+            await node.run("n/web.0")
+    await until(lambda: not node.network.problems, "the node recovers by itself")
+    await node.run("n/web.0")
+
+
+def test_kernel_accepts_every_incremental_change(isolated: None) -> None:
+    rules = Ruleset(NODE)
+    script = rules.table.take_all()
+    for full, workloads in history(seed=7, steps=60):
+        subprocess.run(["nft", "-f", "-"], input=script, text=True, check=True)
+        rules.update(rules.delta_to(full), workloads)
+        script = rules.table.take_changes()
+
+    def listing(script: str) -> list[str]:
+        subprocess.run(["nft", "-f", "-"], input=script, text=True, check=True)
+        return sorted(re.findall(r"[\w.]+(?: [.:] [\w.]+)*", shell("nft list ruleset")))
+
+    assert listing(script) == listing(rules.table.take_all())

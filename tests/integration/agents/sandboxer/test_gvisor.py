@@ -41,7 +41,7 @@ async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Rig]:
 
 
 async def start(node: Rig, name: str, volume: Path, *, read_only_root: bool, incoming: bool) -> WorkloadRecord:
-    assigned = assignment(name, "/bin/sh", "-c", SCRIPT, memory=192 << 20, pids=128)
+    assigned = assignment(name, "/bin/sh", "-c", SCRIPT, memory=192 << 20, pids=128, network="bridge")
     launch = Launch.of(assigned)
     launch.driver = "gvisor"
     launch.mounts += [

@@ -53,7 +53,9 @@ async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Rig]:
 
 
 async def start(node: Rig, name: str, *, incoming: bool = False, image: str = "image") -> WorkloadRecord:
-    assigned = assignment(name, "sh", "-c", SCRIPT, "sh", "a 'b'", env={"TOKEN": SECRET}, working_dir="/a", grace_s=60)
+    assigned = assignment(
+        name, "sh", "-c", SCRIPT, "sh", "a 'b'", env={"TOKEN": SECRET}, working_dir="/a", grace_s=60, network="bridge"
+    )
     launch = Launch.of(assigned)
     launch.driver, launch.secret_variables = "microvm", frozenset({"TOKEN"})
     launch.spec = {

@@ -6,13 +6,15 @@ import asyncio
 import os
 import socket
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from ipaddress import IPv4Network
 from pathlib import Path
 
 import pytest
 
+from agents.hooks import Launch
 from agents.sandboxer.linux.netlink import Netlink
-from agents.sandboxer.linux.network import bridge_name
+from agents.sandboxer.linux.network import Bridge, bridge_name
 from agents.sandboxer_client import WorkloadRecord
 from tests.integration.sandbox_rig import CLUSTER, Rig, assignment
 
@@ -62,31 +64,30 @@ def bystanders() -> Iterator[None]:
             subprocess.run(["ip", "link", "del", name], check=False)
 
 
-async def test_workload_without_the_agents_rules_reaches_only_the_node(rig: Rig) -> None:
+async def test_workload_has_the_address_that_the_agent_chose(rig: Rig) -> None:
     with socket.create_server(("0.0.0.0", 0)) as server:
         port = server.getsockname()[1]
         program = (
-            "import errno, os, socket; own = os.environ['SKERRY_ADDRESS'];"
+            "import os, socket; own = os.environ['SKERRY_ADDRESS'];"
             f"s = socket.create_connection((os.environ['SKERRY_GATEWAY'], {port}), 5);"
-            "print('own address', s.getsockname()[0] == own);"
-            "print('beyond', socket.socket().connect_ex(('192.0.2.99', 9)) == errno.ENETUNREACH)"
+            "print('own address', s.getsockname()[0] == own)"
         )
-        record = await rig.client.start(assignment("n/out.0", SYSTEM_PYTHON, "-c", program))
+        record = await rig.client.start(assignment("n/out.0", SYSTEM_PYTHON, "-c", program, network="bridge"))
         server.settimeout(10)
         connection, (peer, _) = await asyncio.to_thread(server.accept)
         connection.close()
         await rig.exited("n/out.0")
-    assert output(record) == "own address True\nbeyond True\n"
-    assert peer.startswith("10.")
+    assert output(record) == "own address True\n"
+    assert peer == record.address
 
 
-def routes_of(node: str) -> list:  # type: ignore[type-arg]
-    index = socket.if_nametoindex(bridge_name(CLUSTER, node))
-    link = Netlink()
-    try:
-        return [(network, device) for network, device in link.routes() if device == index and network.prefixlen == 22]
-    finally:
-        link.close()
+async def test_address_of_another_workload_is_refused(rig: Rig) -> None:
+    first = await rig.client.start(assignment("n/first.0", "sleep", "100", network="bridge"))
+    launch = Launch.of(assignment("n/second.0", "sleep", "100"))
+    launch.spec |= {"address": first.address, "gateway": "192.0.2.1"}
+    second = await rig.client.start(launch.assignment, launch=launch)
+    assert second.exit is not None
+    assert f"another workload has the address {first.address}" in second.exit.detail
 
 
 async def test_adopted_workload_keeps_its_address(rig: Rig, bystanders: None) -> None:
@@ -97,7 +98,7 @@ async def test_adopted_workload_keeps_its_address(rig: Rig, bystanders: None) ->
     adopted = await rig.record("n/keep.0")
     assert adopted is not None
     assert "" != adopted.address == kept.address != more.address
-    assert len(interfaces(rig.node)) == 3, "the bridge and two veths"
+    assert len(interfaces(rig.node)) == 2
     await rig.client.shutdown(stop_workloads=True)
     assert interfaces(rig.node) == []
 
@@ -107,20 +108,9 @@ async def test_foreign_interface_with_the_bridge_name_is_left_alone(rig: Rig) ->
     ip("link", "add", name, "type", "bridge")
     ip("link", "set", name, "alias", "mine, hands off")
     try:
-        record = await rig.client.start(assignment("n/w.0", "sleep", "9", network="bridge"))
-        assert record.exit is not None
-        assert "belongs to another node" in record.exit.detail
+        for change in (lambda bridge: bridge.ensure(IPv4Network("192.0.2.0/24")), Bridge.remove):
+            with pytest.raises(OSError, match="belongs to another node"):
+                change(Bridge(CLUSTER, rig.node))
         assert socket.if_nametoindex(name)
     finally:
         ip("link", "del", name)
-
-
-async def test_two_nodes_on_one_machine_have_subnets_of_their_own(make_rig: Callable[..., Rig]) -> None:
-    rigs = [make_rig(), make_rig()]
-    subnets = []
-    for rig in rigs:
-        await rig.connect()
-        await rig.client.start(assignment("n/w.0", "sleep", "100", network="bridge"))
-        subnets += [network for network, _ in routes_of(rig.node)]
-    assert len(subnets) == 2
-    assert not subnets[0].overlaps(subnets[1])

@@ -52,7 +52,7 @@ def var_tmp() -> Iterator[Path]:
 
 
 async def start(rig: Rig, image: Path, script: str, *mounts: Mount, epoch: int = 1, **spec: Any) -> WorkloadRecord:
-    job = assignment(NAME, "sh", "-ec", script, epoch=epoch)
+    job = assignment(NAME, "sh", "-ec", script, epoch=epoch, network="bridge")
     launch = Launch.of(job)
     launch.mounts, launch.spec = [*mounts], {"rootfs": str(image), **spec}
     return await rig.client.start(job, launch=launch)

@@ -14,16 +14,18 @@ import dns.message
 import dns.rcode
 import pytest
 
-from agents.network import dns_server, names
+from agents.network import dns_server, resolver_process
 from agents.network.dns_server import DnsServer
-from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, Service, ServicePort
+from agents.network.names import Zone
+from agents.network.resolver_process import listen
+from scheduler.model.catalog import CatalogUpdate, Endpoint, JobEntry, Service, ServicePort
+from scheduler.model.network import ClusterNetwork
 from scheduler.model.types import PortMapping
 
-SUBNET = IPv4Network("10.192.0.0/22")
 PORT = (ServicePort(name="main", port=80, target_port=6379),)
 MAPPING = (PortMapping("", "TCP", 6379, 61000),)
-CATALOG = Catalog()
-CATALOG.merge(
+ZONE = Zone("10.192.0.1")
+ZONE.update(
     CatalogUpdate(
         0,
         1,
@@ -33,31 +35,47 @@ CATALOG.merge(
             Service("data", "many", "", (), ("data/many",)),
         ),
         endpoints=(
-            *(Endpoint(f"shop/redis.{n}", 1, f"242.64.1.{n}", "a", "", MAPPING, ready=n < 2) for n in range(3)),
-            *(Endpoint(f"data/many.{n}", 1, f"242.64.2.{n}", "a", "", MAPPING, ready=True) for n in range(100)),
+            *(Endpoint(f"shop/redis.{n}", 1, f"10.192.1.{n}", "a", "", MAPPING, ready=n < 2) for n in range(3)),
+            *(Endpoint(f"data/many.{n}", 1, f"10.192.2.{n}", "a", "", MAPPING, ready=True) for n in range(100)),
+            *(Endpoint(f"shop/zk.{n}", 1, f"10.192.3.{n}", "a", "", (), ready=n > 0) for n in range(2)),
+            Endpoint("shop/zk.1", 9, "10.192.3.9", "lost", "", (), ready=False, terminating=True),
+            Endpoint("shop/zk.2", 1, "", "a", "", MAPPING, ready=False),
+            Endpoint("shop/local.0", 1, "127.0.0.1", "a", "127.0.0.1", (), ready=True),
+            Endpoint(f"shop/{'x' * 63}.0", 1, "10.192.4.4", "a", "", (), ready=True),
         ),
+        jobs=(JobEntry("shop/zk", subdomain="ensemble"),),
+        network=ClusterNetwork(),
     )
 )
 LONG = "shop.svc.cluster.local."
 
 
 def resolve(query: dns.message.Message, client: str = "") -> dns.message.Message | None:
-    return names.answer(query, CATALOG, "shop", SUBNET)
+    return ZONE.answer(query, "shop")
 
 
 @pytest.mark.parametrize(
     ("name", "kind", "expected"),
     [
         *((name, "A", ["242.64.0.1"]) for name in ("redis", "ReDiS.shop", "redis.shop.svc", f"redis.{LONG}")),
-        ("redis-2.redis", "A", ["242.64.1.2"]),
-        (f"redis-0.peers.{LONG}", "A", ["242.64.1.0"]),
-        ("peers", "A", ["242.64.1.0", "242.64.1.1"]),
+        ("redis-2.redis", "A", ["10.192.1.2"]),
+        (f"redis-0.peers.{LONG}", "A", ["10.192.1.0"]),
+        ("peers", "A", ["10.192.1.0", "10.192.1.1"]),
         ("_main._tcp.redis", "SRV", [f"0 100 80 redis.{LONG}"]),
         (f"_main._tcp.peers.{LONG}", "SRV", [f"0 100 6379 redis-{n}.peers.{LONG}" for n in (0, 1)]),
         *((name, "AAAA", []) for name in ("redis", f"redis-0.redis.{LONG}", LONG, "cluster.local")),
         *((name, "A", "NXDOMAIN") for name in ("many", f"redis-3.redis.{LONG}", f"x.org.{LONG}", "x.cluster.local")),
         (f"_main._udp.redis.{LONG}", "SRV", "NXDOMAIN"),
-        *((f"{address}.in-addr.arpa", "PTR", "NXDOMAIN") for address in ("2.0.192.10", "1.0.64.242")),
+        *((f"{address}.in-addr.arpa", "PTR", "NXDOMAIN") for address in ("2.0.192.10", "2.0.64.242")),
+        ("1.0.64.242.in-addr.arpa", "PTR", [f"redis.{LONG}"]),
+        ("2.1.192.10.in-addr.arpa", "PTR", [f"redis-2.redis.{LONG}"]),
+        ("0.3.192.10.in-addr.arpa", "PTR", [f"zk-0.ensemble.{LONG}"]),
+        ("4.4.192.10.in-addr.arpa", "PTR", "SERVFAIL"),
+        *((name, "A", ["10.192.3.0"]) for name in ("zk-0.ensemble", "zk-0.zk", "10-192-3-0.shop.pod.cluster.local")),
+        *((name, "A", ["10.192.3.1"]) for name in ("zk", "zk-1.ensemble")),
+        *((f"{name}.{LONG}", "A", "NXDOMAIN") for name in ("zk-2.zk", "zk-0.redis", "redis-0.ensemble")),
+        ("8-8-8-8.shop.pod.cluster.local", "A", "NXDOMAIN"),
+        ("local", "A", ["10.192.0.1"]),
         *((name, "A", "forwarded") for name in ("example.org", "redis.data", "1.2.0.192.in-addr.arpa", ".")),
     ],
 )
@@ -71,16 +89,35 @@ def test_answers(name: str, kind: str, expected: list[str] | str) -> None:
         assert expected == sorted(str(record) for rrset in response.answer for record in rrset)
 
 
+def test_names_follow_deltas() -> None:
+    zone = Zone("")
+
+    def answers() -> list[list[str]]:
+        queries = (("db-0.db", "A"), ("db", "A"), ("2.0.192.10.in-addr.arpa", "PTR"))
+        responses = (zone.answer(dns.message.make_query(*query), "shop") for query in queries)
+        return [[str(record) for rrset in each.answer for record in rrset] if each else [] for each in responses]
+
+    first, moved = (Endpoint("shop/db.0", n, f"10.192.{n}.2", "a", "", (), ready=True) for n in (0, 1))
+    zone.update(CatalogUpdate(0, 1, endpoints=(first,), network=ClusterNetwork()))
+    assert answers() == [[first.address], [first.address], [f"db-0.db.{LONG}"]]
+    zone.update(CatalogUpdate(0, 2, 1, endpoints=(moved,), gone_endpoints=(("shop/db.0", 0),)))
+    assert answers() == [[moved.address], [moved.address], []]
+    zone.update(CatalogUpdate(0, 3))
+    assert answers() == [[], [], []]
+
+
 def test_resolv_conf_keeps_the_hosts_search_list() -> None:
-    servers, search = names.parse_resolv_conf("# nameserver x\nnameserver ::1 # y\nnameserver\ndomain a\nsearch b c\n")
+    servers, search = resolver_process.parse_resolv_conf(
+        "# nameserver x\nnameserver ::1 # y\nnameserver\ndomain a\nsearch b c\n"
+    )
     assert servers == ["::1"]
-    text = names.resolv_conf("", "shop", search)
+    text = resolver_process.resolv_conf("", "shop", search)
     assert "search shop.svc.cluster.local svc.cluster.local cluster.local b c\n" in text
 
 
 async def test_server_truncates_ignores_strangers_and_bounds_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dns_server, "TASKS_PER_CLIENT_MAX", 1)
-    server = DnsServer("127.0.0.1", 0, IPv4Network("127.0.0.1/32"), resolve, ["127.0.0.1"])
+    server = DnsServer(*listen("127.0.0.1", 0), IPv4Network("127.0.0.1/32"), resolve, ["127.0.0.1"])
     where, query = ("127.0.0.1", server.port), dns.message.make_query("many.data", "A")
     with socket.socket(type=socket.SOCK_DGRAM) as stranger, socket.socket(type=socket.SOCK_DGRAM) as vandal:
         stranger.bind(("127.0.0.2", 0))
@@ -117,7 +154,7 @@ async def test_flood_of_slow_queries_does_not_block_the_event_loop() -> None:
         answered.append(query)
         return resolve(query)
 
-    server = DnsServer("127.0.0.1", 0, IPv4Network("127.0.0.1/32"), slow)
+    server = DnsServer(*listen("127.0.0.1", 0), IPv4Network("127.0.0.1/32"), slow)
     where, query = ("127.0.0.1", server.port), dns.message.make_query("redis", "A")
     with contextlib.ExitStack() as stack:
         connections = [stack.enter_context(socket.create_connection(where)) for _ in range(8)]
@@ -136,11 +173,9 @@ async def test_flood_of_slow_queries_does_not_block_the_event_loop() -> None:
 def test_query_looks_at_a_bounded_part_of_a_large_service(monkeypatch: pytest.MonkeyPatch) -> None:
     ports = tuple(ServicePort(port=number) for number in range(1, 65))
     mappings = tuple(PortMapping("", "TCP", 1000 + number, 61000) for number in range(64))
-    endpoints = tuple(Endpoint(f"shop/big.{n}", 1, "242.64.1.1", "a", "", mappings, ready=True) for n in range(5000))
-    catalog, looked_at = Catalog(), []
-    catalog.merge(
-        CatalogUpdate(0, 1, services=(Service("shop", "big", "", ports, ("shop/big",)),), endpoints=endpoints)
-    )
+    endpoints = tuple(Endpoint(f"shop/big.{n}", 1, "10.192.1.1", "a", "", mappings, ready=True) for n in range(5000))
+    zone, looked_at = Zone(""), []
+    zone.update(CatalogUpdate(0, 1, services=(Service("shop", "big", "", ports, ("shop/big",)),), endpoints=endpoints))
     monkeypatch.setattr(Service, "publishes", lambda _, endpoint: not looked_at.append(endpoint))
-    assert names.answer(dns.message.make_query("big", "A"), catalog, "shop", SUBNET).answer
+    assert zone.answer(dns.message.make_query("big", "A"), "shop").answer
     assert len(looked_at) < 1100
