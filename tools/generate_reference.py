@@ -377,6 +377,7 @@ def drivers_page() -> Iterator[str]:
         ["Isolation", *(f"`{driver.isolation}`" for driver in DRIVERS.values())],
         ["Security score for `auto`", *(driver.security for driver in DRIVERS.values())],
         ["[Live migration](../guides/migration.md)", *(driver.live_migration for driver in DRIVERS.values())],
+        ["[Address](../guides/networking.md)", *(driver.address for driver in DRIVERS.values())],
     ]
     for feature, text in FEATURES.items():
         rows.append([text, *("no" if feature in driver.refuses else "yes" for driver in DRIVERS.values())])

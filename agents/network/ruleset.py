@@ -38,6 +38,11 @@ pass for its node by calling a host port.
 """
 STALE_FLOWS_MAX: Final = 1024
 """For each namespace."""
+_TUNNEL_PRIORITY: Final = "534b:0"
+"""Tells the tunnel's packets from those that a workload on the host network writes to a UDP socket.
+
+The outer packet inherits it, and no unprivileged socket can set it. A mark would turn off the tunnel's route cache.
+"""
 _TCP_OR_UDP: Final = "meta l4proto { tcp, udp }"
 _TO_PORT: Final = "meta l4proto . th dport"
 _ESTABLISHED: Final = "ct state established,related accept"
@@ -206,7 +211,17 @@ class Ruleset:
             f"ip daddr {cluster_range} drop",
             hook="filter hook prerouting priority -300",
         )
-        table.put_chain("untracked", f"{self._is_vxlan} notrack", hook="filter hook output priority -300")
+        table.put_chain(
+            "into_tunnel",
+            f"oifname {self._tunnel} meta priority set {_TUNNEL_PRIORITY}",
+            hook="filter hook postrouting priority 0",
+        )
+        table.put_chain(
+            "encapsulated",
+            f"{self._is_vxlan} meta priority {_TUNNEL_PRIORITY} notrack accept",
+            f"{self._is_vxlan} drop",
+            hook="filter hook output priority -300",
+        )
 
     def _add_translations(self) -> None:
         table, node, ours = self.table, self.node, self._ours

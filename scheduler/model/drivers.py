@@ -58,6 +58,8 @@ class DriverInfo(Struct, frozen=True):
     """The keys of `FEATURES` that it does not support."""
     live_migration: str = "no"
     """Its live migration method, for the matrix."""
+    address: str = "on its own interface"
+    """How a workload on the bridge network has its address, for the matrix."""
 
 
 _VOLUMES: Final = ("emptyDir", "hostPath", "local", "configMap", "secret")
@@ -65,9 +67,18 @@ DRIVERS: Final = {
     PROCESS: DriverInfo("container", 0.2, ("image", "module")),
     OCI: DriverInfo("container", 0.3, ("program", "module"), "`criu`, if both nodes have it"),
     "gvisor": DriverInfo("sandbox", 0.7, ("program", "module", "hostNetwork", "gpu"), "`checkpoint`"),
-    WASM: DriverInfo("sandbox", 0.8, ("program", "image", "initContainers", "exec", "gpu")),
+    WASM: DriverInfo(
+        "sandbox",
+        0.8,
+        ("program", "image", "initContainers", "exec", "gpu"),
+        address="on the interface of its runtime, which listens for a function",
+    ),
     MICROVM: DriverInfo(
-        "vm", 1.0, ("program", "module", *_VOLUMES, "capabilities", "hostNetwork", "exec", "gpu"), "`pre-copy`"
+        "vm",
+        1.0,
+        ("program", "module", *_VOLUMES, "capabilities", "hostNetwork", "exec", "gpu"),
+        "`pre-copy`",
+        "translated to the guest's: peers see and reach it, but the guest cannot bind it",
     ),
 }
 

@@ -220,7 +220,7 @@ def test_provisional_work_gets_addresses_and_names_and_keeps_them_in_the_merge(t
         answers = ask(cluster, "api", "a2", "old", "new-0.new", consistency="available", labels={"role": "api"})
         assert answers == {"old": "a1", "new-0.new": "a1"}
         control(cluster, "start", "n2")
-        eventually(lambda: "adopted" in cluster.run("job", "merges", "new").stdout)
+        eventually(lambda: "adopted" in cluster.run("job", "history", "new").stdout)
         assert {job: allocation(cluster, job)["address"] for job in before} == before
         assert ask(cluster, "later", "a2", "new", labels={"role": "api"}) == {"new": "a1"}
 

@@ -322,6 +322,8 @@ async def test_nobody_can_forge_a_source_address(world: World) -> None:
     send(outside, THERE, vxlan_packet(REMOTE.address, victim.address, b"honest"), HERE, 4789)
     assert listener.recv(99) == b"honest"
     send(attacker, attacker.address, vxlan_packet(trusted.address, REMOTE.address, b"other node"), THERE, 4789)
+    with pytest.raises(PermissionError):
+        send(world.machine, HERE, vxlan_packet(trusted.address, REMOTE.address, b"host network"), THERE, 4789)
     send(attacker, attacker.address, b"no VXLAN", THERE, 4789)
     assert beyond.recv(99) == b"no VXLAN"
     send(attacker, attacker.address, b"loopback", "127.0.0.1", 9000)
