@@ -225,7 +225,7 @@ def _check_node_term(field: str, term: NodeTerm) -> None:
             field=field,
         )
     for number, requirement in enumerate(term.match_expressions):
-        _check_requirement(f"{field}.matchExpressions[{number}]", requirement)
+        check_requirement(f"{field}.matchExpressions[{number}]", requirement)
     for number, requirement in enumerate(term.match_fields):
         named = requirement.key == NODE_NAME and requirement.operator in ("In", "NotIn")
         if not named or len(requirement.values) != 1:
@@ -244,7 +244,7 @@ def _check_selector(field: str, selector: LabelSelector | None) -> None:
             field=field,
         )
     for number, requirement in enumerate(selector.match_expressions if selector else ()):
-        _check_requirement(f"{field}.matchExpressions[{number}]", requirement, of_nodes=False)
+        check_requirement(f"{field}.matchExpressions[{number}]", requirement, of_nodes=False)
     _reject_contradiction(field, contradictory_key(selector.requirements()) if selector else "")
 
 
@@ -259,7 +259,8 @@ def _check_namespaces(field: str, selector: LabelSelector | None) -> None:
             )
 
 
-def _check_requirement(field: str, requirement: Requirement, *, of_nodes: bool = True) -> None:
+def check_requirement(field: str, requirement: Requirement, *, of_nodes: bool = True) -> None:
+    """Raise JobFileError if the values do not suit the operator. Only node labels can be compared as numbers."""
     operator, values = requirement.operator, requirement.values
     if operator in ("Gt", "Lt") and not of_nodes:
         raise JobFileError(

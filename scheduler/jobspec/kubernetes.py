@@ -248,7 +248,8 @@ def _batch(spec: Fields, job: Json) -> None:
 
 def _stateful(spec: Fields, job: Json) -> None:
     job["on_disconnect"] = "keep"
-    spec.take("serviceName")  # every service that selects the job gives its allocations names
+    if service := spec.get("serviceName", str, ""):  # as in Kubernetes, it overrides the template's subdomain
+        job["subdomain"] = service
     if spec.value.get("podManagementPolicy", "OrderedReady") == "OrderedReady":
         spec.take("podManagementPolicy")
         if job.get("replicas", 1) != 1:
@@ -311,6 +312,8 @@ def _pod(pod: Fields, job: Json) -> None:
     job |= _rename_node_labels({key: value for key, value in pod.take(*_POD_FIELDS).items() if value})
     if node := pod.get("nodeName", str, ""):
         job["nodeSelector"] = _rename_node_labels(pod.get("nodeSelector", dict, {})) | {"skerry/node": node}
+    if subdomain := pod.get("subdomain", str, ""):
+        job["subdomain"] = subdomain
     if pod.get("hostNetwork", bool, False):
         job["network"] = "host"
     if pod.value.get("dnsPolicy") == "ClusterFirstWithHostNet":

@@ -1,15 +1,18 @@
-"""Validate and resolve a job's ports, network mode and ingress rules."""
+"""Validate and resolve a job's ports, network mode and network rules."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from ipaddress import IPv4Network
 from typing import Any
 
 from msgspec.structs import replace
 
 from scheduler.errors import JobFileError
+from scheduler.jobspec.affinity import check_requirement
 from scheduler.jobspec.schema import JobSpec, Port
 from scheduler.model.catalog import DYNAMIC_PORTS
-from scheduler.model.types import NetworkRule
+from scheduler.model.types import NetworkRule, PortMatch
 
 
 def resolve_network(spec: JobSpec) -> dict[str, Any]:
@@ -18,36 +21,52 @@ def resolve_network(spec: JobSpec) -> dict[str, Any]:
     outside, inside = [_host_port(spec, port) for port in spec.ports], [_container_port(port) for port in spec.ports]
     maps = any(host not in (0, container) for host, container in zip(outside, inside, strict=True))
     uses_udp = any(port.protocol == "UDP" for port in spec.ports)
+    has_rules = spec.ingress is not None or spec.egress is not None
     return {
-        "network": spec.network or ("bridge" if maps or spec.ingress is not None else ""),
+        "network": spec.network or ("bridge" if maps or has_rules else ""),
         "ports": tuple((port.name or "", host) for port, host in zip(spec.ports, outside, strict=True)),
         "container_ports": () if inside == outside else tuple(inside),
         "protocols": tuple(port.protocol for port in spec.ports) if uses_udp else (),
+        "subdomain": None if spec.subdomain == spec.name else spec.subdomain,
     }
 
 
-def resolve_ingress(spec: JobSpec) -> tuple[NetworkRule, ...] | None:
-    """Return the ingress rules with their namespaces filled in. Raises JobFileError."""
-    if spec.ingress is None:
-        return None
-    if spec.network == "host":
-        raise JobFileError(
-            "ingress rules cannot be enforced with network host", hint="use network bridge", field="ingress"
-        )
-    declared = [each for port in spec.ports for each in (port.name, _container_port(port))]
-    for position, rule in enumerate(spec.ingress):
-        for port in rule.ports:
-            if port not in declared:
+def resolve_network_rules(spec: JobSpec) -> dict[str, Any]:
+    """Return the `ResolvedJob` fields `ingress` and `egress`. Raises JobFileError."""
+    for field, rules in (("ingress", spec.ingress), ("egress", spec.egress)):
+        if rules is not None and spec.network in ("host", "none"):
+            why = f"{field} rules cannot be enforced with network {spec.network}"
+            raise JobFileError(why, hint="use network bridge", field=field)
+    for position, rule in enumerate(spec.ingress or ()):
+        for wanted in rule.ports:
+            match = PortMatch.parse(wanted)
+            if match.name and not any(p.name == match.name and p.protocol in match.protocols for p in spec.ports):
                 field = f"ingress[{position}].ports"
-                raise JobFileError(
-                    f"{field}: the job declares no port {port}",
-                    hint="use a containerPort or name from ports",
-                    field=field,
-                )
-    return tuple(
-        replace(rule, namespace=rule.namespace or spec.namespace, labels=dict(sorted(rule.labels.items())))
-        for rule in spec.ingress
-    )
+                hint = "use a number, or a name from ports"
+                raise JobFileError(f"{field}: the job declares no port {wanted}", hint=hint, field=field)
+    return {
+        "ingress": _resolve_rules("ingress", spec.ingress, spec.namespace),
+        "egress": _resolve_rules("egress", spec.egress, spec.namespace),
+    }
+
+
+def _resolve_rules(field: str, rules: Sequence[NetworkRule] | None, namespace: str) -> tuple[NetworkRule, ...] | None:
+    if rules is None:
+        return None
+    return tuple(_resolve_rule(f"{field}[{position}]", rule, namespace) for position, rule in enumerate(rules))
+
+
+def _resolve_rule(field: str, rule: NetworkRule, namespace: str) -> NetworkRule:
+    """Return a rule that has a namespace, or else ranges without host bits."""
+    if rule.cidr is not None:
+        return replace(rule, cidr=_network(rule.cidr), excluded=tuple(map(_network, rule.excluded)))
+    for position, requirement in enumerate(rule.expressions):
+        check_requirement(f"{field}.matchExpressions[{position}]", requirement, of_nodes=False)
+    return replace(rule, namespace=rule.namespace or namespace, labels=dict(sorted(rule.labels.items())))
+
+
+def _network(cidr: str) -> str:
+    return str(IPv4Network(cidr, strict=False))
 
 
 def _container_port(port: Port) -> int:

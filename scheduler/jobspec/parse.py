@@ -62,6 +62,10 @@ HINTS: Final = {
     "ephemeral-storage": "write bytes with a suffix, such as 10Gi",
     "ports": "write a list such as: ports: [{name: http, containerPort: 8080}]",
     "ingress": "write a list such as: ingress: [{namespace: shop, labels: {app: web}, ports: [6379]}]",
+    "egress": "write a list such as: egress: [{labels: {app: db}, ports: [5432]}, {cidr: 192.0.2.0/24}]",
+    "cidr": "write an IPv4 range, such as 192.0.2.0/24",
+    "except": "write IPv4 ranges within cidr, such as: except: [192.0.2.128/25]",
+    "subdomain": "name a service, with lowercase letters, digits and hyphens",
     "hostPort": "use a whole number from 1 to 60999; higher ports are assigned dynamically",
     "containerPort": "use a whole number from 1 to 65535",
     "protocol": "use TCP (the default) or UDP",
@@ -231,6 +235,8 @@ def _hint(path: str) -> str:
         return "use In, NotIn, Exists or DoesNotExist; for nodes also Gt or Lt"
     if parts[0] == "autoscaling" and parts[-1] in ("name", "type"):  # other sections have fields of these names
         parts.pop()
+    if parts[0] in ("ingress", "egress") and parts[-1] == "ports":
+        return "write numbers, ranges or port names, such as: ports: [80, 53/UDP, 8000-8100, http]"
     for part in reversed(parts):
         if part in HINTS:
             return HINTS[part]

@@ -9,7 +9,7 @@ Defaults:
   strategy           service: RollingUpdate, 25% at a time, ready after 5 s, stalled after 10 min; batch: none
   schedule           none (run once); timeZone UTC; concurrencyPolicy Forbid
   network            bridge if the node has one, else host; bridge if a containerPort differs from its hostPort,
-                     or with ingress rules
+                     or with ingress or egress rules
   hostPort           dynamic; with network host, the containerPort
 """
 
@@ -29,7 +29,7 @@ from scheduler.jobspec.autoscaling import resolve_autoscaling
 from scheduler.jobspec.cron import resolve_schedule
 from scheduler.jobspec.health import check_health
 from scheduler.jobspec.images import check_images
-from scheduler.jobspec.network import resolve_ingress, resolve_network
+from scheduler.jobspec.network import resolve_network, resolve_network_rules
 from scheduler.jobspec.parse import ALIASES, HINTS, check_plain, parse_text, reject_foreign, validation_error
 from scheduler.jobspec.runtimes import check_function, check_runtime, with_drivers
 from scheduler.jobspec.schema import (
@@ -270,10 +270,10 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         spec.scheduler_name or "",
         proportions=resolve_proportions(spec),
         depends_on=_dependencies(spec),
-        ingress=resolve_ingress(spec),
         consistency=spec.consistency,
         kubernetes_kind=spec.kubernetes_kind,
         autoscaling=resolve_autoscaling(spec),
+        **resolve_network_rules(spec),
         **resolve_timing(spec),
     )
     job = scaled(job, spec.count)

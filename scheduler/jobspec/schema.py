@@ -33,7 +33,7 @@ from scheduler.model.types import (
     LabelKey,
     LabelValue,
     Name,
-    NetworkRule,
+    NetworkRules,
     NodeTerm,
     Percentage,
     PodAffinityTerm,
@@ -228,8 +228,12 @@ class JobSpec(Task, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_
     """Resource requests and limits."""
     ports: Annotated[tuple[Port, ...], Meta(max_length=PORTS_MAX)] = ()
     """The ports that the workload listens on. A job with ports is a service under its own name."""
-    ingress: Annotated[tuple[NetworkRule, ...], Meta(max_length=TERMS_MAX)] | None = None
-    """The workloads that may connect to this job. Default: everyone. An empty list allows nobody."""
+    ingress: NetworkRules | None = None
+    """The peers that may connect to this job. Default: all. An empty list allows none."""
+    egress: NetworkRules | None = None
+    """The peers that this job may connect to, besides the cluster's DNS. Default: all. An empty list allows none."""
+    subdomain: Name | None = None
+    """The service in the allocations' full host names, as in `NAME-0.SUBDOMAIN`. Default: the job's name."""
     network: Literal["host", "none", "bridge"] | None = None
     """The workload's network. Default: `bridge` on nodes that support it, otherwise `host`."""
     restart_policy: RestartPolicy | None = field(default=None, name="restartPolicy")

@@ -48,7 +48,8 @@ _IPV4 = rf"({_OCTET}\.){{3}}{_OCTET}"
 Ipv4Address = Annotated[str, Meta(pattern=rf"^({_IPV4})?$(?!\n)")]
 """An IPv4 address, or ""."""
 Cidr = Annotated[
-    str, Meta(pattern=rf"^{_IPV4}/(3[0-2]|[12]?[0-9])$(?!\n)", description="IPv4 range, such as 10.0.0.0/8")
+    str,
+    Meta(pattern=rf"^{_IPV4}/(3[0-2]|[12]?[0-9])$(?!\n)", max_length=18, description="IPv4 range, such as 10.0.0.0/8"),
 ]
 RulePort = Annotated[
     str,

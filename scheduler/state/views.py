@@ -447,6 +447,8 @@ def job_head(store: StateStore, job: JobRecord, *, reveal: bool = False) -> dict
             {**msgspec.to_builtins(port), "hostPort": port.host_port or None} for port in workload.port_mappings()
         ],
         **({} if job.spec.ingress is None else {"ingress": msgspec.to_builtins(job.spec.ingress)}),
+        **({} if job.spec.egress is None else {"egress": msgspec.to_builtins(job.spec.egress)}),
+        **({"subdomain": workload.subdomain} if workload.subdomain else {}),
         **({"address": address} if (address := _service_address(store, job)) else {}),
         **({"depends_on": list(job.spec.depends_on)} if job.spec.depends_on else {}),
         **({"autoscaling": msgspec.to_builtins(job.spec.autoscaling)} if job.spec.autoscaling else {}),

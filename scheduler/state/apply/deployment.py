@@ -348,6 +348,7 @@ def runtime_spec(spec: ResolvedJob) -> ResolvedJob:
         profile="",
         available_min=0,
         ingress=None,
+        egress=None,
         proportions=Proportions(),
         depends_on=(),
         consistency="strong",
