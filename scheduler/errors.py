@@ -147,6 +147,18 @@ class PoolNotFound(SkerryError):
     code = "no-such-pool"
 
 
+class NetworkPolicyInvalid(SkerryError):
+    """A network policy is invalid or too large."""
+
+    code = "bad-network-policy"
+
+
+class NetworkPolicyNotFound(SkerryError):
+    """No network policy has this name."""
+
+    code = "no-such-network-policy"
+
+
 class RouteInvalid(SkerryError):
     """A route is invalid. The detail `field` names the field."""
 

@@ -1,4 +1,4 @@
-"""Service discovery endpoints: manage services and routes, and watch the catalog."""
+"""Service discovery endpoints: manage services, routes and network policies, and watch the catalog."""
 
 from __future__ import annotations
 
@@ -15,10 +15,18 @@ from raft.errors import NoQuorum
 from scheduler.api.exports import export
 from scheduler.api.security.access import check_serves_routes, shown_route
 from scheduler.api.services import ReadQuery, Services, read_page, visible
-from scheduler.errors import RouteNotFound, ServiceNotFound
+from scheduler.errors import NetworkPolicyNotFound, RouteNotFound, ServiceNotFound
+from scheduler.jobspec.network import resolve_network_policy
 from scheduler.jobspec.routes import parse_route
-from scheduler.model.catalog import SERVICE_RANGE, Catalog, CatalogUpdate, ServiceSpec
-from scheduler.model.commands import PutRoute, PutService, RemoveRoute, RemoveService
+from scheduler.model.catalog import SERVICE_RANGE, Catalog, CatalogUpdate, NetworkPolicySpec, ServiceSpec
+from scheduler.model.commands import (
+    PutNetworkPolicy,
+    PutRoute,
+    PutService,
+    RemoveNetworkPolicy,
+    RemoveRoute,
+    RemoveService,
+)
 from scheduler.model.provisional import PROVISIONAL_BASE, is_provisional
 from scheduler.model.routes import RouteSpec
 from scheduler.model.types import Name, job_id
@@ -194,7 +202,8 @@ class RouteHandlers:
         spec = parse_route(call.body)
         _check_path(call, spec)
         result = await self._services.write(PutRoute(spec, call.caller.namespaces))
-        return {"v": 1, "route": spec.id, **result, "warnings": _warnings(await self._catalog(), spec)}
+        await self._services.catalog.refresh()
+        return {"v": 1, "route": spec.id, **result, "warnings": _warnings(self._services.catalog.feed, spec)}
 
     async def remove(self, call: Call) -> dict[str, Any]:
         """Remove a route."""
@@ -203,6 +212,45 @@ class RouteHandlers:
     async def _catalog(self) -> Catalog:
         await self._services.catalog.refresh()
         return self._services.catalog.feed.catalog
+
+
+class NetworkPolicyHandlers:
+    """Handlers for `/v1/network-policies`."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+
+    async def ls(self, call: Call) -> dict[str, Any]:
+        """List network policies by name."""
+        await self._services.read_barrier(call.query)
+        index, policies = self._services.state.index, self._services.state.store.network_policies.named
+
+        def describe(name: str) -> dict[str, Any] | None:
+            spec = policies.get(name)
+            return None if spec is None else {"policy": name, "spec": spec}
+
+        page = await read_page(call.query, "policies", visible(call, policies.number_of), describe)
+        return {"v": 1, "index": index, **page}
+
+    async def show(self, call: Call) -> dict[str, Any]:
+        """Show a network policy."""
+        name = job_id(*_path(call))
+        await self._services.read_barrier(call.query)
+        if (spec := self._services.state.store.network_policies.named.get(name)) is None:
+            hint = "see `skerry network-policy ls`"
+            raise NetworkPolicyNotFound(f"there is no network policy {name}", hint=hint, policy=name)
+        return {"v": 1, "index": self._services.state.index, "policy": name, "spec": spec}
+
+    async def put(self, call: Call) -> dict[str, Any]:
+        """Create or replace a network policy. Its jobs need not exist yet."""
+        spec = resolve_network_policy(call.body)
+        _check_path(call, spec)
+        return {"v": 1, "policy": spec.id, **await self._services.write(PutNetworkPolicy(spec))}
+
+    async def remove(self, call: Call) -> dict[str, Any]:
+        """Remove a network policy."""
+        result = await self._services.write(RemoveNetworkPolicy(*_path(call)))
+        return {"v": 1, "policy": job_id(*_path(call)), **result}
 
 
 def _routed(catalog: Catalog) -> Catalog:
@@ -224,23 +272,29 @@ def _describe(call: Call, feed: CatalogFeed, route: RouteSpec) -> dict[str, Any]
         for each in route.backends
     ]  # fmt: skip
     spec = shown_route(call.caller, route)
-    return {"route": route.id, "spec": spec, "backends": backends, "warnings": _warnings(feed.catalog, route)}
+    return {"route": route.id, "spec": spec, "backends": backends, "warnings": _warnings(feed, route)}
 
 
-def _warnings(catalog: Catalog, route: RouteSpec) -> list[str]:
-    warnings = []
+def _warnings(feed: CatalogFeed, route: RouteSpec) -> list[str]:
+    catalog, warnings = feed.catalog, []
     for backend in route.backends:
         service = job_id(route.namespace, backend.service)
+        found = catalog.port_of(route.namespace, backend)
         if service not in catalog.services:
             warnings.append(f"there is no service {service}; run a job of that name with ports")
-        elif catalog.port_of(route.namespace, backend) is None:
+        elif found is None:
             warnings.append(f"service {service} has no TCP port {backend.port or 'at all'}")
+        elif job := feed.job_without_port(*found):
+            warnings.append(
+                f"job {job} gets no requests, because gateways reach only declared ports; "
+                f"add port {found[1].target_port or found[1].port} to the job's ports"
+            )
     if "*" in route.match.path:
         warnings.append("* in a path is not a wildcard; the path /api also matches everything below /api")
     return list(dict.fromkeys(warnings))
 
 
-def _check_path(call: Call, spec: ServiceSpec | RouteSpec) -> None:
+def _check_path(call: Call, spec: ServiceSpec | RouteSpec | NetworkPolicySpec) -> None:
     if (spec.namespace, spec.name) != _path(call):
         raise BadRequest(
             f"the body describes {spec.namespace}/{spec.name}, but the path names {job_id(*_path(call))}",

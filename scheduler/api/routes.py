@@ -22,7 +22,7 @@ from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
 from raft.errors import MembershipRefused, NoQuorum, OutcomeUnknown, SkerryError, SnapshotLate, StateDiverged
 from scheduler.api.autoscaling import AutoscalingHandlers
 from scheduler.api.backup import BACKUP_MEDIA_TYPE, BackupHandler
-from scheduler.api.catalog import CatalogHandlers, CatalogQuery, NamespaceQuery, RouteHandlers
+from scheduler.api.catalog import CatalogHandlers, CatalogQuery, NamespaceQuery, NetworkPolicyHandlers, RouteHandlers
 from scheduler.api.events import NDJSON, EventsQuery, EventStreamHandler
 from scheduler.api.exec import ExecHandler
 from scheduler.api.exports import ExportHandlers
@@ -74,6 +74,8 @@ from scheduler.errors import (
     JobFileError,
     JobNotFound,
     LockNameError,
+    NetworkPolicyInvalid,
+    NetworkPolicyNotFound,
     NeverFits,
     NodeNotFound,
     NodeUnreachable,
@@ -94,7 +96,7 @@ from scheduler.jobspec.routes import RouteDocument, route_schemas
 from scheduler.jobspec.schema import job_schemas
 from scheduler.model.agent_protocol import ExecStart, ExecStep
 from scheduler.model.autoscaling import AutoscalingStatus
-from scheduler.model.catalog import ServiceSpec
+from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
 from scheduler.model.learning import LearnedPolicy
 from scheduler.model.secrets import CONFIG_MAP, SECRET, Kind
 from scheduler.model.traffic import TrafficReport
@@ -128,6 +130,8 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "selected-too-often": 409,
     "bad-route": 422,
     "no-such-route": 404,
+    "bad-network-policy": 422,
+    "no-such-network-policy": 404,
     "host-taken": 409,
     "hosts-required": 403,
     "port-taken": 409,
@@ -250,6 +254,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
     namespace, pool = "/v1/namespaces/{namespace}", "/v1/pools/{pool}"
     catalog, service = CatalogHandlers(services), "/v1/services/{namespace}/{name}"
     http_routes, http_route = RouteHandlers(services), "/v1/routes/{namespace}/{name}"
+    policies, policy = NetworkPolicyHandlers(services), "/v1/network-policies/{namespace}/{name}"
     migrations, migration = MigrationHandlers(services), "/v1/migrations/{namespace}/{name}"
     exports = ExportHandlers(services)
     exec_path = "/v1/exec/{namespace}/{name}/{session}"
@@ -379,6 +384,13 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             method="PUT", scope=Scope.SUBMIT, body=RouteDocument, schemas=route_schemas, errors=(*_WRITE, RouteInvalid),
         ),
         write(http_route, http_routes.remove, "Remove an HTTP route.", method="DELETE", scope=Scope.SUBMIT),
+        listing("/v1/network-policies", policies.ls, "List network policies.", query=NamespaceListQuery),
+        read(policy, policies.show, "Show a network policy.", errors=(*_READ, NetworkPolicyNotFound)),
+        write(
+            policy, policies.put, "Create or replace a network policy.",
+            method="PUT", scope=Scope.SUBMIT, body=NetworkPolicySpec, errors=(*_WRITE, NetworkPolicyInvalid),
+        ),
+        write(policy, policies.remove, "Remove a network policy.", method="DELETE", scope=Scope.SUBMIT),
         read("/v1/catalog", catalog.watch, "Get the service catalog, or wait for it to change.", query=CatalogQuery),
         listing("/v1/catalog/traefik", exports.traefik, "Export routes for Traefik.", query=NamespaceQuery),
         listing(

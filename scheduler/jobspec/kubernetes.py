@@ -1,4 +1,4 @@
-"""Translate Kubernetes manifests to Skerry jobs, services, secrets and config maps.
+"""Translate Kubernetes manifests to Skerry jobs, services, network policies, secrets and config maps.
 
 Every field of a manifest is accounted for. It is translated, has its default value, is harmless and causes a warning,
 or is refused by name. An unknown field is refused, so a manifest never runs with part of its meaning missing.
@@ -16,9 +16,10 @@ from typing import Any, Final
 import msgspec
 
 from scheduler.errors import JobFileError
+from scheduler.jobspec.kubernetes_policy import translate_network_policy
 from scheduler.jobspec.manifest import NO_API, Bundle, Fields, Json, Resource
 from scheduler.jobspec.resolve import resolve_object
-from scheduler.model.catalog import ServiceSpec
+from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
 from scheduler.model.secrets import VARIABLE_REFERENCE
 from scheduler.model.task import DataKey, Name, ObjectName
 from scheduler.model.types import BACKOFF_LIMIT_MAX, PRIORITY_MAX
@@ -26,7 +27,7 @@ from scheduler.model.types import BACKOFF_LIMIT_MAX, PRIORITY_MAX
 WORKLOAD_KINDS: Final = ("Pod", "Deployment", "StatefulSet", "DaemonSet", "Job", "CronJob")
 KINDS: Final = (
     *WORKLOAD_KINDS, "Service", "ConfigMap", "Secret", "PersistentVolumeClaim", "PersistentVolume",
-    "PodDisruptionBudget", "HorizontalPodAutoscaler", "Namespace",
+    "PodDisruptionBudget", "HorizontalPodAutoscaler", "NetworkPolicy", "Namespace",
 )  # fmt: skip
 DEFAULT_GRACE_S: Final = 30
 REFUSALS_SHOWN: Final = 20
@@ -135,6 +136,8 @@ def _validate_resource(resource: Resource) -> None:
     try:
         if resource.kind == "Service":
             msgspec.convert(resource.body | names, ServiceSpec)
+        elif resource.kind == "NetworkPolicy":
+            msgspec.convert(resource.body | names, NetworkPolicySpec)
         else:
             msgspec.convert(names | {"keys": list(resource.body)}, _DataNames)
     except msgspec.ValidationError as error:
@@ -159,6 +162,11 @@ def _convert_manifest(document: Json, bundle: Bundle, links: _Links) -> list[str
     owner = f"{kind}/{str(metadata.get('name'))[:63]}" if isinstance(metadata, dict) else kind
     root = Fields(document, owner, "", bundle)
     root.take("apiVersion", "kind")
+    if (
+        kind == "NetworkPolicy" and document.get("apiVersion") != "networking.k8s.io/v1"
+    ):  # Calico has a kind of this name
+        root.refuse("apiVersion", "not supported; Skerry reads the NetworkPolicy of networking.k8s.io/v1")
+        return []
     if kind in _IGNORED_KINDS:
         root.warn("kind", f"ignored; {_IGNORED_KINDS[kind]}")
         return []
@@ -179,6 +187,8 @@ def _convert_manifest(document: Json, bundle: Bundle, links: _Links) -> list[str
         _workload(kind, root.child("spec"), job, labels)
     elif kind == "Service":
         bundle.resources.append(Resource(kind, namespace, name, _service(root.child("spec")), document))
+    elif kind == "NetworkPolicy":
+        bundle.resources.append(Resource(kind, namespace, name, translate_network_policy(root.child("spec")), document))
     elif kind == "PersistentVolumeClaim":
         links.claims.append((namespace, name, root.child("spec")))
     elif kind == "PersistentVolume":
@@ -555,7 +565,10 @@ def _service(spec: Fields) -> Json:
 
 
 def _declare_target_ports(job: Json, resources: list[Resource]) -> bool:
-    """Add the ports that a service targets. Kubernetes does not need them declared. Return whether any was added."""
+    """Add the ports that a service targets, and return whether any was added.
+
+    Kubernetes does not need them declared. Gateways, and nodes without a bridge network, reach only declared ports.
+    """
     added = False
     for service in resources:
         if service.kind != "Service" or not _select([job], service.namespace, service.body["selector"]):

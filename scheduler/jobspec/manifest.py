@@ -77,13 +77,13 @@ _TYPE_NAMES: Final = {dict: "a mapping", list: "a list", str: "a string", int: "
 
 @dataclass(frozen=True, slots=True)
 class Resource:
-    """A Service, Secret or ConfigMap."""
+    """A Service, NetworkPolicy, Secret or ConfigMap."""
 
     kind: str
     namespace: str
     name: str
     body: Json
-    """The spec of a service, or bytes by key."""
+    """The spec of a service or network policy, or bytes by key."""
     manifest: Json
     """The document that it came from."""
 

@@ -1,4 +1,4 @@
-"""Validate and resolve a job's ports, network mode and network rules."""
+"""Validate and resolve a job's ports and network mode, and the network rules of jobs and policies."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from scheduler.errors import JobFileError
+from scheduler.errors import JobFileError, NetworkPolicyInvalid
 from scheduler.jobspec.affinity import check_requirement
 from scheduler.jobspec.schema import JobSpec, Port
-from scheduler.model.catalog import DYNAMIC_PORTS
+from scheduler.model.catalog import DYNAMIC_PORTS, NetworkPolicySpec
 from scheduler.model.types import NetworkRule, PortMatch
 
 
@@ -48,6 +48,18 @@ def resolve_network_rules(spec: JobSpec) -> dict[str, Any]:
         "ingress": _resolve_rules("ingress", spec.ingress, spec.namespace),
         "egress": _resolve_rules("egress", spec.egress, spec.namespace),
     }
+
+
+def resolve_network_policy(spec: NetworkPolicySpec) -> NetworkPolicySpec:
+    """Return the policy with its rules resolved like those of a job. Raises NetworkPolicyInvalid."""
+    try:
+        for position, requirement in enumerate(spec.selector.match_expressions):
+            check_requirement(f"selector.matchExpressions[{position}]", requirement, of_nodes=False)
+        ingress = _resolve_rules("ingress", spec.ingress, spec.namespace)
+        egress = _resolve_rules("egress", spec.egress, spec.namespace)
+    except JobFileError as error:
+        raise NetworkPolicyInvalid(error.message, hint=error.hint, **error.details) from None
+    return replace(spec, ingress=ingress, egress=egress)
 
 
 def _resolve_rules(field: str, rules: Sequence[NetworkRule] | None, namespace: str) -> tuple[NetworkRule, ...] | None:

@@ -23,9 +23,11 @@ from scheduler.model.types import (
     NAMESPACE_NAME,
     PORTS_MAX,
     LabelKey,
+    LabelSelector,
     LabelValue,
     Name,
     NetworkRule,
+    NetworkRules,
     PortMapping,
     PortNumber,
     Requirement,
@@ -36,6 +38,8 @@ SERVICE_RANGE: Final = "242.64.0.0/10"
 DYNAMIC_PORTS: Final = range(61_000, 65_536)
 """The dynamic host ports. Linux's default ephemeral ports end at 60999."""
 NODE_PORTS: Final = range(30_000, 32_768)
+POLICY_MARK: Final = "policy:"
+"""Precedes the name in the catalog ID of a network policy. No job's name has a colon."""
 _SORT_RUN: Final = 2048
 
 
@@ -93,6 +97,36 @@ class ServiceSpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     def selects(self, labels: Mapping[str, str]) -> bool:
         """Return whether a job of the service's namespace with these labels belongs to it."""
         return self.selector.items() <= labels.items()
+
+
+class NetworkPolicySpec(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Network rules for the jobs that a selector matches, like a Kubernetes NetworkPolicy."""
+
+    name: Name
+    """The policy's name within its namespace."""
+    namespace: Name = "default"
+    """The namespace of the policy and of the jobs that it selects."""
+    selector: LabelSelector = field(default_factory=LabelSelector)
+    """The jobs that it applies to. Default: all jobs of the namespace."""
+    ingress: NetworkRules | None = None
+    """The peers that may connect to these jobs. An empty list allows none. Default: the policy does not restrict it."""
+    egress: NetworkRules | None = None
+    """The peers that these jobs may connect to, in the same way."""
+
+    def __post_init__(self) -> None:
+        """Raise ValueError if the policy has no effect. This also runs on decoding."""
+        if self.ingress is None and self.egress is None:
+            raise ValueError("a network policy needs ingress, egress or both")
+
+    @property
+    def id(self) -> str:
+        """``namespace/name``."""
+        return f"{self.namespace}/{self.name}"
+
+    @property
+    def catalog_id(self) -> str:
+        """The ID of its `Policy`."""
+        return f"{self.namespace}/{POLICY_MARK}{self.name}"
 
 
 class Service(Struct, frozen=True):

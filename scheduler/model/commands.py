@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 
 from raft.messages import DECODE_ERRORS
 from scheduler.errors import REASON_MAX, BadCommand, CommandTooNew
-from scheduler.model.catalog import ServiceSpec
+from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
 from scheduler.model.drivers import Isolation
 from scheduler.model.images import ImageNames
 from scheduler.model.learning import LearnedPolicy, Mode, PolicyDecision
@@ -546,6 +546,19 @@ class RemoveRoute(Struct, frozen=True, gc=False, array_like=True, tag=136):
     name: Name
 
 
+class PutNetworkPolicy(Struct, frozen=True, array_like=True, tag=137):
+    """Create or replace a network policy. Each of its rules has a namespace or a range."""
+
+    spec: NetworkPolicySpec
+
+
+class RemoveNetworkPolicy(Struct, frozen=True, gc=False, array_like=True, tag=138):
+    """Remove a network policy."""
+
+    namespace: Name
+    name: Name
+
+
 class RemoveVolume(Struct, frozen=True, gc=False, array_like=True, tag=93):
     """Remove a local volume that is not in use, and have its node delete the files."""
 
@@ -894,6 +907,8 @@ Command = (
     | RemoveService
     | PutRoute
     | RemoveRoute
+    | PutNetworkPolicy
+    | RemoveNetworkPolicy
     | RemoveVolume
     | AdoptVolume
     | ReportVolumes
@@ -1006,6 +1021,6 @@ def namespace_of(command: Command) -> str:
             return command.job.workload.namespace
         case SubmitJobs():
             return command.jobs[0][0].workload.namespace
-        case PutService() | PutRoute():
+        case PutService() | PutRoute() | PutNetworkPolicy():
             return command.spec.namespace
     return getattr(command, "namespace", "")

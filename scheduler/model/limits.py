@@ -42,6 +42,7 @@ class Limit(Struct, frozen=True):
 _STOP_JOBS: Final = "stop jobs that are not needed"
 _REMOVE_SERVICES: Final = "remove services with `skerry service rm`"
 _REMOVE_ROUTES: Final = "remove routes with `skerry route rm`"
+_REMOVE_POLICIES: Final = "remove network policies with `skerry network-policy rm`"
 _REMOVE_OBJECTS: Final = "remove unused secrets and config maps"
 _FINISH_DEADLINES: Final = "wait for jobs with a deadline to finish, or leave the deadline out"
 _RESTORE_QUORUM: Final = "restore the quorum, so that the edits are merged"
@@ -90,6 +91,10 @@ LIMITS: Final = {limit.name: limit for limit in (
           "HTTP routes.", _REMOVE_ROUTES),
     Limit("route-bytes", "bytes", 8 * MIB, 1 * MIB,
           "The specifications of HTTP routes.", _REMOVE_ROUTES),
+    Limit("network-policies", "count", 4_000, 200,
+          "Network policies. The rules in a job file count as `job-bytes`.", _REMOVE_POLICIES),
+    Limit("network-policy-bytes", "bytes", 4 * MIB, 512 * KIB,
+          "The specifications of network policies. Every node holds all of them.", _REMOVE_POLICIES),
     Limit("objects", "count", 10_000, 1_000,
           "Secrets and config maps.", _REMOVE_OBJECTS),
     Limit("object-bytes", "bytes", 128 * MIB, 16 * MIB,
@@ -149,6 +154,7 @@ EXPORT_TARGETS_MAX: Final = _fixed(
 OBJECT_BYTES_MAX: Final = _fixed(512 * KIB, "bytes", "The keys and values of one secret or config map.")
 # Gateways download all routes whenever the catalog changes.
 ROUTE_BYTES_MAX: Final = _fixed(16 * KIB, "bytes", "One HTTP route.")
+NETWORK_POLICY_BYTES_MAX: Final = _fixed(32 * KIB, "bytes", "One network policy.")
 NODE_BYTES_MAX: Final = _fixed(
     128 * KIB, "bytes", "A node's registration, its list of cached images, or one change of its labels or taints."
 )

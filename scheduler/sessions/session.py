@@ -410,7 +410,7 @@ class AgentSession:
                 continue
             desired = self._for_agent(desired)
             try:
-                await self._send_catalog()  # a workload's ingress rules must arrive before it starts
+                await self._send_catalog()  # a workload's network rules must arrive before it starts
                 for frame in split_frames(desired):
                     await self._connection.send(frame)
                     if frame.more:

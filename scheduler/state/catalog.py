@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from scheduler.model.agent_protocol import FRAME_BYTES_MAX
 from scheduler.model.catalog import (
     LISTS,
+    POLICY_MARK,
     Catalog,
     CatalogChanges,
     CatalogUpdate,
@@ -134,7 +135,7 @@ class CatalogFeed:
         self._full: _Delta | None = None
         self._slots: dict[int, None] = {}
         self._names: dict[str, None] = {}
-        """The nodes, and the jobs and services, whose changes `advance` has yet to look at."""
+        """The nodes, and the jobs, services and policies, whose changes `advance` has yet to look at."""
         self._on_node: dict[int, dict[tuple[str, int], Endpoint]] = {}
         self._kinds: dict[str, Counter[Endpoint]] = {}
         """By job ID, how many of its endpoints are of each `_kind`."""
@@ -146,7 +147,7 @@ class CatalogFeed:
         """Whether `refresh` may find a change."""
         store = self._state.store
         pending = store.nodes.endpoints_changed or store.jobs.networked_changed or store.services.changed
-        pending = pending or store.jobs.selections.changed
+        pending = pending or store.jobs.selections.changed or store.network_policies.changed
         return store is not self._store or bool(pending or self._slots or self._names) or store.routes.changed
 
     def updates(self, generation: int, cursor: Cursor, *, sealed: bool = False) -> Iterator[CatalogUpdate]:
@@ -244,14 +245,16 @@ class CatalogFeed:
         store = self._state.store
         self._slots |= store.nodes.endpoints_changed
         self._names |= store.jobs.networked_changed | store.services.changed | store.jobs.selections.changed
+        self._names |= store.network_policies.changed
         store.nodes.endpoints_changed, store.jobs.networked_changed = {}, {}
-        store.services.changed, store.jobs.selections.changed = {}, {}
+        store.services.changed, store.jobs.selections.changed, store.network_policies.changed = {}, {}, {}
         is_new = store is not self._store
         if is_new:
             self._store, self.catalog, self._changes, self._has_changed = store, Catalog(), None, True
             self._on_node, self._kinds, self._canaries = {}, {}, {}
             self._slots = dict.fromkeys(store.nodes.slot_of.values())
             self._names = dict.fromkeys([*store.services.named.number_of, *store.jobs.networked])
+            self._names |= dict.fromkeys(spec.catalog_id for spec in store.network_policies.named)
             self._deltas.clear()
         if is_new or store.routes.changed:
             store.routes.changed = False
@@ -355,6 +358,14 @@ class CatalogFeed:
             if backend.revision in (None, "canary" if each.canary else "stable")
         )
 
+    def job_without_port(self, service: Service, port: ServicePort) -> str | None:
+        """Return a job that does not declare the target of a service's port. Only the first jobs are checked."""
+        for name in service.jobs[:JOBS_LISTED_MAX]:
+            job = self._state.store.jobs.get(name)
+            if job is not None and not job.stopped and port.target(job.spec.workload.port_mappings()) is None:
+                return name
+        return None
+
     def summary(self, service: Service) -> dict[str, Any]:
         """Describe a service for lists."""
         served = [(each, count) for each, count in self._kinds_of(service) if _serves(service, each)]
@@ -413,6 +424,9 @@ def _compare(before: Mapping[K, V], after: Mapping[K, V | None]) -> tuple[dict[K
 
 
 def _policy(store: StateStore, name: str) -> Policy | None:
+    if POLICY_MARK in name:
+        spec = store.network_policies.named.get(name.replace(POLICY_MARK, ""))
+        return None if spec is None else Policy(name, spec.ingress, spec.egress, spec.selector.requirements())
     job = store.jobs.get(name)
     if job is None or (job.spec.ingress is None and job.spec.egress is None):
         return None

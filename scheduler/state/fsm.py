@@ -50,6 +50,7 @@ from scheduler.state.snapshot import FrozenState, restore_store
 from scheduler.state.store import StateStore
 from scheduler.state.tables import identities, namespaces, secrets, sessions_locks, shards
 from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.network_policies import put_network_policy, remove_network_policy
 from scheduler.state.tables.nodes import Registration, remove_pool, set_pool
 from scheduler.state.tables.routes import put_route, remove_route
 from scheduler.state.tables.usage import OVER_LIMIT, encoded_bytes
@@ -264,6 +265,10 @@ class FSM:
                 return isolation.check_route(store, command.spec, index) or put_route(store.routes, index, command)
             case commands.RemoveRoute():
                 return remove_route(store.routes, index, command)
+            case commands.PutNetworkPolicy():
+                return put_network_policy(store.network_policies, index, command)
+            case commands.RemoveNetworkPolicy():
+                return remove_network_policy(store.network_policies, index, command)
             case commands.RemoveVolume():
                 return remove_volume(store, index, command)
             case commands.AdoptVolume():

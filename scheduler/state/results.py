@@ -193,7 +193,10 @@ class PoolResult(Result, frozen=True, gc=False, kw_only=True):
 
 
 class ServiceResult(Result, frozen=True, gc=False, kw_only=True):
-    """The result of a command for a service or route. `outcome`: created | replaced | removed | unchanged."""
+    """The result of a command for a service, route or network policy.
+
+    `outcome`: created | replaced | removed | unchanged.
+    """
 
     outcome: str = ""
 

@@ -55,6 +55,7 @@ def rebuild(store: StateStore, index: int, checkpoint: Callable[[], None] = lamb
     store.nodes.rebuild(index)
     store.services.rebuild()
     store.routes.named.rebuild()
+    store.network_policies.named.rebuild()
     store.dynamic_ports.cursors.rebuild()
     store.volumes.rebuild()
     store.merges.rebuild()

@@ -51,6 +51,7 @@ from scheduler.state.tables.jobs import JobRecord, JobTable, is_ordinal, resourc
 from scheduler.state.tables.merges import MergeTable
 from scheduler.state.tables.migrations import MigrationTable
 from scheduler.state.tables.namespaces import NamespaceTable, ProfileTable
+from scheduler.state.tables.network_policies import NetworkPolicyTable
 from scheduler.state.tables.nodes import NodeTable, PoolTable
 from scheduler.state.tables.reservations import Nomination, Nominations, Reservations
 from scheduler.state.tables.routes import RouteTable
@@ -82,6 +83,7 @@ class StateStore:
         self.attempts = AttemptTable()
         self.services = ServiceTable(self.usage, self.jobs.selections)
         self.routes = RouteTable(self.usage)
+        self.network_policies = NetworkPolicyTable(self.usage)
         self.dynamic_ports = DynamicPorts(self.nodes, self.namespaces)
         self.identities = IdentityTable(self.usage)
         self.merges = MergeTable(self.usage)
@@ -485,7 +487,7 @@ class StateStore:
 
     def sections(self) -> dict[str, Section]:
         """Return all replicated sections by name. Everything else is derived (`snapshot.rebuild`)."""
-        parts = (self.services, self.dynamic_ports, self.migrations, self.bookings, self.sites,
+        parts = (self.services, self.dynamic_ports, self.migrations, self.bookings, self.sites, self.network_policies,
                  self.jobs, self.nodes, self.attempts, self.shards, self.clients, self.locks, self.nominations,
                  self.namespaces, self.profiles, self.reservations, self.pools, self.failures)  # fmt: skip
         return {

@@ -313,14 +313,15 @@ def note_provisional(response: dict[str, Any]) -> None:
 def print_allocations(target: Target, allocations: Sequence[dict[str, Any]], hide: Collection[str] = ()) -> None:
     """Print a table of the allocations' latest attempts. The age is that of the attempt."""
     wide: tuple[str, ...] = ("attempt", "epoch", "pid")
-    columns = ("allocation", "node", "state", "ready", "restarts", "age", "driver", "last exit", "host ports", *wide)
+    network = {"address": "address", "host ports": "ports"}
+    columns = ("allocation", "node", "state", "ready", "restarts", "age", "driver", "last exit", *network, *wide)
     rows = [
         [a["id"], a["node"], format_state(a), "yes" if a["ready"] else "no", a["restarts"], format_age(a["placed_ms"]),
-         a.get("driver", a["node"] and "process"), last_exit(a), ", ".join(map(_format_port, a.get("ports", ()))),
-         a["attempt"], a["epoch"], a["pid"]]
+         a.get("driver", a["node"] and "process"), last_exit(a), a.get("address"),
+         ", ".join(map(_format_port, a.get("ports", ()))), a["attempt"], a["epoch"], a["pid"]]
         for a in allocations
     ]  # fmt: skip
-    unused = () if any(a.get("ports") for a in allocations) else ("host ports",)
+    unused = [column for column, key in network.items() if not any(a.get(key) for a in allocations)]
     if all(a.get("driver", "oci") == "oci" for a in allocations):
         wide += ("driver",)
     print_table(columns, rows, hide=(*hide, *unused, *target.unless_wide(*wide)))

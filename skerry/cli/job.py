@@ -38,7 +38,17 @@ from skerry.cli.common import (
 from skerry.cli.completion import job_argument
 from skerry.cli.limits import add_kernel_limits, print_limits
 from skerry.cli.manifests import files_argument, put_resource, read_bundle
-from skerry.cli.output import echo, escape_controls, format_age, print_json, print_note, print_table, progress, spinner
+from skerry.cli.output import (
+    echo,
+    escape_controls,
+    format_age,
+    format_network_rules,
+    print_json,
+    print_note,
+    print_table,
+    progress,
+    spinner,
+)
 from skerry.client.client import Client, new_request_id, split_job
 from skerry.errors import JobFailed, NotComplete, NotPlaced, UsageError
 
@@ -103,7 +113,7 @@ def run_job(
     by_name = {f"{body['namespace']}/{body['name']}": body for body in bodies}
     versions = _expected_versions(conditions, list(by_name))
     if atomic and (bundle.resources or not bodies):
-        hint = "apply Services, ConfigMaps and Secrets first, without --atomic"
+        hint = "apply Services, NetworkPolicies, ConfigMaps and Secrets first, without --atomic"
         raise UsageError("--atomic takes one or more jobs, and nothing else", hint=hint)
 
     async def submit_all(client: Client) -> list[dict[str, Any]]:
@@ -114,7 +124,7 @@ def run_job(
                 await _follow(client, each, by_name[each["job"]], request, wait, wait_s) for each in committed["jobs"]
             ]
         checked = [(body, versions.get(f"{body['namespace']}/{body['name']}")) for body in bodies]
-        for resource in bundle.resources:
+        for resource in bundle.resources:  # first, so that no job starts without its network policies
             progress(f"{await put_resource(client, resource)} applied")
         if wait and len(bodies) > 1:  # jobs may need each other to become ready, so wait only once all are submitted
             for body, version in checked:
@@ -436,6 +446,8 @@ def show_job(target: Target, name: str, limits: bool, show_all: bool, at: str | 
         echo(f"autoscaled from {bounds} (see `skerry explain {name}`)")
     if response.get("address"):
         echo(f"service address: {response['address']} (see `skerry service show {name}`)")
+    for line in format_network_rules(response):
+        echo(line)
     if response.get("reason"):
         print_note(response["reason"])
     for text in _format_waiting(response):

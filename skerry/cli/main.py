@@ -31,6 +31,7 @@ TOPICS = {
     "Resources for jobs": {
         "service": ("skerry.cli.service", "service", "Inspect and remove services."),
         "route": ("skerry.cli.route", "route", "Manage the HTTP routes of the gateways."),
+        "network-policy": ("skerry.cli.network_policy", "network_policy", "Inspect and remove network policies."),
         "secret": ("skerry.cli.secrets", "secret", "Manage passwords, keys and registry credentials for jobs."),
         "config-map": ("skerry.cli.secrets", "config_map", "Manage settings and configuration files for jobs."),
         "volume": ("skerry.cli.volume", "volume", "List, adopt and remove local volumes."),

@@ -61,8 +61,13 @@ def read_file(file: Path) -> bytes:
 
 
 async def put_resource(client: Client, resource: Resource) -> str:
-    """Create or update a service, secret or config map. Return its description."""
-    put = {"Service": client.put_service, "Secret": client.put_secret, "ConfigMap": client.put_config_map}
+    """Create or update a service, network policy, secret or config map. Return its description."""
+    put = {
+        "Service": client.put_service,
+        "NetworkPolicy": client.put_network_policy,
+        "Secret": client.put_secret,
+        "ConfigMap": client.put_config_map,
+    }
     await put[resource.kind](resource.namespace, resource.name, resource.body)
     return f"{resource.kind} {resource.namespace}/{resource.name}"
 
@@ -73,8 +78,8 @@ async def put_resource(client: Client, resource: Resource) -> str:
 def convert_files(files: tuple[Path, ...], output: str) -> int:
     """Print the Skerry jobs for the Kubernetes manifests in FILE. No cluster is needed.
 
-    Services, ConfigMaps and Secrets are printed unchanged, so `skerry run` accepts the output. Ignored fields cause a
-    warning on standard error. Fields that Skerry cannot honour are refused by name.
+    Services, NetworkPolicies, ConfigMaps and Secrets are printed unchanged, so `skerry run` accepts the output. Ignored
+    fields cause a warning on standard error. Fields that Skerry cannot honour are refused by name.
 
     \b
     Examples:

@@ -96,7 +96,7 @@ def _drain_summary(node: dict[str, Any]) -> str:
 @target_options
 @watch_option
 def show_node(target: Target, name: str) -> int:
-    """Show a node's capacity, usage and allocations.
+    """Show a node's subnet, capacity, usage and allocations.
 
     \b
     Examples:
@@ -112,6 +112,9 @@ def show_node(target: Target, name: str) -> int:
     if response["isolation"].get("why"):
         print_note(f"  {response['isolation']['why']}")
     echo(f"pool       {response['pool']}")
+    echo(f"address    {response['address']}")
+    if "subnet" in response:
+        echo(f"subnet     {response['subnet']}, {response['free_addresses']} addresses free")
     if "site" in response:
         echo(f"site       {response['site']}")
     if price := response.get("price"):

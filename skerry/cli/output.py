@@ -13,7 +13,7 @@ import os
 import re
 import sys
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from typing import IO, TYPE_CHECKING, Any
 
@@ -258,3 +258,35 @@ def update_spinner(text: str) -> None:
     """Replace the text of the enclosing `spinner`, if it is shown."""
     if update := _spinner_text.get():
         update(text)
+
+
+def format_selector(labels: Mapping[str, str], expressions: Iterable[Mapping[str, Any]]) -> str:
+    """Format a label selector as kubectl does, such as ``app=web,tier in (a,b),!canary``."""
+    terms = [f"{key}={value}" for key, value in labels.items()]
+    for each in expressions:
+        key, operator = each["key"], each["operator"]
+        if operator in ("Exists", "DoesNotExist"):
+            terms.append(key if operator == "Exists" else f"!{key}")
+        else:
+            terms.append(f"{key} {operator.lower()} ({','.join(each['values'])})")
+    return ",".join(terms)
+
+
+def format_network_rules(owner: Mapping[str, Any]) -> list[str]:
+    """Return a line for each ingress and egress rule of a job or network policy."""
+    lines = []
+    for direction, preposition in (("ingress", "from"), ("egress", "to")):
+        if (rules := owner.get(direction)) is not None:
+            lines += [f"{direction}: {preposition} {_format_rule(rule)}" for rule in rules]
+            lines += [] if rules else [f"{direction}: none allowed"]
+    return lines
+
+
+def _format_rule(rule: Mapping[str, Any]) -> str:
+    if "cidr" in rule:
+        peers = rule["cidr"] + (f" except {', '.join(rule['except'])}" if rule.get("except") else "")
+    else:
+        peers = "all namespaces" if rule["namespace"] == "*" else f"namespace {rule['namespace']}"
+        if selector := format_selector(rule.get("labels", {}), rule.get("matchExpressions", ())):
+            peers += f" with {selector}"
+    return f"{peers} on {', '.join(map(str, rule.get('ports', ()))) or 'all ports'}"

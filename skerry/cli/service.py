@@ -55,7 +55,7 @@ def list_services(target: Target, namespace: str) -> int:
 @target_options
 @watch_option
 def show_service(target: Target, name: str) -> int:
-    """Show SERVICE (name, or namespace/name) and where its endpoints listen.
+    """Show SERVICE (name, or namespace/name) with the addresses and host ports of its endpoints.
 
     \b
     Examples:
@@ -74,7 +74,7 @@ def show_service(target: Target, name: str) -> int:
         echo(f"warning: {warning}")
     rows = [
         [
-            each["name"], each["address"], each["node"],
+            each["name"], each["address"] or None, each["node"],
             ", ".join(f"{each['node_address']}:{port['hostPort']}" for port in each["ports"]) or None,
             "ready" if each["ready"] else "terminating" if each["terminating"] else "not ready",
         ]

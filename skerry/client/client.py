@@ -584,6 +584,27 @@ class Client:
         """Remove an HTTP route. The outcome is unchanged if there is none."""
         return await self._call("DELETE", _object_path("routes", namespace, name))
 
+    async def put_network_policy(self, namespace: str, name: str, spec: Mapping[str, Any]) -> dict[str, Any]:
+        """Create or replace a network policy. `spec` has the other fields of `NetworkPolicySpec`.
+
+        Returns:
+            ``{v, policy, index, outcome}``. `outcome` is created, replaced or unchanged.
+        """
+        body = {**spec, "namespace": namespace, "name": name}
+        return await self._call("PUT", _object_path("network-policies", namespace, name), body)
+
+    async def network_policies(self, namespace: str = "") -> dict[str, Any]:
+        """List network policies: ``{policies[policy, spec]}``."""
+        return await self._list("/v1/network-policies", "policies", {"namespace": namespace})
+
+    async def network_policy(self, namespace: str, name: str) -> dict[str, Any]:
+        """Get one network policy, as in `network_policies`."""
+        return await self._call("GET", _object_path("network-policies", namespace, name))
+
+    async def remove_network_policy(self, namespace: str, name: str) -> dict[str, Any]:
+        """Remove a network policy. The outcome is unchanged if there is none."""
+        return await self._call("DELETE", _object_path("network-policies", namespace, name))
+
     async def catalog(self, index: int = 0, wait_s: float = 0.0, *, routed: bool = False) -> dict[str, Any]:
         """Get the whole catalog, after waiting up to `wait_s` (at most 30) for a change after `index`.
 

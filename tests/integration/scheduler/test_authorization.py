@@ -80,6 +80,10 @@ GET    /v1/routes                                    read                   any
 GET    /v1/routes/{namespace}/{name}                 read                   own
 PUT    /v1/routes/{namespace}/{name}                 submit                 own
 DELETE /v1/routes/{namespace}/{name}                 submit                 own
+GET    /v1/network-policies                          read                   any
+GET    /v1/network-policies/{namespace}/{name}       read                   own
+PUT    /v1/network-policies/{namespace}/{name}       submit                 own
+DELETE /v1/network-policies/{namespace}/{name}       submit                 own
 GET    /v1/services                                  read                   any
 GET    /v1/services/{namespace}/{name}               read                   own
 PUT    /v1/services/{namespace}/{name}               submit                 own
@@ -344,6 +348,29 @@ async def test_a_namespace_cannot_take_or_see_the_routes_of_another(cluster: Rep
         waiting = asyncio.create_task(admin.catalog(catalog["index"], wait_s=30))
         await user.remove_route("mine", "web")
         assert list((await asyncio.wait_for(waiting, 20))["routes"]) == ["default/web"]
+
+
+async def test_a_namespace_cannot_change_or_see_the_network_policies_of_another(cluster: ReplicaCluster) -> None:
+    token = (await issue(cluster, "submit", namespaces=["mine"]))["token"]
+    async with client(cluster) as admin, client(cluster, token) as user:
+        await admin.put_network_policy("default", "deny", {"ingress": []})
+        assert (await user.put_network_policy("mine", "own", {"egress": [{}]}))["outcome"] == "created"
+        invalid = {"ingress": [{"matchExpressions": [{"key": "a", "operator": "In"}]}]}
+        for request, code in (
+            (lambda: user.put_network_policy("default", "deny", {"ingress": [{}]}), "forbidden"),
+            (lambda: user.remove_network_policy("default", "deny"), "forbidden"),
+            (lambda: user.network_policy("default", "deny"), "forbidden"),
+            (user.catalog, "forbidden"),
+            (lambda: user.network_policy("mine", "deny"), "no-such-network-policy"),
+            (lambda: user.put_network_policy("mine", "own", invalid), "bad-network-policy"),
+        ):
+            with pytest.raises(ApiError) as caught:
+                await request()
+            assert caught.value.code == code
+        (listed,) = (await user.network_policies())["policies"]
+        assert (listed["policy"], listed["spec"]["egress"]) == ("mine/own", [{"namespace": "mine"}])
+        await user.remove_network_policy("mine", "own")
+        assert [each["id"] for each in (await admin.catalog())["policies"]] == ["default/policy:deny"]
 
 
 async def test_the_host_network_is_not_reached_by_default_or_through_a_service(cluster: ReplicaCluster) -> None:

@@ -102,15 +102,26 @@ def test_stateful_set_keeps_its_meaning() -> None:
             "nodeSelector": {"skerry/node": "a1"},
             "terminationGracePeriodSeconds": 30,
             "on_disconnect": "keep",
+            "subdomain": "web",
             "strategy": {"rollingUpdate": {"maxUnavailable": 1}},
         }
     ]
+
+
+def test_only_a_headless_service_may_have_no_ports() -> None:
+    spec = {"selector": {"app": "web"}}
+    bundle = convert([RICH, other("Service", spec=spec | {"clusterIP": "None"})])
+    assert bundle.resources[0].body == spec | {"ports": [], "headless": True, "publish_not_ready": False}
+    with pytest.raises(JobFileError, match="needs ports"):
+        convert([other("Service", spec=spec)])
 
 
 @pytest.mark.parametrize(
     ("document", "expected"),
     [
         (manifest("Pod"), {"image": "app:1"}),
+        (manifest("Pod", {"subdomain": "peers"}), {"subdomain": "peers"}),
+        (manifest("StatefulSet", {"serviceName": "peers"}, {"subdomain": "other"}), {"subdomain": "peers"}),
         (manifest("Pod", {"restartPolicy": "Never"}), {"kind": "batch", "restartPolicy": "Never"}),
         (manifest("Deployment"), {"strategy": {"rollingUpdate": {"maxUnavailable": "25%", "maxSurge": "25%"}}}),
         (

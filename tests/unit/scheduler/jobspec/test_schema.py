@@ -64,6 +64,7 @@ ALTERNATIVES = {
     "Probe": ("httpGet", "tcpSocket", "exec"),
     "LifecycleHandler": ("httpGet", "sleep", "exec"),
     "EnvSource": ("secretKeyRef", "configMapKeyRef", "fieldRef"),
+    "NetworkRule": ("namespace", "labels", "matchExpressions", "cidr"),
     "EnvFrom": ("secretRef", "configMapRef"),
 }
 """Fields of which admission accepts exactly one."""
@@ -84,7 +85,7 @@ PARTS = [part for name, schema in SCHEMAS.items() for part in parts(schema, name
 
 @cache
 def strings(pattern: str, length_max: int) -> list[str]:
-    found = (*STRINGS, "x" * length_max, "9" * length_max, "x" * 253 + "/" + "x" * 63)
+    found = (*STRINGS, "0.0.0.0/0", "x" * length_max, "9" * length_max, "x" * 253 + "/" + "x" * 63)
     return [text for text in found if len(text) <= length_max and re.search(pattern, text)]
 
 
