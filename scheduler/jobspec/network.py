@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from ipaddress import IPv4Network
 from typing import Any
 
@@ -12,7 +11,7 @@ from scheduler.errors import JobFileError, NetworkPolicyInvalid
 from scheduler.jobspec.affinity import check_requirement
 from scheduler.jobspec.schema import JobSpec, Port
 from scheduler.model.catalog import DYNAMIC_PORTS, NetworkPolicySpec
-from scheduler.model.types import NetworkRule, PortMatch
+from scheduler.model.types import NetworkRule, NetworkRules, PortMatch
 
 
 def resolve_network(spec: JobSpec) -> dict[str, Any]:
@@ -31,8 +30,8 @@ def resolve_network(spec: JobSpec) -> dict[str, Any]:
     }
 
 
-def resolve_network_rules(spec: JobSpec) -> dict[str, Any]:
-    """Return the `ResolvedJob` fields `ingress` and `egress`. Raises JobFileError."""
+def resolve_network_rules(spec: JobSpec) -> tuple[NetworkRules | None, NetworkRules | None]:
+    """Return the job's ingress and egress rules. Raises JobFileError."""
     for field, rules in (("ingress", spec.ingress), ("egress", spec.egress)):
         if rules is not None and spec.network in ("host", "none"):
             why = f"{field} rules cannot be enforced with network {spec.network}"
@@ -44,10 +43,8 @@ def resolve_network_rules(spec: JobSpec) -> dict[str, Any]:
                 field = f"ingress[{position}].ports"
                 hint = "use a number, or a name from ports"
                 raise JobFileError(f"{field}: the job declares no port {wanted}", hint=hint, field=field)
-    return {
-        "ingress": _resolve_rules("ingress", spec.ingress, spec.namespace),
-        "egress": _resolve_rules("egress", spec.egress, spec.namespace),
-    }
+    ingress = _resolve_rules("ingress", spec.ingress, spec.namespace)
+    return ingress, _resolve_rules("egress", spec.egress, spec.namespace)
 
 
 def resolve_network_policy(spec: NetworkPolicySpec) -> NetworkPolicySpec:
@@ -62,7 +59,7 @@ def resolve_network_policy(spec: NetworkPolicySpec) -> NetworkPolicySpec:
     return replace(spec, ingress=ingress, egress=egress)
 
 
-def _resolve_rules(field: str, rules: Sequence[NetworkRule] | None, namespace: str) -> tuple[NetworkRule, ...] | None:
+def _resolve_rules(field: str, rules: NetworkRules | None, namespace: str) -> NetworkRules | None:
     if rules is None:
         return None
     return tuple(_resolve_rule(f"{field}[{position}]", rule, namespace) for position, rule in enumerate(rules))

@@ -249,6 +249,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         **network,
     )
     backoff = DEFAULT_BACKOFF_LIMIT[spec.kind] if spec.backoff_limit is None else spec.backoff_limit
+    ingress, egress = resolve_network_rules(spec)
     job = ResolvedJob(
         workload,
         spec.count,
@@ -270,10 +271,11 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         spec.scheduler_name or "",
         proportions=resolve_proportions(spec),
         depends_on=_dependencies(spec),
+        ingress=ingress,
+        egress=egress,
         consistency=spec.consistency,
         kubernetes_kind=spec.kubernetes_kind,
         autoscaling=resolve_autoscaling(spec),
-        **resolve_network_rules(spec),
         **resolve_timing(spec),
     )
     job = scaled(job, spec.count)

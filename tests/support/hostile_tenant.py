@@ -190,6 +190,7 @@ class HostileTenant:
         await self._run_workloads()
         await self._fill_services()
         await self._count_then_bytes(self._put_route, 16, 4)
+        await self._count_then_bytes(self._put_network_policy, 60, 4)
         objects = await self._count_then_bytes(self._put_object, LARGE_OBJECT_BYTES, 20_000)
         await self._pin_old_values(next(number for number in objects if number % 2))
         token = {"scope": "read", "namespaces": [NAMESPACE]}
@@ -236,6 +237,11 @@ class HostileTenant:
         backends = [{"service": "web", "port": 1000 + n} for n in range(size or 1)]
         body = {"name": f"r{number}", "namespace": NAMESPACE, "match": match, "backends": backends}
         return await self._put("PUT", f"/v1/routes/{NAMESPACE}/r{number}", body)
+
+    async def _put_network_policy(self, number: int, size: int) -> bool:
+        rules = [{"namespace": "*"}, {"labels": long_labels(number, size)}]
+        body = {"name": f"p{number}", "namespace": NAMESPACE, "ingress": rules, "egress": rules[:1]}
+        return await self._put("PUT", f"/v1/network-policies/{NAMESPACE}/p{number}", body)
 
     async def _put_object(self, number: int, size_bytes: int) -> bool:
         kind, data = ("secrets", "config-maps")[number % 2], base64.b64encode(self._random.randbytes(size_bytes))

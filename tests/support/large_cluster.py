@@ -16,7 +16,7 @@ from scheduler.api.services import PAGE_ITEMS_MAX
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.routes import parse_route
 from scheduler.model import commands
-from scheduler.model.catalog import ServicePort, ServiceSpec
+from scheduler.model.catalog import NetworkPolicySpec, ServicePort, ServiceSpec
 from scheduler.model.secrets import CONFIG_MAP, SECRET
 from scheduler.model.sites import SITE_LABEL
 from scheduler.server.server import Replica
@@ -44,6 +44,7 @@ def large_world() -> World:
                 )
             )
         )
+        world.apply(commands.PutNetworkPolicy(NetworkPolicySpec(name="deny", namespace=name, ingress=())))
         store.locks.named.put(LockRow(name, "s1", 1, 0))
         store.volumes.named.put(VolumeRow(f"default/{name}", name, 0, ()))
         for kind in (SECRET, CONFIG_MAP):
@@ -53,6 +54,7 @@ def large_world() -> World:
     world.submit(resolve_object(task | {"name": "web", "replicas": COUNT, "labels": {"app": "shop"}}))
     world.apply(commands.PutService(ServiceSpec(name="shop", selector={"app": "shop"}, ports=(ServicePort(port=80),))))
     world.apply(commands.PutRoute(parse_route({"name": "web", "backends": [{"service": "web"}]})))
+    world.apply(commands.PutNetworkPolicy(NetworkPolicySpec(name="web", ingress=())))
     for number, name in enumerate(names):
         world.plan(world.at(f"default/web.{number}", name))
     world.runs("default/web.0")

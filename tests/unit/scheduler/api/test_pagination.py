@@ -93,6 +93,7 @@ class DirectClient(Client):
         ("services", (), "services", COUNT + 2),
         ("service", ("default", "shop"), "endpoints", COUNT),
         ("routes", (), "routes", COUNT + 1),
+        ("network_policies", (), "policies", COUNT + 1),
         ("namespaces", (), "namespaces", COUNT + 1),
         ("locks", (), "locks", COUNT),
         ("volumes", (), "volumes", COUNT),

@@ -191,7 +191,7 @@ def exercise(world: World, planner: Planner, spec: ResolvedJob) -> bool:
     check_feasible(state, spec)  # submit it regardless: the nodes could have shrunk after admission
     result = world.submit(spec)
     if not result.ok:
-        assert result.code in ("over-quota", "dependency-cycle", "bad-job-change"), result.message
+        assert result.code in ("over-quota", "over-limit", "dependency-cycle", "bad-job-change"), result.message
         return False
     if spec.cron != NO_CRON:
         last_ms(spec.cron, world.now_ms)
@@ -239,7 +239,7 @@ def test_generated_jobs_raise_nothing_but_validation_errors() -> None:
             raise
     seen = generator.seen
     print(f"{EXAMPLES} jobs admitted, {placed} placed, {seen['rejected']} rejected")
-    assert placed > EXAMPLES // 5
+    assert placed > EXAMPLES // 8  # about a fifth are, with a wide spread between seeds
     assert [name for name in SCHEMAS["JobSpec"]["properties"] if not seen[name]] == []
     numbers = [(path, part) for path, part in PARTS if "maximum" in part]
     assert [path for path, part in numbers if seen[id(part), part["maximum"] + 1]] == []

@@ -17,7 +17,7 @@ from scheduler.explain.placement import explain
 from scheduler.jobspec.cron import next_ms
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired, Frame, decode_frame, encode_frame
-from scheduler.model.catalog import ServicePort, ServiceSpec
+from scheduler.model.catalog import NetworkPolicySpec, ServicePort, ServiceSpec
 from scheduler.model.learning import LearnedPolicy, PolicyDecision
 from scheduler.model.migration import MigrationReport, Step
 from scheduler.model.provisional import PROVISIONAL_BASE, Edit, JobMerge, ProvisionalAttempt
@@ -144,6 +144,8 @@ def cluster() -> tuple[World, list[commands.Command]]:
         commands.AdoptVolume("default", "data", "a1", 1),
         commands.PutRoute(RouteSpec(name="web", backends=(Backend(service="web"),)), ("default",)),
         commands.RemoveRoute("default", "web"),
+        commands.PutNetworkPolicy(NetworkPolicySpec(name="web", ingress=())),
+        commands.RemoveNetworkPolicy("default", "web"),
         commands.PutService(ServiceSpec(name="web", selector={"app": "web"}, ports=(ServicePort(port=80),))),
         commands.RemoveService("default", "web"),
         commands.StartRuns((commands.Run("default/cron", 1, now),), now),

@@ -18,7 +18,7 @@ from scheduler.errors import JobFileError
 from scheduler.explain.placement import explain
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
-from scheduler.model.catalog import ServicePort, ServiceSpec
+from scheduler.model.catalog import NetworkPolicySpec, ServicePort, ServiceSpec
 from scheduler.model.routes import Backend, RouteSpec
 from scheduler.model.types import Taint, TaintEffect
 from scheduler.planner.planner import Planner
@@ -104,6 +104,8 @@ class Cluster(World):
             (1, commands.RemoveVolume("default", rng.choice(["v", "v-0", "v-1", name]))),
             (0.5, commands.PutRoute(RouteSpec(name=name, backends=(Backend(service=rng.choice(JOBS)),)))),
             (0.3, commands.RemoveRoute("default", name)),
+            (0.5, commands.PutNetworkPolicy(NetworkPolicySpec(name=name, ingress=()))),
+            (0.3, commands.RemoveNetworkPolicy("default", name)),
             (1, commands.PutService(service)),
             (0.5, commands.RemoveService("default", name)),
             (0.5, commands.SetNamespace("default", {"allocations": rng.choice([3, 100])}, (), 0, now)),

@@ -262,6 +262,7 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
         commands.EndSessions(("1-1",), "expired", 1),
         commands.Once("1-1", 1, commands.ReleaseLock("lock", 1)),
         commands.RemovePool("gone", 1),
+        commands.RemoveNetworkPolicy("default", "gone"),
         commands.RemoveRoute("default", "gone"),
         commands.RemoveVolume("default", "gone"),
         commands.RemoveService("default", "gone"),
@@ -295,6 +296,7 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
     makes = {
         commands.AddGateway,
         commands.CreateJoinToken,
+        commands.PutNetworkPolicy,
         commands.PutRoute,
         commands.MergeProvisional,
         commands.PutService,
