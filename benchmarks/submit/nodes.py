@@ -13,6 +13,7 @@ import logging
 import re
 import sys
 from collections import Counter
+from ipaddress import IPv4Network
 from itertools import islice
 from pathlib import Path
 from typing import Any, cast
@@ -139,6 +140,7 @@ class Node:
         self._known_index = self._beats = self._started = 0
         self._renewed_ns = self._deadline_ns = self._lease_ms = self._lapses = 0
         self._cluster_id = ""
+        self._subnet: IPv4Network | None = None
         self._next_report_s = 0.0
         tls = Credentials(Path(config.tls, name)).client if config.tls else None
         token = "" if tls else node_token(config.token, name)
@@ -222,7 +224,7 @@ class Node:
             if key not in self._running and key not in self._exited:
                 self._running[key] = None
                 self._started += 1
-                self._report(AllocationStatus(*key, 1, "running", 1, "", None))
+                self._report(AllocationStatus(*key, 1, "running", 1, "", None, address=self._next_address()))
         for stop in desired.stops:
             key = (stop.allocation, stop.epoch)
             if key not in self._exited:
@@ -236,7 +238,13 @@ class Node:
         self.wakeup.set()
 
     def on_catalog(self, update: CatalogUpdate) -> None:
-        """Ignore the catalog."""
+        """Take only the node's subnet from the catalog."""
+        if self._subnet is None:
+            self._subnet = next((IPv4Network(each.subnet) for each in update.nodes if each.node == self._name), None)
+
+    def _next_address(self) -> str:
+        """Return an address of the subnet. No packets flow, so it need not be free."""
+        return "" if self._subnet is None else str(self._subnet[self._started % self._subnet.num_addresses])
 
     def next_status(self, now_s: float) -> Status | None:
         """Return the next batch of reports, if one is due."""

@@ -70,7 +70,7 @@ class ClusterSection(_Section, frozen=True):
 
 
 class NetworkSection(_Section, frozen=True):
-    """The workload network. Set it the same on all replicas. It is fixed once a node has a subnet."""
+    """The workload network. Set it the same on all replicas. The first three are fixed once a node has a subnet."""
 
     range: Annotated[
         Subnet, Meta(description="addresses of workloads; no route of any node may overlap it", min_length=1)
@@ -81,6 +81,9 @@ class NetworkSection(_Section, frozen=True):
     vxlan_port: Annotated[
         int, Meta(ge=1, le=65535, description="UDP port on which nodes exchange workload traffic")
     ] = 4789
+    name_all_jobs: Annotated[
+        bool, Meta(description="also name jobs without a port, subdomain or service; turn it off in large clusters")
+    ] = True
 
 
 class ReplicaSection(_Section, frozen=True):

@@ -24,8 +24,8 @@ class ForkFeed(CatalogFeed):
         committed: Returns the feed of the replicated state.
     """
 
-    def __init__(self, state: FSM, committed: Callable[[], CatalogFeed]) -> None:
-        super().__init__(state)
+    def __init__(self, state: FSM, committed: Callable[[], CatalogFeed], *, name_all_jobs: bool = True) -> None:
+        super().__init__(state, name_all_jobs=name_all_jobs)
         self._committed = committed
         self._base = Catalog()
         """The committed catalog when the fork was made or loaded."""

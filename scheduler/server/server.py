@@ -91,6 +91,7 @@ from scheduler.sessions.relay import AgentRelay
 from scheduler.sessions.secrets import ValueService
 from scheduler.state import FSM
 from scheduler.state.apply.clock_steps import STEP_MS
+from scheduler.state.catalog import CatalogFeed
 from scheduler.state.results import decode_result, encode_result
 
 STOP_S = 1.8
@@ -464,7 +465,9 @@ class Replica:
             values=ValueService(service.state, self._keyring, self.tracer),
             check_open=partial(self._check_sessions_open, provisional=True),
             for_agent=service.for_agent,
-            catalog=ForkFeed(service.state, lambda: self.sessions.catalog),
+            catalog=ForkFeed(
+                service.state, lambda: self.sessions.catalog, name_all_jobs=self.config.network.name_all_jobs
+            ),
         )
         service.on_applied.append(self.provisional_sessions.applied)
         service.on_switched.append(self._switch_sessions)
@@ -516,6 +519,7 @@ class Replica:
             values=ValueService(self.state, self._keyring, self.tracer),
             check_open=partial(self._check_sessions_open, provisional=False),
             is_member=self._is_member_origin,
+            catalog=CatalogFeed(self.state, name_all_jobs=config.network.name_all_jobs),
         )
         self.consistency_guard = ConsistencyGuard(
             node=self.node,

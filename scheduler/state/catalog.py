@@ -33,6 +33,7 @@ from scheduler.model.routes import Backend
 from scheduler.model.types import PortMapping
 from scheduler.state.apply.deployment import canary_versions
 from scheduler.state.fsm import FSM
+from scheduler.state.listing import Listing
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.services import format_address
@@ -114,10 +115,11 @@ class CatalogFeed:
     """One replica's catalog and its recent deltas, shared by all sessions and API calls.
 
     Changes accumulate until `seal` makes one delta of them. The feed consumes the tables' lists of changes, so there
-    must be at most one per FSM.
+    must be at most one per FSM. Without `name_all_jobs`, it lists only some of the jobs without ports; see `Listing`.
     """
 
-    def __init__(self, state: FSM) -> None:
+    def __init__(self, state: FSM, *, name_all_jobs: bool = True) -> None:
+        self._listing = None if name_all_jobs else Listing()
         self.catalog = Catalog()
         """It is consistent only while the feed is not stale."""
         self.version = 0
@@ -218,6 +220,8 @@ class CatalogFeed:
             names.append(name)
             entries -= 1 + len(store.jobs.selections.jobs_of.get(name, ())) // _ITEMS_PER_ENTRY
         self._slots |= self._update_canaries(store, _take(self._names, names))
+        if self._listing is not None and names:
+            self._slots |= self._listing.update(store, self.catalog, {name: _policy(store, name) for name in names})
         for slot in self._slots:
             if entries <= 0:
                 break
@@ -252,6 +256,7 @@ class CatalogFeed:
         if is_new:
             self._store, self.catalog, self._changes, self._has_changed = store, Catalog(), None, True
             self._on_node, self._kinds, self._canaries = {}, {}, {}
+            self._listing = self._listing and Listing()
             self._slots = dict.fromkeys(store.nodes.slot_of.values())
             self._names = dict.fromkeys([*store.services.named.number_of, *store.jobs.networked])
             self._names |= dict.fromkeys(spec.catalog_id for spec in store.network_policies.named)
@@ -280,7 +285,7 @@ class CatalogFeed:
         endpoints: dict[tuple[str, int], Endpoint] = {}
         gone_endpoints: list[tuple[str, int]] = []
         for slot in slots:
-            before, after = self._on_node.pop(slot, {}), _endpoints(store, slot, self._canaries)
+            before, after = self._on_node.pop(slot, {}), _endpoints(store, slot, self._canaries, self._listing)
             if after:
                 self._on_node[slot] = after
             for key, each in after.items():
@@ -438,11 +443,15 @@ def _node(store: StateStore, name: str) -> NodeSubnet | None:
     return NodeSubnet(name, entry.address, entry.subnet) if entry and entry.subnet and entry.bridge else None
 
 
-def _endpoints(store: StateStore, slot: int, canaries: Mapping[str, range]) -> dict[tuple[str, int], Endpoint]:
+def _endpoints(
+    store: StateStore, slot: int, canaries: Mapping[str, range], listing: Listing | None
+) -> dict[tuple[str, int], Endpoint]:
     attempts, node, found = store.attempts, store.nodes.entries[slot], {}
     for row in store.nodes.with_endpoints.get(slot, ()):
-        job, ordinal = store.job_of(row), attempts.ordinal[row]
-        key = job.allocation(ordinal), attempts.epoch[row]
+        job = store.job_of(row)
+        if listing is not None and not listing.includes(job) and not attempts.mappings.get(row):
+            continue
+        key = job.allocation(attempts.ordinal[row]), attempts.epoch[row]
         found[key] = Endpoint(
             *key, store.address_of(row), node.node, node.address, attempts.mappings.get(row, ()),
             attempts.is_ready(row), terminating=bool(attempts.stop_index[row] or node.lost_index),

@@ -1,61 +1,76 @@
-"""Listings and digests are consistent snapshots, even while commands are applied."""
+"""Which jobs without ports the catalog lists if ``network.name_all_jobs`` is off."""
 
 from __future__ import annotations
 
-import asyncio
+from random import Random
+from typing import Any
 
 import msgspec
+import pytest
 
-from scheduler.replication.consistency import StateDigester
-from scheduler.state.views import LISTING_BATCH
-from tests.support.scheduler_world import BAD, World, job
+from scheduler.jobspec.network import resolve_network_policy
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model import commands
+from scheduler.model.catalog import CatalogChanges, NetworkPolicySpec, ServiceSpec
+from scheduler.state import FSM
+from scheduler.state.catalog import CatalogFeed
+from tests.support.scheduler_world import World
 
-
-def test_frozen_listing_does_not_see_later_changes() -> None:
-    world = World("a1", "a2", cpu=10**6, memory=1 << 44, pids=10**6)
-    world.submit(job(replicas=2 * LISTING_BATCH + 3))
-    world.schedule(limit=2 * LISTING_BATCH)
-    world.runs("default/web.0")
-    world.ends("default/web.1", BAD)
-    world.now_ms += 60_000
-    world.schedule(limit=1)
-    before = world.state.job("default/web")
-    assert before is not None
-    held = world.state.listing("default/web")
-    held.freeze()
-    world.ends("default/web.0", BAD)
-    world.submit(job(replicas=1))
-    world.register("a1", boot="b2")
-    assert msgspec.json.decode(held.json()) == before["allocations"]
-    assert len(held) == 2 * LISTING_BATCH + 3
-    after = world.state.job("default/web")
-    assert after is not None
-    assert after["allocations"] != before["allocations"]
+SERVICE = commands.PutService(ServiceSpec(name="all", selector={"app": "a"}, headless=True))
 
 
-def test_an_empty_job_is_an_empty_list() -> None:
-    world = World()
-    world.submit(job(replicas=0))
-    assert world.state.listing("default/web").json() == b"[]"
+def submit(world: World, name: str, **fields: Any) -> None:
+    world.submit(resolve_object({"name": name, "command": ["/bin/true"], "network": "host"} | fields))
 
 
-async def test_digest_matches_the_state_and_is_computed_once_per_index() -> None:
+def started(*jobs: tuple[str, dict[str, Any]]) -> World:
     world = World("a1")
-    fingerprint = StateDigester(world.state)
-    world.submit(job(replicas=5))
-    digest = world.state.digest()
-    freezes = 0
-    freeze = world.state.freeze
+    for name, fields in jobs:
+        submit(world, name, **fields)
+        world.plan(world.at(f"default/{name}.0", "a1"))
+        world.runs(f"default/{name}.0")
+    return world
 
-    def counted() -> object:
-        nonlocal freezes
-        freezes += 1
-        return freeze()
 
-    world.state.freeze = counted  # type: ignore[assignment]
-    found = await asyncio.gather(*(fingerprint.digest() for _ in range(10)))
-    assert (set(found), freezes) == ({(world.state.index, digest)}, 1)
-    asked = asyncio.ensure_future(fingerprint.digest())
-    world.schedule()
-    assert (await fingerprint.digest())[1] == world.state.digest()
-    await asked
+def policy(**rule: Any) -> commands.PutNetworkPolicy:
+    spec = msgspec.convert({"name": "p", "namespace": "other", "ingress": [rule]}, NetworkPolicySpec)
+    return commands.PutNetworkPolicy(resolve_network_policy(spec))
+
+
+def listed(feed: CatalogFeed) -> list[str]:
+    feed.refresh()
+    return sorted(job.partition("/")[2] for job in feed.catalog.endpoints)
+
+
+def test_job_is_listed_only_while_something_refers_to_it() -> None:
+    always = ("port", {"ports": [{"containerPort": 8080}]}), ("sub", {"subdomain": "x"})
+    world = started(*always, ("labelled", {"labels": {"app": "a"}}), ("plain", {}))
+    feed = CatalogFeed(world.state, name_all_jobs=False)
+    for command, also in (
+        (policy(namespace="*"), []),
+        (SERVICE, ["labelled"]),
+        (policy(namespace="default"), ["labelled", "plain"]),
+        (commands.RemoveService("default", "all"), ["labelled", "plain"]),
+        (policy(cidr="0.0.0.0/0"), []),
+        (policy(namespace="*", labels={"app": "a"}), ["labelled", "plain"]),
+    ):
+        world.apply(command)
+        assert listed(feed) == [*also, "port", "sub"], command
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_catalog_that_follows_changes_equals_a_new_one(seed: int) -> None:
+    rng, world = Random(seed), started(*((name, {}) for name in "abc"))
+    feed = CatalogFeed(world.state, name_all_jobs=False)
+    others = SERVICE, commands.RemoveService("default", "all"), policy(namespace="default"), policy(), policy()
+    for _ in range(40):
+        if rng.random() < 0.5:
+            world.apply(rng.choice(others))
+        else:
+            submit(world, rng.choice("abc"), **rng.choice(({}, {"labels": {"app": "a"}}, {"subdomain": "x"})))
+        if feed.advance(rng.choice((1, 100))):
+            state = FSM()
+            state.restore(world.state.index, world.state.term, world.state.freeze().chunks())
+            new = CatalogFeed(state, name_all_jobs=False)
+            new.refresh()
+            assert not CatalogChanges.between(feed.catalog, new.catalog.full())

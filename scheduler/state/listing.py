@@ -1,0 +1,58 @@
+"""Decide which jobs without ports the catalog lists if ``network.name_all_jobs`` is off.
+
+Every node gets the whole catalog. With all allocations in it, the replicas' traffic grows with nodes times allocations,
+which thousands of nodes cannot afford. As in Kubernetes, a job is then listed only if somebody has asked for it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+
+from scheduler.model.catalog import Catalog, Policy
+from scheduler.model.types import ALL_NAMESPACES
+from scheduler.state.store import StateStore
+from scheduler.state.tables.jobs import JobRecord, set_member
+
+
+class Listing:
+    """The jobs that have a subdomain, that a service selects, or whose namespace a policy takes its peers from."""
+
+    def __init__(self) -> None:
+        self._named: dict[str, None] = {}
+        self._rules_about = Counter[str]()
+        """How many rules select peers in each namespace."""
+
+    def includes(self, job: JobRecord) -> bool:
+        """Return whether the catalog lists a job's attempts even if they have no ports."""
+        return job.id in self._named or job.namespace in self._rules_about or ALL_NAMESPACES in self._rules_about
+
+    def update(self, store: StateStore, catalog: Catalog, changed: Mapping[str, Policy | None]) -> dict[int, None]:
+        """Follow changes that `catalog` does not have yet, and return the slots whose endpoints they may affect.
+
+        Args:
+            changed: The IDs of the changed jobs, services and policies, each with its new policy if it has one.
+        """
+        namespaces_before, slots = dict.fromkeys(self._rules_about), dict[int, None]()
+        for name, policy in changed.items():
+            self._rules_about.update(_peer_namespaces(policy))
+            self._rules_about.subtract(_peer_namespaces(catalog.policies.get(name)))
+            selected_before = catalog.services[name].jobs if name in catalog.services else ()
+            for job_id in (name, *selected_before, *store.jobs.selections.jobs_of.get(name, ())):
+                job = store.jobs.get(job_id)
+                is_selected = job_id in store.jobs.selections.services_of
+                is_named = job is not None and (is_selected or job.spec.workload.subdomain is not None)
+                if job is not None and is_named != (job_id in self._named):
+                    slots |= dict.fromkeys(sorted(job.per_node))
+                set_member(self._named, job_id, is_named)
+        self._rules_about = +self._rules_about
+        if dict.fromkeys(self._rules_about) != namespaces_before:
+            slots |= dict.fromkeys(store.nodes.with_endpoints)
+        return slots
+
+
+def _peer_namespaces(policy: Policy | None) -> Iterator[str]:
+    """Yield the namespace of each rule that needs its peers' addresses. One for all workloads needs only the range."""
+    for rule in () if policy is None else (*(policy.ingress or ()), *(policy.egress or ())):
+        if rule.namespace and (rule.namespace != ALL_NAMESPACES or rule.labels or rule.expressions):
+            yield rule.namespace
