@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from ipaddress import IPv4Address
 from itertools import islice
 from operator import eq
 from typing import Any
@@ -197,21 +196,17 @@ def virtual_ips(trace: Trace) -> Finding:
     """Check that no virtual IP has two owners at any index."""
     verdict = Verdict("virtual-ips")
     for _, events in applied_from_start(trace, "address"):
-        held: dict[tuple[int, int], Event] = {}
+        held: dict[str, Event] = {}
         for event in events:
-            try:
-                first = int(IPv4Address(event.text("first")))
-            except ValueError:
-                verdict.unknown("an address event has no valid address")
-                continue
-            end = first + event.number("count")
-            if event.f.get("do") == "free":
-                held.pop((first, end), None)
-                continue
-            verdict.checked += 1
-            for other in [other for (start, stop), other in held.items() if start < end and first < stop]:
-                verdict.violated(f"{event.text('owner')} shares a virtual IP with {other.text('owner')}", other, event)
-            held[first, end] = event
+            if not (address := event.text("address")):
+                verdict.unknown("an address event has no address")
+            elif event.f.get("do") == "free":
+                held.pop(address, None)
+            else:
+                verdict.checked += 1
+                if (other := held.get(address)) is not None:
+                    verdict.violated(f"{event.text('owner')} shares {address} with {other.text('owner')}", other, event)
+                held[address] = event
     return verdict.finding("no virtual IP was assigned")
 
 

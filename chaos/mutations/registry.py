@@ -176,9 +176,9 @@ ALL = (
         _REPLICA, "scheduler.state.tables.services", "DynamicPorts.find", state.ports_per_node, "capacity",
     ),
     Mutation(
-        "virtual-ip-blocks-overlap",
-        "a job holds a block of virtual IPs, so the next owner must start after its end",
-        _REPLICA, "scheduler.state.tables.services", "ServiceTable.find_block", state.overlapping_block, "virtual-ips",
+        "virtual-ip-by-count",
+        "freed virtual IPs leave gaps, so the number in use does not point to a free one",
+        _REPLICA, "scheduler.state.tables.services", "ServiceTable.next_free", state.virtual_ip_by_count, "virtual-ips",
     ),
     Mutation(
         "quota-not-rechecked",

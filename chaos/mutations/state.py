@@ -80,9 +80,9 @@ def ports_per_node(self: DynamicPorts, slot: int, count: int, seed: int = 0) -> 
     return list(islice(free, count))
 
 
-def overlapping_block(self: ServiceTable, count: int) -> int | None:
-    """`virtual-ip-blocks-overlap`: continue after the first address of the last block, instead of after its end."""
-    return self._taken[-1][0] + 1 if self._taken else 1
+def virtual_ip_by_count(self: ServiceTable) -> int:
+    """`virtual-ip-by-count`: number a new virtual IP by how many are in use."""
+    return len(self._taken) + 1
 
 
 def quota_unchecked(store: StateStore, job: JobRecord) -> Rejection | None:

@@ -214,8 +214,10 @@ class MigrationHandlers:
             raise CommandRejected(*found, HINTS[found[0]])
         row = state.store.find(allocation, epoch)
         job, source = state.store.job_of(row), state.store.nodes.names[state.store.attempts.node[row]]
+        nodes = state.store.nodes
+        without_addresses = [nodes.names[slot] for slot in nodes.without_addresses if job.needs_address]
         with ignoring_attempts(state.store, [row]):
-            view = state.cluster_view([*absent, source], now_ms=self._services.wall_ms())
+            view = state.cluster_view([*absent, source, *without_addresses], now_ms=self._services.wall_ms())
             node = place(view, views.request_for(job, view.resources, state.store.attempts.ordinal[row])).node
         if node is None:
             hint = "name a node with --to, to see why it does not fit there"

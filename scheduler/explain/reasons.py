@@ -102,7 +102,7 @@ def reason(
         return f"{waiting}; {leaving}"
     if reached := blocking_quota(state, job):
         return f"{waiting}; {reached['reason']}; {reached['change']}"
-    if full := store.without_addresses(job):
+    if full := _without_addresses(store, job):
         waiting += f"; the subnet has too few free addresses on {_format_nodes([store.nodes.names[at] for at in full])}"
         if not nearest:
             return f"{waiting}: add nodes, or stop other allocations there"
@@ -282,6 +282,19 @@ def _surplus(state: FSM, job: JobRecord) -> str:
     if stopping := sum(attempts.stop_index[row] > 0 for row in rows):
         return f"{text}, {stopping} will be stopped on reconnect"
     return f"{text}, not replaced: restartPolicy Never" if job.policy is RestartPolicy.NEVER else text
+
+
+def _without_addresses(store: StateStore, job: JobRecord) -> list[int]:
+    """Return the slots of the nodes without a free address, or of all nodes if together they lack some for a gang."""
+    nodes = store.nodes
+    if not job.needs_address:
+        return []
+    if job.spec.gang:
+        slots = [slot for slot in nodes.slot_of.values() if nodes.entries[slot].is_schedulable]
+        free = [nodes.free_addresses(slot) for slot in slots]
+        if None not in free and sum(filter(None, free)) < len(job.pending):
+            return sorted(slots)
+    return sorted(nodes.without_addresses)
 
 
 def _format_nodes(nodes: list[str]) -> str:

@@ -16,6 +16,7 @@ from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from scheduler.model.limits import SELECTOR_LABELS_MAX
+from scheduler.model.network import SERVICE_RANGE as SERVICE_RANGE
 from scheduler.model.network import ClusterNetwork, NodeSubnet
 from scheduler.model.routes import Backend, RouteSpec
 from scheduler.model.types import (
@@ -33,8 +34,6 @@ from scheduler.model.types import (
     Requirement,
 )
 
-SERVICE_RANGE: Final = "242.64.0.0/10"
-"""The virtual IPs. They are part of the reserved block 240.0.0.0/4, which neither private networks nor Docker use."""
 DYNAMIC_PORTS: Final = range(61_000, 65_536)
 """The dynamic host ports. Linux's default ephemeral ports end at 60999."""
 NODE_PORTS: Final = range(30_000, 32_768)

@@ -6,6 +6,7 @@ get the same address, even if their nodes are on different sides of a partition.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from ipaddress import IPv4Network
 from typing import Annotated, Final
 
@@ -13,8 +14,24 @@ from msgspec import Meta, Struct
 
 from scheduler.model.types import Cidr, PortNumber
 
+SERVICE_RANGE: Final = "242.64.0.0/10"
+"""The virtual IPs. They are part of the reserved block 240.0.0.0/4, which neither private networks nor Docker use."""
+_RESERVED_RANGES: Final = {
+    "0.0.0.0/8": "hosts without an address",
+    "127.0.0.0/8": "loopback",
+    "169.254.0.0/16": "link-local addresses",
+    "224.0.0.0/4": "multicast",
+    SERVICE_RANGE: "the virtual IPs of services",
+}
 RESERVED_ADDRESSES: Final = 3
 """A subnet's first address belongs to the node's tunnel, its second to the node, and its last is never used."""
+
+
+@lru_cache(maxsize=1 << 14)  # every status report needs it, and parsing takes longer than the rest of the report
+def allocation_addresses(subnet: str) -> range:
+    """Return the addresses of a subnet that allocations may have, as numbers."""
+    network = IPv4Network(subnet)
+    return range(int(network.network_address) + 2, int(network.broadcast_address))
 
 
 class ClusterNetwork(Struct, frozen=True, gc=False):
@@ -25,9 +42,13 @@ class ClusterNetwork(Struct, frozen=True, gc=False):
     vxlan_port: PortNumber = 4789
 
     def __post_init__(self) -> None:
-        """Raise ValueError if the range is not a network or holds no subnet. This also runs on decoding."""
-        if IPv4Network(self.range).prefixlen > self.subnet_prefix:
+        """Raise ValueError if the range is not a network, holds no subnet or is reserved. This runs on decoding."""
+        network = IPv4Network(self.range)
+        if network.prefixlen > self.subnet_prefix:
             raise ValueError(f"the range {self.range} is smaller than one /{self.subnet_prefix} subnet")
+        for reserved, use in _RESERVED_RANGES.items():
+            if network.overlaps(IPv4Network(reserved)):
+                raise ValueError(f"the range {self.range} overlaps {reserved}, which is reserved for {use}")
 
     def __str__(self) -> str:
         return f"{self.range} in /{self.subnet_prefix} subnets, with VXLAN port {self.vxlan_port}"

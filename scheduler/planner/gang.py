@@ -45,18 +45,19 @@ def domain_fit_counts(view: ClusterView, request: PlacementRequest, per_node: In
 
 
 def domains_with_capacity(
-    state: FSM, table: ScoreTable, job: JobRecord, request: PlacementRequest, count: int
+    state: FSM, table: ScoreTable, job: JobRecord, request: PlacementRequest, count: int, addresses: Int64s
 ) -> list[DomainFilter]:
     """Return a filter for the nodes whose domain fits `count` members, preempting as few priorities as needed.
 
-    The list is empty if the gang has no required pod affinity or no domain is large enough.
+    The list is empty if the gang has no required pod affinity or no domain is large enough. `addresses` is the number
+    of members that each node has addresses for.
     """
     if not request.rules.pod_affinity.required:
         return []
     nodes, below_priority = state.store.nodes, job.spec.priority if job.spec.preemption != "Never" else PRIORITY_LOWEST
     per_node = _feasible_counts_now(table, request)
     below = nodes.by_priority.below(below_priority, len(per_node))
-    while not (enough := domain_fit_counts(table.view, request, per_node) >= count).any():
+    while not (enough := domain_fit_counts(table.view, request, np.minimum(per_node, addresses)) >= count).any():
         _, freed = next(below, (0, None))
         if freed is None:
             return []
@@ -66,13 +67,16 @@ def domains_with_capacity(
     return [only(table, enough)]
 
 
-def preferred(table: ScoreTable, request: PlacementRequest, count: int) -> Iterator[tuple[Int64s, DomainFilter]]:
+def preferred(
+    table: ScoreTable, request: PlacementRequest, count: int, addresses: Int64s
+) -> Iterator[tuple[Int64s, DomainFilter]]:
     """Yield the gang's preferred topologies, smallest first, each with a filter for domains that fit `count` now."""
     view = table.view
     for domain_of in constraints.preferred_colocation_domains(
         filters.node_metadata(view), request, view.workloads or WorkloadIndex()
     ):
-        enough = domain_fit_counts(view, request, _feasible_counts_now(table, request), domain_of) >= count
+        per_node = np.minimum(_feasible_counts_now(table, request), addresses)
+        enough = domain_fit_counts(view, request, per_node, domain_of) >= count
         if enough.any():
             yield domain_of, only(table, enough)
 

@@ -35,6 +35,8 @@ class InFlightTracker:
         self._by_key: dict[AttemptKey, InFlightPlacement] = {}
         self._ordinals: dict[str, dict[int, int]] = {}
         """Job -> ordinal -> count. While one attempt's outcome is unknown, the next may already be nominated."""
+        self.on_node: dict[int, int] = {}
+        """Slot -> number of placements."""
         self.changes = 0
         """Counts additions and removals."""
         self._index = -1
@@ -44,6 +46,7 @@ class InFlightTracker:
         """Add a placement."""
         self.changes += 1
         self._by_key[key] = entry
+        self.on_node[entry.slot] = self.on_node.get(entry.slot, 0) + 1
         ordinals = self._ordinals.get(entry.job)
         if ordinals is None:
             ordinals = self._ordinals[entry.job] = {}
@@ -62,6 +65,9 @@ class InFlightTracker:
         """Remove and return a placement."""
         self.changes += 1
         entry = self._by_key.pop(key)
+        self.on_node[entry.slot] -= 1
+        if not self.on_node[entry.slot]:
+            del self.on_node[entry.slot]
         ordinals = self._ordinals[entry.job]
         ordinals[entry.ordinal] -= 1
         if not ordinals[entry.ordinal]:
@@ -74,6 +80,7 @@ class InFlightTracker:
         """Remove all placements, after the score table that assumed them was discarded."""
         self._by_key.clear()
         self._ordinals.clear()
+        self.on_node.clear()
 
     def counts(self) -> list[tuple[str, int]]:
         """Return (job id, number of allocations in flight) pairs."""

@@ -22,12 +22,13 @@ from scheduler.engine.inputs import PlacementRequest
 from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.engine.rules.domain_counts import DomainFilter
 from scheduler.engine.rules.resources import Amounts
-from scheduler.engine.rules.selectors import Mask
+from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.selection import NodePicker
 from scheduler.engine.usage import total_capacity
 from scheduler.model.commands import Placement
 from scheduler.planner import gang
+from scheduler.planner.addresses import FreeAddresses
 from scheduler.planner.blocked import CAUSES, LONG_QUEUE_JOBS, BlockCause, BlockedEvals
 from scheduler.planner.drf import NamespaceShares, namespace_turns
 from scheduler.planner.inflight import AttemptKey, InFlightPlacement, InFlightTracker
@@ -99,6 +100,7 @@ class SchedulingCycle:
         self._withheld = withheld
         """Assumptions for capacity that is only nominated or reserved."""
         self._shares = NamespaceShares(planner.state.store, planner.tracker, planner.total_capacity)
+        self._addresses = FreeAddresses(planner.state.store.nodes, planner.tracker)
         self._repacker = Repacker(table)
         self._reserved: list[Assumption] = []
         self._gang_holds: dict[str, dict[AttemptKey, InFlightPlacement]] = {}
@@ -157,7 +159,8 @@ class SchedulingCycle:
             or self._state.store.failures.of(job)
         ):
             return job.id, job.version
-        return job.namespace, spec.priority, spec.preemption, spec.profile, spec.estimate_ms, job.feasibility_key
+        fit = job.feasibility_key, job.needs_address
+        return job.namespace, spec.priority, spec.preemption, spec.profile, spec.estimate_ms, fit
 
     def place_nominated(self, nominated: Sequence[Placement], is_local: Callable[[str], bool] | None) -> None:
         """Place nominated allocations whose victims have exited. A gang is placed as a whole."""
@@ -391,13 +394,21 @@ class SchedulingCycle:
             if movable and victims is None:
                 self._repacker.placed[key] = entry
             self._add(key, entry, victims, spares)
+            if self._addresses.left(job, slot) <= 0:
+                picker, with_network, movable = None, self._with_network(job), False
             limit -= 1
             if limit == 0 or self.budget <= 0:
                 return
 
     def _with_network(self, job: JobRecord) -> list[DomainFilter]:
         """Return filters that reject the nodes with too few addresses or host ports. Normally there are none."""
-        return gang.excluding(self.table, self._state.store.without_network(job))
+        return gang.excluding(self.table, self._without_network(job))
+
+    def _without_network(self, job: JobRecord) -> list[int]:
+        return [*self._addresses.exhausted(job), *self._without_ports(job)]
+
+    def _without_ports(self, job: JobRecord) -> list[int]:
+        return self._state.store.dynamic_ports.exhausted(job.namespace, job.free_ports_needed)
 
     def _place_pinned(self, job: JobRecord, limit: int) -> None:
         """Like `_place_allocations`, where each allocation may be pinned to another node and none holds up the rest."""
@@ -405,7 +416,7 @@ class SchedulingCycle:
         # Ruling out nodes in one step keeps those that are full from using up the budget of every cycle.
         priority = PRIORITY_LOWEST if job.spec.preemption == "Never" else job.spec.priority
         usable = within_reach(self._state, self.table, priority, request).copy()
-        usable[store.without_network(job)] = False
+        usable[self._without_network(job)] = False
         any_usable = usable.any()
         for key, ordinal in self._unplaced(job):
             if not any_usable or (job.is_system and not usable[job.status.nodes[ordinal]]):
@@ -434,6 +445,7 @@ class SchedulingCycle:
             entry = InFlightPlacement(job.id, request, slot, job, ordinal, job.version)
             picker.assume(entry)
             self._add(key, entry, victims)
+            usable[slot] = self._addresses.left(job, slot) > 0
             placed += 1
             if placed >= limit or self.budget <= 0:
                 return
@@ -463,10 +475,12 @@ class SchedulingCycle:
             cache.assume(assumption, -1)
             self._withheld = [each for each in self._withheld if each is not assumption]
             self._reserved = [each for each in self._reserved if each is not assumption]
-        placed = bool(request.rules.pod_affinity.preferred) and self._place_gang_in_domain(job, request, keys)
+        addresses = self._addresses.for_gang(job, [hold.slot for hold in holds])
+        prefers_domain = bool(request.rules.pod_affinity.preferred)
+        placed = prefers_domain and self._place_gang_in_domain(job, request, keys, addresses)
         if not placed:
-            within = gang.domains_with_capacity(self._state, self.table, job, request, len(keys))
-            placed = self._place_all(job, request, keys, within, preempts=True)
+            within = gang.domains_with_capacity(self._state, self.table, job, request, len(keys), addresses)
+            placed = self._place_all(job, request, keys, addresses, within, preempts=True)
         self._reserved += reserved
         for assumption in reserved if placed else (*holds, *reserved):
             cache.assume(assumption)
@@ -475,28 +489,34 @@ class SchedulingCycle:
         if not placed:
             self._mark_unschedulable(job, request)
 
-    def _place_gang_in_domain(self, job: JobRecord, request: PlacementRequest, keys: dict[int, AttemptKey]) -> bool:
+    def _place_gang_in_domain(
+        self, job: JobRecord, request: PlacementRequest, keys: dict[int, AttemptKey], addresses: Int64s
+    ) -> bool:
         """Try to place a gang within one preferred domain, smallest topology first. Return whether it worked."""
-        for domain_of, with_capacity in gang.preferred(self.table, request, len(keys)):
+        for domain_of, with_capacity in gang.preferred(self.table, request, len(keys), addresses):
             picker = NodePicker(self.table, job.id, request, [with_capacity], self._withheld)
             slot = picker.least_penalized(job.id, self._state.store.failures.penalties(job, min(keys, default=0)))
             self.budget -= picker.cost
             if slot is not None and self._place_all(
-                job, request, keys, [with_capacity, gang.same_domain(domain_of, slot)]
+                job, request, keys, addresses, [with_capacity, gang.same_domain(domain_of, slot)]
             ):
                 return True
         return False
 
     def _place_all(
-        self, job: JobRecord, request: PlacementRequest, keys: dict[int, AttemptKey], within: Sequence[DomainFilter],
-        *, preempts: bool = False,
+        self, job: JobRecord, request: PlacementRequest, keys: dict[int, AttemptKey], addresses: Int64s,
+        within: Sequence[DomainFilter], *, preempts: bool = False,
     ) -> bool:  # fmt: skip
         """Place these allocations on nodes that pass `within`. Place none and return False unless all fit."""
-        within = [*within, *self._with_network(job)]
-        cache, picker = self.table.cache, NodePicker(self.table, job.id, request, within, self._withheld)
+        addresses = addresses.copy()
+        addresses[self._without_ports(job)] = 0
+        domains, cache, picker = within, self.table.cache, None
         found, victims = list[InFlightPlacement](), list[Victims]()
         stopping, slot, freed_for = dict(self._stopping), None, 0
         for ordinal, key in keys.items():
+            if picker is None:
+                within = domains if addresses.all() else [*domains, gang.only(self.table, addresses > 0)]
+                picker = NodePicker(self.table, job.id, request, within, self._withheld)
             leaving: Victims = ()
             if freed_for:  # the last preemption freed capacity for this member too
                 freed_for -= 1
@@ -515,6 +535,9 @@ class SchedulingCycle:
             found.append(InFlightPlacement(job.id, request, slot, job, ordinal, job.version))
             victims.append(leaving)
             picker.assume(found[-1])
+            addresses[slot] -= 1
+            if not addresses[slot]:
+                picker, freed_for = None, 0
         for key in self._gang_holds.pop(job.id, ()):
             self._planner.tracker.withdraw(key)
         for entry, key, leaving in zip(found, keys.values(), victims, strict=True):
@@ -526,6 +549,7 @@ class SchedulingCycle:
     ) -> None:
         """Add a placement that is already assumed to the plan."""
         self._planner.tracker.add(key, entry)
+        self._addresses.note_placed(entry.slot)
         if victims is not None:
             self._withheld.append(entry)
         view = self.table.view
@@ -615,7 +639,7 @@ class SchedulingCycle:
         """Return whether only freed capacity can help the job, whatever happens to affinity and spread."""
         if request.ports or self.table.needs_hardware(request) or self._state.store.failures.repeated(job):
             return False
-        if job.is_pinned or self._state.store.without_network(job):
+        if job.is_pinned or self._without_network(job):
             return False
         return not self.table.has_workload_rules(request) or lacks_capacity(
             self._state, self.table, job.spec.priority, request

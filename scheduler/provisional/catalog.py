@@ -95,4 +95,6 @@ class ForkFeed(CatalogFeed):
                 if overrides(each) and key not in now.endpoints.get(each.job, {})
             ),
             gone_policies=tuple(job for job in jobs if job in base.policies and job not in now.policies),
+            # A job without endpoints has no entry here, but the receiver may keep endpoints of it.
+            gone_jobs=tuple(job for job in jobs if job in base.jobs and job in now.endpoints and job not in now.jobs),
         )

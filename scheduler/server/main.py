@@ -23,7 +23,7 @@ from raft.errors import SkerryError
 from scheduler.engine import plugins
 from scheduler.engine.inputs import Profile
 from scheduler.engine.profiles import BUILT_IN
-from scheduler.server.server import Replica
+from scheduler.server.server import Replica, cluster_network
 
 PLUGIN_GROUP: Final = "skerry.profiles"
 PLUGIN_SLOW_S: Final = 0.1
@@ -105,6 +105,15 @@ def check_config(loaded: LoadedConfig) -> None:
             key="replica.peers",
             origin=loaded.origin("replica.peers"),
         )
+    try:
+        cluster_network(loaded.config)
+    except ValueError as error:
+        raise ConfigError(
+            f"network.range = {loaded.config.network.range} is not valid: {error}",
+            hint="use a private network, such as 10.192.0.0/10, with one subnet of network.subnet_prefix for each node",
+            key="network.range",
+            origin=loaded.origin("network.range"),
+        ) from None
 
 
 async def run_replica(loaded: LoadedConfig) -> int:

@@ -135,6 +135,11 @@ def core_config(config: Config, store_id: str, *, bootstrap: bool = True) -> Cor
     )
 
 
+def cluster_network(config: Config) -> ClusterNetwork:
+    """Return the settings of the workload network. Raises ValueError if the range is invalid."""
+    return ClusterNetwork(config.network.range, config.network.subnet_prefix, config.network.vxlan_port)
+
+
 def lease_timing(config: Config) -> LeaseTiming:
     """Build the lease timing from the configuration."""
     lease = config.lease
@@ -508,7 +513,7 @@ class Replica:
             timing=lease_timing(config),
             sessions_max=config.links.connections_max - min(PEER_CONNECTIONS, config.links.connections_max // 2),
             admissions_per_s=config.links.admissions_per_s,
-            network=ClusterNetwork(config.network.range, config.network.subnet_prefix, config.network.vxlan_port),
+            network=cluster_network(config),
         )
         self._add_provisional(registry)
         self.sessions = registry(

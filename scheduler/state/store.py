@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Sequence
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address
 from typing import Any, Final
 
 import numpy as np
@@ -29,6 +29,7 @@ from scheduler.model.lifecycle import (
     is_node_fault,
     next_state,
 )
+from scheduler.model.network import allocation_addresses
 from scheduler.model.provisional import ProvisionalAttempt
 from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, PortMapping
 from scheduler.state.evaluations import due_ms, next_attempt, split_due
@@ -341,8 +342,8 @@ class StateStore:
             return
         node = self.nodes.entries[slot]
         mode = self.jobs.spec_of(self.job_of(row), attempts.version[row]).workload.network
-        if address and node.subnet and IPv4Address(address) in IPv4Network(node.subnet):
-            attempts.address[row] = int(IPv4Address(address))
+        if address and node.subnet and (number := int(IPv4Address(address))) in allocation_addresses(node.subnet):
+            attempts.address[row] = number
         elif mode == "host" or (not mode and not node.bridge):
             attempts.address[row] = ON_HOST
         else:
@@ -355,25 +356,6 @@ class StateStore:
         if number == ON_HOST:
             return self.nodes.entries[self.attempts.node[row]].address
         return str(IPv4Address(number)) if number else ""
-
-    def without_addresses(self, job: JobRecord) -> list[int]:
-        """Return the slots of the nodes whose subnet has too few free addresses for the job.
-
-        A gang's plan must not be rejected in part, so a node needs an address for each member that would fit on it.
-        """
-        nodes = self.nodes
-        if not job.needs_address or not job.spec.gang:
-            return sorted(nodes.without_addresses) if job.needs_address else []
-        cpu, lacking = max(1, job.need.cpu_millicores), []
-        for slot in nodes.slot_of.values():
-            members = min(job.replicas - job.live, nodes.allocatable[0][slot] // cpu)
-            if (free := nodes.free_addresses(slot)) is not None and free < max(1, members):
-                lacking.append(slot)
-        return lacking
-
-    def without_network(self, job: JobRecord) -> list[int]:
-        """Return the slots of the nodes that lack addresses or dynamic host ports for the job. Normally none do."""
-        return [*self.without_addresses(job), *self.dynamic_ports.exhausted(job.namespace, job.free_ports_needed)]
 
     def end(self, row: int, end: Exit, *, index: int, time_ms: int) -> Change:
         """Record that an attempt has ended. This is the only operation that frees capacity."""

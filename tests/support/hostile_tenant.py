@@ -267,7 +267,7 @@ class HostileTenant:
         await self._jobs(lambda name, _: job(name, **stuck, depends_on=awaited))
         assert await self._submit(ruled_gang(0))
         await self._jobs(lambda name, seed: job(name, replicas=1, priority=seed, affinity=pod_rules(seed)))
-        await self._fill_addresses()
+        await self._fill_ports()
         assert await self._submit(job("huge", kind="batch"), *(job(f"large{number}") for number in range(LARGE_JOBS)))
 
         jobs = await self._left("jobs")
@@ -290,18 +290,10 @@ class HostileTenant:
         await self._until_refused(lambda seed: self._submit(largest_jobs(next(names), seed)[0]))
         await self._until_refused(lambda seed: self._submit(job(next(names), labels=long_labels(seed, 8))))
 
-    async def _fill_addresses(self) -> None:
-        """A job keeps its virtual IPs when it is scaled down."""
-        idle = {"kind": "batch", "schedule": "@yearly"}
+    async def _fill_ports(self) -> None:
         count = min(PORTS_MAX, await self._left("service-ports") // 2)
-        wide = job("wide", **idle, ports=ports(count), replicas=await self._left("replica-ports") // count)
-        assert await self._submit(wide)
-        await self._scale("wide", 0)
-        while (replicas := min([await self._left(name) for name in ("virtual-ips", "replica-ports", "replicas")])) > 1:
-            name = f"ip{next(self._numbers)}"
-            assert await self._submit(job(name, **idle, ports=ports(1), replicas=replicas - 1))
-            await self._scale(name, 0)
-        await self._scale("wide", wide["replicas"])
+        replicas = await self._left("replica-ports") // count
+        assert await self._submit(job("wide", kind="batch", schedule="@yearly", ports=ports(count), replicas=replicas))
         await self._until_refused(lambda number: self._submit(job(f"ports{number}", ports=ports(16))))
 
     async def _scale(self, name: str, replicas: int) -> Document:

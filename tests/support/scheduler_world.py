@@ -9,6 +9,7 @@ import numpy as np
 
 from scheduler.engine.rules import gpus
 from scheduler.model import commands
+from scheduler.model.network import ClusterNetwork
 from scheduler.model.task import Task
 from scheduler.model.types import (
     NO_CPUS,
@@ -70,7 +71,16 @@ def job(name: str = "web", **changes: Any) -> ResolvedJob:
 class World:
     """One state, its index and a clock that the test moves."""
 
-    def __init__(self, *nodes: str, cpu: int = 4000, memory: int = 4 * GIB, pids: int = 1000) -> None:
+    def __init__(
+        self,
+        *nodes: str,
+        cpu: int = 4000,
+        memory: int = 4 * GIB,
+        pids: int = 1000,
+        network: ClusterNetwork | None = None,
+    ) -> None:
+        self.network = network
+        """The settings with which nodes register. Without them, they get no subnets."""
         self.state = FSM()
         self.now_ms = 1_000_000
         self.log: list[bytes] = []
@@ -104,7 +114,7 @@ class World:
         capacity = Capacity(cpu, memory, pids, storage, extended or {})
         command = commands.RegisterNode(
             node, incarnation, boot, capacity, "full", "", "10.0.0.1", self.now_ms,
-            installation=installation, gpus=gpus, cpus=cpus, pool=pool, labels=labels or {},
+            installation=installation, gpus=gpus, cpus=cpus, pool=pool, labels=labels or {}, network=self.network,
         )  # fmt: skip
         return self.apply(command)
 
@@ -162,6 +172,7 @@ class World:
         sequence: int | None = None,
         incarnation: str = "i1",
         ready: bool = True,
+        address: str = "",
     ) -> StatusResult:
         self._sequence += 1
         shown = self.state.allocation(allocation) or {}
@@ -174,6 +185,7 @@ class World:
             f"/skerry/{allocation}",
             end,
             ready=ready,
+            address=address,
         )
         return self.apply(commands.ReportStatus(node or shown["node"], incarnation, (status,), self.now_ms))
 

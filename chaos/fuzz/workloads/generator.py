@@ -748,7 +748,7 @@ def _job(rng: Random, name: str, batch: bool) -> dict[str, Any]:
         job["tolerations"] = [{"key": key, "operator": "Equal", "value": value, "effect": effect}]
     if batch:
         job["backoffLimit"] = rng.choice((0, 2))
-    if job["resources"]["requests"]["memory"] == "16Mi":  # half of the jobs get a dynamic port and virtual IPs
+    if job["resources"]["requests"]["memory"] == "16Mi":  # half of the jobs get a dynamic port and a virtual IP
         job["ports"] = [{"containerPort": 80}]
     return job
 

@@ -234,7 +234,7 @@ def check_rules(
         or check_node(store, job, ordinal, placement, others)
         or check_volumes(store, job, ordinal, placement.node)
         or check_constraints(store, job, placement.node)
-        or check_placement_network(store, job, placement.node)
+        or check_placement_network(store, job, placement.node, others or 0)
     )
 
 

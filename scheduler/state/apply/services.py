@@ -81,16 +81,17 @@ def check_job_ports(store: StateStore, spec: ResolvedJob, index: int) -> JobResu
     return None
 
 
-def check_placement_network(store: StateStore, job: JobRecord, node: str) -> tuple[str, str] | None:
-    """Check that a placement can get its address and its dynamic host ports."""
-    return check_address(store, job, node) or check_host_ports(store, job, node)
+def check_placement_network(store: StateStore, job: JobRecord, node: str, others: int = 0) -> tuple[str, str] | None:
+    """Check that a placement can get its address and its dynamic host ports. See `check_address` for `others`."""
+    return check_address(store, job, node, others) or check_host_ports(store, job, node)
 
 
-def check_address(store: StateStore, job: JobRecord, node: str) -> tuple[str, str] | None:
-    """Check that the node's subnet has an address left, if the job needs one."""
+def check_address(store: StateStore, job: JobRecord, node: str, others: int) -> tuple[str, str] | None:
+    """Check that the node's subnet has addresses for one allocation and `others` more of its gang."""
     slot = store.nodes.slot_of[node]
-    if slot in store.nodes.without_addresses and job.needs_address:
-        return "no-free-address", f"all addresses of the node's subnet {store.nodes.entries[slot].subnet} are in use"
+    free = store.nodes.free_addresses(slot)
+    if free is not None and free <= others and job.needs_address:
+        return "no-free-address", f"the node's subnet {store.nodes.entries[slot].subnet} has {free} free addresses"
     return None
 
 

@@ -678,7 +678,7 @@ def _with_pins(revision: Revision, pins: Pins) -> Revision:
 def job_charge(
     spec: ResolvedJob, spec_bytes: int, revisions: Iterable[Revision], *, is_active: bool, is_booked: bool
 ) -> dict[str, int]:
-    """Return what a job with these earlier revisions counts against the limits, without virtual IPs and request IDs."""
+    """Return what a job with these earlier revisions counts against the limits, without request IDs."""
     size_bytes = spec_bytes + sum(revision.size_bytes for revision in revisions)
     charge = {"jobs": 1, "job-bytes": size_bytes, "replicas": spec.replicas}
     if ports := len(spec.workload.ports):

@@ -310,7 +310,7 @@ class Subnets:
 
     def __init__(self) -> None:
         self.network: ClusterNetwork | None = None
-        self.taken: set[str] = set()
+        self.taken: dict[str, None] = {}
         self._cursor = 0
 
     def find(self, network: ClusterNetwork) -> int | None:
@@ -454,7 +454,7 @@ class NodeTable:
             given_labels={}, given_taints=(), gpus=NO_GPUS, cpus=NO_CPUS, tainted_ms=UNSET, subnet="",
         )  # fmt: skip
         self.removed[slot] = index
-        self.subnets.taken.discard(old.subnet)
+        self.subnets.taken.pop(old.subnet, None)
         self.put(slot, gone)
         self.touch(slot, index)
         del self.slot_of[old.node]
@@ -477,7 +477,7 @@ class NodeTable:
 
     def _note_state(self, slot: int, registration: Registration) -> None:
         if registration.subnet:
-            self.subnets.taken.add(registration.subnet)
+            self.subnets.taken[registration.subnet] = None
         set_member(self.draining, slot, registration.state is NodeState.DRAINING)
         set_member(
             self.evicting, slot, any(taint.effect is TaintEffect.NO_EXECUTE for taint in registration.all_taints())

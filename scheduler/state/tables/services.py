@@ -70,7 +70,7 @@ class ServiceTable:
         """(node port, protocol) -> service ID."""
         self.changed: dict[str, None] = {}
         """IDs of the rows that changed since the catalog was last updated."""
-        self._taken: set[int] = set()
+        self._taken: dict[int, None] = {}
         self._cursor = 1
 
     def with_address(self, name: str) -> ServiceRow:
@@ -98,10 +98,10 @@ class ServiceTable:
         if row.address == old.address:
             return []
         if row.address:
-            self._taken.add(row.address)
+            self._taken[row.address] = None
             self._cursor = row.address + 1
         else:
-            self._taken.discard(old.address)
+            self._taken.pop(old.address, None)
         do, address = "assign" if row.address else "free", format_address(row.address or old.address)
         return [("address", {"do": do, "index": index, "owner": row.id, "address": address})]
 
@@ -139,7 +139,7 @@ class ServiceTable:
     def rebuild(self) -> None:
         """Rebuild the derived data after loading."""
         self.named.rebuild()
-        self._taken = {row.address for row in self.named}
+        self._taken = {row.address: None for row in self.named}
         for row in self.named:
             self._index_spec(row.id, row.spec)
 

@@ -23,8 +23,8 @@ def full_run() -> TraceBuilder:
     made.append_and_commit(ALL, [
         ("namespace", {"namespace": "default", "quota": {"allocations": 9}, "minimum_isolation": "container",
                        "shares": {"jobs": 99}}),
-        ("address", {"do": "assign", "owner": "default/web", "first": "242.64.0.1", "count": 2}),
-        ("address", {"do": "assign", "owner": "default/ring", "first": "242.64.0.3", "count": 2}),
+        ("address", {"do": "assign", "owner": "default/web", "address": "242.64.0.1"}),
+        ("address", {"do": "assign", "owner": "default/ring", "address": "242.64.0.2"}),
     ])  # fmt: skip
     made.submit(ALL, "default/ring", "r7")
     refused = {"ring": 1, "ring_now": 1, "owner": "n1"}

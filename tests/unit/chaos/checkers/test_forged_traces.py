@@ -317,7 +317,7 @@ def share_was_smaller(made: TraceBuilder) -> None:
 
 
 def virtual_ips_overlap(made: TraceBuilder) -> None:
-    first(made, "address", "n2")["count"] = 3
+    first(made, "address", "n2")["address"] = "242.64.0.2"
 
 
 def volume_created_again(made: TraceBuilder) -> None:

@@ -17,6 +17,7 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired
 from scheduler.model.commands import COMMAND_BYTES_MAX, ApiToken, Collect, CreateApiToken, RevokeApiToken, ScaleJob
+from scheduler.model.network import ClusterNetwork
 from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX, is_provisional
 from scheduler.model.types import PORTS_MAX, ResolvedJob, RestartPolicy
 from scheduler.provisional import fork as fork_module
@@ -77,13 +78,16 @@ def spec_of(world: World) -> ResolvedJob | None:
 
 
 def test_running_allocation_is_adopted_with_its_epoch_port_and_address() -> None:
-    world = World("a1", "a2")
+    world = World("a1", "a2", network=ClusterNetwork())
     side = Side(world, 1, "a2")
     spec = available()
     side.submit(replace(spec, workload=replace(spec.workload, ports=(("http", 0),), container_ports=(80,))))
-    side.start(WEB_0)
+    side.start()
+    side.report(WEB_0, "running", address="10.192.1.7")
     side.merge()
     assert decisions(world) == ["applied", "adopted"]
+    assert world.formatted(WEB_0)["address"] == "10.192.1.7"
+    assert world.state.store.services.named.get(WEB) == side.state.store.services.named.get(WEB)
     assert world.state.desired_for("a2") == side.state.desired_for("a2")
     assert is_provisional(world.formatted(WEB_0)["epoch"])
     assert world.state_of(WEB_0) == "running"

@@ -9,6 +9,7 @@ import pytest
 from msgspec.msgpack import decode, encode
 
 from scheduler.model.catalog import Catalog, CatalogUpdate
+from scheduler.model.network import ClusterNetwork
 from scheduler.sessions import catalog as publishing
 from scheduler.sessions.catalog import DELAY_S, SESSIONS_PER_DELAY, CatalogPublisher
 from scheduler.state.catalog import DELTAS_KEPT, CatalogFeed, Cursor
@@ -21,7 +22,7 @@ def received(pages: list[CatalogUpdate]) -> list[CatalogUpdate]:
     return [decode(encode(page), type=CatalogUpdate) for page in pages]
 
 
-def test_registration_sends_nothing_without_an_ingress_rule() -> None:
+def test_registration_sends_nothing_for_a_node_without_a_subnet() -> None:
     world = World("a1")
     feed, cursor = CatalogFeed(world.state), Cursor()
     world.submit(job())
@@ -31,14 +32,13 @@ def test_registration_sends_nothing_without_an_ingress_rule() -> None:
 
 
 def test_many_registrations_become_one_delta_and_new_sessions_share_the_encoded_catalog() -> None:
-    world = World(*(f"a{number}" for number in range(40)))
+    world = World(*(f"a{number}" for number in range(40)), network=ClusterNetwork())
     feed, cursor = CatalogFeed(world.state), Cursor()
-    world.submit(job(ingress=[]))
     (first,) = feed.updates(1, cursor)
     world.register("b")
     pages, catalog = list(feed.updates(1, Cursor())), Catalog()
     assert pages[0].nodes is first.nodes
-    assert [catalog.apply(page) for page in received(pages)] == [False, True]
+    assert [catalog.apply(page) is not None for page in received(pages)] == [False, True]
     assert len(catalog.nodes) == 41
     for number in range(2 * DELTAS_KEPT):
         world.register(f"c{number}")

@@ -55,7 +55,7 @@ def token(namespace: str, n: int) -> commands.Command:
 
 
 ADDS = {
-    **dict.fromkeys(("jobs", "job-bytes", "replicas", "replica-ports", "virtual-ips"), submit(**PORT)),
+    **dict.fromkeys(("jobs", "job-bytes", "replicas", "replica-ports"), submit(**PORT)),
     "system-jobs": submit(kind="system"),
     "autoscaled-jobs": submit(autoscaling={"maxReplicas": 2}),
     **dict.fromkeys(
@@ -89,7 +89,7 @@ def scale(world: World, replicas: int, name: str = "web") -> Any:
 def test_default_shares_leave_most_of_each_limit_to_other_namespaces() -> None:
     assert all(4 * limit.share <= limit.cluster for limit in LIMITS.values())
     assert LIMITS["host-ports"].cluster == len(DYNAMIC_PORTS)
-    assert LIMITS["virtual-ips"].cluster == services.ADDRESSES - 1
+    assert LIMITS["jobs"].cluster + LIMITS["services"].cluster < services.ADDRESSES, "virtual IPs cannot run out"
 
 
 @pytest.mark.parametrize("limit", ADDS)
@@ -151,7 +151,7 @@ def test_earlier_revisions_count_until_they_drop_out() -> None:
     assert world.submit(job(env={"V": "x" * 4001})).code == "over-limit"
 
 
-@pytest.mark.parametrize(("limit", "share"), [("jobs", 3), ("replicas", 6), ("virtual-ips", 9)])
+@pytest.mark.parametrize(("limit", "share"), [("jobs", 3), ("replicas", 6)])
 def test_submission_collects_the_oldest_finished_jobs_of_its_namespace_to_make_room(limit: str, share: int) -> None:
     world = World()
     world.submit(job("elsewhere", "shop", replicas=0, kind="batch"))
@@ -221,20 +221,6 @@ def test_allocation_beyond_the_share_of_volumes_stays_pending() -> None:
     restore(world)
     assert (used(world, "volumes"), used(world, "volumes", "shop")) == (1, 2)
     assert "its share of 1 volumes" in why_not_placed(world.state, "default/db", world.now_ms, ())
-
-
-def test_scattered_virtual_ips_do_not_block_a_large_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(services, "ADDRESSES", 13)
-    world = World()
-    for n in range(12):
-        world.apply(service("noisy", n))
-    for n in range(12):
-        if n % 3:
-            world.apply(commands.RemoveService("noisy", f"s{n}"))
-    assert world.submit(job(replicas=8, **PORT)).code == "no-free-address"
-    assert world.submit(job(replicas=7, **PORT)).ok
-    addresses = [world.state.store.services.address_of("default/web", ordinal) for ordinal in range(7)]
-    assert addresses == [services.format_address(offset) for offset in (3, 5, 6, 8, 9, 11, 12)]
 
 
 def test_what_operators_and_nodes_store_is_limited_in_bytes() -> None:

@@ -11,8 +11,9 @@ import pytest
 from scheduler.explain.placement import why_not_placed
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
-from scheduler.model.catalog import DYNAMIC_PORTS, Catalog, CatalogGap, CatalogUpdate, ServiceSpec
-from scheduler.model.types import Capacity, ResolvedJob
+from scheduler.model.catalog import DYNAMIC_PORTS, Catalog, CatalogGap, CatalogUpdate, Policy, ServiceSpec
+from scheduler.model.network import ClusterNetwork, NodeSubnet
+from scheduler.model.types import Capacity, NetworkRule, ResolvedJob
 from scheduler.planner.planner import Planner
 from scheduler.state import FSM, catalog
 from scheduler.state.catalog import CatalogFeed, Cursor
@@ -104,21 +105,25 @@ def test_node_without_a_bridge_publishes_the_container_port() -> None:
     assert not world.state.store.nodes.port_holders
 
 
-def test_virtual_ips_are_stable_until_collected_and_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(services, "ADDRESSES", 8)
+def test_virtual_ip_is_stable_until_collected_and_reused_last(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(services, "ADDRESSES", 4)
     world = World("a1")
-    reader, table = Reader(CatalogFeed(world.state)), world.state.store.services
+    reader = Reader(CatalogFeed(world.state))
+
+    def addresses() -> dict[str, str]:
+        return {each.name: each.address for each in reader.read().services.values()}
+
+    world.submit(job("old"))
     world.submit(job(replicas=2))
-    before = reader.read().services["default/web"].address, table.address_of("default/web", 1)
     world.submit(job(replicas=4, env={"A": "b"}))
     put(world, "web")
-    assert (reader.read().services["default/web"].address, table.address_of("default/web", 1)) == before
-    assert world.submit(job("other", replicas=2)).code == "no-free-address"
-    assert world.state.job("default/other") is None
+    assert addresses() == {"old": "242.64.0.1", "web": "242.64.0.2"}
     world.stop()
+    world.stop("old")
     collect(world)
-    assert not world.submit(job("other", replicas=2)).code
-    assert reader.read().services["default/web"].address == before[0]
+    world.submit(job("next"))
+    world.submit(job("last"))
+    assert addresses() == {"web": "242.64.0.2", "next": "242.64.0.3", "last": "242.64.0.1"}
 
 
 def test_selector_service_follows_labels_and_warns_about_missing_ports() -> None:
@@ -149,30 +154,36 @@ def test_node_port_has_one_owner() -> None:
     assert not world.submit(job(ports=[{"hostPort": 30_002}])).code
 
 
-def test_ingress_rules_change_in_place_and_match_namespace_labels_and_port() -> None:
+def test_ingress_rules_change_in_place() -> None:
     world = World("a1")
     reader = Reader(CatalogFeed(world.state))
     world.submit(job(ingress=[]))
     world.schedule()
-    (port,) = world.state.desired_for("a1")[0][0].ports
-    assert not reader.read().policies["default/web"].allows(port, "default", "api", {})
-    rules = [{"labels": {"skerry/job": "api"}, "ports": [80]}, {"namespace": "*", "labels": {"role": "admin"}}]
-    world.submit(job(ingress=rules))
+    assert reader.read().policies == {"default/web": Policy("default/web", ingress=())}
+    world.submit(job(ingress=[{"labels": {"skerry/job": "api"}, "ports": [80]}, {"namespace": "*"}]))
     assert world.state_of("default/web.0") == "placed"
-    allows = reader.read().policies["default/web"].allows
-    assert allows(port, "default", "api", {})
-    assert not allows(None, "default", "api", {})
-    assert not allows(port, "other", "api", {})
-    assert allows(None, "other", "shell", {"role": "admin"})
-    assert reader.catalog.nodes == {"a1": "10.0.0.1"}
+    rules = NetworkRule("default", {"skerry/job": "api"}, ports=(80,)), NetworkRule("*")
+    assert reader.read().policies["default/web"].ingress == rules
+    world.submit(job())
+    assert not reader.read().policies
+
+
+def test_numeric_target_port_needs_a_declaration_only_on_the_host_network() -> None:
+    world = World("a1")
+    reader = Reader(CatalogFeed(world.state))
+    put(world)
+    world.submit(job("bridged", labels={"app": "shop"}, ports=[]))
+    world.submit(job("hosted", labels={"app": "shop"}, ports=[], network="host"))
+    (warning,) = reader.feed.detail(reader.read().services["default/front"])["warnings"]
+    assert "default/hosted" in warning
 
 
 def test_catalog_ignores_older_updates_and_detects_gaps() -> None:
-    received = Catalog()
-    assert received.apply(CatalogUpdate(1, 9, nodes=(("a1", "x"),)))
+    received, node = Catalog(), NodeSubnet("a1", "10.0.0.1", "10.192.0.0/24")
+    assert received.apply(CatalogUpdate(1, 9, nodes=(node,)))
     assert not received.apply(CatalogUpdate(1, 8))
     assert not received.apply(CatalogUpdate(1, 12, more=True))
-    assert received.nodes == {"a1": "x"}
+    assert received.nodes == {"a1": node}
     for update in (CatalogUpdate(1, 12, page=2), CatalogUpdate(1, 12, since=10)):
         with pytest.raises(CatalogGap):
             received.apply(update)
@@ -184,7 +195,7 @@ def test_deltas_add_up_to_the_catalog_of_a_restored_snapshot(seed: int, monkeypa
     monkeypatch.setattr(catalog, "PAGE_BYTES_MAX", 600)
     monkeypatch.setattr(catalog, "DELTAS_KEPT", 3)
     monkeypatch.setattr(catalog, "STEP_ENTRIES", 4)
-    rng, world = Random(seed), World("a1", "a2")
+    rng, world = Random(seed), World("a1", "a2", network=ClusterNetwork())
     reader = Reader(CatalogFeed(world.state))
     for step in range(250):
         name, node, store = rng.choice(("web", "db")), rng.choice(("a1", "a2")), world.state.store
@@ -201,7 +212,9 @@ def test_deltas_add_up_to_the_catalog_of_a_restored_snapshot(seed: int, monkeypa
                 put(world, name) if rng.random() < 0.5 else world.apply(commands.RemoveService("default", name))
             case 4:
                 world.lose(node) if rng.random() < 0.3 else world.register(node)
-            case 5 | 6 | 7 if live:
+            case 5 if live:
+                world.report(rng.choice(live), "running", address=f"10.192.{rng.randrange(2)}.{rng.randrange(2, 9)}")
+            case 6 | 7 if live:
                 rng.choice((world.runs, world.ends))(rng.choice(live))
             case _:
                 world.now_ms += 60_000
@@ -216,7 +229,7 @@ def test_deltas_add_up_to_the_catalog_of_a_restored_snapshot(seed: int, monkeypa
         if rng.random() < 0.2:
             wanted = Reader(CatalogFeed(restored(world))).read()
             for got in (reader.read(), Reader(reader.feed).read()):
-                for part in ("services", "endpoints", "policies", "nodes"):
+                for part in ("services", "endpoints", "policies", "nodes", "jobs", "network"):
                     assert getattr(got, part) == getattr(wanted, part), f"{part} at step {step}"
     replayed = FSM()
     for index, data in enumerate(world.log, 1):

@@ -8,7 +8,6 @@ import pytest
 
 from scheduler.model import commands
 from scheduler.state import FSM
-from scheduler.state.tables import services
 from tests.support.limits import shrink
 from tests.support.scheduler_world import World, job
 
@@ -59,13 +58,11 @@ def test_retry_does_not_recreate_a_job_that_was_collected() -> None:
         ("over-quota", job("a", cpu_millicores=600), job("b", cpu_millicores=600), {}),
         ("dependency-cycle", job("a", depends_on=("default/b",)), job("b", depends_on=("default/a",)), {}),
         ("over-limit", job("a", replicas=5), job("b", replicas=4), {}),
-        ("no-free-address", job("a", replicas=3, ports=(80,)), job("b", replicas=3, ports=(81,)), {}),
         ("bad-job", job("a"), job("a"), {}),
     ],
 )
 def test_rejection_changes_nothing(code, first, last, expected, monkeypatch) -> None:
     shrink(monkeypatch, "replicas", cluster=8)
-    monkeypatch.setattr(services, "ADDRESSES", 8)
     world = World("a1")
     world.apply(commands.SetNamespace("default", {"cpu": 1000}, (), 0, 1))
     before = pages(world)
