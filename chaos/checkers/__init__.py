@@ -1,5 +1,6 @@
 """Checkers: named invariants that are verified against the trace of a run. `CHECKERS` lists them all."""
 
+from chaos.checkers.addresses import unique_addresses, unique_subnets
 from chaos.checkers.agent_lifecycle import (
     ActiveDeadline,
     AtMostOneEffect,
@@ -172,6 +173,8 @@ CHECKERS: dict[str, Checker] = {
     "external-consistency": external_consistency,
     "capacity": capacity,
     "virtual-ips": virtual_ips,
+    "unique-subnets": unique_subnets,
+    "unique-addresses": unique_addresses,
     "quota": quota,
     "namespace-share": namespace_share,
     "local-volumes": local_volumes,

@@ -25,6 +25,8 @@ ISOLATION_PERCENT: Final = 12
 AUTOSCALED_PERCENT: Final = 12
 """Percentage of seeds with an autoscaled service."""
 AUTOSCALED_LEVEL_MS: Final = 3_000
+SUBNET_PREFIXES: Final = (24, 24, 24, 28, 29)
+"""A /29 has five addresses, so nodes reuse them and run out of them."""
 
 MIGRATIONS_PERCENT: Final = 20
 """Percentage of seeds in which an operator migrates allocations."""
@@ -340,6 +342,7 @@ class Plan(Struct, frozen=True):
     migrations: tuple[MigrationCall, ...] = ()
     settings: dict[str, bool | int] = {}
     """Overrides of the replicas' settings, by ``SECTION.KEY``."""
+    subnet_prefix: int = 24
 
     @property
     def surviving_agents(self) -> tuple[str, ...]:
@@ -384,6 +387,7 @@ def draw_plan(seed: int, transport: Transport | None = None, available: bool | N
         autoscaled=draw_autoscaled(profile),
         isolation=draw_isolation(profile),
         transactions=draw_transactions(profile),
+        subnet_prefix=stream(seed, "subnets").choice(SUBNET_PREFIXES),
     )
     if has_available_jobs(seed) if available is None else available:
         load, splits = draw_available(profile)

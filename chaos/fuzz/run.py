@@ -132,7 +132,7 @@ def _simulate(world: World, plan: Plan) -> Observations:
 
     async def main(machine: ProcessHost) -> None:
         trace = machine.tracer(CLIENT, TRACE, roll_bytes=1 << 30, heartbeat_sample=0, meta={"role": "client"})
-        cluster = SimCluster(world, plan.profile, trace, plan.settings)
+        cluster = SimCluster(world, plan.profile, trace, plan.settings | {"network.subnet_prefix": plan.subnet_prefix})
         cluster.unexpected_exits = unexpected_exits
         # pooled connections could all be stale after a power loss
         async with machine.network.client(reuse=False) as client:

@@ -181,6 +181,11 @@ ALL = (
         _REPLICA, "scheduler.state.tables.services", "ServiceTable.next_free", state.virtual_ip_by_count, "virtual-ips",
     ),
     Mutation(
+        "subnet-assigned-twice",
+        "agents pick addresses without asking each other, which is safe only if their subnets differ",
+        _REPLICA, "scheduler.state.tables.nodes", "Subnets.find", state.last_subnet_again, "unique-subnets",
+    ),
+    Mutation(
         "quota-not-rechecked",
         "two replicas can both plan to use the rest of a quota, so it must be rechecked at commit",
         _REPLICA, "scheduler.state.apply.plan_apply", "check_quota", state.quota_unchecked, "quota",

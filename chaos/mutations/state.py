@@ -14,6 +14,7 @@ from cluster.sharding import Ring, position
 from scheduler.engine.rules.resources import port_key
 from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import AllocationStatus, Command, Placement, ReleaseLock
+from scheduler.model.network import ClusterNetwork
 from scheduler.model.rollout import Fleet, Step, _surge, next_step
 from scheduler.model.types import UpdatePolicy
 from scheduler.model.volumes import AssignedVolume, VolumeState
@@ -27,6 +28,7 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_STOPPABLE, NONE, RUNNING_CODE, AttemptTable
 from scheduler.state.tables.bookings import Bookings
 from scheduler.state.tables.jobs import JobRecord, Revision
+from scheduler.state.tables.nodes import Subnets
 from scheduler.state.tables.services import DynamicPorts, ServiceTable
 from scheduler.state.tables.sessions_locks import LockTable, SessionTable
 from scheduler.state.tables.volumes import Claims, VolumeTable
@@ -83,6 +85,11 @@ def ports_per_node(self: DynamicPorts, slot: int, count: int, seed: int = 0) -> 
 def virtual_ip_by_count(self: ServiceTable) -> int:
     """`virtual-ip-by-count`: number a new virtual IP by how many are in use."""
     return len(self._taken) + 1
+
+
+def last_subnet_again(self: Subnets, network: ClusterNetwork) -> int | None:
+    """`subnet-assigned-twice`: continue at the last subnet that was assigned, without checking that it is free."""
+    return max(0, self._cursor - 1)
 
 
 def quota_unchecked(store: StateStore, job: JobRecord) -> Rejection | None:

@@ -231,6 +231,8 @@ def _fits(state: FSM, record: JobRecord, entry: Registration, node: str) -> bool
     slot, attempts = state.store.nodes.slot_of[node], state.store.attempts
     if state.store.reservations.withheld_from(record, slot) is not None or slot in state.excluded_nodes(record):
         return False
+    if record.needs_address and state.store.nodes.free_addresses(slot) == 0:  # no job preempts for an address
+        return False
     bookings = state.store.bookings
     if any(map(bookings.outranking(record), bookings.on.get(slot, ()))):
         return False

@@ -331,6 +331,19 @@ async def test_transient_rejection_is_retried(tmp_path, replica):
     assert {line["log_level"] for line in logs if "rejected" in line["event"]} == {"warning"}, "nothing has to be done"
 
 
+@pytest.mark.parametrize("code", ["no-free-subnet", "network-mismatch"])
+async def test_agent_without_a_subnet_says_why_and_joins_once_it_gets_one(tmp_path, replica, monkeypatch, code):
+    monkeypatch.setattr("agents.session.BACKOFF_MAX_S", 0.05)
+    replica.refusal = SessionRefused(code, "the reason", "the remedy")
+    with capture_logs() as logs:
+        async with agent(settings_for(tmp_path, replica), MemorySandboxer()):
+            await replica.until(lambda: len(replica.hellos) >= 4)
+            replica.refusal = None
+            await replica.until(lambda: replica.beats)
+    rejections = {(line["log_level"], line["why"], line["hint"]) for line in logs if "rejected" in line["event"]}
+    assert rejections == {("error", "the reason", "the remedy")}
+
+
 async def test_previously_accepted_agent_survives_later_rejections(tmp_path, replica, monkeypatch):
     monkeypatch.setattr("agents.session.BACKOFF_MAX_S", 0.05)
     async with agent(settings_for(tmp_path, replica), MemorySandboxer()) as running:

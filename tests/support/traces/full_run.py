@@ -34,6 +34,7 @@ def full_run() -> TraceBuilder:
     )
     planned(made, "release", "default/ring.0")
     surplus_stopped(made)
+    addressed(made)
     gang(made)
     system_job(made)
     displaced(made)
@@ -73,6 +74,21 @@ def full_run() -> TraceBuilder:
     for node in ALL:
         made.emit(node, "note", text="end")
     return made
+
+
+def addressed(made: TraceBuilder) -> None:
+    """Node a7 gets a subnet, and gives the address of an allocation that has exited to the next one."""
+    made.start("a7", "a7-1")
+    for node, subnet in (("a7", "10.192.7.0/24"), ("a8", "10.192.8.0/24")):
+        fields = {"node": node, "incarnation": f"{node}-1", "state": "ready", "capacity": {}, "subnet": subnet}
+        made.append_and_commit(ALL, [("node", {**fields, "do": "register"})])
+    for allocation in ("shop/early.0", "shop/later.0"):
+        common = {"allocation": allocation, "attempt": 1, "epoch": made.bind(ALL, allocation, "a7", 0), "pid": 97}
+        made.emit("a7", "run", do="began", address="10.192.7.2", **common)
+        made.emit("a7", "run", do="start", on_disconnect="keep", **common)
+        made.ms += 5
+        made.emit("a7", "run", do="ended", code=0, signal=None, **common)
+        made.emit("a7", "run", do="emptied", **common)
 
 
 def disk_filled(made: TraceBuilder) -> None:

@@ -320,6 +320,21 @@ def virtual_ips_overlap(made: TraceBuilder) -> None:
     first(made, "address", "n2")["address"] = "242.64.0.2"
 
 
+def subnet_assigned_twice(made: TraceBuilder) -> None:
+    first(made, "node", "n2", node="a8")["subnet"] = "10.192.7.0/24"
+
+
+def address_reused_while_in_use(made: TraceBuilder) -> None:
+    made.remove(lambda line: line.get("do") == "emptied" and line["allocation"] == "shop/early.0")
+
+
+def address_used_on_two_nodes(made: TraceBuilder) -> None:
+    for node, allocation in (("a7", "default/left.0"), ("a9", "default/right.0")):
+        made.emit(node, "run", do="began", allocation=allocation, attempt=1, epoch=1 << 52, address="10.192.7.3")
+    made.ms += 5
+    made.emit("a7", "note", text="end")
+
+
 def volume_created_again(made: TraceBuilder) -> None:
     for do in ("create", "open", "create"):
         made.emit("a1", "mount", do=do, volume="default/data", index=7, allocation="default/ring.0")
@@ -792,6 +807,9 @@ FORGERIES: list[tuple[Forge, str]] = [
     (quota_was_smaller, "quota"),
     (share_was_smaller, "namespace-share"),
     (virtual_ips_overlap, "virtual-ips"),
+    (subnet_assigned_twice, "unique-subnets"),
+    (address_reused_while_in_use, "unique-addresses"),
+    (address_used_on_two_nodes, "unique-addresses"),
     (placed_after_the_jobs_stop, "placeable"),
     (placed_on_a_cordoned_node, "placeable"),
     (freed_at_the_stop, "freed-only-by-exit"),
@@ -875,6 +893,14 @@ def test_exit_reported_as_the_last_process_ends_is_valid() -> None:
     assert finding(made, "exit-after-last-process").ok is True
     made.remove(lambda line: line is emptied)
     assert finding(made, "exit-after-last-process").ok is False
+
+
+def test_subnet_and_addresses_of_a_removed_node_may_be_used_again() -> None:
+    made = full_run()
+    made.append_and_commit(ALL, [("node", {"do": "removed", "node": "a7"})])
+    made.append_and_commit(ALL, [("node", {"do": "register", "node": "a9", "subnet": "10.192.7.0/24"})])
+    address_used_on_two_nodes(made)
+    assert (finding(made, "unique-subnets").ok, finding(made, "unique-addresses").ok) == (True, True)
 
 
 def test_deadline_counts_from_the_latest_start() -> None:
@@ -1047,6 +1073,8 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "quota": lambda line: line["k"] == "namespace",
     "namespace-share": lambda line: line["k"] == "namespace",
     "virtual-ips": lambda line: line["k"] == "address",
+    "unique-subnets": lambda line: "subnet" in line,
+    "unique-addresses": lambda line: line["k"] == "run" and "address" in line,
     "one-copy-per-node": lambda line: "system" in line,
     "minimum-isolation": lambda line: line["k"] == "namespace",
     "local-volumes": lambda line: "volumes" in line,
