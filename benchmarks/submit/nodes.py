@@ -190,6 +190,7 @@ class Node:
         capacity = REALISTIC_CAPACITY if self._realistic else HUGE_CAPACITY
         return AgentHello(
             PROTOCOL_VERSION, self._name, "bench", "boot", self._cluster_id, capacity, "none", "", "127.0.0.1",
+            bridge=self._realistic,  # a subnet would limit the number of allocations
         )  # fmt: skip
 
     def on_accepted(self, response: SessionAccepted) -> None:
