@@ -34,6 +34,7 @@ from agents.local_volumes import LocalVolumes
 from agents.logs import LogFiles, LogService, ReadOutput
 from agents.metrics import MetricsTracker, Operations
 from agents.migration.transfer import Endpoint, TlsEndpoint
+from agents.network.interfaces import WorkloadNetwork
 from agents.network.manager import NodeNetwork
 from agents.provisional import ProvisionalSession, ProvisionalWork
 from agents.reconcile import Action, Reconciler
@@ -104,7 +105,7 @@ class Agent:
         hooks: Sequence[Hook] = (),
         volumes: Volumes | None = None,
         local_volumes: LocalVolumes | None = None,
-        network: NodeNetwork | None = None,
+        network: WorkloadNetwork | None = None,
         cached_images: Callable[[], tuple[str, ...]] = tuple,
         run_action: actions.RunAction = actions.run_action,
         pulls: Operations | None = None,

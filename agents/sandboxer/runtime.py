@@ -42,7 +42,7 @@ MIGRATION_STEPS: Final = {
     migration.RESUME: ((events.SENDING, events.PAUSED, events.RESUMING), events.RESUMING, ""),
 }
 """For each action: the states in which it may begin, the state while it runs, and the state after its success."""
-RUN_FIELDS: Final = ("allocation", "attempt", "epoch", "pid", "cgroup", "on_disconnect")
+RUN_FIELDS: Final = ("allocation", "attempt", "epoch", "pid", "cgroup", "on_disconnect", "address")
 RUN_EVENTS: Final = {
     "started": "start",
     "stopping": "stop",

@@ -248,6 +248,7 @@ class Phases:
             no_clock_steps = all(fault.kind != "clock-offset" for fault in self._plan.faults)
             checks += [
                 lambda: convergence.check_processes(state, cluster.processes()),
+                lambda: convergence.check_addresses(state, cluster.processes()),
                 lambda: convergence.check_attempts_decided(views),
                 lambda: convergence.check_adopted_revisions(state, cluster.processes()),
                 lambda: convergence.check_migrations(state, cluster.processes()),

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from agents.agent import Agent
+from agents.network.addresses import AddressPool
 from agents.sandboxer.adoption import Verdict
 from agents.sandboxer.core import Attempt, SandboxCore, exit_fields
 from agents.sandboxer.events import STOPPED, Effect
@@ -17,7 +18,7 @@ from raft.protocols import Clock
 from scheduler.leases.nodes import NodeLeaseManager
 from scheduler.leases.renewals import RenewRequest, RenewResponse
 from scheduler.leases.table import LeaseHolder, LeaseTable, LeaseTiming, _Entry
-from scheduler.model.agent_protocol import Desired, HeartbeatConfirmed, StopOrder, ValuesRequest
+from scheduler.model.agent_protocol import Desired, HeartbeatConfirmed, Key, StopOrder, ValuesRequest
 from scheduler.model.pins import ObjectPin
 from scheduler.model.secrets import Need, Values
 from scheduler.model.types import Workload
@@ -34,6 +35,10 @@ _confirmed = Agent.on_heartbeat_confirmed
 def far_deadline_ns(sent_ns: int, lease_ns: int) -> int:
     """`no-fencing`: set the lease deadline so far ahead that no workload is ever fenced."""
     return sent_ns + max(lease_ns, FAR_NS)
+
+
+def forget_addresses(self: AddressPool, running: Mapping[Key, str]) -> None:
+    """`addresses-not-adopted`: start with an empty pool after a restart of the agent."""
 
 
 def confirmed_now(self: Agent, message: HeartbeatConfirmed, sent_ns: int) -> None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
 from agents import provisional as agent
-from scheduler.model.agent_protocol import Assignment
-from scheduler.model.provisional import Edit, ProvisionalAttempt
+from agents.network.addresses import AddressPool
+from scheduler.model.agent_protocol import Assignment, Key
+from scheduler.model.provisional import Edit, ProvisionalAttempt, is_provisional
 from scheduler.provisional.fork import Entry, Fork
 from scheduler.provisional.journal import Journal
 from scheduler.state.store import StateStore
@@ -16,6 +17,7 @@ from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.merges import JobVector, Progress, Winner
 
 _adopt = StateStore.adopt
+_retain = AddressPool.retain
 _shortages = agent.Ledger.shortages
 
 
@@ -47,6 +49,11 @@ def ignore_capacity(store: StateStore, job: JobRecord, attempt: ProvisionalAttem
 def only_exclusive_shortages(self: agent.Ledger, item: agent.Entry | Assignment) -> dict[str, str]:
     """`agent-admits-everything`: check ports and allocations, but not the node's capacity."""
     return {name: why for name, why in _shortages(self, item).items() if " " in name}
+
+
+def retain_only_committed(self: AddressPool, live: Collection[Key]) -> None:
+    """`provisional-address-freed`: free the addresses of all attempts that the quorum has not placed."""
+    _retain(self, [key for key in live if not is_provisional(key[1])])
 
 
 def always_past_merge(store: StateStore, origin: str, epoch: int) -> bool:

@@ -352,6 +352,11 @@ ALL = (
         _REPLICA, "scheduler.sessions.secrets", "version_to_send", nodes.current_version, "revision-keeps-its-values",
     ),
     Mutation(
+        "addresses-not-adopted",
+        "workloads outlive their agent, so a new agent must learn which addresses they hold",
+        _AGENT, "agents.network.addresses", "AddressPool.adopt", nodes.forget_addresses, "unique-addresses",
+    ),
+    Mutation(
         "no-fencing",
         "the sandboxer's deadline never comes, so a workload runs on after its lease",
         _AGENT, "agents.lease", "deadline_ns", nodes.far_deadline_ns, "at-most-one-process",
@@ -464,6 +469,12 @@ ALL = (
         "merge-ignores-capacity",
         "both sides of a partition may have given away the same capacity",
         _REPLICA, "scheduler.state.apply.merge", "check_capacity", provisional.ignore_capacity, "capacity",
+    ),
+    Mutation(
+        "provisional-address-freed",
+        "committed and provisional work share the node's subnet, and the quorum knows only the first",
+        _AGENT, "agents.network.addresses", "AddressPool.retain", provisional.retain_only_committed,
+        "unique-addresses",
     ),
     Mutation(
         "agent-admits-everything",

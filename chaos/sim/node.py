@@ -20,6 +20,7 @@ from agents.logs import Chunk, Cursor
 from agents.sandboxer.linux.syscalls import TICK_NS
 from agents.sandboxer_client import CONNECT_TIMEOUT_S, SandboxClient, SandboxerUnavailable, WorkloadRecord
 from agents.settings import AgentSettings
+from chaos.sim.addresses import NetworkFiles, SimNodeNetwork
 from chaos.sim.effects import EffectStore
 from chaos.sim.loop.incarnation import INCARNATION
 from chaos.sim.migration import SimEndpoint
@@ -69,6 +70,7 @@ class SimNode:
         self.failures: list[str] = []
         """Exceptions with which agents exited."""
         self._volume_files = SimVolumeFiles()
+        self._network_files = NetworkFiles()
         self._kernel: Kernel | None = None
         self._stop: asyncio.Event | None = None
         self._rng = host.world.stream(f"node:{host.name}")
@@ -146,6 +148,7 @@ class SimNode:
             settings, home, tracer, lambda: self.connect(tracer),
             host=machine, read_output=_no_output, disk_is_full=lambda: self.host.disks.full,
             hooks=[Snooper(self._overheard, fetch), volumes], local_volumes=volumes,
+            network=SimNodeNetwork(self.name, self._network_files),
             run_action=self._probe, new_endpoint=lambda: SimEndpoint(self.name, machine.network, machine.rng.token(4)),
         )  # fmt: skip
         await agent.run(stop)
@@ -235,6 +238,7 @@ class SimNode:
         """Kill the agent and sandboxer and delete their identity, journal and volumes. Workloads may keep running."""
         self.crash("both")
         self._volume_files = SimVolumeFiles()
+        self._network_files = NetworkFiles()
         for directory in (AGENT_DIRECTORY, SANDBOXER_DIRECTORY):
             self.host.disks.wipe(directory)
 

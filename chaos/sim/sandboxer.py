@@ -1,6 +1,6 @@
 """Run the production sandboxer on a simulated kernel, event loop and journal.
 
-Startup follows the same order as the real entry point. Namespaces, workload networking and workload output are not
+Startup follows the same order as the real entry point. Namespaces, workload traffic and workload output are not
 simulated.
 """
 
@@ -25,10 +25,9 @@ from agents.sandboxer.journal import (
     parse,
     torn_bytes,
 )
-from agents.sandboxer.linux.network import NetworkAttachment
 from agents.sandboxer.runtime import Runtime
 from agents.sandboxer.server import RequestHandler
-from agents.sandboxer.spec import Spec
+from chaos.sim.addresses import SimBridge
 from chaos.sim.loop.incarnation import Incarnation
 from chaos.sim.loop.tasks import SimHandle
 from chaos.sim.net.unix_socket import AgentEnd, SocketEnd, connect
@@ -317,27 +316,6 @@ class NullOutputs:
         """Do nothing."""
 
 
-class HostNetwork:
-    """A stub for workload networking: every workload uses the host's network."""
-
-    def connect(self, name: str, spec: Spec) -> NetworkAttachment:
-        """Return a connection to the host's network."""
-        return NetworkAttachment(own_namespace=False)
-
-    def address(self, name: str) -> str:
-        """Return no address."""
-        return ""
-
-    def disconnect(self, name: str) -> None:
-        """Do nothing."""
-
-    def adopt(self, name: str, record: dict[str, Any]) -> None:
-        """Do nothing."""
-
-    def remove_stale(self) -> None:
-        """Do nothing."""
-
-
 class SandboxTracer:
     """Adapt the cluster's tracer to the sandboxer's tracer interface."""
 
@@ -431,7 +409,7 @@ class SimSandboxer:
             journal=self.journal,
             outputs=NullOutputs(calls),
             tracer=self._tracer,
-            network=HostNetwork(),
+            network=SimBridge(),
             kernel=calls,
             drivers={"process": calls},
             environment={"SKERRY_NODE": self.node, "SKERRY_CLUSTER": self.cluster},

@@ -298,6 +298,17 @@ def check_processes(state: FSM, processes: Mapping[str, Collection[AttemptKey]])
     return ""
 
 
+def check_addresses(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Workload]]) -> str:
+    """Check that the state has the address with which each running attempt was started."""
+    for node, running in sorted(processes.items()):
+        for key, attempt_state in sorted(attempts_on(state, node).items()):
+            if attempt_state is AllocationState.RUNNING and key in running:
+                actual, known = running[key].env.get("SKERRY_ADDRESS"), state.store.address_of(state.store.find(*key))
+                if actual != known:
+                    return f"{key[0]} of epoch {key[1]} has the address {actual} on {node}, but the state has {known!r}"
+    return ""
+
+
 def check_no_transient_attempts(state: FSM, nodes: Iterable[str]) -> str:
     """Check that no attempt on these nodes is in a transient state: placed, stopping or unknown.
 

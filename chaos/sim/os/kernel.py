@@ -341,7 +341,8 @@ class Kernel:
         process.workload, workload.main = workload, process
         workload.running, workload.live_count = True, 1
         paused = {"migration": INCOMING} if workload.paused else {}
-        self._emit("began", workload, ticks=process.ticks, token=workload.token, **paused)
+        address = workload.env.get("SKERRY_ADDRESS", "")
+        self._emit("began", workload, ticks=process.ticks, token=workload.token, address=address, **paused)
         program = workload.program
         for _ in range(program.helpers):
             self.fork(name, None, init=process.init, group=process.group, workload=workload)

@@ -1,0 +1,107 @@
+"""The addresses of simulated workloads. Agents choose them with the production pool; no packets are simulated."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from ipaddress import IPv4Network
+from typing import Any
+
+from agents.hooks import Launch
+from agents.network.addresses import AddressPool
+from agents.network.overlay import NodeCatalog
+from agents.sandboxer.linux.network import NetworkAttachment, VethConfig
+from agents.sandboxer.spec import Spec
+from scheduler.model.agent_protocol import Key
+from scheduler.model.catalog import CatalogUpdate
+
+
+@dataclass
+class NetworkFiles:
+    """What an agent saves for its successor. It survives a reboot, but not a wipe."""
+
+    catalogs: NodeCatalog = field(default_factory=NodeCatalog)
+    address_history: list[tuple[str, str]] = field(default_factory=list)
+
+
+class SimNodeNetwork:
+    """The agent's side: `NodeNetwork` without routes, firewall rules and DNS."""
+
+    has_bridge = True
+
+    def __init__(self, node: str, files: NetworkFiles) -> None:
+        self.addresses = AddressPool(files.address_history)
+        self.problems: list[str] = []
+        self._node = node
+        self._files = files
+        self._catalogs = files.catalogs = NodeCatalog(files.catalogs.committed.full(), files.catalogs.overlay)
+
+    async def attach(self, bridge_error: str) -> None:
+        """Use the subnet of the saved catalog, so that provisional work can start without a quorum."""
+        self._follow_subnet()
+
+    async def run(self) -> None:
+        """Do nothing: changes apply at once."""
+
+    async def freeze(self) -> None:
+        """Do nothing."""
+
+    def on_catalog(self, update: CatalogUpdate) -> None:
+        """Take a page of a catalog update. Raises CatalogGap."""
+        self._catalogs.on_committed(update)
+        self._follow_subnet()
+
+    def on_provisional_catalog(self, update: CatalogUpdate) -> None:
+        """Take a page of a fork's overlay."""
+        self._catalogs.on_provisional(update)
+
+    def drop_provisional_catalog(self) -> None:
+        """Forget what is left of a fork's overlay."""
+        self._catalogs.drop_overlay()
+
+    async def prestart(self, launch: Launch) -> None:
+        """Save the address that the pool has just chosen."""
+        self._files.address_history = self.addresses.history()
+
+    async def collect(self, live: frozenset[Key]) -> None:
+        """See `Hook.collect`."""
+        self.retain(live)
+
+    def retain(self, live: Collection[Key]) -> None:
+        """Release the addresses of all attempts except `live`."""
+        self.addresses.retain(live)
+        self._files.address_history = self.addresses.history()
+
+    def _follow_subnet(self) -> None:
+        own = self._catalogs.current.nodes.get(self._node)
+        if own is not None and own.subnet != str(self.addresses.subnet):
+            self.addresses.set_subnet(IPv4Network(own.subnet))
+
+
+class SimBridge:
+    """The sandboxer's side. Unlike the real one it accepts an address that is in use, so that a checker sees it."""
+
+    def __init__(self) -> None:
+        self._addresses: dict[str, str] = {}
+
+    def connect(self, name: str, spec: Spec) -> NetworkAttachment:
+        """Give an attempt the address that the agent has chosen, or else the host's network."""
+        if not spec.address:
+            return NetworkAttachment(own_namespace=False)
+        self._addresses[name] = spec.address
+        return NetworkAttachment(True, VethConfig(name, spec.address, spec.gateway, spec.mtu))
+
+    def address(self, name: str) -> str:
+        """Return an attempt's address, or ""."""
+        return self._addresses.get(name, "")
+
+    def disconnect(self, name: str) -> None:
+        """Release an attempt's address."""
+        self._addresses.pop(name, None)
+
+    def adopt(self, name: str, record: dict[str, Any]) -> None:
+        """Restore the address of an adopted attempt."""
+        self._addresses[name] = record["ip"]
+
+    def remove_stale(self) -> None:
+        """Do nothing."""
