@@ -142,7 +142,8 @@ class Agent:
         self._logs = LogService(read_output or LogFiles(data_dir.directory).read, self._reconciler.live_epochs)
         self._execs = ExecService()
         self._dialer = Dialer(settings.replicas, settings.token, self, tracer, host.rng, host.network)
-        self._work = ProvisionalWork(self._reconciler, self._capacity, data_dir, self._submit, tracer.emit)
+        addresses = None if network is None else network.addresses
+        self._work = ProvisionalWork(self._reconciler, self._capacity, data_dir, self._submit, tracer.emit, addresses)
         self._provisional = ProvisionalSession(self, self._work, self._dialer, settings, tracer, host)
         self._accepted_ns = 0
         secrets = SecretsHook(settings.node, settings.address, self.fetch_values, tracer.emit)

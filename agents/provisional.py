@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Annotated, Any, Final, Protocol
@@ -18,6 +19,7 @@ from msgspec import Meta, Struct
 
 from agents.data_dir import DataDir
 from agents.errors import BadFrame, SessionLost, SessionRejected, run_in_task
+from agents.network.addresses import AddressPool
 from agents.reconcile import EXITED, NEVER_STARTED, STARTING, Action, Reconciler
 from agents.reporter import Reporter
 from agents.session import Dialer, Session, SessionHandler, dial, jitter_s
@@ -65,6 +67,7 @@ class Entry(Struct, frozen=True):
     """Where the agent reached the origin."""
     requests: Capacity
     ports: tuple[PortMapping, ...]
+    needs_address: bool = True
 
 
 def _amounts(capacity: Capacity) -> dict[str, int]:
@@ -78,14 +81,16 @@ def _claim(item: Entry | Assignment) -> dict[str, int]:
     """Return what an attempt holds. Its allocation and host ports are resources of which a node has one each."""
     ports = {f"port {port.host_port}/{port.protocol}": 1 for port in item.ports}
     amounts = {name: amount for name, amount in _amounts(item.requests).items() if amount}
+    if item.needs_address if isinstance(item, Entry) else item.workload.needs_address:
+        amounts["addresses"] = 1
     return {f"allocation {item.allocation}": 1, **ports, **amounts}
 
 
 class Ledger:
     """The sum of some attempts' claims on a node."""
 
-    def __init__(self, capacity: Capacity, items: Iterable[Entry | Assignment]) -> None:
-        self._limits = _amounts(capacity)
+    def __init__(self, capacity: Capacity, addresses: int, items: Iterable[Entry | Assignment]) -> None:
+        self._limits = {**_amounts(capacity), "addresses": addresses}
         self._used: Counter[str] = Counter()
         for item in items:
             self.add(item)
@@ -119,6 +124,7 @@ class ProvisionalWork:
         data_dir: Stores the journal.
         submit: Executes the reconciler's actions.
         emit: Records a trace event.
+        addresses: The node's addresses, which committed and provisional attempts share.
     """
 
     def __init__(
@@ -128,8 +134,10 @@ class ProvisionalWork:
         data_dir: DataDir,
         submit: Callable[[Iterable[Action]], None],
         emit: Callable[..., Any],
+        addresses: AddressPool | None = None,
     ) -> None:
         self._reconciler = reconciler
+        self._addresses = addresses
         self._capacity = capacity
         self._data_dir = data_dir
         self._submit = submit
@@ -257,13 +265,17 @@ class ProvisionalWork:
         admitted = [key for key in self._entries if reconciler.is_undecided(key) and not reconciler.record(key)]
         return {key: self._entries.get(key) or reconciler.assignment(key) for key in (*reconciler.live(), *admitted)}
 
+    def _ledger(self, holders: dict[Key, Entry | Assignment | None]) -> Ledger:
+        addresses = self._addresses.size if self._addresses is not None else 0
+        return Ledger(self._capacity, addresses or sys.maxsize, filter(None, holders.values()))
+
     def _admit_pending(self) -> None:
         if self._partial or not self._pending:
             return
         reconciler = self._reconciler
         holders = self._holders() | {(item.allocation, item.epoch): item for item in reconciler.waiting()}
         staying = {key: item for key, item in holders.items() if not reconciler.is_stopping(key)}
-        now, later = (Ledger(self._capacity, filter(None, each.values())) for each in (holders, staying))
+        now, later = (self._ledger(each) for each in (holders, staying))
         unknown = [f"the requests of {key[0]} are unknown" for key, item in staying.items() if item is None]
         is_complete = all(holders.values())
         admitted: dict[Key, Assignment] = {}
@@ -276,7 +288,9 @@ class ProvisionalWork:
                 self._reject(item, f"the node already has {UNDECIDED_MAX} provisional attempts")
             else:
                 admitted[key] = self._pending.pop(key)
-                self._entries[key] = Entry(*key, item.origin, self._address, item.requests, item.ports)
+                self._entries[key] = Entry(
+                    *key, item.origin, self._address, item.requests, item.ports, item.workload.needs_address
+                )
                 now.add(item)
                 later.add(item)
         failure = self._save() if admitted else ""
@@ -341,7 +355,7 @@ class ProvisionalWork:
         blockers = [entry for key, entry in self._entries.items() if key in holders and not self._is_adopted(entry)]
         if blockers and not all(holders.values()):
             return True  # a restarted agent does not know the requests of attempts that are stopping or unlisted
-        shortages = Ledger(self._capacity, filter(None, holders.values())).shortages(item)
+        shortages = self._ledger(holders).shortages(item)
         return any(name in shortages for entry in blockers for name in _claim(entry))
 
     def _is_adopted(self, entry: Entry) -> bool:
@@ -353,7 +367,7 @@ class ProvisionalWork:
             return
         reconciler = self._reconciler
         staying = {key: item for key, item in self._holders().items() if not reconciler.is_stopping(key)}
-        ledger = Ledger(self._capacity, filter(None, staying.values()))
+        ledger = self._ledger(staying)
         for item in reconciler.waiting():
             if not reconciler.is_assigned((item.allocation, item.epoch)):
                 continue

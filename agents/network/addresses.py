@@ -36,6 +36,11 @@ class AddressPool:
         self._addresses: dict[str, str] = {}
         """All of the subnet's addresses for workloads, in the form of `_free`."""
 
+    @property
+    def size(self) -> int:
+        """How many addresses there are for workloads. It is 0 without a bridge, and until the subnet is known."""
+        return len(self._addresses) if self.enabled else 0
+
     def set_subnet(self, subnet: IPv4Network) -> None:
         """Use another subnet from now on. Running attempts keep their addresses."""
         self.subnet = subnet

@@ -381,6 +381,11 @@ class Workload(Struct, frozen=True, gc=False, array_like=True):
         """Return (number, protocol) for each static host port."""
         return tuple((port.host_port, port.protocol) for port in self.port_mappings() if port.host_port)
 
+    @property
+    def needs_address(self) -> bool:
+        """Whether it takes an address from its node's subnet, if the node has one."""
+        return self.network in ("", "bridge")
+
     def port_mappings(self, dynamic: Iterable[int] = ()) -> tuple[PortMapping, ...]:
         """Return all ports. The dynamic ones take their host ports from `dynamic` in order, or else have 0."""
         if not self.ports:

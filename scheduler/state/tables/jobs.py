@@ -303,7 +303,7 @@ class JobRecord(Struct, eq=False, gc=False):
     @property
     def needs_address(self) -> bool:
         """Whether its allocations take an address from their node's subnet."""
-        return self.spec.workload.network in ("", "bridge")
+        return self.spec.workload.needs_address
 
     @property
     def free_ports_needed(self) -> int:

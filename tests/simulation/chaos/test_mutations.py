@@ -37,6 +37,8 @@ QUICK = (
     "non-member-served",
     "truncate-committed",
     "renewal-without-quorum-round",
+    "addresses-not-adopted",
+    "provisional-address-freed",
 )
 SEEDS_MAX = 25
 

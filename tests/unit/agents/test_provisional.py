@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from ipaddress import IPv4Network
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 from agents import provisional
 from agents.data_dir import DataDir
 from agents.errors import BadFrame
+from agents.network.addresses import AddressPool
 from agents.provisional import MERGE_WAIT_S, ProvisionalWork
 from agents.reconcile import Action, ForgetWorkload, Reconciler, Report, StartWorkload, StopWorkload
 from agents.sandboxer import spec
@@ -68,6 +70,7 @@ class Node:
         self.started: list[Key] = []
         self.stopped: list[Key] = []
         self.sequence = 0
+        self.addresses = AddressPool()
         self.restart()
 
     def restart(self) -> None:
@@ -75,7 +78,8 @@ class Node:
         self.to_fork: list[AllocationStatus] = []
         self.core = Reconciler()
         home = DataDir.open(Path("a1"), node="a1", cluster_name="c", files=self.files)
-        self.work = ProvisionalWork(self.core, Capacity(1000, 100, 100), home, self.submit, lambda *_, **__: None)
+        capacity = Capacity(1000, 100, 100)
+        self.work = ProvisionalWork(self.core, capacity, home, self.submit, lambda *_, **__: None, self.addresses)
         self.submit(self.core.adopt(self.records.values(), self.sequence))
 
     def submit(self, actions: Iterable[Action]) -> None:
@@ -111,6 +115,22 @@ class Node:
         actions = self.core.apply_desired(Desired(0, index, assignments, orders))
         self.work.note_decisions()
         self.submit(actions)
+
+
+def test_committed_and_provisional_attempts_share_the_addresses():
+    node, db = Node(), committed("db.0", cpu=1)
+    node.addresses.set_subnet(IPv4Network("10.0.0.0/29"))
+    web = [placed(f"web.{number}", number + 1, cpu=1) for number in range(6)]
+    node.fork(*web)
+    assert node.started == [key(each) for each in web[:5]]
+    assert any("1 of addresses, and 0 is free" in each.exit.detail for each in node.to_fork if each.exit)
+    hosted = replace(committed("host.0", cpu=1), workload=replace(workload(), network="host"))
+    node.quorum(20, db, hosted)
+    assert node.started[5:] == [key(hosted)]
+    node.work.evict(MERGE_WAIT_S)
+    assert node.stopped == [key(web[4])]
+    node.exit(web[4])
+    assert node.started[6:] == [key(db)]
 
 
 def test_assignment_without_origin_is_reported_lost_only_to_the_fork():

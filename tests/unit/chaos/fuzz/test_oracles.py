@@ -11,6 +11,7 @@ from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, Call
 from chaos.fuzz.workloads.watch import EventRange, check_watch
 from chaos.sim.profile import SPECIAL_TAINT, NodeProfile
 from scheduler.model import commands
+from scheduler.model.network import ClusterNetwork
 from scheduler.model.types import OUT_OF_SERVICE, CronSchedule, Gpus, Taint, TaintEffect, Toleration
 from tests.support.scheduler_world import World, job
 from tests.support.traces.builder import TraceBuilder
@@ -133,6 +134,14 @@ def test_process_without_an_attempt_is_reported():
 class Program(msgspec.Struct):
     command: tuple[str, ...] = ("/bin/sleep", "60")
     env: dict[str, str] = {}
+
+
+def test_state_must_have_the_address_that_a_process_runs_with():
+    world = World("a1", network=ClusterNetwork())
+    processes = {"a1": {running(world): Program(env={"SKERRY_ADDRESS": "10.192.0.2"})}}
+    assert "the state has ''" in convergence.check_addresses(world.state, processes)
+    world.report("default/web.0", "running", address="10.192.0.2")
+    assert convergence.check_addresses(world.state, processes) == ""
 
 
 def test_processes_must_match_the_last_job_file():
