@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from scheduler.model.catalog import Catalog, Policy
 from scheduler.model.types import ALL_NAMESPACES
 from scheduler.state.store import StateStore
-from scheduler.state.tables.jobs import JobRecord, set_member
+from scheduler.state.tables.jobs import JobRecord
 
 
 class Listing:
@@ -44,7 +44,9 @@ class Listing:
                 is_named = job is not None and (is_selected or job.spec.workload.subdomain is not None)
                 if job is not None and is_named != (job_id in self._named):
                     slots |= dict.fromkeys(sorted(job.per_node))
-                set_member(self._named, job_id, is_named)
+                self._named.pop(job_id, None)
+                if is_named:
+                    self._named[job_id] = None
         self._rules_about = +self._rules_about
         if dict.fromkeys(self._rules_about) != namespaces_before:
             slots |= dict.fromkeys(store.nodes.with_endpoints)
