@@ -65,6 +65,8 @@ from scheduler.model.agent_protocol import (
     LogsReply,
     LogsRequest,
     PinnedRequest,
+    ProbeReply,
+    ProbeRequest,
     SessionAccepted,
     Status,
     ValuesReply,
@@ -462,6 +464,12 @@ class Agent:
         """Start or continue a command in a workload."""
         assert self._client is not None, "sessions exist only with a sandboxer"
         return await self._execs.handle(self._client, request)
+
+    async def probe(self, request: ProbeRequest) -> ProbeReply:
+        """Test the workload network's path to other nodes."""
+        if self._network is None:
+            return ProbeReply(request.id, failure="this node has no workload network")
+        return await self._network.probe(request)
 
 
 async def connect_sandboxer(settings: AgentSettings, tracer: Tracer) -> SandboxClient:

@@ -423,7 +423,7 @@ class ProvisionalSession:
         self.now_ns, self.hello, self.logs, self.exec = node.now_ns, node.hello, node.logs, node.exec
         self.on_accepted, self.next_heartbeat = node.bind_cluster, node.usage_heartbeat
         self.on_catalog, self.offer = node.on_provisional_catalog, work.offer
-        self.conditions = node.conditions
+        self.conditions, self.probe = node.conditions, node.probe
         self._work = work
         self._dialer = dialer
         self._settings = settings

@@ -33,6 +33,7 @@ from scheduler.model.agent_protocol import (
     REDIRECT_PREFIX,
     SESSION_PATH,
     AgentHello,
+    AgentReply,
     Desired,
     ExecReply,
     ExecRequest,
@@ -43,6 +44,8 @@ from scheduler.model.agent_protocol import (
     LogsReply,
     LogsRequest,
     PinnedRequest,
+    ProbeReply,
+    ProbeRequest,
     SessionAccepted,
     SessionMessage,
     SessionRefused,
@@ -59,6 +62,7 @@ from scheduler.protocols import Trace
 log = structlog.get_logger(__name__)
 
 EXEC_REQUESTS_MAX = 64
+PROBE_REQUESTS_MAX = 4
 LOG_REQUESTS_MAX, NAMESPACE_LOG_REQUESTS_MAX = 64, 32
 """Maximum concurrent log requests. Further ones get the error ``overloaded``."""
 REFUSALS_MAX = 1024
@@ -156,6 +160,10 @@ class SessionHandler(Protocol):
         """Answer a request in an exec session."""
         ...
 
+    async def probe(self, request: ProbeRequest) -> ProbeReply:
+        """Test the workload network's path to other nodes."""
+        ...
+
 
 class Session:
     """One connection to a replica. Create it with `dial`, then call `run`."""
@@ -181,6 +189,7 @@ class Session:
         self._reply_turn = asyncio.Lock()
         """Large replies enter the connection's buffer one at a time, so that a heartbeat never follows many."""
         self._open_exec_requests = 0
+        self._open_probe_requests = 0
         self._value_requests: dict[int, asyncio.Future[ValuesReply]] = {}
         self._value_requests_sent = 0
         self._replica = ""
@@ -279,6 +288,8 @@ class Session:
                     self._on_logs_request(message, tasks)
                 case ExecRequest():
                     self._on_exec_request(message, tasks)
+                case ProbeRequest():
+                    self._on_probe_request(message, tasks)
                 case CatalogUpdate():
                     self._handler.on_catalog(message)
                 case SessionRefused():
@@ -368,7 +379,7 @@ class Session:
         finally:
             self._open_refusals -= 1
 
-    async def _send_reply(self, reply: LogsReply | ExecReply) -> None:
+    async def _send_reply(self, reply: AgentReply) -> None:
         async with self._reply_turn:
             await self._send(reply)
 
@@ -382,6 +393,17 @@ class Session:
             await self._send_reply(await self._handler.exec(request))
         finally:
             self._open_exec_requests -= 1
+
+    def _on_probe_request(self, request: ProbeRequest, tasks: asyncio.TaskGroup) -> None:
+        if self._open_probe_requests < PROBE_REQUESTS_MAX:  # otherwise it times out
+            self._open_probe_requests += 1
+            tasks.create_task(self._send_probe(request))
+
+    async def _send_probe(self, request: ProbeRequest) -> None:
+        try:
+            await self._send_reply(await self._handler.probe(request))
+        finally:
+            self._open_probe_requests -= 1
 
     async def _send(self, message: SessionMessage, timeout_s: float = SEND_TIMEOUT_S) -> None:
         m, lc, hlc = self._tracer.stamp_send()

@@ -15,6 +15,8 @@ from typing import Final
 from agents.sandboxer.linux import firewall
 
 IPTABLES_FORWARD, LEGACY_FORWARD = "ip filter FORWARD", "FORWARD of iptables-legacy"
+OPENED_WITH: Final = {IPTABLES_FORWARD: "iptables-nft", LEGACY_FORWARD: "iptables-legacy"}
+"""The chains that `open_firewall` can open, and the program that it needs for each."""
 _NETLINK_NETFILTER, _GET_GENERATION = 12, 10 << 8 | 16
 _GENERATION_ID: Final = slice(24, 28)
 """Follows the netlink header, the nfgenmsg and the attribute's header."""
@@ -86,9 +88,9 @@ async def open_firewall(interfaces: Sequence[str], *, allowed: bool) -> str:
         OSError: A tool is missing or fails.
     """
     chain = await blocking_chain(interfaces[0])
-    if not allowed or chain not in (IPTABLES_FORWARD, LEGACY_FORWARD):
+    if not allowed or chain not in OPENED_WITH:
         return chain
-    tool = "iptables-nft" if chain == IPTABLES_FORWARD else "iptables-legacy"
+    tool = OPENED_WITH[chain]
     for prefix in interfaces:
         await asyncio.to_thread(Path(firewall.state_path(prefix, firewall.OPENED)).write_text, tool)
         for rule in firewall.accept_rules(prefix):
@@ -100,16 +102,22 @@ async def open_firewall(interfaces: Sequence[str], *, allowed: bool) -> str:
 
 
 async def blocking_chain(bridge: str) -> str:
-    """Return the name of a forward chain that drops by default and does not mention the node's interfaces, or ""."""
+    """Return the first of `blocking_chains`, or ""."""
+    return next(iter(await blocking_chains(bridge)), "")
+
+
+async def blocking_chains(bridge: str) -> list[str]:
+    """Return the names of the forward chains that drop by default and do not mention the node's interfaces."""
+    chains = []
     mentions = re.compile(rf"\b(sk|{bridge}-?)[*+]")
     for item in json.loads(await run("nft", "--json", "list", "chains"))["nftables"]:
         found = item.get("chain", {})
         drops = found.get("hook") == "forward" and found.get("policy") == "drop" and found["family"] in ("ip", "inet")
         if drops and not mentions.search(await run("nft", "list", "table", found["family"], found["table"])):
-            return f"{found['family']} {found['table']} {found['name']}"
+            chains.append(f"{found['family']} {found['table']} {found['name']}")
     with contextlib.suppress(OSError):
         if "filter" in (await asyncio.to_thread(Path("/proc/net/ip_tables_names").read_text)).split():
             rules = await run("iptables-legacy", "-w", "-S")
             if "-P FORWARD DROP" in rules and not mentions.search(rules):
-                return LEGACY_FORWARD
-    return ""
+                chains.append(LEGACY_FORWARD)
+    return chains

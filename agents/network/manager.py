@@ -23,6 +23,7 @@ from agents.hooks import Launch, NodeFault, PrestartDelayed
 from agents.network import files, host, routing
 from agents.network.addresses import AddressPool
 from agents.network.policy import LocalWorkload, policies_of
+from agents.network.probe import probe_peers
 from agents.network.resolver_process import DOMAIN, ResolverOptions, ensure_resolver, host_resolvers, resolv_conf
 from agents.network.ruleset import STALE_FLOWS_MAX, ConntrackFilter, Node, Ruleset
 from agents.sandboxer.linux import firewall
@@ -30,7 +31,7 @@ from agents.sandboxer.linux.network import BRIDGE, GATEWAY_OFFSET, HOST, HOST_FA
 from agents.sandboxer.spec import Mount
 from agents.settings import AgentSettings
 from cluster.runtime.version import build_version
-from scheduler.model.agent_protocol import Assignment, Key
+from scheduler.model.agent_protocol import Assignment, Key, ProbeReply, ProbeRequest
 from scheduler.model.catalog import LISTS, Catalog, CatalogUpdate
 from scheduler.model.network import ClusterNetwork
 from scheduler.model.types import PortMapping
@@ -185,6 +186,12 @@ class NodeNetwork:
         """Forget what is left of a fork's overlay."""
         if self._catalogs.drop_overlay():
             self._changed.set()
+
+    async def probe(self, request: ProbeRequest) -> ProbeReply:
+        """Ping other nodes through the tunnel."""
+        if self._failure or self._rules is None:
+            return ProbeReply(request.id, failure=self._failure or self._bridge_error or "the node has no subnet yet")
+        return await probe_peers(request, self._rules.node, self._mtu, self.catalog.nodes)
 
     # The hook.
 

@@ -10,12 +10,12 @@ from __future__ import annotations
 import contextlib
 import errno
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
 from agents.network.ruleset import Node, is_ipv4
-from agents.sandboxer.linux.netlink import Netlink
+from agents.sandboxer.linux.netlink import Interface, Netlink
 from agents.sandboxer.linux.network import Bridge, NetworkUnavailable, tunnel_name
 from scheduler.model.catalog import SERVICE_RANGE, CatalogUpdate
 from scheduler.model.network import NodeSubnet
@@ -45,15 +45,18 @@ def claim_range(bridge: Bridge, cluster_range: str, subnet: IPv4Network) -> None
     """
     with contextlib.closing(Netlink()) as netlink:
         if bridge.subnet() != subnet:
-            _check_overlap(netlink, bridge, IPv4Network(cluster_range))
+            check_overlap(netlink, IPv4Network(cluster_range), bridge.cluster_interfaces)
             bridge.remove_range_route(netlink)
         netlink.add_unreachable(cluster_range, bridge.route_metric)
         netlink.add_route(bridge.ensure(subnet), SERVICE_RANGE)  # the node may have no default route
 
 
-def _check_overlap(netlink: Netlink, bridge: Bridge, cluster_range: IPv4Network) -> None:
+def check_overlap(
+    netlink: Netlink, cluster_range: IPv4Network, select_ours: Callable[[list[Interface]], list[Interface]]
+) -> None:
+    """Raise NetworkUnavailable if a route overlaps the range, unless `select_ours` returns its interface."""
     routes, interfaces = netlink.routes(), netlink.interfaces()
-    ours = bridge.cluster_interfaces(interfaces)
+    ours = select_ours(interfaces)
     names = {each.index: each.name for each in interfaces if each not in ours}
     for route in routes:
         is_specific = route.destination.prefixlen >= DEFAULT_ROUTE_PREFIX and not route.is_unreachable
@@ -70,7 +73,8 @@ def _interface_with(netlink: Netlink, address: str) -> int:
     return next((route.index for route in netlink.routes() if route.is_local and route.destination == own), 0)
 
 
-def _hardware_address(address: str) -> bytes:
+def hardware_address(address: str) -> bytes:
+    """Return the hardware address of the tunnel of the node with an IPv4 address."""
     return b"\x02\x53" + IPv4Address(address).packed  # locally administered
 
 
@@ -142,7 +146,7 @@ class Tunnel:
         source = node.address if _interface_with(netlink, node.address) else ""
         try:
             with contextlib.suppress(FileExistsError):
-                netlink.add_vxlan(self._name, node.vni, port, source, _hardware_address(node.address))
+                netlink.add_vxlan(self._name, node.vni, port, source, hardware_address(node.address))
             index = netlink.index(self._name)
             netlink.set_alias(index, alias)
             netlink.set_up(index, self._mtu)
@@ -158,7 +162,7 @@ class Tunnel:
         return index
 
     def _add_peer(self, netlink: Netlink, index: int, peer: NodeSubnet) -> None:
-        next_hop, hardware = peer.subnet.partition("/")[0], _hardware_address(peer.address)
+        next_hop, hardware = peer.subnet.partition("/")[0], hardware_address(peer.address)
         netlink.set_forwarding_entry(index, hardware, peer.address)
         netlink.set_neighbour(index, next_hop, hardware)
         netlink.add_route(index, peer.subnet, next_hop, on_link=True)
@@ -169,7 +173,7 @@ class Tunnel:
         if (peer := self._peers.pop(name, None)) is None:
             return
         self._nodes_at[peer.address] -= 1
-        hardware = _hardware_address(peer.address)
+        hardware = hardware_address(peer.address)
         with contextlib.suppress(ProcessLookupError, FileNotFoundError):  # another node on this machine was first
             netlink.remove_route(index, peer.subnet)
             netlink.set_neighbour(index, peer.subnet.partition("/")[0], hardware, remove=True)

@@ -38,7 +38,7 @@ pass for its node by calling a host port.
 """
 STALE_FLOWS_MAX: Final = 1024
 """For each namespace."""
-_TUNNEL_PRIORITY: Final = "534b:0"
+TUNNEL_PRIORITY: Final = 0x534B << 16
 """Tells the tunnel's packets from those that a workload on the host network writes to a UDP socket.
 
 The outer packet inherits it, and no unprivileged socket can set it. A mark would turn off the tunnel's route cache.
@@ -213,12 +213,12 @@ class Ruleset:
         )
         table.put_chain(
             "into_tunnel",
-            f"oifname {self._tunnel} meta priority set {_TUNNEL_PRIORITY}",
+            f"oifname {self._tunnel} meta priority set {TUNNEL_PRIORITY >> 16:x}:0",
             hook="filter hook postrouting priority 0",
         )
         table.put_chain(
             "encapsulated",
-            f"{self._is_vxlan} meta priority {_TUNNEL_PRIORITY} notrack accept",
+            f"{self._is_vxlan} meta priority {TUNNEL_PRIORITY >> 16:x}:0 notrack accept",
             f"{self._is_vxlan} drop",
             hook="filter hook output priority -300",
         )

@@ -43,6 +43,8 @@ from scheduler.model.agent_protocol import (
     HeartbeatConfirmed,
     LogsReply,
     LogsRequest,
+    ProbeReply,
+    ProbeRequest,
     SessionAccepted,
     Status,
 )
@@ -270,6 +272,10 @@ class Node:
     async def exec(self, request: ExecRequest) -> ExecReply:
         """Refuse: there are no processes."""
         return ExecReply(request.id, error="this node only simulates workloads")
+
+    async def probe(self, request: ProbeRequest) -> ProbeReply:
+        """Refuse: there is no network."""
+        return ProbeReply(request.id, failure="this node only simulates workloads")
 
     async def logs(self, request: LogsRequest) -> LogsReply:
         """Return empty logs."""

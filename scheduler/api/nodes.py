@@ -1,4 +1,4 @@
-"""Node endpoints: list, show, cordon, drain, uncordon, label, taint and remove, and migrations between nodes.
+"""Node endpoints: list, show, cordon, drain, uncordon, label, taint, probe and remove, and migrations.
 
 Responses combine a node's committed state with live data from the replica that holds its agent session.
 """
@@ -26,6 +26,7 @@ from scheduler.engine import place
 from scheduler.errors import AllocationNotFound, CommandRejected, LabelReserved, NodeNotFound
 from scheduler.explain.reasons import TAINT_REMEDIES
 from scheduler.leases.clients import serial_reused
+from scheduler.model.agent_protocol import PeerPath, ProbePeers, ProbeReply, ProbeRequest
 from scheduler.model.commands import Labels, Migrate, NodeChange, RemoveNode, SetNodeLabels, SetNodeState, SetNodeTaints
 from scheduler.model.migration import TIMEOUT_MS, TIMEOUT_MS_MAX, Migration, Phase, Why
 from scheduler.model.types import (
@@ -89,6 +90,21 @@ class TaintRequest(Struct, forbid_unknown_fields=True):
     remove: Annotated[tuple[TaintRemove, ...], Meta(max_length=TAINTS_MAX)] = ()
 
 
+class NodeProbeRequest(Struct, forbid_unknown_fields=True):
+    """Request that a node ping `peers`, which are names of nodes, through the workload network."""
+
+    peers: ProbePeers
+
+
+class NodeProbeResponse(Struct, frozen=True, kw_only=True):
+    """The MTU of the node's workloads and a result for each peer, or else why the node's own network does not work."""
+
+    v: int = 1
+    mtu: int
+    paths: tuple[PeerPath, ...]
+    failure: str
+
+
 class MigrateRequest(Struct, forbid_unknown_fields=True):
     """Request to migrate an allocation to `node`, or to the best other node if that is empty."""
 
@@ -125,6 +141,17 @@ class NodeHandlers:
             raise _not_found(node)
         sessions = session_holders(await self._services.replica_statuses())
         return {"v": 1, "index": self._services.state.index, **_with_session(found, sessions)}
+
+    async def probe(self, call: Call) -> NodeProbeResponse:
+        """Have a node's agent test the path to other nodes."""
+        node = _node_path(call)
+        if node not in self._services.state.store.nodes.slot_of:
+            await self._services.read_barrier(ReadQuery())
+        if node not in self._services.state.store.nodes.slot_of:
+            raise _not_found(node)
+        reply = await self._services.agents.request(node, ProbeRequest(0, call.body.peers))
+        assert isinstance(reply, ProbeReply), "a session matches the type of each reply"
+        return NodeProbeResponse(mtu=reply.mtu, paths=reply.paths, failure=reply.failure)
 
     async def cordon(self, call: Call) -> dict[str, Any]:
         """Mark a node unschedulable. Its allocations keep running."""

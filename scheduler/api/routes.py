@@ -44,7 +44,15 @@ from scheduler.api.locks import AcquireRequest, LockHandlers, OpenSessionRequest
 from scheduler.api.logs import LogsHandler, LogsQuery
 from scheduler.api.members import AddMemberRequest, MemberHandlers, TransferRequest
 from scheduler.api.namespaces import NamespaceHandlers, SetNamespaceRequest
-from scheduler.api.nodes import LabelRequest, MigrateRequest, MigrationHandlers, NodeHandlers, TaintRequest
+from scheduler.api.nodes import (
+    LabelRequest,
+    MigrateRequest,
+    MigrationHandlers,
+    NodeHandlers,
+    NodeProbeRequest,
+    NodeProbeResponse,
+    TaintRequest,
+)
 from scheduler.api.pools import PoolHandlers, RebalanceRequest, SetPoolRequest
 from scheduler.api.profiles import PolicyModeRequest, ProfileHandlers, SetProfileRequest
 from scheduler.api.provisional import ForkDispatcher, WriteQuery
@@ -403,6 +411,11 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         ),
         read("/v1/nodes", nodes.ls, "List nodes.", query=ListQuery),
         read(node, nodes.show, "Show a node.", errors=(NodeNotFound,)),
+        get(
+            f"{node}/probe", nodes.probe, "Have a node ping other nodes through the workload network.",
+            method="POST", scope=Scope.OPERATE, body=NodeProbeRequest, returns=NodeProbeResponse,
+            errors=(*_READ, NodeNotFound, NodeUnreachable),
+        ),
         write_node(f"{node}/cordon", nodes.cordon, "Mark a node unschedulable."),
         write_node(f"{node}/drain", nodes.drain, "Move allocations off a node, within their disruption budgets."),
         write_node(f"{node}/uncordon", nodes.uncordon, "Make a node schedulable again."),

@@ -83,6 +83,7 @@ class StatusHandler:
             "time_ms": self._services.wall_ms(),
             "answered_by": self._services.node,
             "shard_owners": self._services.state.store.shards.owners,
+            "network": state.store.nodes.subnets.network,
             "alerts": alerts,
             "warnings": [
                 *(line for row in rows for line in row.warning.splitlines()),

@@ -8,7 +8,7 @@ older (generation, index).
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta, Struct
@@ -339,8 +339,47 @@ class ExecReply(Struct, frozen=True, gc=False, array_like=True, tag=31):
         return f"ExecReply(id={self.id}, status={self.status}, error={self.error!r})"
 
 
-AgentRequest = LogsRequest | ExecRequest
-AgentReply = LogsReply | ExecReply
+PROBE_PEERS_MAX = 8
+PROBE_MS = 7_000
+ProbePeers = Annotated[tuple[ShortText, ...], Meta(max_length=PROBE_PEERS_MAX)]
+
+
+class ProbeRequest(Struct, frozen=True, gc=False, array_like=True, tag=32):
+    """A request to ping other nodes, by name, through the workload network."""
+
+    id: int
+    peers: ProbePeers
+
+    @property
+    def wait_ms(self) -> int:
+        """How long the agent may hold the request."""
+        return PROBE_MS
+
+
+class PeerPath(Struct, frozen=True, gc=False):
+    """What a node found on the path to one peer."""
+
+    peer: ShortText
+    result: Literal["ok", "unreachable", "too-large", "fragmented", "local", "untested"]
+    """Packets of the full MTU are lost if ``too-large``. A ``local`` peer is on the same machine, and is not tested."""
+    largest: Annotated[int, Meta(ge=0, le=65_535)] = 0
+    """The size of the largest workload packet that passed without fragmentation, in bytes."""
+    why: ShortText = ""
+
+
+class ProbeReply(Struct, frozen=True, gc=False, array_like=True, tag=33):
+    """The response to a `ProbeRequest`."""
+
+    id: int
+    mtu: Annotated[int, Meta(ge=0, le=65_535)] = 0
+    """The MTU of the node's workloads."""
+    paths: Annotated[tuple[PeerPath, ...], Meta(max_length=PROBE_PEERS_MAX)] = ()
+    failure: str = ""
+    """Why the node's own network does not work. There are then no `paths`."""
+
+
+AgentRequest = LogsRequest | ExecRequest | ProbeRequest
+AgentReply = LogsReply | ExecReply | ProbeReply
 
 
 class ValuesRequest(Struct, frozen=True, gc=False, array_like=True, tag=23):
@@ -404,6 +443,8 @@ SessionMessage = (
     | LogsReply
     | ExecRequest
     | ExecReply
+    | ProbeRequest
+    | ProbeReply
     | Goodbye
 )
 

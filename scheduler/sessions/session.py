@@ -37,6 +37,8 @@ from scheduler.model.agent_protocol import (
     LogsReply,
     LogsRequest,
     PinnedRequest,
+    ProbeReply,
+    ProbeRequest,
     SessionMessage,
     SessionRefused,
     Status,
@@ -82,6 +84,7 @@ RENEWALS_MAX = 16
 STATUSES_MAX = 16
 VALUE_REQUESTS_MAX = 64
 REQUESTS_MAX = 64
+_REPLY_TO: dict[type, type[AgentReply]] = {LogsRequest: LogsReply, ExecRequest: ExecReply, ProbeRequest: ProbeReply}
 """Maximum number of concurrent log requests per session."""
 
 
@@ -305,13 +308,13 @@ class AgentSession:
         await self._connection.goodbye(reason)
 
     async def request(self, request: AgentRequest, *, timeout_s: float) -> AgentReply:
-        """Send a logs or exec request to the agent, and return its reply of the same kind.
+        """Send a request to the agent, and return its reply of the same kind.
 
         Raises:
             NodeUnreachable: The agent did not respond in time, or the session ended.
             Overloaded: Too many requests of this kind are pending.
         """
-        kind = LogsReply if isinstance(request, LogsRequest) else ExecReply
+        kind = _REPLY_TO[type(request)]
         if sum(pending is kind for pending, _ in self._requests) >= REQUESTS_MAX:
             raise Overloaded(f"node {self.node} already has {REQUESTS_MAX} pending requests", hint="retry later")
         self._request_number += 1
@@ -380,7 +383,7 @@ class AgentSession:
             case ValuesRequest() | DigestRequest():
                 if not self._value_requests.full():  # otherwise the agent asks again
                     self._value_requests.put_nowait(body)
-            case LogsReply() | ExecReply():
+            case LogsReply() | ExecReply() | ProbeReply():
                 future = self._requests.get((type(body), body.id))
                 if future is not None and not future.done():
                     future.set_result(body)

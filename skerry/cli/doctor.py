@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import platform
+import re
 import shutil
 import ssl
 import sys
@@ -14,25 +16,30 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from importlib.metadata import version
+from ipaddress import IPv4Network
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 from urllib.parse import urlsplit
 
 import click
 import msgspec
-from msgspec import Struct
 
 from agents.disk_pressure import HEADROOM_PERCENT, is_full
 from agents.images.pull import TOOLS
-from agents.network.host import blocking_chain
+from agents.network.host import OPENED_WITH, blocking_chains
+from agents.network.routing import check_overlap, hardware_address
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.isolation import CAP_SYS_ADMIN
 from agents.sandboxer.linux import firewall, namespaces, network, seccomp, syscalls, uids
+from agents.sandboxer.linux.netlink import Interface, Netlink
 from cluster.identity.certificates import issued_lifetime_s
 from cluster.runtime.bounded_clock import kernel_error_us
 from raft.errors import SkerryError
 from scheduler.model.drivers import AVAILABLE, DRIVERS, OCI, driver_label, node_drivers
+from scheduler.model.network import ClusterNetwork
 from skerry.cli.common import Target, call, connection_options, find_target
+from skerry.cli.doctor_paths import check_paths
+from skerry.cli.findings import Finding, Result
 from skerry.cli.monitor import format_clock_error, isolation_problems
 from skerry.cli.output import echo, escape_controls, is_terminal, print_json, spinner, styled_state
 from skerry.client.client import Client
@@ -44,17 +51,6 @@ CA_WARNING_S = 90 * DAY_S
 TOKEN_WARNING_S = 7 * DAY_S
 SKEW_S_MAX = 5.0
 SYNC_CLOCK = "run a time service such as chrony or systemd-timesyncd on every machine"
-
-Result = Literal["ok", "warning", "failed", "skipped"]
-
-
-class Finding(Struct, frozen=True):
-    """The result of one check. Unless it is ok, `remedy` says what to do."""
-
-    check: str
-    result: Result
-    detail: str
-    remedy: str = ""
 
 
 def _check_drivers(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
@@ -87,6 +83,8 @@ def doctor(data_dir: Path, strict: bool, **connection: Any) -> int:
     A warning means that a feature is unavailable or needs attention soon. Exits 1 if a check failed. Run it as the user
     that runs the agent. Like the agent, it enables cgroup controllers, and creates and removes a test cgroup.
 
+    The agents ping each other to test the workload network and its MTU. That needs a token with the scope operate.
+
     \b
     Examples:
       skerry doctor
@@ -97,6 +95,7 @@ def doctor(data_dir: Path, strict: bool, **connection: Any) -> int:
         try:
             sections["cluster"] = list(check_cluster(find_target(**connection)))
         except NoCluster as error:
+            sections["machine"] += check_range(ClusterNetwork().range, "the default")
             sections["cluster"] = [Finding("cluster", "skipped", error.message, error.hint)]
         except SkerryError as error:
             sections["cluster"] = [Finding("cluster", "failed", error.message, error.hint)]
@@ -129,7 +128,7 @@ def check_machine(data_dir: Path) -> Iterator[Finding]:
     """Check what an agent or replica needs on this machine."""
     yield Finding("python", "ok", f"{platform.python_version()} on Linux {platform.release()}")  # see skerry.startup
     yield _check_cgroups()
-    rootless = not syscalls.effective_capabilities() >> CAP_SYS_ADMIN & 1
+    rootless = _is_rootless()
     remedy = "allow them with the sysctl user.max_user_namespaces; in a container, run it privileged"
     problem = namespaces.probe(rootless=rootless)
     if rootless:
@@ -147,7 +146,10 @@ def check_machine(data_dir: Path) -> Iterator[Finding]:
     else:
         remedy = "install nftables, and load the kernel modules bridge and veth"
         yield _judge("network", "bridges can be created", network.probe_bridge(), remedy)
-        yield _check_firewall()
+        problem = syscalls.try_in_child(_create_tunnel)
+        problem = problem and f"cannot create a tunnel, so jobs cannot reach other nodes ({problem})"
+        yield _judge("vxlan", "tunnels can be created", problem, "run `modprobe vxlan`, or use a kernel with it")
+        yield check_firewall()
     yield check_disk(data_dir)
     error_us = kernel_error_us()
     problem = "" if error_us else "not synchronized; certificates, schedules and commit wait rely on it"
@@ -162,13 +164,47 @@ def _check_cgroups() -> Finding:
     return _judge("cgroups", backend.kind, why and f"limits cannot be enforced ({why})", remedy)
 
 
-def _check_firewall() -> Finding:
+def _create_tunnel() -> None:
+    syscalls.unshare(syscalls.CLONE_NEWNET)
+    Netlink().add_vxlan("sk", 1, ClusterNetwork().vxlan_port, "", hardware_address("10.0.0.1"))
+
+
+def check_firewall() -> Finding:
+    """Check that the firewall forwards the workloads' traffic, or that an agent can make it do so."""
     try:
-        chain = asyncio.run(blocking_chain("sk[0-9a-z]*"))  # a pattern for the bridge of any node
+        chains = asyncio.run(blocking_chains("sk[0-9a-z]*"))  # a pattern for the bridge of any node
     except (OSError, ValueError) as error:
         return Finding("firewall", "warning", f"cannot be read: {error}", "install nftables, and run as root")
-    problem = chain and f"the chain {chain} drops forwarded traffic, so jobs cannot reach services or other machines"
-    return _judge("firewall", "forwards traffic", problem, "set agent.open_firewall=true, or accept the interfaces sk*")
+    for chain in chains:
+        if chain not in OPENED_WITH or not firewall.find_tool(OPENED_WITH[chain]):
+            problem = f"the chain {chain} drops forwarded traffic, so jobs cannot reach each other or other machines"
+            remedy = "install the package iptables" if chain in OPENED_WITH else "accept the interfaces sk* in it"
+            return Finding("firewall", "warning", problem, remedy)
+    if chains:
+        return Finding("firewall", "ok", f"an agent will open the chain {chains[0]}, unless agent.open_firewall=false")
+    return Finding("firewall", "ok", "forwards traffic")
+
+
+def check_range(cluster_range: str, kind: str) -> Iterator[Finding]:
+    """Check that no route of this machine overlaps a range. Only an agent that runs as root needs that."""
+    if _is_rootless():
+        return
+    try:
+        with contextlib.closing(Netlink()) as netlink:
+            check_overlap(netlink, IPv4Network(cluster_range), _skerry_interfaces)
+    except OSError as error:
+        problem, _, remedy = str(error.strerror or error).partition(": ")
+        yield Finding("address range", "warning", f"an agent cannot run jobs here: {problem}", remedy)
+    else:
+        yield Finding("address range", "ok", f"no route here overlaps {kind} range {cluster_range}, except Skerry's")
+
+
+def _skerry_interfaces(interfaces: list[Interface]) -> list[Interface]:
+    return [each for each in interfaces if re.match("sk[0-9a-f]{8}", each.name)]
+
+
+def _is_rootless() -> bool:
+    return not syscalls.effective_capabilities() >> CAP_SYS_ADMIN & 1
 
 
 def check_disk(directory: Path) -> Finding:
@@ -213,6 +249,9 @@ def check_cluster(target: Target) -> Iterator[Finding]:
     problem = f"this machine and {status['answered_by']} differ by {skew_s:.0f} s" if skew_s > SKEW_S_MAX else ""
     yield _judge("clock skew", f"this machine agrees with {status['answered_by']}", problem, SYNC_CLOCK)
     yield from check_status(status, version("skerry"))
+    plan = msgspec.convert(status["network"] or {}, ClusterNetwork)
+    yield from check_range(plan.range, "the cluster's" if status["network"] else "the default")
+    yield from call(target, lambda client: check_paths(client, status["nodes"], plan.vxlan_port))
 
 
 def check_token(token: dict[str, Any], now_s: float) -> Finding:

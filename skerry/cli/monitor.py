@@ -140,10 +140,11 @@ def isolation_problems(nodes: list[dict[str, Any]]) -> dict[str, str]:
     for node in nodes:
         if why := node["isolation"].get("why"):
             affected.setdefault(why, []).append(node["id"])
-    return {why: _some(names) for why, names in affected.items()}
+    return {why: some_names(names) for why, names in affected.items()}
 
 
-def _some(names: list[Any]) -> str:
+def some_names(names: list[Any]) -> str:
+    """Join the first few names, and count the rest."""
     more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN + 1 else ""
     return ", ".join(map(str, names[:NAMES_SHOWN] if more else names)) + more
 
@@ -308,7 +309,7 @@ def format_event(event: Event, *, wide: bool = False) -> str:
 
 def _format_field(value: Any) -> str:
     if isinstance(value, list):
-        return _some(value) or "none"
+        return some_names(value) or "none"
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 

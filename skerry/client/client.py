@@ -45,6 +45,8 @@ QUORUM_SEARCH_S = 1.0
 CHECK_HINT = "is the cluster running, and is the address right?"
 TLS_HINT = "pass the cluster's ca.pem as --ca-file (SKERRY_CA_FILE), and use a host name that is in security.hosts"
 
+PROBE_S = 10.0
+"""How long a replica may wait for a node that pings others."""
 RETRY_PAUSE_S = 0.1
 ATTEMPT_S_MIN = 0.5
 """The minimum timeout of one attempt. A request's timeout is divided among the replicas."""
@@ -321,6 +323,10 @@ class Client:
     async def node(self, node: str) -> dict[str, Any]:
         """Get one node."""
         return await self._call("GET", _node_path(node))
+
+    async def probe(self, node: str, peers: Sequence[str]) -> dict[str, Any]:
+        """Have a node ping up to 8 others through the workload network. Returns its ``mtu`` and the ``paths``."""
+        return await self._call("POST", f"{_node_path(node)}/probe", {"peers": list(peers)}, extra_s=PROBE_S)
 
     async def cordon(self, node: str, *, on: bool = True) -> dict[str, Any]:
         """Mark a node as unschedulable, or as schedulable again if `on` is False."""

@@ -194,6 +194,7 @@ class SyncClient:
     nodes = _blocking(Client.nodes)
     usage = _blocking(Client.usage)
     node = _blocking(Client.node)
+    probe = _blocking(Client.probe)
     cordon = _blocking(Client.cordon)
     drain = _blocking(Client.drain)
     migrate = _blocking(Client.migrate)

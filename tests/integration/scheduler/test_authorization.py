@@ -107,6 +107,7 @@ POST   /v1/namespaces/{namespace}                    operate                none
 POST   /v1/namespaces/{namespace}/remove             operate                none
 GET    /v1/nodes                                     read                   none
 GET    /v1/nodes/{node}                              read                   none
+POST   /v1/nodes/{node}/probe                        operate                none
 POST   /v1/nodes/{node}/cordon                       operate                none
 POST   /v1/nodes/{node}/uncordon                     operate                none
 GET    /v1/migrations/{namespace}/{name}             read                   own
@@ -156,6 +157,7 @@ ROWS = {
 UNAUDITED_POSTS = {
     "/v1/plan",
     "/v1/traffic",
+    "/v1/nodes/{node}/probe",
     "/v1/sessions/{session}/renew",
     "/v1/exec/{namespace}/{name}/{session}/io",
 }
