@@ -624,6 +624,38 @@ def jitter(runs: int, seconds: float, docs: Path | None, output: str) -> int:
     return 0
 
 
+@bench.command()
+@click.argument("part", type=click.Choice(["throughput", "change", "start"]))
+@click.option("--runs", type=click.IntRange(1, 50), help="Samples per figure.  [default: 5 for throughput, else 20]")
+@click.option("--seconds", type=click.IntRange(1, 60), default=3, show_default=True, help="Length of one transfer.")
+@click.option(
+    "--against", type=click.Path(path_type=Path, exists=True, file_okay=False), help="For start: another checkout."
+)
+@docs_option
+@output_option
+def network(part: str, runs: int | None, seconds: int, against: Path | None, docs: Path | None, output: str) -> int:
+    """Measure throughput between nodes, the cost of an endpoint change, or start latency. Needs root."""
+    from benchmarks.network import endpoint_change, start, throughput
+    from benchmarks.network.report import markdown_table
+
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
+    if part == "throughput":
+        if not shutil.which("iperf3"):
+            raise UsageError("iperf3 is not installed", hint="install the package iperf3")
+        columns, rows = throughput.COLUMNS, throughput.run_bench(runs or 5, seconds)
+    elif part == "change":
+        columns, rows = endpoint_change.COLUMNS, endpoint_change.run_bench(runs or 20)
+    elif against is None:
+        raise UsageError("start needs --against", hint="create another checkout with `git worktree add`")
+    else:
+        columns, rows = start.COLUMNS, start.run_bench(against, runs or 20)
+    table = markdown_table(columns, rows)
+    if docs is not None:
+        rewrite_table(docs, f"bench network {part}", table)
+    print_json({"results": msgspec.to_builtins(rows)}) if output == "json" else print(table)
+    return 0
+
+
 def _traces_option(contents: str) -> Callable[[Callable[..., int]], Callable[..., int]]:
     directory = click.Path(path_type=Path, exists=True, file_okay=False)
     return click.option("--traces", type=directory, required=True, help=f"Directory with {contents}.")

@@ -22,16 +22,19 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any
 
 from agents.sandboxer.linux import uids
 from agents.sandboxer_client import SandboxerOptions, launch
 from tests.integration.qemu.conformance import Client
+from tests.support.isolated_cluster import isolated_network
 
 NETWORKS = ("host", "none", "bridge")
 STARTS = 10
 """Of a kind, one after another, in a round."""
+SUBNETS = IPv4Network("10.192.0.0/16").subnets(new_prefix=20)
 
 
 class Node:
@@ -45,16 +48,24 @@ class Node:
         if failed:
             raise SystemExit(failed)
         self.client = Client(self.directory)
+        self._subnet = next(SUBNETS)
         self.count = 0
+
+    def start(self, allocation: str, *command: str, network: str = "bridge", **more: Any) -> dict[str, Any]:
+        """Start a workload. On the bridge network it gets the next address, as it would from an agent."""
+        self.count += 1
+        if network == "bridge":
+            more |= {"address": str(self._subnet[2 + self.count % 4000]), "gateway": str(self._subnet[1])}
+        return self.client.start(allocation, *command, network=network, **more)
 
     def start_ms(self, network: str) -> float:
         """One start and the end of it."""
-        self.count += 1
         allocation = f"b/{network}.{self.count}"
         began = time.perf_counter_ns()
-        self.client.start(allocation, "/bin/true", network=network)
+        self.start(allocation, "/bin/true", network=network)
         took = (time.perf_counter_ns() - began) / 1e6
-        self.client.exit_of(allocation)
+        if (ended := self.client.exit_of(allocation))["code"] != 0:
+            raise SystemExit(f"{network}: {ended}")
         self.client.ask("forget", allocation=allocation, epoch=1)
         return took
 
@@ -113,8 +124,8 @@ def compare_drivers(count: int) -> None:
             nodes[driver] = Node("", driver)
             stack.callback(nodes[driver].end)
         starts: dict[str, Callable[[str], dict[str, Any]]] = {
-            "process": lambda name: nodes["process"].client.start(name, "sleep", "3600"),
-            "oci": lambda name: nodes["oci"].client.start(name, "/sleep", "3600", driver="oci", rootfs=rootfs),
+            "process": lambda name: nodes["process"].start(name, "sleep", "3600"),
+            "oci": lambda name: nodes["oci"].start(name, "/sleep", "3600", driver="oci", rootfs=rootfs),
             "docker run -d": lambda _: {"state": docker("run", "-d", image, "/sleep", "3600") and "running"},
         }
         taken: dict[str, list[float]] = {kind: [] for kind in starts}
@@ -125,7 +136,7 @@ def compare_drivers(count: int) -> None:
                 taken[kind].append((time.perf_counter_ns() - began) / 1e6)
                 if record["state"] != "running":
                     raise SystemExit(f"{kind}: {record}")
-            if not number:  # the first round loads code and makes the bridge
+            if not number:  # the first round loads code
                 before = {kind: node.supervision_bytes() for kind, node in nodes.items()}
         print("| start with | p50 ms | p95 ms | supervision MB per workload |")
         for kind, (_, *values) in taken.items():
@@ -149,7 +160,7 @@ def main(arguments: list[str]) -> None:
                 node = nodes[key[1]]
                 before = node.cpu_ms()
                 times = [node.start_ms(key[0]) for _ in range(STARTS)]
-                if number:  # the first round loads code and makes the bridge
+                if number:  # the first round loads code
                     taken[key] += times
                     used[key] += node.cpu_ms() - before
     finally:
@@ -164,4 +175,5 @@ def main(arguments: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    with isolated_network():  # the workloads' routes stay off this machine
+        main(sys.argv[1:])

@@ -1,0 +1,1 @@
+"""Benchmarks of the workload network. They run as root, in network namespaces with no route out."""
