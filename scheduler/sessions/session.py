@@ -84,8 +84,8 @@ RENEWALS_MAX = 16
 STATUSES_MAX = 16
 VALUE_REQUESTS_MAX = 64
 REQUESTS_MAX = 64
+"""Maximum number of concurrent requests of each kind per session."""
 _REPLY_TO: dict[type, type[AgentReply]] = {LogsRequest: LogsReply, ExecRequest: ExecReply, ProbeRequest: ProbeReply}
-"""Maximum number of concurrent log requests per session."""
 
 
 async def _without_cycle(loop: Callable[[], Awaitable[None]]) -> None:
