@@ -16,20 +16,7 @@ name: dask-worker
 image: daskdev/dask
 replicas: 3
 depends_on: [dask-scheduler]
-# Workers fetch results from each other. A workload's own address is valid only on its node, so each worker advertises
-# its virtual IP, which forwards the declared port.
-args:
-  - dask
-  - worker
-  - tcp://dask-scheduler:8786
-  - --listen-address=tcp://0.0.0.0:9000
-  - --contact-address=tcp://$(POD_IP):9000
-  - --nthreads=1
-  - --no-nanny
-  - --no-dashboard
-env:
-  POD_IP: {fieldRef: {fieldPath: status.podIP}}
-ports: [{containerPort: 9000}]
+args: [dask, worker, "tcp://dask-scheduler:8786", --worker-port=9000, --nthreads=1, --no-nanny, --no-dashboard]
 resources:
   requests: {cpu: 200m, memory: 256Mi}
 readinessProbe:

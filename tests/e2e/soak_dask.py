@@ -53,4 +53,4 @@ def test_computation_finishes_while_a_node_is_lost(tmp_path: Path) -> None:
         assert re.search(r"transfers: .*': [1-9]", output)
         assert re.search(r"a3 .*lost", succeed(cluster, "node", "ls"))
         eventually(lambda: "a3" not in nodes_of(cluster, "dask-worker"))
-        succeed(cluster, "run", str(EXAMPLES / "dask/cluster.yaml"), "--wait")  # the replacement has the same address
+        succeed(cluster, "run", str(EXAMPLES / "dask/cluster.yaml"), "--wait")  # the replacement becomes ready
