@@ -46,6 +46,7 @@ x-replica-environment: &replica-environment
   SKERRY_REPLICA_DATA_DIR: /var/lib/skerry/data/replica
   SKERRY_REPLICA_LISTEN_LINKS: 0.0.0.0:7100
   SKERRY_REPLICA_LISTEN_API: 0.0.0.0:7200
+  SKERRY_NETWORK_SUBNET_PREFIX: "22"       # about 1,000 workload addresses for each agent
   SKERRY_LINKS_TOPOLOGY: ${SKERRY_TOPOLOGY:-star}   # or ring, or mesh: docs/concepts/topology.md
 
 x-uids: &uids uids:/run/skerry/users   # where agents claim distinct UID ranges
