@@ -98,6 +98,7 @@ soak: $(STAMP)
 	@$(BIN)/python -m chaos.modelcheck > out/soak/exhaustive.json
 	@SKERRY_SOAK=1 SKERRY_SEEDS=$(SEEDS) SKERRY_JOB_EXAMPLES=$(JOB_EXAMPLES) \
 		$(MAKE) --no-print-directory test PYTEST_FLAGS="-o timeout=0 $(PYTEST_FLAGS)"
+	@tools/system-packages soak
 	@SKERRY_SOAK=1 $(MAKE) --no-print-directory test-system
 	@SKERRY_FUZZ_S=$(FUZZ_S) $(BIN)/python -m pytest tests/unit/test_decoders_fuzzed.py -o timeout=0 $(PYTEST_FLAGS)
 	@$(BIN)/python tools/fuzz_api.py out/soak/api $(API_FUZZ_S)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -22,8 +23,8 @@ from tests.support.compose_cluster import (
     membership,
     processes_in,
 )
-from tests.support.dev_cluster import COMMAND_S
-from tests.support.images import busybox
+from tests.support.dev_cluster import COMMAND_S, EXAMPLES
+from tests.support.images import busybox, stock
 
 pytestmark = [pytest.mark.docker, pytest.mark.root, pytest.mark.timeout(1800)]
 
@@ -103,16 +104,53 @@ def test_image_runs_inside_an_agents_container(cluster: ComposeCluster, tmp_path
     assert [line["text"] for line in cluster.json("logs", "hello")["lines"]] == ["hello from nginx"]
 
 
-def test_service_is_reached_by_name_from_another_node(cluster: ComposeCluster, tmp_path: Path) -> None:
-    serve = "import socket; s = socket.create_server(('', 7)); [s.accept()[0].sendall(b'hi') for _ in iter(int, 1)]"
-    call = "import socket; assert socket.create_connection(('greeter', 7), 10).recv(2) == b'hi'"
+GREETER = """
+import contextlib, socket
+server = socket.create_server(("", 7))
+while True:
+    connection, (source, _) = server.accept()
+    with connection, contextlib.suppress(OSError):
+        connection.sendall(f"{source} {connection.getsockname()[0]}".encode())
+"""
+
+CALLER = """
+import socket
+for name in ("greeter", "greeter-0.greeter"):
+    connection = socket.create_connection((name, 7), 10)
+    source, destination = connection.recv(100).decode().split()
+    assert source == connection.getsockname()[0], "the source was masqueraded"
+    assert (destination == connection.getpeername()[0]) == (name != "greeter"), "only the service has a virtual IP"
+"""
+
+
+def test_other_node_is_reached_by_service_and_by_real_address(cluster: ComposeCluster, tmp_path: Path) -> None:
     server = {"ports": [{"containerPort": 7}], "readinessProbe": {"tcpSocket": {"port": 7}}}
     client = {"kind": "batch", "restartPolicy": "Never"}
-    for name, node, program, more in (("greeter", "a2", serve, server), ("caller", "a3", call, client)):
+    for name, node, program, more in (("greeter", "a2", GREETER, server), ("caller", "a3", CALLER, client)):
         job = {"name": name, "command": ["python3", "-c", program], "nodeSelector": {"skerry/node": node}, **more}
         (tmp_path / "job.json").write_text(json.dumps(job))
         cluster.command("docker", "cp", str(tmp_path / "job.json"), f"{cluster.container('cli')}:/tmp/")
         cluster.cli("run", "/tmp/job.json", "--wait")
+
+
+@pytest.mark.soak
+def test_etcd_members_on_three_agents_accept_each_others_certificates(cluster: ComposeCluster, tmp_path: Path) -> None:
+    """etcd checks the certificate against a reverse lookup of the source address, so masquerading would fail."""
+    files = tmp_path / "etcd"
+    shutil.copytree(stock("etcd"), tmp_path / "images/etcd")
+    for agent in ("a1", "a2", "a3", "a4"):
+        cluster.command("docker", "cp", str(tmp_path / "images"), f"{cluster.container(agent)}:/srv/")
+    files.mkdir()
+    cluster.command(str(EXAMPLES / "clustered/etcd-certificates.sh"), str(files / "peer"))
+    manifest = (EXAMPLES / "clustered/etcd.yaml").read_text()
+    (files / "etcd.yaml").write_text(re.sub(r"image: \S+", "image: oci:/srv/images/etcd", manifest))
+    cluster.command("docker", "cp", str(files), f"{cluster.container('cli')}:/tmp/")
+    cluster.cli("secret", "put", "etcd-peer", "--from-file", "/tmp/etcd/peer")
+    cluster.cli("run", "/tmp/etcd/etcd.yaml", "--wait", "--wait-timeout=90")
+    assert len({member["node"] for member in cluster.json("job", "show", "etcd")["allocations"]}) == 3
+    until(lambda: "OK" in cluster.cli("exec", "etcd.0", "--", "etcdctl", "put", "greeting", "hello", code=None))
+    until(lambda: "hello" in cluster.cli("exec", "etcd.2", "--", "etcdctl", "get", "greeting", code=None))
+    cluster.cli("stop", "etcd")
 
 
 def test_gateway_serves_a_route_with_a_token_of_its_own(cluster: ComposeCluster) -> None:

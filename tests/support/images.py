@@ -6,7 +6,7 @@ The images are assembled from the files of installed Debian packages (see ``tool
         redis = registry.push(stock("redis"), "redis:7")  # "127.0.0.1:PORT/redis:7"
         hello = registry.push(busybox(tmp_path / "hello", Cmd=["echo", "hello"]), "hello:1")
 
-``python -m tests.support.images`` serves all the stock images until it is interrupted.
+``python -m tests.support.images`` serves the images in `STOCK_TAGS` until it is interrupted.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import gzip
 import hashlib
 import io
 import json
+import os
 import platform
 import re
 import shutil
@@ -27,6 +28,7 @@ import sys
 import tarfile
 import tempfile
 import time
+import zipfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -172,7 +174,7 @@ def installed(*paths: str | Path) -> dict[str, Path]:
     files = [file for file in files if not file.is_dir() and not unwanted.search(str(file))]
     programs = [str(file) for file in files if file.suffix == ".so" or file.stat().st_mode & 0o100]
     libraries = re.findall(r"(/\S+) \(0x", _output("ldd", *programs))
-    return {str(file): Path(file) for file in (*files, *libraries)}
+    return {os.path.normpath(file): Path(file) for file in (*files, *libraries)}
 
 
 def _drop_to(user: str) -> str:
@@ -241,7 +243,7 @@ def _nginx(layout: Path) -> None:
 
 def _redis(layout: Path) -> None:
     files: Files = {
-        **installed("/usr/bin/redis-server", "/usr/bin/redis-cli", "/usr/bin/setpriv"),
+        **installed("/usr/bin/redis-server", "/usr/bin/redis-cli", "/usr/bin/setpriv", "/usr/bin/getent"),
         "/usr/local/bin/docker-entrypoint.sh": script(_REDIS_ENTRYPOINT),
         "/data": directory(owner=_ACCOUNTS["redis"]),
     }
@@ -264,6 +266,36 @@ def _postgres(layout: Path) -> None:
     busybox(layout, files, Entrypoint=["docker-entrypoint.sh"], Cmd=["postgres"], Env=environment, StopSignal="SIGINT")
 
 
+def _etcd(layout: Path) -> None:
+    """Like the official image, this one has no shell."""
+    names = ("etcd", "etcdctl")
+    files: Files = {
+        **installed(*(f"/usr/bin/{name}" for name in names)),
+        **{f"/usr/local/bin/{name}": symlink(f"/usr/bin/{name}") for name in names},
+    }
+    set_tag(layout, add_manifest(layout, [layer(files)], ARCHITECTURE, Cmd=["/usr/local/bin/etcd"]))
+
+
+def _zookeeper(layout: Path) -> None:
+    java = Path("/usr/lib/jvm/default-java").resolve()
+    runtime = [java / name for name in ("bin/java", "conf", "lib/jvm.cfg", "lib/modules", "lib/tzdb.dat")]
+    runtime += [java / "lib/security/default.policy", java / "lib/server/libjvm.so"]
+    libraries = ("java", "jimage", "jli", "net", "nio", "extnet", "zip", "management*")
+    runtime += [file for name in libraries for file in java.glob(f"lib/lib{name}.so")]
+    jars = ("/usr/share/java/zookeeper.jar", "/usr/share/java/slf4j-simple.jar")
+    with zipfile.ZipFile(jars[0]) as jar:
+        manifest = re.sub(r"\r?\n ", "", jar.read("META-INF/MANIFEST.MF").decode())  # long lines are folded
+    dependencies = filter(os.path.exists, re.findall(r"/\S+\.jar", manifest))
+    scripts = Path("/usr/share/zookeeper/bin")
+    environment = f"JAVA={java}/bin/java\nCLASSPATH={':'.join(jars)}\nZOO_LOG_DIR=/tmp\n"
+    files: Files = {
+        **installed("/bin/bash", *runtime, *jars, *dependencies),
+        **{f"/usr/local/bin/{name}": scripts / name for name in ("zkServer.sh", "zkCli.sh")},
+        "/usr/local/bin/zkEnv.sh": environment,
+    }
+    busybox(layout, files)
+
+
 def python_files() -> Files:
     """Return the system's Python as a layer."""
     program = Path(PYTHON).resolve()
@@ -281,6 +313,8 @@ STOCK: dict[str, Callable[[Path], object]] = {
     "redis": _redis,
     "postgres": _postgres,
     "python": _python,
+    "etcd": _etcd,
+    "zookeeper": _zookeeper,
 }
 STOCK_TAGS = {"busybox": "1", "nginx": "1", "redis": "7", "postgres": "15", "python": "3"}
 

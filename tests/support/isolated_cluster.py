@@ -92,9 +92,10 @@ def isolated_cluster(
 
 @contextlib.contextmanager
 def cluster_with_images(directory: Path, layouts: Mapping[str, Path], replicas: int = 1) -> Iterator[IsolatedCluster]:
-    """Run three nodes with a local mirror of Docker Hub. `layouts` has keys such as ``library/redis:7``."""
+    """Run three nodes with a local mirror of Docker Hub and Quay. `layouts` has keys such as ``library/redis:7``."""
     address = f"{MIRROR}:5000"
-    settings = (f"--set=images.mirrors=docker.io={address}", f"--set=images.insecure_registries={address}")
+    mirrors = f"docker.io={address},quay.io={address}"
+    settings = (f"--set=images.mirrors={mirrors}", f"--set=images.insecure_registries={address}")
     with isolated_cluster(directory, *settings, replicas=replicas) as cluster:
         subprocess.run(["ip", "address", "add", f"{MIRROR}/32", "dev", "lo"], check=True)
         with Registry(directory, address) as registry:
