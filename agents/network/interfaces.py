@@ -7,7 +7,7 @@ from typing import Protocol
 
 from agents.hooks import Hook
 from agents.network.addresses import AddressPool
-from scheduler.model.agent_protocol import Key
+from scheduler.model.agent_protocol import Key, ProbeReply, ProbeRequest
 from scheduler.model.catalog import CatalogUpdate
 
 
@@ -25,5 +25,8 @@ class WorkloadNetwork(Hook, Protocol):
     async def freeze(self) -> None: ...
     def on_catalog(self, update: CatalogUpdate) -> None: ...
     def on_provisional_catalog(self, update: CatalogUpdate) -> None: ...
+    async def probe(self, request: ProbeRequest) -> ProbeReply:
+        """Test the path to other nodes."""
+
     def drop_provisional_catalog(self) -> None: ...
     def retain(self, live: Collection[Key]) -> None: ...

@@ -289,7 +289,7 @@ class Enforcer:
 
     def _chain(self, namespace: _Namespace, old: _Namespace, allowed: Iterable[str]) -> str:
         """Return a chain that allows what one of `allowed` matches. An empty match only counts against the budget."""
-        affordable = itertools.takewhile(lambda _: self._spend(namespace, RULE_COST), allowed)
+        affordable = itertools.takewhile(lambda match: self._spend(namespace, _cost_of(match)), allowed)
         rules = tuple(f"{match} return" for match in dict.fromkeys(affordable) if match)
         if not rules:
             return "deny"
@@ -326,6 +326,11 @@ class Enforcer:
             else:  # the name means another number at each peer
                 name = self._peers(namespace, old, selection._replace(port=port))
                 yield name and f"{peer} ip daddr . meta l4proto . th dport @{name}"
+
+
+def _cost_of(match: str) -> int:
+    """Return what a rule counts against the budget. Each excluded range is as much work for nft as another rule."""
+    return RULE_COST * (1 + match.count("!="))
 
 
 def _is_equality(requirement: Requirement) -> bool:

@@ -31,10 +31,10 @@ ANY_NODE: Final = '"sk*"'
 """Matches the interfaces of every node on this machine."""
 LOOPBACK: Final = "127.0.0.0/8"
 MASQUERADED_PORTS: Final = range(1024, 30_000)
-"""The source ports of connections that a node forwards to another node's address.
+"""The source ports of connections that a node masquerades.
 
 Policies accept a node's own connections, which come from the ephemeral ports above these. A workload could otherwise
-pass for its node by calling a host port.
+pass for its node by calling a host port, at any address of another node.
 """
 STALE_FLOWS_MAX: Final = 1024
 """For each namespace."""
@@ -97,7 +97,8 @@ class Ruleset:
         self._ours, self._tunnel = f'"{table.name}-*"', f'"{tunnel_name(node.cluster)}"'
         self._is_vxlan = f"udp dport {node.network.vxlan_port} @th,96,24 {node.vni}"
         self._balancer = Balancer(table, self.catalog, node.name, node.namespace_entries, self._find_target)
-        any_workload = f"{{0}} {node.network.range} {{0}} & {node.subnet.hostmask} != 0.0.0.0"
+        not_reserved = (f"{{0}} & {node.subnet.hostmask} != 0.0.0.{offset}" for offset in range(FIRST_OFFSET))
+        any_workload = " ".join((f"{{0}} {node.network.range}", *not_reserved))
         self.enforcer = Enforcer(table, self.catalog, any_workload, node.namespace_entries)
         table.put_set("nodes", "type ipv4_addr")
         table.put_set("host_ports", "type inet_proto . inet_service : ipv4_addr . inet_service")
@@ -222,6 +223,12 @@ class Ruleset:
             f"{self._is_vxlan} drop",
             hook="filter hook output priority -300",
         )
+        # Address translation can turn a harmless packet into one for the tunnel, so the check is repeated after it.
+        table.put_chain(
+            "translated",
+            f"{self._is_vxlan} meta priority != {TUNNEL_PRIORITY >> 16:x}:0 fib saddr type local drop",
+            hook="filter hook postrouting priority 200",
+        )
 
     def _add_translations(self) -> None:
         table, node, ours = self.table, self.node, self._ours
@@ -235,7 +242,7 @@ class Ruleset:
         table.put_chain("nat_in", f"iifname {ours} jump virtual", published, hook="nat hook prerouting priority -100")
         table.put_chain("nat_out", "jump virtual", published, hook="nat hook output priority -100")
         low_ports = f"{MASQUERADED_PORTS[0]}-{MASQUERADED_PORTS[-1]}"
-        table.put_chain("outbound", f"ip daddr @nodes {_TCP_OR_UDP} masquerade to :{low_ports}", "masquerade")
+        table.put_chain("outbound", f"{_TCP_OR_UDP} masquerade to :{low_ports}", "masquerade")
         into_tunnel = f"oifname {self._tunnel} ip saddr != {node.network.range}"
         table.put_chain(
             "nat_source",
@@ -265,6 +272,7 @@ class Ruleset:
         )
         table.put_chain(
             "input",
+            f"iifname {ANY_NODE} {self._is_vxlan} drop",
             f"iifname != {self._ours} accept",
             _ESTABLISHED,
             f"ip daddr {node.gateway} {_TCP_OR_UDP} th dport {node.dns_port} accept",

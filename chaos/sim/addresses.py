@@ -12,7 +12,7 @@ from agents.network.addresses import AddressPool
 from agents.network.overlay import NodeCatalog
 from agents.sandboxer.linux.network import NetworkAttachment, VethConfig
 from agents.sandboxer.spec import Spec
-from scheduler.model.agent_protocol import Key
+from scheduler.model.agent_protocol import Key, ProbeReply, ProbeRequest
 from scheduler.model.catalog import CatalogUpdate
 
 
@@ -54,6 +54,10 @@ class SimNodeNetwork:
     def on_provisional_catalog(self, update: CatalogUpdate) -> None:
         """Take a page of a fork's overlay."""
         self._catalogs.on_provisional(update)
+
+    async def probe(self, request: ProbeRequest) -> ProbeReply:
+        """Refuse: no packets flow between simulated workloads."""
+        return ProbeReply(request.id, failure="the simulator has no workload traffic")
 
     def drop_provisional_catalog(self) -> None:
         """Forget what is left of a fork's overlay."""

@@ -253,7 +253,7 @@ async def test_policy_holds_on_every_path(world: World) -> None:
 
     # A workload that calls another node's host port does not pass for its own node.
     listener = outside.socket(port=61000)
-    assert denied[0].connect(THERE, 61000) == "open"
+    assert denied[0].connect(STRANGER, 61000) == "open", "it may be a second address of that node"
     connection, (source, port) = listener.accept()
     connection.close()
     masqueraded = outside.socket(socket.SOCK_DGRAM, port, THERE)
@@ -281,6 +281,31 @@ async def test_egress_rules_allow_only_what_they_name_and_dns(world: World) -> N
     assert client.connect(node.gateway, 53) == "open"
     client.socket(port=80)
     assert web.connect(client.address, 80) == "open", "replies pass"
+
+
+async def test_rule_for_all_workloads_does_not_open_the_nodes(world: World) -> None:
+    await world.publish(policies=(Policy("n/client", egress=(NetworkRule("*"),)),))
+    client = await world.nodes[0].run("n/client.0")
+    world.outside.socket(port=80)
+    assert client.connect(REMOTE.address, 80) == "open"
+    assert client.connect("10.200.9.1", 80, timeout_s=SILENCE_S) == "dropped"
+
+
+async def test_translated_reply_cannot_become_a_packet_for_the_tunnel(world: World) -> None:
+    """A second flow from the tunnel's port collides after translation, so the workload sees another source port."""
+    await world.publish()
+    ports = tuple(PortMapping("", "UDP", 9, number) for number in (7000, 7001))
+    echo = (await world.nodes[0].run("n/echo.0", ports)).socket(socket.SOCK_DGRAM, 9)
+    with world.outside.namespace.entered():
+        shell("ip link delete vx")
+    tunnel = world.outside.socket(socket.SOCK_DGRAM, 4789, THERE)
+    for port in (7000, 7001):
+        tunnel.sendto(b"hello", (HERE, port))
+        _, peer = echo.recvfrom(99)
+    assert peer[1] != 4789
+    for data in (vxlan_packet("10.200.1.1", REMOTE.address, b"forged"), b"honest"):
+        echo.sendto(data, peer)
+    assert tunnel.recv(999) == b"honest"
 
 
 def vxlan_packet(source: str, destination: str, text: bytes) -> bytes:

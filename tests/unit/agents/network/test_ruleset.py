@@ -215,6 +215,15 @@ def test_rules_times_ports_times_workloads_stay_within_the_budget() -> None:
     assert len(rules.table.elements("ingress")) == len(rules.table.elements("egress")) == 200
 
 
+def test_excluded_ranges_count_against_the_budget() -> None:
+    excluded = tuple(f"192.0.2.{n}/32" for n in range(32))
+    many = tuple(
+        NetworkRule(cidr=f"192.0.0.0/{n % 8}", excluded=excluded, ports=tuple(range(64 * n + 1, 64 * n + 65)))
+        for n in range(64)
+    )
+    assert len(made(workloads=(LOCAL,), policies=(Policy("n/db", many),)).table.take_all()) < 500_000
+
+
 def test_job_cannot_forge_its_name_or_namespace_with_labels() -> None:
     forged = JobEntry("m/evil", (("skerry/job", "web"), ("kubernetes.io/metadata.name", "n")))
     policy = Policy("n/db", (NetworkRule("n"), NetworkRule("*", {"skerry/job": "web"})))
