@@ -18,7 +18,7 @@ import dns.rcode
 
 from agents.network.resolver_process import host_resolvers
 
-TASKS_MAX, TASKS_PER_CLIENT_MAX = 512, 64
+TASKS_MAX, TASKS_PER_NAMESPACE_MAX, TASKS_PER_CLIENT_MAX = 512, 128, 64
 """Limits on open TCP connections plus forwarded UDP queries."""
 UPSTREAM_TIMEOUT_S: Final = 1.5
 """Three servers can be tried within the 5 s that glibc waits."""
@@ -35,7 +35,8 @@ Resolve = Callable[[dns.message.Message, str], dns.message.Message | None]
 class DnsServer:
     """Serve the clients in `clients` on the sockets that `resolver_process.listen` has returned.
 
-    `upstream` are the name servers to forward to. Empty means the host's.
+    `upstream` are the name servers to forward to. Empty means the host's. `namespace_of` takes a client's address. By
+    default, each client counts as a namespace of its own.
     """
 
     def __init__(
@@ -45,12 +46,13 @@ class DnsServer:
         clients: IPv4Network,
         resolve: Resolve,
         upstream: Sequence[str] = (),
+        namespace_of: Callable[[str], str] = str,
     ) -> None:
-        self._clients, self._resolve, self._upstream = clients, resolve, upstream
+        self._clients, self._resolve, self._upstream, self._namespace_of = clients, resolve, upstream, namespace_of
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
         self._turn = asyncio.Lock()
-        self._busy: Counter[str] = Counter()
+        self._client_tasks, self._namespace_tasks = Counter[str](), Counter[str]()
         self._tcp, self._udp = tcp, udp
         self.port: int = tcp.getsockname()[1]
         for listener, readable in ((self._tcp, self._accept), (self._udp, self._receive)):
@@ -67,15 +69,22 @@ class DnsServer:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _spawn(self, client: str, work: Coroutine[Any, Any, None]) -> bool:
-        if len(self._tasks) >= TASKS_MAX or self._busy[client] >= TASKS_PER_CLIENT_MAX:
+        namespace = self._namespace_of(client)
+        if (
+            len(self._tasks) >= TASKS_MAX
+            or self._namespace_tasks[namespace] >= TASKS_PER_NAMESPACE_MAX
+            or self._client_tasks[client] >= TASKS_PER_CLIENT_MAX
+        ):
             work.close()
             return False
 
         def done(task: asyncio.Task[None]) -> None:
             self._tasks.discard(task)
-            self._busy[client] -= 1
+            self._client_tasks[client] -= 1
+            self._namespace_tasks[namespace] -= 1
 
-        self._busy[client] += 1
+        self._client_tasks[client] += 1
+        self._namespace_tasks[namespace] += 1
         self._tasks.add(task := self._loop.create_task(work))
         task.add_done_callback(done)
         return True

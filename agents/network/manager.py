@@ -25,7 +25,8 @@ from agents.network.addresses import AddressPool
 from agents.network.policy import LocalWorkload, policies_of
 from agents.network.probe import probe_peers
 from agents.network.resolver_process import DOMAIN, ResolverOptions, ensure_resolver, host_resolvers, resolv_conf
-from agents.network.ruleset import STALE_FLOWS_MAX, ConntrackFilter, Node, Ruleset
+from agents.network.ruleset import STALE_FLOWS_MAX, ConntrackFilter, Node, Ruleset, flows_of
+from agents.network.table import Table
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.network import BRIDGE, GATEWAY_OFFSET, HOST, HOST_FALLBACK, NONE, Bridge, tunnel_name
 from agents.sandboxer.spec import Mount
@@ -41,6 +42,8 @@ log = structlog.get_logger(__name__)
 CHECK_INTERVAL_S: Final = 1.0
 SLOW_CHECK_EVERY: Final = 5
 """The host's own chains and the routes can be many, so only every fifth check lists them."""
+LISTED_ELEMENTS_MAX: Final = 10_000
+"""Updates wait while nft lists the table, so the check of a larger table covers only its chains, rules and sets."""
 RESOLVER_EXITS_MAX: Final = 3
 INCOMPLETE_HOLD_S: Final = 300.0
 """The least time between two changes of the warning about incomplete rules. Each change makes the agent reconnect."""
@@ -87,8 +90,6 @@ class NodeNetwork:
         """Whether the bridge, the route to the range and the DNS server are known to exist."""
         self._is_table_current = False
         """Whether the kernel has the last script, so that the next needs to hold only the changes."""
-        self._listing = ""
-        """The table as nft listed it after the last update. "" until it has been listed."""
         self._resolver_exits = 0
         """How many checks in a row have found the DNS server dead."""
         self._generation = 0
@@ -208,13 +209,16 @@ class NodeNetwork:
         key, address = (assignment.allocation, assignment.epoch), launch.spec.get("address", "")
         if address:
             self._reserve(key, assignment.ports)
-        self._workloads[key] = LocalWorkload(*key, address, assignment.ports, assignment.labels)
+        local = self._workloads[key] = LocalWorkload(*key, address, assignment.ports, assignment.labels)
         self._changed.set()
         await asyncio.shield(self._update())
         if self._failure:
             raise NodeFault(f"preparing its network: {self._failure}")
         if self._rules is None:
             raise PrestartDelayed("waiting for the node's subnet", first_s=0.05, longest_s=2.0)
+        if address and policies_of(self.catalog, local, self.catalog.policies.values()):
+            # The rules let established flows pass, which must not include those of the address's previous owner.
+            await asyncio.gather(*map(self._delete_flows, flows_of(address)))
         try:
             resolv_conf_path = self._resolv_conf(self._rules.node.gateway, workload.namespace)
         except OSError as error:
@@ -372,7 +376,6 @@ class NodeNetwork:
         if not script:
             return
         await host.run("nft", "-f", "-", script=script)
-        self._listing = ""
         if host.generation() == self._generation + 1:  # nobody else has changed anything
             self._generation += 1
 
@@ -442,7 +445,7 @@ class NodeNetwork:
             with contextlib.suppress(OSError):  # the next check tries again
                 if (generation := host.generation()) != self._generation:
                     self._generation, self._firewall_changed = generation, True
-                    await self._check_table()
+                    await self._check_table(self._rules.table)
 
     def _check_resolver(self) -> None:
         self._resolver_exits = 0 if firewall.resolver_pid(self._bridge.name) else self._resolver_exits + 1
@@ -459,15 +462,18 @@ class NodeNetwork:
         self._saved_workloads = None
         self._changed.set()
 
-    async def _check_table(self) -> None:
+    async def _check_table(self, table: Table) -> None:
+        if not self._is_table_current:
+            return
+        with_elements = table.element_count <= LISTED_ELEMENTS_MAX
+        options = ("--handle",) if with_elements else ("--handle", "--terse")
         try:
-            listing = await host.run("nft", "--terse", "list", "table", "inet", self._bridge.name)
+            listing = await host.run("nft", *options, "list", "table", "inet", table.name)
         except OSError:
             listing = ""
-        if "masquerade" not in listing or self._listing not in ("", listing):
-            log.warning("repairing the network rules, which another program has changed", table=self._bridge.name)
+        if not table.is_listed_in(listing, with_elements=with_elements):
+            log.warning("repairing the network rules, which another program has changed", table=table.name)
             self._invalidate()
-        self._listing = listing
 
     async def _check_routes(self) -> None:
         async with self._lock:
@@ -505,13 +511,16 @@ class NodeNetwork:
                 flow = flows.popleft()
                 if flows:
                     self._stale_flows[namespace] = flows
-                try:
-                    await host.run("conntrack", "-D", *flow)
-                except FileNotFoundError:
-                    self._warn("conntrack", "UDP flows can stay with a stopped endpoint: install conntrack")
-                except OSError:
-                    continue  # it also fails if nothing matches
+                await self._delete_flows(flow)
             await asyncio.sleep(CHECK_INTERVAL_S / 4)
+
+    async def _delete_flows(self, flows: ConntrackFilter) -> None:
+        try:
+            await host.run("conntrack", "-D", *flows)
+        except FileNotFoundError:
+            self._warn("conntrack", "UDP flows can outlast a stopped allocation, and evade policies: install conntrack")
+        except OSError:
+            return  # it also fails if nothing matches
 
 
 def port_variables(ports: tuple[PortMapping, ...], *, on_host: bool) -> dict[str, str]:

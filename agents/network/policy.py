@@ -136,6 +136,11 @@ class Enforcer:
         """The namespaces that exceed their budget."""
         return sorted(name for name, namespace in self._namespaces.items() if namespace.is_incomplete)
 
+    def is_peer(self, key: Key) -> bool:
+        """Return whether a rule of a local workload selects an endpoint."""
+        scopes = key[0].partition("/")[0], ALL_NAMESPACES
+        return any(key in peers.element_of for scope in scopes for peers in self._peers_in.get(scope, {}).values())
+
     def update(
         self, delta: CatalogUpdate, changed: Mapping[str, Collection[Key]], workloads: Iterable[LocalWorkload]
     ) -> None:
@@ -219,12 +224,15 @@ class Enforcer:
         else:
             peers.is_truncated = True
 
-    def _candidates(self, selection: _Selection) -> Collection[str]:
-        """Return few jobs that include all those of a selection."""
-        labels = [(each.key, each.values[0]) for each in selection.requirements if _is_equality(each)]
+    def _candidates(self, selection: _Selection) -> list[Collection[str]]:
+        """Return groups of few jobs that together include all those of a selection."""
+        required = [(each.key, each.values) for each in selection.requirements if each.operator == "In"]
         if selection.namespace != ALL_NAMESPACES:
-            labels.append((NAMESPACE_NAME, selection.namespace))
-        return min((self._labels, *(self._jobs_with.get(label, {}) for label in labels)), key=len)
+            required.append((NAMESPACE_NAME, (selection.namespace,)))
+        choices: list[list[Collection[str]]] = [[self._labels]]
+        for key, values in required:
+            choices.append([self._jobs_with.get((key, value), {}) for value in dict.fromkeys(values)])
+        return min(choices, key=lambda groups: sum(map(len, groups)))
 
     def _peers(self, namespace: _Namespace, old: _Namespace, selection: _Selection) -> str:
         """Return the name of a selection's set, or "" if the budget does not allow one. It is reused from `old`."""
@@ -235,13 +243,14 @@ class Enforcer:
             peers.owner = namespace
             namespace.peers[selection] = old.peers.pop(selection)
             return peers.name
-        jobs = self._candidates(selection)
-        if not self._spend(namespace, SET_COST + len(jobs)):
+        groups = self._candidates(selection)
+        search_cost = SET_COST + sum(map(len, groups))
+        if not self._spend(namespace, search_cost):
             return ""
-        peers = _Peers(f"peers{next(self._numbers)}", selection, namespace, SET_COST + len(jobs))
+        peers = _Peers(f"peers{next(self._numbers)}", selection, namespace, search_cost)
         namespace.peers[selection] = self._peers_in[selection.namespace][peers.name] = peers
         self._table.put_set(peers.name, "type ipv4_addr" + (" . inet_proto . inet_service" if selection.port else ""))
-        for job in jobs:
+        for job in itertools.chain(*groups):
             labels = self._labels[job]
             is_in_scope = selection.namespace in (ALL_NAMESPACES, labels[NAMESPACE_NAME])
             if is_in_scope and matches(selection.requirements, labels) and not peers.is_truncated:
@@ -331,10 +340,6 @@ class Enforcer:
 def _cost_of(match: str) -> int:
     """Return what a rule counts against the budget. Each excluded range is as much work for nft as another rule."""
     return RULE_COST * (1 + match.count("!="))
-
-
-def _is_equality(requirement: Requirement) -> bool:
-    return requirement.operator == "In" and len(requirement.values) == 1
 
 
 def _named_port(ports: Iterable[PortMapping], match: PortMatch) -> PortMapping | None:

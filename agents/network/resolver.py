@@ -49,13 +49,17 @@ class Resolver:
     def resolve(self, query: dns.message.Message, client: str) -> dns.message.Message | None:
         """See `dns_server.Resolve`."""
         self.refresh()
-        return self._zone.answer(query, self._namespace_of.get(client, "default"))
+        return self._zone.answer(query, self.namespace_of(client))
+
+    def namespace_of(self, client: str) -> str:
+        """Return the namespace of the workload with an address."""
+        return self._namespace_of.get(client, "default")
 
 
 async def serve(options: ResolverOptions, tcp: socket.socket, udp: socket.socket) -> None:
     """Serve until the node's network or data directory has been removed."""
     resolver = Resolver(options)
-    server = DnsServer(tcp, udp, IPv4Network(options.subnet), resolver.resolve, options.upstream)
+    server = DnsServer(tcp, udp, IPv4Network(options.subnet), resolver.resolve, options.upstream, resolver.namespace_of)
     while _is_needed(options):
         resolver.refresh()  # so that the first query after a quiet time finds no backlog
         await asyncio.sleep(CHECK_INTERVAL_S)

@@ -122,13 +122,17 @@ class Ruleset:
             By namespace, the conntrack filters for the flows that would otherwise keep going to the wrong place.
         """
         self._update_nodes(delta)
+        stale: defaultdict[str, list[ConntrackFilter]] = defaultdict(list)
+        for key in filter(self.enforcer.is_peer, delta.gone_endpoints):
+            # The address's next owner could continue these flows. TCP connections end with their process.
+            if endpoint := self.catalog.endpoint(key):
+                stale[key[0].partition("/")[0]] += [("-p", "udp", *each) for each in flows_of(endpoint.address)]
         self.catalog.merge(delta)
         before, self._workloads = self._workloads, {(each.allocation, each.epoch): each for each in workloads}
         changed: defaultdict[str, list[Key]] = defaultdict(list)
         started_or_ended = sorted(before.keys() ^ self._workloads.keys())
         for key in (*delta.gone_endpoints, *((e.allocation, e.epoch) for e in delta.endpoints), *started_or_ended):
             changed[key[0].rpartition(".")[0]].append(key)
-        stale: defaultdict[str, list[ConntrackFilter]] = defaultdict(list)
         if started_or_ended:
             self._publish_host_ports(stale)
         for flow, change in self._balancer.update(delta, changed).items():
@@ -305,6 +309,11 @@ def _removed_flows(flow: Flow) -> list[ConntrackFilter]:
     original = "-p", flow.protocol, "--dport", str(flow.port), "--dst-nat"
     reply = "--reply-src", flow.target.address, "--reply-port-src", str(flow.target.port)
     return [(*original, *reply, *(("--state", "SYN_SENT") if flow.protocol == "tcp" else ()))]
+
+
+def flows_of(address: str) -> list[ConntrackFilter]:
+    """Return the filters for the flows from and to an address, including those that were translated to it."""
+    return [("--orig-src", address), ("--reply-src", address)]
 
 
 def uplink_guard(uplinks: Iterable[str]) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -62,6 +63,20 @@ class Table:
     def elements(self, name: str) -> dict[str, str]:
         """Return the elements of a set or map. Do not change them."""
         return self._elements[name]
+
+    @property
+    def element_count(self) -> int:
+        """The number of elements in all sets and maps."""
+        return sum(map(len, self._elements.values()))
+
+    def is_listed_in(self, listing: str, *, with_elements: bool) -> bool:
+        """Return whether the output of ``nft --handle list table`` has as many chains, rules and sets as it should.
+
+        nft rewords what it lists, so the text cannot be compared. `with_elements` counts the sets' elements too.
+        """
+        objects = 1 + len(self._sets) + sum(1 + len(chain.rules) for chain in self._chains.values())
+        elements = sum(1 + text.count(",") for text in re.findall(r"\belements = \{([^}]*)\}", listing))
+        return listing.count("# handle ") == objects and (not with_elements or elements == self.element_count)
 
     def take_all(self) -> str:
         """Return a script that atomically replaces the table, whether or not it exists."""

@@ -70,7 +70,7 @@ class ClusterSection(_Section, frozen=True):
 
 
 class NetworkSection(_Section, frozen=True):
-    """The workload network. Set it the same on all replicas. The first three are fixed once a node has a subnet."""
+    """The workload network, the same on all replicas. Only ``name_all_jobs`` can change once a node has a subnet."""
 
     range: Annotated[
         Subnet, Meta(description="addresses of workloads; no route of any node may overlap it", min_length=1)

@@ -229,6 +229,12 @@ def namespaced_argument(name: str, metavar: str, **attributes: Any) -> Callable[
     return lambda command: click.argument(name, metavar=metavar, callback=qualify, **attributes)(option(command))
 
 
+def split_name(name: str) -> tuple[str, str]:
+    """Return the namespace and the bare name of a `namespaced_argument`."""
+    namespace, _, bare = name.rpartition("/")
+    return namespace or "default", bare
+
+
 def wait_options(help_text: str, default_s: float) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Return a decorator that adds ``--wait`` and ``--wait-timeout``."""
     wait = click.option("--wait/--no-wait", "wait", default=False, help=help_text)

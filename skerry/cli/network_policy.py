@@ -13,6 +13,7 @@ from skerry.cli.common import (
     namespaced_argument,
     print_list,
     print_result,
+    split_name,
     target_options,
     watch_option,
 )
@@ -62,7 +63,7 @@ def show_policy(target: Target, name: str) -> int:
     Examples:
       skerry network-policy show default-deny
     """
-    response = call(target, lambda client: client.network_policy(*_split(name)))
+    response = call(target, lambda client: client.network_policy(*split_name(name)))
     if target.output == "json":
         print_json(response)
         return 0
@@ -85,16 +86,11 @@ def remove_policy(target: Target, name: str) -> int:
     """
 
     async def remove(client: Client) -> dict[str, Any]:
-        await client.network_policy(*_split(name))  # report a misspelt name
-        return await client.remove_network_policy(*_split(name))
+        await client.network_policy(*split_name(name))  # report a misspelt name
+        return await client.remove_network_policy(*split_name(name))
 
     response = call(target, remove)
     return print_result(target, response, f"network policy {response['policy']}: removed")
-
-
-def _split(name: str) -> tuple[str, str]:
-    namespace, _, short = name.rpartition("/")
-    return namespace or "default", short
 
 
 def _selected(spec: dict[str, Any]) -> str:

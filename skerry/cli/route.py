@@ -19,6 +19,7 @@ from skerry.cli.common import (
     namespaced_argument,
     print_list,
     print_result,
+    split_name,
     target_options,
     watch_option,
 )
@@ -112,7 +113,7 @@ def show_route(target: Target, name: str) -> int:
     Examples:
       skerry route show web
     """
-    response = call(target, lambda client: client.route(*_split(name)))
+    response = call(target, lambda client: client.route(*split_name(name)))
     if target.output == "json":
         print_json(response)
         return 0
@@ -139,16 +140,11 @@ def remove_route(target: Target, name: str) -> int:
     """
 
     async def remove(client: Client) -> dict[str, Any]:
-        await client.route(*_split(name))  # report a misspelt name
-        return await client.remove_route(*_split(name))
+        await client.route(*split_name(name))  # report a misspelt name
+        return await client.remove_route(*split_name(name))
 
     response = call(target, remove)
     return print_result(target, response, f"route {response['route']}: removed")
-
-
-def _split(name: str) -> tuple[str, str]:
-    namespace, _, short = name.rpartition("/")
-    return namespace or "default", short
 
 
 def _backend(row: dict[str, Any]) -> str:

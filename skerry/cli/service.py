@@ -13,6 +13,7 @@ from skerry.cli.common import (
     namespaced_argument,
     print_list,
     print_result,
+    split_name,
     target_options,
     watch_option,
 )
@@ -61,7 +62,7 @@ def show_service(target: Target, name: str) -> int:
     Examples:
       skerry service show web
     """
-    response = call(target, lambda client: client.service(*_split(name)))
+    response = call(target, lambda client: client.service(*split_name(name)))
     if target.output == "json":
         print_json(response)
         return 0
@@ -98,13 +99,13 @@ def remove_service(target: Target, name: str) -> int:
     """
 
     async def remove(client: Client) -> dict[str, Any]:
-        current = await client.service(*_split(name))
+        current = await client.service(*split_name(name))
         if not current["selector"]:
             raise UsageError(
                 f"{current['service']} is the service of the job with that name",
                 hint=f"remove the job's ports, or run `skerry stop {name}`",
             )
-        return await client.remove_service(*_split(name))
+        return await client.remove_service(*split_name(name))
 
     response = call(target, remove)
     return print_result(target, response, f"service {response['service']}: removed")
@@ -124,11 +125,6 @@ def forget_gateway(target: Target, name: str) -> int:
       skerry service forget-gateway edge-2
     """
     return print_result(target, call(target, lambda client: client.forget_gateway(name)), f"gateway {name}: forgotten")
-
-
-def _split(name: str) -> tuple[str, str]:
-    namespace, _, short = name.rpartition("/")
-    return namespace or "default", short
 
 
 def _format_ports(row: dict[str, Any]) -> str:

@@ -14,6 +14,7 @@ from skerry.cli.common import (
     namespaced_argument,
     print_list,
     print_result,
+    split_name,
     target_options,
     watch_option,
 )
@@ -81,7 +82,7 @@ def remove_volume(target: Target, name: str, node: str) -> int:
       skerry volume rm data
       skerry volume rm shop/data --node a2
     """
-    namespace, bare = _split(name)
+    namespace, bare = split_name(name)
     copies = _copies(target, namespace, bare)
     chosen = _choose(name, copies, node)
     unknown_on = chosen["node"] if chosen and chosen["state"] == VolumeState.UNKNOWN else ""
@@ -103,17 +104,12 @@ def adopt_volume(target: Target, name: str, node: str) -> int:
     Examples:
       skerry volume adopt shop/data
     """
-    namespace, bare = _split(name)
+    namespace, bare = split_name(name)
     unknown = [each for each in _copies(target, namespace, bare) if each["state"] == VolumeState.UNKNOWN]
     if (chosen := _choose(name, unknown, node)) is None:
         raise UsageError(f"there is no unknown volume {name}", hint="see `skerry volume ls`")
     response = call(target, lambda client: client.adopt_volume(bare, chosen["node"], namespace=namespace))
     return print_result(target, response, f"volume {name}: {response['outcome']}")
-
-
-def _split(name: str) -> tuple[str, str]:
-    namespace, _, bare = name.rpartition("/")
-    return namespace or "default", bare
 
 
 def _copies(target: Target, namespace: str, name: str) -> list[dict[str, Any]]:

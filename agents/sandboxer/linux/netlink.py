@@ -19,7 +19,7 @@ _REQUEST, _ACK, _DUMP, _CREATE, _EXCLUSIVE, _APPEND = 0x1, 0x4, 0x300, 0x400, 0x
 _NAME, _LINK_INFO, _NETNS_FD, _ALIAS, _FAMILIES = 3, 18, 28, 20, 26
 _NESTED, _INET_CONF, _FORWARDING, _ROUTE_LOCALNET = 0x8000, 1, 1, 26
 _INFO_KIND, _INFO_DATA, _VETH_PEER = 1, 2, 1
-_DEL_ROUTE, _NEW_NEIGHBOUR, _DEL_NEIGHBOUR, _REPLACE = 25, 28, 29, 0x100
+_DEL_ADDRESS, _DEL_ROUTE, _NEW_NEIGHBOUR, _DEL_NEIGHBOUR, _REPLACE = 21, 25, 28, 29, 0x100
 _HARDWARE_ADDRESS, _MTU = 1, 4
 _VXLAN_ID, _VXLAN_LOCAL, _VXLAN_LEARNING, _VXLAN_PORT = 1, 4, 7, 15
 _NEIGHBOUR_ADDRESS, _NEIGHBOUR_HARDWARE, _PERMANENT, _SELF, _AF_BRIDGE = 1, 2, 0x80, 0x2, 7
@@ -164,13 +164,14 @@ class Netlink:
 
     def add_address(self, index: int, address: str, prefix: int) -> None:
         """Add an IPv4 address to an interface. Idempotent."""
-        packed = IPv4Address(address).packed
-        body = struct.pack("=BBBBi", socket.AF_INET, prefix, 0, _UNIVERSE, index)
-        body += _attribute(_LOCAL, packed) + _attribute(_ADDRESS, packed)
         try:
-            self._request(_NEW_ADDRESS, _CREATE | _EXCLUSIVE, body)
+            self._request(_NEW_ADDRESS, _CREATE | _EXCLUSIVE, _address(index, address, prefix))
         except FileExistsError:
             return
+
+    def remove_address(self, index: int, address: str, prefix: int) -> None:
+        """Remove an IPv4 address from an interface. Raises OSError (EADDRNOTAVAIL) if it does not have it."""
+        self._request(_DEL_ADDRESS, 0, _address(index, address, prefix))
 
     def interfaces(self) -> list[Interface]:
         """Return all interfaces in this namespace."""
@@ -230,6 +231,12 @@ def _route(destination: str, kind: int, scope: int = _UNIVERSE, flags: int = 0) 
     network = IPv4Network(destination)
     body = _ROUTE.pack(socket.AF_INET, network.prefixlen, 0, 0, _MAIN_TABLE, _STATIC, scope, kind, flags)
     return body + _attribute(_DESTINATION, network.network_address.packed)
+
+
+def _address(index: int, address: str, prefix: int) -> bytes:
+    packed = IPv4Address(address).packed
+    header = struct.pack("=BBBBi", socket.AF_INET, prefix, 0, _UNIVERSE, index)
+    return header + _attribute(_LOCAL, packed) + _attribute(_ADDRESS, packed)
 
 
 def _integer(fields: dict[int, bytes], kind: int) -> int:

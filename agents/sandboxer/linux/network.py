@@ -132,8 +132,7 @@ class Bridge:
         """Create the bridge unless it exists with this subnet, and return its index. Raises OSError."""
         with contextlib.closing(Netlink()) as netlink:
             if self.subnet() != subnet:
-                if (found := self._find()) is not None:
-                    netlink.remove(found.index)
+                self._remove_bridge(netlink)
                 netlink.add_bridge(self.name, f"{self._owner}{subnet}")
             index = netlink.index(self.name)
             netlink.set_up(index)
@@ -165,12 +164,10 @@ class Bridge:
         A cluster's last node on a machine also removes the tunnel. The very last one turns forwarding off again.
         """
         self.remove_veths(set())
-        found = self._find()
-        if found is None and not firewall.has_state(self.name):
+        if self._find() is None and not firewall.has_state(self.name):
             return False
         with contextlib.closing(Netlink()) as netlink:
-            if found is not None:
-                netlink.remove(found.index)
+            self._remove_bridge(netlink)
             left = netlink.interfaces()
             if not any(item.alias.startswith(self._cluster_owner) for item in left):
                 with contextlib.suppress(OSError):  # there is none, or another node is removing it too
@@ -181,6 +178,14 @@ class Bridge:
             self.remove_range_route(netlink)
         firewall.remove(self.name)
         return True
+
+    def _remove_bridge(self, netlink: Netlink) -> None:
+        """Remove the bridge, and its gateway address from the tunnel, which other nodes on this machine may share."""
+        if (subnet := self.subnet()) is not None:
+            with contextlib.suppress(OSError):  # there is no tunnel, or it lacks the address
+                netlink.remove_address(netlink.index(self._tunnel), str(subnet[GATEWAY_OFFSET]), 32)
+        if (found := self._find()) is not None:
+            netlink.remove(found.index)
 
     def _find(self) -> Interface | None:
         """Return this node's bridge, or None. Raises NetworkUnavailable if the name belongs to another owner."""

@@ -291,6 +291,63 @@ async def test_rule_for_all_workloads_does_not_open_the_nodes(world: World) -> N
     assert client.connect("10.200.9.1", 80, timeout_s=SILENCE_S) == "dropped"
 
 
+async def test_next_owner_of_an_address_does_not_inherit_its_flows(world: World) -> None:
+    await world.publish(policies=(Policy("n/db", ()),))
+    node = world.nodes[0]
+    attacker, first = await node.run("m/attacker.0"), await node.run("m/first.0")
+    sender, echo = attacker.socket(socket.SOCK_DGRAM), first.socket(socket.SOCK_DGRAM, 7)
+    sender.sendto(b"ping", (first.address, 7))
+    echo.sendto(*echo.recvfrom(9))
+    assert sender.recv(9) == b"ping"
+    await node.rig.client.stop("m/first.0", 1, 0)
+    await node.rig.exited("m/first.0")
+    node.network.retain([("m/attacker.0", 1)])
+    node.network.addresses.adopt({("n/db.0", 1): first.address})  # as if no other address were free
+    listener = (await node.run("n/db.0")).socket(socket.SOCK_DGRAM, 7)
+    sender.sendto(b"attacker", (first.address, 7))
+    world.machine.socket(socket.SOCK_DGRAM).sendto(b"node", (first.address, 7))
+    assert listener.recv(9) == b"node"
+
+
+async def test_flows_of_an_allowed_peer_end_with_the_peer(world: World) -> None:
+    policies = (Policy("n/db", (NetworkRule("n"),)),)
+    await world.publish(REMOTE, policies=policies)
+    db = await world.nodes[0].run("n/db.0")
+    echo, sender = db.socket(socket.SOCK_DGRAM, 7), world.outside.socket(socket.SOCK_DGRAM, address=REMOTE.address)
+    sender.sendto(b"ping", (db.address, 7))
+    echo.sendto(*echo.recvfrom(9))
+    assert sender.recv(9) == b"ping"
+    await world.publish(policies=policies)
+
+    def is_denied() -> bool:
+        sender.sendto(b"successor", (db.address, 7))
+        world.outside.socket(socket.SOCK_DGRAM, address="10.200.9.1").sendto(b"node", (db.address, 7))
+        return not list(iter(lambda: echo.recv(9), b"node"))
+
+    await until(is_denied, "whoever has the address next is denied")
+
+
+async def test_node_with_another_subnet_gives_up_its_old_address(world: World) -> None:
+    await world.publish()
+    node = world.nodes[0]
+    node.subnet = NETWORK.subnet(7)
+    await world.publish()
+    assert "10.200.7.1/32" in shell(f"ip address show dev {tunnel_name(CLUSTER)}")
+    assert "10.200.1." not in shell("ip address; ip route show table all")
+
+
+@pytest.mark.parametrize("damage", ["flush chain inet {} forward", "flush map inet {} ingress"])
+async def test_rules_that_are_removed_right_after_an_update_are_restored(world: World, damage: str) -> None:
+    await world.publish()
+    node = world.nodes[0]
+    db, client = await node.run("n/db.0"), await node.run("n/client.0")
+    await world.nodes[1].network.freeze()  # its changes would make the first node list its table
+    await world.publish(policies=(Policy("n/db", ()),))
+    shell(f"nft {damage.format(bridge_name(CLUSTER, node.rig.node))}")
+    assert client.connect(db.address, 80) == "refused"
+    await until(lambda: client.connect(db.address, 80, timeout_s=SILENCE_S) == "dropped", "the policy holds again")
+
+
 async def test_translated_reply_cannot_become_a_packet_for_the_tunnel(world: World) -> None:
     """A second flow from the tunnel's port collides after translation, so the workload sees another source port."""
     await world.publish()
@@ -469,3 +526,5 @@ def test_kernel_accepts_every_incremental_change(isolated: None) -> None:
         return sorted(re.findall(r"[\w.]+(?: [.:] [\w.]+)*", shell("nft list ruleset")))
 
     assert listing(script) == listing(rules.table.take_all())
+    assert rules.table.is_listed_in(shell("nft --handle list ruleset"), with_elements=True)
+    assert rules.table.is_listed_in(shell("nft --handle --terse list ruleset"), with_elements=False)

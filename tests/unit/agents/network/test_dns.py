@@ -137,6 +137,24 @@ async def test_server_truncates_ignores_strangers_and_bounds_connections(monkeyp
     await server.close()
 
 
+async def test_one_namespace_cannot_take_all_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dns_server, "TASKS_PER_NAMESPACE_MAX", 2)
+    namespaces = {"127.0.0.2": "greedy", "127.0.0.3": "greedy", "127.0.0.4": "greedy", "127.0.0.5": "other"}
+    server = DnsServer(*listen("127.0.0.1", 0), IPv4Network("127.0.0.0/24"), resolve, (), namespaces.__getitem__)
+    is_served = []
+    with contextlib.ExitStack() as stack:
+        for client in namespaces:
+            reader, writer = await asyncio.open_connection("127.0.0.1", server.port, local_addr=(client, 0))
+            stack.callback(writer.close)
+            writer.write(dns.message.make_query("redis", "A").to_wire(prepend_length=True))
+            try:
+                is_served.append(bool(await reader.read(1)))
+            except ConnectionResetError:
+                is_served.append(False)
+    assert is_served == [True, True, False, True]
+    await server.close()
+
+
 async def test_query_that_is_expensive_to_parse_is_not_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
     plain = dns.message.make_query("redis", "A", use_edns=0, pad=128).to_wire()
     assert dns_server._parse(plain) is not None

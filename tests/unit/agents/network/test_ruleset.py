@@ -20,7 +20,7 @@ from scheduler.model.agent_protocol import Assignment
 from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, JobEntry, Policy, Service, ServicePort
 from scheduler.model.network import NodeSubnet
 from scheduler.model.task import Task
-from scheduler.model.types import Limits, NetworkRule, PortMapping, PortMatch, Workload, matches
+from scheduler.model.types import Limits, NetworkRule, PortMapping, PortMatch, Requirement, Workload, matches
 from tests.support.catalogs import NODE, history
 
 VIP = "242.64.0.1"
@@ -204,6 +204,17 @@ def test_policy_beyond_the_budget_denies_and_recovers() -> None:
     rules.update(CatalogUpdate(0, 2, 1, gone_endpoints=tuple((f"n/web.{n}", 1) for n in range(190))), [LOCAL, other])
     assert rules.enforcer.incomplete == []
     assert allowed(rules.table, "ingress", LOCAL.address, peers[-1].address, "tcp", 80)
+
+
+def test_jobs_of_unselected_namespaces_do_not_count_against_the_budget() -> None:
+    selector = Requirement("kubernetes.io/metadata.name", "In", ("a", "b"))
+    policy = Policy("n/db", (NetworkRule("*", expressions=(selector,)),))
+    peers = endpoint("a/web", 1), endpoint("b/web", 2)
+    others = tuple(endpoint(f"other/job{number}", number) for number in range(3, 250))
+    rules = made(replace(NODE, namespace_entries=256), (LOCAL,), endpoints=(*peers, *others), policies=(policy,))
+    assert rules.enforcer.incomplete == []
+    assert all(allowed(rules.table, "ingress", LOCAL.address, each.address, "tcp", 80) for each in peers)
+    assert not allowed(rules.table, "ingress", LOCAL.address, others[0].address, "tcp", 80)
 
 
 def test_rules_times_ports_times_workloads_stay_within_the_budget() -> None:
