@@ -290,7 +290,8 @@ class Cluster:
         return {
             "SKERRY_CLUSTER_NAME": "bench",
             "SKERRY_CLUSTER_SHARD_OWNERS_MAX": str(self._owners),
-            "SKERRY_NETWORK_NAME_ALL_JOBS": "false",  # as the networking guide advises for large clusters
+            # The networking guide advises this for large or busy clusters. The variable shows what the default costs.
+            "SKERRY_NETWORK_NAME_ALL_JOBS": os.environ.get("SKERRY_NETWORK_NAME_ALL_JOBS", "false"),
             "SKERRY_REPLICA_ID": name,
             "SKERRY_REPLICA_DATA_DIR": str(self._directory / name),
             "SKERRY_REPLICA_LISTEN_LINKS": self._links[name],

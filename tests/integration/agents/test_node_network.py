@@ -25,7 +25,7 @@ import pytest
 from msgspec.structs import replace
 
 from agents.hooks import Launch, PrestartFailed
-from agents.network import manager, resolver_process
+from agents.network import files, manager, resolver_process
 from agents.network.manager import NodeNetwork
 from agents.network.ruleset import Ruleset
 from agents.sandboxer.linux import firewall
@@ -469,6 +469,24 @@ async def test_rules_routes_and_names_survive_updates_restarts_and_flushes(world
     await world.publish(nodes=tuple(NodeSubnet(node.rig.node, HERE, node.subnet) for node in world.nodes))
     tunnel = tunnel_name(CLUSTER)
     assert shell(f"ip route show dev {tunnel}; ip neighbour show dev {tunnel}; bridge fdb show dev {tunnel}") == ""
+
+
+async def test_node_reports_why_names_do_not_resolve(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    def disk_full(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    await world.publish()
+    network = world.nodes[0].network
+    for target, name, broken, problem in (
+        (files.CatalogWriter, "write_snapshot", disk_full, "the catalog cannot be saved: No space left"),
+        (firewall, "resolver_pid", lambda _: 0, "the DNS server keeps exiting"),
+    ):
+        with monkeypatch.context() as patched:
+            patched.setattr(manager, "ensure_resolver", lambda *_: resolver_process.DNS_PORT)
+            patched.setattr(target, name, broken)
+            network.on_catalog(replace(network.catalog.full(), index=network.catalog.index + 1))
+            await until(lambda problem=problem: problem in "".join(network.problems), problem)
+        await until(lambda: not network.problems, "the warning ends")
 
 
 async def test_firewall_that_drops_forwarded_traffic_is_opened_unless_forbidden(world: World) -> None:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from agents.network.overlay import NodeCatalog
 from scheduler.model.catalog import CatalogUpdate, ServicePort, ServiceSpec, paginate
 from scheduler.model.commands import PutService
+from scheduler.model.types import PlacementRules
 from scheduler.provisional.catalog import ForkFeed
 from scheduler.state.catalog import CatalogFeed, Cursor
 from tests.support.scheduler_world import STOPPED, World, job
@@ -90,6 +91,17 @@ def test_lost_node_stays_listed_for_strong_jobs_and_until_an_available_one_is_re
     assert (node.resolve(), node.resolve("default/db")) == (["a2"], ["a1"])
     node.hear_quorum()
     assert node.resolve() == ["a1"]
+
+
+def test_labels_that_a_fork_removes_no_longer_select_the_job() -> None:
+    world = World("a1", "a2")
+    plain = available(ports=(80,))
+    run_committed(world, replace(plain, rules=PlacementRules(labels=(("role", "admin"),))))
+    node = Node(world)
+    assert "role" in node.current.job(WEB).all_labels()
+    node.fork("a1", "a2").submit(plain)
+    node.hear_fork()
+    assert "role" not in node.current.job(WEB).all_labels()
 
 
 def test_stale_fork_overrides_only_what_it_changed() -> None:
