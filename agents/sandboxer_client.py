@@ -209,7 +209,8 @@ def launch(directory: Path, options: SandboxerOptions) -> str:
     """
     directory.mkdir(parents=True, exist_ok=True)
     root = Path(__file__).resolve().parent.parent
-    command = [sys.executable, "-S", "-s", "-m", "agents.sandboxer", "--detach", "--dir", str(directory.resolve())]
+    command = [sys.executable, "-S", "-s", "-P", "-m", "agents.sandboxer"]
+    command += ["--detach", "--dir", str(directory.resolve())]
     command += ["--node", options.node, "--cluster", options.cluster, "--cgroups", options.cgroups]
     command += ["--output-bytes-max", str(options.output_bytes_max), "--runc", options.runc]
     command += ["--drivers", ",".join(options.drivers), "--driver-settings", json.dumps(options.driver_settings)]

@@ -103,12 +103,14 @@ class SecretsHook:
     def _facts(self, launch: Launch) -> dict[str, str]:
         """Return the value of each `fieldPath`."""
         assignment, workload = launch.assignment, launch.assignment.workload
+        address = launch.spec.get("address") or self._address
         return {
             "metadata.name": f"{workload.job}-{assignment.allocation.rpartition('.')[2]}",
             "metadata.namespace": workload.namespace,
             "spec.nodeName": self._node,
             "status.hostIP": self._address,
-            "status.podIP": launch.spec.get("address") or self._address,
+            "status.podIP": address,
+            "status.podIPs": address,
         }
 
 

@@ -192,6 +192,8 @@ class NodeNetwork:
         """Ping other nodes through the tunnel."""
         if self._failure or self._rules is None:
             return ProbeReply(request.id, failure=self._failure or self._bridge_error or "the node has no subnet yet")
+        if problem := self._warnings.get("firewall"):  # pings between nodes are not forwarded, so they would succeed
+            return ProbeReply(request.id, failure=problem)
         return await probe_peers(request, self._rules.node, self._mtu, self.catalog.nodes)
 
     # The hook.

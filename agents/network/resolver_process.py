@@ -72,7 +72,7 @@ def ensure_resolver(bridge: str, options: ResolverOptions) -> int:
 
 
 def _spawn(bridge: str, options: ResolverOptions, sockets: tuple[int, int], lock_fd: int) -> int:
-    command = [sys.executable, "-m", "agents.network.resolver", msgspec.json.encode(options).decode()]
+    command = [sys.executable, "-P", "-m", "agents.network.resolver", msgspec.json.encode(options).decode()]
     log = Path(firewall.state_path(bridge, firewall.RESOLVER_LOG))
     root = Path(__file__).resolve().parents[2]
     with log.open("wb") as errors:  # the shell exits at once, so the server is no child of the agent

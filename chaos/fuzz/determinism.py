@@ -34,7 +34,7 @@ class SecondRun:
 
     def __init__(self, seeds: Sequence[int], options: Sequence[str]) -> None:
         self._seeds = seeds
-        command = [sys.executable, "-m", "skerry", "sim", "digests", *options, *map(str, seeds)]
+        command = [sys.executable, "-P", "-m", "skerry", "sim", "digests", *options, *map(str, seeds)]
         environment = {**os.environ, "PYTHONHASHSEED": HASH_SEED_OTHER}
         if environment.get("PYTHONHASHSEED") == os.environ.get("PYTHONHASHSEED"):
             environment["PYTHONHASHSEED"] = "4243"

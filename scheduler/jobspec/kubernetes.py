@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from scheduler.errors import JobFileError
-from scheduler.jobspec.kubernetes_policy import translate_network_policy
+from scheduler.jobspec.kubernetes_policy import CONTROLLER_LABELS, translate_network_policy
 from scheduler.jobspec.manifest import NO_API, Bundle, Fields, Json, Resource
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
@@ -100,7 +100,7 @@ def convert(documents: Iterable[Json]) -> Bundle:
         more = [f"and {len(refusals) - REFUSALS_SHOWN} more"] if len(refusals) > REFUSALS_SHOWN else []
         raise JobFileError(
             "\n  ".join(["Skerry cannot run this manifest as written:", *refusals[:REFUSALS_SHOWN], *more]),
-            hint="remove these fields if the workload does not need them; see docs/guides/kubernetes.md",
+            hint="correct these fields, or remove those that make no difference to you; see docs/guides/kubernetes.md",
             field="", refused=refusals[:REFUSALS_SHOWN],
         )  # fmt: skip
     for resource in bundle.resources:
@@ -545,6 +545,8 @@ def _service(spec: Fields) -> Json:
     selector = spec.get("selector", dict, {})
     if not selector:
         spec.refuse("selector", "a service without a selector is not supported")
+    for key in filter(selector.__contains__, CONTROLLER_LABELS):
+        spec.refuse("selector", f"Skerry does not add the label {key}; one pod has the name POD.SERVICE")
     ports = []
     for port in spec.children("ports"):
         number = port.get("port", int, 0)

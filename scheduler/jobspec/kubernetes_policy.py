@@ -29,7 +29,7 @@ _EVERYONE: Final = {"cidr": "0.0.0.0/0"}
 _PORT_MAX: Final = 65535
 _PORT_NAME: Final = re.compile(r"(?=.*[a-z])[a-z0-9]+(-[a-z0-9]+)*")
 """It has a letter, so that it cannot be mistaken for a number or a range."""
-_CONTROLLER_LABELS: Final = (
+CONTROLLER_LABELS: Final = (
     "apps.kubernetes.io/pod-index",
     "batch.kubernetes.io/controller-uid",
     "batch.kubernetes.io/job-completion-index",
@@ -40,7 +40,7 @@ _CONTROLLER_LABELS: Final = (
     "pod-template-hash",
     "statefulset.kubernetes.io/pod-name",
 )
-"""Kubernetes adds these to pods, and Skerry does not. A policy that selected by them would protect nothing."""
+"""Kubernetes adds these to pods, and Skerry does not. A policy or service would select nothing by them."""
 
 
 def translate_network_policy(spec: Fields) -> Json:
@@ -122,7 +122,7 @@ def _ip_block(block: Fields) -> Json | None:
 def _pod_selector(parent: Fields) -> LabelSelector:
     selector = _selector(parent, "podSelector")
     for key in dict.fromkeys(each.key for each in selector.requirements()):
-        if key in _CONTROLLER_LABELS:
+        if key in CONTROLLER_LABELS:
             parent.refuse("podSelector", f"Skerry does not add the label {key}; select by {JOB_LABEL} or by your own")
         elif key == NAMESPACE_NAME:  # Skerry's rules would compare it with the namespace, and not with a pod's label
             parent.refuse("podSelector", f"{key} is a label of namespaces; use a namespaceSelector")

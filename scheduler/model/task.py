@@ -86,7 +86,9 @@ class KeyReference(_Fields, frozen=True):
 class FieldReference(_Fields, frozen=True):
     """A fact about the allocation, as in Kubernetes' downward API."""
 
-    field_path: Literal["metadata.name", "metadata.namespace", "spec.nodeName", "status.hostIP", "status.podIP"]
+    field_path: Literal[
+        "metadata.name", "metadata.namespace", "spec.nodeName", "status.hostIP", "status.podIP", "status.podIPs"
+    ]
     """The fact. `metadata.name` is `JOB-INDEX`, and `status.podIP` is the allocation's address."""
 
 

@@ -129,6 +129,7 @@ class Child:
             self._process = await asyncio.create_subprocess_exec(
                 *self._launcher,
                 sys.executable,
+                "-P",  # a file in the working directory must not stand in for a module
                 "-m",
                 "skerry",
                 *self._arguments,

@@ -110,7 +110,7 @@ class WasmDriver:
         self._requests.setblocking(False)
         features = self._shared.features
         settings = [os.getpid(), features.namespaces, features.rootless, features.capabilities, bool(features.filter)]
-        command = [sys.executable, "-m", FORK_SERVER, json.dumps([*settings, self._shared.nofile_limit])]
+        command = [sys.executable, "-P", "-m", FORK_SERVER, json.dumps([*settings, self._shared.nofile_limit])]
         with theirs:
             os.posix_spawn(
                 sys.executable, command, os.environ, file_actions=[(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)]

@@ -48,9 +48,10 @@ def enter(hostname: str, *, network: bool) -> None:
     syscalls.unshare(syscalls.CLONE_NEWNS | syscalls.CLONE_NEWUTS | syscalls.CLONE_NEWIPC | own_network)
     syscalls.sethostname(hostname)
     syscalls.mount("none", "/", None, syscalls.MS_REC | syscalls.MS_PRIVATE)
-    if network:  # allow binding ports below 1024 without capabilities
+    if network:  # allow ports below 1024 and ping without capabilities
         with contextlib.suppress(OSError):
             write_kernel_file("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")
+            write_kernel_file("/proc/sys/net/ipv4/ping_group_range", f"0 {2**31 - 1}")
 
 
 def _enter_for_probe(*, network: bool) -> None:

@@ -102,7 +102,7 @@ class NetworkAttachment:
         """Environment variables that give the workload its address and gateway."""
         if self.veth is None:
             return {}
-        return {"SKERRY_ADDRESS": self.veth.address, "SKERRY_GATEWAY": self.veth.gateway}
+        return {"SKERRY_IP": self.veth.address, "SKERRY_GATEWAY_IP": self.veth.gateway}
 
     def record(self) -> dict[str, Any]:
         """Return the data that a later sandboxer needs to adopt this network."""

@@ -303,7 +303,7 @@ def check_addresses(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Work
     for node, running in sorted(processes.items()):
         for key, attempt_state in sorted(attempts_on(state, node).items()):
             if attempt_state is AllocationState.RUNNING and key in running:
-                actual, known = running[key].env.get("SKERRY_ADDRESS"), state.store.address_of(state.store.find(*key))
+                actual, known = running[key].env.get("SKERRY_IP"), state.store.address_of(state.store.find(*key))
                 if actual != known:
                     return f"{key[0]} of epoch {key[1]} has the address {actual} on {node}, but the state has {known!r}"
     return ""

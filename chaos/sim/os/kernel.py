@@ -341,7 +341,7 @@ class Kernel:
         process.workload, workload.main = workload, process
         workload.running, workload.live_count = True, 1
         paused = {"migration": INCOMING} if workload.paused else {}
-        address = workload.env.get("SKERRY_ADDRESS", "")
+        address = workload.env.get("SKERRY_IP", "")
         self._emit("began", workload, ticks=process.ticks, token=workload.token, address=address, **paused)
         program = workload.program
         for _ in range(program.helpers):

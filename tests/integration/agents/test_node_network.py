@@ -33,6 +33,7 @@ from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.linux.network import bridge_name, tunnel_name
 from agents.settings import AgentSettings
 from chaos.backends.netns.namespaces import Namespace
+from scheduler.model.agent_protocol import ProbeRequest
 from scheduler.model.catalog import CatalogUpdate, Endpoint, JobEntry, Policy, Service, ServicePort
 from scheduler.model.network import ClusterNetwork, NodeSubnet
 from scheduler.model.types import NetworkRule, PortMapping
@@ -500,6 +501,7 @@ async def test_firewall_that_drops_forwarded_traffic_is_opened_unless_forbidden(
     shell("iptables -P FORWARD DROP")
     await until(lambda: "agent.open_firewall" in "".join(node.network.problems), "the remedy is reported")
     assert workload.connect(THERE, 80, timeout_s=SILENCE_S) == "dropped"
+    assert "drops forwarded traffic" in (await node.network.probe(ProbeRequest(1, ("remote",)))).failure
     await node.stop_agent()
     await node.start_agent()
     assert node.network.problems == []

@@ -68,8 +68,9 @@ async def test_workload_has_the_address_that_the_agent_chose(rig: Rig) -> None:
     with socket.create_server(("0.0.0.0", 0)) as server:
         port = server.getsockname()[1]
         program = (
-            "import os, socket; own = os.environ['SKERRY_ADDRESS'];"
-            f"s = socket.create_connection((os.environ['SKERRY_GATEWAY'], {port}), 5);"
+            "import os, socket; own = os.environ['SKERRY_IP'];"
+            f"s = socket.create_connection((os.environ['SKERRY_GATEWAY_IP'], {port}), 5);"
+            "socket.socket(type=socket.SOCK_DGRAM, proto=socket.IPPROTO_ICMP);"  # as ping does
             "print('own address', s.getsockname()[0] == own)"
         )
         record = await rig.client.start(assignment("n/out.0", SYSTEM_PYTHON, "-c", program, network="bridge"))

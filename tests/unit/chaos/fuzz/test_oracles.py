@@ -138,7 +138,7 @@ class Program(msgspec.Struct):
 
 def test_state_must_have_the_address_that_a_process_runs_with():
     world = World("a1", network=ClusterNetwork())
-    processes = {"a1": {running(world): Program(env={"SKERRY_ADDRESS": "10.192.0.2"})}}
+    processes = {"a1": {running(world): Program(env={"SKERRY_IP": "10.192.0.2"})}}
     world.runs("default/web.0")
     assert "the state has ''" in convergence.check_addresses(world.state, processes)
     world.report("default/web.0", "running", address="10.192.0.2")

@@ -180,6 +180,7 @@ def test_each_workload_kind_becomes_a_job(document: dict[str, Any], expected: di
         (other("ConfigMap", data={"../a": "b"}), "keys[0]"),
         (other("Service", spec={"selector": {"a": "b"}, "ports": [{"port": 0}]}), "ports[0].port"),
         (other("Service", spec={"type": "ExternalName"}), "spec.type"),
+        (other("Service", spec={"selector": {"statefulset.kubernetes.io/pod-name": "db-0"}}), "POD.SERVICE"),
         (other("Service", spec={"selector": {"a": "b"}, "sessionAffinity": "ClientIP"}), "sessionAffinity"),
         (other("PersistentVolumeClaim", spec={"accessModes": ["ReadWriteMany"]}), "accessModes"),
     ],
