@@ -7,6 +7,7 @@ be ignored. If the connection ends, pending calls and the event stream raise `Sa
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import importlib.util
 import json
@@ -38,6 +39,7 @@ READS_PER_WAKE = 64
 CONNECT_TIMEOUT_S = 15.0
 
 REQUEST_TIMEOUT_S = 30.0
+OPTIONS_NAME = "sandboxer.json"
 EVENTS_MAX = 65_536
 """Maximum unread events. Beyond this, the connection is closed."""
 
@@ -199,6 +201,18 @@ def dial(directory: Path) -> socket.socket:
     return sock
 
 
+def options_of_killed(directory: Path) -> SandboxerOptions | None:
+    """Return the options of a directory's sandboxer if it was killed. Only then does its socket outlast it."""
+    try:
+        dial(directory).close()
+    except ConnectionRefusedError:
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
+            return msgspec.json.decode((directory / OPTIONS_NAME).read_bytes(), type=SandboxerOptions)
+    except OSError:
+        return None
+    return None
+
+
 def launch(directory: Path, options: SandboxerOptions) -> str:
     """Launch a detached sandboxer with a minimal environment, and block until it listens.
 
@@ -208,6 +222,8 @@ def launch(directory: Path, options: SandboxerOptions) -> str:
         An error message, or "" on success.
     """
     directory.mkdir(parents=True, exist_ok=True)
+    with contextlib.suppress(OSError):  # a full disk must not keep the workloads from being adopted
+        (directory / OPTIONS_NAME).write_bytes(msgspec.json.encode(options))
     root = Path(__file__).resolve().parent.parent
     command = [sys.executable, "-S", "-s", "-P", "-m", "agents.sandboxer"]
     command += ["--detach", "--dir", str(directory.resolve())]

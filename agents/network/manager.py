@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
-from ipaddress import IPv4Network
+from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -176,7 +176,14 @@ class NodeNetwork:
     def on_catalog(self, update: CatalogUpdate) -> None:
         """Take a page of a catalog update. Raises CatalogGap."""
         if self._catalogs.on_committed(update):
+            self._follow_subnet()
             self._changed.set()
+
+    def _follow_subnet(self) -> None:
+        """Stop handing out an old subnet's addresses at once, because another node may have it by now."""
+        own = self.catalog.nodes.get(self._settings.node)
+        if own is not None and own.subnet != str(self.addresses.subnet):
+            self.addresses.set_subnet(IPv4Network(own.subnet))
 
     def on_provisional_catalog(self, update: CatalogUpdate) -> None:
         """Take a page of a fork's overlay."""
@@ -218,6 +225,8 @@ class NodeNetwork:
             raise NodeFault(f"preparing its network: {self._failure}")
         if self._rules is None:
             raise PrestartDelayed("waiting for the node's subnet", first_s=0.05, longest_s=2.0)
+        if address and IPv4Address(address) not in self._rules.node.subnet:
+            raise NodeFault(f"the node's subnet has changed since it chose the address {address}")
         if address and policies_of(self.catalog, local, self.catalog.policies.values()):
             # The rules let established flows pass, which must not include those of the address's previous owner.
             await asyncio.gather(*map(self._delete_flows, flows_of(address)))
@@ -323,8 +332,7 @@ class NodeNetwork:
 
     async def _set_up(self, network: ClusterNetwork, subnet: IPv4Network) -> None:
         """Create the bridge and the DNS server if necessary. Start with new rules if the node has changed."""
-        if subnet != self.addresses.subnet:
-            self.addresses.set_subnet(subnet)
+        self._follow_subnet()
         known = self._rules and self._rules.node
         if self._is_set_up and known and (known.network, known.subnet) == (network, subnet):
             return
@@ -481,8 +489,13 @@ class NodeNetwork:
         async with self._lock:
             if self._frozen or self._rules is None or self._tunnel is None:
                 return
+            addresses = [each.address for each in self._workloads.values() if each.address]
             with contextlib.suppress(OSError):  # the next check tries again
-                if not await self._in_thread(self._tunnel.check, self._bridge):
+                routes = await self._in_thread(routing.list_routes)
+                await self._in_thread(self._bridge.restore_routes, addresses, routes)
+                cluster_range, select_ours = self._rules.node.network.range, self._bridge.cluster_interfaces
+                self._warn("overlap", await self._in_thread(routing.find_overlap, cluster_range, routes, select_ours))
+                if not await self._in_thread(self._tunnel.check, self._bridge, routes):
                     log.warning("repairing the routes, which another program has changed")
                     self._invalidate()
 

@@ -1,7 +1,8 @@
 """Start the node's DNS server as a detached process, or adopt the one that an earlier agent started.
 
 The server inherits a lock on its record in `firewall.STATE_DIRECTORY`. The lock thus says whether it is alive, and the
-PID in a locked record cannot belong to another process.
+PID in a locked record cannot belong to another process. The record has a line of settings, and then one with the PID.
+The shell that starts the server writes that one, so it is there even if the agent is killed in between.
 """
 
 from __future__ import annotations
@@ -42,7 +43,6 @@ class ResolverOptions(Struct, frozen=True, kw_only=True):
 
 
 class _Record(Struct, frozen=True):
-    pid: int
     port: int
     options: ResolverOptions
 
@@ -55,23 +55,24 @@ def ensure_resolver(bridge: str, options: ResolverOptions) -> int:
     path = Path(firewall.state_path(bridge, firewall.RESOLVER))
     if firewall.resolver_pid(bridge):
         with contextlib.suppress(msgspec.MsgspecError):
-            running = msgspec.json.decode(path.read_bytes(), type=_Record)
+            running = msgspec.json.decode(path.read_bytes().splitlines()[0], type=_Record)
             if running.options == options:
                 return running.port
-        firewall.stop_resolver(bridge)
+    firewall.stop_resolver(bridge)  # it also removes the record, so nobody holds the new one's lock
     try:
         tcp, udp = listen(options.gateway, DNS_PORT)
     except OSError:
         tcp, udp = listen(options.gateway, 0)
     with tcp, udp, path.open("wb") as record:
         fcntl.flock(record, fcntl.LOCK_EX)
-        pid = _spawn(bridge, options, (tcp.fileno(), udp.fileno()), record.fileno())
         port: int = tcp.getsockname()[1]
-        record.write(msgspec.json.encode(_Record(pid, port, options)))
+        record.write(msgspec.json.encode(_Record(port, options)) + b"\n")
+        record.flush()
+        _spawn(bridge, options, (tcp.fileno(), udp.fileno()), record.fileno())
     return port
 
 
-def _spawn(bridge: str, options: ResolverOptions, sockets: tuple[int, int], lock_fd: int) -> int:
+def _spawn(bridge: str, options: ResolverOptions, sockets: tuple[int, int], record_fd: int) -> None:
     command = [sys.executable, "-P", "-m", "agents.network.resolver", msgspec.json.encode(options).decode()]
     log = Path(firewall.state_path(bridge, firewall.RESOLVER_LOG))
     root = Path(__file__).resolve().parents[2]
@@ -79,9 +80,9 @@ def _spawn(bridge: str, options: ResolverOptions, sockets: tuple[int, int], lock
         started = subprocess.run(  # noqa: S603 - our own module
             ["/bin/sh", "-c", '"$@" >&2 & echo $!', "sh", *command, *map(str, sockets)],
             stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
+            stdout=record_fd,
             stderr=errors,
-            pass_fds=(*sockets, lock_fd),
+            pass_fds=(*sockets, record_fd),
             env={"PATH": os.defpath, "PYTHONPATH": str(root)},
             cwd="/",
             start_new_session=True,
@@ -89,7 +90,6 @@ def _spawn(bridge: str, options: ResolverOptions, sockets: tuple[int, int], lock
         )
     if started.returncode:
         raise OSError(f"cannot start the DNS server; see {log}")
-    return int(started.stdout)
 
 
 def listen(address: str, port: int) -> tuple[socket.socket, socket.socket]:

@@ -15,7 +15,7 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
 from agents.network.ruleset import Node, is_ipv4
-from agents.sandboxer.linux.netlink import Interface, Netlink
+from agents.sandboxer.linux.netlink import Interface, Netlink, Route
 from agents.sandboxer.linux.network import Bridge, NetworkUnavailable, tunnel_name
 from scheduler.model.catalog import SERVICE_RANGE, CatalogUpdate
 from scheduler.model.network import NodeSubnet
@@ -45,26 +45,36 @@ def claim_range(bridge: Bridge, cluster_range: str, subnet: IPv4Network) -> None
     """
     with contextlib.closing(Netlink()) as netlink:
         if bridge.subnet() != subnet:
-            check_overlap(netlink, IPv4Network(cluster_range), bridge.cluster_interfaces)
+            if problem := find_overlap(cluster_range, netlink.routes(), bridge.cluster_interfaces):
+                raise NetworkUnavailable(problem)
             bridge.remove_range_route(netlink)
         netlink.add_unreachable(cluster_range, bridge.route_metric)
         netlink.add_route(bridge.ensure(subnet), SERVICE_RANGE)  # the node may have no default route
 
 
-def check_overlap(
-    netlink: Netlink, cluster_range: IPv4Network, select_ours: Callable[[list[Interface]], list[Interface]]
-) -> None:
-    """Raise NetworkUnavailable if a route overlaps the range, unless `select_ours` returns its interface."""
-    routes, interfaces = netlink.routes(), netlink.interfaces()
-    ours = select_ours(interfaces)
+def list_routes() -> list[Route]:
+    """Return the machine's routes. Raises OSError."""
+    with contextlib.closing(Netlink()) as netlink:
+        return netlink.routes()
+
+
+def find_overlap(
+    cluster_range: str, routes: list[Route], select_ours: Callable[[list[Interface]], list[Interface]]
+) -> str:
+    """Describe a route that overlaps the range, unless `select_ours` returns its interface. Otherwise return ""."""
+    with contextlib.closing(Netlink()) as netlink:
+        interfaces = netlink.interfaces()
+    ours, network = select_ours(interfaces), IPv4Network(cluster_range)
     names = {each.index: each.name for each in interfaces if each not in ours}
+    names[0] = "several interfaces"  # a multipath route names no interface of its own
     for route in routes:
         is_specific = route.destination.prefixlen >= DEFAULT_ROUTE_PREFIX and not route.is_unreachable
-        if is_specific and route.index in names and route.destination.overlaps(cluster_range):
-            raise NetworkUnavailable(
+        if route.index in names and is_specific and route.destination.overlaps(network):
+            return (
                 f"the cluster's range {cluster_range} overlaps this machine's route to {route.destination} on "
                 f"{names[route.index]}: remove the route, or create the cluster with another network.range"
             )
+    return ""
 
 
 def _interface_with(netlink: Netlink, address: str) -> int:
@@ -106,10 +116,8 @@ class Tunnel:
                 index = self._write_all(netlink, list(filter(self._is_peer, nodes.values())))
         self._index, self._is_current = index, True
 
-    def check(self, bridge: Bridge) -> bool:
+    def check(self, bridge: Bridge, routes: list[Route]) -> bool:
         """Return whether the node's routes are all there. If not, the next `update` writes the tunnel's again."""
-        with contextlib.closing(Netlink()) as netlink:
-            routes = netlink.routes()
         has_range = any(route.metric == bridge.route_metric for route in routes)
         has_subnet = any(route.destination == self._node.subnet for route in routes)
         if sum(route.index == self._index and not route.is_local for route in routes) < len(self._peers):

@@ -237,8 +237,9 @@ def _clean_up(loaded: LoadedConfig) -> int:
     import contextlib
 
     from agents.data_dir import LockedDirectory
+    from agents.sandboxer_client import SandboxerUnavailable
     from skerry.cli.output import progress
-    from skerry.dev.detached import stop_sandboxer
+    from skerry.dev.detached import has_sandboxer, stop_sandboxer
 
     loaded.require("agent.data_dir")
     directory = Path(loaded.config.agent.data_dir).absolute()
@@ -246,7 +247,12 @@ def _clean_up(loaded: LoadedConfig) -> int:
         raise UsageError(f"{directory} is not a directory", hint="pass the agent's --dir or --config")
     with contextlib.closing(LockedDirectory.open(directory)):
         stopped = asyncio.run(stop_sandboxer(directory))
-    progress("stopped the sandboxer and its workloads" if stopped else f"no sandboxer responds in {directory}")
+    if not stopped and has_sandboxer(directory):
+        raise SandboxerUnavailable(
+            f"the workloads may still run, because the sandboxer of {directory} does not respond",
+            hint="is it stopped (SIGSTOP), or its disk stuck? Its log is in that directory",
+        )
+    progress("stopped the sandboxer and its workloads" if stopped else f"nothing runs in {directory}")
     return 0
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import platform
 import re
@@ -16,7 +15,6 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from importlib.metadata import version
-from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -27,7 +25,7 @@ import msgspec
 from agents.disk_pressure import HEADROOM_PERCENT, is_full
 from agents.images.pull import TOOLS
 from agents.network.host import OPENED_WITH, blocking_chains
-from agents.network.routing import check_overlap, hardware_address
+from agents.network.routing import find_overlap, hardware_address, list_routes
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.isolation import CAP_SYS_ADMIN
 from agents.sandboxer.linux import firewall, namespaces, network, seccomp, syscalls, uids
@@ -190,10 +188,11 @@ def check_range(cluster_range: str, kind: str) -> Iterator[Finding]:
     if _is_rootless():
         return
     try:
-        with contextlib.closing(Netlink()) as netlink:
-            check_overlap(netlink, IPv4Network(cluster_range), _skerry_interfaces)
+        overlap = find_overlap(cluster_range, list_routes(), _skerry_interfaces)
     except OSError as error:
-        problem, _, remedy = str(error.strerror or error).partition(": ")
+        overlap = str(error.strerror or error)
+    if overlap:
+        problem, _, remedy = overlap.partition(": ")
         yield Finding("address range", "warning", f"an agent cannot run jobs here: {problem}", remedy)
     else:
         yield Finding("address range", "ok", f"no route here overlaps {kind} range {cluster_range}, except Skerry's")

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from agents.sandboxer.linux.network import Bridge
-from agents.sandboxer_client import dial
+from agents.sandboxer_client import OPTIONS_NAME, dial
 from skerry.client.discovery import read_cluster_info
 from skerry.dev.control import DevControl
 from skerry.dev.layout import UPLINK
@@ -105,7 +105,7 @@ def stop_detached(directory: Path) -> list[str]:
         os.close(pidfd)
     if not ended:
         raise DevError(f"the supervisor (pid {pid}) did not exit within {STOP_S:g} s", hint="see the logs")
-    left = [path.name for path in sorted(directory.glob("*/")) if path.name not in others and _has_sandboxer(path)]
+    left = [path.name for path in sorted(directory.glob("*/")) if path.name not in others and has_sandboxer(path)]
     if left:
         raise DevError(
             f"everything stopped except the workloads of {', '.join(left)}, whose sandboxer did not respond",
@@ -122,7 +122,7 @@ def remove_networks(directory: Path) -> bool:
     """
     try:
         plan = json.loads((directory / "plan.json").read_text(encoding="utf-8"))
-        nodes = [node for node in (*plan["agents"], UPLINK) if not _has_sandboxer(directory / node)]
+        nodes = [node for node in (*plan["agents"], UPLINK) if not has_sandboxer(directory / node)]
     except (OSError, ValueError, KeyError):
         return False
     try:
@@ -131,10 +131,12 @@ def remove_networks(directory: Path) -> bool:
         raise DevError(f"cannot remove the cluster's network: {error}", hint="run `skerry dev stop` as root") from None
 
 
-def _has_sandboxer(directory: Path) -> bool:
-    """Return whether a sandboxer, possibly a hung one, is listening in an agent's directory."""
+def has_sandboxer(directory: Path) -> bool:
+    """Return whether an agent's directory has a sandboxer that has not shut down. It may be hung or killed."""
     try:
         dial(directory).close()
+    except ConnectionRefusedError:
+        return (directory / OPTIONS_NAME).exists()
     except OSError:
         return False
     return True
@@ -148,12 +150,16 @@ async def _stop_orphans(directories: Sequence[Path]) -> bool:
 async def stop_sandboxer(directory: Path) -> bool:
     """Stop an agent's sandboxer and its workloads, and remove their secret files.
 
+    A killed sandboxer is started again first, so that it adopts what it left behind.
+
     Returns:
         False if there is no sandboxer or it does not respond.
     """
-    from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerUnavailable
+    from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerUnavailable, launch, options_of_killed
     from agents.secret_files import SecretFiles
 
+    if options := options_of_killed(directory):
+        await asyncio.to_thread(launch, directory, options)
     try:
         async with asyncio.timeout(HELLO_S):  # a hung sandboxer must not block the rest of the shutdown
             client = await SandboxClient.connect(directory, start_if_absent=False)

@@ -107,12 +107,14 @@ def test_acknowledged_writes_survive_sigkill_of_all_processes(tmp_path):
     assert cluster.cgroups() == []
 
 
-@pytest.mark.soak
-def test_stop_terminates_orphaned_workloads(tmp_path):
+@pytest.mark.parametrize("kills_sandboxer", [pytest.param(False, marks=pytest.mark.soak), True])
+def test_stop_terminates_orphaned_workloads(tmp_path, kills_sandboxer):
     cluster = Cluster(tmp_path / "c")
     facts = cluster.start("--replicas", "1", "--agents", "1")
     cluster.json("run", str(EXAMPLES / "service.toml"), "--wait")
     end([*facts["pids"].values(), facts["supervisor"]])  # an agent that outlives its supervisor stops its workloads
+    if kills_sandboxer:
+        end(sandboxers(cluster))
     assert cluster.cgroups()
     cluster.json("dev", "stop")
     assert cluster.cgroups() == []

@@ -1,4 +1,4 @@
-"""``python -m`` puts the working directory first on the path, so a user's ``dns.py`` would run in its place, as root."""
+"""``python -m`` puts the working directory first on the path, so a user's ``dns.py`` could run as root."""
 
 from __future__ import annotations
 

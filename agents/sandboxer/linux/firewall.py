@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import json
 import os
 import signal
 import time
@@ -74,11 +73,11 @@ def restore_forwarding() -> None:
 
 def resolver_pid(bridge: str) -> int:
     """Return the PID of a node's DNS server, or 0 if it has none that is alive."""
-    with contextlib.suppress(OSError, ValueError, KeyError), open(state_path(bridge, RESOLVER), "rb") as record:
+    with contextlib.suppress(OSError, ValueError, IndexError), open(state_path(bridge, RESOLVER), "rb") as record:
         try:
             fcntl.flock(record, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
-            return int(json.load(record)["pid"])
+            return int(record.readlines()[1])
     return 0
 
 

@@ -20,7 +20,7 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Any, Final
 
 from agents.sandboxer.linux import firewall, syscalls
-from agents.sandboxer.linux.netlink import Interface, Netlink
+from agents.sandboxer.linux.netlink import Interface, Netlink, Route
 from agents.sandboxer.spec import Spec
 
 WORKLOAD_INTERFACE: Final = "eth0"
@@ -150,6 +150,21 @@ class Bridge:
             if route.is_unreachable and route.metric == self.route_metric:
                 netlink.remove_unreachable(str(route.destination), route.metric)
 
+    def veth_name(self, address: str) -> str:
+        """Return the name of the node's end of the veth pair of the workload with an address."""
+        return f"{self.name}-{int(IPv4Address(address)) & _HOST_BITS:x}"
+
+    def restore_routes(self, addresses: list[str], routes: list[Route]) -> None:
+        """Add the routes to workloads that `routes` lacks."""
+        routed = {route.destination for route in routes}
+        with contextlib.closing(Netlink()) as netlink:
+            for address in addresses:
+                if IPv4Network(address) not in routed:
+                    with contextlib.suppress(OSError):  # the workload has not started yet, or has ended
+                        index = netlink.index(self.veth_name(address))
+                        netlink.set_up(index)
+                        netlink.add_route(index, address)
+
     def remove_veths(self, used: set[str]) -> None:
         """Remove this node's veth interfaces, except those named in `used`."""
         with contextlib.closing(Netlink()) as netlink:
@@ -227,7 +242,7 @@ class Network:
         if spec.address in self._addresses.values():
             raise NetworkUnavailable(f"another workload has the address {spec.address}")
         self._addresses[name] = spec.address
-        interface = self._interface(spec.address)
+        interface = self._bridge.veth_name(spec.address)
         with contextlib.suppress(OSError), contextlib.closing(Netlink()) as netlink:
             netlink.remove(socket.if_nametoindex(interface))  # the kernel removes a predecessor's only after a delay
         return NetworkAttachment(True, VethConfig(interface, spec.address, spec.gateway, spec.mtu))
@@ -248,15 +263,12 @@ class Network:
         """Remove unused interfaces left by a killed sandboxer."""
         if not self._bridge_error:
             with contextlib.suppress(OSError):
-                self._bridge.remove_veths(set(map(self._interface, self._addresses.values())))
+                self._bridge.remove_veths(set(map(self._bridge.veth_name, self._addresses.values())))
 
     def close(self) -> None:
         """Remove the node's interfaces and firewall rules. Raises OSError."""
         if not self._bridge_error:
             self._bridge.remove()
-
-    def _interface(self, address: str) -> str:
-        return f"{self._bridge.name}-{int(IPv4Address(address)) & _HOST_BITS:x}"
 
 
 def bridge_name(cluster: str, node: str) -> str:

@@ -331,8 +331,16 @@ async def test_flows_of_an_allowed_peer_end_with_the_peer(world: World) -> None:
 async def test_node_with_another_subnet_gives_up_its_old_address(world: World) -> None:
     await world.publish()
     node = world.nodes[0]
+    early = Launch.of(assignment("n/early.0", "true"))
+    await node.network.addresses.prestart(early)
     node.subnet = NETWORK.subnet(7)
-    await world.publish()
+    async with node.network._lock:  # a slow check holds up the update
+        publishing = asyncio.create_task(world.publish())
+        await asyncio.sleep(0)
+        assert node.network.addresses.assign(("n/late.0", 1)).startswith("10.200.7.")
+    await publishing
+    with pytest.raises(PrestartFailed, match="subnet has changed"):
+        await node.network.prestart(early)
     assert "10.200.7.1/32" in shell(f"ip address show dev {tunnel_name(CLUSTER)}")
     assert "10.200.1." not in shell("ip address; ip route show table all")
 
@@ -455,6 +463,7 @@ async def test_rules_routes_and_names_survive_updates_restarts_and_flushes(world
     for damage in (
         "nft flush ruleset",
         f"ip link delete {tunnel_name(CLUSTER)}",
+        f"ip route delete {client.address}",
         f"ip route flush root {NETWORK.range} type unreachable",
     ):
         shell(damage)
@@ -531,6 +540,22 @@ async def test_overlapping_range_and_missing_vxlan_are_clear_errors(
             await node.run("n/web.0")
     await until(lambda: not node.network.problems, "the node recovers by itself")
     await node.run("n/web.0")
+    shell(f"ip route add 10.200.9.0/25 nexthop via {THERE} nexthop via {STRANGER}")
+    await until(lambda: "route to 10.200.9.0/25" in "".join(node.network.problems), "a later route is reported too")
+    shell("ip route delete 10.200.9.0/25")
+
+
+async def test_dns_server_is_known_even_if_the_agent_dies_while_starting_it(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def spawn_and_die(*arguments: Any) -> None:
+        spawn(*arguments)
+        raise OSError("killed")
+
+    spawn = resolver_process._spawn
+    monkeypatch.setattr(resolver_process, "_spawn", spawn_and_die)
+    await world.publish(healthy=False)
+    assert firewall.resolver_pid(bridge_name(CLUSTER, world.nodes[0].rig.node))
 
 
 def test_kernel_accepts_every_incremental_change(isolated: None) -> None:
