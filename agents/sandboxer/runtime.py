@@ -39,7 +39,7 @@ REMOVE_S_MAX: Final = 10.0
 MIGRATION_STEPS: Final = {
     migration.SEND: (("",), events.SENDING, events.PAUSED),
     migration.RECEIVE: ((events.INCOMING,), events.INCOMING, events.PAUSED),
-    migration.RESUME: ((events.SENDING, events.PAUSED, events.RESUMING), events.RESUMING, ""),
+    migration.RESUME: (("", events.SENDING, events.PAUSED, events.RESUMING), events.RESUMING, ""),
 }
 """For each action: the states in which it may begin, the state while it runs, and the state after its success."""
 RUN_FIELDS: Final = ("allocation", "attempt", "epoch", "pid", "cgroup", "on_disconnect", "address")
@@ -375,7 +375,9 @@ class Runtime:
             self._notify(events.Reject(caller, events.NOT_RUNNING, "it was stopped or lost its lease", "", False))
         elif key in self._migrating:
             self._notify(events.Reject(caller, events.MIGRATION_FAILED, "another step is in progress", "retry", True))
-        elif action == migration.RESUME and not state:
+        elif action == migration.RESUME and not state and not self._handles[key].adopted:
+            # An adopted workload may be paused without a record of it: the journal may have been deleted, or the last
+            # sandboxer died before writing to it. Only the driver can tell, and it accepts one that runs already.
             self._notify(events.Reply(caller, {"paused_ms": 0}))
         elif state not in allowed or not isinstance(driver, migration.Migratable):
             message = f"cannot {action} a workload that is {state or 'running'}"

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from chaos.sim.net.links import CUT
+from chaos.sim.sandboxer import SANDBOXER_DIRECTORY
 from chaos.sim.world import World
 from tests.support.budget import sample
 from tests.support.sim.cluster import REPLICAS, SimCluster, quiet
@@ -79,9 +80,9 @@ def ended(cluster: SimCluster) -> dict[str, Any]:
     return cluster.until(newest)
 
 
-def start(world: World, **more: Any) -> SimCluster:
+def start(world: World, on_disconnect: str = "stop") -> SimCluster:
     cluster = SimCluster(world, nodes=2)
-    cluster.submit("counter", "/bin/sim-run", "forever", "0", "obeys", "alone", "lean", on_disconnect="stop", **more)
+    cluster.submit("counter", "/bin/sim-run", "forever", "0", "obeys", "alone", "lean", on_disconnect=on_disconnect)
     return cluster
 
 
@@ -125,3 +126,21 @@ def test_fault_at_any_step_never_leaves_two_running_copies(case: tuple[str, str]
             )
         assert not world.loop.failures
         assert all(node.failures == [] for node in cluster.nodes.values())
+
+
+@pytest.mark.parametrize(("step", "role"), [("paused", "source"), ("committed", "destination")])
+def test_paused_workload_is_resumed_after_its_node_loses_the_journal(step: str, role: str) -> None:
+    with World(1) as world:
+        cluster = start(world, on_disconnect="replace")  # with "stop", it would die with the sandboxer
+        nodes = begin(cluster)
+        run_to(cluster, step)
+        node = cluster.nodes[nodes[role]]
+        [workload] = node.workloads().values()
+        assert not copies(cluster)
+        node.crash("both")
+        node.host.disks.wipe(SANDBOXER_DIRECTORY)
+        node.start()
+        ended(cluster)
+        assert not workload.paused
+        cluster.until(lambda: len(cluster.running()) == len(copies(cluster)) == 1)
+        assert most_copies(world) == 1
