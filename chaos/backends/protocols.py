@@ -5,7 +5,8 @@ There are two implementations: one for real processes and one for the simulator.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from typing import Any, Literal, Protocol
 
 from msgspec import Struct
@@ -14,10 +15,11 @@ from chaos.backends.links import LinkFault, LinkMatrix, Pair
 from chaos.faults.registry import Fault
 
 ProcessState = Literal["running", "paused", "stopped"]
+AllocationState = Literal["starting", "running", "paused", "exited"]
 
 
 class NotSent(ConnectionError):
-    """The request definitely did not reach a replica."""
+    """The request definitely did not reach a replica, or the command definitely did not start."""
 
 
 class NoResponse(ConnectionError):
@@ -33,6 +35,57 @@ class ApiResponse(Struct, frozen=True):
 
     status: int
     document: Any
+
+
+class Allocation(Struct, frozen=True):
+    """An allocation, as the agent of its node sees it.
+
+    Attributes:
+        id: For example ``default/etcd.0``.
+        attempt: Changes with each restart.
+        address: The workload's IP address, or "" if it uses the host's network or has no address yet.
+    """
+
+    id: str
+    node: str
+    attempt: int
+    address: str
+    state: AllocationState
+
+
+class Evidence(Struct, frozen=True):
+    """The proof that a fault on workloads took effect.
+
+    Attributes:
+        touched: The packets affected on each link, or the processes killed or paused in each allocation.
+        lapsed: The nodes on which the fault was not in place throughout.
+    """
+
+    touched: dict[Pair | str, int] = {}
+    lapsed: tuple[str, ...] = ()
+
+    @property
+    def total(self) -> int:
+        """The number of packets or processes affected."""
+        return sum(self.touched.values())
+
+
+class WorkloadFault(Struct, frozen=True):
+    """A fault on workloads that is in effect. A network fault has `pairs` and `effect`, the others `allocations`."""
+
+    id: str
+    kind: Literal["network", "kill", "pause"]
+    pairs: tuple[Pair, ...] = ()
+    effect: LinkFault = LinkFault()
+    allocations: tuple[str, ...] = ()
+
+
+class Completed(Struct, frozen=True):
+    """A command that has exited. If a signal ended it, `code` is 128 plus the signal's number."""
+
+    code: int
+    stdout: bytes
+    stderr: bytes
 
 
 class Emitter(Protocol):
@@ -117,6 +170,96 @@ class LiveProcesses(Processes, Protocol):
         ...
 
 
+class Program(Protocol):
+    """A command that is running in an allocation."""
+
+    @property
+    def code(self) -> int | None:
+        """The exit code, once `readline` has returned the end of the output."""
+        ...
+
+    @property
+    def stderr(self) -> bytes:
+        """The end of what the command has written to its standard error."""
+        ...
+
+    async def write(self, data: bytes) -> None:
+        """Write to the command's standard input.
+
+        Raises:
+            NoResponse: The connection was lost.
+        """
+        ...
+
+    async def readline(self) -> bytes:
+        """Return the next line of standard output with its newline, or b"" once the command has exited.
+
+        The caller sets the deadline. A call that is cancelled loses no output.
+
+        Raises:
+            NoResponse: The connection was lost, or the line is too long.
+        """
+        ...
+
+
+class Workloads(Protocol):
+    """Faults on allocations, and commands in them. All requests go directly to the agents.
+
+    The end of a link is an allocation's ID, or an agent's ID for all workloads of that node. A fault lasts until
+    `heal`, and follows its allocations when they restart or move. Injection raises `SkerryError` if it fails.
+    """
+
+    async def allocations(self) -> list[Allocation]:
+        """Return the allocations, sorted by ID. For an agent that does not respond, its last response is used."""
+        ...
+
+    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkFault) -> None:
+        """Apply `effect` to the packets from the first member of each pair to the second."""
+        ...
+
+    async def kill(self, fault: str, allocations: Sequence[str]) -> None:
+        """Send SIGKILL to the allocations' processes, and keep the allocations from starting on any node."""
+        ...
+
+    async def pause(self, fault: str, allocations: Sequence[str]) -> None:
+        """Freeze all processes of the allocations."""
+        ...
+
+    async def heal(self, fault: str) -> Evidence:
+        """Undo the fault with this ID, and return what it affected."""
+        ...
+
+    async def active(self) -> list[WorkloadFault]:
+        """Return the faults that are in effect, whoever injected them."""
+        ...
+
+    async def heal_all(self) -> list[str]:
+        """Undo every fault, whoever injected it. Return the actions taken."""
+        ...
+
+    async def run(
+        self,
+        allocation: str,
+        command: Sequence[str],
+        env: Mapping[str, str] | None = None,
+        stdin: bytes = b"",
+        timeout_s: float = 10.0,
+    ) -> Completed:
+        """Run a command in an allocation, like ``skerry exec``. The command is killed at the timeout.
+
+        Raises:
+            NotSent: The command did not start, for example because the allocation is paused or not running.
+            NoResponse: The command may have run. The `code` is ``timeout`` if it did not exit in time.
+        """
+        ...
+
+    def open(
+        self, allocation: str, command: Sequence[str], env: Mapping[str, str] | None = None
+    ) -> AbstractAsyncContextManager[Program]:
+        """Start a command in an allocation, and kill it when the context ends. Raises like `run`."""
+        ...
+
+
 class Simulator(Protocol):
     """The faults that only a simulation can inject: those of machines, clocks, disks, leaders and members."""
 
@@ -151,6 +294,9 @@ class Backend(Struct, frozen=True):
     tracer: Emitter
     simulator: Simulator | None = None
     gateway: Gateway | None = None
+    workloads: Workloads | None = None
+    workloads_unavailable: str = "this backend runs no real workloads"
+    """The reason why `workloads` is None."""
 
 
 class LiveBackend(Backend, frozen=True):
