@@ -6,7 +6,7 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
-type ModelName = Literal["register", "set", "log"]
+ModelName = Literal["register", "set", "log"]
 
 FUNCTIONS: dict[ModelName, tuple[str, ...]] = {
     "register": ("read", "write", "cas"),
