@@ -18,6 +18,7 @@ from chaos.backends.protocols import Backend, LiveBackend
 from chaos.errors import ChaosError, ScenarioInvalid, SelectorUnresolved
 from chaos.faults.registry import FAULTS, Fault, check_supported
 from chaos.scenario.cluster_status import StatusReader
+from chaos.scenario.members import MemberWatcher
 from chaos.scenario.resolution import ResolvedFault, check_resolvable, resolve_together, uses_leader
 from chaos.scenario.schema import ScheduledFault, check_fault
 from raft.errors import SkerryError
@@ -51,9 +52,20 @@ class Nemesis:
 
     The `fault` event is traced before a fault takes any effect, and the `heal` event after it is fully undone. Links
     are cut one at a time, so the `heal` event also records how long the fault was fully in effect.
+
+    Attributes:
+        unproven: Describes each healed fault that touched nothing or lapsed. A run with such a fault cannot pass.
+        notes: What the faults could not reach, if that does not invalidate them.
     """
 
-    def __init__(self, backend: Backend, status: StatusReader, rng: Random, run: str) -> None:
+    def __init__(
+        self, backend: Backend, status: StatusReader, rng: Random, run: str, members: MemberWatcher | None = None
+    ) -> None:
+        self.unproven: list[str] = []
+        self.notes: list[str] = []
+        if members is None and backend.workloads is not None:
+            members = MemberWatcher(backend.workloads, (), {}, backend.tracer, run)
+        self._members = members
         self._backend = backend
         self._status = status
         self._rng = rng

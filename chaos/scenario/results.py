@@ -51,6 +51,7 @@ class RunResult(Struct, frozen=True):
         sides: The replicas that each side's clients used.
         budget: The scenario's limits on metrics.
         report: The path of ``report.html``.
+        notes: Remarks that do not change the verdict, such as traffic that a fault could not reach.
     """
 
     scenario: str
@@ -72,6 +73,7 @@ class RunResult(Struct, frozen=True):
     settings: dict[str, Value] = field(default_factory=dict)
     breaks: tuple[str, ...] = ()
     report: str = ""
+    notes: tuple[str, ...] = ()
 
 
 def worst_verdict(results: Iterable[RunResult]) -> str:

@@ -58,6 +58,7 @@ class Run:
     Attributes:
         failures: Expectations that did not hold.
         unknowns: Reasons why the run is inconclusive.
+        notes: Remarks that do not change the verdict.
     """
 
     def __init__(self, scenario: Scenario, backend: Backend, id: str, rng: Random, say: Progress = no_progress) -> None:
@@ -82,6 +83,7 @@ class Run:
         self._held: list[str] = []
         self.failures: list[str] = []
         self.unknowns: list[str] = []
+        self.notes: list[str] = []
 
     async def execute(self) -> None:
         """Execute the scenario. `evaluate_run` computes the verdict afterwards."""
@@ -158,6 +160,8 @@ class Run:
         except TimeoutError:
             failed = [f"healing took more than {HEAL_TIMEOUT_S:g} s"]
         self.failures += [f"not healed: {each}" for each in failed]
+        self.unknowns += self._nemesis.unproven
+        self.notes += self._nemesis.notes
 
     def _conditions(self, *, under_load: bool) -> dict[str, Condition]:
         """The scenario's `eventually` conditions. Under load they cover the writes acknowledged up to this call."""
@@ -303,4 +307,5 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         params=scenario.params,
         settings=scenario.settings,
         breaks=scenario.breaks,
+        notes=tuple(dict.fromkeys(run.notes)),
     )

@@ -367,6 +367,8 @@ def _print_result(result: RunResult, verbose: bool) -> None:
     print(f"{result.scenario}: {result.verdict}")
     for reason in result.reasons:
         print(f"  {reason}")
+    for note in result.notes:
+        print(f"  note: {note}")
     print_findings(result.invariants, "  ", verbose=verbose)
     for name, value in result.metrics.items():
         if value is not None and "." not in name:

@@ -54,7 +54,11 @@ def test_process_stays_down_until_its_last_fault_is_healed(
 
     async def overlap() -> None:
         backend: Any = SimpleNamespace(
-            name="proxy", processes=processes, links=None, tracer=SimpleNamespace(emit=lambda *_, **__: "")
+            name="proxy",
+            processes=processes,
+            links=None,
+            workloads=None,
+            tracer=SimpleNamespace(emit=lambda *_, **__: ""),
         )
         view: Any = SimpleNamespace(known_roles=roles)
         injector = Nemesis(backend, view, Random(1), "r")
