@@ -11,7 +11,7 @@ from chaos.errors import ScenarioInvalid
 from chaos.scenario.results import Value
 
 PARAMS_MAX = 32
-NESTING_MAX = 16
+NESTING_MAX = 24
 VALUE_LENGTH_MAX = 1000
 """Bounds how much substitution can enlarge a file."""
 
@@ -53,11 +53,23 @@ def apply_params(document: dict[str, Any], overrides: Mapping[str, str], source:
     return rest | {"params": params}
 
 
+def substitute_known(document: Any, params: Mapping[str, Value], source: str) -> Any:
+    """Substitute parameters in another file. Any other ``${name}`` stays, because it may be a shell variable."""
+    return _substitute(document, _OrUnchanged(params), source, 0)
+
+
+class _OrUnchanged(dict[str, Value]):
+    def __missing__(self, name: str) -> str:
+        return f"${{{name}}}"
+
+
 def _lookup(name: str, params: Mapping[str, Value], source: str) -> Value:
-    if name not in params:
+    try:
+        return params[name]
+    except KeyError:
         known = f"its parameters are {', '.join(params)}" if params else "it has none"
-        raise ScenarioInvalid(f"{source} has no parameter {name!r}", hint=f"{known}; declare one under [params]")
-    return params[name]
+        hint = f"{known}; declare one under [params]"
+        raise ScenarioInvalid(f"{source} has no parameter {name!r}", hint=hint) from None
 
 
 def _convert(name: str, text: str, default: Value) -> Value:

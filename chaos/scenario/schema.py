@@ -27,6 +27,7 @@ from chaos.scenario.params import apply_params
 from chaos.scenario.results import Value
 from chaos.scenario.selectors import check_selector
 from chaos.scenario.settings import check_settings, flatten
+from chaos.system.schema import PROPERTIES, Clients, Command, System
 from raft.errors import SkerryError
 from scheduler.errors import RouteInvalid
 from scheduler.jobspec.resolve import parse_job, resolve
@@ -39,6 +40,9 @@ FILE_BYTES_MAX = 256 << 10
 STEPS_MAX = 256
 RATE_MAX = 10_000
 HTTP_RATE_MAX = 1_000
+CLIENT_RATE_MAX = 1_000
+SYSTEM_AGENTS = 3
+"""The default of ``cluster.agents`` in a scenario with a system."""
 
 _BUILTIN_NAME = re.compile(r"[a-z0-9-]{1,63}")
 _RATE = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,9})?)/s")
@@ -73,9 +77,11 @@ BUDGET = (
     "http_failed",
     "http_p50_ms",
     "http_p99_ms",
+    "client_unavailable_ms",
+    "client_recovery_ms",
 )
 """The metrics whose budget is an upper limit."""
-MINIMUMS = ("availability_pct",)
+MINIMUMS = ("availability_pct", "client_availability_pct")
 """The metrics whose budget is a lower limit."""
 UNBUDGETED = (
     "acked",
@@ -92,10 +98,13 @@ UNBUDGETED = (
 """The metrics that take no budget."""
 PER_SIDE = ("unavailable_ms", "availability_pct", "write_p50_ms", "write_p99_ms")
 """The metrics that also exist for each side, as ``METRIC.SIDE``."""
+PER_ALLOCATION = ("client_availability_pct", "client_unavailable_ms", "client_recovery_ms")
+"""The metrics of ``[clients]``. They also exist for each allocation, as ``METRIC.JOB.INDEX``."""
 
 Id = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}\Z")]
 
 _SUFFIX = ".toml"
+_BUILTIN_DIRECTORY = Path(str(resources.files("chaos") / "scenarios"))
 _HTTP_PORT = 18_080
 _HTTP_SERVER = f"""
 import http.server
@@ -138,7 +147,7 @@ class HttpLoad(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def per_second(self) -> float:
         """Requests per second."""
-        return _parse_rate(self.rate, "load.http.rate")
+        return parse_rate(self.rate, "load.http.rate")
 
     def job_spec(self) -> dict[str, Any]:
         """Return the service's job. Raise ScenarioInvalid if its file is unreadable or invalid, or has no port."""
@@ -199,12 +208,12 @@ class Load(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def per_second(self) -> float:
         """Total submissions per second across all clients."""
-        return _parse_rate(self.rate, "load.rate")
+        return parse_rate(self.rate, "load.rate")
 
     @property
     def reads_per_second(self) -> float:
         """Total reads per second across all clients."""
-        return _parse_rate(self.reads, "load.reads")
+        return parse_rate(self.reads, "load.reads")
 
     def read_files(self) -> list[JobSpec]:
         """Read and validate the job files. Raise ScenarioInvalid if one is unreadable or invalid."""
@@ -224,7 +233,8 @@ class Load(Struct, frozen=True, forbid_unknown_fields=True):
         return specs
 
 
-def _parse_rate(text: str, where: str) -> float:
+def parse_rate(text: str, where: str) -> float:
+    """Return the number in a rate such as ``20/s``. Raise ScenarioInvalid."""
     found = _RATE.fullmatch(text)
     if found is None or float(found.group(1)) > RATE_MAX:
         raise ScenarioInvalid(f'{where} must be like "20/s" and at most {RATE_MAX}/s, not {text!r}')
@@ -283,6 +293,8 @@ class Expect(Struct, frozen=True, forbid_unknown_fields=True):
     eventually: dict[str, str] = field(default_factory=dict)
     sometimes: tuple[str, ...] = ()
     budget: dict[str, Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]] = field(default_factory=dict)
+    check: Command | None = None
+    """A shell command that judges the run. It runs on the harness's machine, in the scenario's directory."""
 
 
 class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
@@ -302,6 +314,9 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
     """Names of deliberate bugs to enable."""
     cluster: ClusterSize = field(default_factory=ClusterSize)
     load: Load = field(default_factory=Load)
+    """With a `system` and no ``[load]`` table, its rate is zero."""
+    system: System | None = None
+    clients: Clients | None = None
     at: Annotated[tuple[Step, ...], Meta(max_length=STEPS_MAX)] = ()
     expect: Expect = field(default_factory=Expect)
 
@@ -309,7 +324,7 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
     def backends(self) -> list[str]:
         """The backends that support all of the scenario's faults, and its load."""
         specs = [FAULTS[step.fault] for step in self.at if step.fault is not None]
-        usable = [backend for backend in BACKENDS if backend != "sim" or self.load.http is None]
+        usable = [backend for backend in BACKENDS if backend != "sim" or not (self.load.http or self.system)]
         return [backend for backend in usable if all(backend in spec.backends for spec in specs)]
 
     def check_backend(self, backend: str) -> None:
@@ -318,6 +333,11 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
             raise FaultUnsupported(
                 "the sim backend does not support load.http, because simulated workloads serve no requests",
                 hint="use --backend proxy or netns, or remove [load.http]",
+            )
+        if backend == "sim" and self.system is not None:
+            raise FaultUnsupported(
+                "the sim backend does not support [system], because it runs no real programs",
+                hint="use --backend proxy or netns",
             )
         check_supported((step.fault for step in self.at), backend)
 
@@ -345,7 +365,8 @@ def parse_scenario(
         text: The TOML document.
         source: The file's path, for error messages and to find its job files.
         params: Values that replace the defaults of the ``[params]`` table.
-        confined: Reject job files outside the scenario's directory, because the text came over the network.
+        confined: The text came over the network. Reject files outside the scenario's directory, and a command that
+            would run on this machine.
 
     Raises:
         ScenarioInvalid: The scenario is invalid.
@@ -353,7 +374,8 @@ def parse_scenario(
     if len(text.encode()) > FILE_BYTES_MAX:
         raise ScenarioInvalid(f"{source} is larger than {FILE_BYTES_MAX} bytes")
     try:
-        document = apply_params(tomllib.loads(text), params or {}, source)
+        written = tomllib.loads(text)
+        document = apply_params(written, params or {}, source)
         document["settings"] = flatten(document.get("settings", {}))
         if isinstance(expect := document.get("expect"), dict):
             expect["budget"] = flatten(expect.get("budget", {}))
@@ -372,18 +394,64 @@ def parse_scenario(
     if http is not None and http.file:
         http = replace(http, file=_job_file(http.file, source, confined))
     scenario = replace(scenario, load=replace(scenario.load, files=files, http=http))
-    _check_load(scenario.load, source)
+    if scenario.system is not None and "load" not in document:
+        scenario = replace(scenario, load=Load(rate="0/s"))
+    else:
+        _check_load(scenario.load, source)
+    if confined and scenario.expect.check is not None:
+        # A parameter's value comes over the network too, so it may not become part of a built-in command.
+        has_parameters = scenario.expect.check != written["expect"]["check"]
+        if has_parameters or scenario_directory(source) != _BUILTIN_DIRECTORY:
+            hint = "run the scenario with `skerry chaos run`"
+            raise ScenarioInvalid(f"{source}: the dashboard does not run expect.check commands", hint=hint)
+    scenario = _with_system(scenario, source, confined)
     _check_http(scenario, source)
-    _check_expect(scenario.expect, source)
+    _check_expect(scenario, source)
     _check_side_budgets(scenario, source)
     check_settings(scenario.settings, scenario.cluster.names, source)
     fault_schedule(scenario, source)
     return scenario
 
 
+def scenario_directory(name_or_path: str) -> Path:
+    """Return the directory in which a scenario's files are looked for."""
+    return Path(name_or_path).absolute().parent if _is_path(name_or_path) else _BUILTIN_DIRECTORY
+
+
+def _is_path(name_or_path: str) -> bool:
+    return name_or_path.endswith(_SUFFIX) or "/" in name_or_path
+
+
+def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
+    """Validate ``[system]`` and ``[clients]``, and make the system's paths absolute."""
+    system, clients = scenario.system, scenario.clients
+    if system is None:
+        if clients is not None or scenario.expect.check is not None:
+            raise ScenarioInvalid(f"{source}: [clients] and expect.check need a [system] table")
+        return scenario
+    system = replace(
+        system,
+        files=tuple(_job_file(file, source, confined) for file in system.files),
+        scripts=tuple(_job_file(file, source, confined) for file in system.scripts),
+    )
+    if not parse_seconds(system.timeout, f"{source}: system.timeout"):
+        raise ScenarioInvalid(f"{source}: system.timeout must be longer than zero")
+    jobs = [job["name"] for job in system.bundle(scenario.params).jobs]
+    if isinstance(system.ready, dict) and (unknown := sorted(system.ready.keys() - jobs)):
+        raise ScenarioInvalid(f"{source}: system.ready names no job: {unknown[0]}", hint=f"jobs: {', '.join(jobs)}")
+    if clients is not None:
+        clients.check(source)
+        if not 0 < parse_rate(clients.rate, f"{source}: clients.rate") <= CLIENT_RATE_MAX:
+            raise ScenarioInvalid(f"{source}: clients.rate must be above 0/s and at most {CLIENT_RATE_MAX}/s")
+    elif scenario.expect.check is None and not scenario.load.per_second:
+        raise ScenarioInvalid(f"{source}: nothing would judge the system", hint="add [clients], or expect.check")
+    cluster = scenario.cluster if scenario.cluster.agents else replace(scenario.cluster, agents=SYSTEM_AGENTS)
+    return replace(scenario, system=system, cluster=cluster)
+
+
 def _job_file(name: str, source: str, confined: bool) -> str:
-    """Return the path of an entry of ``load.files``, without opening it."""
-    home = Path(source).absolute().parent
+    """Return the path of a file that the scenario names, without opening it."""
+    home = scenario_directory(source)
     if not name.isprintable():
         raise ScenarioInvalid(f"{source}: load.files has the invalid path {name!r}")
     if confined and not Path(os.path.realpath(home / name)).is_relative_to(os.path.realpath(home)):
@@ -392,9 +460,9 @@ def _job_file(name: str, source: str, confined: bool) -> str:
 
 
 def _check_load(load: Load, source: str) -> None:
-    if not _parse_rate(load.rate, f"{source}: load.rate"):
+    if not parse_rate(load.rate, f"{source}: load.rate"):
         raise ScenarioInvalid(f'{source}: load.rate must be like "20/s", not {load.rate!r}')
-    _parse_rate(load.reads, f"{source}: load.reads")
+    parse_rate(load.reads, f"{source}: load.reads")
     if not parse_seconds(load.timeout, f"{source}: load.timeout"):
         raise ScenarioInvalid(f"{source}: load.timeout must be longer than zero")
     if not load.command:
@@ -412,7 +480,7 @@ def _check_http(scenario: Scenario, source: str) -> None:
         if names := [name for name in scenario.expect.budget if name.startswith("http_")]:
             raise ScenarioInvalid(f"{source}: the budget {names[0]} needs HTTP load", hint="add a [load.http] table")
         return
-    if not 0 < _parse_rate(http.rate, f"{source}: load.http.rate") <= HTTP_RATE_MAX:
+    if not 0 < parse_rate(http.rate, f"{source}: load.http.rate") <= HTTP_RATE_MAX:
         raise ScenarioInvalid(f"{source}: load.http.rate must be above 0/s and at most {HTTP_RATE_MAX}/s")
     if not parse_seconds(http.timeout, f"{source}: load.http.timeout"):
         raise ScenarioInvalid(f"{source}: load.http.timeout must be longer than zero")
@@ -431,16 +499,21 @@ def _check_side_budgets(scenario: Scenario, source: str) -> None:
     sides = scenario.side_names
     for name in scenario.expect.budget:
         metric, dot, side = name.partition(".")
-        if dot and (metric not in PER_SIDE or side not in sides):
+        if metric in PER_ALLOCATION:
+            if scenario.clients is None:
+                raise ScenarioInvalid(f"{source}: the budget {name} needs clients", hint="add a [clients] table")
+        elif dot and (metric not in PER_SIDE or side not in sides):
             raise ScenarioInvalid(
                 f"{source}: expect.budget has no option {name!r}",
                 hint=f"the sides are {', '.join(sides)}, and each has {', '.join(PER_SIDE)}",
             )
 
 
-def _check_expect(expect: Expect, source: str) -> None:
+def _check_expect(scenario: Scenario, source: str) -> None:
+    expect = scenario.expect
+    properties = [PROPERTIES[scenario.clients.model]] if scenario.clients else []
     for kind, names, known in (
-        ("always", expect.always, tuple(CHECKERS)),
+        ("always", expect.always, (*properties, *CHECKERS)),
         ("eventually", tuple(expect.eventually), EVENTUALLY),
         ("sometimes", expect.sometimes, SOMETIMES),
         ("budget", tuple(name.partition(".")[0] for name in expect.budget), (*BUDGET, *MINIMUMS)),
@@ -518,7 +591,7 @@ def builtin_scenarios() -> list[Scenario]:
         entry for entry in resources.files("chaos").joinpath("scenarios").iterdir() if entry.name.endswith(_SUFFIX)
     ]
     return [
-        parse_scenario(entry.read_text(encoding="utf-8"), entry.name)
+        parse_scenario(entry.read_text(encoding="utf-8"), entry.name.removesuffix(_SUFFIX))
         for entry in sorted(found, key=lambda entry: entry.name.removesuffix(_SUFFIX))
     ]
 
@@ -529,7 +602,7 @@ def scenario_text(name_or_path: str) -> str:
     Raises:
         ScenarioInvalid: The scenario does not exist.
     """
-    if name_or_path.endswith(_SUFFIX) or "/" in name_or_path:
+    if _is_path(name_or_path):
         try:
             with Path(name_or_path).open(encoding="utf-8") as file:
                 return file.read(FILE_BYTES_MAX + 1)

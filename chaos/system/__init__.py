@@ -1,0 +1,1 @@
+"""Experiments on other software: deploy it, run clients beside it, and judge their history."""

@@ -1,0 +1,177 @@
+"""The ``[system]`` and ``[clients]`` tables of a scenario, and the files that they name."""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta, Struct, field
+
+from chaos.errors import ScenarioInvalid
+from chaos.faults.parameters import parse_seconds
+from chaos.history.jepsen import FUNCTIONS, ModelName
+from chaos.scenario.params import substitute_known
+from chaos.scenario.results import Value
+from raft.errors import SkerryError
+from scheduler.jobspec.kubernetes import convert
+from scheduler.jobspec.manifest import Bundle
+from scheduler.jobspec.parse import parse_documents
+from scheduler.model.limits import JOB_FILE_BYTES_MAX
+
+SCRIPTS_DIRECTORY = "/scripts"
+SCRIPTS_BYTES_MAX = 256 << 10
+PROPERTIES: dict[ModelName, str] = {"register": "linearizable", "set": "no-lost-elements", "log": "ordered-log"}
+"""The name of each model's property in ``expect.always``."""
+WRITES = ("write", "cas", "add", "append")
+
+Command = Annotated[str, Meta(min_length=1, max_length=16_384)]
+Name = Annotated[str, Meta(pattern=r"^[a-z][a-z0-9-]{0,62}\Z")]
+Function = Literal["read", "write", "cas", "add", "append", "poll"]
+
+_SCRIPTS = "scenario-scripts"
+
+
+class System(Struct, frozen=True, forbid_unknown_fields=True):
+    """The software under test."""
+
+    files: Annotated[tuple[str, ...], Meta(min_length=1, max_length=16)]
+    """Job files and Kubernetes manifests, relative to the scenario."""
+    scripts: Annotated[tuple[str, ...], Meta(max_length=16)] = ()
+    """Files that appear in `SCRIPTS_DIRECTORY` of every allocation."""
+    ready: Command | dict[str, Command] = field(default_factory=dict)
+    """A shell command that must succeed in every allocation, or one for each job."""
+    timeout: str = "120s"
+    roles: Annotated[dict[Name, Command], Meta(max_length=8)] = field(default_factory=dict)
+
+    def ready_command(self, job: str) -> str | None:
+        """Return the `ready` command for the allocations of a job."""
+        return self.ready if isinstance(self.ready, str) else self.ready.get(job)
+
+    def bundle(self, params: Mapping[str, Value], namespace: str = "default") -> Bundle:
+        """Read the files, substitute the parameters, and move every object to `namespace`.
+
+        Raises:
+            ScenarioInvalid: A file is unreadable or invalid.
+        """
+        documents = []
+        for file in map(Path, self.files):
+            try:
+                parsed = parse_documents(_read(file, JOB_FILE_BYTES_MAX), name=file.name)
+            except SkerryError as error:
+                raise ScenarioInvalid(f"{file}: {error.message}", hint=error.hint or "") from None
+            documents += substitute_known(parsed, {"namespace": namespace, **params}, str(file))
+        try:
+            bundle = convert(_in_namespace(document, namespace) for document in documents)
+            if self.scripts:
+                bundle = self._with_scripts(bundle, namespace)
+        except SkerryError as error:
+            raise ScenarioInvalid(f"system.files: {error.message}", hint=error.hint or "") from None
+        if not bundle.jobs:
+            raise ScenarioInvalid("system.files define no job")
+        return bundle
+
+    def _with_scripts(self, bundle: Bundle, namespace: str) -> Bundle:
+        """Mount the scripts from a config map, so that they need no image and survive restarts."""
+        data = {}
+        for file in map(Path, self.scripts):
+            if file.name in data:
+                raise ScenarioInvalid(f"two scripts are named {file.name}")
+            data[file.name] = msgspec.to_builtins(_read(file, SCRIPTS_BYTES_MAX))
+        metadata = {"name": _SCRIPTS, "namespace": namespace}
+        config_map = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "binaryData": data}
+        volume = {"name": _SCRIPTS, "configMap": {"name": _SCRIPTS, "defaultMode": 0o755}}
+        mount = {"name": _SCRIPTS, "mountPath": SCRIPTS_DIRECTORY}
+        jobs = [
+            job | {"volumes": [*job.get("volumes", ()), volume], "volumeMounts": [*job.get("volumeMounts", ()), mount]}
+            for job in bundle.jobs
+        ]
+        mounted = convert([config_map, *jobs])
+        return Bundle(mounted.jobs, [*bundle.resources, *mounted.resources], bundle.warnings)
+
+
+def _read(file: Path, bytes_max: int) -> bytes:
+    try:
+        if not stat.S_ISREG(file.stat().st_mode):  # opening a pipe would block
+            raise ScenarioInvalid(f"{file.name} is not a regular file")
+        with file.open("rb") as stream:
+            data = stream.read(bytes_max + 1)
+    except OSError as error:
+        hint = "paths are relative to the scenario file"
+        raise ScenarioInvalid(f"cannot read {file.name}: {error.strerror}", hint=hint) from None
+    if len(data) > bytes_max:
+        raise ScenarioInvalid(f"{file.name} is larger than {bytes_max} bytes")
+    return data
+
+
+def _in_namespace(document: Any, namespace: str) -> Any:
+    """Return a job or manifest in another namespace. Malformed parts are left for `convert` to report."""
+    if not isinstance(document, dict):
+        return document
+    if "apiVersion" not in document or "command" in document:
+        return document | {"namespace": namespace}
+    if document.get("kind") == "List" and isinstance(document.get("items"), list):
+        return document | {"items": [_in_namespace(item, namespace) for item in document["items"]]}
+    if isinstance(document.get("metadata"), dict):
+        return document | {"metadata": document["metadata"] | {"namespace": namespace}}
+    return document
+
+
+class Clients(Struct, frozen=True, forbid_unknown_fields=True):
+    """The clients of the system: a shell command for each operation, or a program that speaks JSON lines."""
+
+    model: ModelName
+    per: str
+    """Selects the allocations in which clients run."""
+    read: Command | None = None
+    write: Command | None = None
+    cas: Command | None = None
+    add: Command | None = None
+    append: Command | None = None
+    poll: Command | None = None
+    fail_on: Annotated[tuple[Command, ...], Meta(max_length=16)] = ()
+    """Texts in a command's output that mean that the operation certainly had no effect."""
+    program: Command | Annotated[tuple[str, ...], Meta(min_length=1, max_length=64)] | None = None
+    operations: tuple[Function, ...] = ()
+    """The operations that `program` implements, if it has more than the model requires."""
+    rate: str = "5/s"
+    """The most operations per second of each process."""
+    concurrency: Annotated[int, Meta(ge=1, le=8)] = 1
+    """The number of writing processes in each allocation, and of reading ones."""
+    timeout: str = "2s"
+    operations_per_key: Annotated[int, Meta(ge=2, le=10_000)] = 60
+    settle: str = "0s"
+    """How long to wait before the final read, once the system is ready again."""
+
+    @property
+    def commands(self) -> dict[str, str]:
+        """The shell commands that are set, by operation."""
+        return {name: command for name in (*WRITES, "read", "poll") if (command := getattr(self, name))}
+
+    @property
+    def required(self) -> tuple[str, ...]:
+        """The operations without which the model cannot be checked."""
+        return tuple(name for name in FUNCTIONS[self.model] if name not in ("cas", "poll"))
+
+    @property
+    def functions(self) -> tuple[str, ...]:
+        """The operations that the clients perform."""
+        return tuple(dict.fromkeys((*self.required, *self.commands, *self.operations)))
+
+    def check(self, source: str) -> None:
+        """Raise ScenarioInvalid unless the fields fit each other and the model."""
+        if self.program is not None and (self.commands or self.fail_on):
+            raise ScenarioInvalid(f"{source}: clients.program replaces {next(iter(self.commands), 'fail_on')}")
+        if self.program is None and self.operations:
+            raise ScenarioInvalid(f"{source}: clients.operations needs clients.program")
+        hint = f"a {self.model} has the operations {', '.join(FUNCTIONS[self.model])}"
+        for name in self.functions:
+            if name not in FUNCTIONS[self.model]:
+                raise ScenarioInvalid(f"{source}: the model {self.model} has no operation {name}", hint=hint)
+            if self.program is None and name not in self.commands:
+                raise ScenarioInvalid(f"{source}: clients needs a {name} command, or a program", hint=hint)
+        if not parse_seconds(self.timeout, f"{source}: clients.timeout"):
+            raise ScenarioInvalid(f"{source}: clients.timeout must be longer than zero")
+        parse_seconds(self.settle, f"{source}: clients.settle")
