@@ -1,41 +1,209 @@
-"""Cut, drop and delay the packets between workloads."""
+"""Keep a node's network faults in the kernel, as they are renewed and healed and as workloads come and go."""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import re
+import secrets
+import socket
+from pathlib import Path
+from typing import Final
+
+from agents.faults import packet_rules
+from agents.faults.packet_rules import ROUTES_MAX, ActiveFault, Route, find_routes
 from agents.faults.protocol import Link, NetworkFault
-from agents.hooks import Launch
+from agents.faults.shaper import Rule
+from agents.faults.shaper_process import ShaperProcess
+from agents.hooks import Launch, NodeFault
+from agents.network import host
 from agents.network.manager import NodeNetwork
+from agents.network.ruleset import Node
+from agents.sandboxer.linux import firewall
+from agents.sandboxer.linux.network import bridge_name
 from scheduler.model.agent_protocol import Key
+
+FAULTS_MAX: Final = 64
+TTL_MS_MAX: Final = 24 * 3_600_000
 
 
 class PacketFaults:
-    """The network faults of one node. It is also a prestart hook, which must run after `network`."""
+    """The network faults of one node. It is also a prestart hook, which must run after `network`.
+
+    The node has a table only while it has a fault, and a shaper only while a fault holds packets back.
+    """
 
     def __init__(self, network: NodeNetwork) -> None:
         self._network = network
+        self._node: Node | None = None
+        self._bridge = ""
+        self._faults: dict[str, ActiveFault] = {}
+        self._healed: list[ActiveFault] = []
+        """The faults that may still have objects in the table."""
+        self._applied: object = None
+        """What the table was made from, or None if its state is unknown."""
+        self._shaper: ShaperProcess | None = None
+        self._lock = asyncio.Lock()
 
     async def put(self, fault_id: str, fault: NetworkFault, ttl_ms: int) -> None:
         """Create or renew a fault. The kernel ends it `ttl_ms` after the last call.
 
         Raises:
             ValueError: The fault is invalid, or exceeds a limit.
-            OSError: The node cannot apply the fault, or the fault was not in place at some time since the last call.
+            OSError: The node cannot apply the fault, or has had to repair it since the last call.
         """
-        raise OSError("this node cannot apply network faults")
+        if not 0 < ttl_ms <= TTL_MS_MAX:
+            raise ValueError(f"ttl_ms must be between 1 and {TTL_MS_MAX}")
+        async with self._lock:
+            self._node = self._network.require_node()
+            self._bridge = bridge_name(self._node.cluster, self._node.name)
+            active = self._faults.get(fault_id)
+            is_new = active is None
+            if active is None:
+                if len(self._faults) >= FAULTS_MAX:
+                    raise ValueError(f"a node can have at most {FAULTS_MAX} network faults")
+                active = ActiveFault(secrets.randbits(30) | 1 << 30, fault, ttl_ms)
+            else:
+                self._check_table(active)
+            if is_new or fault != active.fault:
+                routes = find_routes(fault, self._node, self._network.workloads)
+                if max(len(routes), len({route.link for route in routes}.union(active.counters))) > ROUTES_MAX:
+                    raise ValueError(f"a fault can have at most {ROUTES_MAX} links on one node: name nodes instead")
+            self._faults[fault_id], active.fault, active.ttl_ms = active, fault, ttl_ms
+            try:
+                await self._apply()
+                if not _renew(active):
+                    raise OSError("cannot start the fault's lease, because packets to 127.0.0.1 miss its rule")
+            except OSError:
+                if is_new:
+                    with contextlib.suppress(OSError):
+                        await self._heal(fault_id)
+                raise
+            _report_lapse(active)
 
     async def counters(self, fault_id: str) -> dict[Link, int]:
-        """Return the affected packets of each link, to be summed over all nodes. Raises OSError."""
-        return {}
+        """Return the affected packets of each link, to be summed over all nodes. Raises OSError.
+
+        Loss counts only the packets that it drops. A batch of TCP segments that the kernel has not split counts as one.
+        """
+        async with self._lock:
+            return await self._read_counters(self._faults[fault_id]) if fault_id in self._faults else {}
 
     async def remove(self, fault_id: str) -> dict[Link, int]:
-        """Heal a fault, also an expired one, and return its final counters: none if it is unknown. Raises OSError."""
-        return {}
+        """Heal a fault, also an expired one, and return its final counters: none if it is unknown.
+
+        Raises:
+            OSError: The fault was damaged since the last `put`, or it cannot be removed and will expire instead.
+        """
+        async with self._lock:
+            if (active := self._faults.get(fault_id)) is None:
+                return {}
+            try:
+                counters = await self._read_counters(active)
+            finally:
+                await self._heal(fault_id)
+            _report_lapse(active)
+            return counters
 
     async def aclose(self) -> None:
         """Heal all faults."""
+        async with self._lock:
+            with contextlib.suppress(OSError):  # they expire
+                await self._heal(*self._faults)
 
     async def prestart(self, launch: Launch) -> None:
         """Extend the faults to the workload's address. Raises NodeFault."""
+        try:
+            await asyncio.shield(self._follow_workloads())
+        except OSError as error:
+            raise NodeFault(f"applying the network faults: {error}") from None
 
     async def collect(self, live: frozenset[Key]) -> None:
-        """See `Hook.collect`."""
+        """Forget the addresses of attempts that have ended."""
+        with contextlib.suppress(OSError):  # the next renewal reports it
+            await self._follow_workloads()
+
+    async def _follow_workloads(self) -> None:
+        async with self._lock:
+            await self._apply()
+
+    def _check_table(self, active: ActiveFault) -> None:
+        if not _renew(active) and self._applied is not None:
+            self._applied = None
+            for damaged in self._faults.values():
+                damaged.lapse = "another program removed its firewall rules"
+
+    async def _read_counters(self, active: ActiveFault) -> dict[Link, int]:
+        listing = await host.run("nft", "list", "counters", "table", "ip", firewall.fault_table(self._bridge))
+        packets = dict(re.findall(r"counter (\w+) \{\s*packets (\d+)", listing))
+        return {link: int(packets[name]) for link, name in active.counters.items() if name in packets}
+
+    async def _heal(self, *fault_ids: str) -> None:
+        self._healed += map(self._faults.pop, fault_ids)
+        await self._apply()
+
+    async def _apply(self) -> None:
+        """Bring the shaper and the table up to date, unless nothing has changed."""
+        if self._node is None or not (self._faults or self._healed):
+            return
+        if self._shaper is not None and self._shaper.has_exited:
+            self._shaper = self._applied = None
+            for active in (*self._faults.values(), *self._healed):
+                if active.fault.effect.holds_packets:
+                    active.lapse = "the process that delays packets exited"
+        node, workloads = self._node, self._network.workloads
+        wanted = node, workloads, [(active.token, active.fault, active.ttl_ms) for active in self._faults.values()]
+        if wanted == self._applied:
+            return
+        self._applied = None
+        faults = [(active, find_routes(active.fault, node, workloads)) for active in self._faults.values()]
+        needs_shaper = any(active.fault.effect.holds_packets for active in self._faults.values())
+        if needs_shaper and self._shaper is None:
+            self._shaper = await ShaperProcess.start()
+        try:
+            # First, so that packets which no longer enter the queue cannot overtake those that are still in it.
+            if self._shaper is not None:
+                await self._shaper.configure([rule for fault in faults for rule in _shaper_rules(*fault)])
+            await self._write_table(faults)
+        finally:
+            if self._shaper is not None and not needs_shaper:
+                await self._shaper.kill()
+                self._shaper = None
+        self._healed, self._applied = [], wanted
+
+    async def _write_table(self, faults: list[tuple[ActiveFault, list[Route]]]) -> None:
+        if not faults:
+            await asyncio.to_thread(firewall.remove_faults, self._bridge)
+            return
+        table = firewall.fault_table(self._bridge)
+        await asyncio.to_thread(Path(firewall.state_path(self._bridge, firewall.FAULTS)).touch)
+        await host.run("nft", "-f", "-", script=packet_rules.render(table, faults, self._healed))
+        if self._shaper is not None:
+            await asyncio.to_thread(self._shaper.connect, table, packet_rules.QUEUE_CHAIN)
+
+
+def _renew(active: ActiveFault) -> bool:
+    """Renew a lease, and return whether its rule exists. The rule drops the datagram, which fails the system call."""
+    with socket.socket(type=socket.SOCK_DGRAM) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, active.token)
+        try:
+            probe.sendto(b"", packet_rules.RENEWAL_ADDRESS)
+        except PermissionError:
+            return True
+    return False
+
+
+def _report_lapse(active: ActiveFault) -> None:
+    lapse, active.lapse = active.lapse, ""
+    if lapse:
+        raise OSError(f"the fault was interrupted: {lapse}")
+
+
+def _shaper_rules(active: ActiveFault, routes: list[Route]) -> list[Rule]:
+    effect = active.fault.effect
+    timing = effect.latency_ms / 1000, effect.jitter_ms / 1000, effect.bytes_per_s
+    return [
+        Rule(active.token, f"{active.token} {route.link}", route.source[:2], route.target[:2], *timing)
+        for route in routes
+        if effect.holds_packets and route.source.is_local
+    ]

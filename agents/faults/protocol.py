@@ -10,7 +10,7 @@ LINKS_MAX: Final = 16_384
 DELAY_MS_MAX: Final = 3_600_000
 
 Link = tuple[str, str]
-"""The packets from one member to another. A member is an allocation (its ID contains "/") or all workloads of a node."""
+"""The packets from one member to another. A member is an allocation (its ID contains "/") or a node's workloads."""
 
 
 class Effect(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -39,6 +39,11 @@ class Effect(Struct, frozen=True, kw_only=True, omit_defaults=True):
             raise ValueError("loss must be between 0 and 1")
         if self.bytes_per_s < 0:
             raise ValueError("bytes_per_s must not be negative")
+
+    @property
+    def holds_packets(self) -> bool:
+        """Whether packets must wait in a queue."""
+        return bool(self.latency_ms or self.jitter_ms or self.bytes_per_s)
 
 
 class NetworkFault(Struct, frozen=True):

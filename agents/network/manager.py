@@ -114,6 +114,18 @@ class NodeNetwork:
         return not self._bridge_error
 
     @property
+    def workloads(self) -> tuple[LocalWorkload, ...]:
+        """The attempts that run on this node or are about to start."""
+        return tuple(self._workloads.values())
+
+    def require_node(self) -> Node:
+        """Return the node's name and subnet. Raises OSError if it has no bridge network, or none yet."""
+        if self._rules is None:
+            reason = self._bridge_error or self._failure or "it has no subnet yet"
+            raise OSError(f"{self._settings.node} has no bridge network: {reason}")
+        return self._rules.node
+
+    @property
     def problems(self) -> list[str]:
         """Network problems and their remedies, for the node's status. The sandboxer reports its own."""
         problems = [each for each in self._warnings.values() if each]
@@ -133,6 +145,8 @@ class NodeNetwork:
         if self._bridge_error:
             log.warning(HOST_FALLBACK, why=self._bridge_error)
             return
+        with contextlib.suppress(OSError):  # a killed agent's faults also expire by themselves
+            await self._in_thread(firewall.remove_faults, self._bridge.name)
         for key, workload in self._workloads.items():
             with contextlib.suppress(NodeFault):
                 self._reserve(key, workload.ports if workload.address else ())

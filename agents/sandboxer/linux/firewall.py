@@ -20,6 +20,8 @@ OPENED: Final = "opened"
 RESOLVER: Final = "resolver"
 """The record of the node's DNS server, which holds a lock on it."""
 RESOLVER_LOG: Final = "log"
+FAULTS: Final = "faults"
+"""The node may have a `fault_table`."""
 INTERFACE_SETTINGS: Final = "/proc/sys/net/ipv4/conf"
 ENABLED_BY_SKERRY: Final = "2"
 """The kernel forwards if ``forwarding`` is not 0. This value tells every agent on the machine that the setting is ours
@@ -104,17 +106,35 @@ def close_firewall(prefix: str) -> None:
         os.unlink(state_path(prefix, OPENED))
 
 
+def fault_table(bridge: str) -> str:
+    """Return the name of the nftables table, in the ``ip`` family, that holds a node's network faults."""
+    return f"{bridge}-faults"
+
+
+def remove_faults(bridge: str) -> None:
+    """Remove a node's `fault_table`, if it has one. Raises OSError."""
+    if os.path.exists(state_path(bridge, FAULTS)):
+        _delete_table(f"ip {fault_table(bridge)}")
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(state_path(bridge, FAULTS))
+
+
 def remove(bridge: str) -> None:
-    """Remove a node's DNS server, nftables table, accept rules and state. Raises OSError."""
+    """Remove a node's DNS server, nftables tables, accept rules and state. Raises OSError."""
+    remove_faults(bridge)
     if not has_state(bridge):
         return
     stop_resolver(bridge)
     close_firewall(bridge)
-    if error := _run("nft", f"add table inet {bridge}; delete table inet {bridge}"):
-        raise OSError(f"cannot delete the nftables table {bridge}: {error}")
+    _delete_table(f"inet {bridge}")
     for suffix in (RESOLVER_LOG, "json.new", "json"):
         with contextlib.suppress(FileNotFoundError):
             os.unlink(state_path(bridge, suffix))
+
+
+def _delete_table(table: str) -> None:
+    if error := _run("nft", f"add table {table}; delete table {table}"):
+        raise OSError(f"cannot delete the nftables table {table}: {error}")
 
 
 def _run(tool: str, *arguments: str) -> str:

@@ -79,7 +79,7 @@ class Netlink:
 
     def add_bridge(self, name: str, alias: str) -> None:
         """Create a bridge, bring it up and set its alias. Raises FileExistsError if the name is taken."""
-        body = _interface(0, _UP) + _text(_NAME, name) + _attribute(_LINK_INFO, _text(_INFO_KIND, "bridge"))
+        body = _interface(0, _UP) + _text(_NAME, name) + attribute(_LINK_INFO, _text(_INFO_KIND, "bridge"))
         self._request(_NEW_LINK, _CREATE | _EXCLUSIVE, body)
         self.set_alias(self.index(name), alias)
 
@@ -89,12 +89,12 @@ class Netlink:
 
     def add_vxlan(self, name: str, vni: int, port: int, source: str, hardware: bytes) -> None:
         """Create a VXLAN device that does not learn. `source` may be "". Raises FileExistsError if it exists."""
-        options = _number(_VXLAN_ID, vni) + _attribute(_VXLAN_LEARNING, b"\0")
-        options += _attribute(_VXLAN_PORT, port.to_bytes(2))
+        options = _number(_VXLAN_ID, vni) + attribute(_VXLAN_LEARNING, b"\0")
+        options += attribute(_VXLAN_PORT, port.to_bytes(2))
         if source:
-            options += _attribute(_VXLAN_LOCAL, IPv4Address(source).packed)
-        info = _attribute(_LINK_INFO, _text(_INFO_KIND, "vxlan") + _attribute(_INFO_DATA, options))
-        body = _interface(0, 0) + _text(_NAME, name) + _attribute(_HARDWARE_ADDRESS, hardware) + info
+            options += attribute(_VXLAN_LOCAL, IPv4Address(source).packed)
+        info = attribute(_LINK_INFO, _text(_INFO_KIND, "vxlan") + attribute(_INFO_DATA, options))
+        body = _interface(0, 0) + _text(_NAME, name) + attribute(_HARDWARE_ADDRESS, hardware) + info
         self._request(_NEW_LINK, _CREATE | _EXCLUSIVE, body)
 
     def set_neighbour(self, index: int, address: str, hardware: bytes, *, remove: bool = False) -> None:
@@ -107,7 +107,7 @@ class Netlink:
 
     def _neighbour(self, family: int, index: int, address: str, hardware: bytes, *, remove: bool) -> None:
         body = struct.pack("=BxxxiHBx", family, index, _PERMANENT, _SELF if family == _AF_BRIDGE else 0)
-        body += _attribute(_NEIGHBOUR_ADDRESS, IPv4Address(address).packed) + _attribute(_NEIGHBOUR_HARDWARE, hardware)
+        body += attribute(_NEIGHBOUR_ADDRESS, IPv4Address(address).packed) + attribute(_NEIGHBOUR_HARDWARE, hardware)
         self._request(_DEL_NEIGHBOUR if remove else _NEW_NEIGHBOUR, 0 if remove else _CREATE | _REPLACE, body)
 
     def add_veth(self, name: str, peer: str, peer_network: int | None, mtu: int = 1500) -> None:
@@ -115,8 +115,8 @@ class Netlink:
         peer_body = _interface(0, 0) + _text(_NAME, peer) + _number(_MTU, mtu)
         if peer_network is not None:
             peer_body += _number(_NETNS_FD, peer_network)
-        pair = _text(_INFO_KIND, "veth") + _attribute(_INFO_DATA, _attribute(_VETH_PEER, peer_body))
-        body = _interface(0, _UP) + _text(_NAME, name) + _number(_MTU, mtu) + _attribute(_LINK_INFO, pair)
+        pair = _text(_INFO_KIND, "veth") + attribute(_INFO_DATA, attribute(_VETH_PEER, peer_body))
+        body = _interface(0, _UP) + _text(_NAME, name) + _number(_MTU, mtu) + attribute(_LINK_INFO, pair)
         self._request(_NEW_LINK, _CREATE | _EXCLUSIVE, body)
 
     def index(self, name: str) -> int:
@@ -129,7 +129,7 @@ class Netlink:
         """Set an interface's ``forwarding`` and ``route_localnet``. This also works if /proc/sys is read-only."""
         body = _number(_FORWARDING, 1) + _number(_ROUTE_LOCALNET, loopback)
         for kind in (_INET_CONF, socket.AF_INET, _FAMILIES):
-            body = _attribute(kind | _NESTED, body)
+            body = attribute(kind | _NESTED, body)
         self._request(_NEW_LINK, 0, _interface(index, 0) + body)
 
     def add_route(self, index: int, destination: str, gateway: str = "", *, on_link: bool = False) -> None:
@@ -137,7 +137,7 @@ class Netlink:
 
         With `on_link`, the gateway needs no route of its own.
         """
-        scope, via = (_UNIVERSE, _attribute(_GATEWAY, IPv4Address(gateway).packed)) if gateway else (_LINK_SCOPE, b"")
+        scope, via = (_UNIVERSE, attribute(_GATEWAY, IPv4Address(gateway).packed)) if gateway else (_LINK_SCOPE, b"")
         body = _route(destination, _UNICAST, scope, _ON_LINK if on_link else 0) + _number(_OUTPUT, index) + via
         with contextlib.suppress(FileExistsError):
             self._request(_NEW_ROUTE, _CREATE | _APPEND, body)
@@ -178,7 +178,7 @@ class Netlink:
         found = []
         for body in self._dump(_GET_LINK, _interface(0, 0)):
             index = _INTERFACE.unpack_from(body)[2]
-            fields = dict(_attributes(body[_INTERFACE.size :]))
+            fields = dict(attributes(body[_INTERFACE.size :]))
             name, alias = (fields.get(kind, b"").rstrip(b"\0").decode(errors="replace") for kind in (_NAME, _ALIAS))
             found.append(Interface(index, name, alias, _integer(fields, _MTU)))
         return found
@@ -188,7 +188,7 @@ class Netlink:
         found = []
         request = _ROUTE.pack(socket.AF_INET, 0, 0, 0, 0, 0, 0, 0, 0)
         for body in self._dump(_GET_ROUTE, request):
-            fields = dict(_attributes(body[_ROUTE.size :]))
+            fields = dict(attributes(body[_ROUTE.size :]))
             if _DESTINATION in fields and body[1]:
                 network = IPv4Network((fields[_DESTINATION], body[1]), strict=False)
                 index, metric, kind = _integer(fields, _OUTPUT), _integer(fields, _METRIC), _ROUTE.unpack_from(body)[7]
@@ -230,13 +230,13 @@ class Netlink:
 def _route(destination: str, kind: int, scope: int = _UNIVERSE, flags: int = 0) -> bytes:
     network = IPv4Network(destination)
     body = _ROUTE.pack(socket.AF_INET, network.prefixlen, 0, 0, _MAIN_TABLE, _STATIC, scope, kind, flags)
-    return body + _attribute(_DESTINATION, network.network_address.packed)
+    return body + attribute(_DESTINATION, network.network_address.packed)
 
 
 def _address(index: int, address: str, prefix: int) -> bytes:
     packed = IPv4Address(address).packed
     header = struct.pack("=BBBBi", socket.AF_INET, prefix, 0, _UNIVERSE, index)
-    return header + _attribute(_LOCAL, packed) + _attribute(_ADDRESS, packed)
+    return header + attribute(_LOCAL, packed) + attribute(_ADDRESS, packed)
 
 
 def _integer(fields: dict[int, bytes], kind: int) -> int:
@@ -247,20 +247,22 @@ def _interface(index: int, flags: int) -> bytes:
     return _INTERFACE.pack(socket.AF_UNSPEC, 0, index, flags, flags)
 
 
-def _attribute(kind: int, data: bytes) -> bytes:
+def attribute(kind: int, data: bytes) -> bytes:
+    """Encode a netlink attribute."""
     size = _ATTRIBUTE.size + len(data)
     return _ATTRIBUTE.pack(size, kind) + data + bytes(-size % 4)
 
 
 def _text(kind: int, text: str) -> bytes:
-    return _attribute(kind, text.encode() + b"\0")
+    return attribute(kind, text.encode() + b"\0")
 
 
 def _number(kind: int, value: int) -> bytes:
-    return _attribute(kind, struct.pack("=I", value))
+    return attribute(kind, struct.pack("=I", value))
 
 
-def _attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
+def attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and the value of each netlink attribute."""
     while len(data) >= _ATTRIBUTE.size:
         size, kind = _ATTRIBUTE.unpack_from(data)
         if size < _ATTRIBUTE.size:

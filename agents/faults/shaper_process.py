@@ -1,0 +1,141 @@
+"""Connect a chain to an NFQUEUE, and run the process that serves the queue (`agents.faults.shaper`).
+
+Kernels that lack nftables' ``queue`` statement often have the NFQUEUE target of iptables, which nftables can call. nft
+has no syntax for that, and iptables-nft writes only to the host's shared tables, where a rule would be left behind. The
+rule is therefore added over netlink, and disappears with the table of the faults.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import random
+import socket
+import struct
+import sys
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from agents.faults import shaper
+from agents.faults.shaper import message
+from agents.sandboxer.linux.netlink import attribute
+
+HELD_PACKETS_MAX: Final = 16_384
+"""The kernel drops further packets. Letting them pass would reorder them and hide the fault."""
+TIMEOUT_S: Final = 10.0
+_ROOT: Final = Path(__file__).resolve().parents[2]
+_RECEIVE_BUFFER_BYTES: Final = 8 << 20
+# From linux/netlink.h, and nfnetlink.h, nfnetlink_queue.h and nf_tables.h in linux/netfilter.
+_NETLINK_NETFILTER, _SOL_NETLINK, _NO_ENOBUFS, _SO_RCVBUFFORCE = 12, 270, 5, 33
+_ACK, _CREATE, _NESTED = 0x4, 0x400, 0x8000
+_BATCH_BEGIN, _BATCH_END, _NFTABLES, _NEW_RULE, _DELETE_RULE, _CONFIGURE_QUEUE = 16, 17, 10, 0xA06, 0xA08, 0x302
+_COMMAND, _PARAMETERS, _LENGTH_MAX, _BIND, _COPY_PACKET, _BYPASS = 1, 2, 3, 1, 2, 1
+_TABLE, _CHAIN, _EXPRESSIONS, _ELEMENT, _NAME, _DATA, _REVISION, _OPTIONS = 1, 2, 4, 1, 1, 2, 2, 3
+
+
+class ShaperProcess:
+    """A running shaper."""
+
+    def __init__(self, process: asyncio.subprocess.Process, number: int) -> None:
+        self._process, self._number = process, number
+
+    @classmethod
+    async def start(cls) -> ShaperProcess:
+        """Claim a free queue and start its shaper. Raises OSError."""
+        with _netfilter_socket() as queue:
+            number = _bind(queue)
+            queue.settimeout(None)
+            # Run by its path, because importing its package would load most of the agent.
+            command = sys.executable, "-P", "-S", shaper.__file__, str(queue.fileno()), str(number)
+            process = await asyncio.create_subprocess_exec(
+                *command,
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+                pass_fds=(queue.fileno(),),
+                env={"PYTHONPATH": str(_ROOT)},
+                start_new_session=True,
+            )
+        return cls(process, number)
+
+    @property
+    def has_exited(self) -> bool:
+        """Whether the process is gone. Packets then bypass the queue."""
+        return self._process.returncode is not None
+
+    def connect(self, table: str, chain: str) -> None:
+        """Make the queue the only rule of a chain. Raises OSError."""
+        place = attribute(_TABLE, f"{table}\0".encode()) + attribute(_CHAIN, f"{chain}\0".encode())
+        options = struct.pack("=HHH2x", self._number, 1, _BYPASS)
+        target = attribute(_NAME, b"NFQUEUE\0") + attribute(_REVISION, (3).to_bytes(4)) + attribute(_OPTIONS, options)
+        expression = attribute(_NAME, b"target\0") + attribute(_DATA | _NESTED, target)
+        rule = place + attribute(_EXPRESSIONS | _NESTED, attribute(_ELEMENT | _NESTED, expression))
+        changes = message(_DELETE_RULE, 0, place) + message(_NEW_RULE, 0, rule, _CREATE | _ACK)
+        try:
+            with _netfilter_socket() as link:
+                _request(link, message(_BATCH_BEGIN, _NFTABLES) + changes + message(_BATCH_END, _NFTABLES))
+        except OSError as error:
+            raise OSError(
+                f"cannot delay packets ({error}): load the kernel modules nft_compat and xt_NFQUEUE"
+            ) from None
+
+    async def configure(self, rules: list[shaper.Rule]) -> None:
+        """Replace the rules, and wait until they apply. Raises OSError."""
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        answer = b""
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(TIMEOUT_S):
+                    self._process.stdin.write(msgspec.json.encode(rules) + b"\n")
+                    answer = await self._process.stdout.readline()
+        finally:
+            if not answer:  # a late answer would be taken for the next one
+                await self.kill()
+        if not answer:
+            raise OSError("the process that delays packets does not answer")
+
+    async def kill(self) -> None:
+        """End the process. The kernel drops the packets that it still holds."""
+        with contextlib.suppress(ProcessLookupError):
+            self._process.kill()
+        await self._process.communicate()
+
+
+def _netfilter_socket() -> socket.socket:
+    link = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER)
+    link.settimeout(1.0)
+    return link
+
+
+def _request(link: socket.socket, request: bytes) -> None:
+    link.send(request)
+    if code := -struct.unpack_from("=16xi", link.recv(4096))[0]:
+        raise OSError(code, os.strerror(code))
+
+
+def _bind(queue: socket.socket) -> int:
+    """Bind the socket to a queue that no other node or program in this namespace has, and return its number.
+
+    The queue does not ask for GSO packets, so the kernel splits them, and each segment is timed as on a wire.
+    """
+    queue.setsockopt(_SOL_NETLINK, _NO_ENOBUFS, 1)
+    try:
+        queue.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER_BYTES)
+    except PermissionError:  # in a user namespace
+        queue.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
+    settings = (
+        attribute(_COMMAND, struct.pack("!B3x", _BIND))
+        + attribute(_PARAMETERS, struct.pack("!IB", shaper.IP_HEADER.size, _COPY_PACKET))
+        + attribute(_LENGTH_MAX, HELD_PACKETS_MAX.to_bytes(4))
+    )
+    for number in random.sample(range(1 << 15, 1 << 16), 8):
+        try:
+            _request(queue, message(_CONFIGURE_QUEUE, number, settings, _ACK))
+        except OSError as error:
+            problem = str(error)
+        else:
+            return number
+    raise OSError(f"cannot delay packets ({problem}): load the kernel module nfnetlink_queue")

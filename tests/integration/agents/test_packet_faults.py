@@ -1,0 +1,468 @@
+"""Measure each network fault in a real kernel, on two nodes that share a network namespace or have one each.
+
+A workload is only a network namespace in which the test opens sockets. Each node's agent is a thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import socket
+import statistics
+import struct
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+import pytest
+
+from agents.faults import PacketFaults, shaper_process
+from agents.faults.protocol import Effect, Link, NetworkFault
+from agents.hooks import Launch
+from agents.network import host
+from agents.network.manager import NodeNetwork
+from agents.sandboxer.linux import firewall
+from agents.sandboxer.linux.netlink import Netlink
+from agents.sandboxer.linux.network import Bridge, VethConfig, configure_namespace
+from agents.settings import AgentSettings
+from chaos.backends.netns.namespaces import Namespace
+from scheduler.model.catalog import CatalogUpdate, Endpoint, Service, ServicePort
+from scheduler.model.network import NodeSubnet
+from tests.integration.agents.test_node_network import HERE, NETWORK, SILENCE_S, THERE, TIMEOUT_S, VIP, Place, shell
+from tests.integration.sandbox_rig import CLUSTER, assignment
+from tests.support.isolated_cluster import isolated_network
+
+pytestmark = [pytest.mark.root, pytest.mark.netns]
+
+CLIENT, NEAR, FAR = "n/client.0", "n/near.0", "n/far.0"
+PORT = 7
+SERVICE = Service("n", "far", VIP, (ServicePort(port=PORT), ServicePort(port=PORT, protocol="UDP")), ("n/far",))
+CUT = Effect(cut=True)
+SO_TIMESTAMPNS = 35
+T = TypeVar("T")
+both_layouts = pytest.mark.parametrize("_world", ["separate", "shared"], indirect=True)
+separate_layout = pytest.mark.parametrize("_world", ["separate"], indirect=True)
+
+
+class Node:
+    def __init__(self, number: int, address: str, namespace: Namespace, directory: Path) -> None:
+        self.name, self.address, self.namespace = f"t{os.getpid()}-p{number}", address, namespace
+        self.subnet, self.gateway, self.bridge = (
+            NETWORK.subnet(number),
+            f"10.200.{number}.1",
+            Bridge(CLUSTER, self.name),
+        )
+        self._settings = AgentSettings(
+            node=self.name, directory=directory / self.name, cluster=CLUSTER, replicas=(), token="", address=address
+        )
+        self.loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self.loop.run_forever)
+        with namespace.entered():
+            self._thread.start()
+        self.start_agent()
+
+    def call(self, work: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(work, self.loop).result(30)
+
+    def start_agent(self) -> None:
+        self.network = NodeNetwork(self._settings)
+        self.faults = PacketFaults(self.network)
+        self.call(self.network.attach(""))
+
+    def shell(self, command: str) -> str:
+        with self.namespace.entered():
+            return shell(command)
+
+    def close(self) -> None:
+        self.call(self.faults.aclose())
+        self.call(self.network.aclose())
+        self.loop.call_soon_threadsafe(self.loop.stop)
+        self._thread.join()
+        self.loop.close()
+        with self.namespace.entered():
+            self.bridge.remove()
+
+
+class World:
+    """`CLIENT` and `NEAR` run on the first node. `FAR` runs on the second, behind `VIP`."""
+
+    def __init__(self, nodes: list[Node], cleanup: contextlib.ExitStack) -> None:
+        self.nodes, self.cleanup = nodes, cleanup
+        self.addresses = {node.name: node.subnet for node in nodes}
+        self._epoch = 0
+        self.publish()
+        self.client, self.near, self.far = self.run(0, CLIENT), self.run(0, NEAR), self.run(1, FAR)
+        self.addresses |= {CLIENT: self.client.address, NEAR: self.near.address, FAR: self.far.address}
+        self.publish(self.far.endpoint)
+
+    def publish(self, *endpoints: Endpoint) -> None:
+        subnets = tuple(NodeSubnet(node.name, node.address, node.subnet) for node in self.nodes)
+        update = CatalogUpdate(
+            0, 1 + len(endpoints), services=(SERVICE,), endpoints=endpoints, nodes=subnets, network=NETWORK
+        )
+        for node in self.nodes:
+            node.network.on_catalog(update)
+            node.call(node.network._update())
+            assert node.network.problems == []
+
+    def run(self, number: int, allocation: str) -> Place:
+        self._epoch += 1
+        node, launch = self.nodes[number], Launch.of(assignment(allocation, "true", epoch=self._epoch))
+        for hook in (node.network.addresses, node.network, node.faults):
+            node.call(hook.prestart(launch))
+        place = Place(Namespace.create(), self.cleanup, launch.spec["address"])
+        place.endpoint = Endpoint(allocation, self._epoch, place.address, node.name, node.address, (), ready=True)
+        with node.namespace.entered():
+            netlink = Netlink()
+        with place.namespace.entered():
+            veth = VethConfig(node.bridge.veth_name(place.address), place.address, node.gateway, launch.spec["mtu"])
+            configure_namespace(veth, netlink)
+        return place
+
+    def put(self, name: str, effect: Effect, *links: Link, ttl_ms: int = 60_000) -> None:
+        for node in self.nodes:
+            node.call(node.faults.put(name, NetworkFault(links, effect, dict(self.addresses)), ttl_ms))
+
+    def heal(self, name: str) -> Counter[Link]:
+        return sum((Counter(node.call(node.faults.remove(name))) for node in self.nodes), Counter())
+
+    def leftovers(self) -> list[str]:
+        listing = "nft list tables; cat /proc/thread-self/net/netfilter/nfnetlink_queue 2>/dev/null | sed s/^/queue/"
+        lines = [line for node in self.nodes for line in node.shell(listing).splitlines()]
+        markers = [firewall.state_path(node.bridge.name, firewall.FAULTS) for node in self.nodes]
+        return [line for line in lines if not line.startswith("table inet")] + list(filter(os.path.exists, markers))
+
+
+@contextlib.contextmanager
+def two_nodes(directory: Path, *, shared: bool) -> Iterator[World]:
+    with isolated_network(), contextlib.ExitStack() as cleanup:
+        here = cleanup.enter_context(contextlib.closing(Namespace("/proc/thread-self/ns/net")))
+        there = cleanup.enter_context(contextlib.closing(Namespace.create()))
+        shell(f"ip link add eth0 up type veth peer name eth0 netns {there.path} && ip address add {HERE}/24 dev eth0")
+        with there.entered():
+            shell(f"ip link set lo up && ip link set eth0 up && ip address add {THERE}/24 dev eth0")
+        places = ((HERE, here), (HERE, here) if shared else (THERE, there))
+        nodes = [
+            cleanup.enter_context(contextlib.closing(Node(number, *place, directory)))
+            for number, place in enumerate(places, start=1)
+        ]
+        yield World(nodes, cleanup)
+
+
+@pytest.fixture(scope="module")
+def _world(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+    with two_nodes(tmp_path_factory.mktemp("nodes"), shared=request.param == "shared") as made:
+        yield made
+
+
+@pytest.fixture
+def world(_world: World) -> Iterator[World]:
+    with contextlib.ExitStack() as sockets:
+        for place in (_world.client, _world.near, _world.far):
+            place._cleanup = sockets
+        yield _world
+    for node in _world.nodes:
+        node.call(node.faults.aclose())
+    assert _world.leftovers() == []
+
+
+class Arrival(NamedTuple):
+    number: int
+    delay_ms: float
+    source: tuple[str, int]
+
+
+def send(
+    source: Place, target: Place, count: int = 5, *, via: str = "", gap_s: float = 0.0, silence_s: float = SILENCE_S
+) -> list[Arrival]:
+    """Send numbered datagrams in a new flow. The kernel notes when they arrive, so a busy test does not add delay."""
+    with source.socket(socket.SOCK_DGRAM) as sender, target.socket(socket.SOCK_DGRAM, PORT) as receiver:
+        receiver.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
+        receiver.setsockopt(socket.SOL_SOCKET, shaper_process._SO_RCVBUFFORCE, 32 << 20)
+        for number in range(count):
+            sender.sendto(struct.pack("qq", number, time.time_ns()), (via or target.address, PORT))
+            time.sleep(gap_s)
+        receiver.settimeout(silence_s)
+        arrivals: list[Arrival] = []
+        with contextlib.suppress(TimeoutError):
+            while len(arrivals) < count:
+                data, ((_, _, stamp),), _, seen = receiver.recvmsg(16, 64)
+                (number, sent_ns), (seconds, nanoseconds) = struct.unpack("qq", data), struct.unpack("qq", stamp)
+                arrivals.append(Arrival(number, (seconds * 10**9 + nanoseconds - sent_ns) / 1e6, seen))
+        return arrivals
+
+
+def delay_ms(source: Place, target: Place, count: int = 20, via: str = "") -> float:
+    arrivals = send(source, target, count, via=via, gap_s=0.002, silence_s=TIMEOUT_S)
+    assert [arrival.number for arrival in arrivals] == list(range(count))
+    assert len({arrival.source for arrival in arrivals}) == 1, "NAT must not take the held packets for several flows"
+    return statistics.median(arrival.delay_ms for arrival in arrivals)
+
+
+def connect(source: Place, target: Place, via: str = "") -> tuple[socket.socket, socket.socket]:
+    with target.namespace.entered(), socket.create_server(("", PORT)) as listener:
+        caller = source.socket()
+        caller.connect((via or target.address, PORT))
+        accepted = target._cleanup.enter_context(listener.accept()[0])
+    accepted.settimeout(TIMEOUT_S)
+    for end in (caller, accepted):  # no connection may linger, and send packets during a later test
+        end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    return caller, accepted
+
+
+def is_silent(connection: socket.socket) -> bool:
+    time.sleep(SILENCE_S)
+    connection.setblocking(False)
+    try:
+        return not connection.recv(1, socket.MSG_PEEK)
+    except BlockingIOError:
+        return True
+    finally:
+        connection.settimeout(TIMEOUT_S)
+
+
+def bytes_per_s(sender: socket.socket, receiver: socket.socket, size: int) -> float:
+    payload = os.urandom(size)
+    sender.settimeout(60)
+    with ThreadPoolExecutor(1) as pool, receiver.makefile("rb") as stream:
+        start_s = time.monotonic()
+        sending = pool.submit(sender.sendall, payload)
+        assert stream.read(size) == payload
+        sending.result()
+    return size / (time.monotonic() - start_s)
+
+
+@both_layouts
+def test_one_way_cut_drops_one_direction_and_counts_each_packet_once(world: World) -> None:
+    client, near, far = world.client, world.near, world.far
+    world.put("cut", CUT, (CLIENT, FAR), (NEAR, CLIENT))
+    assert send(client, far, 3) == send(client, far, 4, via=VIP) == send(near, client, 5) == []
+    assert [len(send(*pair)) for pair in ((far, client), (client, near), (near, far))] == [5, 5, 5]
+    assert world.heal("cut") == {(CLIENT, FAR): 7, (NEAR, CLIENT): 5}
+    assert len(send(client, far, via=VIP)) == 5
+
+
+@separate_layout
+def test_cut_stalls_open_connections_until_the_heal_and_reset_ends_them(world: World) -> None:
+    caller, accepted = connect(world.client, world.far, VIP)
+    world.put("cut", CUT, (FAR, CLIENT))
+    accepted.send(b"reply")
+    assert is_silent(caller)
+    assert world.heal("cut")[FAR, CLIENT] > 0
+    assert caller.recv(9) == b"reply"
+    world.put("reset", Effect(reset=True), (CLIENT, FAR))
+    caller.send(b"request")
+    with pytest.raises(ConnectionResetError):
+        caller.recv(9)
+    with world.far.namespace.entered(), socket.create_server(("", PORT)):
+        assert (world.client.connect(VIP, PORT), world.near.connect(VIP, PORT)) == ("refused", "open")
+    assert len(send(world.client, world.far)) == 5
+    assert world.heal("reset")[CLIENT, FAR] >= 2
+
+
+@both_layouts
+def test_node_means_its_workloads_but_not_its_own_addresses(world: World) -> None:
+    first, second = world.nodes
+    world.put("cut", CUT, (first.name, second.name), (second.name, first.name), (CLIENT, second.name))
+    late = world.run(1, "n/late.0")
+    assert send(world.client, late, 2) == send(world.far, world.near, 3) == []
+    assert len(send(world.client, world.near)) == 5
+    machine = Place(Namespace(first.namespace.path), world.cleanup)
+    for end in connect(machine, world.far):
+        end.close()
+    assert world.client.connect(first.gateway, 53) == "open"
+    assert world.heal("cut") == {(first.name, second.name): 2, (second.name, first.name): 3}
+
+
+@both_layouts
+def test_loss_applies_once_and_counts_the_dropped_packets(world: World) -> None:
+    first, second = world.nodes
+    world.put("loss", Effect(loss=0.3), (CLIENT, FAR), (first.name, second.name))
+    lost = 2000 - len(send(world.client, world.far, 2000, via=VIP))
+    assert 480 < lost < 720, "six standard deviations"
+    assert len(send(world.far, world.client, 100)) == 100
+    assert world.heal("loss") == {(CLIENT, FAR): lost}
+
+
+@both_layouts
+def test_delay_applies_once_in_its_direction(world: World) -> None:
+    client, near, far = world.client, world.near, world.far
+    caller, accepted = connect(client, far, VIP)
+    world.put("delay", Effect(latency_ms=150), (CLIENT, NEAR), (NEAR, FAR), (FAR, CLIENT))
+    world.nodes[0].loop.call_soon_threadsafe(time.sleep, 0.5)  # a busy agent
+    assert 150 <= delay_ms(client, near) < 250
+    assert 150 <= delay_ms(near, far, via=VIP) < 250
+    assert delay_ms(far, near) < 100
+    start_s = time.monotonic()
+    accepted.send(b"reply")
+    assert caller.recv(9) == b"reply"
+    assert time.monotonic() - start_s >= 0.15, "the reply of a service, on an open connection"
+    touched = world.heal("delay")
+    assert touched[CLIENT, NEAR] == touched[NEAR, FAR] == 20
+
+
+@separate_layout
+def test_bandwidth_limits_tcp(world: World) -> None:
+    caller, accepted = connect(world.client, world.far, VIP)
+    world.put("slow", Effect(bytes_per_s=500_000), (CLIENT, FAR))
+    assert 150_000 < bytes_per_s(caller, accepted, 200_000) < 500_000
+    assert world.heal("slow")[CLIENT, FAR] > 0
+
+
+@separate_layout
+def test_overlapping_faults_combine_and_heal_independently(world: World) -> None:
+    client, far = world.client, world.far
+    world.put("short", Effect(latency_ms=100), (CLIENT, FAR))
+    world.put("long", Effect(latency_ms=150), (world.nodes[0].name, FAR))
+    assert 250 <= delay_ms(client, far) < 350
+    for name in ("cut", "same cut"):
+        world.put(name, CUT, (CLIENT, FAR))
+    assert send(client, far) == []
+    assert world.heal("cut") == {(CLIENT, FAR): 5}
+    assert send(client, far) == []
+    assert world.heal("same cut") == {(CLIENT, FAR): 10}
+    assert world.heal("long").total() == 20
+    assert 100 <= delay_ms(client, far) < 200
+    assert world.heal("short").total() == 40
+
+
+@separate_layout
+def test_heal_releases_held_packets(world: World) -> None:
+    world.put("delay", Effect(latency_ms=60_000), (CLIENT, FAR))
+    receiver = world.far.socket(socket.SOCK_DGRAM, PORT)
+    world.client.socket(socket.SOCK_DGRAM).sendto(b"held", (VIP, PORT))
+    assert is_silent(receiver)
+    world.heal("delay")
+    assert receiver.recv(9) == b"held"
+
+
+@both_layouts
+def test_faults_follow_a_restart_with_a_new_address(world: World) -> None:
+    name, client = "n/restarted.0", world.client
+    first = world.run(1, name)
+    world.addresses[name] = first.address
+    links = (CLIENT, name), (name, CLIENT)
+    world.put("cut", CUT, *links)
+    world.put("delay", Effect(latency_ms=50), (name, NEAR))
+    assert send(client, first, 2) == []
+    second = world.run(1, name)
+    assert second.address != first.address
+    assert send(client, second, 3) == send(second, client, 4) == [], "before the harness knows the address"
+    assert delay_ms(second, world.near) >= 50
+    world.addresses[name] = world.far.address  # as if the harness's address had been given to another workload
+    world.nodes[1].call(world.nodes[1].faults.put("cut", NetworkFault(links, CUT, dict(world.addresses)), 60_000))
+    assert len(send(client, world.far)) == 5
+    world.addresses[name] = second.address
+    world.put("cut", CUT, *links)
+    assert send(client, second, 1) == []
+    assert world.heal("cut") == {(CLIENT, name): 6, (name, CLIENT): 4}
+
+
+@separate_layout
+def test_kernel_ends_a_fault_unless_it_is_renewed_without_a_transaction(world: World) -> None:
+    def put() -> None:
+        world.put("cut", CUT, (CLIENT, FAR), ttl_ms=600)
+
+    put()
+    generation = host.generation()
+    for _ in range(4):
+        put()
+        assert send(world.client, world.far, 1) == []
+    assert host.generation() == generation
+    time.sleep(0.6)
+    assert len(send(world.client, world.far)) == 5
+    assert world.heal("cut") == {(CLIENT, FAR): 4}
+
+
+@separate_layout
+def test_damage_is_reported_and_repaired(world: World) -> None:
+    node = world.nodes[0]
+
+    def kill_shaper() -> None:
+        assert node.faults._shaper is not None
+        os.kill(node.faults._shaper._process.pid, signal.SIGKILL)
+        node.call(node.faults._shaper._process.wait())
+        assert len(send(world.client, world.near)) == 5, "packets bypass the queue"
+
+    damages: dict[str, Callable[[], object]] = {
+        "process that delays packets exited": kill_shaper,
+        "removed its firewall rules": lambda: node.shell(
+            f"nft delete table ip {firewall.fault_table(node.bridge.name)}"
+        ),
+    }
+    world.put("delay", Effect(latency_ms=50), (CLIENT, NEAR))
+    for message, damage in damages.items():
+        damage()
+        with pytest.raises(OSError, match=message):
+            world.put("delay", Effect(latency_ms=50), (CLIENT, NEAR))
+        assert delay_ms(world.client, world.near) >= 50
+
+
+@separate_layout
+def test_fault_that_cannot_be_applied_is_an_error(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = world.nodes[0]
+    for address in ("10.200.2.2; flush ruleset", HERE, "0.0.0.0/0"):
+        with pytest.raises(ValueError, match=address):
+            node.call(node.faults.put("cut", NetworkFault(((CLIENT, FAR),), CUT, {FAR: address}), 1000))
+    monkeypatch.setattr(shaper_process, "_NEW_RULE", 0xAFF)  # as in a kernel that lacks the target
+    with pytest.raises(OSError, match="load the kernel modules nft_compat and xt_NFQUEUE"):
+        world.put("delay", Effect(latency_ms=50), (CLIENT, NEAR))
+    assert world.leftovers() == []
+
+
+def test_nothing_is_left_of_a_killed_agent(tmp_path: Path) -> None:
+    with two_nodes(tmp_path, shared=False) as world:
+        world.put("delay", Effect(latency_ms=60_000), (CLIENT, FAR))
+        receiver = world.far.socket(socket.SOCK_DGRAM, PORT)
+        world.client.socket(socket.SOCK_DGRAM).sendto(b"held", (VIP, PORT))
+        for node in world.nodes:
+            assert node.faults._shaper is not None
+            process = node.faults._shaper._process
+            assert process.stdin is not None
+            node.loop.call_soon_threadsafe(process.stdin.close)
+            assert node.call(process.wait()) == 0
+            node.faults = PacketFaults(node.network)
+        assert receiver.recv(9) == b"held"
+        assert len(world.leftovers()) == 4
+        first, second = world.nodes
+        first.call(first.network.aclose())
+        first.start_agent()
+        with second.namespace.entered():
+            second.bridge.remove()
+        assert world.leftovers() == []
+
+
+@pytest.mark.soak
+@both_layouts
+def test_exact_figures(world: World) -> None:
+    client, near, far = world.client, world.near, world.far
+    links = (CLIENT, NEAR), (CLIENT, FAR)
+
+    def report(what: str, measured: float, wanted: float) -> None:
+        print(f"{what}: {measured:.4g} (wanted {wanted:g})", file=sys.stderr)
+        assert measured == pytest.approx(wanted, rel=0.1), what
+
+    for latency_ms in (10, 100, 500):
+        world.put("fault", Effect(latency_ms=latency_ms), *links)
+        report("delay on one node, ms", delay_ms(client, near, 200), latency_ms)
+        report("delay to a service, ms", delay_ms(client, far, 200, VIP), latency_ms)
+    world.put("fault", Effect(latency_ms=50, jitter_ms=20), *links)
+    spaced = [arrival.delay_ms for arrival in send(client, far, 300, gap_s=0.04)]
+    report("mean delay with jitter, ms", statistics.mean(spaced), 50)
+    report("its standard deviation, ms", statistics.stdev(spaced), 20 / 3**0.5)
+    assert 50 < delay_ms(client, far, 500) < 77, "close packets wait for each other"
+    for loss in (0.05, 0.5):
+        world.put("fault", Effect(loss=loss), *links)
+        report("loss", 1 - len(send(client, far, 30_000, via=VIP)) / 30_000, loss)
+    for rate in (64_000, 1_000_000, 10_000_000):
+        world.put("fault", Effect(bytes_per_s=rate), *links)
+        report("TCP payload, bytes/s", bytes_per_s(*connect(client, far, VIP), 4 * rate), rate)
+    world.put("fault", Effect(latency_ms=1), *links)
+    print(f"TCP through the queue: {bytes_per_s(*connect(client, far), 100 << 20) / 1e6:.0f} MB/s", file=sys.stderr)
