@@ -6,6 +6,8 @@ offset per stream. Order is preserved within a stream, but only roughly between 
 The sandboxer bounds a file by punching a hole over its oldest part, so offsets stay valid. Reading resumes at the first
 whole line after a hole. A replaced or truncated file is read from the start. A raw read returns every byte that is
 left, and the size of any hole before it.
+
+The time of a line comes from the file's index (`sandboxer.output_times`).
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from agents.sandboxer import output_times
 from agents.sandboxer.output import STREAMS
 from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name, split_name
 from scheduler.model.agent_protocol import LogLine, LogsReply, LogsRequest
@@ -29,6 +32,10 @@ from scheduler.model.provisional import is_provisional
 LINE_BYTES_MAX = 16 << 10
 WAIT_MS_MAX = 30_000
 POLL_S = 0.1
+ACCURACY_S = 0.2
+"""A line whose time is less certain than this also reports its earliest possible time."""
+MARK_TRIES = 5
+MARK_RETRY_S = 0.002
 
 _ALLOCATION = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9-]{1,63}\.[0-9]{1,9}(/[a-z0-9-]{1,63})?")
 """An allocation, or one of its init containers."""
@@ -60,6 +67,14 @@ class Chunk(Struct, frozen=True):
     exhausted: bool
 
 
+class Piece(Struct, frozen=True):
+    """A line, or a `partial` one that continues in the next piece. `end` is the offset after it."""
+
+    text: str
+    end: int
+    partial: bool
+
+
 def encode_cursor(cursor: Cursor) -> str:
     """Encode a cursor for the API."""
     out, err = cursor.positions
@@ -74,26 +89,27 @@ def decode_cursor(text: str) -> Cursor | None:
     return Cursor(epoch, (StreamPosition(rest[0], rest[1]), StreamPosition(rest[2], rest[3])))
 
 
-def split_lines(data: bytes, *, final: bool, lines_max: int) -> tuple[list[str], int]:
+def split_lines(data: bytes, *, final: bool, lines_max: int) -> tuple[list[Piece], int]:
     """Return the complete lines in `data` and the number of bytes they consume.
 
     Lines longer than `LINE_BYTES_MAX` are split at character boundaries. Trailing bytes without a newline count as a
     line only if `final`, meaning that nothing more will be appended.
     """
-    lines: list[str] = []
+    lines: list[Piece] = []
     at = 0
     while at < len(data) and len(lines) < lines_max:
         end = data.find(b"\n", at, at + LINE_BYTES_MAX + 1)
+        partial = end < 0 and len(data) - at > LINE_BYTES_MAX
         if end >= 0:
             piece, after = data[at:end].removesuffix(b"\r"), end + 1
-        elif len(data) - at > LINE_BYTES_MAX:
+        elif partial:
             after = at + _utf8_safe_length(data, at, LINE_BYTES_MAX)
             piece = data[at:after]
         elif final:
             piece, after = data[at:], len(data)
         else:
             break
-        lines.append(piece.decode("utf-8", errors="replace"))
+        lines.append(Piece(piece.decode("utf-8", errors="replace"), after, partial))
         at = after
     return lines, at
 
@@ -236,18 +252,38 @@ def _read_stream(
             data, offset = data[kept - offset :], kept
     finally:
         os.close(fd)
-    t = min(time.time(), info.st_mtime)
     if raw:
         end = offset + len(data)
-        pieces = [LogLine(t, stream, "", data=data, skipped=offset - requested)] if end > requested else []
-        return pieces, StreamPosition(info.st_ino, end), end >= info.st_size
+        lines = [LogLine(info.st_ctime, stream, "", data, offset - requested)] if end > requested else []
+        return lines, StreamPosition(info.st_ino, end), end >= info.st_size
     if offset > requested:
         cut = _partial_line_length(data)
         offset, data = offset + cut, data[cut:]
     whole = offset + len(data) >= info.st_size
-    texts, consumed = split_lines(data, final=final and whole, lines_max=lines_max)
-    at_end = whole and (consumed == len(data) or (lines_max > len(texts) and not final))
-    return [LogLine(t, stream, text) for text in texts], StreamPosition(info.st_ino, offset + consumed), at_end
+    pieces, consumed = split_lines(data, final=final and whole, lines_max=lines_max)
+    at_end = whole and (consumed == len(data) or (lines_max > len(pieces) and not final))
+    marks = _marks(directory / stream, [offset + piece.end for piece in pieces], info.st_ctime) if pieces else []
+    lines = []
+    for piece, mark in zip(pieces, marks, strict=True):
+        earliest = mark.earliest if mark.latest - mark.earliest > ACCURACY_S else None
+        lines.append(LogLine(mark.latest, stream, piece.text, earliest=earliest, partial=piece.partial))
+    return lines, StreamPosition(info.st_ino, offset + consumed), at_end
+
+
+def _marks(path: Path, ends: list[int], changed: float) -> list[output_times.Mark]:
+    """Return the mark of each offset in `ends`. If none can be recorded, the file's change time is the only bound."""
+    data_dir = path.parents[2]
+    for _ in range(MARK_TRIES):
+        try:
+            output_times.add_mark(str(path), output_times.last_checked(data_dir))
+        except BlockingIOError:
+            time.sleep(MARK_RETRY_S)
+            continue
+        except OSError:
+            pass
+        break
+    marks = output_times.find_marks(str(path), ends)
+    return marks + [output_times.Mark(latest=changed)] * (len(ends) - len(marks))
 
 
 def _next_data(fd: int, offset: int, size: int) -> int:

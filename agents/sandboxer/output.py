@@ -1,4 +1,4 @@
-"""Create each attempt's stdout, stderr and working directory, and limit the size of its output.
+"""Create each attempt's stdout, stderr and working directory, and limit and time its output.
 
 The workload writes the files directly (O_APPEND), so output never blocks on the sandboxer and continues while it is
 down. When a file grows too large, a hole is punched over its oldest blocks. Offsets stay valid, no concurrent write is
@@ -12,8 +12,10 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import time
 from typing import Final
 
+from agents.sandboxer import output_times
 from agents.sandboxer.linux import syscalls
 
 STREAMS: Final = ("stdout", "stderr")
@@ -24,18 +26,29 @@ VAR_TEMPORARY: Final = ".var-tmp"
 OOM_KILLS: Final = "oom-kills"
 """A file beside the output. A runtime that enforces the memory limit itself appends a byte to it for each kill."""
 BLOCK_BYTES: Final = 4096
-CHECK_S: Final = 0.25
+CLOCK_TICK_S: Final = 0.02
+"""File times come from a coarse clock, which advances at least this often."""
 SIZE_ON_DISK_UNIT: Final = 512
 
 
 class Outputs:
     """Manage the per-attempt directories under `directory`."""
 
+    check_s = 0.1
+    """How often to call `check`. This is the accuracy of the times of log lines."""
+
     def __init__(self, directory: str, bytes_max: int) -> None:
         self._directory = os.path.realpath(directory)
         self._bytes_max = max(bytes_max, 4 * BLOCK_BYTES)
         self._watched: dict[str, dict[str, int]] = {}
+        """For each attempt, the paths of its files and their change times (ns) at the last check."""
         os.makedirs(directory, exist_ok=True)
+        self._checked = output_times.last_checked(self.parent)
+        # Attempts that ended while no sandboxer ran will not be watched, but their last output needs a mark too.
+        for name in os.listdir(directory):
+            for stream in STREAMS:
+                with contextlib.suppress(OSError):
+                    output_times.add_mark(os.path.join(self.path(name), stream), self._checked)
 
     def path(self, name: str) -> str:
         """Return an attempt's output directory."""
@@ -59,11 +72,14 @@ class Outputs:
         try:
             for stream in STREAMS:
                 fds.append(os.open(os.path.join(path, stream), flags, 0o640))
+                output_times.create_index(os.path.join(path, stream))
             self._create_work_dir(name, uid, gid, *fds)
         except OSError:
             for fd in fds:
                 os.close(fd)
             raise
+        if not self._watched:
+            self._set_checked(time.time())
         self.watch(name)
         return fds[0], fds[1]
 
@@ -101,14 +117,13 @@ class Outputs:
             return 0
 
     def watch(self, name: str) -> None:
-        """Start enforcing the size limit on an attempt's output."""
-        self._watched[name] = dict.fromkeys(STREAMS, 0)
+        """Start checking an attempt's output."""
+        self._watched[name] = {os.path.join(self.path(name), stream): 0 for stream in STREAMS}
 
     def unwatch(self, name: str) -> None:
-        """Enforce the size limit one last time, then stop watching."""
-        if name in self._watched:
-            self._trim(name)
-            del self._watched[name]
+        """Check an attempt's output one last time, then stop watching."""
+        for path in self._watched.pop(name, ()):
+            self._check_file(path)
 
     def discard(self, name: str) -> None:
         """Delete an attempt's output and working directory.
@@ -120,27 +135,48 @@ class Outputs:
         try:
             for stream in STREAMS:
                 os.unlink(os.path.join(path, stream))
+                os.unlink(os.path.join(path, stream + output_times.SUFFIX))
             for directory in (os.path.join(work, TEMPORARY), os.path.join(work, VAR_TEMPORARY), work, path):
                 os.rmdir(directory)
         except OSError:
             with contextlib.suppress(OSError):
                 os.posix_spawnp("rm", ["rm", "-rf", "--", path], os.environ)
 
-    def trim_all(self) -> None:
-        """Enforce the size limit on every watched file. Call this every `CHECK_S`."""
-        for name in self._watched:
-            self._trim(name)
+    def check(self) -> None:
+        """Record the time of new output in every watched file, and enforce the size limit."""
+        started, all_marked = time.time(), True
+        for files in self._watched.values():
+            for path, known_ns in files.items():
+                try:
+                    changed_ns = os.lstat(path).st_ctime_ns
+                except OSError:
+                    continue
+                if changed_ns == known_ns:
+                    continue
+                if not self._check_file(path):
+                    all_marked = False
+                elif changed_ns / 1e9 < started - CLOCK_TICK_S:  # otherwise another write could get the same time
+                    files[path] = changed_ns
+        if self._watched and all_marked:
+            self._set_checked(started)
 
-    def _trim(self, name: str) -> None:
-        sizes = self._watched[name]
-        for stream in STREAMS:
-            path = os.path.join(self.path(name), stream)
-            with contextlib.suppress(OSError):
-                stat = os.stat(path, follow_symlinks=False)
-                if stat.st_size != sizes[stream]:
-                    sizes[stream] = stat.st_size
-                    if stat.st_blocks * SIZE_ON_DISK_UNIT > self._bytes_max:
-                        punch(path, stat.st_size, self._bytes_max // 2)
+    def _check_file(self, path: str) -> bool:
+        """Mark and trim one file. Return False if a mark is still missing."""
+        marked = True
+        try:
+            output_times.add_mark(path, self._checked)
+        except OSError as error:
+            marked = isinstance(error, FileNotFoundError)  # readers make no promise for a file without an index
+        with contextlib.suppress(OSError):
+            stat = os.lstat(path)
+            if stat.st_blocks * SIZE_ON_DISK_UNIT > self._bytes_max:
+                punch(path, stat.st_size, self._bytes_max // 2)
+        return marked
+
+    def _set_checked(self, now: float) -> None:
+        self._checked = now
+        with contextlib.suppress(OSError), open(os.path.join(self.parent, output_times.CHECKED), "ab", 0) as file:
+            os.utime(file.fileno(), (now, now))
 
 
 def punch(path: str, size: int, keep_bytes: int) -> None:

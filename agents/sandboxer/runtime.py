@@ -18,7 +18,6 @@ from agents.sandboxer.drivers.base import Child, Driver, ExecConfig, ExplainsExi
 from agents.sandboxer.execs import Execs
 from agents.sandboxer.linux import namespaces
 from agents.sandboxer.linux.network import NetworkAttachment, NetworkUnavailable
-from agents.sandboxer.output import CHECK_S
 from agents.sandboxer.spec import AttemptMeta, Key, Spec
 
 if TYPE_CHECKING:
@@ -290,7 +289,7 @@ class Runtime:
             self._release(name, self._loop.now_ns())
         for handle in list(self._handles.values()):
             self._watch(handle)
-        self._loop.call_later(CHECK_S, self._trim_outputs)
+        self._loop.call_later(self._outputs.check_s, self._check_outputs)
         self._set_timer()
 
     def dispatch(self, event: events.Event) -> None:
@@ -468,9 +467,9 @@ class Runtime:
         self._tick_ns = None
         self.dispatch(events.Tick())
 
-    def _trim_outputs(self) -> None:
-        self._outputs.trim_all()
-        self._loop.call_later(CHECK_S, self._trim_outputs)
+    def _check_outputs(self) -> None:
+        self._outputs.check()
+        self._loop.call_later(self._outputs.check_s, self._check_outputs)
 
     # -- starting ---------------------------------------------------------------------------------
 

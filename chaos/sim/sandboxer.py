@@ -279,6 +279,7 @@ class NullOutputs:
     """A stub for workload output, which is not simulated. Each directory is named after its cgroup."""
 
     parent = "/"
+    check_s = 0.25
 
     def __init__(self, calls: Syscalls) -> None:
         self._calls = calls
@@ -312,7 +313,7 @@ class NullOutputs:
     def discard(self, name: str) -> None:
         """Do nothing."""
 
-    def trim_all(self) -> None:
+    def check(self) -> None:
         """Do nothing."""
 
 

@@ -242,7 +242,7 @@ class LogsRequest(Struct, frozen=True, gc=False, array_like=True, tag=9):
 
 
 class LogLine(Struct, frozen=True, gc=False, array_like=True):
-    """One log line. `t` is when the node read it, in Unix seconds."""
+    """One log line. `t` is when its end was written, in Unix seconds. It can be up to 0.2 s late; see `earliest`."""
 
     t: float
     stream: str
@@ -251,6 +251,10 @@ class LogLine(Struct, frozen=True, gc=False, array_like=True):
     """For a raw request, a piece of the stream instead of `text`."""
     skipped: int = 0
     """For a raw request, how many bytes before `data` were trimmed."""
+    earliest: float | None = None
+    """Set if the time is less certain. The line was then written between this time, which may be 0, and `t`."""
+    partial: bool = False
+    """Whether the line was too long, and continues in the stream's next line."""
 
 
 class LogsReply(Struct, frozen=True, gc=False, array_like=True, tag=10):

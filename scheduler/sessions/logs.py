@@ -6,10 +6,11 @@ Cursors are opaque strings issued by the agents, one per allocation.
 from __future__ import annotations
 
 import asyncio
+import heapq
 from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from raft.errors import Overloaded, SkerryError
 from scheduler.model.agent_protocol import LogsReply, LogsRequest
@@ -24,7 +25,7 @@ ALLOCATIONS_MAX = 64
 
 
 class Line(Struct, frozen=True, omit_defaults=True):
-    """One log line of an allocation. `t` is in Unix seconds. See `LogLine` for `data` and `skipped`."""
+    """One log line of an allocation. `t` is in Unix seconds. See `LogLine` for the optional fields."""
 
     t: float
     allocation: str
@@ -32,6 +33,8 @@ class Line(Struct, frozen=True, omit_defaults=True):
     text: str
     data: bytes = b""
     skipped: int = 0
+    earliest: float | None = None
+    partial: bool = False
 
 
 class MergedLogs(Struct, frozen=True):
@@ -114,7 +117,7 @@ async def _until_lines(tasks: Sequence[asyncio.Future[LogsReply]]) -> None:
 
 
 def _merged(tasks: Mapping[str, asyncio.Future[LogsReply]], cursors: Mapping[str, str]) -> MergedLogs:
-    lines: list[Line] = []
+    streams: dict[tuple[str, str], list[Line]] = {}
     next_cursors = dict(cursors)
     errors: dict[str, str] = {}
     ended = current = True
@@ -130,11 +133,13 @@ def _merged(tasks: Mapping[str, asyncio.Future[LogsReply]], cursors: Mapping[str
             ended = False
             continue
         reply = task.result()
-        lines.extend(Line(line.t, allocation, line.stream, line.text, line.data, line.skipped) for line in reply.lines)
+        for line in reply.lines:
+            streams.setdefault((allocation, line.stream), []).append(Line(allocation=allocation, **asdict(line)))
         next_cursors[allocation] = reply.cursor
         ended = ended and reply.ended
         current = current and (reply.current or reply.ended)
         if reply.error:
             errors[allocation] = reply.error
-    lines.sort(key=lambda line: line.t)
+    # Unlike sorting, merging keeps the order of a stream even if its node's clock was set back.
+    lines = list(heapq.merge(*streams.values(), key=lambda line: line.t))
     return MergedLogs(lines, next_cursors, ended, errors, current)

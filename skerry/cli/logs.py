@@ -27,6 +27,7 @@ from skerry.client.exec import CHUNK_BYTES, ExecSession
 from skerry.errors import ApiError, UsageError
 
 NO_LOGS = "the attempt did not start, or its node has deleted the output; see `skerry job show`"
+CONTINUES = " [line continues]"
 FOLLOW_WAIT_MS = 750
 """Shorter than the first restart backoff, so a quiet allocation does not hide the restart of another."""
 LINES_MAX = 10_000
@@ -41,7 +42,7 @@ T = TypeVar("T")
 @namespaced_argument("target_name", "ALLOCATION|JOB", shell_complete=complete_jobs)
 @click.option("-f", "--follow", is_flag=True, help="Keep printing, across restarts, until the job ends or is stopped.")
 @click.option("--tail", type=click.IntRange(min=0), help="Start with this many of each allocation's last lines.")
-@click.option("--times", is_flag=True, help="Print the time of each line.")
+@click.option("--times", is_flag=True, help="Print when each line was written. <TIME means at some point before TIME.")
 @click.option("-c", "--container", metavar="NAME", help="Print the output of this init container.")
 @click.option("-p", "--previous", is_flag=True, help="Print the output from before the last restart.")
 @click.option("--raw", is_flag=True, help="Reproduce one allocation's stdout and stderr byte for byte.")
@@ -52,6 +53,7 @@ def logs(
 ) -> int:  # fmt: skip
     """Print the logs of one allocation, or of all allocations of a job.
 
+    Lines longer than 16 KiB are split, and each part but the last ends with "[line continues]".
     With -o json, prints one object, or one object per line when following.
 
     \b
@@ -144,9 +146,11 @@ def _last(lines: list[dict[str, Any]], number: int) -> list[dict[str, Any]]:
 def _print_line(line: dict[str, Any], times: bool) -> None:
     prefix = f"[{line['allocation']}] "
     if times:
-        prefix = datetime.fromtimestamp(line["t"], UTC).isoformat(timespec="milliseconds") + " " + prefix
+        written = datetime.fromtimestamp(line["t"], UTC).isoformat(timespec="milliseconds")
+        prefix = f"{'<' if 'earliest' in line else ''}{written} {prefix}"
+    text = line["text"] + (CONTINUES if line.get("partial") else "")
     file = sys.stderr if line["stream"] == "stderr" else sys.stdout
-    print(prefix + (escape_controls(line["text"]) if file.isatty() else line["text"]), file=file)
+    print(prefix + (escape_controls(text) if file.isatty() else text), file=file)
 
 
 def _write_raw(pieces: list[dict[str, Any]]) -> None:

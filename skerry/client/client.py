@@ -801,6 +801,8 @@ class Client:
     ) -> dict[str, Any]:  # fmt: skip
         """Read the logs of an allocation or job: ``{lines[t, allocation, stream, text], cursor, ended, current}``.
 
+        ``t`` is when the line was written. If that is known only roughly, it is between ``earliest`` and ``t``.
+        A line with ``partial`` was split, and continues in the next line of its allocation and stream.
         `ended` means that no more lines will come. `current` means that all lines written so far have been read.
         `container` selects an init container, and `previous` the attempt before the last restart. With `raw`, each
         line is a piece of a stream: base64 ``data``, and the number of trimmed bytes before it as ``skipped``.

@@ -177,6 +177,9 @@ async function readLogs(id, { lines = [], cursor = '' } = {}) {
   return { lines, cursor, errors };
 }
 
+/** When a line was written. A line with `earliest` has only an upper bound. */
+const logTime = (line) => `${'earliest' in line ? 'before ' : ''}${clock(line.t)}.${String(Math.floor(line.t * 1000) % 1000).padStart(3, '0')}`;
+
 function placement(explained) {
   const format = { cpu, memory, 'ephemeral-storage': memory };
   const percent = (value, row) => `${Math.round((100 * value) / row.of)}%`;
@@ -244,6 +247,6 @@ export const jobPage = {
       h('span', capital(each.reason), each.edit && h('div', 'To apply it: ', h('code', `skerry job recover ${job.job} ${each.edit}`)))]))),
     card('Logs', h('span.soft', `last ${LOG_LINES_MAX} lines`), h('div', logs.errors.map((error) => h('p.notice.warn', error))),
       logs.lines.length ? h('div.log', { tabindex: 0, role: 'region', 'aria-label': 'Log lines' }, h('div', logs.lines.map((line) => h('div', { class: line.stream },
-        h('span.soft', `${clock(line.t)} ${line.allocation.split('/').pop()} `), line.text)))) : !logs.errors.length && empty('No output yet.')),
+        h('span.soft', `${logTime(line)} ${line.allocation.split('/').pop()} `), line.text, line.partial && h('span.soft', ' [line continues]'))))) : !logs.errors.length && empty('No output yet.')),
   ],
 };

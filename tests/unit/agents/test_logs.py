@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,8 @@ from agents.logs import (
     encode_cursor,
     split_lines,
 )
+from agents.sandboxer import output_times
+from agents.sandboxer.output import Outputs
 from scheduler.model.agent_protocol import LogsRequest
 from tests.support.budget import examples
 
@@ -42,6 +45,20 @@ class Node:
     def write(self, data: bytes, stream: str = "stdout", epoch: int = 5) -> None:
         with self.file(stream, epoch).open("ab") as out:
             out.write(data)
+
+    def sandboxer(self) -> Outputs:
+        """Start a sandboxer's output handling for attempt 5."""
+        outputs = Outputs(str(self.directory / "allocations"), 1 << 20)
+        for fd in outputs.open("default_web.0@5"):
+            os.close(fd)
+        return outputs
+
+    def timed_write(self, data: bytes) -> tuple[float, float]:
+        """Write, and return bounds for the time of the write that allow for the kernel's coarse clock."""
+        time.sleep(0.03)
+        before = time.time() - 0.015
+        self.write(data)
+        return before, time.time()
 
     def read(self, cursor: str = "", lines_max: int = 100, wait_ms: int = 0):
         return asyncio.run(self.logs.handle(LogsRequest(1, ALLOCATION, cursor, lines_max, wait_ms)))
@@ -221,13 +238,13 @@ def test_reading_in_any_pieces_gives_the_same_lines_as_reading_at_once(data, siz
     for size in sizes:
         seen = min(len(data), seen + size)
         lines, used = split_lines(data[at:seen], final=False, lines_max=lines_max)
-        got.extend(lines)
+        got.extend(line.text for line in lines)
         at += used
     while at < len(data):
         lines, used = split_lines(data[at:], final=True, lines_max=lines_max)
-        got.extend(lines)
+        got.extend(line.text for line in lines)
         at += used
-    assert got == whole
+    assert got == [line.text for line in whole]
 
 
 def test_raw_read_keeps_every_byte_and_reports_a_hole(node):
@@ -244,3 +261,62 @@ def test_read_of_one_attempt_ends_although_a_later_one_runs(node):
     node.live = (6,)
     reply = asyncio.run(node.logs.handle(LogsRequest(1, ALLOCATION, "", 10, 0, epoch=5)))
     assert (texts(reply), reply.ended) == (["old"], True)
+
+
+def test_only_the_parts_of_a_split_line_that_continue_are_marked(node):
+    node.write(b"a" * LINE_BYTES_MAX + b"\n" + b"b" * (2 * LINE_BYTES_MAX + 1) + b"\nc")
+    assert [line.partial for line in node.read().lines] == [False, True, True, False, False]
+
+
+def test_lines_keep_the_time_of_their_write_whoever_sees_them_first(node, monkeypatch):
+    monkeypatch.setattr("agents.logs.ACCURACY_S", 60)
+    outputs, written = node.sandboxer(), []
+    for number in range(4):
+        written.append(node.timed_write(b"line\n"))
+        first = node.read() if number % 2 else outputs.check()
+    node.timed_write(b"later\n")
+    outputs.check()
+    assert node.read().lines[:4] == first.lines
+    for line, (before, after) in zip(first.lines, written, strict=True):
+        assert before <= line.t <= after
+        assert line.earliest is None
+
+
+@pytest.mark.parametrize("restarted", [False, True])
+def test_lines_written_without_a_sandboxer_get_true_bounds(node, restarted):
+    started = time.time()
+    node.sandboxer().check()
+    before, after = node.timed_write(b"unseen\n")
+    time.sleep(0.25)
+    node.write(b"last\n")
+    if restarted:
+        node.sandboxer().check()
+    line = node.read().lines[0]
+    assert started - 0.001 <= line.earliest <= before < after <= line.t
+
+
+def test_output_without_an_index_has_only_an_upper_bound(node):
+    before, _ = node.timed_write(b"from an older version\n")
+    (line,) = node.read().lines
+    assert (line.earliest, line.t >= before) == (0, True)
+
+
+def test_rewritten_file_does_not_inherit_old_times(node):
+    outputs = node.sandboxer()
+    node.write(b"old\n")
+    outputs.check()
+    os.truncate(node.file(), 0)
+    before, _ = node.timed_write(b"new\nand longer\n")
+    assert node.read().lines[0].t >= before
+
+
+def test_index_is_bounded_and_lines_whose_marks_were_dropped_say_so(node, monkeypatch):
+    monkeypatch.setattr(output_times, "INDEX_BYTES_MAX", 8192)
+    monkeypatch.setattr("agents.logs.ACCURACY_S", 60)
+    outputs = node.sandboxer()
+    for _ in range(1000):
+        node.write(b"x\n")
+        outputs.check()
+    assert node.file("stdout.times").stat().st_blocks * 512 <= 8192
+    lines = node.read(lines_max=1000).lines
+    assert (len(lines), lines[0].earliest, lines[-1].earliest) == (1000, 0, None)

@@ -246,7 +246,7 @@ def test_oldest_output_is_punched_out_and_offsets_stay_valid(tmp_path: Path) -> 
     first, second = outputs.open("x@1")
     path = str(tmp_path / "x@1" / "stdout")
     os.write(first, b"old\n" + b"x" * (128 << 10))
-    outputs.trim_all()
+    outputs.check()
     os.write(first, b"new\n")
     size = os.stat(path).st_size
     assert size == 4 + (128 << 10) + 4
