@@ -1,0 +1,57 @@
+"""Let the user's own command, ``expect.check``, judge a finished run."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from chaos.scenario.results import RunResult
+from chaos.system.connections import EXCERPT_LENGTH_MAX, excerpt
+
+TIMEOUT_S: Final = 60.0
+
+
+async def apply_check(result: RunResult, command: str, home: Path, directory: Path) -> RunResult:
+    """Run the command in `home`, and return the result with its judgement. A check can only make a verdict worse."""
+    code, output = await _run(command, home, directory.absolute())
+    last_line = excerpt(output.rstrip().rpartition(b"\n")[2])
+    if code == 0:
+        return replace(result, notes=(*result.notes, f"the check passed: {last_line}"))
+    if code == 1:
+        return replace(result, verdict="fail", reasons=(f"the check failed: {last_line}", *result.reasons))
+    ending = f"did not finish within {TIMEOUT_S:g} s" if code is None else f"exited with {code}"
+    verdict = "fail" if result.verdict == "fail" else "unknown"
+    return replace(result, verdict=verdict, reasons=(*result.reasons, f"the check {ending}: {last_line}"))
+
+
+async def _run(command: str, home: Path, directory: Path) -> tuple[int | None, bytes]:
+    """Return the exit code, or None after a timeout, and the end of the output."""
+    process = await asyncio.create_subprocess_shell(
+        command,
+        cwd=home,
+        env=os.environ | {"HISTORY": str(directory / "history.jsonl"), "RUN_DIRECTORY": str(directory)},
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+        start_new_session=True,
+    )
+    assert process.stdout is not None, "it is a pipe"
+    output = b""
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            while chunk := await process.stdout.read(1 << 16):
+                output = (output + chunk)[-2 * EXCERPT_LENGTH_MAX :]
+            return await process.wait(), output
+    except TimeoutError:
+        return None, output
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        with contextlib.suppress(TimeoutError):  # a daemon that left the group may hold the pipe open
+            await asyncio.wait_for(process.communicate(), 1)
