@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 import aiohttp
 import msgspec
+from msgspec.structs import replace
 
 from chaos.backends.leases import LEASE_MS, Lease, LeaseHolder
 from chaos.backends.links import ProxyLinks, reset_proxy
@@ -197,7 +198,12 @@ async def open_backend(cluster: Cluster, *, lease_ms: int = LEASE_MS, **meta: An
 
 
 async def run_scenario(
-    scenario: Scenario, cluster: Cluster, *, seed: int | None = None, say: Progress = no_progress
+    scenario: Scenario,
+    cluster: Cluster,
+    *,
+    seed: int | None = None,
+    say: Progress = no_progress,
+    out: Path | None = None,
 ) -> RunResult:
     """Run a scenario and return its result. All faults are healed on exit, even after cancellation.
 
@@ -206,12 +212,15 @@ async def run_scenario(
         cluster: A running cluster whose links pass through the chaos proxy.
         seed: Overrides the scenario's seed.
         say: Called with each line of progress output.
+        out: A directory for the history and the logs of the scenario's system.
     """
     chosen = scenario.seed if seed is None else seed
     id = f"c{new_incarnation(SystemRng())}"
     async with open_backend(cluster, scenario=scenario.name, seed=chosen) as backend:
-        run = Run(scenario, backend, id, Random(f"scenario:{chosen}"), say)  # noqa: S311
+        run = Run(replace(scenario, seed=chosen), backend, id, Random(f"scenario:{chosen}"), say)  # noqa: S311
         await run.execute()
+    if out is not None and run.system is not None:
+        run.system.export(out)
     await asyncio.sleep(FLUSH_MS / 1000)  # let the running cluster flush its last events
     await cluster.collect_trace()
     trace = await asyncio.to_thread(read_trace, cluster.trace)

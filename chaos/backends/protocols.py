@@ -114,6 +114,16 @@ class Api(Protocol):
         ...
 
 
+class LiveApi(Api, Protocol):
+    """The API of a live cluster."""
+
+    async def request(
+        self, replica: str, path: str, *, body: Any = None, timeout_s: float, method: str = ""
+    ) -> ApiResponse:
+        """Like `Api.request`, with any `method`."""
+        ...
+
+
 class Links(Protocol):
     """Fault injection on directed links. `fault` is an ID to pass to `heal`."""
 
@@ -302,5 +312,6 @@ class Backend(Struct, frozen=True):
 class LiveBackend(Backend, frozen=True):
     """The backend of a live cluster, which can also report the faults that are in effect."""
 
+    api: LiveApi
     links: LiveLinks
     processes: LiveProcesses

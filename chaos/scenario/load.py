@@ -82,7 +82,7 @@ class LoadGenerator:
             stop: Ends the load.
             sides: The replicas of each side. By default every replica is a side, named after it.
         """
-        sides = sides or {replica: (replica,) for replica in self._api.replicas}
+        sides = sides or {replica: (replica,) for replica in self._api.replicas if self._load.per_second}
         self._clients = [Client(side, replica, self._trace) for side, replicas in sides.items() for replica in replicas]
         self._started_s = asyncio.get_running_loop().time()
         self._trace.emit("note", text=LOAD_STARTED, run=self._run, sides={s: list(each) for s, each in sides.items()})

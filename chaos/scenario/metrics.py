@@ -10,6 +10,7 @@ from itertools import pairwise
 from chaos.checkers.client_requests import lost_writes
 from chaos.checkers.harness import full_cuts
 from chaos.scenario.recovery import Recovery, measure_recovery
+from chaos.system.schema import WRITES
 from chaos.trace.attempts import Attempt, attempts, gap_ms, overlap_candidates, overlap_ms, successions
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
@@ -85,6 +86,7 @@ def metrics(trace: Trace, run: str) -> dict[str, int | None]:
         **_replacement_metrics(trace, run, start),
         "elections": len(elected) if start is not None and trace.voters else None,
         **_http_metrics(trace, run),
+        **_client_metrics(trace, run),
         **{
             f"{name}.{side}": value
             for side in sides(trace, run)
@@ -123,6 +125,66 @@ def _http_metrics(trace: Trace, run: str) -> dict[str, int | None]:
         "http_failed": sum(bool(each.error) for each in requests) if requests else None,
         **_percentiles("http", [each.latency_ms / 1000 for each in requests]),
     }
+
+
+def _client_operations(trace: Trace, run: str) -> dict[str, list[tuple[Event, Event]]]:
+    """Return the invocations and completions of the ``[clients]``, without those that began after the load.
+
+    The keys are the suffixes of the metrics' names: "" for all clients, and ``.JOB.INDEX`` for one allocation.
+    """
+    end = load_note(trace, run, LOAD_STOPPED)
+    invoked: dict[int, Event] = {}
+    groups: dict[str, list[tuple[Event, Event]]] = {}
+    for event in trace.kind("operation"):
+        if end is None or event.text("run") != run:
+            continue
+        if event.text("type") == "invoke":
+            invoked[event.number("process")] = event
+        elif (invocation := invoked.pop(event.number("process"), None)) and invocation.hlc < end.hlc:
+            for suffix in ("", "." + event.text("node").rpartition("/")[2]):
+                groups.setdefault(suffix, []).append((invocation, event))
+    return dict(sorted(groups.items()))
+
+
+def _client_metrics(trace: Trace, run: str) -> dict[str, int | None]:
+    measured: dict[str, int | None] = {}
+    for suffix, operations in _client_operations(trace, run).items():
+        # A `cas` that finds another value was served correctly, unlike one that never reached its client.
+        counted = [
+            (sent, ended)
+            for sent, ended in operations
+            if (ended.text("f"), ended.text("type")) != ("cas", "fail") or ended.text("error").startswith("not sent")
+        ]
+        succeeded = sum(ended.text("type") == "ok" for _, ended in counted)
+        writes = [(sent, ended) for sent, ended in counted if sent.text("f") in WRITES]
+        measured[f"client_availability_pct{suffix}"] = 100 * succeeded // len(counted) if counted else None
+        measured[f"client_unavailable_ms{suffix}"] = _longest_wait_ms(writes)
+    return measured | {name: recovered.elapsed_ms for name, recovered in client_recoveries(trace, run).items()}
+
+
+def _longest_wait_ms(writes: Sequence[tuple[Event, Event]]) -> int | None:
+    """The longest time from sending a write until any write succeeded, or the last one ended. Idle time is no wait."""
+    if not writes:
+        return None
+    ends = sorted(ended.hlc for _, ended in writes if ended.text("type") == "ok")
+    ends.append(max(ended.hlc for _, ended in writes))
+    return max((ends[bisect_right(ends, sent.hlc)] >> 16) - sent.ms for sent, _ in writes)
+
+
+def client_recoveries(trace: Trace, run: str) -> dict[str, Recovery]:
+    """Measure how soon after the last heal a client's write succeeded, by the name of the metric."""
+    own = {event.text("id") for event in _faults(trace, run)}
+    healed_ms = max((event.ms for event in trace.kind("heal") if event.text("id") in own), default=None)
+    end_ms = _note_ms(trace, run, LOAD_STOPPED)
+    if healed_ms is None or end_ms is None:
+        return {}
+    recoveries = {}
+    for suffix, operations in _client_operations(trace, run).items():
+        acks_ms = [ended.ms for _, ended in operations if ended.text("type") == "ok" and ended.text("f") in WRITES]
+        elapsed_ms = min((at_ms - healed_ms for at_ms in acks_ms if at_ms >= healed_ms), default=None)
+        missing = ("no write had succeeded",) if elapsed_ms is None else ()
+        recoveries[f"client_recovery_ms{suffix}"] = Recovery(elapsed_ms, missing, max(0, end_ms - healed_ms))
+    return recoveries
 
 
 def _completed(trace: Trace, run: str, op: str = "submit") -> list[tuple[Event, Event]]:

@@ -5,6 +5,8 @@ runs/20260102T030405-minority-leader-seed2/
     scenario.toml   the scenario's text, before parameters are substituted
     trace/*.jsonl   the trace
     report.html     the report
+    junit.xml       the verdict, for CI
+    history.*       with a ``[system]``: the clients' history, and in ``output/`` the allocations' logs
     result.json     the `RunResult`; written last, so it exists only for finished runs
 ```
 """
@@ -23,10 +25,12 @@ from msgspec import Struct, field
 
 from chaos.checkers import Finding
 from chaos.errors import RunDirectoryError
+from chaos.history.jepsen import Verdict
 
 RUNS: Final = "runs"
 SCENARIO_FILE: Final = "scenario.toml"
 TRACE_DIRECTORY: Final = "trace"
+OUTPUT_DIRECTORY: Final = "output"
 REPORT_FILE: Final = "report.html"
 RESULT_FILE: Final = "result.json"
 RESULT_BYTES_MAX: Final = 8 << 20
@@ -51,6 +55,7 @@ class RunResult(Struct, frozen=True):
         sides: The replicas that each side's clients used.
         budget: The scenario's limits on metrics.
         report: The path of ``report.html``.
+        history: What the model says about the history of the ``[clients]``.
         notes: Remarks that do not change the verdict, such as traffic that a fault could not reach.
     """
 
@@ -74,6 +79,7 @@ class RunResult(Struct, frozen=True):
     breaks: tuple[str, ...] = ()
     report: str = ""
     notes: tuple[str, ...] = ()
+    history: Verdict | None = None
 
 
 def worst_verdict(results: Iterable[RunResult]) -> str:

@@ -19,12 +19,23 @@ from chaos.errors import FaultUnsupported, SelectorUnresolved
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.http_load import HttpLoadGenerator
 from chaos.scenario.load import LoadGenerator
-from chaos.scenario.metrics import LOAD_STARTED, LOAD_STOPPED, load_note, metrics, recovery, sides, sometimes
+from chaos.scenario.metrics import (
+    LOAD_STARTED,
+    LOAD_STOPPED,
+    client_recoveries,
+    load_note,
+    metrics,
+    recovery,
+    sides,
+    sometimes,
+)
 from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.recovery import Recovery
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import MINIMUMS, ClusterSize, Scenario, fault_schedule, parse_seconds
 from chaos.scenario.selectors import Roles, resolve_groups
+from chaos.system.experiment import SystemExperiment
+from chaos.system.schema import PROPERTIES
 from chaos.trace.events import Trace
 from raft.errors import SkerryError
 
@@ -56,6 +67,7 @@ class Run:
         say: Called with each line of progress output.
 
     Attributes:
+        system: The deployment and clients of the scenario's ``[system]``, if it has one.
         failures: Expectations that did not hold.
         unknowns: Reasons why the run is inconclusive.
         notes: Remarks that do not change the verdict.
@@ -63,10 +75,14 @@ class Run:
 
     def __init__(self, scenario: Scenario, backend: Backend, id: str, rng: Random, say: Progress = no_progress) -> None:
         scenario.check_backend(backend.name)
+        self.system: SystemExperiment | None = None
+        if (system := scenario.system) is not None:
+            scenario = scenario.in_namespace(id)
+            self.system = SystemExperiment(scenario, system, backend, id, say)
         self._scenario = scenario
         self._say = say
         self._status = StatusReader(backend.api)
-        self._nemesis = Nemesis(backend, self._status, rng, id)
+        self._nemesis = Nemesis(backend, self._status, rng, id, self.system.members if self.system else None)
         self._duration_s = parse_seconds(scenario.duration, "duration")
         self._load = LoadGenerator(scenario.load, backend.api, backend.tracer, id, self._duration_s)
         self._http: HttpLoadGenerator | None = None
@@ -100,32 +116,38 @@ class Run:
             self.unknowns.append(size_error)
             return
         try:
-            await self._nemesis.check(fault_schedule(self._scenario))
-        except SelectorUnresolved as error:
-            self.unknowns.append(str(error))
-            return
-        try:
             self._sides = _resolve_sides(self._scenario.load.sides, roles, self._side_rng)
         except SelectorUnresolved as error:
             self.unknowns.append(f"load.sides could not be resolved: {error}")
             return
         self._say(f"{self._scenario.name}: steady; {status['leader']} leads term {status['term']}")
         try:
+            if self.system is not None and not await self.system.start():
+                return
+            try:
+                await self._nemesis.check(fault_schedule(self._scenario))
+            except SelectorUnresolved as error:
+                self.unknowns.append(str(error))
+                return
             if self._http is not None:
                 self._say("starting the service for the HTTP load")
                 if problem := await self._http.deploy():
                     self.unknowns.append(problem)
                     return
-            await self._run_load()
-            await self._settle()
+            stop, healed = asyncio.Event(), asyncio.Event()
+            async with asyncio.TaskGroup() as tasks:
+                if self.system is not None:
+                    tasks.create_task(self.system.run(stop, healed))
+                await self._run_load(stop)
+                healed.set()
+                await self._settle()
         finally:
-            await self._clean_up()
+            await _uninterrupted(self._clean_up())
 
-    async def _run_load(self) -> None:
+    async def _run_load(self, stop: asyncio.Event) -> None:
         """Run the load and the faults. The `eventually` timers start at the last heal, while the load continues."""
         loop = asyncio.get_running_loop()
         end = loop.time() + self._duration_s
-        stop = asyncio.Event()
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._load.run(stop, self._sides))
@@ -190,7 +212,7 @@ class Run:
         """Resolve open requests, then check that the recovery lasted and covers the rest of the load."""
         if unknown := await self._load.resolve_unknown():
             self.unknowns.append(f"{unknown} requests of unknown outcome could not be resolved")
-        if not self._load.acknowledged:
+        if self._scenario.load.per_second and not self._load.acknowledged:
             self.unknowns.append("no write was acknowledged")
         for name, condition in self._conditions(under_load=False).items():
             limit_s = max(RECHECK_TIMEOUT_S, parse_seconds(self._scenario.expect.eventually[name], name))
@@ -204,7 +226,14 @@ class Run:
             self.unknowns.append(f"all-placed had nothing to check: {len(jobs)} job(s) never started a process")
 
     async def _clean_up(self) -> None:
-        """Stop the load's jobs and wait for their allocations to exit."""
+        """Remove the system, stop the load's jobs, and wait for their allocations to exit."""
+        if self.system is not None:
+            try:
+                await self.system.collect_output()
+            finally:
+                await self.system.remove()
+            self.unknowns += self.system.unknowns
+            self.notes += self.system.notes
 
         async def stopped() -> bool:
             if self._http is not None and not await self._http.remove():
@@ -218,6 +247,16 @@ class Run:
 
     async def _large_enough(self) -> bool:
         return _too_small(self._scenario.cluster, await self._status.roles()) is None
+
+
+async def _uninterrupted(cleanup: Awaitable[None]) -> None:
+    """Finish a cleanup, which has its own deadline, even if Ctrl-C arrives in the middle of it."""
+    task = asyncio.ensure_future(cleanup)
+    try:
+        await asyncio.shield(task)
+    except asyncio.CancelledError:
+        await task
+        raise
 
 
 def _too_small(required: ClusterSize, roles: Roles) -> str | None:
@@ -242,14 +281,14 @@ def _resolve_sides(selectors: Mapping[str, str], roles: Roles, rng: Random) -> d
 
 
 def _check_budgets(
-    budget: Mapping[str, int], measured: Mapping[str, int | None], recovered: Recovery | None
+    budget: Mapping[str, int], measured: Mapping[str, int | None], recoveries: Mapping[str, Recovery | None]
 ) -> tuple[list[str], list[str]]:
     """Return the budgets that were missed, and those that could not be checked."""
     failed, inconclusive = [], []
     for name, limit in budget.items():
-        value = measured.get(name)
-        if name == "recovery_ms" and recovered is not None and recovered.missing:
-            text = f"recovery_ms: {recovered.observed_ms} ms after the last heal, {' and '.join(recovered.missing)}"
+        value, recovered = measured.get(name), recoveries.get(name)
+        if recovered is not None and recovered.missing:
+            text = f"{name}: {recovered.observed_ms} ms after the last heal, {' and '.join(recovered.missing)}"
             if recovered.observed_ms > limit:
                 failed.append(f"{text}; its budget is {limit}")
             else:
@@ -281,10 +320,23 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     expect = scenario.expect
     failed = [*run.failures, *(f"{finding.name}: {finding.detail}" for finding in checked.violated)]
     inconclusive = [*run.unknowns, *ended_early(trace, run.id)]
+    # With clients, `linearizable` is about their register, and not about Skerry's own API.
+    own_property = PROPERTIES[scenario.clients.model] if scenario.clients else None
+    history = run.system.check() if run.system else None
+    if history is not None and not history.ok and (expect.check is None or own_property in expect.always):
+        if history.ok is None:
+            inconclusive.append(f"{own_property} could not be decided: {history.summary}")
+        else:
+            failed.insert(0, f"{own_property}: {history.summary}")
     for finding in checked.invariants:
-        if finding.name in expect.always and finding.ok is None:
+        if finding.name in expect.always and finding.name != own_property and finding.ok is None:
             inconclusive.append(f"{finding.name} could not be decided: {finding.detail}")
-    missed, unchecked = _check_budgets(expect.budget, measured, recovery(trace, run.id))
+    recoveries = {"recovery_ms": recovery(trace, run.id), **client_recoveries(trace, run.id)}
+    missed, unchecked = _check_budgets(expect.budget, measured, recoveries)
+    if not scenario.load.per_second:  # without load, Skerry's own figures would only be a list of zeros
+        measured = {
+            name: value for name, value in measured.items() if name.startswith("client_") or name in expect.budget
+        }
     failed += missed
     inconclusive += unchecked
     inconclusive += [f"the run never reached: {name}" for name in expect.sometimes if not reached.get(name)]
@@ -307,5 +359,6 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         params=scenario.params,
         settings=scenario.settings,
         breaks=scenario.breaks,
+        history=history,
         notes=tuple(dict.fromkeys(run.notes)),
     )

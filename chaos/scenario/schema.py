@@ -25,7 +25,7 @@ from chaos.faults.parameters import parse_seconds as parse_seconds
 from chaos.faults.registry import BACKENDS, FAULTS, check_supported, find_fault
 from chaos.scenario.params import apply_params
 from chaos.scenario.results import Value
-from chaos.scenario.selectors import check_selector
+from chaos.scenario.selectors import check_role, check_selector, in_namespace, job_selectors
 from chaos.scenario.settings import check_settings, flatten
 from chaos.system.schema import PROPERTIES, Clients, Command, System
 from raft.errors import SkerryError
@@ -346,6 +346,17 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
         """The declared sides or, without any, the replicas."""
         return list(self.load.sides) or self.cluster.names[: self.cluster.replicas]
 
+    def in_namespace(self, namespace: str) -> Scenario:
+        """Return the scenario in which ``job:NAME`` selects the job in the system's namespace."""
+
+        def move(step: Step) -> Step:
+            selectors = {name: getattr(step, name) for name in ("bridge", "from_", "to", "target")}
+            moved = {name: in_namespace(selector, namespace) for name, selector in selectors.items() if selector}
+            return replace(step, groups=tuple(in_namespace(group, namespace) for group in step.groups), **moved)
+
+        clients = self.clients and replace(self.clients, per=in_namespace(self.clients.per, namespace))
+        return replace(self, at=tuple(map(move, self.at)), clients=clients)
+
 
 class ScheduledFault(Struct, frozen=True):
     """A fault with its start and end, in seconds from the start of the load."""
@@ -439,6 +450,7 @@ def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
     jobs = [job["name"] for job in system.bundle(scenario.params).jobs]
     if isinstance(system.ready, dict) and (unknown := sorted(system.ready.keys() - jobs)):
         raise ScenarioInvalid(f"{source}: system.ready names no job: {unknown[0]}", hint=f"jobs: {', '.join(jobs)}")
+    _check_system_selectors(scenario, jobs, list(system.roles), source)
     if clients is not None:
         clients.check(source)
         if not 0 < parse_rate(clients.rate, f"{source}: clients.rate") <= CLIENT_RATE_MAX:
@@ -447,6 +459,26 @@ def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
         raise ScenarioInvalid(f"{source}: nothing would judge the system", hint="add [clients], or expect.check")
     cluster = scenario.cluster if scenario.cluster.agents else replace(scenario.cluster, agents=SYSTEM_AGENTS)
     return replace(scenario, system=system, cluster=cluster)
+
+
+def _check_system_selectors(scenario: Scenario, jobs: list[str], roles: list[str], source: str) -> None:
+    """Reject a misspelled job or role now, and not after the system has been deployed."""
+    for role in roles:
+        check_role(role, f"{source}: system.roles")
+    selectors = [selector for step in scenario.at for selector in step.selectors]
+    if scenario.clients is not None:
+        per = scenario.clients.per
+        if len(job_selectors([per])) != len(per.split("+")):
+            raise ScenarioInvalid(f"{source}: clients.per must select allocations", hint=f"for example, job:{jobs[0]}")
+        selectors.append(per)
+    for selector in job_selectors(selectors):
+        names_namespace = selector.text.count(":") > 1
+        if not names_namespace and selector.job.partition("/")[2] not in jobs:
+            hint = f"its jobs are {', '.join(jobs)}; for another job, write job:NAMESPACE:NAME"
+            raise ScenarioInvalid(f"{source}: {selector.text} names no job of the system", hint=hint)
+        if selector.role and selector.role not in roles:
+            hint = f"set roles.{selector.role} in [system]"
+            raise ScenarioInvalid(f"{source}: no probe detects the role of {selector.text}", hint=hint)
 
 
 def _job_file(name: str, source: str, confined: bool) -> str:

@@ -108,6 +108,15 @@ def job_selectors(selectors: Iterable[str]) -> list[JobSelector]:
     return parsed
 
 
+def in_namespace(selector: str, namespace: str) -> str:
+    """Return the selector with `namespace` in each ``job:`` part that names none."""
+    parts = []
+    for part in selector.split("+"):
+        match = _JOB.fullmatch(part)
+        parts.append(part.replace(":", f":{namespace}:") if match and not match["namespace"] else part)
+    return "+".join(parts)
+
+
 def check_role(name: str, where: str) -> None:
     """Raise ScenarioInvalid unless a selector can name this role."""
     if not _ROLE.fullmatch(name):

@@ -19,7 +19,7 @@ TIMEOUT_S: Final = 60.0
 
 async def apply_check(result: RunResult, command: str, home: Path, directory: Path) -> RunResult:
     """Run the command in `home`, and return the result with its judgement. A check can only make a verdict worse."""
-    code, output = await _run(command, home, directory.absolute())
+    code, output = await _run(command, home, directory)
     last_line = excerpt(output.rstrip().rpartition(b"\n")[2])
     if code == 0:
         return replace(result, notes=(*result.notes, f"the check passed: {last_line}"))

@@ -23,7 +23,7 @@ EXCERPT_LENGTH_MAX: Final = 200
 
 _NOT_EXECUTABLE: Final = (126, 127)
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,18}")
-_TOO_LONG: Final = "output-too-long"
+_TOO_LONG: Final = "too much output"
 
 
 class Request(Struct, frozen=True):

@@ -28,7 +28,6 @@ PROPERTIES: dict[ModelName, str] = {"register": "linearizable", "set": "no-lost-
 WRITES = ("write", "cas", "add", "append")
 
 Command = Annotated[str, Meta(min_length=1, max_length=16_384)]
-Name = Annotated[str, Meta(pattern=r"^[a-z][a-z0-9-]{0,62}\Z")]
 Function = Literal["read", "write", "cas", "add", "append", "poll"]
 
 _SCRIPTS = "scenario-scripts"
@@ -44,7 +43,7 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
     ready: Command | dict[str, Command] = field(default_factory=dict)
     """A shell command that must succeed in every allocation, or one for each job."""
     timeout: str = "120s"
-    roles: Annotated[dict[Name, Command], Meta(max_length=8)] = field(default_factory=dict)
+    roles: Annotated[dict[str, Command], Meta(max_length=8)] = field(default_factory=dict)
 
     def ready_command(self, job: str) -> str | None:
         """Return the `ready` command for the allocations of a job."""
@@ -138,7 +137,7 @@ class Clients(Struct, frozen=True, forbid_unknown_fields=True):
     """The operations that `program` implements, if it has more than the model requires."""
     rate: str = "5/s"
     """The most operations per second of each process."""
-    concurrency: Annotated[int, Meta(ge=1, le=8)] = 1
+    concurrency: Annotated[int, Meta(ge=1, le=4)] = 1
     """The number of writing processes in each allocation, and of reading ones."""
     timeout: str = "2s"
     operations_per_key: Annotated[int, Meta(ge=2, le=10_000)] = 60

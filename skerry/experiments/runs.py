@@ -22,8 +22,9 @@ from chaos.errors import RunDirectoryError, TraceUnreadable
 from chaos.mutations import LIVE_ROLES, find_mutations
 from chaos.scenario.results import REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
 from chaos.scenario.runner import Progress
-from chaos.scenario.schema import Scenario, parse_scenario, scenario_text
+from chaos.scenario.schema import Scenario, parse_scenario, scenario_directory, scenario_text
 from chaos.scenario.settings import as_text, check_settings
+from chaos.system.check_command import apply_check
 from chaos.trace.reader import read_trace
 from chaos.view.page import write_report
 from skerry.dev.control import DevCluster
@@ -49,6 +50,8 @@ class Experiment(Struct, frozen=True):
 
     scenario: Scenario
     text: str
+    home: Path
+    """The directory of the scenario's file."""
 
     @property
     def needs_own_cluster(self) -> bool:
@@ -68,6 +71,8 @@ def prepare(name_or_path: str, overrides: Overrides, backend: str) -> Experiment
     breaks = tuple(dict.fromkeys((*scenario.breaks, *overrides.breaks)))
     scenario = replace(scenario, settings={**scenario.settings, **overrides.settings}, breaks=breaks)
     if overrides.job_files:
+        if not scenario.load.per_second:
+            raise UsageError("--job changes the load, but the scenario has none", hint="add the file to system.files")
         load = replace(scenario.load, files=tuple(str(file.absolute()) for file in overrides.job_files), jobs=None)
         load.read_files()
         scenario = replace(scenario, load=load)
@@ -77,7 +82,7 @@ def prepare(name_or_path: str, overrides: Overrides, backend: str) -> Experiment
     for mutation in find_mutations(breaks):
         if backend != "sim" and mutation.role not in LIVE_ROLES:
             raise UsageError(f"the mutation {mutation.name} needs a simulated node", hint="pass --backend sim")
-    return Experiment(scenario, text)
+    return Experiment(scenario, text, scenario_directory(name_or_path))
 
 
 class Runner:
@@ -111,6 +116,10 @@ class Runner:
         result = replace(
             result, backend=self._backend, seed=seed, trace=str(traces), report=str(directory / REPORT_FILE)
         )
+        # A run that never began leaves nothing to judge, and must not be accused of that.
+        if scenario.expect.check is not None and result.started_s is not None:
+            self._say("running the check command")
+            result = run_with_cleanup(apply_check(result, scenario.expect.check, experiment.home, directory), self._say)
         try:
             write_report(read_trace(traces), result, directory / REPORT_FILE)
         except TraceUnreadable as error:
@@ -124,7 +133,7 @@ class Runner:
         self, scenario: Scenario, seed: int, connecting: Coroutine[Any, Any, live.Cluster], traces: Path
     ) -> RunResult:
         async def run() -> RunResult:
-            return await live.run_scenario(scenario, await connecting, seed=seed, say=self._say)
+            return await live.run_scenario(scenario, await connecting, seed=seed, say=self._say, out=traces.parent)
 
         result = run_with_cleanup(run(), self._say)
         if Path(result.trace) != traces:

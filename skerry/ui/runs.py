@@ -132,6 +132,7 @@ def _describe(scenario: Scenario) -> dict[str, Any]:
     faults = list(dict.fromkeys(step.fault for step in scenario.at if step.fault))
     simulated = [name for name in faults if "proxy" not in FAULTS[name].backends]
     simulated += ["changed settings"] * bool(scenario.settings) + ["deliberate bugs"] * bool(scenario.breaks)
+    real = "real programs" if scenario.system else "HTTP load" if scenario.load.http else ""
     return {
         "lesson": scenario.lesson,
         "duration": scenario.duration,
@@ -139,7 +140,7 @@ def _describe(scenario: Scenario) -> dict[str, Any]:
         "params": scenario.params,
         "faults": faults,
         "cluster": scenario.cluster,
-        "not_simulated": "The simulator does not support HTTP load." if scenario.load.http else "",
+        "not_simulated": f"The simulator does not support {real}." if real else "",
         "not_live": f"A running cluster does not support {', '.join(simulated)}." if simulated else "",
     }
 

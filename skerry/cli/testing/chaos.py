@@ -364,9 +364,17 @@ async def _remote_cluster(
 
 
 def _print_result(result: RunResult, verbose: bool) -> None:
+    from chaos.history.wording import COLUMNS, operation_rows
+
     print(f"{result.scenario}: {result.verdict}")
     for reason in result.reasons:
         print(f"  {reason}")
+    if (history := result.history) is not None:
+        if not any(reason.endswith(history.summary) for reason in result.reasons):
+            print(f"  history: {history.summary}")
+        if history.operations:
+            print_table(COLUMNS, operation_rows(history.operations))
+        print(f"  operations: {', '.join(f'{name} {count}' for name, count in history.counts.items())}")
     for note in result.notes:
         print(f"  note: {note}")
     print_findings(result.invariants, "  ", verbose=verbose)
@@ -377,6 +385,13 @@ def _print_result(result: RunResult, verbose: bool) -> None:
         own = {name.partition(".")[0]: value for name, value in result.metrics.items() if name.endswith(f".{side}")}
         label = side if replicas == (side,) else f"{side} ({', '.join(replicas)})"
         print(f"  side {label}: {', '.join(f'{name} {value}' for name, value in own.items() if value is not None)}")
+    clients: dict[str, list[str]] = {}
+    for name, value in result.metrics.items():
+        metric, _, allocation = name.partition(".")
+        if metric.startswith("client_") and allocation and value is not None:
+            clients.setdefault(allocation, []).append(f"{metric.removeprefix('client_')} {value}")
+    for allocation, figures in clients.items():
+        print(f"  client {allocation}: {', '.join(figures)}")
     print(f"  trace: {result.trace}")
     if result.report:
         print(f"  report: {result.report}")

@@ -21,7 +21,7 @@ from skerry.cli import main
 SPLIT = 'fault = "partition", groups = ["replica:n1", "replica:n2", "replica:n3"]'
 KILL_ALL = 'fault = "kill", target = "replicas"'
 SERVICE = 'jobs = 1, replicas = 2, kind = "service", command = ["/bin/sleep", "3600"], grace = 1'
-SIMULATED_BUDGETS = [name for name in BUDGET if not name.startswith("http_")]  # HTTP load needs real processes
+SIMULATED_BUDGETS = [name for name in BUDGET if not name.startswith(("http_", "client_"))]  # these need real processes
 ZERO_BUDGETS = "expect.budget = {" + ", ".join(f"{name} = 0" for name in SIMULATED_BUDGETS) + "}"
 REAL_ASK = SimApi.request
 
