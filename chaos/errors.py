@@ -35,6 +35,12 @@ class TraceUnreadable(ChaosError):
     code = "trace-unreadable"
 
 
+class HistoryInvalid(ChaosError):
+    """A history cannot be read, or does not have the form that its model needs."""
+
+    code = "history-invalid"
+
+
 class ProxyUnreachable(ChaosError):
     """The proxy's API did not respond, or its response was malformed."""
 

@@ -1,15 +1,213 @@
-"""Read and write histories as JSON lines and as EDN, the notation of Jepsen."""
+"""Read and write histories as JSON lines and as EDN, the notation of Jepsen.
+
+Reading uses only the lexer of `edn_format`. Its parser rejects unknown tags, which Jepsen puts on records and
+exceptions, and reports neither lines nor excessive nesting.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import json
+import re
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
+import edn_format
 import msgspec
+from edn_format import Keyword, edn_lex
+from msgspec.structs import replace
 
-from chaos.history.jepsen import Op
+from chaos.errors import HistoryInvalid
+from chaos.history.check import valid_calls
+from chaos.history.jepsen import ModelName, Op, hashable
+
+JSON_FILE = "history.jsonl"
+EDN_FILE = "history.edn"
+BYTES_MAX = 256 << 20
+EVENTS_MAX = 2_000_000
+DEPTH_MAX = 32
+
+_JSON_START = re.compile(r'\s*(\[\s*)?\{\s*"')
+_SEPARATORS = re.compile(r"[\s,]*")
+_CLOSERS = {
+    "VECTOR_START": "VECTOR_END",
+    "LIST_START": "LIST_END",
+    "MAP_START": "MAP_OR_SET_END",
+    "SET_START": "MAP_OR_SET_END",
+}
 
 
 def write_histories(ops: Sequence[Op], directory: Path) -> None:
-    """Write `history.jsonl` and `history.edn` into a directory."""
-    (directory / "history.jsonl").write_bytes(msgspec.json.Encoder().encode_lines(ops))
+    """Write `history.jsonl` and `history.edn` into a directory.
+
+    With several keys, the EDN values are `[key value]`, as in `jepsen.independent`.
+    """
+    (directory / JSON_FILE).write_bytes(msgspec.json.Encoder().encode_lines(ops))
+    independent = len({hashable(op.key) for op in ops}) > 1
+    with (directory / EDN_FILE).open("w", encoding="utf-8") as file:
+        for index, op in enumerate(ops):
+            fields = {"index": index, "type": Keyword(op.type), "process": op.process, "f": Keyword(op.f)}
+            fields["value"] = [op.key, op.value] if independent else op.value
+            optional = {"key": None if independent else op.key, "time": op.time, "node": op.node, "error": op.error}
+            fields |= {name: value for name, value in optional.items() if value not in (None, "")}
+            file.write("{" + ", ".join(f":{name} {edn_format.dumps(value)}" for name, value in fields.items()) + "}\n")
+
+
+def read_history(path: Path, model: ModelName) -> list[Op]:
+    """Read the clients' operations from an EDN or JSON file, as one map after another or as one list of maps.
+
+    Raises:
+        HistoryInvalid: The file is unreadable, too large or malformed. The message names the line.
+    """
+    try:
+        with path.open("rb") as file:
+            data = file.read(BYTES_MAX + 1)
+    except OSError as error:
+        raise HistoryInvalid(f"cannot read {path}: {error.strerror}", hint="pass a history file") from None
+    if len(data) > BYTES_MAX:
+        raise HistoryInvalid(f"{path} is larger than {BYTES_MAX >> 20} MiB", hint="split the history by key")
+    text = data.decode("utf-8-sig", errors="backslashreplace").replace("\r\n", "\n")
+    reader = _JsonReader(text) if _JSON_START.match(text) else _EdnReader(text)
+    ops, offsets = [], []
+    try:
+        for offset, fields in reader.records():
+            if not isinstance(fields, dict):
+                raise ValueError("an operation must be a map")
+            if len(ops) == EVENTS_MAX:
+                raise ValueError(f"the history has more than {EVENTS_MAX:,} events")
+            if fields.get("process") != "nemesis":
+                ops.append(_op(fields))
+                offsets.append(offset)
+        ops = _split_keys(ops)
+        valid_calls(ops, model)
+    except HistoryInvalid as error:
+        offset, problem = offsets[error.details["position"]], error.message
+    except json.JSONDecodeError as error:
+        offset, problem = error.pos, f"invalid JSON: {error.msg}"
+    except RecursionError:
+        offset, problem = reader.offset, f"values are nested more than {DEPTH_MAX} deep"
+    except (ValueError, ArithmeticError, msgspec.ValidationError) as error:
+        offset, problem = reader.offset, str(error)
+    else:
+        return ops
+    line = text.count("\n", 0, offset) + 1
+    raise HistoryInvalid(f"{path}:{line}: {problem[:200]}", hint="see the formats in docs/guides/histories.md")
+
+
+def _op(fields: dict[str, Any]) -> Op:
+    for name in ("error", "node"):
+        text = fields.get(name) or ""
+        fields[name] = text if isinstance(text, str) else json.dumps(text)
+    if isinstance(fields.get("time"), float):
+        fields["time"] = int(fields["time"])
+    op = msgspec.convert(fields, Op)
+    _check_depth([op.key, op.value], 0)
+    msgspec.json.encode(op)  # rejects unpaired surrogates, which could not be printed
+    if abs(op.time or 0) >= 1 << 63:
+        raise ValueError("the time is out of range")
+    return op
+
+
+def _check_depth(value: list[Any] | dict[str, Any], depth: int) -> None:
+    if depth > DEPTH_MAX:
+        raise RecursionError
+    for item in value.values() if isinstance(value, dict) else value:
+        if isinstance(item, list | dict):
+            _check_depth(item, depth + 1)
+
+
+def _split_keys(ops: list[Op]) -> list[Op]:
+    """Unpack the values if they are `[key value]`. Invocations of reads show that, since they have no other value."""
+
+    def is_keyed(op: Op) -> bool:
+        is_pair = op.key is None and isinstance(op.value, list) and len(op.value) == 2
+        return is_pair and (op.f != "cas" or isinstance(op.value[1], list))
+
+    if not all(is_keyed(op) for op in ops if op.type == "invoke"):
+        return ops
+    for position, op in enumerate(ops):
+        if op.type == "ok" and op.f in ("read", "poll") and not is_keyed(op):
+            raise HistoryInvalid(f"the {op.f} was invoked with [key value], and must return that", position=position)
+    return [replace(op, key=op.value[0], value=op.value[1]) if is_keyed(op) else op for op in ops]
+
+
+class _JsonReader:
+    """Decodes one operation at a time, so that `offset` locates an error."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text.rstrip()
+        self.offset = 0
+
+    def records(self) -> Iterator[tuple[int, Any]]:
+        text, end, decoder = self._text, 0, json.JSONDecoder(parse_constant=str)
+        if text.lstrip().startswith("["):
+            if not text.endswith("]"):
+                raise json.JSONDecodeError("the list is not closed", text, len(text))
+            text, end = text[:-1], text.index("[") + 1
+        while (separators := _SEPARATORS.match(text, end)) and separators.end() < len(text):
+            self.offset = separators.end()
+            fields, end = decoder.raw_decode(text, self.offset)
+            yield self.offset, fields
+
+
+class _EdnReader:
+    """Turns EDN into JSON data: keywords become strings, sets become lists, and tags are ignored."""
+
+    def __init__(self, text: str) -> None:
+        self._lexer = edn_lex.lex(text)
+        self.offset = 0
+
+    def records(self) -> Iterator[tuple[int, Any]]:
+        for token in self._forms(None, 0):
+            is_list = token.type in ("VECTOR_START", "LIST_START")
+            for item in self._forms(_CLOSERS[token.type], 0) if is_list else [token]:
+                fields = self._value(item, 0)
+                self.offset = item.lexpos
+                yield self.offset, fields
+
+    def _forms(self, closer: str | None, depth: int) -> Iterator[Any]:
+        """Yield the first token of each form before `closer`. The caller must consume the form."""
+        opened, discard = self.offset, 0
+        while token := self._token():
+            if token.type == closer:
+                return
+            if token.type in ("DISCARD_TAG", "CARET"):
+                discard += 1
+            elif token.type in ("TAG", "MAP_NAMESPACE_TAG"):
+                continue
+            elif discard:
+                discard -= 1
+                self._value(token, depth)
+            else:
+                yield token
+        if closer:
+            self.offset = opened
+            raise ValueError("the file ends before this collection is closed")
+
+    def _token(self) -> Any:
+        try:
+            token = self._lexer.token()
+        except ValueError:
+            self.offset = self._lexer.lexpos
+            raise ValueError(f"invalid EDN at {self._lexer.lexdata[self.offset : self.offset + 20]!r}") from None
+        if token:
+            self.offset = token.lexpos
+        return token
+
+    def _value(self, token: Any, depth: int) -> Any:
+        if token.type in ("KEYWORD", "SYMBOL"):
+            return getattr(token.value, "name", token.value)  # nil, true and false are symbols without a name
+        if token.type in ("INTEGER", "HEX_INTEGER", "STRING") or isinstance(token.value, float):
+            return token.value
+        if token.type in _CLOSERS.values():
+            raise ValueError(f"unexpected {token.value}")
+        if token.type not in _CLOSERS:
+            return str(token.value)
+        if depth > DEPTH_MAX:
+            raise RecursionError
+        items = [self._value(item, depth + 1) for item in self._forms(_CLOSERS[token.type], depth + 1)]
+        if token.type != "MAP_START":
+            return sorted(items, key=repr) if token.type == "SET_START" else items
+        if len(items) % 2:
+            raise ValueError("a map has a key without a value")
+        return dict(zip(map(str, items[::2]), items[1::2], strict=True))

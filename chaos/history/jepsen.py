@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Hashable, Sequence
 from typing import Any, Literal
 
 from msgspec import Struct
+
+from chaos.errors import HistoryInvalid
+from chaos.history.operations import NEVER
 
 ModelName = Literal["register", "set", "log"]
 
@@ -54,3 +59,64 @@ class Verdict(Struct, frozen=True):
     summary: str
     operations: tuple[Op, ...] = ()
     counts: dict[str, int] = {}
+
+
+class Call(Struct, eq=False):
+    """An invocation with its completion. `start` and `end` are their positions in the history."""
+
+    invocation: Op
+    start: int
+    value: Any
+    """The argument, or the result of a read or poll, in hashable form."""
+    completion: Op | None = None
+    end: float = NEVER
+
+    @property
+    def f(self) -> str:
+        """The function."""
+        return self.invocation.f
+
+    @property
+    def outcome(self) -> str:
+        """`ok`, `fail` or `info`. An unfinished operation counts as `info`."""
+        return self.completion.type if self.completion else "info"
+
+
+class KeyVerdict(Struct, frozen=True):
+    """The verdict on one key. `counts["checked"]` is 0 if the key gave the model nothing to check."""
+
+    ok: bool | None
+    counts: dict[str, int]
+    summary: str = ""
+    calls: Sequence[Call] = ()
+
+
+def pair_calls(ops: Sequence[Op]) -> list[Call]:
+    """Match each completion with its invocation, and return the calls in order of invocation.
+
+    Raises:
+        HistoryInvalid: The events of a process do not alternate. `details["position"]` is the index in `ops`.
+    """
+    calls: list[Call] = []
+    running: dict[int | str, Call] = {}
+    for position, op in enumerate(ops):
+        call = running.pop(op.process, None)
+        if op.type == "invoke":
+            if call is not None:
+                raise HistoryInvalid(f"process {op.process} invokes a {op.f} during its {call.f}", position=position)
+            running[op.process] = Call(op, position, hashable(op.value))
+            calls.append(running[op.process])
+        elif call is None or call.f != op.f:
+            raise HistoryInvalid(f"process {op.process} completes a {op.f} that it did not invoke", position=position)
+        else:
+            call.completion, call.end = op, position
+            if op.f in ("read", "poll"):
+                call.value = hashable(op.value)
+    return calls
+
+
+def hashable(value: Any) -> Hashable:
+    """Return JSON data in a form that can be a dictionary key."""
+    if isinstance(value, list | tuple):
+        return tuple(map(hashable, value))
+    return json.dumps(value, sort_keys=True) if isinstance(value, dict) else value

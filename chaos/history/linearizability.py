@@ -3,6 +3,9 @@
 The search is Wing and Gong's, with Lowe's memoisation ("Testing for linearizability", 2017): pick an operation that may
 come next, step the model, and backtrack if the model rejects it. Keys are independent and are searched separately.
 
+Indeterminate operations would double the search each, so two rules prune them. Of several with the same input, only the
+first unused one is tried. A configuration is skipped if the search has seen it with a subset of them used.
+
 The search is limited by steps rather than time, so a history gets the same verdict on every machine.
 """
 
@@ -16,6 +19,9 @@ from chaos.history.models import Model
 from chaos.history.operations import Operation
 
 STEPS_MAX = 2_000_000
+
+ITEMS_PER_STEP = 16
+"""Scanning this many operations or configurations costs one more step, so that the budget bounds time and memory."""
 
 
 class Outcome(Struct, frozen=True):
@@ -67,15 +73,17 @@ class _Search:
         self._completed = sorted([o for o in operations if o.definite], key=lambda o: (o.called, o.returned))
         self._indeterminate = sorted([o for o in operations if not o.definite], key=lambda o: o.called)
         self._rank = [(model.rank(o.input, o.output), o.returned) for o in self._completed]
-        self._reads = [model.is_read_only(o.input, o.output) for o in self._completed]
+        self._greedy = [model.is_greedy(o.input, o.output) for o in self._completed]
         self._called = [o.called for o in self._completed]
         self._returned = [o.returned for o in self._completed]
-        self._indeterminate_called = [o.called for o in self._indeterminate]
+        self._same_input: dict[Hashable, int] = {}  # a bit for each indeterminate operation
+        for number, operation in enumerate(self._indeterminate):
+            self._same_input[operation.input] = self._same_input.get(operation.input, 0) | 1 << number
 
     def run(self, steps_max: int) -> Outcome:
         """Search depth first. Try completed operations first, ordered by rank and then by return time."""
         count, step = len(self._completed), self._model.step
-        seen: set[tuple[int, int, int, Hashable]] = set()
+        seen: dict[tuple[int, int, Hashable], list[int]] = {}
         base, mask, used, state = 0, 0, 0, self._model.initial_state()
         choices = self._choices(base, mask, used)
         stack: list[tuple[int, int, int, Hashable, list[int]]] = []
@@ -94,18 +102,24 @@ class _Search:
             number = choices[-1]
             operation = self._completed[number] if number >= 0 else self._indeterminate[~number]
             steps += 1
-            new = self._after(base, mask, used, number)
-            unseen = [each for each in step(state, operation.input, operation.output) if (*new, each) not in seen]
-            if not unseen:
+            new_base, new_mask, new_used = self._after(base, mask, used, number)
+            for new_state in step(state, operation.input, operation.output):
+                if number >= 0 and self._greedy[number]:
+                    del choices[:-1]  # linearizing the operation later cannot help
+                visits = seen.setdefault((new_base, new_mask, new_state), [])
+                steps += len(visits) // ITEMS_PER_STEP
+                if all(earlier & ~new_used for earlier in visits):
+                    visits.append(new_used)
+                    break
+            else:
                 choices.pop()
                 continue
-            seen.add((*new, unseen[0]))
-            if number >= 0 and self._reads[number]:
-                choices.clear()  # a valid read changes nothing, so linearizing it later cannot help
             stack.append((base, mask, used, state, choices))
             path.append(number)
-            (base, mask, used), state = new, unseen[0]
+            base, mask, used, state = new_base, new_mask, new_used, new_state
             choices = self._choices(base, mask, used)
+            words = (mask.bit_length() + used.bit_length()) // 64
+            steps += (len(choices) + len(self._same_input) + words) // ITEMS_PER_STEP
             if base + mask.bit_count() > best:
                 best, stuck, after = base + mask.bit_count(), (base, mask), tuple(path[-6:])
         return Outcome(True, self._key, len(self._all), steps)
@@ -118,33 +132,30 @@ class _Search:
         if number < 0:
             return base, mask, used | 1 << ~number
         mask |= 1 << (number - base)
-        while mask & 1:
-            mask >>= 1
-            base += 1
-        return base, mask, used
+        done = _lowest_bit(~mask)
+        return base + done, mask >> done, used
 
     def _choices(self, base: int, mask: int, used: int) -> list[int]:
         """Return the operations that may come next, best last: those invoked before any remaining one returned."""
         called, returned = self._called, self._returned
         deadline, found, at = float("inf"), [], base
         while at < len(called) and called[at] <= deadline:
-            if not mask >> (at - base) & 1:
-                found.append(at)
-                if returned[at] < deadline:
-                    deadline = returned[at]
+            found.append(at)
+            if returned[at] < deadline:
+                deadline = returned[at]
             at += 1
+            at += _lowest_bit(~(mask >> (at - base)))
         found = [number for number in found if called[number] <= deadline]
         found.sort(key=self._rank.__getitem__, reverse=True)
-        indeterminate = []
-        for number, moment in enumerate(self._indeterminate_called):
-            if moment > deadline:
-                break
-            if not used >> number & 1:
-                indeterminate.append(~number)
-        return indeterminate + found
+        unused = [_lowest_bit(bits & ~used) for bits in self._same_input.values() if bits & ~used]
+        return [~number for number in unused if self._indeterminate[number].called <= deadline] + found
 
     def _failure(self, steps: int, base: int, mask: int, after: tuple[int, ...]) -> Outcome:
         waiting = [number for number in self._choices(base, mask, 0) if number >= 0]
         stuck = tuple(self._completed[number] for number in reversed(waiting))
         ordered = tuple(self._completed[number] if number >= 0 else self._indeterminate[~number] for number in after)
         return Outcome(False, self._key, len(self._all), steps, stuck, ordered)
+
+
+def _lowest_bit(bits: int) -> int:
+    return (bits & -bits).bit_length() - 1

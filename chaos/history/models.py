@@ -27,8 +27,8 @@ class Model(Protocol):
         """Return a search hint: lower ranks are tried first. It affects only speed."""
         ...
 
-    def is_read_only(self, call: Any, output: Any) -> bool:
-        """Return whether this operation leaves every state unchanged."""
+    def is_greedy(self, call: Any, output: Any) -> bool:
+        """Return whether linearizing this operation as early as possible is never wrong, as for a read."""
         ...
 
 
@@ -65,7 +65,7 @@ class Lock:
         """Rank all operations equally."""
         return 0.0
 
-    def is_read_only(self, call: Any, output: Any) -> bool:
+    def is_greedy(self, call: Any, output: Any) -> bool:
         """Return True for a rejected operation."""
         return output is False
 
@@ -105,6 +105,6 @@ class Job:
         """Rank by log index, where the response has one."""
         return float(output[1] or 0)
 
-    def is_read_only(self, call: Any, output: Any) -> bool:
+    def is_greedy(self, call: Any, output: Any) -> bool:
         """Return True for a read without an index. Other reads advance the observed index."""
         return output is not UNKNOWN and output[1] is None

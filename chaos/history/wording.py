@@ -1,14 +1,76 @@
-"""Describe operations to people."""
+"""Describe operations to people, in the same words for the command line, the report and JUnit files."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
+from typing import Any
 
-from chaos.history.jepsen import Op
+from chaos.history.jepsen import Call, Op, pair_calls
 
 COLUMNS = ("Start", "End", "Client", "Operation", "Outcome")
+ITEMS_SHOWN = 8
+CHARACTERS_SHOWN = 80
 
 
 def operation_rows(ops: Sequence[Op]) -> list[tuple[str, ...]]:
-    """Return a table of `Verdict.operations`, with one row of `COLUMNS` per operation."""
-    return [("", "", op.node, op.f, op.type) for op in ops]
+    """Return a table of `Verdict.operations`, with one row of `COLUMNS` per operation. The cells are not escaped."""
+    rows: list[tuple[str, ...]] = []
+    for call in pair_calls(ops):
+        is_read = call.f in ("read", "poll")
+        operation = call.f if is_read else f"{call.f} {show(call.value)}"
+        outcome = "unknown" if call.outcome == "info" else call.outcome
+        if is_read and call.outcome == "ok":
+            outcome += f": {show(call.value)}"
+        elif call.completion and call.completion.error:
+            outcome += f": {call.completion.error}"
+        rows.append((_time(call.invocation), _time(call.completion), client(call), operation + key_of(call), outcome))
+    return rows
+
+
+def _time(op: Op | None) -> str:
+    return "-" if op is None or op.time is None else f"{op.time / 1e9:.3f} s"
+
+
+def abbreviate(value: Any) -> Any:
+    """Cut the middle out of a long list, and the end off a long string."""
+    if isinstance(value, str) and len(value) > CHARACTERS_SHOWN:
+        return value[: CHARACTERS_SHOWN - 1] + "…"
+    if not isinstance(value, list | tuple):
+        return value
+    if len(value) > ITEMS_SHOWN:
+        value = [*value[:3], f"… {len(value) - 6} more …", *value[-3:]]
+    return [abbreviate(item) for item in value]
+
+
+def show(value: Any) -> str:
+    """Format a value briefly."""
+    return json.dumps(abbreviate(value), ensure_ascii=False)
+
+
+def client(call: Call) -> str:
+    """Name the client: by its allocation or node if the history has that, and otherwise by its process."""
+    return call.invocation.node.removeprefix("default/") or f"process {call.invocation.process}"
+
+
+def key_of(call: Call, preposition: str = "on") -> str:
+    """Return " on key 2", or nothing if the history has no keys."""
+    return "" if call.invocation.key is None else f" {preposition} key {show(call.invocation.key)}"
+
+
+def interval(earlier: Call, later: Call) -> str:
+    """Return the time from the end of one call to the start of another, such as "1.4 s ", or nothing if unknown."""
+    ended, began = earlier.completion and earlier.completion.time, later.invocation.time
+    if ended is None or began is None or began < ended:
+        return ""
+    seconds = (began - ended) / 1e9
+    return f"{seconds:.1f} s " if seconds >= 0.1 else f"{round(seconds * 1000, 2):g} ms "
+
+
+def no_source(attempts: Sequence[Call], reader: Call, f: str) -> str:
+    """Say why none of the attempts to write a value explains that the reader saw the value."""
+    if not attempts:
+        return f"no client had tried to {f} that value"
+    if attempts[0].start > reader.end:
+        return f"the {f} of that value began only later"
+    return f"the {f} of that value had been reported as failed"

@@ -42,7 +42,7 @@ class Register:
         """Try operations that depend on the current value before writes."""
         return 1.0 if call[0] == "write" else 0.0
 
-    def is_read_only(self, call: Any, output: Any) -> bool:
+    def is_greedy(self, call: Any, output: Any) -> bool:
         """Return True for a read or a failed compare-and-set."""
         return bool(call[0] == "read" or output is False)
 

@@ -1,0 +1,87 @@
+"""Measure how the register checker's CPU time grows with the size of a history."""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import os
+import random
+import statistics
+import time
+from collections.abc import Hashable
+from typing import Any
+
+from chaos.history.check import check_history
+from chaos.history.jepsen import Op
+
+SIZES = ((10_000, 10), (100_000, 100))
+WORKLOADS = {"Unique values": None, "Five values, as in Jepsen": 5}
+
+
+def register_history(
+    operations: int, keys: int, values: int | None = None, unknown: float = 0.05, clients: int = 10
+) -> list[Op]:
+    """Return a linearizable history. An operation with an unknown outcome takes effect in time, late or never.
+
+    Args:
+        operations: How many are invoked.
+        keys: The clients use one key after another, so all of them contend for it.
+        values: How many different values are written. By default, each value is written once.
+        unknown: The fraction of operations that time out.
+        clients: How many operations can be in progress.
+    """
+    rng = random.Random(0)  # noqa: S311
+    state: dict[Hashable, Any] = {}
+    ops: list[Op] = []
+    processes, new_processes = list(range(clients)), itertools.count(clients)
+    invoked: dict[int, Op] = {}
+    applied: dict[int, Op] = {}
+    late: list[Op] = []
+
+    def apply(op: Op) -> Op:
+        if op.f == "cas" and state.get(op.key) != op.value[0]:
+            return Op(op.process, "fail", op.f, op.value, op.key)
+        if op.f != "read":
+            state[op.key] = op.value[1] if op.f == "cas" else op.value
+        return Op(op.process, "ok", op.f, state.get(op.key) if op.f == "read" else op.value, op.key)
+
+    number = 0
+    while number < operations or invoked or applied:
+        client = rng.randrange(clients)
+        if late and rng.random() < 0.01:
+            apply(late.pop(rng.randrange(len(late))))
+        if client in applied:
+            ops.append(applied.pop(client))
+        elif client in invoked and rng.random() < unknown:
+            op = invoked.pop(client)
+            late.append(op)
+            ops.append(Op(op.process, "info", op.f, op.value, op.key))
+            processes[client] = next(new_processes)
+        elif client in invoked:
+            applied[client] = apply(invoked.pop(client))
+        elif number < operations:
+            key, f = number * keys // operations, rng.choice(["read", "read", "write", "cas"])
+            value = number if values is None else rng.randrange(values)
+            argument = {"read": None, "write": value, "cas": [state.get(key), value]}[f]
+            invoked[client] = Op(processes[client], "invoke", f, argument, key)
+            ops.append(invoked[client])
+            number += 1
+    return ops
+
+
+def run_bench(runs: int) -> str:
+    """Check both sizes in turn, and return a Markdown table of the median CPU times."""
+    lines = ["| Writes | 10,000 over 10 keys | 100,000 over 100 keys | Ratio |", "| --- | ---: | ---: | ---: |"]
+    for name, values in WORKLOADS.items():
+        rounds = [[_cpu_seconds(register_history(*size, values)) for size in SIZES] for _ in range(runs)]
+        small, large = map(statistics.median, zip(*rounds, strict=True))
+        lines.append(f"| {name} | {small:.2f} s | {large:.2f} s | {large / small:.1f} |")
+    return "\n".join([*lines, "", f"Medians of {runs} runs, at a load average of {os.getloadavg()[0]:.1f}."])
+
+
+def _cpu_seconds(ops: list[Op]) -> float:
+    gc.collect()
+    started = time.process_time()
+    verdict = check_history(ops, "register")
+    assert verdict.ok, verdict.summary
+    return time.process_time() - started

@@ -1,0 +1,171 @@
+"""Check that all readers of a log see one order of its entries, and that this order respects real time.
+
+A read shows a prefix of the log. The polls of one process together show a contiguous part, which may start anywhere.
+Entries are unique, so no search is needed: each pair of neighbours that a reader saw is a link, and the links join the
+entries into chains. The log is some order of these chains. Such an order exists unless two chains must each precede the
+other, as with the zones of Gibbons and Korach ("Testing shared memories", 1997).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Hashable, Iterator, Sequence
+from itertools import accumulate
+
+from chaos.history.jepsen import Call, KeyVerdict
+from chaos.history.operations import NEVER
+from chaos.history.sets import check_losses, check_sources, final_reads
+from chaos.history.wording import client, interval, key_of, show
+
+START = object()
+"""Precedes the first entry of the log."""
+
+Stream = list[tuple[Hashable, Call]]
+"""Consecutive entries, each with the read or poll that returned it."""
+
+Problem = tuple[str, list[Call]]
+
+
+def check_log(calls: Sequence[Call]) -> KeyVerdict:
+    """Check the calls on one log."""
+    appends = [call for call in calls if call.f == "append"]
+    unexpected = check_sources(calls, appends)
+    counts = {"checked": 0, **unexpected.counts}
+    if not unexpected.ok:
+        return KeyVerdict(False, counts, unexpected.summary, unexpected.calls)
+    by_entry: dict[Hashable, Call] = {}
+    for append in appends:
+        if append.outcome != "fail" and by_entry.setdefault(append.value, append) is not append:
+            summary = f"{show(append.value)} was appended twice, but the log model needs unique entries."
+            return KeyVerdict(None, counts, summary, [by_entry[append.value], append])
+    log = _Log(by_entry, list(_streams(calls)))
+    lost = check_losses(final_reads(calls), appends)
+    counts |= {"checked": len(log.before), "lost": lost.counts["lost"], "duplicates": log.duplicates}
+    counts["unread"] = sum(append.outcome == "ok" and append.value not in log.first_reader for append in appends)
+    problem = log.duplicate or log.disagreement or log.order_problem()
+    if problem:
+        return KeyVerdict(False, counts, *problem)
+    return KeyVerdict(lost.ok, counts, lost.summary, lost.calls)
+
+
+def _streams(calls: Sequence[Call]) -> Iterator[Stream]:
+    polled: dict[int | str, Stream] = {}
+    for call in calls:
+        process = call.invocation.process
+        if call.f == "read" and call.outcome == "ok":
+            yield [(entry, call) for entry in (START, *call.value)]
+        elif call.f == "poll" and call.outcome == "ok":
+            polled.setdefault(process, []).extend((entry, call) for entry in call.value)
+        elif call.f == "poll" and call.outcome == "info":  # the lost response may have held entries
+            yield polled.pop(process, [])
+    yield from polled.values()
+
+
+def _received(reader: Call, previous: Hashable, entry: Hashable) -> str:
+    place = "as the first entry" if previous is START else f"right after {show(previous)}"
+    return f"{client(reader)} received {show(entry)}{key_of(reader, 'from')} {place}"
+
+
+class _Log:
+    """The links between entries that the readers saw."""
+
+    def __init__(self, appends: dict[Hashable, Call], streams: Sequence[Stream]) -> None:
+        self.appends = appends
+        self.before: dict[Hashable, tuple[Hashable, Call]] = {}
+        self.after: dict[Hashable, tuple[Hashable, Call]] = {}
+        self.first_reader: dict[Hashable, Call] = {}
+        self.duplicates = 0
+        self.duplicate: Problem | None = None
+        self.disagreement: Problem | None = None
+        for stream in streams:
+            self._add(stream)
+
+    def _add(self, stream: Stream) -> None:
+        received: dict[Hashable, Call] = {}
+        for position, (entry, reader) in enumerate(stream):
+            previous = stream[position - 1][0]
+            if entry in received:
+                self.duplicates += 1
+                if not self.duplicate:
+                    summary = f"{_received(reader, previous, entry)}, although it had already received {show(entry)}."
+                    self.duplicate = summary, [self.appends[entry], received[entry], stream[position - 1][1], reader]
+                continue
+            received[entry] = reader
+            if entry not in self.first_reader or reader.end < self.first_reader[entry].end:
+                self.first_reader[entry] = reader
+            if position:
+                self._link(previous, entry, reader)
+
+    def _link(self, previous: Hashable, entry: Hashable, reader: Call) -> None:
+        successor, first = self.after.setdefault(previous, (entry, reader))
+        predecessor, second = self.before.setdefault(entry, (previous, reader))
+        if self.disagreement or (successor == entry and predecessor == previous):
+            return
+        other = (first, previous, successor) if successor != entry else (second, predecessor, entry)
+        summary = f"{_received(reader, previous, entry)}, but {_received(*other)}."
+        entries = [previous, entry, *other[1:]]
+        self.disagreement = summary, [*(self.appends[e] for e in entries if e is not START), other[0], reader]
+
+    def _began(self, entry: Hashable) -> float:
+        return -1 if entry is START else self.appends[entry].start
+
+    def _proof(self, entry: Hashable) -> Call:
+        """Return the first completed call that proves that the entry is in the log."""
+        append, reader = self.appends[entry], self.first_reader.get(entry)
+        return append if reader is None or (append.outcome == "ok" and append.end < reader.end) else reader
+
+    def _proven(self, entry: Hashable) -> float:
+        return -1 if entry is START else self._proof(entry).end
+
+    def _precedence(self, earlier: Hashable, later: Hashable) -> Problem:
+        """Say why one entry must precede another."""
+        proof, append = self._proof(earlier), self.appends[later]
+        event = "acknowledged" if proof.f == "append" else f"received by {client(proof)}"
+        reason = f"{show(earlier)} had been {event} {interval(proof, append)}before the append of {show(later)} began"
+        return reason, [self.appends[earlier], proof, append]
+
+    def order_problem(self) -> Problem | None:
+        """Return a cycle, a reordering or a gap. The readers must agree on all links."""
+        acknowledged = [entry for entry, append in self.appends.items() if append.outcome == "ok"]
+        entries = dict.fromkeys([*self.first_reader, *acknowledged])
+        chains = [[entry] for entry in entries if entry not in self.before]
+        for chain in chains:
+            while chain[-1] in self.after:
+                chain.append(self.after[chain[-1]][0])
+        chained = {entry for chain in chains for entry in chain}
+        for entry in entries:
+            if entry not in chained:
+                previous, reader = self.before[entry]
+                summary = f"{_received(reader, previous, entry)}, but other readers saw the two in the opposite order."
+                return summary, [self.appends[previous], self.appends[entry], self.after[entry][1], reader]
+        return next(filter(None, map(self._reordering, chains)), None) or self._gap(chains)
+
+    def _reordering(self, chain: list[Hashable]) -> Problem | None:
+        newest = chain[0]
+        for entry in chain[1:]:
+            if self._proven(entry) < self._began(newest):
+                reason, calls = self._precedence(entry, newest)
+                reader = self.before[entry][1]
+                summary = f"{show(entry)} follows {show(newest)} in the log{key_of(reader, 'of')}, although {reason}."
+                return summary, [*calls, self.after[newest][1], reader]
+            newest = max(newest, entry, key=self._began)
+        return None
+
+    def _gap(self, chains: list[list[Hashable]]) -> Problem | None:
+        """Find a chain that belongs inside another chain, where the readers saw nothing."""
+        chains.sort(key=lambda chain: min(map(self._proven, chain)))
+        proven = [min(map(self._proven, chain)) for chain in chains]
+        began = [max(map(self._began, chain)) for chain in chains]
+        latest = list(accumulate(began, max, initial=-NEVER))
+        for number, inner in enumerate(chains):
+            # These chains must precede `inner`. None of them may have an entry that must follow one of `inner`.
+            preceding = min(number, bisect_left(proven, began[number]))
+            if latest[preceding] > proven[number]:
+                skipped = min(inner, key=self._proven)
+                outer = chains[began.index(latest[preceding])]
+                entry = next(entry for entry in outer if self._began(entry) > proven[number])
+                previous, reader = self.before[entry]
+                reason, calls = self._precedence(skipped, entry)
+                calls += [reader] if previous is START else [self.appends[previous], reader]
+                return f"{_received(reader, previous, entry)} and so skipped {show(skipped)}, although {reason}.", calls
+        return None
