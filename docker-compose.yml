@@ -71,6 +71,9 @@ x-agent-environment: &agent-environment
   SKERRY_AGENT_PIDS: "6144"      # the agents share one kernel, and each would otherwise offer half of its PIDs
   SKERRY_AGENT_DRIVERS: wasm
   SKERRY_AGENT_STOP_WORKLOADS_ON_EXIT: "true"
+  SKERRY_AGENT_CHAOS_LISTEN: 0.0.0.0:7400   # for faults on workloads: docs/guides/security.md
+  SKERRY_SECURITY_CHAOS_TOKEN_FILE: /run/skerry/chaos-token
+  SKERRY_SECURITY_ALLOW_CLEAR_TEXT: "true"  # for that endpoint; the links still use TLS
   SKERRY_IMAGES_LAYOUT_DIRS: /srv/images
 
 x-monitoring: &monitoring
@@ -147,6 +150,8 @@ services:
       SHARED_DATA_DIR: /var/lib/skerry/data     # each container takes a subdirectory for its data and certificate
       JOIN_TOKEN_FILE: /run/skerry-join/token   # written by `cli`
       SUPERVISOR_LISTEN: ""
+      SKERRY_AGENT_CHAOS_LISTEN: ""
+      SKERRY_SECURITY_CHAOS_TOKEN_FILE: ""
     # Its data needs a volume too: image layers cannot be stacked on the container's own overlay file system.
     # An anonymous one would outlive `down -v` once its container is gone, as after a plain `down`.
     volumes: ["join:/run/skerry-join:ro", *uids, "trace:/var/lib/skerry/trace", "agents:/var/lib/skerry/data"]
@@ -206,6 +211,7 @@ services:
       SKERRY_CA_FILE: /run/skerry/ca.pem
       SKERRY_ALLOW_CLEAR_TEXT: "true"   # for the chaos proxy and the dashboard, which have tokens of their own
       SKERRY_CHAOS_API: http://proxy:8474
+      SKERRY_CHAOS_AGENTS: a1=a1:7400,a2=a2:7400,a3=a3:7400,a4=a4:7400
       SKERRY_GATEWAY_URL: http://gateway:7280
       SKERRY_SUPERVISORS: n1=n1:7300,n2=n2:7300,n3=n3:7300,a1=a1:7300,a2=a2:7300,a3=a3:7300,a4=a4:7300
     depends_on:                   # so that `up -d` returns when the cluster is ready

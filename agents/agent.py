@@ -23,6 +23,9 @@ from agents.data_dir import DataDir
 from agents.disk_pressure import DiskCollector, DiskPressure, is_full
 from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, SessionRejected, run_in_task, unwrap_group
 from agents.exec import ExecService
+from agents.faults import PacketFaults
+from agents.faults.endpoint import ChaosEndpoint
+from agents.faults.table import FaultTable
 from agents.fingerprint import driver_labels
 from agents.hardware.gpus import GpuDevices
 from agents.health import actions
@@ -105,6 +108,7 @@ class Agent:
         disk_is_full: Callable[[], bool] | None = None,
         collector: DiskCollector | None = None,
         hooks: Sequence[Hook] = (),
+        fault_hooks: Sequence[Hook] = (),
         volumes: Volumes | None = None,
         local_volumes: LocalVolumes | None = None,
         network: WorkloadNetwork | None = None,
@@ -151,7 +155,7 @@ class Agent:
         secrets = SecretsHook(settings.node, settings.address, self.fetch_values, tracer.emit)
         self._hooks: tuple[Hook, ...] = (secrets, PinningHook(self.fetch_values), *hooks)
         if network is not None:
-            self._hooks = (network.addresses, *self._hooks, network)
+            self._hooks = (network.addresses, *self._hooks, network, *fault_hooks)
         self._network = network
         self._client: SandboxClient | None = None
         self._sandboxer_incarnation = ""
@@ -162,6 +166,17 @@ class Agent:
         self._heartbeat_number = 0
         self._shutting_down = False
         self._admitted = asyncio.Event()
+
+    @property
+    def reconciler(self) -> Reconciler:
+        """The node's allocations."""
+        return self._reconciler
+
+    def sandboxer(self) -> SandboxClient:
+        """Return the connection to the sandboxer. Raises SandboxerGone while there is none."""
+        if self._client is None:
+            raise SandboxerGone("the agent is not connected to its sandboxer", hint="try again")
+        return self._client
 
     async def run(self, stop: asyncio.Event, credentials: Credentials | None = None) -> None:
         """Run until `stop` is set, renewing the certificate in `credentials` if there is one.
@@ -555,12 +570,19 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
                 images, SecretFiles(data_dir.directory), local, volumes, GpuDevices(settings.gpu_topology),
             ]  # fmt: skip
             collector = DiskCollector(data_dir.directory)
-            async with contextlib.aclosing(NodeNetwork(settings)) as network:
-                await Agent(
+            async with contextlib.AsyncExitStack() as stack:
+                network = await stack.enter_async_context(contextlib.aclosing(NodeNetwork(settings)))
+                packets = await stack.enter_async_context(contextlib.aclosing(PacketFaults(network)))
+                faults = FaultTable(packets, lambda: agent.sandboxer(), tracer.emit)
+                agent: Agent = Agent(
                     settings, data_dir, tracer, connect, host=host, collector=collector, hooks=hooks,
                     volumes=volumes, network=network, cached_images=images.store.names, pulls=images.store.pulls,
-                    local_volumes=local,
-                ).run(stop, credentials)  # fmt: skip
+                    local_volumes=local, fault_hooks=(packets, faults) if settings.chaos_listen else (),
+                )  # fmt: skip
+                if settings.chaos_listen:
+                    endpoint = ChaosEndpoint(settings.chaos_token, faults, agent.reconciler, network.addresses)
+                    await stack.enter_async_context(endpoint.serving(settings.chaos_listen))
+                await agent.run(stop, credentials)
             tracer.emit("note", text="agent ended")
         finally:
             tracer.close()

@@ -37,6 +37,24 @@ class BadAgentConfig(AgentError):
     code = "agent-config"
 
 
+class FaultFailed(AgentError):
+    """The node cannot inject or heal a chaos fault."""
+
+    code = "fault-failed"
+
+
+class FaultHealed(AgentError):
+    """A harness renewed a chaos fault that has been healed."""
+
+    code = "fault-healed"
+
+
+class NotRunning(AgentError):
+    """The allocation does not run on this node."""
+
+    code = "not-running"
+
+
 class SessionLost(AgentError):
     """The session with a replica ended. The agent will reconnect."""
 

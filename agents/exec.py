@@ -11,10 +11,11 @@ import asyncio
 import contextlib
 import os
 import termios
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
-from agents.sandboxer_client import SandboxClient
+from agents.sandboxer import events
+from agents.sandboxer_client import SandboxClient, SandboxerRefused
 from raft.errors import SkerryError
 from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, EXEC_IDLE_S, ExecReply, ExecRequest, ExecStart, ExecStep
 
@@ -124,10 +125,13 @@ class _Input:
         self._changed()
 
 
-class _Session:
-    """One command with its pipes or terminal."""
+class ExecSession:
+    """One command with its pipes or terminal. `never_started` is set if it has failed, and certainly did not run."""
 
-    def __init__(self, client: SandboxClient, request: ExecRequest, start: ExecStart) -> None:
+    def __init__(
+        self, client: SandboxClient, allocation: str, epoch: int, start: ExecStart, env: Mapping[str, str] = {}
+    ) -> None:
+        self.never_started = False
         self.used_s = asyncio.get_running_loop().time()
         self._changed = asyncio.Event()
         self._status: int | None = None
@@ -146,7 +150,7 @@ class _Session:
             os.set_blocking(fd, False)
         self._input = _Input(writer, self._changed.set)
         self._outputs = [_Output(fd, self._changed.set) for fd in readers]
-        run = client.exec(request.allocation, request.epoch, start.argv, self._stdio, tty=start.size is not None)
+        run = client.exec(allocation, epoch, start.argv, self._stdio, tty=start.size is not None, env=env)
         self._task = asyncio.create_task(run)
         self._task.add_done_callback(self._exited)
 
@@ -157,6 +161,8 @@ class _Session:
             self._error = "the session was closed"
         elif (error := task.exception()) is not None:
             self._error = error.message if isinstance(error, SkerryError) else str(error)
+            if isinstance(error, SandboxerRefused):  # exec-failed also covers a monitor that died later
+                self.never_started = error.reason != events.EXEC_FAILED or error.message.startswith("executing ")
         else:
             self._status = task.result()
         self._input.close()
@@ -211,7 +217,7 @@ class ExecService:
 
     def __init__(self, idle_s: float = EXEC_IDLE_S) -> None:
         self._idle_s = idle_s
-        self._sessions: dict[tuple[str, str], _Session] = {}
+        self._sessions: dict[tuple[str, str], ExecSession] = {}
         self._ended: dict[tuple[str, str], None] = {}
 
     async def handle(self, client: SandboxClient, request: ExecRequest) -> ExecReply:
@@ -223,7 +229,7 @@ class ExecService:
                 counts = f"{own} in this allocation, {len(self._sessions)} on its node"
                 return ExecReply(request.id, error=f"too many exec sessions: {counts}")
             try:
-                self._sessions[key] = _Session(client, request, action)
+                self._sessions[key] = ExecSession(client, request.allocation, request.epoch, action)
             except OSError as error:
                 return ExecReply(request.id, error=f"cannot create the standard streams: {error}")
             asyncio.get_running_loop().call_soon(self._expire, key)

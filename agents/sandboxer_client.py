@@ -16,7 +16,7 @@ import socket
 import subprocess
 import sys
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol, Self
 
@@ -340,6 +340,8 @@ class WorkloadRecord(Struct, frozen=True):
     """None until the agent has reported one."""
     migration_method: str = ""
     """How its driver migrates a running workload, or "" if it cannot."""
+    paused: bool = False
+    """Whether `SandboxClient.pause` has frozen it."""
 
 
 class WorkloadEvent(Struct, frozen=True):
@@ -530,7 +532,7 @@ class SandboxClient:
 
         `grace_s` defaults to the workload's own. Returns immediately with the newest record, or None if there is none.
         The exit arrives later as an event. With `eviction`, the limit that was exceeded, it is a failure. So it
-        is with the `reason` unhealthy.
+        is with the `reason` unhealthy, but not with killed.
         """
         grace_ms = None if grace_s is None else int(grace_s * 1000)
         response = await self._request(
@@ -540,7 +542,14 @@ class SandboxClient:
         return None if record is None else msgspec.convert(record, WorkloadRecord)
 
     async def exec(
-        self, allocation: str, epoch: int, argv: Sequence[str], stdio: Sequence[int], *, tty: bool = False
+        self,
+        allocation: str,
+        epoch: int,
+        argv: Sequence[str],
+        stdio: Sequence[int],
+        *,
+        tty: bool = False,
+        env: Mapping[str, str] = {},
     ) -> int:
         """Run a command with a running workload's namespaces, cgroup, user, environment and working directory.
 
@@ -553,6 +562,7 @@ class SandboxClient:
             stdio: Descriptors for standard input, output and error. The caller still owns them, and sees EOF on a pipe
                 only after closing its own write end.
             tty: Make standard input the controlling terminal. Pass the slave from `os.openpty` as all of `stdio`.
+            env: Variables to add to the workload's.
 
         Returns:
             The exit code, or 128 plus the number of the signal that killed the command.
@@ -560,8 +570,16 @@ class SandboxClient:
         Raises:
             SandboxerRefused: not-running, exec-failed (such as a missing program) or too-many-execs.
         """
-        fields: dict[str, Any] = {"allocation": allocation, "epoch": epoch, "argv": [*argv], "tty": tty}
+        fields: dict[str, Any] = {"allocation": allocation, "epoch": epoch, "argv": [*argv], "tty": tty, "env": {**env}}
         return int((await self._cancellable("exec", fds=[*stdio], **fields))["status"])
+
+    async def pause(self, allocation: str, epoch: int, duration_ms: int) -> None:
+        """Freeze an attempt until `duration_ms` from now, or until it is stopped. 0 thaws it.
+
+        Raises:
+            SandboxerRefused: not-running, or bad-request if the node has no freezer.
+        """
+        await self._request("pause", allocation=allocation, epoch=epoch, duration_ms=duration_ms)
 
     async def migrate(self, allocation: str, epoch: int, action: str, stream: int | None = None) -> int:
         """Carry out a `MigrationStep`, without a timeout. The caller still owns `stream`, which ``resume`` lacks.

@@ -17,7 +17,8 @@ from agents.hardware.gpus import GpuTopology
 from cluster.config.loader import LoadedConfig
 from cluster.config.quantities import UnitError
 from cluster.config.settings import ImagesSection
-from cluster.errors import ConfigError
+from cluster.errors import ClearText, ConfigError
+from cluster.identity.tls import is_loopback
 from scheduler.model.drivers import CRIU, DRIVERS
 from scheduler.model.types import (
     DEFAULT_POOL,
@@ -75,6 +76,8 @@ class AgentSettings(Struct, frozen=True, kw_only=True):
     host_paths: tuple[str, ...] = ()
     system_paths: tuple[str, ...] = ()
     stop_workloads_on_exit: bool = False
+    chaos_listen: str = ""
+    chaos_token: str = ""
     heartbeat_s: float = 1.0
     confirm_timeout_s: float = 0.0
     """0 means a third of the lease."""
@@ -143,6 +146,8 @@ def settings_from(loaded: LoadedConfig) -> AgentSettings:
         host_paths=agent.host_paths,
         system_paths=agent.system_paths,
         stop_workloads_on_exit=agent.stop_workloads_on_exit,
+        chaos_listen=_chaos_listen(loaded),
+        chaos_token=config.security.chaos_token,
         heartbeat_s=agent.heartbeat_ms / 1000,
         confirm_timeout_s=agent.confirm_timeout_ms / 1000,
         usage_s=agent.usage_interval_ms / 1000,
@@ -164,6 +169,20 @@ def _address(loaded: LoadedConfig) -> str:
             f"{key}: {address} has no IPv4 address: {error}", hint="write the address at which others reach this node",
             key=key, origin=loaded.origin(key),
         ) from None  # fmt: skip
+
+
+def _chaos_listen(loaded: LoadedConfig) -> str:
+    address = loaded.config.agent.chaos_listen
+    if address:
+        loaded.require("security.chaos_token")
+    is_local = not address or address.startswith("/") or is_loopback(address.rpartition(":")[0])
+    if not is_local and not loaded.config.security.allow_clear_text:
+        raise ClearText(
+            f"agent.chaos_listen: {address} is not a loopback address, and the chaos endpoint has no TLS",
+            hint="use a Unix socket; on a trusted network, pass --allow-clear-text",
+            key="security.allow_clear_text",
+        )
+    return address
 
 
 def _dns_servers(loaded: LoadedConfig) -> tuple[str, ...]:

@@ -78,3 +78,17 @@ class NetnsUnavailable(ChaosError):
     """The `netns` backend lacks root, a program or a kernel feature."""
 
     code = "netns-unavailable"
+
+
+class AgentUnreachable(ChaosError):
+    """An agent's chaos endpoint did not respond."""
+
+    code = "agent-unreachable"
+    retryable = True
+    outcome = "unknown"
+
+
+class AgentRefused(ChaosError):
+    """An agent's chaos endpoint rejected a request."""
+
+    code = "agent-refused"

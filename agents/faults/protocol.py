@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Annotated, Final, Literal
 
-from msgspec import Struct
+from msgspec import Meta, Struct
+
+from agents.sandboxer.pauses import PAUSE_MS_MAX
+from scheduler.model.agent_protocol import ExecStart
 
 LINKS_MAX: Final = 16_384
 DELAY_MS_MAX: Final = 3_600_000
+ALLOCATIONS_MAX: Final = 1024
+COMMAND_S_MAX: Final = 86_400.0
 
+Name = Annotated[str, Meta(max_length=1024)]
 Link = tuple[str, str]
 """The packets from one member to another. A member is an allocation (its ID contains "/") or a node's workloads."""
 
@@ -63,3 +69,78 @@ class NetworkFault(Struct, frozen=True):
     def __post_init__(self) -> None:
         if len(self.links) > LINKS_MAX or len(self.addresses) > 2 * LINKS_MAX:
             raise ValueError(f"a fault can have at most {LINKS_MAX} links")
+
+
+class ProcessFault(Struct, frozen=True):
+    """Kill or pause allocations. Every node gets the fault, because none may start them while it lasts."""
+
+    kind: Literal["kill", "pause"]
+    allocations: Annotated[tuple[Name, ...], Meta(max_length=ALLOCATIONS_MAX)]
+
+
+class LeasedFault(Struct, frozen=True):
+    """The body of ``PUT /v1/faults/ID``, which injects or renews a fault. Exactly one kind of fault is set.
+
+    Attributes:
+        name: The harness's own name for the fault.
+        ttl_ms: The fault ends this long after the last renewal.
+        is_renewal: Whether the fault should be in place already.
+        events: The (id, kind, target) of its `fault` events. If the harness does not heal it, the agent traces that.
+    """
+
+    name: Name
+    ttl_ms: Annotated[int, Meta(ge=1, le=PAUSE_MS_MAX)]
+    network: NetworkFault | None = None
+    processes: ProcessFault | None = None
+    is_renewal: bool = False
+    events: Annotated[tuple[tuple[Name, Name, Name], ...], Meta(max_length=64)] = ()
+
+    def __post_init__(self) -> None:
+        if (self.network is None) == (self.processes is None):
+            raise ValueError("a fault needs either `network` or `processes`")
+
+
+class FaultReport(Struct, frozen=True):
+    """What a fault has affected on one node. `lapsed` means that it was not in place throughout."""
+
+    packets: tuple[tuple[Link, int], ...] = ()
+    processes: dict[str, int] = {}
+    lapsed: bool = False
+
+
+class LocalAllocation(Struct, frozen=True):
+    """An allocation's newest attempt on one node. It is ``stopped`` if it has exited on the cluster's order."""
+
+    id: str
+    epoch: int
+    attempt: int
+    address: str
+    state: Literal["starting", "running", "paused", "exited", "stopped"]
+
+
+class NodeReport(Struct, frozen=True):
+    """The response to ``GET /v1/allocations``. `subnet` is "" if the node has none."""
+
+    subnet: str = ""
+    allocations: tuple[LocalAllocation, ...] = ()
+
+
+class Command(Struct, frozen=True):
+    """The first message on the WebSocket ``/v1/exec?allocation=ID``, in MessagePack.
+
+    Further messages are the standard input, and an empty one ends it. Closing the WebSocket kills the command.
+    """
+
+    start: ExecStart
+    env: dict[str, str]
+    timeout_s: Annotated[float, Meta(gt=0, le=COMMAND_S_MAX)]
+
+
+class Output(Struct, frozen=True, array_like=True):
+    """A message about a `Command`. The last one has a `code` or an `error`."""
+
+    stdout: bytes = b""
+    stderr: bytes = b""
+    code: int | None = None
+    error: str = ""
+    never_started: bool = False

@@ -66,7 +66,7 @@ class Attempt:
     sequence: int = 0
     adopted: bool = False
     stop_reason: str = ""
-    """The first reason for stopping it (STOPPED, LEASE, TIMEOUT, EVICTED or UNHEALTHY), or ""."""
+    """The first reason for stopping it (STOPPED, LEASE, TIMEOUT, EVICTED, UNHEALTHY or KILLED), or ""."""
     eviction: str = ""
     node_fault: bool = False
     """Whether the node caused its `failure` to start."""

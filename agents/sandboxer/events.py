@@ -22,6 +22,8 @@ TIMEOUT: Final = "timeout"
 EVICTED: Final = "evicted"
 UNHEALTHY: Final = "unhealthy"
 """A client requested the stop because a probe failed."""
+KILLED: Final = "killed"
+"""A client requested the stop to inject a fault."""
 
 # Exit reasons of an attempt whose program never ran.
 START_FAILED: Final = "start-failed"

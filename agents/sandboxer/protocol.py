@@ -12,8 +12,9 @@ a message appear in its field ``fds``.
 | start | spec (see `spec.parse`), registration | record, after exec succeeded or failed |
 | renew | deadline_ns (CLOCK_BOOTTIME), registration | empty |
 | stop | allocation, epoch, grace_ms (null: the workload's) | record or null, at once; an event reports the exit |
-| exec | allocation, epoch, argv, tty; three descriptors as stdio | status, when the command has exited |
+| exec | allocation, epoch, argv, env, tty; three descriptors as stdio | status, when the command has exited |
 | migrate | allocation, epoch, action; a descriptor as the stream | paused_ms, when the step is complete |
+| pause | allocation, epoch, duration_ms | empty; freezes the attempt for that long, and 0 thaws it |
 | cancel | request | empty; cancels that exec or migrate request, as disconnecting does |
 | limit | pids | empty; limits the PIDs of all workloads together |
 | list | | records |

@@ -18,6 +18,7 @@ from agents.sandboxer.drivers.base import Child, Driver, ExecConfig, ExplainsExi
 from agents.sandboxer.execs import Execs
 from agents.sandboxer.linux import namespaces
 from agents.sandboxer.linux.network import NetworkAttachment, NetworkUnavailable
+from agents.sandboxer.pauses import Pauses
 from agents.sandboxer.spec import AttemptMeta, Key, Spec
 
 if TYPE_CHECKING:
@@ -266,6 +267,7 @@ class Runtime:
         self._handles: dict[Key, AttemptHandle] = {}
         self._drivers = drivers
         self.execs = Execs(loop, kernel, notify)
+        self._pauses = Pauses(loop, backend)
         self._migrating: dict[Key, None] = {}
         """The attempts with a migration step in progress."""
         self._creating: dict[Key, Child] = {}
@@ -316,7 +318,8 @@ class Runtime:
         driver = meta and self._drivers.get(meta.driver)
         able = getattr(driver, "can_migrate", lambda _: True)(record["pid"])
         method = getattr(driver, "migration_method", "") if able else ""
-        return {**record, **paths, "address": self._network.address(name), "migration_method": method}
+        paused = {"paused": True} if name in self._pauses else {}
+        return {**record, **paths, **paused, "address": self._network.address(name), "migration_method": method}
 
     def usage(self) -> dict[str, object]:
         """Return the fields of the response to ``usage``, and update the OOM kill order with them."""
@@ -342,11 +345,31 @@ class Runtime:
         if meta is not None and meta.oom_limit_bytes:
             self._backend.rank_for_oom(handle.name, usage, meta.oom_limit_bytes, meta.priority)
 
-    def exec(self, caller: events.Caller, key: Key, argv: tuple[str, ...], stdio: Sequence[int], tty: bool) -> None:
+    def pause(self, caller: events.Caller, key: Key, duration_ms: int) -> None:
+        """Freeze a running attempt for `duration_ms`, or thaw it if that is 0. Raises OSError."""
+        name = protocol.directory_name(*key)
+        if not duration_ms:
+            self._pauses.resume(name)
+        elif self._core.migration_state(key, self._loop.now_ns()) is None:  # a stop must be able to finish
+            self._notify(events.Reject(caller, events.NOT_RUNNING, "it was stopped or lost its lease", "", False))
+            return
+        else:
+            self._pauses.pause(name, duration_ms)
+        self._notify(events.Reply(caller, {}))
+
+    def exec(
+        self,
+        caller: events.Caller,
+        key: Key,
+        argv: tuple[str, ...],
+        stdio: Sequence[int],
+        tty: bool,
+        env: dict[str, str],
+    ) -> None:
         """Run a command inside a running attempt, and respond when it has exited. The caller closes `stdio`."""
         meta, handle = self._core.running(key), self._handles.get(key)
-        if meta is None or handle is None:
-            message = f"{key[0]} epoch {key[1]} is not running"
+        if meta is None or handle is None or handle.name in self._pauses:
+            message = f"{key[0]} epoch {key[1]} is {'paused' if meta and handle else 'not running'}"
             self._notify(events.Reject(caller, events.NOT_RUNNING, message, "wait until it runs", False))
             return
 
@@ -357,7 +380,7 @@ class Runtime:
             processes = (handle.pid, handle.pidfd, handle.init_pidfd)
             try:
                 return self._drivers[meta.driver].exec(
-                    ExecConfig(argv, stdio, tty, cgroup_fds, *processes, handle.context)
+                    ExecConfig(argv, stdio, tty, cgroup_fds, *processes, handle.context, env)
                 )
             finally:
                 for fd in cgroup_fds:
@@ -437,7 +460,10 @@ class Runtime:
             case events.SaveLease():
                 with contextlib.suppress(OSError):  # the next sandboxer then errs on the side of stopping workloads
                     self._backend.save_lease(fence.encode(effect.lease, self._boot_id))
-            case events.Reply() | events.Reject() | events.Finish():
+            case events.Finish():
+                self._pauses.resume_all()
+                self._notify(effect)
+            case events.Reply() | events.Reject():
                 self._notify(effect)
 
     def _trace(self, effect: events.Announce) -> None:
@@ -552,6 +578,7 @@ class Runtime:
         handle.init_gone = found.init_pidfd < 0
         handle.oom = -1 if handle.main_gone else self._backend.watch_oom(found.name)
         self._handles[key] = handle
+        self._pauses.resume(found.name, adopted=True)
         self._outputs.watch(found.name)
         if found.network is not None and not handle.main_gone:
             with contextlib.suppress(OSError, KeyError, TypeError, ValueError):
@@ -571,6 +598,7 @@ class Runtime:
         handle = self._handles.get(key)
         if handle is not None and not handle.main_gone:
             self._kernel.signal(handle.pidfd, number)
+            self._pauses.resume(handle.name)  # a frozen process cannot handle the signal
 
     def _kill(self, key: Key) -> None:
         handle = self._handles.get(key)
@@ -581,6 +609,7 @@ class Runtime:
             self._kernel.signal(handle.pidfd, signal.SIGKILL)
         with contextlib.suppress(OSError):
             self._backend.kill(name)
+        self._pauses.resume(name)
         self._check_empty(key)
 
     def _main_readable(self, handle: AttemptHandle) -> None:

@@ -24,8 +24,17 @@ from agents.sandboxer.drivers import migration
 from agents.sandboxer.fence import LEASE_NS_MAX
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.loop import Loop
+from agents.sandboxer.pauses import PAUSE_MS_MAX
 from agents.sandboxer.runtime import Runtime
-from agents.sandboxer.spec import ALLOCATION_PATTERN, EPOCH_MAX, GRACE_MS_MAX, BadSpec, parse, parse_command
+from agents.sandboxer.spec import (
+    ALLOCATION_PATTERN,
+    EPOCH_MAX,
+    GRACE_MS_MAX,
+    BadSpec,
+    parse,
+    parse_command,
+    parse_environment,
+)
 from agents.sandboxer.trace import Tracer
 
 if TYPE_CHECKING:
@@ -116,6 +125,7 @@ class RequestHandler:
             "stop": self._stop,
             "exec": self._exec,
             "migrate": self._migrate,
+            "pause": self._pause,
             "cancel": self._cancel,
             "health": self._health,
             "limit": self._limit,
@@ -154,7 +164,7 @@ class RequestHandler:
         use_default = message.get("grace_ms") is None
         grace_ms = None if use_default else _integer(message, "grace_ms", 0, GRACE_MS_MAX)
         eviction = str(message.get("eviction", ""))[:512]
-        reason = events.UNHEALTHY if message.get("reason") == events.UNHEALTHY else events.STOPPED
+        reason = message["reason"] if message.get("reason") in (events.UNHEALTHY, events.KILLED) else events.STOPPED
         self._runtime.dispatch(events.StopRequested(caller, allocation, epoch, grace_ms, eviction, reason))
 
     def _health(self, caller: events.Caller, message: protocol.Json) -> None:
@@ -167,7 +177,14 @@ class RequestHandler:
         if len(stdio) != STDIO_COUNT:
             raise BadSpec("exec needs three descriptors")
         argv = parse_command(message.get("argv"), "argv")
-        self._runtime.exec(caller, _key(message), argv, stdio, bool(message.get("tty")))
+        env = parse_environment(message.get("env", {}), "env")
+        self._runtime.exec(caller, _key(message), argv, stdio, bool(message.get("tty")), env)
+
+    def _pause(self, caller: events.Caller, message: protocol.Json) -> None:
+        try:
+            self._runtime.pause(caller, _key(message), _integer(message, "duration_ms", 0, PAUSE_MS_MAX))
+        except OSError as error:
+            raise BadSpec(f"cannot pause {message['allocation']}: {error}") from None
 
     def _migrate(self, caller: events.Caller, message: protocol.Json) -> None:
         action, fds = message.get("action"), message.get("fds", ())

@@ -234,7 +234,7 @@ def parse(fields: Any) -> Spec:
     return Spec(
         meta=meta,
         task=task,
-        agent_env=_environment(fields.get("agent_env", {}), "agent_env"),
+        agent_env=parse_environment(fields.get("agent_env", {}), "agent_env"),
         cpu_millicores=_number(fields, "cpu_millicores", 0, AMOUNT_MAX),
         memory_bytes=memory_bytes,
         pids=_number(fields, "pids", 0, AMOUNT_MAX),
@@ -343,7 +343,8 @@ def parse_command(value: Any, name: str) -> tuple[str, ...]:
     return command
 
 
-def _environment(value: Any, name: str) -> dict[str, str]:
+def parse_environment(value: Any, name: str) -> dict[str, str]:
+    """Validate environment variables. Raises BadSpec."""
     if not isinstance(value, dict) or len(value) > ENVIRONMENT_MAX:
         raise BadSpec(f"{name} is not an object of at most {ENVIRONMENT_MAX} strings")
     for variable, text in value.items():
@@ -375,7 +376,7 @@ def _function(value: Any, name: str) -> Function:
 
 TASK_FIELDS: Final[dict[str, Callable[[Any, str], Any]]] = {
     "command": parse_command,
-    "env": _environment,
+    "env": parse_environment,
     "terminationGracePeriodSeconds": lambda value, name: _seconds(value, name, GRACE_MS_MAX),
     "activeDeadlineSeconds": lambda value, name: _seconds(value, name, ACTIVE_DEADLINE_MS_MAX),
     "workingDir": _absolute_path,

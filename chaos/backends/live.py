@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import AsyncIterator, Awaitable
 from pathlib import Path
 from random import Random
@@ -17,8 +18,17 @@ from chaos.backends.leases import LEASE_MS, Lease, LeaseHolder
 from chaos.backends.links import ProxyLinks, reset_proxy
 from chaos.backends.netns.links import NftLinks, Topology
 from chaos.backends.netns.namespaces import Namespace
-from chaos.backends.protocols import ApiResponse, LiveBackend, LiveProcesses, NoResponse, NotSent, ProcessState
+from chaos.backends.protocols import (
+    AgentEndpoint,
+    ApiResponse,
+    LiveBackend,
+    LiveProcesses,
+    NoResponse,
+    NotSent,
+    ProcessState,
+)
 from chaos.backends.toxiproxy_client import ToxiproxyClient
+from chaos.backends.workloads import AgentWorkloads
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.results import RunResult
@@ -51,6 +61,10 @@ class Cluster(LiveProcesses, Protocol):
     """The cluster's `Topology` if it runs in network namespaces, where it has no proxy."""
     gateway_url: str | None
     """Base URL of its HTTP gateway, if it has one."""
+    agents: dict[str, AgentEndpoint]
+    """The chaos endpoint of each agent that has one."""
+    workloads_unavailable: str
+    """Why `agents` is empty."""
 
     async def request(self, op: str, name: str = "", lease: Lease | None = None) -> dict[str, Any]:
         """Send a request to the supervisor of a process, or to every supervisor if there is no `name`."""
@@ -186,15 +200,28 @@ async def open_backend(cluster: Cluster, *, lease_ms: int = LEASE_MS, **meta: An
             # One connection for each request, because aiohttp hides a failure on a reused one by retrying.
             users = aiohttp.ClientSession(connector=tcp_connector(limit=0, force_close=True))
             gateway = HttpGateway(cluster.gateway_url, await stack.enter_async_context(users), api)
+        workloads = None
+        if cluster.agents:
+            workloads = AgentWorkloads(cluster.agents, holder, stack)
+            await stack.enter_async_context(holder.renewing(workloads.renew))
+        backend = functools.partial(
+            LiveBackend,
+            api=api,
+            processes=processes,
+            tracer=holder,
+            gateway=gateway,
+            workloads=workloads,
+            workloads_unavailable="" if workloads else cluster.workloads_unavailable,
+        )
         if cluster.netns:
             topology = msgspec.convert(cluster.netns, Topology)
             hub = stack.enter_context(contextlib.closing(Namespace(topology.hub)))
             stack.enter_context(hub.entered())  # only inside the hub do the replicas' addresses lead to the replicas
-            yield LiveBackend("netns", api, NftLinks(hub, topology, tracer), processes, holder, gateway=gateway)
+            yield backend("netns", links=NftLinks(hub, topology, tracer))
         else:
             links = ProxyLinks(ToxiproxyClient(cluster.chaos_api, token=cluster.chaos_token), holder)
             await stack.enter_async_context(holder.renewing(links.renew))
-            yield LiveBackend("proxy", api, links, processes, holder, gateway=gateway)
+            yield backend("proxy", links=links)
 
 
 async def run_scenario(
@@ -252,7 +279,7 @@ def _session(cluster: Cluster) -> aiohttp.ClientSession:
 
 
 async def heal_everything(cluster: Cluster) -> list[str]:
-    """Remove every toxic, resume paused processes and start stopped ones. Return the actions taken.
+    """Heal all links and workloads, resume paused processes and start stopped ones. Return the actions taken.
 
     Raises:
         SkerryError: The first failure. Everything else has been healed.
@@ -267,8 +294,15 @@ async def heal_everything(cluster: Cluster) -> list[str]:
         states = await cluster.states()
         return await _gather_all([heal_process(name, state) for name, state in states.items() if state != "running"])
 
+    async def heal_workloads() -> list[str]:
+        await asyncio.wait([processes])  # a paused agent cannot heal its workloads
+        holder = LeaseHolder("heal", file_tracer("client", None, SystemClock(), incarnation="heal"))
+        async with contextlib.AsyncExitStack() as stack:
+            return await AgentWorkloads(cluster.agents, holder, stack).heal_all()
+
     client = ToxiproxyClient(cluster.chaos_api, token=cluster.chaos_token)
-    return await _gather_all([reset_proxy(client), heal_processes()])
+    processes = asyncio.create_task(heal_processes())
+    return await _gather_all([reset_proxy(client), processes, heal_workloads()])
 
 
 async def _gather_all(steps: list[Awaitable[list[str]]]) -> list[str]:

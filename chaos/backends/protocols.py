@@ -37,6 +37,13 @@ class ApiResponse(Struct, frozen=True):
     document: Any
 
 
+class AgentEndpoint(Struct, frozen=True):
+    """An agent's chaos endpoint. `address` is ``host:port``, or the path of a Unix socket."""
+
+    address: str
+    token: str
+
+
 class Allocation(Struct, frozen=True):
     """An allocation, as the agent of its node sees it.
 
@@ -58,7 +65,8 @@ class Evidence(Struct, frozen=True):
 
     Attributes:
         touched: The packets affected on each link, or the processes killed or paused in each allocation.
-        lapsed: The nodes on which the fault was not in place throughout.
+        lapsed: The nodes on which the fault was not in place throughout, or which did not confirm the heal. Only
+            nodes that are members of the fault or have run one of its allocations count.
     """
 
     touched: dict[Pair | str, int] = {}
@@ -266,7 +274,10 @@ class Workloads(Protocol):
     def open(
         self, allocation: str, command: Sequence[str], env: Mapping[str, str] | None = None
     ) -> AbstractAsyncContextManager[Program]:
-        """Start a command in an allocation, and kill it when the context ends. Raises like `run`."""
+        """Start a command in an allocation, and kill it when the context ends. Raises like `run`.
+
+        If the program does not exist, it appears to exit with code 127, and `stderr` has the reason.
+        """
         ...
 
 

@@ -195,6 +195,7 @@ def no_unrequested_stop(trace: Trace) -> Finding:
             or _was_not_adopted(trace, event)
             or _is_shutting_down(event, shutdowns)
             or (event.f.get("reason") == "unhealthy" and attempt in unready)
+            or event.f.get("reason") == "killed"  # by a fault
             or event.f.get("reason") == "evicted"
         )
         if requested or (event.n in expired and attempt not in leaseless) or attempt in timed_out:

@@ -305,7 +305,7 @@ def _read_token_files(sections: dict[str, dict[str, Any]], origins: dict[str, st
         default = os.path.join(security["tls_dir"], name)
         if not security.keys() & {field, f"{field}_file"} and os.path.exists(default):
             security[f"{field}_file"], origins[f"security.{field}_file"] = default, origins["security.tls_dir"]
-    for field in ("link_token", "node_token", "api_token"):
+    for field in ("link_token", "node_token", "api_token", "chaos_token"):
         path_text = security.get(f"{field}_file")
         if not path_text:
             continue

@@ -14,7 +14,7 @@ from msgspec import Meta, Struct, field
 
 from cluster.config.quantities import cpu_millicores, size_bytes
 
-SECRET_KEYS = frozenset({"security.link_token", "security.node_token", "security.api_token"})
+SECRET_KEYS = frozenset({"security.chaos_token", "security.link_token", "security.node_token", "security.api_token"})
 """Never shown, logged or traced."""
 
 CERTIFICATE_LIFETIME_S = 30 * 86_400
@@ -28,6 +28,9 @@ USERS_PATTERN = r"^(off|[0-9]{1,10}:[0-9]{1,10})?$"
 
 Id = Annotated[str, Meta(pattern=ID_PATTERN, extra={"form": "a letter, then up to 30 of a-z, 0-9 and -"})]
 Address = Annotated[str, Meta(pattern=ADDRESS_PATTERN, extra={"form": "host:port, such as 127.0.0.1:7101"})]
+Endpoint = Annotated[
+    str, Meta(pattern=f"^/|{ADDRESS_PATTERN}", max_length=1024, extra={"form": "host:port, or an absolute path"})
+]
 Token = Annotated[str, Meta(pattern=TOKEN_PATTERN, extra={"form": "8 to 512 printable characters without spaces"})]
 HostName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9.:_-]{1,253}$(?!\n)")]
 GPUS_PATTERN = r"^(none|[1-9][0-9]?:[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?)?$(?!\n)"
@@ -199,6 +202,12 @@ class AgentSection(_Section, frozen=True):
     stop_workloads_on_exit: Annotated[
         bool, Meta(description="stop all workloads and the sandboxer when the agent shuts down cleanly")
     ] = False
+    chaos_listen: Annotated[
+        Endpoint,
+        Meta(
+            description="host:port or socket path at which the chaos token can disturb and enter workloads; empty = off"
+        ),
+    ] = ""
     heartbeat_ms: Annotated[
         int, Meta(ge=50, le=60_000, description="interval between lease renewals, until leases grow")
     ] = 1000
@@ -373,6 +382,8 @@ class SecuritySection(_Section, frozen=True):
     link_token_file: Annotated[str, Meta(description="file with the link token")] = ""
     api_token: Annotated[Token, Meta(description="bearer token required by the API")] = ""
     api_token_file: Annotated[str, Meta(description="file with the API token; default: `token` in tls_dir")] = ""
+    chaos_token: Annotated[Token, Meta(description="this node's token for agent.chaos_listen")] = ""
+    chaos_token_file: Annotated[str, Meta(description="file with this node's chaos token")] = ""
     secrets_key_file: Annotated[
         str, Meta(description="file with the replicas' keys for secrets; default: `secrets-key` in tls_dir")
     ] = ""

@@ -311,8 +311,9 @@ class Listener:
         else:
             host = address.getsockname()[0]
             self._server = await loop.create_server(protocol, sock=address, backlog=self._limits.backlog)
-        self.port = self._server.sockets[0].getsockname()[1]
-        self.address = join_address(host, self.port)
+        if self._server.sockets[0].family != socket.AF_UNIX:
+            self.port = self._server.sockets[0].getsockname()[1]
+            self.address = join_address(host, self.port)
         self._sweeper = loop.create_task(self._sweep(), name=f"sweep {self.address}")
 
     def stop_accepting(self) -> None:

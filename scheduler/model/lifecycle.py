@@ -83,7 +83,7 @@ def exit_event(end: Exit) -> AttemptEvent:
     """Classify a workload's exit. Only a known exit code of 0 is a success."""
     if end.reason == ExitReason.LOST:
         return AttemptEvent.VANISHED
-    if end.reason in (ExitReason.STOPPED, ExitReason.LEASE):
+    if end.reason in (ExitReason.STOPPED, ExitReason.LEASE, ExitReason.KILLED):
         return AttemptEvent.WAS_STOPPED
     if end.reason == ExitReason.EXITED and end.status_known and end.code == 0:
         return AttemptEvent.SUCCEEDED

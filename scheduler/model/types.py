@@ -666,6 +666,8 @@ class ExitReason(StrEnum):
     """The node stopped it because it exceeded a storage limit, or its PID request while PIDs were short."""
     UNHEALTHY = "unhealthy"
     """The node stopped it because its liveness or startup probe failed."""
+    KILLED = "killed"
+    """A chaos fault killed it. This uses up no retry, and the next attempt has no backoff."""
 
 
 class Exit(Struct, frozen=True, gc=False):

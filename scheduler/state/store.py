@@ -417,7 +417,11 @@ class StateStore:
         attempts = self.attempts
         if attempts.stop_index[row]:
             return
-        if ended is AllocationState.FAILED and not is_node_fault(attempts.exits.get(row)):
+        end = attempts.exits.get(row)
+        if end is not None and end.reason == ExitReason.KILLED:  # the fault's heal decides when it runs again
+            attempts.streak[row] = 0
+            return
+        if ended is AllocationState.FAILED and not is_node_fault(end):
             attempts.failures[row] = attempts.failures[row] + 1
         started_ms = attempts.started_ms[row]
         stable = started_ms > 0 and time_ms - started_ms >= STABLE_AFTER_MS

@@ -18,11 +18,13 @@ from urllib.parse import urlsplit
 import msgspec
 
 from chaos.backends.leases import Lease
+from chaos.backends.protocols import AgentEndpoint
+from cluster.net.tcp import join_address
 from skerry.client.client import Client
 from skerry.client.connection import CA_VARIABLE, Connection
 from skerry.dev.processes import LINE_BYTES_MAX, Handler, Request, serve_requests
 from skerry.errors import DevError, NoProcessControl, Unreachable, UsageError
-from skerry.ui.access import chaos_token, supervisor_token
+from skerry.ui.access import agent_chaos_token, chaos_token, supervisor_token
 
 if TYPE_CHECKING:
     from chaos.backends.protocols import ProcessState
@@ -32,6 +34,7 @@ RESPONSE_TIMEOUT_S = 30.0
 QUERY_TIMEOUT_S = 4.0
 """For requests to all supervisors. It is well below a lease, so that a dead container cannot hold up renewals."""
 SUPERVISORS_VARIABLE = "SKERRY_SUPERVISORS"
+AGENTS_VARIABLE = "SKERRY_CHAOS_AGENTS"
 GATEWAY_VARIABLE = "SKERRY_GATEWAY_URL"
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -177,25 +180,33 @@ class DevCluster(DevControl):
         self.chaos_token: str | None = chaos_token(self.token)
         self.netns: dict[str, Any] | None = info.get("netns")
         self.gateway_url: str | None = info.get("gateway_url")
+        self.agents = _agent_endpoints(info.get("chaos_endpoints", {}), chaos_token(self.token))
+        self.workloads_unavailable = "no agent has a chaos endpoint, which `skerry dev` enables only as root"
 
     async def collect_trace(self) -> None:
         """Do nothing: the processes write directly into `trace`."""
 
 
-def supervisor_addresses() -> dict[str, tuple[str, int]]:
-    """Parse SKERRY_SUPERVISORS, such as ``n1=n1:7300,a1=a1:7300``. Raises UsageError."""
+def _agent_endpoints(addresses: dict[str, str], token: str) -> dict[str, AgentEndpoint]:
+    return {node: AgentEndpoint(address, agent_chaos_token(token, node)) for node, address in addresses.items()}
+
+
+def named_addresses(variable: str) -> dict[str, tuple[str, int]]:
+    """Parse an environment variable such as ``n1=n1:7300,a1=a1:7300``. Raises UsageError."""
     found = {}
-    for entry in filter(None, (part.strip() for part in os.environ.get(SUPERVISORS_VARIABLE, "").split(","))):
+    for entry in filter(None, (part.strip() for part in os.environ.get(variable, "").split(","))):
         name, _, address = entry.partition("=")
         host, _, port = address.rpartition(":")
         if not (name and host and port.isdecimal() and int(port) <= 65535):
-            raise UsageError(f"{SUPERVISORS_VARIABLE} has a bad entry: {entry!r}", hint="write NAME=HOST:PORT,…")
+            raise UsageError(f"{variable} has a bad entry: {entry!r}", hint="write NAME=HOST:PORT,…")
         found[name] = host.strip("[]"), int(port)
     return found
 
 
 class RemoteCluster(ProcessControl):
     """A remote cluster as a scenario target. Only the processes listed in SKERRY_SUPERVISORS can be controlled.
+
+    Likewise, SKERRY_CHAOS_AGENTS lists the chaos endpoints of the agents.
 
     Args:
         apis: Base URLs by replica ID; see `find_apis`.
@@ -216,7 +227,12 @@ class RemoteCluster(ProcessControl):
         self.trace = trace
         self.netns: dict[str, Any] | None = None
         self.gateway_url = os.environ.get(GATEWAY_VARIABLE) or None
-        self._supervisors = supervisor_addresses()
+        self._supervisors = named_addresses(SUPERVISORS_VARIABLE)
+        addresses = {node: join_address(*address) for node, address in named_addresses(AGENTS_VARIABLE).items()}
+        for address in addresses.values():
+            Connection().url(f"http://{address}")  # the endpoint has no TLS, so this may raise ClearText
+        self.agents = _agent_endpoints(addresses, chaos_token or "")
+        self.workloads_unavailable = f"{AGENTS_VARIABLE} does not list the agents' chaos endpoints"
 
     async def collect_trace(self) -> None:
         """Download the trace through the API."""

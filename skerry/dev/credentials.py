@@ -15,7 +15,7 @@ from cluster.config.settings import CERTIFICATE_LIFETIME_S
 from cluster.identity.certificates import Authority, write_secret
 from cluster.identity.principal import Role
 from cluster.identity.tls import API_TOKEN, CA, SECRETS_KEY
-from skerry.ui.access import chaos_token, supervisor_token
+from skerry.ui.access import agent_chaos_token, chaos_token, supervisor_token
 
 
 def provision(
@@ -53,6 +53,8 @@ def provision_compose(root: Path, cluster: str, replicas: Sequence[str], agents:
     write_secret(root / "proxy" / "chaos-token", chaos_token(token))
     for name in (*replicas, *agents):
         write_secret(root / name / "supervisor-token", supervisor_token(token, name))
+    for name in agents:
+        write_secret(root / name / "chaos-token", agent_chaos_token(chaos_token(token), name))
 
 
 if __name__ == "__main__":

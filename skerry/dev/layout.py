@@ -13,6 +13,7 @@ DIR/n1/ … DIR/a1/          data directory of each process
 DIR/trace/*.jsonl          the trace
 DIR/logs/*.log             output of each process
 DIR/control.sock           the supervisor's control socket
+DIR/a1.sock …              each agent's chaos endpoint, if the cluster runs as root
 ```
 """
 
@@ -34,7 +35,7 @@ from msgspec.structs import replace
 from chaos.explain.sentence import pluralise
 from cluster.identity.principal import node_token
 from skerry.errors import DevError
-from skerry.ui.access import chaos_token
+from skerry.ui.access import agent_chaos_token, chaos_token
 
 HOST = "127.0.0.1"
 UPLINK = "uplink"
@@ -253,9 +254,14 @@ def write_files(directory: Path, layout: ClusterLayout, extra: dict[str, str]) -
             directory / f"{member.id}.toml",
             _replica_settings(directory, layout, member) | _settings_for(extra, member.id),
         )
+    endpoints = chaos_endpoints(directory, layout, extra)
     for agent in layout.agents:
+        chaos = {
+            "agent.chaos_listen": endpoints.get(agent, ""),
+            "security.chaos_token": agent_chaos_token(_read_token(directory / "chaos-token"), agent),
+        }
         write_config(
-            directory / f"{agent}.toml", _agent_settings(directory, layout, agent) | _settings_for(extra, agent)
+            directory / f"{agent}.toml", _agent_settings(directory, layout, agent) | chaos | _settings_for(extra, agent)
         )
     links_ports = {r.id: r.links_port for r in layout.replicas}
     proxies = [
@@ -264,6 +270,16 @@ def write_files(directory: Path, layout: ClusterLayout, extra: dict[str, str]) -
     ]
     write_private(directory / "proxy.json", json.dumps(proxies, indent=1))
     write_private(directory / "prometheus.yml", _prometheus_config(directory.absolute(), layout))
+
+
+def chaos_endpoints(directory: Path, layout: ClusterLayout, extra: dict[str, str]) -> dict[str, str]:
+    """Return the address of each agent's chaos endpoint, unless it is off. Faults on workloads need root."""
+    endpoints = {}
+    for agent in layout.agents:
+        default = str(directory.absolute() / f"{agent}.sock") if os.geteuid() == 0 else ""
+        if address := _settings_for(extra, agent).get("agent.chaos_listen", default):
+            endpoints[agent] = address
+    return endpoints
 
 
 def _prometheus_config(directory: Path, layout: ClusterLayout) -> str:

@@ -25,7 +25,7 @@ from skerry.client.connection import CA_VARIABLE
 from skerry.client.discovery import DEV_LOCK
 from skerry.dev.control import SOCKET, ControlServer
 from skerry.dev.detached import remove_networks, stop_sandboxer
-from skerry.dev.layout import HOST, ClusterLayout, taken_ports, write_files, write_private
+from skerry.dev.layout import HOST, ClusterLayout, chaos_endpoints, taken_ports, write_files, write_private
 from skerry.dev.network import NodeNamespaces, reserve_range
 from skerry.dev.processes import Child, ProcessTable, Request
 from skerry.errors import ApiError, DevError, Unreachable
@@ -368,6 +368,7 @@ class Supervisor:
             "gateway_url": self._gateway.url if self._gateway else None,
             "token_file": str(self._directory / "token"),
             "chaos_token_file": str(self._directory / "chaos-token"),
+            "chaos_endpoints": chaos_endpoints(self._directory, self._layout, self._settings),
             "ca_file": self._ca_file(),
             "trace": str(self._directory / "trace"),
             "control": str(self._directory / SOCKET),

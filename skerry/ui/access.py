@@ -30,6 +30,11 @@ def chaos_token(api_token: str) -> str:
     return sign(api_token, "chaos proxy")
 
 
+def agent_chaos_token(chaos_token: str, node: str) -> str:
+    """Derive the token of one agent's chaos endpoint, which is useless anywhere else."""
+    return sign(chaos_token, f"agent {node}")
+
+
 def supervisor_token(api_token: str, name: str) -> str:
     """Derive the token of one container's supervisor, which is useless anywhere else."""
     return sign(api_token, f"supervisor {name}")

@@ -115,6 +115,10 @@ class CgroupBackend(ABC):
     def kill(self, name: str) -> None:
         """SIGKILL every process in the cgroup and its descendants, even if they are forking."""
 
+    def set_frozen(self, name: str, frozen: bool) -> None:
+        """Freeze or thaw every process in the cgroup and its descendants. Raises OSError."""
+        raise OSError("this node has no cgroup freezer")
+
     @abstractmethod
     def usage(self, name: str) -> tuple[int, int, int]:
         """Return (cumulative cpu_ns, memory_bytes, pids)."""

@@ -156,6 +156,10 @@ class V1(kernel.KernelBackend):
             with contextlib.suppress(FileNotFoundError):
                 write_kernel_file(freezer, "THAWED")  # a frozen process handles even SIGKILL only after thawing
 
+    def set_frozen(self, name: str, frozen: bool) -> None:
+        """See `CgroupBackend.set_frozen`."""
+        write_kernel_file(f"{self._dir('freezer', name)}/freezer.state", "FROZEN" if frozen else "THAWED")
+
     def _freeze(self, freezer: str) -> None:
         deadline = time.monotonic_ns() + FREEZE_NS_MAX
         with contextlib.suppress(OSError):
@@ -274,6 +278,10 @@ class Hybrid(V1):
             return
         if set(self.members(name)) - set(base.processes(f"{self._unified}/{name}")):
             super().kill(name)  # a process has joined v1 but not yet v2
+
+    def set_frozen(self, name: str, frozen: bool) -> None:
+        """Use the v2 freezer, whose processes can still be killed."""
+        write_kernel_file(f"{self._unified}/{name}/cgroup.freeze", str(int(frozen)))
 
     def stalled_us(self, name: str = "") -> tuple[int, int, int]:
         """See `CgroupBackend.stalled_us`."""

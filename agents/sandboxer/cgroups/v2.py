@@ -126,13 +126,16 @@ class V2(kernel.KernelBackend):
             if os.path.isdir(self.path(name)):
                 self._kill_frozen(name)  # Linux < 5.14
 
+    def set_frozen(self, name: str, frozen: bool) -> None:
+        """See `CgroupBackend.set_frozen`."""
+        write_kernel_file(f"{self.path(name)}/cgroup.freeze", str(int(frozen)))
+
     def _kill_frozen(self, name: str) -> None:
-        freeze = f"{self.path(name)}/cgroup.freeze"
         with contextlib.suppress(OSError):
-            write_kernel_file(freeze, "1")
+            self.set_frozen(name, True)
         base.kill_members(self, name)
         with contextlib.suppress(OSError):
-            write_kernel_file(freeze, "0")
+            self.set_frozen(name, False)
 
     def usage(self, name: str) -> tuple[int, int, int]:
         """Return (cumulative cpu_ns, memory_bytes, pids)."""

@@ -8,8 +8,8 @@ that, which must become its children: the *main* process, whose exit status is t
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Protocol, runtime_checkable
 
 from agents.sandboxer.cgroups.base import Limits
@@ -90,6 +90,8 @@ class ExecConfig:
     init_pidfd: int
     context: bytes
     """`Child.context`, or empty if the workload was adopted."""
+    env: Mapping[str, str] = field(default_factory=dict)
+    """Variables to add to the workload's."""
 
 
 class Child(Protocol):

@@ -159,7 +159,7 @@ def _run_command(config: ExecConfig, context: Context, restrict: Callable[[Conte
         os.chdir(context.working_dir)
         step = f"executing {config.argv[0][:200]!r}"
         env = {"TERM": "xterm", **context.env} if config.tty else context.env
-        os.execvpe(config.argv[0], config.argv, env)  # noqa: S606
+        os.execvpe(config.argv[0], config.argv, {**env, **config.env})  # noqa: S606
     except BaseException as error:
         os.write(report, f"{step}: {getattr(error, 'strerror', None) or error}".encode()[:ERROR_BYTES_MAX])
     finally:

@@ -128,6 +128,8 @@ class GvisorDriver(monitor.MonitoredDriver):
             described = json.load(file)["process"] | {"args": config.argv, "terminal": config.tty}
         if config.tty and not any(each.startswith("TERM=") for each in described["env"]):
             described["env"].append("TERM=xterm")
+        inherited = [each for each in described["env"] if each.partition("=")[0] not in config.env]
+        described["env"] = [*inherited, *(f"{name}={value}" for name, value in config.env.items())]
         paths = spec, pid_file, log = [f"{bundle.DIRECTORY}/exec{os.getpid()}.{end}" for end in ("json", "pid", "log")]
         with open(spec, "w", encoding="utf-8") as text:
             json.dump(described, text)

@@ -13,7 +13,7 @@ import pytest
 from chaos.backends.leases import FaultEvent, Lease
 from chaos.trace.reader import read_trace
 from skerry.dev.container import main, supervise
-from skerry.dev.control import RemoteCluster, supervisor_addresses
+from skerry.dev.control import RemoteCluster, named_addresses
 from skerry.dev.layout import free_ports
 from skerry.dev.processes import Child
 from skerry.errors import DevError, UsageError
@@ -89,4 +89,4 @@ def test_supervisor_does_not_start_without_a_token(tmp_path: Path) -> None:
 def test_malformed_supervisor_list_is_rejected(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SKERRY_SUPERVISORS", text)
     with pytest.raises(UsageError, match="bad entry"):
-        supervisor_addresses()
+        named_addresses("SKERRY_SUPERVISORS")

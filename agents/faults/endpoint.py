@@ -1,0 +1,203 @@
+"""The agent's chaos endpoint, through which a harness injects faults and runs commands without the control plane.
+
+| Request | Response |
+| --- | --- |
+| GET /v1/allocations | `NodeReport` |
+| GET /v1/faults | Each `LeasedFault` by its ID |
+| PUT /v1/faults/ID with a `LeasedFault` | `FaultReport` |
+| DELETE /v1/faults/ID, with ``?by-hand`` unless the harness injected it | The final `FaultReport` |
+| GET /v1/exec?allocation=ID | A WebSocket; see `Command` |
+
+Every request needs the node's chaos token as its bearer token.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hmac
+import os
+import re
+import socket
+from collections import Counter
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from aiohttp import WSMsgType, web
+
+from agents.errors import NotRunning
+from agents.exec import ExecSession
+from agents.faults.protocol import Command, LeasedFault, LocalAllocation, NodeReport, Output
+from agents.faults.table import FaultTable
+from agents.network.addresses import AddressPool
+from agents.reconcile import RUNNING, Reconciler
+from agents.sandboxer import events
+from agents.sandboxer.protocol import split_name
+from cluster.errors import BadRequest, BodyTooLarge, ListenFailed, NotFound, TooManyRequests, Unauthorized
+from cluster.http.problems import problem_of, problem_response, refusal_response
+from cluster.net.interfaces import ListenLimits
+from cluster.net.tcp import listen, web_response
+from raft.errors import SkerryError
+from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, ExecStep
+
+KEY: Final = "agent.chaos_listen"
+LIMITS: Final = ListenLimits(connections_max=256, head_bytes_max=16 << 10)
+BODY_BYTES_MAX: Final = 4 << 20
+MESSAGE_BYTES_MAX: Final = 256 << 10
+READ_TIMEOUT_S: Final = 10.0
+COMMANDS_MAX: Final = 128
+COMMANDS_PER_ALLOCATION_MAX: Final = 12
+"""Below the sandboxer's limit, which leaves room for probes."""
+WAIT_MS: Final = 5_000
+_FAULT_PATH: Final = re.compile(r"/v1/faults/([0-9A-Za-z-]{1,128})")
+
+
+class ChaosEndpoint:
+    """Serve one node's chaos endpoint to the holders of `token`."""
+
+    def __init__(self, token: str, table: FaultTable, reconciler: Reconciler, addresses: AddressPool) -> None:
+        assert token, "the settings require a token"
+        self._authorization = f"Bearer {token}".encode()
+        self._table = table
+        self._reconciler = reconciler
+        self._addresses = addresses
+        self._commands: Counter[str] = Counter()
+
+    @contextlib.asynccontextmanager
+    async def serving(self, address: str) -> AsyncIterator[None]:
+        """Listen on ``host:port``, or on a Unix socket if `address` is a path. Raises PortInUse or ListenFailed."""
+        async with contextlib.AsyncExitStack() as stack:
+            bound = _bind(Path(address)) if address.startswith("/") else address
+            listener = await listen(self._handle, bound, key=KEY, limits=LIMITS)
+            stack.push_async_callback(listener.close)
+            stack.callback(asyncio.create_task(self._table.run()).cancel)
+            yield
+
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        try:
+            given = request.headers.get("Authorization", "").encode(errors="replace")
+            if not hmac.compare_digest(given, self._authorization):
+                raise Unauthorized("the chaos token is missing or wrong", hint="use this cluster's chaos token")
+            if (request.method, request.path) == ("GET", "/v1/exec"):
+                return await self._exec(request)
+            return web.Response(body=msgspec.json.encode(await self._respond(request)), content_type="application/json")
+        except SkerryError as error:
+            is_upgrade = "Upgrade" in request.headers
+            return web_response(refusal_response(error) if is_upgrade else problem_response(problem_of(error, None)))
+
+    async def _respond(self, request: web.BaseRequest) -> object:
+        fault_path = _FAULT_PATH.fullmatch(request.path)
+        match request.method:
+            case "GET" if request.path == "/v1/allocations":
+                return await self._allocations()
+            case "GET" if request.path == "/v1/faults":
+                return self._table.faults()
+            case "PUT" if fault_path:
+                return await self._table.put(fault_path[1], await _read_fault(request))
+            case "DELETE" if fault_path:
+                return await self._table.remove(fault_path[1], by_hand="by-hand" in request.query)
+        raise NotFound(f"the chaos endpoint has no {request.method} {request.path[:200]}", hint="check the request")
+
+    async def _allocations(self) -> NodeReport:
+        newest: dict[str, LocalAllocation] = {}
+        records = await self._table.sandboxer().list()
+        for record in sorted(records, key=lambda record: (record.state != events.EXITED, record.epoch)):
+            if split_name(record.allocation)[1]:
+                continue
+            found = LocalAllocation(record.allocation, record.epoch, record.attempt, record.address, "running")
+            if record.exit is not None:
+                state = "stopped" if record.exit.reason == events.STOPPED else "exited"
+                found = msgspec.structs.replace(found, state=state)
+            elif record.paused or record.state == events.STARTING:
+                found = msgspec.structs.replace(found, state="paused" if record.paused else "starting")
+            newest[record.allocation] = found
+        known = {(record.allocation, record.epoch) for record in records}
+        for each in self._reconciler.running():  # the sandboxer does not know those that are still being prepared
+            if (each.allocation, each.epoch) not in known:
+                newest[each.allocation] = LocalAllocation(each.allocation, each.epoch, each.attempt, "", "starting")
+        return NodeReport(str(self._addresses.subnet or ""), tuple(newest.values()))
+
+    async def _exec(self, request: web.BaseRequest) -> web.StreamResponse:
+        allocation = request.query.get("allocation", "")
+        records = (self._reconciler.record((allocation, epoch)) for epoch in self._reconciler.live_epochs(allocation))
+        record = next((record for record in records if record is not None and record.state == RUNNING), None)
+        if record is None:
+            raise NotRunning(f"{allocation[:200]} is not running", hint="wait until it runs")
+        if self._commands[allocation] >= COMMANDS_PER_ALLOCATION_MAX or self._commands.total() >= COMMANDS_MAX:
+            raise TooManyRequests(f"too many commands run in {allocation} or on its node", hint="use fewer clients")
+        client = self._table.sandboxer()
+        channel = web.WebSocketResponse(max_msg_size=MESSAGE_BYTES_MAX, compress=False, timeout=1.0)
+        self._commands[allocation] += 1
+        try:
+            await channel.prepare(request)
+            command = msgspec.msgpack.decode(await channel.receive_bytes(timeout=READ_TIMEOUT_S), type=Command)
+            with contextlib.closing(
+                ExecSession(client, allocation, record.epoch, command.start, command.env)
+            ) as session:
+                await _relay(channel, session, command.timeout_s)
+        except (OSError, TypeError, msgspec.MsgspecError):  # TypeError: the first message is not binary
+            pass  # the harness notices that the WebSocket closes without a result
+        finally:
+            self._commands -= Counter([allocation])
+        return channel
+
+
+async def _relay(channel: web.WebSocketResponse, session: ExecSession, timeout_s: float) -> None:
+    """Copy a command's streams until it exits, the harness disconnects or the timeout expires."""
+
+    async def copy_input() -> None:
+        offset = 0
+        while (message := await channel.receive()).type is WSMsgType.BINARY:
+            step = ExecStep(stdin=message.data[:EXEC_CHUNK_BYTES], offset=offset, eof=not message.data, wait_ms=WAIT_MS)
+            offset += len(step.stdin)
+            while (await session.step(0, step)).written < offset:
+                pass
+
+    async def copy_output() -> None:
+        read = (0, 0)
+        while True:  # an idle command gets empty messages, and sending them reveals a dead harness
+            reply = await session.step(0, ExecStep(read=read, wait_ms=WAIT_MS))
+            output = Output(reply.stdout, reply.stderr, reply.status, reply.error, session.never_started)
+            await channel.send_bytes(msgspec.msgpack.encode(output))
+            if reply.status is not None or reply.error:
+                return
+            read = (read[0] + len(reply.stdout), read[1] + len(reply.stderr))
+
+    tasks = [asyncio.create_task(copy_input()), asyncio.create_task(copy_output())]
+    try:
+        await asyncio.wait(tasks, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def _read_fault(request: web.BaseRequest) -> LeasedFault:
+    length = request.content_length
+    if length is None or length > BODY_BYTES_MAX:
+        raise BodyTooLarge(f"a fault needs a Content-Length of at most {BODY_BYTES_MAX}", hint="use fewer links")
+    try:
+        async with asyncio.timeout(READ_TIMEOUT_S):
+            return msgspec.json.decode(await request.content.readexactly(length), type=LeasedFault)
+    except (msgspec.MsgspecError, OSError, EOFError) as error:
+        raise BadRequest(f"invalid fault: {error}", hint="use the same version as the agent") from None
+
+
+def _bind(path: Path) -> socket.socket:
+    """Bind a Unix socket that only its owner can use, however long its directory's path is."""
+    sock = socket.socket(socket.AF_UNIX)
+    try:
+        directory = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
+        try:
+            if path.is_socket():
+                path.unlink()
+            os.fchmod(sock.fileno(), 0o600)  # Linux gives this mode to the file
+            sock.bind(f"/proc/self/fd/{directory}/{path.name}")
+        finally:
+            os.close(directory)
+    except OSError as error:
+        sock.close()
+        raise ListenFailed(f"cannot listen on {path}: {error.strerror or error}", hint=f"check {KEY}") from None
+    return sock

@@ -1,0 +1,182 @@
+"""The leased faults of one node.
+
+A fault lives only in the agent's memory. The kernel or the sandboxer ends it at the lease's deadline if the agent dies,
+and the harness puts it again at its next renewal if the agent restarts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+import structlog
+
+from agents.errors import FaultFailed, FaultHealed
+from agents.faults.packets import PacketFaults
+from agents.faults.protocol import FaultReport, LeasedFault, Link
+from agents.hooks import Launch
+from agents.sandboxer import events
+from agents.sandboxer.cgroups.base import processes
+from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerRefused, WorkloadRecord
+from cluster.errors import BadRequest
+from raft.errors import SkerryError
+from scheduler.model.agent_protocol import Key
+
+log = structlog.get_logger(__name__)
+
+FAULTS_MAX: Final = 64
+HEALED_KEPT: Final = 1024
+CHECK_S: Final = 0.25
+HOLD_POLL_S: Final = 0.05
+
+
+@dataclass(slots=True)
+class _Entry:
+    fault: LeasedFault
+    is_late: bool
+    """Whether this agent got the fault only with a renewal. Whatever the fault finds running has then escaped it."""
+    deadline_s: float = 0.0
+    lapsed: bool = False
+    touched: dict[Key, int] = field(default_factory=dict)
+
+    def holds(self, allocation: str) -> bool:
+        return self.fault.processes is not None and allocation in self.fault.processes.allocations
+
+    def report(self, packets: dict[Link, int]) -> FaultReport:
+        counts: dict[str, int] = {}
+        for (allocation, _), count in self.touched.items():
+            counts[allocation] = counts.get(allocation, 0) + count
+        return FaultReport(tuple(packets.items()), counts, self.lapsed)
+
+
+class FaultTable:
+    """The node's faults by ID. It is also the last prestart hook, which holds back killed and paused allocations.
+
+    `sandboxer` returns the current connection to the sandboxer, or raises SandboxerGone.
+    """
+
+    def __init__(
+        self, packets: PacketFaults, sandboxer: Callable[[], SandboxClient], emit: Callable[..., object]
+    ) -> None:
+        self.sandboxer = sandboxer
+        self._packets = packets
+        self._emit = emit
+        self._entries: dict[str, _Entry] = {}
+        self._healed: dict[str, None] = {}
+        """A renewal that was delayed, or that comes from another harness, must not bring a healed fault back."""
+        self._lock = asyncio.Lock()
+        self._added = asyncio.Event()
+
+    def faults(self) -> dict[str, LeasedFault]:
+        """Return the faults that are in effect."""
+        return {fault_id: entry.fault for fault_id, entry in self._entries.items()}
+
+    async def put(self, fault_id: str, fault: LeasedFault) -> FaultReport:
+        """Inject or renew a fault. Raises SkerryError; the caller then removes the fault or puts it again."""
+        async with self._lock:
+            if fault_id in self._healed:
+                raise FaultHealed(f"fault {fault.name} has been healed", hint="inject it with a new ID")
+            entry = self._entries.get(fault_id)
+            if entry is None:
+                if len(self._entries) >= FAULTS_MAX:
+                    raise FaultFailed(f"the node already has {FAULTS_MAX} faults", hint="heal some of them")
+                entry = self._entries[fault_id] = _Entry(fault, fault.is_renewal)
+                entry.lapsed = fault.is_renewal and fault.network is not None
+                log.warning("chaos fault injected", fault=fault.name, id=fault_id)
+            elif entry.fault.processes != fault.processes:
+                raise BadRequest(f"a renewal of fault {fault.name} has other allocations", hint="use a new ID")
+            entry.fault, entry.deadline_s = fault, time.monotonic() + fault.ttl_ms / 1000
+            self._added.set()
+            try:
+                if fault.network is None:
+                    await self._enforce()
+                    return entry.report({})
+                await self._packets.put(fault_id, fault.network, fault.ttl_ms)
+                return entry.report(await self._packets.counters(fault_id))
+            except (OSError, ValueError) as error:
+                entry.lapsed = True
+                raise FaultFailed(str(error), hint="see the agent's log") from None
+
+    async def remove(self, fault_id: str, *, by_hand: bool = False) -> FaultReport:
+        """Heal a fault for good, even an unknown one. Raises SkerryError."""
+        async with self._lock:
+            self._healed[fault_id] = None
+            if len(self._healed) > HEALED_KEPT:
+                del self._healed[next(iter(self._healed))]
+            return await self._end(fault_id, "by-hand" if by_hand else "")
+
+    async def run(self) -> None:
+        """End expired faults, and catch workloads that were already starting at the injection, until cancelled."""
+        while True:
+            if not self._entries:
+                self._added.clear()
+                await self._added.wait()
+            await asyncio.sleep(CHECK_S)
+            async with self._lock:
+                with contextlib.suppress(SkerryError):  # the next renewal reports it
+                    for fault_id, entry in list(self._entries.items()):
+                        if entry.deadline_s <= time.monotonic():
+                            await self._end(fault_id, "lease-expired")
+                    await self._enforce()
+
+    async def prestart(self, launch: Launch) -> None:
+        """Wait until no fault kills or pauses the allocation."""
+        allocation = launch.assignment.allocation
+        while any(entry.holds(allocation) for entry in self._entries.values()):
+            launch.progress("held back by a chaos fault")
+            await asyncio.sleep(HOLD_POLL_S)
+
+    async def collect(self, live: frozenset[Key]) -> None:
+        """See `Hook.collect`."""
+
+    async def _end(self, fault_id: str, rule: str) -> FaultReport:
+        """Undo a fault. With a `rule`, its harness did not ask for that, so the heal is traced here."""
+        entry = self._entries.pop(fault_id, None)
+        if entry is not None:
+            log.info("chaos fault healed", fault=entry.fault.name, id=fault_id, by=rule or "harness")
+            for event_id, kind, target in entry.fault.events if rule else ():
+                self._emit("heal", id=event_id, kind=kind, target=target, args={}, by={"rule": rule})
+        try:
+            packets = await self._packets.remove(fault_id)
+        except OSError as error:
+            raise FaultFailed(str(error), hint="the fault ends with its lease") from None
+        if entry is None or entry.fault.processes is not None:  # an earlier agent may have paused workloads for it
+            with contextlib.suppress(SandboxerGone):  # the next sandboxer resumes all workloads
+                await self._enforce(resume=True)
+        return FaultReport(tuple(packets.items()), lapsed=True) if entry is None else entry.report(packets)
+
+    async def _enforce(self, *, resume: bool = False) -> None:
+        """Kill and pause the workloads that a fault holds. With `resume`, resume the other workloads."""
+        if not resume and not any(entry.fault.processes for entry in self._entries.values()):
+            return
+        client = self.sandboxer()
+        for record in await client.list():
+            if record.state not in (events.RUNNING, events.STOPPING):
+                continue
+            holding = [entry for entry in self._entries.values() if entry.holds(record.allocation)]
+            try:
+                if holding:
+                    await self._apply(client, record, holding)
+                elif resume and record.paused:
+                    await client.pause(record.allocation, record.epoch, 0)
+            except SandboxerRefused as error:
+                if error.reason != events.NOT_RUNNING:
+                    raise
+
+    async def _apply(self, client: SandboxClient, record: WorkloadRecord, holding: list[_Entry]) -> None:
+        key = (record.allocation, record.epoch)
+        count = len(processes(record.cgroup)) or 1  # without cgroups, only the main process is known
+        kills = [entry for entry in holding if entry.fault.processes and entry.fault.processes.kind == "kill"]
+        if kills:
+            await client.stop(*key, grace_s=0, reason=events.KILLED)
+        else:
+            left_s = max(entry.deadline_s for entry in holding) - time.monotonic()
+            await client.pause(*key, max(1, int(left_s * 1000)))
+        for entry in kills or holding:
+            if not record.paused and (entry.is_late or (not kills and key in entry.touched)):
+                entry.lapsed = True
+            entry.touched.setdefault(key, count)

@@ -1,0 +1,417 @@
+"""Inject faults into allocations and run commands in them, through the agents' chaos endpoints.
+
+Every agent gets every fault, so that the fault is already in place where an allocation moves to. Each renewal repeats
+the whole fault with the latest addresses, which also restores the fault on an agent that has restarted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+import itertools
+import os
+import time
+from collections.abc import AsyncIterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import aiohttp
+import msgspec
+
+from agents.errors import FaultHealed
+from agents.faults import protocol as wire
+from chaos.backends.leases import LeaseHolder
+from chaos.backends.protocols import AgentEndpoint, Allocation, Completed, Evidence, NoResponse, NotSent, WorkloadFault
+from chaos.errors import AgentRefused, AgentUnreachable, ChaosError, SelectorUnresolved
+from chaos.faults.links import LinkFault, Pair
+from cluster.http.problems import Problem, refusal_of
+from cluster.net.interfaces import DialRefused
+from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, ExecStart
+
+SILENT_AFTER_S: Final = 2.0
+"""An agent that has not listed its allocations after this long gets no other request until it has."""
+LIST_TIMEOUT_S: Final = 60.0
+REQUEST_TIMEOUT_S: Final = 5.0
+OUTPUT_BYTES_MAX: Final = 16 << 20
+"""The limit on one line of a program, and on all output of a command."""
+STDERR_BYTES_KEPT: Final = 64 << 10
+NOT_STARTED_CODE: Final = 127
+
+T = TypeVar("T")
+
+
+class _Agent:
+    """The connection to one agent, and its last list of allocations."""
+
+    def __init__(self, name: str, endpoint: AgentEndpoint, stack: contextlib.AsyncExitStack) -> None:
+        self.name = name
+        self.report = wire.NodeReport()
+        self._listing: asyncio.Task[None] | None = None
+        self._silent_at_s = 0.0
+        connector: aiohttp.BaseConnector
+        if endpoint.address.startswith("/"):
+            path = Path(endpoint.address)
+            directory = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)  # a socket's path may have only 107 bytes
+            stack.callback(os.close, directory)
+            url, connector = "http://agent", aiohttp.UnixConnector(f"/proc/self/fd/{directory}/{path.name}", limit=0)
+        else:
+            url, connector = f"http://{endpoint.address}", aiohttp.TCPConnector(limit=0)
+        headers = {"Authorization": f"Bearer {endpoint.token}"}
+        self.session = aiohttp.ClientSession(url, connector=connector, headers=headers)
+        stack.push_async_callback(self._close)
+
+    async def refresh(self) -> None:
+        """Update `report` if the agent responds soon. Only one request is open, so a paused agent delays one call."""
+        if self._listing is None or self._listing.done():
+            self._listing, self._silent_at_s = asyncio.create_task(self._list()), time.monotonic() + SILENT_AFTER_S
+        listing = self._listing
+        await asyncio.wait([listing], timeout=max(0, self._silent_at_s - time.monotonic()))
+        if listing.done():
+            listing.result()
+
+    async def request(self, method: str, path: str, result: type[T], body: object = None) -> T:
+        """Send a request. Raises AgentUnreachable or AgentRefused."""
+        if self._listing is not None and not self._listing.done() and time.monotonic() >= self._silent_at_s:
+            raise self._unreachable("timed out")
+        return await self._send(method, path, result, body, REQUEST_TIMEOUT_S)
+
+    async def _list(self) -> None:
+        with contextlib.suppress(AgentUnreachable):
+            self.report = await self._send("GET", "/v1/allocations", wire.NodeReport, None, LIST_TIMEOUT_S)
+
+    async def _send(self, method: str, path: str, result: type[T], body: object, timeout_s: float) -> T:
+        data = None if body is None else io.BytesIO(msgspec.json.encode(body))
+        try:
+            async with asyncio.timeout(timeout_s), self.session.request(method, path, data=data) as response:
+                if response.ok:
+                    return msgspec.json.decode(await response.read(), type=result)
+                problem = msgspec.json.decode(await response.read(), type=Problem)
+        except (aiohttp.ClientError, OSError, msgspec.MsgspecError) as error:
+            raise self._unreachable(getattr(error, "strerror", "") or str(error) or "timed out") from None
+        if problem.retryable:
+            raise self._unreachable(problem.detail)
+        raise AgentRefused(f"agent {self.name}: {problem.detail}", hint=problem.hint, reason=problem.code)
+
+    def _unreachable(self, why: str) -> AgentUnreachable:
+        hint = "check that the agent runs, and that agent.chaos_listen is set"
+        return AgentUnreachable(f"the chaos endpoint of {self.name} does not respond: {why}", hint=hint)
+
+    async def _close(self) -> None:
+        if self._listing is not None:
+            self._listing.cancel()
+            await asyncio.gather(self._listing, return_exceptions=True)
+        await self.session.close()
+
+
+@dataclass(slots=True)
+class _Held:
+    """A fault of this harness. The dictionaries are by node."""
+
+    fault: WorkloadFault
+    path: str
+    involved: set[str] = field(default_factory=set)
+    """The nodes that are members of the fault, or have run one of its allocations."""
+    lapsed: set[str] = field(default_factory=set)
+    expires_s: dict[str, float] = field(default_factory=dict)
+    touched: dict[str, dict[Pair | str, int]] = field(default_factory=dict)
+
+    @property
+    def members(self) -> set[str]:
+        return {*self.fault.allocations, *itertools.chain.from_iterable(self.fault.pairs)}
+
+    def record(self, node: str, report: wire.FaultReport) -> None:
+        """Keep the highest counts, because a restarted agent may have lost its own."""
+        touched = self.touched.setdefault(node, {})
+        for subject, count in (*report.packets, *report.processes.items()):
+            touched[subject] = max(count, touched.get(subject, 0))
+        if report.lapsed:
+            self.lapsed.add(node)
+
+
+class AgentWorkloads:
+    """Implements `Workloads`. The owner calls `renew` periodically, and closes `stack` at the end."""
+
+    def __init__(
+        self, endpoints: Mapping[str, AgentEndpoint], holder: LeaseHolder, stack: contextlib.AsyncExitStack
+    ) -> None:
+        self._agents = {name: _Agent(name, endpoint, stack) for name, endpoint in endpoints.items()}
+        self._holder = holder
+        self._held: dict[str, _Held] = {}
+        self._numbers = itertools.count(1)
+        self._unhealed: dict[tuple[str, str], float] = {}
+        """The (node, path) of each heal that is still to be delivered, and when its lease ends anyway."""
+
+    async def allocations(self) -> list[Allocation]:
+        """See `Workloads.allocations`. Raises AgentRefused if the token is wrong."""
+        await asyncio.gather(*(agent.refresh() for agent in self._agents.values()))
+        return sorted(self._known().values(), key=lambda allocation: allocation.id)
+
+    def _known(self) -> dict[str, Allocation]:
+        """Return the newest attempt of each allocation, but prefer one that has not exited."""
+        attempts = [(node, each) for node, agent in self._agents.items() for each in agent.report.allocations]
+        attempts.sort(key=lambda pair: (pair[1].state not in ("exited", "stopped"), pair[1].epoch))
+        newest = {each.id: (node, each) for node, each in attempts}
+        return {
+            each.id: Allocation(each.id, node, each.attempt, each.address, each.state)
+            for node, each in newest.values()
+            if each.state != "stopped"
+        }
+
+    async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkFault) -> None:
+        """See `Workloads.impair`."""
+        await self._inject(WorkloadFault(fault, "network", tuple(pairs), effect))
+
+    async def kill(self, fault: str, allocations: Sequence[str]) -> None:
+        """See `Workloads.kill`."""
+        await self._inject(WorkloadFault(fault, "kill", allocations=tuple(allocations)))
+
+    async def pause(self, fault: str, allocations: Sequence[str]) -> None:
+        """See `Workloads.pause`."""
+        await self._inject(WorkloadFault(fault, "pause", allocations=tuple(allocations)))
+
+    async def _inject(self, fault: WorkloadFault) -> None:
+        assert fault.id not in self._held, "a fault is injected once"
+        held = _Held(fault, f"/v1/faults/{self._holder.id}-{next(self._numbers)}")
+        if not held.members:
+            raise SelectorUnresolved(f"fault {fault.id} affects no workload", hint="check its selectors")
+        await self.allocations()
+        self._held[fault.id] = held
+        errors = await self._put(held, is_renewal=False)
+        # Other nodes can cut the links of a dead agent's workloads, but only that agent can reach their processes.
+        is_tolerant = fault.kind == "network" and len(errors) < len(self._agents)
+        for node, error in errors.items():
+            if node in held.involved and not (is_tolerant and isinstance(error, AgentUnreachable)):
+                await self.heal(fault.id)
+                raise error
+
+    async def renew(self) -> None:
+        """Extend the leases, and deliver the heals that an agent has missed."""
+        if self._held or self._unhealed:
+            await self.allocations()
+            self._unhealed = {key: end_s for key, end_s in self._unhealed.items() if end_s > time.monotonic()}
+            await asyncio.gather(
+                *(self._put(held, is_renewal=True) for held in self._held.values()),
+                *(self._remove(node, path) for node, path in self._unhealed),
+            )
+
+    async def _put(self, held: _Held, *, is_renewal: bool) -> dict[str, ChaosError]:
+        """Send a fault to all agents, and return their errors."""
+        members = held.members
+        located = [each for each in self._known().values() if each.id in members]
+        held.involved |= (members & self._agents.keys()) | {each.node for each in located}
+        addresses = {name: agent.report.subnet for name, agent in self._agents.items()}
+        addresses |= {each.id: each.address for each in located}
+        body = self._encode(held.fault, addresses, is_renewal)
+        errors: dict[str, ChaosError] = {}
+
+        async def put(node: str) -> None:
+            sent_s = time.monotonic()
+            try:
+                held.record(node, await self._agents[node].request("PUT", held.path, wire.FaultReport, body))
+                held.expires_s[node] = sent_s + body.ttl_ms / 1000
+            except ChaosError as error:
+                errors[node] = error
+                # A dead agent starts nothing, so a kill needs no lease meanwhile.
+                has_expired = held.fault.kind != "kill" and held.expires_s.get(node, 0) < time.monotonic()
+                is_ours = error.details.get("reason") == FaultHealed.code and held.fault.id not in self._held
+                if not is_ours and (has_expired or isinstance(error, AgentRefused)):
+                    held.lapsed.add(node)
+
+        await asyncio.gather(*map(put, self._agents))
+        return errors
+
+    def _encode(self, fault: WorkloadFault, addresses: dict[str, str], is_renewal: bool) -> wire.LeasedFault:
+        lease = self._holder.lease(lambda event: event.id.startswith(f"{fault.id}:"))
+        events = tuple((event.id, event.kind, event.target) for event in lease.events)
+        network = processes = None
+        if fault.kind == "network":
+            try:
+                network = wire.NetworkFault(fault.pairs, wire.Effect(**msgspec.structs.asdict(fault.effect)), addresses)
+            except ValueError as error:
+                del self._held[fault.id]
+                raise ChaosError(f"fault {fault.id} is invalid: {error}", hint="change the fault") from None
+        else:
+            processes = wire.ProcessFault(fault.kind, fault.allocations)
+        return wire.LeasedFault(fault.id, lease.ttl_ms, network, processes, is_renewal, events)
+
+    async def heal(self, fault: str) -> Evidence:
+        """See `Workloads.heal`."""
+        held = self._held.pop(fault, None)
+        if held is None:
+            return Evidence()
+        reports = await asyncio.gather(*(self._remove(node, held.path) for node in self._agents))
+        for node, report in zip(self._agents, reports, strict=True):
+            held.record(node, report or wire.FaultReport(lapsed=held.fault.kind != "kill"))
+        touched: dict[Pair | str, int] = dict.fromkeys((*held.fault.pairs, *held.fault.allocations), 0)
+        for counts in held.touched.values():
+            for subject, count in counts.items():
+                touched[subject] = touched.get(subject, 0) + count
+        return Evidence(touched, tuple(sorted(held.lapsed & held.involved)))
+
+    async def _remove(self, node: str, path: str) -> wire.FaultReport | None:
+        """Heal a fault on one node, or else leave that to `renew` and return None."""
+        self._unhealed.setdefault((node, path), time.monotonic() + self._holder.lease().ttl_ms / 1000)
+        try:
+            report = await self._agents[node].request("DELETE", path, wire.FaultReport)
+        except ChaosError:
+            return None
+        self._unhealed.pop((node, path), None)
+        return report
+
+    async def active(self) -> list[WorkloadFault]:
+        """See `Workloads.active`."""
+        faults = {fault_id: fault for _, fault_id, fault in await self._listed()}
+        return [_decode(fault) for fault in faults.values()]
+
+    async def heal_all(self) -> list[str]:
+        """See `Workloads.heal_all`."""
+        listed = await self._listed()
+        await asyncio.gather(
+            *(agent.request("DELETE", f"/v1/faults/{each}?by-hand", wire.FaultReport) for agent, each, _ in listed)
+        )
+        faults = {fault_id: _decode(fault) for _, fault_id, fault in listed}
+        return [f"{fault.kind} of {' and '.join(fault.allocations) or 'workloads'}" for fault in faults.values()]
+
+    async def _listed(self) -> list[tuple[_Agent, str, wire.LeasedFault]]:
+        """Return the faults of the agents that respond. Those of the others end with their leases."""
+
+        async def faults_of(agent: _Agent) -> list[tuple[_Agent, str, wire.LeasedFault]]:
+            await agent.refresh()
+            try:
+                faults = await agent.request("GET", "/v1/faults", dict[str, wire.LeasedFault])
+            except AgentUnreachable:
+                return []
+            return [(agent, fault_id, fault) for fault_id, fault in faults.items()]
+
+        return list(itertools.chain.from_iterable(await asyncio.gather(*map(faults_of, self._agents.values()))))
+
+    async def run(
+        self,
+        allocation: str,
+        command: Sequence[str],
+        env: Mapping[str, str] | None = None,
+        stdin: bytes = b"",
+        timeout_s: float = 10.0,
+    ) -> Completed:
+        """See `Workloads.run`."""
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        async with self._start(allocation, command, env, timeout_s) as program:
+            try:
+                async with asyncio.timeout_at(deadline):
+                    return await program.communicate(stdin)
+            except TimeoutError:
+                raise NoResponse("timeout") from None
+
+    def open(
+        self, allocation: str, command: Sequence[str], env: Mapping[str, str] | None = None
+    ) -> contextlib.AbstractAsyncContextManager[_Program]:
+        """See `Workloads.open`."""
+        return self._start(allocation, command, env, wire.COMMAND_S_MAX)
+
+    @contextlib.asynccontextmanager
+    async def _start(
+        self, allocation: str, command: Sequence[str], env: Mapping[str, str] | None, timeout_s: float
+    ) -> AsyncIterator[_Program]:
+        try:  # the agent's timeout is only a backstop, so it is the longer one
+            start = wire.Command(ExecStart(tuple(command)), dict(env or {}), min(timeout_s + 1, wire.COMMAND_S_MAX))
+            message = msgspec.msgpack.encode(start)
+            msgspec.msgpack.decode(message, type=wire.Command)
+            async with asyncio.timeout(min(timeout_s, REQUEST_TIMEOUT_S)):
+                channel = await self._connect(allocation)
+        except aiohttp.WSServerHandshakeError as error:
+            await self._locate_again()
+            raise NotSent(refusal_of(DialRefused(error.status, error.headers or {}))[1]) from None
+        except (aiohttp.ClientError, OSError) as error:
+            await self._locate_again()
+            raise NotSent(str(error) if isinstance(error, NotSent) else "its agent does not respond") from None
+        except (ValueError, msgspec.MsgspecError) as error:
+            raise NotSent(f"invalid command: {error}") from None
+        try:
+            program = _Program(channel)
+            await program.send(message)
+            yield program
+        finally:
+            await channel.close()
+
+    async def _connect(self, allocation: str) -> aiohttp.ClientWebSocketResponse[Any]:
+        found = self._known().get(allocation)
+        if found is None or found.state != "running":
+            await self._locate_again()
+            found = self._known().get(allocation)
+        if found is None or found.state != "running":
+            raise NotSent(f"{allocation} is {'unknown' if found is None else found.state}")
+        timeout = aiohttp.ClientWSTimeout(ws_close=0.1)  # a paused agent must not hold up the caller
+        session = self._agents[found.node].session
+        return await session.ws_connect("/v1/exec", params={"allocation": allocation}, timeout=timeout)
+
+    async def _locate_again(self) -> None:
+        """Find out whether allocations have moved, so that the next command goes to the right node."""
+        with contextlib.suppress(AgentRefused):
+            await self.allocations()
+
+
+def _decode(fault: wire.LeasedFault) -> WorkloadFault:
+    if fault.processes is not None:
+        return WorkloadFault(fault.name, fault.processes.kind, allocations=fault.processes.allocations)
+    assert fault.network is not None, "a fault is of one kind"
+    effect = LinkFault(**msgspec.structs.asdict(fault.network.effect))
+    return WorkloadFault(fault.name, "network", fault.network.links, effect)
+
+
+class _Program:
+    """Implements `Program`."""
+
+    def __init__(self, channel: aiohttp.ClientWebSocketResponse[Any]) -> None:
+        self.code: int | None = None
+        self.stderr = b""
+        self._channel = channel
+        self._stdout = bytearray()
+
+    async def send(self, message: bytes) -> None:
+        try:
+            await self._channel.send_bytes(message)
+        except (aiohttp.ClientError, OSError):
+            raise NoResponse("disconnected") from None
+
+    async def write(self, data: bytes) -> None:
+        for offset in range(0, len(data), EXEC_CHUNK_BYTES):
+            await self.send(data[offset : offset + EXEC_CHUNK_BYTES])
+
+    async def readline(self) -> bytes:
+        while not (end := self._stdout.find(b"\n") + 1) and self.code is None:
+            try:
+                await self._receive()
+            except NotSent as error:
+                self.code, self.stderr = NOT_STARTED_CODE, str(error).encode()
+        line = bytes(self._stdout[: end or None])
+        del self._stdout[: len(line)]
+        return line
+
+    async def communicate(self, stdin: bytes) -> Completed:
+        async def feed() -> None:
+            with contextlib.suppress(NoResponse):  # the command may exit without reading its input
+                await self.write(stdin)
+                await self.send(b"")
+
+        feeding = asyncio.create_task(feed())
+        try:
+            while self.code is None:
+                await self._receive()
+        finally:
+            feeding.cancel()
+        return Completed(self.code, bytes(self._stdout), self.stderr)
+
+    async def _receive(self) -> None:
+        if len(self._stdout) > OUTPUT_BYTES_MAX:
+            raise NoResponse("too much output")
+        message = await self._channel.receive()
+        if message.type is not aiohttp.WSMsgType.BINARY:
+            raise NoResponse("disconnected")
+        output = msgspec.msgpack.decode(message.data, type=wire.Output)
+        if output.error:
+            raise NotSent(output.error) if output.never_started else NoResponse(output.error)
+        self._stdout += output.stdout
+        self.stderr = (self.stderr + output.stderr)[-STDERR_BYTES_KEPT:]
+        self.code = output.code
