@@ -26,7 +26,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from agents.metrics import MetricsTracker
 from chaos.checkers import CHECKERS
 from chaos.faults.parameters import PARAMETERS
-from chaos.faults.registry import BACKENDS, FAULTS
+from chaos.faults.registry import BACKENDS, FAULTS, WORKLOAD_BACKENDS
 from chaos.scenario.schema import ClusterSize, builtin_scenarios
 from cluster.auth import Access, Scope
 from cluster.config.settings import Config, all_keys
@@ -509,15 +509,20 @@ def faults_page() -> Iterator[str]:
     yield f"```toml\n{FAULTS['delay'].example_step()}\n```"
     yield (
         "Parameters in brackets are optional. The `sim` backend is the simulator, `proxy` is a `skerry dev` or\n"
-        "Compose cluster, and `netns` is a cluster in network namespaces."
+        "Compose cluster, and `netns` is a cluster in network namespaces.\n\n"
+        "The last two columns give the backends that can apply a fault to replicas, agents and their control links,\n"
+        "and to [workloads](../guides/chaos.md#faults-on-workloads), which are selected as in `job:etcd/0`.\n"
+        "A network fault on an agent also affects the traffic between its workloads and those of other nodes.\n"
+        "Where it cannot (in the simulator, without root, or on the host's network), the result has a note."
     )
     for group, specs in groupby(FAULTS.values(), lambda spec: spec.group):
         yield f"## {group.capitalize()}"
         rows = []
         for spec in specs:
             synopsis = spec.synopsis() + ("" if spec.acts_on == "node" else f" (on {spec.acts_on}s)")
-            rows.append((f"`{spec.name}`", prose(spec.description), synopsis, ", ".join(spec.backends)))
-        yield table(("Fault", "Effect", "Parameters", "Backends"), rows)
+            on_workloads = ", ".join(WORKLOAD_BACKENDS) if spec.on_workloads else ""
+            rows.append((f"`{spec.name}`", prose(spec.description), synopsis, ", ".join(spec.backends), on_workloads))
+        yield table(("Fault", "Effect", "Parameters", "On nodes", "On workloads"), rows)
     yield "## Parameters"
     yield table(("Parameter", "Meaning"), ((f"`{name}`", prose(each.description)) for name, each in PARAMETERS.items()))
 

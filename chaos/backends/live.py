@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Mapping
 from pathlib import Path
 from random import Random
 from typing import Any, Protocol
@@ -30,7 +30,9 @@ from chaos.backends.protocols import (
 from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.backends.workloads import AgentWorkloads
 from chaos.scenario.cluster_status import StatusReader
+from chaos.scenario.members import MemberWatcher
 from chaos.scenario.nemesis import Nemesis
+from chaos.scenario.proof import Proof
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario, ScheduledFault, Step
@@ -254,14 +256,20 @@ async def run_scenario(
     return await asyncio.to_thread(evaluate_run, scenario, trace, run, str(cluster.trace))
 
 
-async def hold_fault(cluster: Cluster, step: Step, duration_s: float, say: Progress = no_progress) -> str:
-    """Inject one fault for `duration_s` and return its description. It is healed on exit, even after cancellation.
+async def hold_fault(
+    cluster: Cluster, step: Step, duration_s: float, probes: Mapping[str, str], say: Progress = no_progress
+) -> Proof:
+    """Inject one fault for `duration_s` and return what it touched. It is healed on exit, even after cancellation.
+
+    `probes` has a shell command for each role that the step's selectors name.
 
     Raises:
         SkerryError: The fault could not be injected or healed.
     """
     async with open_backend(cluster) as backend:
-        nemesis = Nemesis(backend, StatusReader(backend.api), Random(), f"i{new_incarnation(SystemRng())}")  # noqa: S311
+        run = f"i{new_incarnation(SystemRng())}"
+        members = backend.workloads and MemberWatcher(backend.workloads, (), probes, backend.tracer, run)
+        nemesis = Nemesis(backend, StatusReader(backend.api), Random(), run, members)  # noqa: S311
         try:
             description = await nemesis.inject(ScheduledFault("f1", step, 0, duration_s))
             say(f"injected: {description}; it ends in {duration_s:g} s, or on Ctrl-C")
@@ -269,7 +277,9 @@ async def hold_fault(cluster: Cluster, step: Step, duration_s: float, say: Progr
         finally:
             if healed := await nemesis.heal("f1"):
                 say(f"healed: {healed}")
-    return description
+                for line in nemesis.proofs["f1"].describe():
+                    say(line)
+    return nemesis.proofs["f1"]
 
 
 def _session(cluster: Cluster) -> aiohttp.ClientSession:

@@ -60,6 +60,29 @@ def affected_links(
     return (*both_ways(nodes, rest), *towards(nodes, nodes))
 
 
+def workload_links(kind: str, groups: Sequence[Sequence[str]], agents: Sequence[str]) -> tuple[Pair, ...]:
+    """Return the links between workloads that a network fault affects, sorted.
+
+    Each end is an allocation, or an agent that stands for all workloads of its node. So an allocation that is the
+    target of `isolate` is cut from every agent, including its own, and thereby from workloads that start later.
+    """
+    if kind != "ring" and len(groups) == 1:
+        allocations = [name for name in groups[0] if is_allocation(name)]
+        nodes = [name for name in groups[0] if not is_allocation(name)]
+        # The links to the agents already cover those between two targets.
+        pairs = [pair for name in allocations for pair in affected_links(kind, [[name]], (), agents)]
+        pairs += affected_links(kind, [nodes], (), agents)
+    else:
+        pairs = list(affected_links(kind, groups, (), agents))
+    known = set(agents)
+    return tuple(sorted({pair for pair in pairs if all(end in known or is_allocation(end) for end in pair)}))
+
+
+def is_allocation(name: str) -> bool:
+    """Return whether the name is the ID of an allocation, such as ``default/etcd.0``, and not of a node."""
+    return "/" in name
+
+
 def towards(sources: Sequence[str], targets: Sequence[str]) -> tuple[Pair, ...]:
     """Return every link from one of `sources` to one of `targets`."""
     return tuple((source, target) for source, target in product(sources, targets) if source != target)

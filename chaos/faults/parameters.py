@@ -102,10 +102,16 @@ def _role(value: Value, where: str) -> int:
     return int(value == "learner")
 
 
+def _traffic(value: Value, where: str) -> int:
+    if value not in ("control", "workloads"):
+        raise ScenarioInvalid(f"{where}: {value!r} is neither control nor workloads", hint="omit it to affect both")
+    return int(value == "workloads")
+
+
 PARAMETERS: Final = {
     parameter.name: parameter
     for parameter in (
-        Parameter("target", "The nodes to act on. A link fault affects their links in both directions."),
+        Parameter("target", "The nodes or allocations to act on. A link fault affects both directions."),
         Parameter("groups", "The sides of a partition, one selector each."),
         Parameter("bridge", "Nodes outside the groups that stay connected to every group."),
         Parameter("from", "The senders of the affected traffic."),
@@ -122,6 +128,11 @@ PARAMETERS: Final = {
         ),
         Parameter("rate", "The bandwidth of each link, such as 64KB/s or 1MiB/s.", _bandwidth, "bytes_per_s"),
         Parameter("period", "The time between two changes, such as 500ms.", _period, "ms"),
+        Parameter(
+            "traffic",
+            "Affect only the agents' links to replicas (control), or only those between their workloads (workloads).",
+            _traffic,
+        ),
         Parameter("offset", "How far the wall clock jumps, such as 30s or -30s.", _offset, "ms"),
         Parameter(
             "drift",

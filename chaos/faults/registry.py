@@ -16,6 +16,8 @@ from chaos.errors import FaultUnsupported, ScenarioInvalid
 from chaos.faults.parameters import Value
 
 BACKENDS: Final = ("sim", "proxy", "netns")
+WORKLOAD_BACKENDS: Final = ("proxy", "netns")
+"""The backends that run real workloads. Agents apply faults to those, so both support the same ones."""
 _SIM: Final = ("sim",)
 
 Group = Literal["network", "process", "machine", "clock", "disk", "leaders", "members"]
@@ -30,6 +32,7 @@ class FaultSpec(Struct, frozen=True):
         optional: Further parameters that a step may set.
         directional: The step takes either ``from`` and ``to``, or ``target``.
         acts_on: The kind of node that ``target`` must select.
+        on_workloads: The fault can act on allocations, on all `WORKLOAD_BACKENDS` whatever `backends` says.
         traced_as: The more general kind under which the fault appears in the trace, if any.
     """
 
@@ -42,6 +45,7 @@ class FaultSpec(Struct, frozen=True):
     directional: bool = False
     acts_on: Literal["node", "replica", "agent"] = "node"
     traced_as: str = ""
+    on_workloads: bool = False
 
     @property
     def required(self) -> tuple[str, ...]:
@@ -92,7 +96,10 @@ def _network(
     directional: bool = False,
     traced_as: str = "",
 ) -> FaultSpec:
-    return FaultSpec(name, "network", description, example, optional, backends, directional, traced_as=traced_as)
+    optional = (*optional, "traffic")
+    return FaultSpec(
+        name, "network", description, example, optional, backends, directional, traced_as=traced_as, on_workloads=True
+    )
 
 
 def _on_replica(name: str, group: Group, description: str, traced_as: str = "", **values: Value) -> FaultSpec:
@@ -128,10 +135,20 @@ _SPECS: Final = (
     ),
     _network("flap", "Partition the groups for one period, heal for one, and repeat.", _SPLIT | {"period": "500ms"}),
     _network("cut", "Drop the traffic from some nodes to others.", _OUTBOUND),
-    _network("isolate", "Drop all traffic between the target and the other nodes.", _LEADER),
+    _network(
+        "isolate",
+        "Drop all traffic between the target and the other nodes, or an allocation and all other workloads.",
+        _LEADER,
+    ),
     _network("drop-inbound", "Drop the traffic from the other nodes to the target.", _LEADER),
     _network("drop-outbound", "Drop the traffic from the target to the other nodes.", _LEADER),
-    _network("isolate-agents", "Cut all agents off from all replicas. They reconnect at the same time.", {}),
+    FaultSpec(
+        "isolate-agents",
+        "network",
+        "Cut all agents off from all replicas. They reconnect at the same time.",
+        {},
+        backends=BACKENDS,
+    ),
     _network(
         "delay", "Delay traffic.", _OUTBOUND | {"latency": "100ms"}, "jitter", backends=_PROXIED, directional=True
     ),
@@ -171,15 +188,17 @@ _SPECS: Final = (
     FaultSpec(
         "kill",
         "process",
-        "Send SIGKILL to a replica or agent, and restart it at the end. An agent's workloads keep running.",
+        "Send SIGKILL to a replica, agent or allocation, and restart it at the end. An agent's workloads keep running.",
         _LEADER,
+        on_workloads=True,
         backends=BACKENDS,
     ),
     FaultSpec(
         "pause",
         "process",
-        "Send SIGSTOP to a replica or agent, and SIGCONT at the end. An agent's workloads keep running.",
+        "Stop a replica, agent or allocation as SIGSTOP does, until the end. An agent's workloads keep running.",
         _LEADER,
+        on_workloads=True,
         backends=BACKENDS,
     ),
     _on_replica("restart", "process", "Shut a replica down gracefully, and start it at the end.", "kill"),

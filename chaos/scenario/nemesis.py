@@ -13,14 +13,16 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from chaos.backends.links import LinkMatrix
-from chaos.backends.protocols import Backend, LiveBackend
-from chaos.errors import ChaosError, ScenarioInvalid, SelectorUnresolved
-from chaos.faults.registry import FAULTS, Fault, check_supported
+from chaos.backends.links import LinkMatrix, proxy_name
+from chaos.backends.protocols import Backend, Evidence, LiveBackend
+from chaos.errors import ChaosError, FaultUnsupported, ScenarioInvalid, SelectorUnresolved
+from chaos.faults.registry import FAULTS, Fault
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.members import MemberWatcher
+from chaos.scenario.proof import Proof
 from chaos.scenario.resolution import ResolvedFault, check_resolvable, resolve_together, uses_leader
-from chaos.scenario.schema import ScheduledFault, check_fault
+from chaos.scenario.schema import ScheduledFault, check_fault, check_steps_supported
+from chaos.scenario.selectors import Member, job_selectors
 from raft.errors import SkerryError
 
 SIGNALS: Final = {"kill": "SIGKILL", "pause": "SIGSTOP"}
@@ -38,6 +40,7 @@ class _Active:
     fault: ResolvedFault
     name: str
     """The fault's ID in the trace and in the backend."""
+    proof: Proof
     effective_since_s: float | None = None
     busy: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held while the fault is injected or healed."""
@@ -53,16 +56,21 @@ class Nemesis:
     The `fault` event is traced before a fault takes any effect, and the `heal` event after it is fully undone. Links
     are cut one at a time, so the `heal` event also records how long the fault was fully in effect.
 
+    Args:
+        backend: The cluster.
+        status: Tells which replica leads.
+        rng: Chooses among equivalent nodes and allocations.
+        run: The run's ID.
+        members: Resolves ``job:`` selectors. The default knows no roles.
+
     Attributes:
-        unproven: Describes each healed fault that touched nothing or lapsed. A run with such a fault cannot pass.
-        notes: What the faults could not reach, if that does not invalidate them.
+        proofs: What each fault did to workloads, by the fault's ID.
     """
 
     def __init__(
         self, backend: Backend, status: StatusReader, rng: Random, run: str, members: MemberWatcher | None = None
     ) -> None:
-        self.unproven: list[str] = []
-        self.notes: list[str] = []
+        self.proofs: dict[str, Proof] = {}
         if members is None and backend.workloads is not None:
             members = MemberWatcher(backend.workloads, (), {}, backend.tracer, run)
         self._members = members
@@ -73,6 +81,16 @@ class Nemesis:
         self._active: dict[str, _Active] = {}
         self._process_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
+    @property
+    def unproven(self) -> list[str]:
+        """Describe the healed faults that touched nothing or lapsed. A run with such a fault cannot pass."""
+        return [problem for proof in self.proofs.values() if (problem := proof.problem)]
+
+    @property
+    def notes(self) -> list[str]:
+        """Describe what the faults did not reach, where that does not invalidate them."""
+        return [note for proof in self.proofs.values() for note in proof.notes]
+
     async def check(self, schedule: Sequence[ScheduledFault]) -> None:
         """Check a schedule against the cluster without injecting anything.
 
@@ -80,11 +98,25 @@ class Nemesis:
             FaultUnsupported: The backend cannot inject one of the faults.
             SelectorUnresolved: A fault would match no node or link, whichever replica leads at its time.
         """
-        check_supported((fault.step.fault for fault in schedule), self._backend.name)
+        self._check_supported(schedule)
         roles, matrix = await self._status.known_roles(refresh_leader=False), await self._matrix(schedule)
         for faults in _by_start(schedule).values():
             with _blaming(faults, "injected"):
-                await self._check_supervised(check_resolvable(faults, roles, matrix))
+                if self._members is not None:
+                    self._members.watch(selector for fault in faults for selector in fault.step.selectors)
+                # Allocations may yet start, move or change their roles.
+                on_nodes = [fault for fault in faults if not job_selectors(fault.step.selectors)]
+                await self._check_supervised(check_resolvable(on_nodes, roles, matrix))
+
+    def _check_supported(self, faults: Sequence[ScheduledFault]) -> None:
+        check_steps_supported((fault.step for fault in faults), self._backend.name)
+        for step in (fault.step for fault in faults):
+            if step.workloads_only and self._backend.workloads is None:
+                raise FaultUnsupported(
+                    f"cannot apply {step.fault} to the workloads of {', '.join(step.selectors)}: "
+                    f"{self._backend.workloads_unavailable}",
+                    hint="faults on workloads need `skerry dev` as root, Compose, or --backend netns",
+                )
 
     async def _check_supervised(self, faults: Sequence[ResolvedFault]) -> None:
         """Reject signals to processes that no supervisor controls, such as agents that were started by hand."""
@@ -133,14 +165,17 @@ class Nemesis:
         """Resolve all faults against the same roles, and then inject them concurrently. Return their descriptions."""
         for each in faults:
             check_fault(each.step, each.id)
-        check_supported((each.step.fault for each in faults), self._backend.name)
+        self._check_supported(faults)
+        members = await self._current_members(faults)
         roles = await self._status.known_roles(refresh_leader=any(uses_leader(each.step) for each in faults))
         matrix = await self._matrix(faults)
         if repeated := [each.id for each in faults if each.id in self._active]:
             raise ScenarioInvalid(f"fault {repeated[0]} is already active")
         faulty = tuple(node for each in self._active.values() for node in each.fault.nodes)
-        resolved = resolve_together(faults, replace(roles, faulty=faulty), matrix, self._rng)
-        started = {each.id: _Active(each, f"{self._run}-{each.id}") for each in resolved}
+        resolved = resolve_together(faults, replace(roles, faulty=faulty, members=members), matrix, self._rng)
+        has_system = self._members is not None and bool(self._members.jobs)
+        started = {each.id: _Active(each, f"{self._run}-{each.id}", Proof(each, has_system)) for each in resolved}
+        self.proofs |= {id: each.proof for id, each in started.items()}
         self._active |= started
         await _all(self._inject(each) for each in started.values())
         return [each.description for each in resolved]
@@ -165,6 +200,7 @@ class Nemesis:
                 raise
             await self._undo(active)
             del self._active[id]
+            active.proof.healed = True
         return active.fault.description
 
     async def heal_all(self) -> list[str]:
@@ -180,8 +216,16 @@ class Nemesis:
         failures = await _all([attempt(id, each.fault.description) for id, each in self._active.items()])
         return [failure for each in failures for failure in each]
 
+    async def _current_members(self, faults: Sequence[ScheduledFault]) -> tuple[Member, ...]:
+        selectors = [selector for fault in faults for selector in fault.step.selectors]
+        if self._members is None or not job_selectors(selectors):
+            return ()
+        await self._members.wait_for(selectors)
+        return self._members.members
+
     async def _matrix(self, faults: Sequence[ScheduledFault]) -> LinkMatrix:
-        on_links = any(FAULTS[each.step.fault or ""].group == "network" for each in faults)
+        steps = (each.step for each in faults if not each.step.workloads_only)
+        on_links = any(FAULTS[step.fault or ""].group == "network" for step in steps)
         return await self._backend.links.matrix() if on_links else LinkMatrix(())
 
     async def _inject(self, active: _Active) -> None:
@@ -197,10 +241,15 @@ class Nemesis:
         active.phase, active.effective_since_s = phase, None
         if fault.kind in SIGNALS:
             self._trace("fault", active, fault.args)
-            await _all(self._signal(fault.kind, node) for node in fault.nodes)
+            if backend.workloads is not None and fault.workloads_only:
+                await (backend.workloads.kill if fault.kind == "kill" else backend.workloads.pause)(phase, fault.nodes)
+            else:
+                await _all(self._signal(fault.kind, node) for node in fault.nodes)
         elif fault.effect is not None:
-            self._trace("fault", active, fault.args)
-            await backend.links.impair(phase, fault.links, fault.effect)
+            links = [proxy_name(pair) for pair in fault.workload_links] if backend.workloads is not None else []
+            listed = not links or links == fault.args["links"]
+            self._trace("fault", active, fault.args | ({} if listed else {"workload_links": links}))
+            await self._impair(active, phase)
         else:
             assert backend.simulator is not None, "only the simulator supports other faults"
             backend.simulator.inject(phase, Fault(fault.kind, 0, 0, fault.nodes, amount=fault.amount))
@@ -210,34 +259,68 @@ class Nemesis:
         fault, backend, healing_s = active.fault, self._backend, _now_s()
         if active.phase is None:
             return
-        if fault.kind in SIGNALS:
+        evidence = None
+        if fault.effect is not None or fault.workloads_only:
+            evidence = await self._restore(active, active.phase)
+        elif fault.kind in SIGNALS:
             await _all(self._revive(fault.kind, node) for node in fault.nodes)
-        elif fault.effect is not None:
-            await backend.links.heal(active.phase)
         elif backend.simulator is not None:
             backend.simulator.heal(active.phase)
             await _all(self._signal("pause", node) for node in fault.nodes if "pause" in self._holding(node))
             return
         whole_ms = 0 if active.effective_since_s is None else int(1000 * (healing_s - active.effective_since_s))
-        self._trace("heal", active, {"whole_ms": whole_ms, "healing_ms": int(1000 * (_now_s() - healing_s)) + 1})
+        args = {"whole_ms": whole_ms, "healing_ms": int(1000 * (_now_s() - healing_s)) + 1}
+        self._trace("heal", active, args, evidence)
         active.phase = None
+
+    async def _impair(self, active: _Active, phase: str) -> None:
+        """Apply a network fault to its control links, and then to its links between workloads."""
+        fault, backend = active.fault, self._backend
+        assert fault.effect is not None, "only network faults have links"
+        if fault.links:
+            await backend.links.impair(phase, fault.links, fault.effect)
+        if not fault.workload_links:
+            return
+        if backend.workloads is None:
+            if fault.workloads_only:
+                raise FaultUnsupported(f"{fault.description} affects only workloads: {backend.workloads_unavailable}")
+            active.proof.unreachable = backend.workloads_unavailable
+            return
+        try:
+            await backend.workloads.impair(phase, fault.workload_links, fault.effect)
+            active.proof.observe(await backend.workloads.allocations())
+        except SkerryError as error:
+            if fault.workloads_only:
+                raise
+            active.proof.failure = error.message  # a dead agent must not prevent cutting its control links
+
+    async def _restore(self, active: _Active, phase: str) -> Evidence | None:
+        """Heal a fault's control links and workloads. Return the evidence if the fault reached workloads."""
+        fault, backend, evidence = active.fault, self._backend, None
+        try:
+            if fault.links:
+                await backend.links.heal(phase)
+        finally:
+            if backend.workloads is not None and (fault.workload_links or fault.workloads_only):
+                evidence = await backend.workloads.heal(phase)
+                active.proof.add(evidence)
+        return evidence
 
     async def _repeat(self, active: _Active) -> None:
         """Switch a periodic fault off and on until it ends. Each cut of a `flap` is traced as a partition."""
-        fault, links, origin_s = active.fault, self._backend.links, _now_s()
-        assert fault.effect is not None, "only link faults have a period"
+        fault, origin_s = active.fault, _now_s()
         flaps = fault.kind == "flap"
         on_s, cycle_s = (fault.period_s, 2 * fault.period_s) if flaps else (RESET_PULSE_S, fault.period_s)
         for number in count(1):
             if await _is_set_by(active.ending, origin_s + (number - 1) * cycle_s + on_s):
                 return
-            await (self._undo(active) if flaps else links.heal(active.name))
+            await (self._undo(active) if flaps else self._restore(active, active.name))
             if await _is_set_by(active.ending, origin_s + number * cycle_s):
                 return
             if flaps:
                 await self._apply(active, f"{active.name}-{number + 1}")
             else:
-                await links.impair(active.name, fault.links, fault.effect)
+                await self._impair(active, active.name)
 
     async def _signal(self, kind: str, node: str) -> None:
         processes = self._backend.processes
@@ -262,12 +345,16 @@ class Nemesis:
         faults = (each.fault for each in self._active.values() if not each.ending.is_set())
         return {fault.kind for fault in faults if node in fault.nodes}
 
-    def _trace(self, event: str, active: _Active, args: dict[str, Any]) -> None:
+    def _trace(self, event: str, active: _Active, args: dict[str, Any], evidence: Evidence | None = None) -> None:
         """Trace a process fault once per node and a link fault once. The proxies trace the individual links."""
         fault = active.fault
         kind = "partition" if fault.kind == "flap" else FAULTS[fault.kind].traced_as or fault.kind
         by = {"rule": SIGNALS.get(kind, "scenario")}
         for target in fault.nodes if kind in SIGNALS else [",".join(fault.nodes)]:
+            if evidence is not None:
+                total = evidence.total if fault.kind == "flap" else active.proof.touched  # a reset has many pulses
+                touched = evidence.touched.get(target, 0) if kind in SIGNALS else total
+                args = args | {"touched": touched, "lapsed": list(evidence.lapsed)}
             self._backend.tracer.emit(event, id=f"{active.phase}:{target}", kind=kind, target=target, args=args, by=by)
 
 

@@ -1,4 +1,4 @@
-"""Resolve the steps of a scenario to the nodes and links that they affect now. Nothing here does I/O."""
+"""Resolve the steps of a scenario to the nodes, allocations and links that they affect now, without I/O."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from chaos.backends.links import LinkMatrix, proxy_name
 from chaos.errors import SelectorUnresolved
-from chaos.faults.links import LinkFault, Pair, affected_links
+from chaos.faults.links import LinkFault, Pair, affected_links, workload_links
 from chaos.faults.registry import FAULTS
 from chaos.scenario.schema import ScheduledFault, Step
-from chaos.scenario.selectors import Roles, needs_leader, resolve, resolve_groups, singled_out
+from chaos.scenario.selectors import Roles, job_selectors, needs_leader, resolve, resolve_groups, singled_out
 
 NAMES_MAX: Final = 6
 """The most node names that a description lists in one place."""
@@ -29,7 +29,7 @@ IMPLIED_TARGETS: Final = {
 
 
 class ResolvedFault(Struct, frozen=True):
-    """A fault with its selectors replaced by nodes.
+    """A fault with its selectors replaced by nodes and allocations.
 
     Attributes:
         description: The fault in words, such as ``delay n1 -> n2, n3 (latency 100ms)``.
@@ -38,6 +38,8 @@ class ResolvedFault(Struct, frozen=True):
         effect: What it does to each of `links`. None unless it is a network fault.
         period_s: The period of a network fault that repeats, or 0.
         amount: The numeric parameter of any other fault.
+        workload_links: The links between workloads, whereas `links` are control links.
+        workloads_only: The fault affects neither a control link nor a replica's or agent's process.
     """
 
     id: str
@@ -49,6 +51,8 @@ class ResolvedFault(Struct, frozen=True):
     effect: LinkFault | None = None
     period_s: float = 0
     amount: int = 0
+    workload_links: tuple[Pair, ...] = ()
+    workloads_only: bool = False
 
 
 def uses_leader(step: Step) -> bool:
@@ -102,6 +106,8 @@ def link_fault(step: Step) -> LinkFault:
 
 def _resolve(fault: ScheduledFault, roles: Roles, matrix: LinkMatrix, rng: Random, picked: list[str]) -> ResolvedFault:
     step, spec, amounts = fault.step, FAULTS[fault.step.fault or ""], fault.step.amounts()
+    if not job_selectors(step.selectors):
+        roles = replace(roles, members=())  # so that `rest` means replicas
     groups, args, subject = _groups(step, roles, rng, picked)
     nodes = groups[0]
     values = ", ".join(f"{name} {step.parameters[name]}" for name in amounts)
@@ -111,17 +117,39 @@ def _resolve(fault: ScheduledFault, roles: Roles, matrix: LinkMatrix, rng: Rando
         if wrong := [node for node in nodes if node not in allowed]:
             raise SelectorUnresolved(f"{spec.name} acts on {spec.acts_on}s, but {step.target!r} matches {wrong[0]}")
     if spec.group != "network":
-        return ResolvedFault(fault.id, spec.name, description, nodes, args, amount=next(iter(amounts.values()), 0))
-    replicas = sorted({*roles.replicas, *(listener for _, listener in matrix.dialled)})
-    links = tuple(matrix.existing(affected_links(spec.name, groups, replicas, roles.agents)))
-    if not links:
-        hint = "a ring needs at least four replicas" if spec.name == "ring" else "agents have links only to replicas"
+        amount = next(iter(amounts.values()), 0)
+        return ResolvedFault(
+            fault.id, spec.name, description, nodes, args, amount=amount, workloads_only=step.workloads_only
+        )
+    links, between_workloads = _links(step, groups, roles, matrix)
+    if not links and not between_workloads:
+        hint = "a ring needs at least four members" if spec.name == "ring" else "select both ends of a link"
         raise SelectorUnresolved(f"{description} affects no link", hint=hint)
     effect, period_ms = link_fault(step), amounts.get("period", 0)
-    args |= {"links": [proxy_name(pair) for pair in links], **msgspec.to_builtins(effect)}
+    traced_links = between_workloads if roles.members else links
+    args |= {"links": [proxy_name(pair) for pair in traced_links], **msgspec.to_builtins(effect)}
+    args |= {} if links else {"traffic": "workloads"}
     args |= {"period_ms": period_ms} if period_ms else {}
     args |= {"fault": spec.name} if spec.traced_as else {}
-    return ResolvedFault(fault.id, spec.name, description, nodes, args, links, effect, period_ms / 1000)
+    resolved = ResolvedFault(fault.id, spec.name, description, nodes, args, links, effect, period_ms / 1000)
+    return replace(resolved, workload_links=between_workloads, workloads_only=not links)
+
+
+def _links(
+    step: Step, groups: Sequence[Sequence[str]], roles: Roles, matrix: LinkMatrix
+) -> tuple[tuple[Pair, ...], tuple[Pair, ...]]:
+    """Return the control links and the links between workloads that a network fault affects."""
+    kind, selected = step.fault or "", {name for group in groups for name in group}
+    if on_host := [member.id for member in roles.members if member.id in selected and member.on_host_network]:
+        raise SelectorUnresolved(
+            f"{on_host[0]} uses the host's network, so a network fault cannot single out its packets",
+            hint="remove hostNetwork from the job, and run the agents as root",
+        )
+    replicas = sorted({*roles.replicas, *(listener for _, listener in matrix.dialled)})
+    control = () if step.workloads_only else matrix.existing(affected_links(kind, groups, replicas, roles.agents))
+    # The agents that `roles` lists may be out of date while the replicas have no quorum.
+    agents = sorted({*roles.agents, *(member.node for member in roles.members)})
+    return tuple(control), () if step.traffic == "control" else workload_links(kind, groups, agents)
 
 
 def _groups(

@@ -9,7 +9,7 @@ import os
 import re
 import stat
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from importlib import resources
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -22,7 +22,7 @@ from chaos.checkers import CHECKERS
 from chaos.errors import FaultUnsupported, ScenarioInvalid
 from chaos.faults.parameters import PARAMETERS
 from chaos.faults.parameters import parse_seconds as parse_seconds
-from chaos.faults.registry import BACKENDS, FAULTS, check_supported, find_fault
+from chaos.faults.registry import BACKENDS, FAULTS, WORKLOAD_BACKENDS, check_supported, find_fault
 from chaos.scenario.params import apply_params
 from chaos.scenario.results import Value
 from chaos.scenario.selectors import check_role, check_selector, in_namespace, job_selectors
@@ -259,6 +259,7 @@ class Step(Struct, frozen=True, forbid_unknown_fields=True, rename={"from_": "fr
     loss: str | None = None
     rate: str | None = None
     period: str | None = None
+    traffic: str | None = None
     offset: str | None = None
     drift: str | None = None
     after: str | None = None
@@ -282,8 +283,23 @@ class Step(Struct, frozen=True, forbid_unknown_fields=True, rename={"from_": "fr
 
     @property
     def selectors(self) -> list[str]:
-        """All node selectors that the step uses."""
+        """All selectors that the step uses."""
         return [each for each in (*self.groups, self.bridge, self.from_, self.to, self.target) if each is not None]
+
+    @property
+    def workloads_only(self) -> bool:
+        """Whether the fault acts on nothing but workloads. Agents have no control links to each other."""
+        parts = [part for selector in self.selectors for part in selector.split("+")]
+        among_selected = bool(self.groups or self.from_ or self.fault == "ring")
+        among_agents = among_selected and all(part.startswith("agent:") for part in parts)
+        return bool(job_selectors(parts)) or self.traffic == "workloads" or among_agents
+
+    @property
+    def backends(self) -> tuple[str, ...]:
+        """The backends that support the step."""
+        if self.fault is None:
+            return BACKENDS
+        return WORKLOAD_BACKENDS if self.workloads_only else FAULTS[self.fault].backends
 
 
 class Expect(Struct, frozen=True, forbid_unknown_fields=True):
@@ -323,9 +339,8 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def backends(self) -> list[str]:
         """The backends that support all of the scenario's faults, and its load."""
-        specs = [FAULTS[step.fault] for step in self.at if step.fault is not None]
         usable = [backend for backend in BACKENDS if backend != "sim" or not (self.load.http or self.system)]
-        return [backend for backend in usable if all(backend in spec.backends for spec in specs)]
+        return [backend for backend in usable if all(backend in step.backends for step in self.at)]
 
     def check_backend(self, backend: str) -> None:
         """Raise FaultUnsupported unless the backend can run the scenario."""
@@ -339,7 +354,7 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
                 "the sim backend does not support [system], because it runs no real programs",
                 hint="use --backend proxy or netns",
             )
-        check_supported((step.fault for step in self.at), backend)
+        check_steps_supported(self.at, backend)
 
     @property
     def side_names(self) -> list[str]:
@@ -503,6 +518,8 @@ def _check_load(load: Load, source: str) -> None:
         raise ScenarioInvalid(f"{source}: an available load cannot have on_disconnect = stop", hint="use replace")
     for side, selector in load.sides.items():
         check_selector(selector, f"{source}: load.sides.{side}")
+        if job_selectors([selector]):
+            raise ScenarioInvalid(f"{source}: load.sides.{side} must select replicas, not allocations")
     if len(load.read_files()) > (load.jobs or len(load.files)):
         raise ScenarioInvalid(f"{source}: load.jobs is less than the number of load.files", hint="omit load.jobs")
 
@@ -615,6 +632,37 @@ def check_fault(step: Step, where: str) -> None:
     step.amounts(where)
     for selector in step.selectors:
         check_selector(selector, where)
+    if step.workloads_only:
+        _check_workload_fault(step, where)
+
+
+def _check_workload_fault(step: Step, where: str) -> None:
+    spec = FAULTS[step.fault or ""]
+    if not spec.on_workloads:
+        hint = "the network faults, kill and pause can"
+        raise ScenarioInvalid(f"{where}: fault {spec.name} cannot act on allocations", hint=hint)
+    if step.traffic == "control":
+        hint = "control links connect replicas to each other and to agents; omit traffic"
+        raise ScenarioInvalid(f'{where}: traffic is "control", but the fault selects no control link', hint=hint)
+    if not job_selectors(step.selectors):
+        return
+    others = ("job:", "agent:", "rest") if spec.group == "network" else ("job:",)
+    for part in (part for selector in step.selectors for part in selector.split("+")):
+        if not part.startswith(others):
+            hint = "use two faults with the same t; a job's own leader is written job:NAME/leader"
+            raise ScenarioInvalid(f"{where}: fault {spec.name} cannot select both allocations and {part}", hint=hint)
+
+
+def check_steps_supported(steps: Iterable[Step], backend: str) -> None:
+    """Raise FaultUnsupported unless the backend supports these valid steps."""
+    unsupported = [step for step in steps if backend not in step.backends]
+    for step in unsupported:
+        if step.workloads_only:
+            raise FaultUnsupported(
+                f"the {backend} backend cannot apply {step.fault} to the workloads of {', '.join(step.selectors)}",
+                hint=f"simulated workloads run no programs; use --backend {' or '.join(WORKLOAD_BACKENDS)}",
+            )
+    check_supported((step.fault for step in unsupported), backend)
 
 
 def builtin_scenarios() -> list[Scenario]:

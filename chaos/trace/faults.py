@@ -5,6 +5,8 @@ Event fields:
 - ``id`` links a heal to its fault.
 - ``target`` is a comma-separated list of nodes, or ``a~b`` for a proxy's fault on a single link.
 - ``args.groups`` lists the sides of a partition.
+- ``args.traffic`` is ``workloads`` if a network fault left all control links alone.
+- ``args.touched``, on the heal of a fault on workloads, counts the packets or processes that the fault affected.
 - ``args.fault`` refines ``kind``. For example, a power loss has the kind ``kill``.
 - ``args.whole_ms`` and ``args.healing_ms``, on a scenario's heal, say how long the fault was fully in effect and how
   long healing took.
@@ -65,6 +67,8 @@ class FaultInterval(Struct, frozen=True):
 
     def separates(self, one: str, other: str) -> bool:
         """Return whether the fault definitely prevents round trips between two machines."""
+        if self.fault.mapping("args").get("traffic") == "workloads":
+            return False
         if self.kind in (*ISOLATION_FAULTS, "drop-inbound", "drop-outbound", *PROCESS_DOWN_FAULTS):
             return (one in self.nodes) != (other in self.nodes) or (one in self.nodes and self.kind in ISOLATION_FAULTS)
         if self.kind in PARTITION_FAULTS and len(self.sides) > 1:

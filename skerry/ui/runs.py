@@ -22,7 +22,6 @@ from typing import Any
 
 from chaos.errors import ScenarioInvalid
 from chaos.faults.parameters import parse_seconds
-from chaos.faults.registry import FAULTS
 from chaos.scenario.results import REPORT_FILE, RESULT_FILE, RunResult, list_runs, new_run_directory, read_result
 from chaos.scenario.schema import FILE_BYTES_MAX, Scenario, parse_scenario
 from raft.errors import SkerryError
@@ -130,7 +129,7 @@ def _read(file: Path) -> str:
 
 def _describe(scenario: Scenario) -> dict[str, Any]:
     faults = list(dict.fromkeys(step.fault for step in scenario.at if step.fault))
-    simulated = [name for name in faults if "proxy" not in FAULTS[name].backends]
+    simulated = list(dict.fromkeys(str(step.fault) for step in scenario.at if "proxy" not in step.backends))
     simulated += ["changed settings"] * bool(scenario.settings) + ["deliberate bugs"] * bool(scenario.breaks)
     real = "real programs" if scenario.system else "HTTP load" if scenario.load.http else ""
     return {

@@ -14,7 +14,7 @@ import click
 import msgspec
 
 from chaos.faults.parameters import PARAMETERS, parse_seconds
-from chaos.faults.registry import BACKENDS, FAULTS, check_supported, find_fault
+from chaos.faults.registry import BACKENDS, FAULTS, WORKLOAD_BACKENDS, FaultSpec, check_supported, find_fault
 from skerry.cli.common import (
     check_listener,
     directory_option,
@@ -29,6 +29,7 @@ from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from
 from skerry.errors import FAILED, OK, UNKNOWN, NoProcessControl, UsageError
 
 if TYPE_CHECKING:
+    from chaos.scenario.proof import Proof
     from chaos.scenario.results import RunResult
     from chaos.scenario.schema import Scenario
     from skerry.experiments.runs import Experiment, Overrides, Runner
@@ -333,7 +334,9 @@ def _print_summary(summary: dict[str, Any]) -> None:
 
 
 def _require_process_control(plan: Scenario) -> None:
-    process_faults = sorted({step.fault for step in plan.at if step.fault in PROCESS_FAULTS})
+    process_faults = sorted(
+        {step.fault for step in plan.at if step.fault in PROCESS_FAULTS and not step.workloads_only}
+    )
     if process_faults and not os.environ.get("SKERRY_SUPERVISORS"):
         raise NoProcessControl(
             f"{plan.name} needs {', '.join(process_faults)}, but the cluster's supervisors are not known",
@@ -409,18 +412,40 @@ def list_faults(fault: str | None, backend: str | None, output: str) -> int:
       skerry chaos faults
       skerry chaos faults delay
     """
-    if fault is not None:
-        check_supported([find_fault(fault).name], backend or "sim")
-    specs = [spec for spec in FAULTS.values() if fault in (None, spec.name) and backend in (None, *spec.backends)]
+    specs = list(FAULTS.values()) if fault is None else [find_fault(fault)]
+    specs = [spec for spec in specs if backend in (None, *spec.backends, *_workload_backends(spec))]
+    if fault is not None and not specs:
+        check_supported([fault], backend or "sim")
     if output == "json":
-        fields = ("name", "group", "description", "parameters", "required", "backends", "acts_on", "example")
+        fields = (
+            "name",
+            "group",
+            "description",
+            "parameters",
+            "required",
+            "backends",
+            "on_workloads",
+            "acts_on",
+            "example",
+        )
         print_json({"faults": [{name: getattr(spec, name) for name in fields} for spec in specs]})
     elif fault is None:
-        rows = [(spec.name, spec.group, ",".join(spec.backends), spec.description) for spec in specs]
-        print_table(("fault", "group", "backends", "effect"), rows)
+        rows = [
+            (
+                spec.name,
+                spec.group,
+                ",".join(spec.backends),
+                ",".join(_workload_backends(spec)) or "-",
+                spec.description,
+            )
+            for spec in specs
+        ]
+        print_table(("fault", "group", "on nodes", "on workloads", "effect"), rows)
     else:
         (spec,) = specs
         print(f"{spec.name}: {spec.description}\nBackends: {', '.join(spec.backends)}")
+        if spec.on_workloads:
+            print(f"On workloads, with selectors such as job:NAME/0: {', '.join(WORKLOAD_BACKENDS)}")
         print(f"Parameters: {spec.synopsis() or 'none'}")
         for name in spec.parameters:
             print(f"  {name:8} {PARAMETERS[name].description}")
@@ -428,10 +453,16 @@ def list_faults(fault: str | None, backend: str | None, output: str) -> int:
     return OK
 
 
+def _workload_backends(spec: FaultSpec) -> tuple[str, ...]:
+    return WORKLOAD_BACKENDS if spec.on_workloads else ()
+
+
 def fault_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add an option for each fault parameter. Those that only simulated faults take are hidden."""
     live = {name for spec in FAULTS.values() if spec.backends != ("sim",) for name in spec.parameters}
     for name, parameter in reversed(PARAMETERS.items()):
+        if name == "role":  # only the simulator's add-member takes it, and --role defines a probe
+            continue
         command = click.option(
             *(("--group", "--groups", name) if name == "groups" else (f"--{name}",)),
             multiple=name == "groups",
@@ -446,12 +477,20 @@ def fault_options(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.argument("fault")
 @click.option("--for", "duration", default="30s", show_default=True, metavar="DURATION", help="How long it lasts.")
 @fault_options
+@click.option(
+    "--role",
+    "roles",
+    multiple=True,
+    metavar="NAME=COMMAND",
+    help="Define job:JOB/NAME as the allocations in which this shell command exits with 0. Repeatable.",
+)
 @remote_options
 @directory_option
 @output_option
 def inject(
     fault: str,
     duration: str,
+    roles: tuple[str, ...],
     address: str | None,
     token: str | None,
     chaos_api: str | None,
@@ -466,12 +505,18 @@ def inject(
       skerry chaos inject isolate --target leader --for 10s
       skerry chaos inject partition --group minority --group 'rest+agent:*'
       skerry chaos inject delay --from leader --to followers --latency 200ms
+      skerry chaos inject partition --group job:etcd/0 --group rest
+      skerry chaos inject kill --target job:redis/primary --role 'primary=redis-cli role | grep -q master'
 
     `skerry chaos faults --backend proxy` lists the faults. A selector is leader, follower, followers, replicas,
-    minority, majority, rest, replica:ID, agent:ID or agent:*, or several of them joined by +.
+    minority, majority, rest, replica:ID, agent:ID or agent:*, or several of them joined by +. Allocations are
+    job:NAME, job:NAME/INDEX, job:NAME/ROLE, job:NAME/any, job:NAME/minority or job:NAME@NODE.
+
+    Exits with 6 if a fault on workloads touched no packet or process, or was not in place throughout.
     """
     from chaos.backends.live import hold_fault
-    from chaos.scenario.schema import Step, check_fault
+    from chaos.scenario.schema import Step, check_fault, check_steps_supported
+    from chaos.scenario.selectors import check_role
     from skerry.dev.control import DevCluster
     from skerry.experiments.runs import run_with_cleanup
 
@@ -480,24 +525,30 @@ def inject(
         raise UsageError("--for must be longer than zero")
     home = (directory or Path(DEV_DIRECTORY)).absolute()
     info = read_cluster_info(home) if address is None else None
-    check_supported([fault], "netns" if info and info.get("netns") else "proxy")
+    check_steps_supported([step], "netns" if info and info.get("netns") else "proxy")
     check_fault(step, "chaos inject")
+    probes = _assignments("--role", roles)
+    for role, command in probes.items():
+        check_role(role, "--role")
+        if not command.strip():  # the shell would exit with 0, and so give every allocation the role
+            raise UsageError(f"--role {role} has no command", hint=f"write --role {role}=COMMAND")
     if address is None and info is None:
         raise UsageError(f"no cluster runs in {home}", hint="start one with `skerry dev`, or pass --dir or --address")
 
-    async def hold(remote_trace: Path) -> str:
+    async def hold(remote_trace: Path) -> Proof:
         cluster = (
             DevCluster(info)
             if info
             else await _remote_cluster(address or "", token, chaos_api, remote_trace, degraded=True)
         )
-        return await hold_fault(cluster, step, duration_s, progress)
+        return await hold_fault(cluster, step, duration_s, probes, progress)
 
     with tempfile.TemporaryDirectory(prefix="skerry-inject-") as scratch:
-        description = run_with_cleanup(hold(Path(scratch)), progress)
+        proof = run_with_cleanup(hold(Path(scratch)), progress)
     if output == "json":
-        print_json({"ok": True, "fault": fault, "description": description, "duration_s": duration_s})
-    return OK
+        result = {"ok": not proof.problem, "fault": fault, "description": proof.description, "duration_s": duration_s}
+        print_json(result | {"touched": proof.counts, "problem": proof.problem, "notes": proof.notes})
+    return UNKNOWN if proof.problem else OK
 
 
 @chaos.command()
@@ -507,7 +558,8 @@ def inject(
 def heal(address: str | None, token: str | None, chaos_api: str | None, directory: Path | None, output: str) -> int:
     """Remove all faults.
 
-    Deletes the proxy's network faults (toxics), resumes paused processes and restarts killed ones.
+    Deletes the proxy's network faults (toxics), resumes paused processes, restarts killed ones, and ends all faults
+    on workloads.
 
     For a remote cluster (--chaos-api), SKERRY_SUPERVISORS lists the processes as NAME=HOST:PORT,... The Compose
     cluster sets it.

@@ -67,8 +67,8 @@ def test_unsupported_fault_names_the_backends_that_have_it():
 def test_faults_command_filters_by_backend_and_prints_an_example(capsys):
     assert run(["chaos", "faults", "--backend", "proxy", "-o", "json"]) == 0
     names = {each["name"] for each in json.loads(capsys.readouterr().out)["faults"]}
-    assert "delay" in names
-    assert "loss" not in names
+    assert {"delay", "loss"} <= names  # loss only between workloads
+    assert "power" not in names
     assert run(["chaos", "faults", "flap"]) == 0
     assert 'period = "500ms"' in capsys.readouterr().out
 

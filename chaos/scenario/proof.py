@@ -1,0 +1,98 @@
+"""Decide from the agents' counters whether a fault on workloads really happened.
+
+A system that survives a partition which dropped no packet has shown nothing. A fault that also cuts control links is
+judged more leniently: it tests Skerry itself, and its nodes' workloads often send nothing to each other.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Final
+
+from chaos.backends.protocols import Allocation, Evidence
+from chaos.scenario.resolution import ResolvedFault
+
+LINES_MAX: Final = 12
+
+
+class Proof:
+    """What one fault did to workloads, summed over the periods of a fault that repeats.
+
+    Args:
+        fault: The fault.
+        has_system: The run tests a user's system, so a lapse matters even if no packet was counted.
+
+    Attributes:
+        counts: The affected packets of each link, or processes of each allocation.
+        unreachable: Why the backend cannot reach the workloads of a fault on nodes.
+        failure: Why the agents did not apply a fault on nodes to their workloads.
+        healed: The fault has ended, so the counts are final.
+    """
+
+    def __init__(self, fault: ResolvedFault, has_system: bool) -> None:
+        self.description = fault.description
+        self.counts: Counter[str] = Counter()
+        self.unreachable = ""
+        self.failure = ""
+        self.healed = False
+        self._fault = fault
+        self._has_system = has_system
+        self._lapsed: set[str] = set()
+        self._on_host: set[str] = set()
+
+    def add(self, evidence: Evidence) -> None:
+        """Add the evidence of one heal."""
+        for key, count in evidence.touched.items():
+            self.counts[key if isinstance(key, str) else " -> ".join(key)] += count
+        self._lapsed.update(evidence.lapsed)
+
+    def observe(self, allocations: Iterable[Allocation]) -> None:
+        """Record the allocations on the fault's nodes that escape the fault by using the host's network."""
+        nodes = {end for pair in self._fault.workload_links for end in pair}
+        for allocation in allocations:
+            if allocation.node in nodes and allocation.state == "running" and not allocation.address:
+                self._on_host.add(allocation.id)
+
+    @property
+    def touched(self) -> int:
+        """The number of packets or processes affected."""
+        return self.counts.total()
+
+    @property
+    def problem(self) -> str:
+        """Why the healed fault proves nothing, or ""."""
+        if not self.healed:
+            return ""
+        if self._lapse and (self._fault.workloads_only or self._has_system or self.touched):
+            return self._lapse
+        if not self._fault.workloads_only or self.touched:
+            return ""
+        cause = "no packet was sent on its links" if self._fault.effect else "no process was running"
+        return f"{self.description} touched nothing: {cause}"
+
+    @property
+    def notes(self) -> list[str]:
+        """What the fault did not reach, apart from `problem`."""
+        notes = [self._lapse] if self._lapse and not self.problem else []
+        if self.unreachable:
+            notes.append(f"traffic between workloads was not affected: {self.unreachable}")
+        if self._on_host:
+            more = f" and {len(self._on_host) - 1} more" if len(self._on_host) > 1 else ""
+            notes.append(f"workloads on the host's network were not affected: {min(self._on_host)}{more}")
+        return notes
+
+    def describe(self) -> list[str]:
+        """Return the counts, notes and problem as lines for a terminal."""
+        unit = "packets between workloads" if self._fault.effect else "processes"
+        counts = (+self.counts).most_common(LINES_MAX)
+        lines = [f"touched: {self.touched} {unit}"] if counts else []
+        lines += [f"  {name}: {count}" for name, count in counts]
+        return [*lines, *(f"note: {note}" for note in self.notes), *filter(None, [self.problem])]
+
+    @property
+    def _lapse(self) -> str:
+        if self.failure:
+            return f"{self.description} was not applied to workloads: {self.failure}"
+        nodes = ", ".join(sorted(self._lapsed))
+        return f"{self.description} was not in place throughout for the workloads of {nodes}" if nodes else ""

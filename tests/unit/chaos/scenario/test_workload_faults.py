@@ -1,0 +1,306 @@
+"""Faults on allocations: their selectors, their links, role probes, and the proof that a fault took effect."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from chaos.backends.links import LinkMatrix
+from chaos.backends.protocols import Allocation, Backend, Completed, Evidence, NoResponse
+from chaos.errors import ChaosError, FaultUnsupported, ScenarioInvalid, SelectorUnresolved
+from chaos.scenario import members
+from chaos.scenario.members import MemberWatcher
+from chaos.scenario.nemesis import Nemesis
+from chaos.scenario.schema import ScheduledFault, Step, check_fault, check_steps_supported
+from chaos.scenario.selectors import Roles
+
+AGENTS = ("a1", "a2", "a3")
+E0, E1, E2 = ETCD = tuple(f"default/etcd.{index}" for index in range(3))
+WEB = "shop/web.0"
+
+
+class FakeWorkloads:
+    """Three allocations of etcd, one for each node, and a web server on a1. Every fault touches `packets`."""
+
+    def __init__(self):
+        self.listed = [Allocation(id, AGENTS[n % 3], 1, f"10.0.0.{n}", "running") for n, id in enumerate((*ETCD, WEB))]
+        self.leader = E1
+        self.packets, self.lapsed, self.error = 5, (), None
+        self.faults, self.injected = {}, []
+        self.probing = self.probing_max = 0
+        self.gate = None
+
+    async def allocations(self):
+        return list(self.listed)
+
+    async def impair(self, fault, pairs, effect):
+        await self.kill(fault, pairs)
+
+    async def kill(self, fault, allocations):
+        if self.error:
+            raise self.error
+        self.faults[fault] = allocations
+        self.injected.append(set(allocations))
+
+    pause = kill
+
+    async def heal(self, fault):
+        return Evidence(dict.fromkeys(self.faults.pop(fault, ()), self.packets), self.lapsed)
+
+    async def run(self, allocation, command, timeout_s):
+        code, gate = int(allocation != self.leader), self.gate
+        self.probing += 1
+        self.probing_max = max(self.probing, self.probing_max)
+        await (gate.wait() if gate else asyncio.sleep(0))
+        self.probing -= 1
+        if command[-1] == "hang":
+            raise NoResponse("timeout")
+        return Completed(127, b"", b"typo: not found\n") if command[-1] == "typo" else Completed(code, b"", b"")
+
+
+class Harness:
+    """A nemesis on fake workloads and fake control links."""
+
+    def __init__(self, *, jobs=(), probe="is-leader", reachable=True, seed=1):
+        self.workloads, self.events, self.control = FakeWorkloads(), [], []
+        links = SimpleNamespace(matrix=self._matrix, impair=self._impair, heal=lambda _: asyncio.sleep(0))
+        workloads = self.workloads if reachable else None
+        backend = Backend("proxy", None, links, None, self, workloads=workloads, workloads_unavailable="no root")
+        self.watcher = MemberWatcher(self.workloads, jobs, {"leader": probe}, self, "r") if probe else None
+        self.nemesis = Nemesis(backend, self, Random(seed), "r", self.watcher if reachable else None)
+
+    async def known_roles(self, refresh_leader):
+        return Roles("n1", ("n1",), AGENTS)
+
+    async def _matrix(self):
+        return LinkMatrix((agent, "n1") for agent in AGENTS)
+
+    async def _impair(self, fault, pairs, effect):
+        self.control += pairs
+
+    def emit(self, event, /, **fields):
+        self.events.append((event, fields))
+
+    def traced(self, kind):
+        return [fields for event, fields in self.events if event == kind]
+
+    async def apply(self, fault, hold_s=0, **fields):
+        """Inject and heal a fault, and return its links or allocations."""
+        try:
+            await self.nemesis.inject(ScheduledFault("f", step(fault, **fields), 0, 1))
+            await asyncio.sleep(hold_s)
+        finally:
+            assert await self.nemesis.heal_all() == []
+        assert not self.workloads.faults
+        return self.workloads.injected[-1] if self.workloads.injected else set()
+
+
+def step(fault, **fields):
+    return msgspec.convert({"t": "0s", "fault": fault, **fields}, Step)
+
+
+def both(left, right):
+    return {pair for a in left for b in right for pair in ((a, b), (b, a))}
+
+
+@pytest.fixture(autouse=True)
+def _short_waits(monkeypatch):
+    monkeypatch.setattr(members, "MATCH_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(members, "RETRY_S", 0.001)
+
+
+@pytest.mark.parametrize(
+    ("fault", "fields", "expected"),
+    [
+        ("partition", {"groups": ["job:etcd/leader", "rest"]}, both([E1], [E0, E2, WEB])),
+        ("partition", {"groups": ["job:etcd@a3", "job:shop:web"]}, both([E2], [WEB])),
+        ("partition", {"groups": ["job:etcd/1+agent:a1", "rest"]}, both([E1, "a1"], [E2])),
+        ("partition", {"groups": ["agent:a1", "agent:a2+agent:a3"]}, both(["a1"], ["a2", "a3"])),
+        ("one-way-partition", {"groups": ["job:etcd/0", "job:etcd/1"]}, {(E0, E1)}),
+        ("bridge", {"groups": ["job:etcd/0", "rest"], "bridge": "job:etcd/1"}, both([E0], [E2, WEB])),
+        ("ring", {"target": "job:etcd+job:shop:web"}, both([E0], [E2]) | both([E1], [WEB])),
+        ("cut", {"from": "rest", "to": "job:etcd"}, {(WEB, id) for id in ETCD}),
+        ("isolate", {"target": "job:etcd/0"}, both([E0], AGENTS)),
+        ("isolate", {"target": "agent:a1", "traffic": "workloads"}, both(["a1"], ["a2", "a3"])),
+        ("drop-inbound", {"target": "job:etcd/0"}, {(agent, E0) for agent in AGENTS}),
+        ("drop-outbound", {"target": "job:etcd/0"}, {(E0, agent) for agent in AGENTS}),
+        ("loss", {"from": "job:etcd/0", "to": "job:etcd", "loss": "5%"}, {(E0, E1), (E0, E2)}),
+        ("delay", {"target": "job:etcd/0", "latency": "1s"}, both([E0], AGENTS)),
+        ("kill", {"target": "job:etcd/leader"}, {E1}),
+        ("pause", {"target": "job:etcd"}, set(ETCD)),
+    ],
+)
+async def test_fault_affects_the_selected_workloads_and_no_control_link(fault, fields, expected):
+    harness = Harness()
+    assert await harness.apply(fault, **fields) == expected
+    assert harness.control == harness.nemesis.unproven == harness.nemesis.notes == []
+    assert [event["id"] for event in harness.traced("fault")] == [event["id"] for event in harness.traced("heal")]
+    assert sum(event["args"]["touched"] for event in harness.traced("heal")) == 5 * len(expected)
+
+
+async def test_rest_stays_within_the_system_under_test():
+    assert await Harness(jobs=["etcd"]).apply("partition", groups=["job:etcd/0", "rest"]) == both([E0], [E1, E2])
+
+
+async def test_nemesis_without_a_watcher_resolves_jobs_but_no_roles():
+    assert await Harness(probe=None).apply("kill", target="job:etcd/2") == {E2}
+    with pytest.raises(SelectorUnresolved, match="no probe detects the role 'leader'"):
+        await Harness(probe=None).nemesis.check([ScheduledFault("f", step("kill", target="job:etcd/leader"), 0, 1)])
+
+
+async def test_seed_chooses_an_allocation_that_the_fault_does_not_name():
+    async def chosen(seed):
+        [(source, _)] = await Harness(seed=seed).apply("one-way-partition", groups=["job:etcd/any", "job:etcd/leader"])
+        return source
+
+    choices = [await chosen(seed) for seed in range(12)]
+    assert set(choices) == {E0, E2}
+    assert choices == [await chosen(seed) for seed in range(12)]
+    assert len(await Harness().apply("kill", target="job:etcd/minority")) == 1
+    with pytest.raises(SelectorUnresolved, match="too few"):
+        await Harness().apply("kill", target="job:shop:web/minority")
+
+
+async def test_fault_on_an_agent_includes_its_workloads_unless_limited_to_control_links():
+    harness = Harness()
+    assert await harness.apply("isolate", target="agent:a1") == both(["a1"], ["a2", "a3"])
+    args = harness.traced("fault")[0]["args"]
+    assert (args["links"], args["workload_links"]) == (["a1~n1", "n1~a1"], ["a1~a2", "a1~a3", "a2~a1", "a3~a1"])
+    harness = Harness()
+    assert await harness.apply("isolate", target="agent:a1", traffic="control") == set()
+    assert set(harness.control) == both(["a1"], ["n1"])
+
+
+@pytest.mark.parametrize(
+    ("fault", "target", "jobs", "outcome", "problem", "note"),
+    [
+        ("isolate", "job:etcd/0", (), {"packets": 0}, "touched nothing: no packet", ""),
+        ("kill", "job:etcd/0", (), {"packets": 0}, "touched nothing: no process", ""),
+        ("isolate", "job:etcd/0", (), {"lapsed": ("a2",)}, "not in place throughout for the workloads of a2", ""),
+        ("isolate", "agent:a1", (), {"packets": 0}, "", ""),
+        ("isolate", "agent:a1", (), {"packets": 0, "lapsed": ("a1",)}, "", "not in place"),
+        ("isolate", "agent:a1", (), {"lapsed": ("a1",)}, "not in place", ""),
+        ("isolate", "agent:a1", ("etcd",), {"packets": 0, "lapsed": ("a1",)}, "not in place", ""),
+        ("isolate", "agent:a1", (), {"error": ChaosError("a1 is down")}, "", "a1 is down"),
+        ("isolate", "agent:a1", ("etcd",), {"error": ChaosError("a1 is down")}, "a1 is down", ""),
+    ],
+)
+async def test_fault_that_touched_nothing_or_lapsed_is_unproven(fault, target, jobs, outcome, problem, note):
+    harness = Harness(jobs=jobs)
+    vars(harness.workloads).update(outcome)
+    await harness.apply(fault, target=target)
+    for expected, reported in ((problem, harness.nemesis.unproven), (note, harness.nemesis.notes)):
+        assert [expected in text for text in reported] == [True] * bool(expected)
+
+
+async def test_flap_is_proven_by_any_of_its_cuts():
+    harness = Harness()
+    flapping = asyncio.create_task(harness.apply("flap", 0.3, groups=["job:etcd/0", "job:etcd/1"], period="50ms"))
+    while not harness.traced("heal"):  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    harness.workloads.packets = 0
+    await flapping
+    assert [event["args"]["touched"] for event in harness.traced("heal")][:2] == [10, 0]
+    assert harness.nemesis.unproven == []
+
+
+async def test_unreachable_workloads_are_an_error_or_for_a_fault_on_nodes_a_note():
+    with pytest.raises(FaultUnsupported, match="job:etcd/0: no root"):
+        await Harness(reachable=False).apply("isolate", target="job:etcd/0")
+    harness = Harness(reachable=False)
+    await harness.apply("isolate", target="agent:a1")
+    assert harness.nemesis.notes == ["traffic between workloads was not affected: no root"]
+    assert "workload_links" not in harness.traced("fault")[0]["args"]
+
+
+async def test_host_network_is_an_error_or_for_a_fault_on_nodes_a_note():
+    harness = Harness()
+    harness.workloads.listed[0] = replace(harness.workloads.listed[0], address="")
+    with pytest.raises(SelectorUnresolved, match="uses the host's network"):
+        await harness.apply("isolate", target="job:etcd/0")
+    assert await harness.apply("kill", target="job:etcd/0") == {E0}
+    await harness.apply("isolate", target="agent:a1")
+    assert harness.nemesis.notes == [f"workloads on the host's network were not affected: {E0}"]
+
+
+async def test_roles_are_probed_afresh_and_a_fault_waits_for_an_election():
+    harness = Harness(jobs=["etcd"])
+    await harness.watcher.refresh()
+    assert [member.id for member in harness.watcher.select("job:etcd/leader")] == [E1]
+    harness.workloads.leader = None
+    asyncio.get_running_loop().call_later(0.02, setattr, harness.workloads, "leader", E2)
+    assert await harness.apply("kill", target="job:etcd/leader") == {E2}
+    changes = [(event["allocation"], event["roles"]) for event in harness.traced("member")]
+    assert changes == [(E0, []), (E1, ["leader"]), (E2, []), (E1, []), (E2, ["leader"])]
+
+
+@pytest.mark.parametrize(
+    ("probe", "target", "words"),
+    [
+        ("typo", "job:etcd/leader", "exited with 127 .*typo: not found"),
+        ("hang", "job:etcd/leader", "probe failed: timeout"),
+        ("is-leader", "job:etdc", "no node runs the job default/etdc"),
+        ("is-leader", "job:etcd/7", "etcd.0 is running on a1"),
+    ],
+)
+async def test_selector_without_a_match_says_why(probe, target, words):
+    with pytest.raises(SelectorUnresolved, match=f"matched no allocation.*{words}"):
+        await Harness(probe=probe).apply("kill", target=target)
+
+
+async def test_slow_probe_does_not_overwrite_a_newer_answer():
+    harness = Harness(jobs=["etcd"])
+    gate = harness.workloads.gate = asyncio.Event()
+    slow = asyncio.create_task(harness.watcher.refresh())
+    await asyncio.sleep(0.01)
+    harness.workloads.gate, harness.workloads.leader = None, E0
+    await harness.watcher.refresh()
+    gate.set()
+    await slow
+    assert [member.id for member in harness.watcher.select("job:etcd/leader")] == [E0]
+
+
+async def test_restarted_allocation_has_no_role_until_it_is_probed():
+    harness = Harness(jobs=["etcd"])
+    await harness.watcher.refresh()
+    harness.workloads.listed[1] = replace(harness.workloads.listed[1], attempt=2)
+    await harness.watcher.refresh(probe=False)
+    assert [member.roles for member in harness.watcher.members] == [(), (), ()]
+
+
+async def test_probes_have_bounded_concurrency():
+    harness = Harness(jobs=["big"])
+    harness.workloads.listed = [Allocation(f"default/big.{n}", "a1", 1, "10.0.0.1", "running") for n in range(50)]
+    await harness.watcher.refresh()
+    assert harness.workloads.probing_max == members.PROBES_CONCURRENT_MAX
+
+
+@pytest.mark.parametrize(
+    ("fault", "fields", "words"),
+    [
+        ("kill", {"target": "job:"}, "not a valid selector"),
+        ("kill", {"target": "job:etcd/0/1"}, "not a valid selector"),
+        ("kill", {"target": "job:etcd/0+agent:a1"}, "both allocations and agent:a1"),
+        ("partition", {"groups": ["leader", "job:etcd"]}, "both allocations and leader"),
+        ("power-agent", {"target": "job:etcd"}, "cannot act on allocations"),
+        ("isolate", {"target": "job:etcd", "traffic": "control"}, "selects no control link"),
+        ("isolate", {"target": "agent:a1", "traffic": "all"}, "neither control nor workloads"),
+    ],
+)
+def test_invalid_fault_on_allocations_is_rejected(fault, fields, words):
+    with pytest.raises(ScenarioInvalid, match=words):
+        check_fault(step(fault, **fields), "here")
+
+
+def test_backend_support_depends_on_the_selectors():
+    check_steps_supported([step("loss", target="job:etcd", loss="1%")], "proxy")
+    check_steps_supported([step("delay", to="agent:1", latency="1s", **{"from": "agent:2"})], "netns")
+    with pytest.raises(FaultUnsupported, match="proxy backend does not support loss"):
+        check_steps_supported([step("loss", target="agent:1", loss="1%")], "proxy")
+    with pytest.raises(FaultUnsupported, match="sim backend cannot apply kill to the workloads of job:etcd"):
+        check_steps_supported([step("kill", target="job:etcd")], "sim")
