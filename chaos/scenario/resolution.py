@@ -123,7 +123,9 @@ def _resolve(fault: ScheduledFault, roles: Roles, matrix: LinkMatrix, rng: Rando
         )
     links, between_workloads = _links(step, groups, roles, matrix)
     if not links and not between_workloads:
-        hint = "a ring needs at least four members" if spec.name == "ring" else "select both ends of a link"
+        hint = "the cluster has nothing on the other side"
+        if spec.name == "ring":
+            hint = "a ring needs at least four replicas, agents or allocations"
         raise SelectorUnresolved(f"{description} affects no link", hint=hint)
     effect, period_ms = link_fault(step), amounts.get("period", 0)
     traced_links = between_workloads if roles.members else links
