@@ -31,6 +31,8 @@ QUEUE_CHAIN: Final = "enqueue"
 RENEWAL_ADDRESS: Final = ("127.0.0.1", 9)
 ROUTES_MAX: Final = 4096
 """For each fault on each node. A packet is compared with the routes one by one."""
+_HELD_MARK: Final = 0x20
+"""Prevents a second delay. A queued packet passes its chain again if another table is added in the meantime."""
 _LOSS_STEPS: Final = 1_000_000
 _PHASES: Final = {
     "count_blocked": "forwarded",
@@ -121,6 +123,7 @@ def render(table: str, faults: Sequence[tuple[ActiveFault, list[Route]]], healed
     chains: dict[str, list[str]] = {name: [] for name in (*_BASE_CHAINS, "delays")}
     lines = [f"add table ip {table}", f"add chain ip {table} {QUEUE_CHAIN}"]
     lines += (f"add chain ip {table} {name} {{ type filter hook {hook}; }}" for name, hook in _BASE_CHAINS.items())
+    chains["delays"].append(f"meta mark & {_HELD_MARK} != 0 return")
     for phase, caller in _PHASES.items():
         for active, _ in faults:
             chains[f"{phase}_{active.token}"] = []
@@ -171,4 +174,4 @@ def _rules(active: ActiveFault, route: Route) -> Iterator[tuple[str, str]]:
         yield "lose", f"{match} return"
     if effect.holds_packets and route.source.is_local:
         yield "count_held", f"{match} {count} return"
-        yield "hold", f"{match} jump {QUEUE_CHAIN}"
+        yield "hold", f"{match} meta mark set meta mark | {_HELD_MARK} jump {QUEUE_CHAIN}"

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
 import secrets
 import socket
 from pathlib import Path
 from typing import Final
 
 from agents.faults import packet_rules
+from agents.faults.netfilter import ShaperProcess, read_counters
 from agents.faults.packet_rules import ROUTES_MAX, ActiveFault, Route, find_routes
 from agents.faults.protocol import Link, NetworkFault
 from agents.faults.shaper import Rule
-from agents.faults.shaper_process import ShaperProcess
 from agents.hooks import Launch, NodeFault
 from agents.network import host
 from agents.network.manager import NodeNetwork
@@ -134,9 +133,13 @@ class PacketFaults:
                 damaged.lapse = "another program removed its firewall rules"
 
     async def _read_counters(self, active: ActiveFault) -> dict[Link, int]:
-        listing = await host.run("nft", "list", "counters", "table", "ip", firewall.fault_table(self._bridge))
-        packets = dict(re.findall(r"counter (\w+) \{\s*packets (\d+)", listing))
-        return {link: int(packets[name]) for link, name in active.counters.items() if name in packets}
+        try:
+            packets = await asyncio.to_thread(
+                read_counters, firewall.fault_table(self._bridge), tuple(active.counters.values())
+            )
+        except FileNotFoundError:
+            raise OSError("the fault was interrupted: its firewall rules are gone") from None
+        return dict(zip(active.counters, packets, strict=True))
 
     async def _heal(self, *fault_ids: str) -> None:
         self._healed += map(self._faults.pop, fault_ids)

@@ -39,7 +39,7 @@ IP_HEADER: Final = struct.Struct("!2xH8xII")
 _PACKET, _VERDICT = 0x300, 0x301
 _PACKET_HEADER, _VERDICT_HEADER, _PAYLOAD = 1, 2, 10
 _DROP, _ACCEPT = 0, 1
-_HEADERS_BYTES: Final = 20
+HEADERS_BYTES: Final = 20
 
 
 class Rule(NamedTuple):
@@ -152,7 +152,7 @@ class Shaper:
 
 def message(kind: int, resource: int, body: bytes = b"", flags: int = 0) -> bytes:
     """Encode a netfilter request for the IPv4 family."""
-    header = struct.pack("=IHH8xBx", _HEADERS_BYTES + len(body), kind, 1 | flags, socket.AF_INET)
+    header = struct.pack("=IHH8xBx", HEADERS_BYTES + len(body), kind, 1 | flags, socket.AF_INET)
     return header + resource.to_bytes(2) + body
 
 
@@ -162,7 +162,7 @@ def _receive(queue: socket.socket, shaper: Shaper) -> None:
             data = queue.recv(4096, socket.MSG_DONTWAIT)
             # Anything else is an error about a packet that the kernel dropped when its interface went away.
             if int.from_bytes(data[4:6], sys.byteorder) == _PACKET:
-                fields = dict(attributes(data[_HEADERS_BYTES:]))
+                fields = dict(attributes(data[HEADERS_BYTES:]))
                 size, source, target = IP_HEADER.unpack_from(fields[_PAYLOAD])
                 shaper.add(int.from_bytes(fields[_PACKET_HEADER][:4]), size, source, target, time.monotonic())
 

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import pytest
 
-from agents.faults import PacketFaults, shaper_process
+from agents.faults import PacketFaults, netfilter
 from agents.faults.protocol import Effect, Link, NetworkFault
 from agents.hooks import Launch
 from agents.network import host
@@ -185,7 +185,7 @@ def send(
     """Send numbered datagrams in a new flow. The kernel notes when they arrive, so a busy test does not add delay."""
     with source.socket(socket.SOCK_DGRAM) as sender, target.socket(socket.SOCK_DGRAM, PORT) as receiver:
         receiver.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
-        receiver.setsockopt(socket.SOL_SOCKET, shaper_process._SO_RCVBUFFORCE, 32 << 20)
+        receiver.setsockopt(socket.SOL_SOCKET, netfilter._SO_RCVBUFFORCE, 32 << 20)
         for number in range(count):
             sender.sendto(struct.pack("qq", number, time.time_ns()), (via or target.address, PORT))
             time.sleep(gap_s)
@@ -334,6 +334,18 @@ def test_overlapping_faults_combine_and_heal_independently(world: World) -> None
 
 
 @separate_layout
+def test_packet_is_held_once_although_another_node_adds_its_table_meanwhile(world: World) -> None:
+    world.put("delay", Effect(latency_ms=300), (CLIENT, NEAR))
+    receiver = world.near.socket(socket.SOCK_DGRAM, PORT)
+    world.client.socket(socket.SOCK_DGRAM).sendto(b"held", (world.near.address, PORT))
+    chain = "chain ip other first { type filter hook postrouting priority 0; }"
+    world.nodes[0].shell(f"nft 'add table ip other; add {chain}'")
+    assert receiver.recv(9) == b"held"
+    world.nodes[0].shell("nft delete table ip other")
+    assert world.heal("delay") == {(CLIENT, NEAR): 1}
+
+
+@separate_layout
 def test_heal_releases_held_packets(world: World) -> None:
     world.put("delay", Effect(latency_ms=60_000), (CLIENT, FAR))
     receiver = world.far.socket(socket.SOCK_DGRAM, PORT)
@@ -403,6 +415,9 @@ def test_damage_is_reported_and_repaired(world: World) -> None:
         with pytest.raises(OSError, match=message):
             world.put("delay", Effect(latency_ms=50), (CLIENT, NEAR))
         assert delay_ms(world.client, world.near) >= 50
+    damage()
+    with pytest.raises(OSError, match="its firewall rules are gone"):
+        world.heal("delay")
 
 
 @separate_layout
@@ -411,7 +426,7 @@ def test_fault_that_cannot_be_applied_is_an_error(world: World, monkeypatch: pyt
     for address in ("10.200.2.2; flush ruleset", HERE, "0.0.0.0/0"):
         with pytest.raises(ValueError, match=address):
             node.call(node.faults.put("cut", NetworkFault(((CLIENT, FAR),), CUT, {FAR: address}), 1000))
-    monkeypatch.setattr(shaper_process, "_NEW_RULE", 0xAFF)  # as in a kernel that lacks the target
+    monkeypatch.setattr(netfilter, "_NEW_RULE", 0xAFF)  # as in a kernel that lacks the target
     with pytest.raises(OSError, match="load the kernel modules nft_compat and xt_NFQUEUE"):
         world.put("delay", Effect(latency_ms=50), (CLIENT, NEAR))
     assert world.leftovers() == []

@@ -1,4 +1,4 @@
-"""Connect a chain to an NFQUEUE, and run the process that serves the queue (`agents.faults.shaper`).
+"""What network faults need beyond the nft program: an NFQUEUE with its process (`shaper`), and cheap counters.
 
 Kernels that lack nftables' ``queue`` statement often have the NFQUEUE target of iptables, which nftables can call. nft
 has no syntax for that, and iptables-nft writes only to the host's shared tables, where a rule would be left behind. The
@@ -14,6 +14,7 @@ import random
 import socket
 import struct
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -21,7 +22,7 @@ import msgspec
 
 from agents.faults import shaper
 from agents.faults.shaper import message
-from agents.sandboxer.linux.netlink import attribute
+from agents.sandboxer.linux.netlink import attribute, attributes
 
 HELD_PACKETS_MAX: Final = 16_384
 """The kernel drops further packets. Letting them pass would reorder them and hide the fault."""
@@ -34,6 +35,7 @@ _ACK, _CREATE, _NESTED = 0x4, 0x400, 0x8000
 _BATCH_BEGIN, _BATCH_END, _NFTABLES, _NEW_RULE, _DELETE_RULE, _CONFIGURE_QUEUE = 16, 17, 10, 0xA06, 0xA08, 0x302
 _COMMAND, _PARAMETERS, _LENGTH_MAX, _BIND, _COPY_PACKET, _BYPASS = 1, 2, 3, 1, 2, 1
 _TABLE, _CHAIN, _EXPRESSIONS, _ELEMENT, _NAME, _DATA, _REVISION, _OPTIONS = 1, 2, 4, 1, 1, 2, 2, 3
+_GET_OBJECT, _OBJECT_NAME, _OBJECT_TYPE, _OBJECT_DATA, _COUNTER, _PACKETS, _ERROR = 0xA13, 2, 3, 4, 1, 2, 2
 
 
 class ShaperProcess:
@@ -104,16 +106,31 @@ class ShaperProcess:
         await self._process.communicate()
 
 
+def read_counters(table: str, names: Iterable[str]) -> list[int]:
+    """Return the packets of named counters. nft would first read every table of the machine. Raises OSError."""
+    place = attribute(_TABLE, f"{table}\0".encode()) + attribute(_OBJECT_TYPE, _COUNTER.to_bytes(4))
+    packets = []
+    with _netfilter_socket() as link:
+        for name in names:
+            request = message(_GET_OBJECT, 0, place + attribute(_OBJECT_NAME, f"{name}\0".encode()))
+            counter = dict(attributes(_request(link, request)))[_OBJECT_DATA]
+            packets.append(int.from_bytes(dict(attributes(counter))[_PACKETS]))
+    return packets
+
+
 def _netfilter_socket() -> socket.socket:
     link = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER)
     link.settimeout(1.0)
     return link
 
 
-def _request(link: socket.socket, request: bytes) -> None:
+def _request(link: socket.socket, request: bytes) -> bytes:
     link.send(request)
-    if code := -struct.unpack_from("=16xi", link.recv(4096))[0]:
-        raise OSError(code, os.strerror(code))
+    response = link.recv(4096)
+    kind, code = struct.unpack_from("=4xH10xi", response)
+    if kind == _ERROR and code:
+        raise OSError(-code, os.strerror(-code))
+    return response[shaper.HEADERS_BYTES :]
 
 
 def _bind(queue: socket.socket) -> int:
