@@ -18,8 +18,9 @@ from chaos.explain.causes import (
 from chaos.explain.faults import described_faults, leader_at
 from chaos.explain.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
 from chaos.trace.events import Event, Trace
-from chaos.trace.outages import Outage, Write, outages, outages_by_side, percentile_ms, writes
+from chaos.trace.outages import Outage, outages, outages_by_side
 from chaos.trace.reachability import Phase, phase_at, phases_between, reachability
+from chaos.trace.writes import Write, measured_writes, percentile_ms
 
 NOTABLE_MS = 500
 """The minimum length of a stranding, and of the part of a side's outage that other sides did not share."""
@@ -38,7 +39,8 @@ def write_outages(trace: Trace) -> list[TimedSentence]:
         text = f"Outage: no write was acknowledged for {_extent(outage)}. {_blame(trace, outage, causes)}"
         refs = [outage.began, outage.ended, *(event for cause in causes for event in cause.events)]
         narration.append(sentence_at(_start(trace, outage), text, refs, rank=2))
-        narration.append(sentence_at(outage.ended, _recovery(trace, outage), [outage.ended, outage.began], rank=2))
+        end = outage.resumed or outage.ended
+        narration.append(sentence_at(end, _recovery(trace, outage), [end, outage.began], rank=2))
     return narration
 
 
@@ -49,7 +51,7 @@ def _start(trace: Trace, outage: Outage) -> Event:
 
 
 def _extent(outage: Outage) -> str:
-    length = f"{'' if outage.recovered else 'at least '}{duration(outage.duration_ms)}"
+    length = f"{'' if outage.resumed else 'at least '}{duration(outage.duration_ms)}"
     ends = [each.ended for each in outage.writes if each.ended is not None and not each.acknowledged]
     codes = Counter(ended.text("code") or "no code" for ended in ends)
     errors = f" ({', '.join(f'{code} {count}' for code, count in codes.most_common(3))})" if codes else ""
@@ -101,9 +103,9 @@ def _early_timeouts(trace: Trace, outage: Outage) -> Cause | None:
         if each.ended is None or each.ended.text("code") != "timeout" or each.ended.ms >= phase.until_ms:
             continue
         leader = leader_at(trace, each.ended) if any(state.latency_ms for state in phase.links.values()) else ""
-        if leader and each.latency_ms < (round_trip_ms := quorum_round_trip_ms(phase, leader)):
+        if leader and each.ended.ms - each.sent.ms < (round_trip_ms := quorum_round_trip_ms(phase, leader)):
             text = (
-                f"while {leader} led, requests timed out after {duration(each.latency_ms)}, "
+                f"while {leader} led, requests timed out after {elapsed(each.sent, each.ended)}, "
                 f"less than its round trip to a majority (up to {duration(round_trip_ms)})"
             )
             return Cause(text, (each.sent, each.ended, phase.began))
@@ -151,9 +153,8 @@ def _stale_candidates(trace: Trace, outage: Outage, phases: Sequence[Phase]) -> 
 
 
 def _recovery(trace: Trace, outage: Outage) -> str:
-    if not outage.recovered:
+    if (end := outage.resumed) is None:
         return "The trace does not show a recovery: the last writes of the outage were not acknowledged."
-    end = outage.ended
     described = trace.derive(described_faults)
     ends = [each.healed for each in described] + [
         cut.heal for each in described if each.flaps for cut in each.intervals
@@ -175,11 +176,15 @@ def partial_outages(trace: Trace) -> list[Outage]:
     """Return the outages of single sides that an outage of the whole cluster does not account for."""
     found = []
     for outage in (each for side in trace.derive(outages_by_side).values() for each in side):
-        shared_ms = sum(_overlap_ms(overall, outage) for overall in trace.derive(outages))
+        shared_ms = _shared_ms(trace, outage)
         delays_ms = [state.latency_ms for state in phase_at(trace, outage.until_ms).links.values()]
         if not shared_ms or outage.duration_ms - shared_ms >= NOTABLE_MS + 4 * max(delays_ms, default=0):
             found.append(outage)
     return sorted(found, key=lambda outage: outage.since_ms)
+
+
+def _shared_ms(trace: Trace, outage: Outage) -> int:
+    return sum(_overlap_ms(overall, outage) for overall in trace.derive(outages) if overall.run == outage.run)
 
 
 def side_name(trace: Trace, side: str) -> str:
@@ -197,11 +202,13 @@ def side_outages(trace: Trace) -> list[TimedSentence]:
         refs = [outage.began, outage.ended, *(event for cause in causes for event in cause.events)]
         text += f" {_blame(trace, outage, causes)}"
         start, lasted_ms = _start(trace, outage), outage.duration_ms
-        topic = f"outage of {clients}: {[cause.text for cause in causes]}" if outage.recovered else ""
+        topic = f"outage of {clients}: {[cause.text for cause in causes]}" if outage.resumed else ""
         narration.append(sentence_at(start, text, refs, rank=3, topic=topic, lasted_ms=lasted_ms))
-        if outage.recovered:
+        if outage.resumed:
             text = f"Recovery: {clients} could write again after {duration(outage.duration_ms)}."
-            narration.append(sentence_at(outage.ended, text, [outage.ended], rank=3, topic=f"recovery of {clients}"))
+            narration.append(
+                sentence_at(outage.resumed, text, [outage.resumed], rank=3, topic=f"recovery of {clients}")
+            )
     return narration
 
 
@@ -218,8 +225,7 @@ def _side_causes(trace: Trace, outage: Outage) -> list[Cause]:
                 causes.append(Cause(text, (phase.began,)))
             elif any(outage.began.hlc < info.first_hlc < outage.ended.hlc for info in trace.incarnations_of(replica)):
                 causes.append(Cause(f"{replica} was down", (outage.began,)))
-    shared_ms = sum(_overlap_ms(overall, outage) for overall in trace.derive(outages))
-    if not causes or 2 * shared_ms >= outage.duration_ms:
+    if not causes or 2 * _shared_ms(trace, outage) >= outage.duration_ms:
         causes += outage_causes(trace, outage)
     return list({cause.text: cause for cause in causes}.values())
 
@@ -278,30 +284,38 @@ def _stranded(trace: Trace, node: str, leader: str, began: Event, until_ms: int)
 
 
 def split_by_faults(trace: Trace, attempts: Sequence[Write]) -> tuple[list[Write], list[Write]]:
-    """Return the acknowledged attempts that overlapped no fault, and those that overlapped one.
+    """Return the baseline (first attempts that overlapped no fault), and the writes that overlapped a fault.
 
-    An attempt that was sent after a fault, while its backlog was still in flight, belongs to neither group.
+    Only acknowledged writes count. One that was sent after a fault, while its backlog was still in flight, belongs to
+    neither group.
     """
     backlog_until_ms = 0
     healthy: list[Write] = []
     faulty: list[Write] = []
     for each in attempts:
         if each.acknowledged and each.ended is not None:
-            if any(phase.faults for phase in phases_between(trace, each.sent.ms, each.ended.ms)):
+            if any(phase.faults for phase in phases_between(trace, each.first.ms, each.ended.ms)):
                 faulty.append(each)
                 backlog_until_ms = max(backlog_until_ms, each.ended.ms)
-            elif each.sent.ms >= backlog_until_ms:
+            elif each.sent.ms >= backlog_until_ms and not each.is_retry:
                 healthy.append(each)
     return healthy, faulty
 
 
 def slow_writes(trace: Trace) -> list[TimedSentence]:
-    """Describe the phases in which writes were much slower than without faults."""
-    healthy, faulty = split_by_faults(trace, trace.derive(writes))
+    """Describe the phases in which writes were much slower than in the same run without faults."""
+    by_run: dict[str, list[Write]] = {}
+    for write in measured_writes(trace):
+        by_run.setdefault(write.run, []).append(write)
+    return [sentence for attempts in by_run.values() for sentence in _slow_phases(trace, attempts)]
+
+
+def _slow_phases(trace: Trace, attempts: Sequence[Write]) -> list[TimedSentence]:
+    healthy, faulty = split_by_faults(trace, attempts)
     baseline_ms = percentile_ms(healthy, 50)
     by_phase: dict[int, list[Write]] = {}
     for each in faulty:
-        phase = phase_at(trace, each.sent.ms)
+        phase = phase_at(trace, each.first.ms)
         if each.ended is not None and each.ended.ms < phase.until_ms:
             by_phase.setdefault(phase.since_ms, []).append(each)
     narration = []

@@ -6,11 +6,12 @@ majority, or timed out on links that the fault made slow or lossy. A fault that 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import reduce
-from itertools import zip_longest
+from itertools import groupby, zip_longest
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from chaos.explain.faults import described_faults
 from chaos.explain.sentence import duration, join_names, join_some
@@ -187,6 +188,34 @@ def leader_impairment(leader: str, phases: Sequence[Phase]) -> Cause | None:
             text = f"the leader {leader} lost its majority, because it could not reach {join_names(lost)}"
             return Cause(text, _faults_on(phase, leader, *lost))
     return None
+
+
+def leadership_trigger(trace: Trace, loss: LeaderLoss) -> Event | None:
+    """Return the start of the fault that ended a leadership, or None if no fault explains the loss."""
+    if loss.cause is None:
+        return None
+    leader, phases = loss.elected.n, phases_between(trace, loss.elected.ms, loss.ended.ms)
+    cited = [event for event in loss.cause.events if event.k == "fault"]
+    if not cited:  # a replica reports the trouble with its disk itself
+        disks = [each for each in phases[-1].faults if each.kind.endswith("-disk") and each.touches(leader)]
+        return disks[-1].fault if disks else None
+    # The cause cites every fault on the leader, also an older delay that did no harm.
+    latest = max(cited, key=lambda event: event.hlc)
+    onset = _onset(phases, lambda phase: not phase.reaches_majority(leader))
+    return onset.began if onset is not None and onset.until_ms > latest.ms else latest
+
+
+def node_trigger(trace: Trace, node: str, before: Event) -> Event | None:
+    """Return the start of the last fault that stopped a node or cut it off from the replicas, if there was one."""
+    phases = phases_between(trace, 0, before.ms)
+    onset = _onset(phases, lambda phase: not any(phase.connected(node, voter) for voter in phase.voters))
+    return None if onset is None else onset.began
+
+
+def _onset(phases: Sequence[Phase], impaired: Callable[[Phase], bool]) -> Phase | None:
+    """Return the last series of consecutive impaired phases, as one phase."""
+    series = [list(group) for is_impaired, group in groupby(phases, key=impaired) if is_impaired]
+    return replace(series[-1][0], until_ms=series[-1][-1].until_ms) if series else None
 
 
 def quorum_round_trip_ms(phase: Phase, leader: str) -> float:

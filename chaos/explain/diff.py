@@ -15,7 +15,8 @@ from chaos.explain.causes import leaders
 from chaos.explain.faults import described_faults
 from chaos.explain.sentence import duration, elapsed
 from chaos.trace.events import Event, Trace
-from chaos.trace.outages import outages, percentile_ms, writes
+from chaos.trace.outages import outages
+from chaos.trace.writes import measured_writes, percentile_ms
 
 EVENT_CHARS_MAX = 300
 SECTIONS = ("faults", "leaders", "outages")
@@ -151,7 +152,7 @@ def _align(a: list[Item], b: list[Item]) -> list[Difference]:
 
 def _metrics(run: ComparedRun) -> dict[str, str | float | None]:
     """Return the metrics that any trace provides. A scenario's own results take precedence."""
-    sent = [each for each in run.trace.derive(writes) if each.sent.t >= run.since_s]
+    sent = measured_writes(run.trace, since_s=run.since_s)
     down_ms = [each.duration_ms for each in run.trace.derive(outages) if each.began.t >= run.since_s]
     p50_ms, p99_ms = (percentile_ms(sent, percent) for percent in (50, 99))
     measured: dict[str, str | float | None] = {

@@ -17,8 +17,9 @@ from chaos.explain.users import describe_requests
 from chaos.explain.workloads import disruption
 from chaos.trace.events import Trace
 from chaos.trace.http_requests import http_requests
-from chaos.trace.outages import outages, percentile_ms, writes
+from chaos.trace.outages import Outage, outages
 from chaos.trace.reachability import reachability
+from chaos.trace.writes import Write, measured_writes, percentile_ms
 
 ITEMS_MAX = 3
 LEADERS_MAX = 5
@@ -31,27 +32,31 @@ class Headline(Struct, frozen=True):
     text: str
 
 
-def headlines(trace: Trace, findings: Sequence[Finding] | None = None, *, since_s: float = 0) -> list[Headline]:
+def headlines(
+    trace: Trace, findings: Sequence[Finding] | None = None, *, since_s: float = 0, run: str = ""
+) -> list[Headline]:
     """Return the five lines, and a sixth about the users of a service if the run had HTTP load.
 
     Args:
         trace: The trace.
         findings: The checkers' results, to avoid checking the trace again.
         since_s: Ignore what happened before this Unix time, such as earlier runs on the same cluster.
+        run: Measure only the load of this run.
     """
-    requests = [each for each in trace.derive(http_requests) if each.event.t >= since_s]
+    sent = measured_writes(trace, run, since_s)
+    requests = [each for each in trace.derive(http_requests) if each.event.t >= since_s and run in ("", each.run)]
     return [
         Headline("Faults", _faults(trace, since_s)),
         *([Headline("Users", describe_requests(requests))] if requests else []),
         Headline("Leadership", _leadership(trace, since_s)),
-        Headline("Availability", f"{_availability(trace, since_s)} {disruption(trace, since_s)}".rstrip()),
-        Headline("Latency", _latency(trace, since_s)),
+        Headline("Availability", f"{_availability(trace, sent, since_s)} {disruption(trace, since_s)}".rstrip()),
+        Headline("Latency", _latency(trace, sent, since_s)),
         Headline("Safety", _safety(trace.derive(check_trace).invariants if findings is None else findings)),
     ]
 
 
 def _faults(trace: Trace, since_s: float) -> str:
-    found = [each for each in trace.derive(described_faults) if each.began.t >= since_s]
+    found = [each for each in trace.derive(described_faults) if each.healed is None or each.healed.t >= since_s]
     told = [f"{each.text} ({elapsed(each.began, each.healed) if each.healed else 'not healed'})" for each in found]
     text = f"{'. '.join(told[:ITEMS_MAX])}{_more(len(told) - ITEMS_MAX)}." if found else "No fault was injected."
     combined = [p for p in trace.derive(reachability) if len(p.faults) > 1 and p.began.t >= since_s and p.cuts]
@@ -82,10 +87,15 @@ def _more(count: int) -> str:
     return f", and {count} more" if count > 0 else ""
 
 
-def _availability(trace: Trace, since_s: float) -> str:
-    if not any(each.sent.t >= since_s for each in trace.derive(writes)):
+def _availability(trace: Trace, sent: Sequence[Write], since_s: float) -> str:
+    if not sent:
         return "No writes were sent, so availability is unknown."
-    found = [each for each in trace.derive(outages) if each.began.t >= since_s]
+    runs = {write.run for write in sent}
+
+    def is_measured(outage: Outage) -> bool:
+        return outage.ended.t >= since_s and outage.run in runs
+
+    found = list(filter(is_measured, trace.derive(outages)))
     text = "No outage of the whole cluster."
     if found:
         longest = max(found, key=lambda each: each.duration_ms)
@@ -93,19 +103,18 @@ def _availability(trace: Trace, since_s: float) -> str:
         causes = join_some([cause.text for cause in outage_causes(trace, longest)], ITEMS_MAX)
         text = f"{total if len(found) > 1 else 'One outage, which'} lasted {duration(longest.duration_ms)}"
         text += f": {causes}." if causes else "; its cause is unknown."
-        text += "" if found[-1].recovered else " Writes had not resumed when the last one was sent."
+        text += "" if found[-1].resumed else " Writes had not resumed when the last one was sent."
     sides: dict[str, int] = {}
-    for each in trace.derive(partial_outages):
-        if each.began.t >= since_s:
-            sides[each.side] = sides.get(each.side, 0) + each.duration_ms
+    for each in filter(is_measured, trace.derive(partial_outages)):
+        sides[each.side] = sides.get(each.side, 0) + each.duration_ms
     if sides:
         told = [f"{side_name(trace, side)} for {duration(ms)}" for side, ms in sorted(sides.items())]
         text += f" Unable to write: {join_some(told, ITEMS_MAX, ', ')}."
     return f"{text} {provisional_summary(trace, since_s)}".rstrip()
 
 
-def _latency(trace: Trace, since_s: float) -> str:
-    groups = split_by_faults(trace, [each for each in trace.derive(writes) if each.sent.t >= since_s])
+def _latency(trace: Trace, sent: Sequence[Write], since_s: float) -> str:
+    groups = split_by_faults(trace, sent)
     told = [
         f"{duration(percentile_ms(group, 50) or 0)} (p99 {duration(percentile_ms(group, 99) or 0)}) {when} faults"
         for group, when in zip(groups, ("without", "during"), strict=True)

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 from chaos.explain.sentence import TimedSentence, elapsed, join_names, join_some, pluralise, sentence_at
 from chaos.trace.events import Event, Trace
-from chaos.trace.outages import writes
 from chaos.trace.provisional import is_provisional_ack, merge_decisions
+from chaos.trace.writes import writes
 from scheduler.model.provisional import origin_replica
 
 SUBJECTS_MAX = 4

@@ -9,13 +9,16 @@ from itertools import pairwise
 
 from chaos.checkers.client_requests import lost_writes
 from chaos.checkers.harness import full_cuts
+from chaos.explain.causes import leader_losses, leadership_trigger, node_trigger
 from chaos.scenario.recovery import Recovery, measure_recovery
 from chaos.system.schema import WRITES
 from chaos.trace.attempts import Attempt, attempts, gap_ms, overlap_candidates, overlap_ms, successions
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.http_requests import http_requests
+from chaos.trace.outages import outages_of
 from chaos.trace.provisional import dropped_requests, is_provisional_ack, merge_decisions
+from chaos.trace.writes import Write, measured_writes, percentile
 
 LOAD_STARTED, LOAD_STOPPED = "load started", "load stopped"
 """Texts of the trace notes that delimit the load period."""
@@ -77,13 +80,13 @@ def metrics(trace: Trace, run: str) -> dict[str, int | None]:
         **_percentiles("read", [ack.t - sent.t for sent, ack in _completed(trace, run, "read")]),
         **_percentiles("submit_to_running", _start_latencies_s(trace, run)),
         "recovery_ms": None if (recovered := recovery(trace, run)) is None else recovered.elapsed_ms,
-        "elect_ms": elected[0].ms - start if elected and start is not None else None,
+        "elect_ms": _elect_ms(trace, start),
         "acked": len(acks),
         "acked_lost": len(lost) if acks and trace.voters else None,
         **_merge_metrics(trace, run, provisional),
         "placed_during_fault": _placed_during_fault(trace, run),
         "double_run_ms": double_run_ms(trace, run),
-        **_replacement_metrics(trace, run, start),
+        **_replacement_metrics(trace, run),
         "elections": len(elected) if start is not None and trace.voters else None,
         **_http_metrics(trace, run),
         **_client_metrics(trace, run),
@@ -109,9 +112,8 @@ def _merge_metrics(trace: Trace, run: str, provisional: Sequence[Event]) -> dict
 
 def percentile_ms(samples_s: Sequence[float], percent: int) -> int | None:
     """Return the nearest-rank percentile of durations in seconds, rounded up to milliseconds. None without samples."""
-    if not samples_s:
-        return None
-    return math.ceil(round(1000 * sorted(samples_s)[math.ceil(len(samples_s) * percent / 100) - 1], 2))
+    found_s = percentile(samples_s, percent)
+    return None if found_s is None else math.ceil(round(1000 * found_s, 2))
 
 
 def _percentiles(name: str, samples_s: Sequence[float]) -> dict[str, int | None]:
@@ -195,20 +197,19 @@ def _completed(trace: Trace, run: str, op: str = "submit") -> list[tuple[Event, 
 
 def _write_metrics(trace: Trace, run: str, side: str | None) -> dict[str, int | None]:
     """Measure the writes of one side, or of all clients."""
-
-    def on_side(event: Event) -> bool:
-        return side is None or event.text("side") == side
-
-    sent = sum(map(on_side, _requests(trace, run, "invoke").values()))
-    completed = _completed(trace, run)
-    writes = [(first, ack) for first, ack in completed if on_side(first)]
-    at_first_attempt = sum(not ack.f.get("retry") for _, ack in writes)
-    provisional = sum(is_provisional_ack(ack) and not ack.f.get("retry") for _, ack in writes)
+    attempts = [write for write in measured_writes(trace, run) if side in (None, write.side)]
+    first_attempts = [write for write in attempts if not write.is_retry]
+    acks = [write.ended for write in first_attempts if write.ended and write.acknowledged]
+    sent, provisional = len(first_attempts), sum(map(is_provisional_ack, acks))
+    # Another side's replica may acknowledge a retry, but the latency is that of the side that sent the write.
+    own = {write.sent for write in first_attempts}
+    completed = [write for write in measured_writes(trace, run) if write.acknowledged and write.first in own]
+    longest_ms = max((outage.duration_ms for outage in outages_of(trace, attempts)), default=0)
     return {
-        "unavailable_ms": _unavailable_ms(trace, run, [ack for _, ack in completed if on_side(ack)]),
-        "availability_pct": 100 * at_first_attempt // sent if sent else None,
-        "committed_pct": 100 * (at_first_attempt - provisional) // sent if provisional else None,
-        **_percentiles("write", [ack.t - first.t for first, ack in writes]),
+        "unavailable_ms": longest_ms if sent else None,
+        "availability_pct": 100 * len(acks) // sent if sent else None,
+        "committed_pct": 100 * (len(acks) - provisional) // sent if provisional else None,
+        **_percentiles("write", [write.latency_ms / 1000 for write in completed]),
     }
 
 
@@ -248,19 +249,32 @@ def recovery(trace: Trace, run: str) -> Recovery | None:
     start_ms, end_ms = _note_ms(trace, run, LOAD_STARTED), _note_ms(trace, run, LOAD_STOPPED)
     if healed_ms is None or start_ms is None or end_ms is None:
         return None
-    acks = [ack for ack in _requests(trace, run, "ok").values() if not is_provisional_ack(ack)]
-    replicas = [replica for each in sides(trace, run).values() for replica in each]
-    by_replica = {replica: [ack for ack in acks if ack.text("replica") == replica] for replica in replicas}
+    attempts = [write for write in measured_writes(trace, run) if not (write.ended and is_provisional_ack(write.ended))]
+    by_replica = {
+        replica: _writable_ms(trace, [write for write in attempts if write.replica == replica], healed_ms)
+        for replicas in sides(trace, run).values()
+        for replica in replicas
+    }
     return measure_recovery(trace, healed_ms, (start_ms, end_ms), by_replica, lambda name: _belongs_to_run(name, run))
 
 
-def _replacement_metrics(trace: Trace, run: str, start: int | None) -> dict[str, int | None]:
+def _writable_ms(trace: Trace, attempts: Sequence[Write], healed_ms: int) -> int | None:
+    """Return when a client's outage ended after a heal, or None if no later write was acknowledged."""
+    acks_ms = [write.ended.ms for write in attempts if write.ended and write.acknowledged]
+    resumed_ms = min((at_ms for at_ms in acks_ms if at_ms >= healed_ms), default=None)
+    if resumed_ms is None:
+        return None
+    return max([healed_ms, *(each.until_ms for each in outages_of(trace, attempts) if each.until_ms <= resumed_ms)])
+
+
+def _replacement_metrics(trace: Trace, run: str) -> dict[str, int | None]:
     """Measure how soon replacements started, and their gap or overlap with the attempts they replaced."""
     found = replacements(trace, run)
     gaps = [gap for older, newer in found if (gap := gap_ms(older, newer)) is not None]
+    triggers = [(node_trigger(trace, older.node, newer.started), newer) for older, newer in found]
     return {
         "replaced": len(found),
-        "replaced_ms": max((newer.start_ms - start for _, newer in found), default=None) if start is not None else None,
+        "replaced_ms": max((newer.start_ms - trigger.ms for trigger, newer in triggers if trigger), default=None),
         "overlap_ms": sum(overlap_ms(older, newer) for older, newer in found) if found else None,
         "gap_ms": min(gaps, default=None),
     }
@@ -275,13 +289,14 @@ def _elections(trace: Trace) -> list[Event]:
     return sorted(terms.values(), key=lambda e: e.hlc)
 
 
-def _unavailable_ms(trace: Trace, run: str, acks: list[Event]) -> int | None:
-    """The longest part of the load period without an acknowledged write, including its start and its end."""
-    start, end = _note_ms(trace, run, LOAD_STARTED), _note_ms(trace, run, LOAD_STOPPED)
-    if start is None or end is None:
-        return None
-    times = [start, *(e.ms for e in acks if start <= e.ms <= end), end]
-    return max(later - earlier for earlier, later in pairwise(times))
+def _elect_ms(trace: Trace, start_ms: int | None) -> int | None:
+    """The longest time from a fault that ended a leadership until the next leader was elected."""
+    waits_ms: dict[Event, int] = {}
+    for loss in trace.derive(leader_losses):
+        trigger = leadership_trigger(trace, loss)
+        if trigger and loss.successor and start_ms is not None and trigger.ms >= start_ms:
+            waits_ms.setdefault(trigger, loss.successor.ms - trigger.ms)
+    return max(waits_ms.values(), default=None)
 
 
 def double_run_ms(trace: Trace, run: str) -> int | None:
@@ -332,13 +347,14 @@ def sometimes(trace: Trace, run: str) -> dict[str, bool]:
     """Return which coverage points the run reached. A run that misses the expected ones proves little."""
     faults = _faults(trace, run)
     start, start_hlc = (faults[0].ms, faults[0].hlc) if faults else (None, None)
+    load_ms = _note_ms(trace, run, LOAD_STARTED) or 0
     return {
         "leader-changed": start is not None and _leader_changed(trace, start),
         "write-during-fault": _during_fault(trace, run, _completed(trace, run)) > 0,
         "placed-during-fault": _placed_during_fault(trace, run) > 0,
         "unknown-outcome": bool(_requests(trace, run, "info")),
         "replaced": bool(replacements(trace, run)),
-        "message-relayed": any("via" in event.f for event in trace.kind("recv")),
+        "message-relayed": any("via" in event.f and event.ms >= load_ms for event in trace.kind("recv")),
         "link-cut": any(
             heal is not None for fault, heal in full_cuts(trace) if start is not None and fault.ms >= start - 1
         ),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 
 from msgspec import Struct
 
@@ -29,12 +29,12 @@ def measure_recovery(
     trace: Trace,
     healed_ms: int,
     load_ms: tuple[int, int],
-    acks: Mapping[str, Sequence[Event]],
+    writable_ms: Mapping[str, int | None],
     is_own: Callable[[str], bool],
 ) -> Recovery:
     """Find when all of the following had happened.
 
-    - Every client got a write acknowledged.
+    - Every client's outage had ended.
     - Every replica applied what was committed before the heal.
     - Every lost node registered again.
     - The allocations that were placed or fenced before the heal, and that started after it, were running.
@@ -43,14 +43,11 @@ def measure_recovery(
         trace: The run's trace.
         healed_ms: The time of the last heal.
         load_ms: When the clients started and stopped sending. Members that were already gone at the start are ignored.
-        acks: The acknowledged writes of each client, by replica.
+        writable_ms: When the client of each replica could write again, or None if it never could.
         is_own: Whether an allocation belongs to the run.
     """
     start_ms, end_ms = load_ms
-    steps = {
-        f"{replica} had acknowledged no write": _first_ms(e for e in events if e.ms >= healed_ms)
-        for replica, events in acks.items()
-    }
+    steps = {f"{replica} had acknowledged no write": at_ms for replica, at_ms in writable_ms.items()}
     steps |= _caught_up(trace, start_ms, healed_ms) | _registered(trace, start_ms, healed_ms)
     missing = tuple(text for text, at_ms in steps.items() if at_ms is None)
     times = [healed_ms, *(at_ms for at_ms in steps.values() if at_ms), *_delayed_starts(trace, healed_ms, is_own)]
@@ -65,7 +62,12 @@ def _caught_up(trace: Trace, start_ms: int, healed_ms: int) -> dict[str, int | N
     """Return when each replica first held all that was committed before the heal. A restart loses applied state."""
     committed = max((e.number("index") for e in trace.kind("commit") if e.ms <= healed_ms), default=0)
     installs = [event for event in trace.kind("disk") if event.f.get("op") in STATE_REPLACED]
-    applied = [e for e in (*trace.kind("apply"), *installs) if e.ms >= healed_ms and e.number("index") >= committed]
+    applied = [
+        event
+        for event in (*trace.kind("apply"), *installs)
+        if event.number("index") >= committed
+        if event.ms >= healed_ms or not trace.incarnations[event.n, event.inc].cut_short
+    ]
     members = [name for name in trace.voters if any(i.last_hlc >> 16 >= start_ms for i in trace.incarnations_of(name))]
     return {f"{name} had not caught up": _first_ms(e for e in applied if e.n == name) for name in sorted(members)}
 

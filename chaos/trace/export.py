@@ -17,8 +17,9 @@ from typing import Any, Final, TextIO
 import msgspec
 
 from chaos.trace.events import Event, Incarnation, Trace
-from chaos.trace.outages import outages, writes
+from chaos.trace.outages import outages
 from chaos.trace.reachability import injected_faults
+from chaos.trace.writes import writes
 
 CSV_COLUMNS: Final = ("time_s", "unix_s", "node", "incarnation", "number", "kind", "label", "fields")
 SHIVIZ_PARSER: Final = r"(?<host>\S*) (?<clock>{.*})\n(?<event>.*)"

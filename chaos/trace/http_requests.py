@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 from msgspec import Struct
 
 from chaos.trace.events import Event, Trace
+from chaos.trace.writes import percentile
 
 
 class HttpRequest(Struct, frozen=True):
@@ -36,4 +36,4 @@ def http_requests(trace: Trace) -> list[HttpRequest]:
 
 def latency_percentile_ms(requests: Sequence[HttpRequest], percent: int) -> float:
     """Return the nearest-rank percentile of at least one request. A failed one counts with the time until it failed."""
-    return sorted(each.latency_ms for each in requests)[math.ceil(len(requests) * percent / 100) - 1]
+    return percentile((each.latency_ms for each in requests), percent) or 0

@@ -1,27 +1,34 @@
-"""Find the periods in which clients sent writes and none was acknowledged, overall and for each side.
+"""Find the outages that clients saw, overall and for each side. Results, the story and the report all use these.
 
-A side is the `side` field of a client's events. Without one, it is the replica that the request was sent to.
+An outage is a time without an acknowledgement in which writes failed or stalled. It runs from the first such write
+until the last one stops waiting. The time between two acknowledgements would be simpler, but under a light load most
+of that time is idle. Clients also take turns between replicas, so one broken replica would look like many outages.
+
+Two rules keep one replica's problem from counting against a group of clients:
+
+- A write that waits at a cut-off replica does not count while another replica of the group reaches a working leader.
+- The cluster must have lacked a working leader, or writes must have failed or stalled at the leader or at every
+  replica of the group. This covers the problems that the fault events do not show, such as a slow reconnection.
 """
 
 from __future__ import annotations
 
-import math
-from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Iterator, Sequence
+from itertools import groupby
 
 from msgspec import Struct
 
 from chaos.trace.events import Event, Trace
-from chaos.trace.provisional import is_provisional_ack
-from chaos.trace.reachability import phases_between
+from chaos.trace.reachability import phase_at, phases_between, reachability
+from chaos.trace.writes import Write, writes
 
-WRITES = ("submit", "stop")
 OUTAGE_MIN_MS = 100
-"""Shorter gaps are not outages."""
+"""Shorter interruptions are not outages."""
 STALL_MS = 500
-"""For a replica that reaches a leader with a majority, a shorter gap without a failed write is only latency."""
+"""At a replica that reaches a working leader, a shorter wait is only latency."""
 IDLE_MS = 2_000
-"""If no write is sent for this long after the last failure, the trace does not show when the outage ended."""
+"""Failures that are further apart belong to different outages, unless a load sent both at its steady rate."""
 APPLICATION_ERRORS = (
     "version-conflict",
     "over-quota",
@@ -34,41 +41,27 @@ APPLICATION_ERRORS = (
 """Errors with which a working cluster rejects a write."""
 
 
-class Write(Struct, frozen=True):
-    """One attempt at a write. `ended` is its `ok`, `fail` or `info` event, or None if the trace has none."""
-
-    sent: Event
-    ended: Event | None
-    replica: str
-    side: str
-
-    @property
-    def acknowledged(self) -> bool:
-        """Whether it succeeded."""
-        return self.ended is not None and self.ended.f.get("ph") == "ok"
-
-    @property
-    def latency_ms(self) -> float:
-        """The time until the response, on the client's clock, or 0 without a response."""
-        return 0.0 if self.ended is None else max(0.0, 1000 * (self.ended.t - self.sent.t))
-
-
 class Outage(Struct, frozen=True):
-    """A period without an acknowledged write. Times are `Event.ms`.
+    """A period in which writes failed or stalled, and none was acknowledged. Times are `Event.ms`.
 
     Attributes:
-        began: The first request that was sent after the previous acknowledgement.
-        ended: The next acknowledgement if `recovered`. Otherwise the last evidence of the outage.
-        recovered: Whether the trace shows a successful write at the end.
+        began: The event with which the first write began to wait.
+        ended: The event with which the last write stopped waiting.
+        resumed: The acknowledgement that followed, or None if the trace does not show a recovery.
         writes: The attempts that were sent during the outage.
         side: The affected side, or "" for all clients.
     """
 
     began: Event
     ended: Event
-    recovered: bool
+    resumed: Event | None
     writes: tuple[Write, ...]
     side: str = ""
+
+    @property
+    def run(self) -> str:
+        """The run whose load saw it, or ""."""
+        return self.writes[0].run
 
     @property
     def since_ms(self) -> int:
@@ -86,45 +79,25 @@ class Outage(Struct, frozen=True):
         return self.until_ms - self.since_ms
 
 
-def writes(trace: Trace) -> list[Write]:
-    """Return every attempt at a write, in the order sent.
+class _Service(Struct, frozen=True):
+    """The leader that has a majority ("" if none does) and the replicas that reach it, from the event `began` on."""
 
-    A replica's API traces the requests that it receives. Its events are used only if the client traced none.
-    """
-    events = [event for event in trace.kind("op") if event.f.get("op") in WRITES]
-    by_clients = {event.text("id") for event in events if not _by_api(event)}
-    pending: dict[tuple[str, str, str], list[Event]] = {}
-    ends: dict[Event, Event | None] = {}
-    for event in events:
-        if _by_api(event) and event.text("id") in by_clients:
-            continue
-        key = (event.n, event.text("client"), event.text("id"))
-        if event.f.get("ph") == "invoke":
-            pending.setdefault(key, []).append(event)
-            ends[event] = None
-        elif pending.get(key):
-            ends[pending[key].pop()] = event
-    found = []
-    for sent, ended in ends.items():
-        named = sent.text("client").partition("-")[2]
-        replica = sent.text("replica") or (named if named in trace.voters else "")
-        found.append(Write(sent, ended, replica, sent.text("side") or replica))
-    return found
+    began: Event
+    leader: str
+    replicas: frozenset[str]
 
 
-def percentile_ms(attempts: Iterable[Write], percent: int) -> float | None:
-    """Return a latency percentile (nearest rank) of the acknowledged attempts, or None if there are none."""
-    latencies = sorted(each.latency_ms for each in attempts if each.acknowledged)
-    return latencies[max(0, math.ceil(len(latencies) * percent / 100) - 1)] if latencies else None
+class _Wait(Struct, frozen=True):
+    """The part of an attempt that counts towards an outage."""
 
-
-def _by_api(event: Event) -> bool:
-    return event.text("client").startswith("api-")
+    began: Event
+    ended: Event
+    write: Write
 
 
 def outages(trace: Trace) -> list[Outage]:
-    """Return the periods in which no client had a write acknowledged, in order."""
-    return _outages(trace, trace.derive(writes), "")
+    """Return the outages of all clients, in order."""
+    return outages_of(trace, trace.derive(writes))
 
 
 def outages_by_side(trace: Trace) -> dict[str, list[Outage]]:
@@ -133,83 +106,135 @@ def outages_by_side(trace: Trace) -> dict[str, list[Outage]]:
     for write in trace.derive(writes):
         if write.side:
             sides.setdefault(write.side, []).append(write)
-    return {side: _outages(trace, sides[side], side) for side in sorted(sides)}
+    return {side: outages_of(trace, sides[side], side) for side in sorted(sides)}
 
 
-def _outages(trace: Trace, attempts: Sequence[Write], side: str) -> list[Outage]:
+def outages_of(trace: Trace, attempts: Sequence[Write], side: str = "") -> list[Outage]:
+    """Return the outages of the clients that made these attempts, in order. Each run's load is judged on its own."""
     attempts = [each for each in attempts if each.ended is None or each.ended.text("code") not in APPLICATION_ERRORS]
-    acks = sorted(
-        ((each.ended, each) for each in attempts if each.ended is not None and each.acknowledged),
-        key=lambda pair: pair[0].hlc,
-    )
-    gaps: list[tuple[Outage, Write | None]] = []
-    first, served = 0, None
-    for ack, served in acks:
-        last = bisect_left(attempts, ack.hlc, lo=first, key=lambda each: each.sent.hlc)
-        waiting, first = tuple(attempts[first:last]), last
-        if not waiting:
-            continue
-        failed = tuple(each for each in waiting if each.sent.hlc < served.sent.hlc)
-        if failed and served.sent.ms - (evidence := _last_evidence(failed, ack)).ms > IDLE_MS:
-            gaps.append((Outage(failed[0].sent, evidence, False, failed, side), served))
-            waiting = waiting[len(failed) :]
-        gaps.append((Outage(waiting[0].sent, ack, True, waiting, side), served))
-    if unserved := tuple(attempts[first:]):
-        ended = _last_evidence(unserved, trace.events[-1])
-        gaps.append((Outage(unserved[0].sent, ended, False, unserved, side), served))
-    return [gap for gap, nearest in gaps if gap.duration_ms >= OUTAGE_MIN_MS and _is_outage(trace, gap, nearest)]
+    found = []
+    for run in dict.fromkeys(write.run for write in attempts):
+        own = [write for write in attempts if write.run == run]
+        # Writes by hand are too few to show that the cluster works, so any load's acknowledgements count for them.
+        group = own if run else attempts
+        replicas = {write.replica for write in group}
+        acks = sorted((write.ended for write in group if write.ended and write.acknowledged), key=_hlc)
+        last = max((write.ended or write.sent for write in own), key=_hlc) if run else trace.events[-1]
+        for position, sent in groupby(own, key=lambda write: bisect_right(acks, write.sent.hlc, key=_hlc)):
+            found += _in_gap(trace, list(sent), acks[position] if position < len(acks) else None, last, replicas, side)
+    return sorted(found, key=lambda outage: outage.began.hlc)
 
 
-def _is_outage(trace: Trace, gap: Outage, served: Write | None) -> bool:
-    """Return whether the cluster was unavailable during a gap. `served` is the nearest acknowledged write.
+def _hlc(event: Event) -> int:
+    return event.hlc
 
-    If only cut-off replicas were tried, the replica that served that write may have been available all along.
-    """
-    if any(gap.since_ms <= role.ms <= gap.until_ms for role in trace.kind("role") if role.f.get("role") == "leader"):
+
+def _in_gap(
+    trace: Trace, sent: Sequence[Write], ack: Event | None, last: Event, replicas: Collection[str], side: str
+) -> Iterator[Outage]:
+    """Yield the outages among the attempts that were sent between one acknowledgement and the next, `ack`."""
+    waits = [wait for write in sent for wait in _waits(trace, write, ack or last, replicas) if _is_bad(trace, wait)]
+    chains: list[list[_Wait]] = []
+    ends: list[Event] = []
+    for wait in sorted(waits, key=lambda wait: wait.began.hlc):
+        if not chains or not _continues(trace, ends[-1], wait):
+            chains.append([])
+            ends.append(wait.ended)
+        chains[-1].append(wait)
+        ends[-1] = max(ends[-1], wait.ended, key=_hlc)
+    for chain, ended in zip(chains, ends, strict=True):
+        began, affected = chain[0].began, {wait.write.replica for wait in chain}
+        leaders = {service.leader for service in _services_between(trace, began, ended)}
+        confirmed = "" in leaders or leaders & affected or affected.issuperset(replicas)
+        if confirmed and ended.ms - began.ms >= OUTAGE_MIN_MS:
+            first = bisect_left(sent, chain[0].write.sent.hlc, key=lambda write: write.sent.hlc)
+            during = sent[first : bisect_right(sent, ended.hlc, key=lambda write: write.sent.hlc)]
+            yield Outage(began, ended, ack if chain is chains[-1] else None, tuple(during), side)
+
+
+def _waits(trace: Trace, write: Write, limit: Event, replicas: Collection[str]) -> Iterator[_Wait]:
+    """Yield the parts of an attempt before `limit`, except while it was cut off and one of `replicas` was not."""
+    ended = min(write.ended or limit, limit, key=_hlc)
+    began: Event | None = None
+    for service in _services_between(trace, write.sent, ended):
+        counts = not write.replica or write.replica in service.replicas or service.replicas.isdisjoint(replicas)
+        if counts and began is None:
+            began = max(write.sent, service.began, key=_hlc)
+        elif not counts and began is not None:
+            yield _Wait(began, service.began, write)
+            began = None
+    if began is not None:
+        yield _Wait(began, ended, write)
+
+
+def _is_bad(trace: Trace, wait: _Wait) -> bool:
+    """Return whether a write failed, or waited for longer than the latency of a working cluster explains."""
+    if wait.ended is wait.write.ended and not wait.write.acknowledged:
         return True
-    phases = phases_between(trace, gap.since_ms, gap.until_ms)
-    if any(phase.voters and not any(map(phase.reaches_majority, phase.voters)) for phase in phases):
-        return True
-    if not gap.side and served is not None and served.ended is not None and is_provisional_ack(served.ended):
-        return False  # a cut-off replica served it, which says nothing about the majority
-    early = [each.replica for each in gap.writes if gap.until_ms - each.sent.ms >= OUTAGE_MIN_MS]
-    return (served is None or served.replica in early) and not _only_slow(trace, gap, served)
-
-
-def _last_evidence(attempts: Sequence[Write], limit: Event) -> Event:
-    """Return the last response to these attempts, or `limit` if one of them was still pending then."""
-    last = max((each.ended or limit for each in attempts), key=lambda event: event.hlc)
-    return last if last.hlc < limit.hlc else limit
-
-
-def _obstructed(trace: Trace, gap: Outage, replica: str) -> bool:
-    """Return whether a fault may have separated `replica` from a leader with a majority during a gap."""
-    phases = [p for p in phases_between(trace, gap.since_ms, gap.until_ms) if p.cuts or p.down or p.paused]
-    if not phases:
+    waited_ms = wait.ended.ms - wait.began.ms
+    if waited_ms < OUTAGE_MIN_MS:
         return False
-    elected = [role for role in trace.kind("role") if role.f.get("role") == "leader" and role.ms <= gap.since_ms]
-    if not elected or not replica:
+    services = _services_between(trace, wait.began, wait.ended)
+    edges_ms = [wait.began.ms, *(service.began.ms for service in services[1:]), wait.ended.ms]
+    unserved_ms = sum(
+        edges_ms[number + 1] - edges_ms[number]
+        for number, service in enumerate(services)
+        if not _serves(service, wait.write)
+    )
+    return unserved_ms >= OUTAGE_MIN_MS or (waited_ms >= STALL_MS and not _only_slow(trace, wait))
+
+
+def _serves(service: _Service, write: Write) -> bool:
+    return (write.replica or service.leader) in service.replicas
+
+
+def _continues(trace: Trace, ended: Event, wait: _Wait) -> bool:
+    """Return whether a wait belongs to the outage that has lasted until `ended`.
+
+    A stopped replica refuses writes at once, so the time between two failures must count.
+    """
+    if wait.began.hlc <= ended.hlc:
         return True
-    leader = elected[-1].n
-    return not all(phase.reaches_majority(leader) and phase.connected(replica, leader) for phase in phases)
+    served = [_serves(service, wait.write) for service in _services_between(trace, ended, wait.began)]
+    if any(served[1:]) and not served[-1]:
+        return False  # the replica recovered while no write was sent, and then met another fault
+    return bool(wait.write.run) or wait.began.ms - ended.ms <= IDLE_MS
 
 
-def _only_slow(trace: Trace, gap: Outage, served: Write | None) -> bool:
-    """Return whether the gap is the normal latency of a delayed network or slow disks.
+def _only_slow(trace: Trace, wait: _Wait) -> bool:
+    """Return whether a wait is the normal latency of a delayed network or slow disks.
 
     A write through a follower takes two round trips, and may wait for one more behind the previous batch.
     """
-    if not all(each.acknowledged for each in gap.writes if served is None or each.replica == served.replica):
-        return False
-    if gap.duration_ms < STALL_MS and not _obstructed(trace, gap, served.replica if served else ""):
-        return True
-    for phase in phases_between(trace, 0, gap.until_ms):
+    for phase in phases_between(trace, 0, wait.ended.ms):
         states = [state for pair, state in phase.links.items() if set(pair) <= set(phase.voters)]
         normal_ms = 6 * max((state.latency_ms + state.jitter_ms for state in states), default=0)
         slow_disks = [each.fault.mapping("args") for each in phase.faults if each.kind == "slow-disk"]
         syncs_ms = [ms for args in slow_disks if isinstance(ms := args.get("latency_ms", args.get("amount")), int)]
         normal_ms += 3 * max(syncs_ms, default=0)
         # Delayed messages are still in flight after the heal.
-        if gap.since_ms < phase.until_ms + normal_ms and gap.duration_ms < OUTAGE_MIN_MS + normal_ms:
+        if wait.began.ms < phase.until_ms + normal_ms and wait.ended.ms - wait.began.ms < OUTAGE_MIN_MS + normal_ms:
             return True
     return False
+
+
+def _services(trace: Trace) -> list[_Service]:
+    """Return the state of the service after each change of a role or of the network."""
+    found = []
+    leader, term = "", -1
+    for event in sorted([*trace.kind("role"), *(phase.began for phase in trace.derive(reachability))], key=_hlc):
+        if event.k == "role" and event.text("role") == "leader" and event.number("term") >= term:
+            leader, term = event.n, event.number("term")
+        elif event.k == "role" and event.n == leader:
+            leader = ""
+        phase = phase_at(trace, event.ms)
+        working = leader if leader and phase.reaches_majority(leader) else ""
+        replicas = frozenset(name for name in trace.voters if working and phase.connected(name, working))
+        found.append(_Service(event, working, replicas))
+    return found
+
+
+def _services_between(trace: Trace, began: Event, ended: Event) -> Sequence[_Service]:
+    services = trace.derive(_services)
+    first, last = (bisect_right(services, event.hlc, key=lambda each: each.began.hlc) for event in (began, ended))
+    return services[max(0, first - 1) : max(1, last)]

@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from html import escape
 from itertools import pairwise
-from statistics import median
 
 from msgspec.structs import replace
 
@@ -22,7 +21,8 @@ from chaos.scenario.metrics import LOAD_STARTED, LOAD_STOPPED
 from chaos.scenario.results import RunResult
 from chaos.trace.events import Event
 from chaos.trace.http_requests import http_requests
-from chaos.trace.outages import WRITES, Outage, Write, outages, outages_by_side, writes
+from chaos.trace.outages import Outage, outages, outages_by_side
+from chaos.trace.writes import WRITES, Write, measured_writes, percentile_ms, writes
 from chaos.view.network import Period, bands, drawing, periods
 from chaos.view.plot import COLOURS, Axis, Plot, Point, Series, Span, figure, strips
 from chaos.view.timeline import Timeline, roles
@@ -40,10 +40,10 @@ _TONES = {"pass": "good", "fail": "bad"}
 _TILES = (
     ("http_failed", "HTTP failures"),
     ("http_p99_ms", "HTTP p99"),
-    ("unavailable_ms", "Longest gap in acks"),
+    ("unavailable_ms", "Longest outage"),
     ("recovery_ms", "Recovery after heal"),
     ("write_p50_ms", "Median write"),
-    ("write_p99_ms", "p99 with retries"),
+    ("write_p99_ms", "p99 write"),
     ("elections", "Elections"),
     ("acked", "Writes acknowledged"),
     ("acked_lost", "Of those, lost"),
@@ -76,9 +76,11 @@ class Report:
         self._leaders = [bar for bar in roles(timeline) if bar.what == "leader"]
         notes = [note for note in self._trace.kind("note") if result is not None and note.text("run") == result.run]
         load = {note.text("text"): self._s(note) for note in notes}
+        self._started = notes[:1] or self._trace.events[:1]
+        self._run = result.run if result is not None else ""
         self.since_s = math.floor(load.get(LOAD_STARTED, 0))
         stopped_s = load.get(LOAD_STOPPED, timeline.end / 1e6)
-        self._writes = [each for each in self._trace.derive(writes) if self.since_s <= self._s(each.sent) <= stopped_s]
+        self._writes = measured_writes(self._trace, self._run) if self._run else self._trace.derive(writes)
         self.until_s = max([stopped_s, *(self._s(each.ended) for each in self._writes if each.ended)])
         self._axis = Axis(low=self.since_s, high=self.until_s, unit="s")
         self._faults = self._visible(
@@ -90,7 +92,7 @@ class Report:
         """Return the report."""
         lesson = self._result.lesson if self._result is not None else ""
         started_s = self._result.started_s if self._result is not None else None
-        lines = headlines(self._trace, self._findings, since_s=started_s or 0)
+        lines = headlines(self._trace, self._findings, since_s=started_s or 0, run=self._run)
         rows = [(escape(each.label), escape(each.text)) for each in lines]
         summary = _card("Summary", _table((), rows), "wide summary")
         states = self._link_states()
@@ -127,7 +129,7 @@ class Report:
             )
             facts += [f"{result.backend} backend" if result.backend else "", f"seed {result.seed}"]
             facts += [f"{name} = {value}" for name, value in (result.params | result.settings).items()]
-        facts += [wall_time(event) for event in self._trace.events[:1] if not result or result.backend != "sim"]
+        facts += [wall_time(event) for event in self._started if not result or result.backend != "sim"]
         line = _paragraph(" · ".join(filter(None, facts)))
         return f'<div class="heading">{verdict}<h1>{escape(title)}</h1>{line}</div>'
 
@@ -238,7 +240,7 @@ class Report:
 
     def _latency(self) -> Plot:
         def points(found: Iterable[Write]) -> list[Point]:
-            return [(self._s(each.sent), each.latency_ms) for each in found]
+            return [(self._s(each.first), each.latency_ms) for each in found]
 
         acknowledged = [each for each in self._writes if each.acknowledged]
         sides = sorted({each.side for each in acknowledged})
@@ -252,18 +254,22 @@ class Report:
             (self._s(event) - ms / 1000, ms)
             for event in self._trace.kind("op")
             if event.text("ph") == "ok" and event.text("op") not in WRITES
-            if self.since_s <= self._s(event) <= self.until_s
+            if event.text("id").startswith(self._run)
+            and self.since_s <= self._s(event) <= self.until_s
             and isinstance(ms := event.f.get("latency_ms"), int | float)
         ]
         series.append(Series("read or lock", reads, "dots", "c5"))
         for phase, name, colour in (("fail", "rejected", "soft"), ("info", "outcome unknown", "bad")):
-            found = [each for each in self._writes if each.ended is not None and each.ended.text("ph") == phase]
+            found = [each for each in self._first_attempts() if each.ended and each.ended.text("ph") == phase]
             series.insert(0, Series(f"{name} ({len(found)})", points(found), "crosses", colour))
-        note = "Each mark is one request, at the time it was sent; the response may come after a fault ends. Log scale."
+        note = "Each dot is one request, at the time it was first sent, and includes its retries. Log scale."
         first = [Span(self._s(at), self._s(at), "first violation", "bad") for _, at in self._violations[:1] if at]
         least = min((ms for each in series for _, ms in each.points if ms is not None), default=1)
         axis = Axis(log=True, unit="ms", low=0.1 if least < 0.1 else None)
         return Plot("Latency", self._axis, axis, series, [*self._faults, *self._visible(first)], note, 200)
+
+    def _first_attempts(self) -> list[Write]:
+        return [write for write in self._writes if not write.is_retry]
 
     def _throughput(self) -> Plot:
         first_s = self._s(self._writes[0].sent)
@@ -287,13 +293,14 @@ class Report:
         ]
         note = f"Writes per second from all clients, in steps of {width_s:.3g} s."
         if gaps:
-            note += " An outage lasts from the first write that has to wait until the next acknowledgement."
+            note += " An outage lasts from the first write that fails or stalls until the last one stops waiting."
         return Plot("Throughput", self._axis, Axis(unit="/s"), series, spans, note, 120)
 
     def _outages(self, found: Iterable[Outage], word: str = "") -> list[Span]:
         return self._visible(
             Span(self._s(each.began), self._s(each.ended), f"{word} {_duration(each.duration_ms)}".strip(), "bad")
             for each in found
+            if self._run in ("", each.run)
         )
 
     def _availability(self) -> str:
@@ -307,13 +314,14 @@ class Report:
             )
             rows += [(f"{name} leads", spans)] if spans else []
         by_side = self._trace.derive(outages_by_side)
+        used = sorted({write.side for write in self._writes if write.side})
         sides = {"overall": self._trace.derive(outages)} if self._writes else {}
-        sides |= {f"via {side}": by_side[side] for side in list(by_side)[:SIDES_MAX] if len(by_side) > 1}
+        sides |= {f"via {side}": by_side[side] for side in used[:SIDES_MAX] if len(used) > 1}
         for name, found in sides.items():
             sent = [each for each in self._writes if name in ("overall", f"via {each.side}")]
             if sent:
                 rows.append((name, _with_service(self._outages(found), self._s(sent[0].sent), self._s(sent[-1].sent))))
-        legend = [("writes succeed", "good"), ("no write succeeds", "bad")] if sides else []
+        legend = [("no outage", "good"), ("outage", "bad")] if sides else []
         groups = self._result.sides if self._result is not None else {}
         note = " ".join(f"Side {side} uses {', '.join(names)}." for side, names in groups.items() if names != (side,))
         if not self._writes:
@@ -351,14 +359,14 @@ class Report:
         sides = sides if 1 < len(sides) < COLOURS and all(sides) else []
         rows = []
         for start, end in spans[:PERIODS_MAX] if self._writes else ():
-            ended = [each for each in self._writes if each.ended and start < self._s(each.ended) <= end]
+            ended = [each for each in self._first_attempts() if each.ended and start < self._s(each.ended) <= end]
             active = "; ".join(span.label for span in self._faults if span.start <= start and end <= span.end)
             groups = [ended, *([each for each in ended if each.side == side] for side in sides)]
             rows.append((_span_button(start, end), escape(active or "none"), *map(_outcomes, groups)))
         head = ("Period", "Fault", "All clients", *(f"Via {escape(side)}" for side in sides))
         remark = (
-            "Attempts that were acknowledged, and their median latency. An attempt counts for the period in which it "
-            "was answered or timed out, so a write that was in flight when a fault began may still succeed."
+            "First attempts that were acknowledged, and their median latency. An attempt counts for the period in "
+            "which it was answered or timed out, so a write that was in flight when a fault began may still succeed."
         )
         if len(spans) > PERIODS_MAX:
             remark += f" Only the first {PERIODS_MAX} of {len(spans)} periods are listed."
@@ -422,9 +430,9 @@ def _quantity(metric: str, value: float) -> str:
 def _outcomes(sent: Sequence[Write]) -> str:
     if not sent:
         return '<span class="remark">no responses</span>'
-    latencies = [each.latency_ms for each in sent if each.acknowledged]
-    count = f'<b class="{"plain" if len(latencies) == len(sent) else "bad"}">{len(latencies)}</b> of {len(sent)}'
-    return f'{count} <span class="remark">· {_duration(median(latencies))}</span>' if latencies else count
+    acknowledged, median_ms = sum(each.acknowledged for each in sent), percentile_ms(sent, 50)
+    count = f'<b class="{"plain" if acknowledged == len(sent) else "bad"}">{acknowledged}</b> of {len(sent)}'
+    return count if median_ms is None else f'{count} <span class="remark">· {_duration(median_ms)}</span>'
 
 
 def _span_button(start_s: float, end_s: float) -> str:

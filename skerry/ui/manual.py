@@ -21,6 +21,7 @@ from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.schema import STEPS_MAX, Load, ScheduledFault, Step, check_fault
+from chaos.trace.writes import percentile
 from raft.errors import SkerryError
 from skerry.errors import DashboardConflict
 
@@ -229,9 +230,6 @@ class BackgroundLoad:
 
 def sample(latencies_ms: Sequence[float], failed: int, elapsed_s: float) -> dict[str, float | None]:
     """Return rates per second and nearest-rank percentiles. Without an acknowledged write, there is no latency."""
-    ordered = sorted(latencies_ms)
-    percentiles = {
-        f"p{percent}_ms": round(ordered[math.ceil(len(ordered) * percent / 100) - 1], 1) if ordered else None
-        for percent in (50, 99)
-    }
-    return {"ok": round(len(ordered) / elapsed_s), "failed": round(failed / elapsed_s), **percentiles}
+    percentiles = {f"p{percent}_ms": percentile(latencies_ms, percent) for percent in (50, 99)}
+    rounded = {name: ms and round(ms, 1) for name, ms in percentiles.items()}
+    return {"ok": round(len(latencies_ms) / elapsed_s), "failed": round(failed / elapsed_s), **rounded}

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from chaos.checkers.runner import check_trace
-from chaos.scenario.metrics import metrics
+from chaos.scenario.metrics import LOAD_STARTED, load_note, metrics
 from chaos.scenario.results import REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
 from chaos.trace.reader import read_trace
 from chaos.view.page import write_report
@@ -24,6 +24,7 @@ def record(source: Path, directory: Path, run: str) -> None:
     copy_trace(source, copy)
     trace = read_trace(copy)
     checked = check_trace(trace)
+    started = load_note(trace, run, LOAD_STARTED)
     result = RunResult(
         scenario="dashboard",
         verdict="fail" if checked.violated else "pass" if checked.ok else "unknown",
@@ -35,6 +36,7 @@ def record(source: Path, directory: Path, run: str) -> None:
         run=run,
         lesson="Faults injected by hand. The verdict covers the invariants only.",
         backend="proxy",
+        started_s=None if started is None else started.t,
         report=str(directory / REPORT_FILE),
     )
     write_report(trace, result, directory / REPORT_FILE)

@@ -134,8 +134,8 @@ def explain(directory: Path, output: str, verbose: bool) -> int:
 
     found = _read(directory)
     result = read_result(directory.parent if directory.name == TRACE_DIRECTORY else directory)
-    started_s = result.started_s if result is not None else None
-    summary, sentences = headlines(found, since_s=started_s or 0), explain_trace(found)
+    summary = headlines(found) if result is None else headlines(found, since_s=result.started_s or 0, run=result.run)
+    sentences = explain_trace(found)
     if output == "json":
         print_json(msgspec.to_builtins({"summary": summary, "sentences": sentences}))
         return OK

@@ -129,7 +129,7 @@ function loadCard(state) {
       button(running ? 'Stop load' : 'Start load', toggle, { 'data-key': 'l', unless: !running && state.run?.running && state.locked })],
     running || state.load.samples.length ? h('div.columns',
       loadChart('Throughput, writes/s', [{ key: 'ok', label: 'acknowledged', colour: 'good' }, { key: 'failed', label: 'failed or unknown', colour: 'bad' }], state),
-      loadChart('Write latency, ms (log scale)', [{ key: 'p50_ms', label: 'median', colour: 'series-0' }, { key: 'p99_ms', label: '99th percentile', colour: 'series-1' }], state, { logarithmic: true }))
+      loadChart('Latency of first attempts, ms (log scale)', [{ key: 'p50_ms', label: 'median', colour: 'series-0' }, { key: 'p99_ms', label: '99th percentile', colour: 'series-1' }], state, { logarithmic: true }))
       : empty('Start a load to see what faults do to throughput and latency. One client writes to each replica.'));
 }
 

@@ -55,7 +55,7 @@ export const runsPage = {
   size: ({ runs }) => 10 * runs.length,
   view: (_, { runs, directory }) => [
     heading('Runs', ['Results and traces in ', h('code', directory)]),
-    card(plural(runs.length, 'run'), null, table(['Scenario', 'Verdict', 'Finished', 'Backend', '#Writes', '#Longest gap', '#Write p99', ''], runs.map((run) => [
+    card(plural(runs.length, 'run'), null, table(['Scenario', 'Verdict', 'Finished', 'Backend', '#Writes', '#Longest outage', '#Write p99', ''], runs.map((run) => [
       h('a', { href: `#/runs/${run.id}` }, run.scenario), badge(run.verdict), when(run), run.backend, run.metrics.acked,
       milliseconds(run.metrics.unavailable_ms), milliseconds(run.metrics.write_p99_ms), h('div.tools', reportLink(run, 'Report'))]),
     'No runs yet. Run a scenario, or open the trace of the faults that you injected.')),

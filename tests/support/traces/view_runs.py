@@ -45,8 +45,8 @@ class Made:
         self.at(until_ms, "client", "heal", **common)
         return self
 
-    def write(self, ms: float, took_ms: float, side: str, outcome: str = "ok") -> None:
-        common = {"id": f"r{len(self.events)}", "op": "submit", "client": f"client-{side}", "side": side}
+    def write(self, ms: float, took_ms: float, side: str, outcome: str = "ok", id: str = "") -> None:
+        common = {"id": id or f"r{len(self.events)}", "op": "submit", "client": f"client-{side}", "side": side}
         self.at(ms, "client", "op", ph="invoke", **common)
         self.at(ms + took_ms, "client", "op", ph=outcome, **common)
 

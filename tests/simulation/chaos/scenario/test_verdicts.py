@@ -124,7 +124,31 @@ def test_outage_counts_anywhere_in_the_load_period(run, start_s, length_s):
 
 def test_write_whose_response_is_lost_is_not_availability(run):
     result = run('duration = "2s"\nload.rate = "2/s"', lose_responses)
-    assert (result.verdict, result.metrics["unavailable_ms"]) == ("unknown", 2000)
+    assert result.verdict == "unknown"
+    assert result.metrics["unavailable_ms"] >= 2000
+
+
+def test_idle_time_is_neither_an_outage_nor_recovery(run):
+    result = run("""
+        duration = "8s"
+        load.rate = "1/s"
+        at = [{ t = "1s", for = "1100ms", fault = "delay", target = "replicas", latency = "1ms" }]""")
+    assert (result.metrics["unavailable_ms"], result.metrics["recovery_ms"]) == (0, 0)
+
+
+def test_clients_that_all_use_a_cut_off_replica_have_an_outage(run):
+    result = run("""
+        duration = "5s"
+        load.sides = { only = "replica:n3" }
+        at = [{ t = "1s", for = "3s", fault = "isolate", target = "replica:n3" }]""")
+    assert result.metrics["unavailable_ms"] >= 2900
+
+
+def test_replacement_is_timed_from_the_fault_on_its_node(run):
+    cut = '{ t = "6s", for = "22s", fault = "isolate", target = "agent:a1" }'
+    unrelated = '{ t = "1s", for = "20s", fault = "delay", target = "replicas", latency = "1ms" }'
+    text = f'duration = "29s"\ncluster.agents = 2\nload = {{ rate = "1/s", {SERVICE} }}\nat = [{unrelated}, {cut}]'
+    assert 10_000 < run(text).metrics["replaced_ms"] < 15_000
 
 
 def test_writes_between_two_outages_are_not_during_a_fault(run):

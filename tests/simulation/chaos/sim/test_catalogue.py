@@ -91,7 +91,7 @@ def test_leader_with_an_uncertain_clock_rejects_writes_until_it_recovers(tmp_pat
     result = run_scenario(replace(scenario, settings=scenario.settings | {"clock.error_max_ms": 10}), out=tmp_path)
     assert "clock-uncertain" in {event.text("code") for event in read_trace(tmp_path).kind("op")}
     assert all(finding.ok is not False for finding in result.invariants)
-    assert 3000 <= result.metrics["unavailable_ms"] <= 3500
+    assert 2500 <= result.metrics["unavailable_ms"] <= 3500
 
 
 @pytest.mark.parametrize(("name", "bug"), [("commit-wait", "no-commit-wait"), ("clock-jump", "timestamp-from-clock")])

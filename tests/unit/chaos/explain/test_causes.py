@@ -66,7 +66,7 @@ def test_outage_is_stated_however_long_it_lasts_and_without_a_fault(tmp_path: Pa
         write(made, "n1", "info", took_ms=998)
     write(made, "n1", "ok")
     text = story(made, tmp_path)
-    assert "Outage: no write was acknowledged for 45.0 s, despite 46 requests (timeout 45)." in text
+    assert "Outage: no write was acknowledged for 45.0 s, despite 45 requests (timeout 45)." in text
     assert "Recovery: writes resumed after 45.0 s." in text
     assert "Cause:" not in text
 
@@ -77,6 +77,7 @@ def test_rejection_of_an_unacceptable_job_is_not_an_outage(tmp_path: Path, code:
     write(made, "n1", "ok")
     write(made, "n1", "fail", code=code)
     made.ms += 600
+    write(made, "n1", "fail", code=code)
     write(made, "n1", "ok")
     assert ("Outage:" in story(made, tmp_path)) == is_outage
 

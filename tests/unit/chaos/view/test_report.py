@@ -8,8 +8,9 @@ from chaos.checkers import Finding
 from chaos.checkers.base import Verdict
 from chaos.scenario.metrics import LOAD_STARTED, LOAD_STOPPED
 from chaos.scenario.results import RunResult
+from chaos.trace.outages import outages_by_side
 from chaos.view.report import Report, violations
-from tests.support.traces.view_runs import Made, partitioned_run
+from tests.support.traces.view_runs import START_MS, Made, partitioned_run
 
 
 def _result(verdict: str = "pass", **fields: Any) -> RunResult:
@@ -42,9 +43,9 @@ def test_failed_run_shows_its_reasons_lesson_and_exceeded_budget():
 def test_partition_is_told_per_side():
     text = _text(partitioned_run())
     assert "Leader: n1 at the start, n2 at the end. Cannot reach a majority: n1." in text
-    assert "overall 508 ms via n1 2.0 s via n2 508 ms" in text
+    assert "overall 408 ms via n1 1.9 s via n2 408 ms" in text
     assert "1.0 s to 3.0 s partition n1 | n2 n3 15 of 40 · 8.0 ms 0 of 20 15 of 20 · 8.0 ms" in text
-    assert "outage 508 ms" in text
+    assert "outage 408 ms" in text
 
 
 def test_run_without_faults_shows_no_outage_network_or_timeout():
@@ -73,6 +74,25 @@ def test_plots_cover_only_this_run_of_a_long_lived_cluster():
     report = Report(made.line(), _result(run="r"), ())
     assert (report.since_s, round(report.until_s)) == (60, 65)
     assert "Cannot reach a majority" not in report.html("")
+
+
+def test_figures_leave_out_earlier_loads_retries_and_idle_time():
+    made = Made().replicas(3).fault(1000, 2000, "kill", target="n1").fault(62_000, 63_000, "partition", "n2=n3")
+    made.at(0, "client", "note", text=LOAD_STARTED, run="old")
+    made.write(900, 2, "n1", id="old.1")
+    made.write(990, 300, "n1", "info", id="old.2")
+    made.at(60_000, "client", "note", text=LOAD_STARTED, run="r")
+    made.write(60_100, 400, "n1", id="r.slow")
+    for number in range(9):
+        made.write(62_100 + number, 50, "n2", "info", id=f"r.{number}")
+        made.write(65_100 + number, 3, "n1", id=f"r.{number}")
+        made.write(66_000 + number, 3, "n1", id=f"r-{number}.stop")
+    made.at(65_000, "client", "note", text=LOAD_STOPPED, run="r")
+    text = _text(made, _result(run="r", started_s=START_MS / 1000 + 60))
+    assert "14:14:20 UTC" in text, "the time of the run, not of the cluster"
+    assert "took 400 ms (p99 400 ms) without faults and 3.0 s (p99 3.0 s) during faults" in text
+    assert "No outage of the whole cluster. Latency" in text
+    assert [outage.duration_ms for outage in outages_by_side(made.trace())["n1"]] == [300]
 
 
 def test_violations_are_ordered_by_the_event_that_completed_the_first_of_each():

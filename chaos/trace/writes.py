@@ -1,0 +1,106 @@
+"""The clients' attempts at writes, and their latency.
+
+A side is the `side` field of a client's events. Without one, it is the replica that the request was sent to.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+from msgspec import Struct
+
+from chaos.trace.events import Event, Trace
+
+WRITES = ("submit", "stop")
+
+
+class Write(Struct, frozen=True):
+    """One attempt at a write.
+
+    Attributes:
+        ended: Its `ok`, `fail` or `info` event, or None if the trace has none.
+        first: The `sent` event of the first attempt with the same request ID.
+        run: The run whose load sent it, or "".
+    """
+
+    sent: Event
+    ended: Event | None
+    first: Event
+    replica: str
+    side: str
+    run: str
+
+    @property
+    def acknowledged(self) -> bool:
+        """Whether it succeeded."""
+        return self.ended is not None and self.ended.f.get("ph") == "ok"
+
+    @property
+    def is_retry(self) -> bool:
+        """Whether the same write had been sent before."""
+        return self.first is not self.sent
+
+    @property
+    def latency_ms(self) -> float:
+        """The time from the first attempt until this response, on the client's clock, or 0 without a response."""
+        return 0.0 if self.ended is None else max(0.0, 1000 * (self.ended.t - self.first.t))
+
+
+def writes(trace: Trace) -> list[Write]:
+    """Return every attempt at a write, in the order sent.
+
+    A replica's API traces the requests that it receives. Its events are used only if the client traced none.
+    """
+    events = [event for event in trace.kind("op") if event.f.get("op") in WRITES]
+    by_clients = {event.text("id") for event in events if not _by_api(event)}
+    pending: dict[tuple[str, str, str], list[Event]] = {}
+    ends: dict[Event, Event | None] = {}
+    for event in events:
+        if _by_api(event) and event.text("id") in by_clients:
+            continue
+        key = (event.n, event.text("client"), event.text("id"))
+        if event.f.get("ph") == "invoke":
+            pending.setdefault(key, []).append(event)
+            ends[event] = None
+        elif pending.get(key):
+            ends[pending[key].pop()] = event
+    runs = {note.text("run") for note in trace.kind("note")}
+    unacknowledged: dict[str, Event] = {}
+    found = []
+    for sent, ended in ends.items():
+        request, named = sent.text("id"), sent.text("client").partition("-")[2]
+        replica = sent.text("replica") or (named if named in trace.voters else "")
+        run = request.partition(".")[0]
+        first = unacknowledged.pop(request, sent)
+        write = Write(sent, ended, first, replica, sent.text("side") or replica, run if run in runs else "")
+        if request and not write.acknowledged:
+            unacknowledged[request] = first
+        found.append(write)
+    return found
+
+
+def _by_api(event: Event) -> bool:
+    return event.text("client").startswith("api-")
+
+
+def measured_writes(trace: Trace, run: str = "", since_s: float = 0) -> list[Write]:
+    """Return the attempts that a summary covers: those of one run's load, or else those since a Unix time.
+
+    If there was any load, other writes are left out. Most of them set up a run or clean up after it.
+    """
+    if run:
+        return [write for write in trace.derive(writes) if write.run == run]
+    recent = [write for write in trace.derive(writes) if write.first.t >= since_s]
+    return [write for write in recent if write.run] or recent
+
+
+def percentile(values: Iterable[float], percent: int) -> float | None:
+    """Return the nearest-rank percentile, or None without values."""
+    ordered = sorted(values)
+    return ordered[max(0, math.ceil(len(ordered) * percent / 100) - 1)] if ordered else None
+
+
+def percentile_ms(attempts: Iterable[Write], percent: int) -> float | None:
+    """Return a latency percentile of the acknowledged writes, or None if there are none."""
+    return percentile((write.latency_ms for write in attempts if write.acknowledged), percent)
