@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import math
-from functools import lru_cache
+from collections.abc import Iterator, Sequence
+from functools import lru_cache, reduce
+from itertools import permutations, product
 from typing import Any
 
-import msgspec
+from msgspec.structs import asdict
 
-from chaos.backends.protocols import LiveBackend
+from chaos.backends.protocols import Allocation, LiveBackend, WorkloadFault
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.selectors import Roles
+from chaos.trace.reachability import LinkState
 from cluster.sharding import SPACE, position, ring_of
 from raft.errors import SkerryError
 from scheduler.replication.health import UNREACHABLE
@@ -27,6 +30,8 @@ WAIT_S = 0.7
 STATUS_TIMEOUT_S = 2.0
 READ_TIMEOUT_S = 5.0
 WRITE_TIMEOUT_S = 15.0
+ALLOCATIONS_DRAWN_MAX = 7
+"""Each has an arrow to every other."""
 _FAULTS = ""
 """The key of the poll of the chaos API. The other polls are keyed by replica ID."""
 
@@ -66,7 +71,7 @@ class Monitor(StatusReader):
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 links = await self._backend.links.active()
-                self._links = [{"from": a, "to": b, **msgspec.structs.asdict(each)} for (a, b), each in links.items()]
+                self._links = [{"from": a, "to": b, **asdict(each)} for (a, b), each in links.items()]
                 self._processes, self._chaos_error = dict(await self._backend.processes.states()), ""
         except (SkerryError, OSError) as error:
             self._chaos_error = str(error) or "the chaos API does not respond"
@@ -135,6 +140,22 @@ class Monitor(StatusReader):
             "process": self._processes.get(id),
         }
 
+    async def job_network(self, job: str) -> Document:
+        """Return a job's first allocations and the impaired links between them, or why they are `unavailable`."""
+        if (workloads := self._backend.workloads) is None:
+            return {"unavailable": self._backend.workloads_unavailable}
+        allocations, faults = await asyncio.gather(workloads.allocations(), workloads.active())
+        killed = {id for fault in faults if fault.kind == "kill" for id in fault.allocations}
+        found = [each for each in allocations if each.id.rpartition(".")[0] == job]
+        found = [each for each in found if each.state != "exited" or each.id in killed]
+        drawn = sorted(found, key=lambda each: int(each.id.rpartition(".")[2]))[:ALLOCATIONS_DRAWN_MAX]
+        return {
+            "allocations": [asdict(each) | ({"state": "killed"} if each.id in killed else {}) for each in drawn],
+            "total": len(found),
+            "links": list(_impaired_links(drawn, faults)),
+            "is_faulty": bool(faults),
+        }
+
     async def request(self, path: str, body: Document | None = None) -> Any:
         """Send a request to the replica with the best view, and return its response.
 
@@ -168,6 +189,15 @@ class Monitor(StatusReader):
         await self._refresh()
         answers = await asyncio.gather(*(ask(id) for id, view in self._live_views().items() if not view["available"]))
         return [document for answer in answers for document in answer]
+
+
+def _impaired_links(allocations: Sequence[Allocation], faults: Sequence[WorkloadFault]) -> Iterator[Document]:
+    """Yield the combined effect of the faults on each link. A fault on a node includes its allocations."""
+    effects = [(frozenset(fault.pairs), LinkState(**asdict(fault.effect))) for fault in faults]
+    for source, target in permutations(allocations, 2):
+        ends = list(product((source.id, source.node), (target.id, target.node)))
+        if states := [state for pairs, state in effects if not pairs.isdisjoint(ends)]:
+            yield {"from": source.id, "to": target.id, **asdict(reduce(LinkState.combined, states))}
 
 
 def _own_view(id: str, view: Document | None) -> Document:

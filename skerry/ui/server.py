@@ -214,6 +214,7 @@ class Dashboard(_Pages):
             ("GET", f"{_JOB}/logs", self._read("/v1/logs/{job}")),
             ("GET", f"{_JOB}/autoscaling", self._read("/v1/jobs/{job}/autoscaling")),
             ("GET", f"{_JOB}/migrations", self._read("/v1/migrations/{job}")),
+            ("GET", f"{_JOB}/network", lambda request: self._monitor.job_network(request.match_info["job"])),
             ("GET", "/api/routes", self._read("/v1/routes")),
             ("POST", "/api/jobs", self._submit_job),
             ("POST", f"{_JOB}/stop", self._stop_job),

@@ -1,19 +1,27 @@
-"""The dashboard's pages in a real browser, in front of a fake cluster. `test_compose.py` uses a real one."""
+"""The dashboard's pages in a real browser, mostly in front of a fake cluster."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
+from aiohttp.test_utils import TestServer
 
+from chaos.backends.live import open_backend
 from chaos.backends.protocols import ApiResponse
 from chaos.scenario.results import RunResult, write_result
 from scheduler.model.autoscaling import AutoscalingStatus, Decision, ForecastStatus, MetricStatus, Point
 from scheduler.model.routes import Backend, Match, RouteSpec
+from skerry.dev.control import DevCluster
+from skerry.ui.access import login_token
+from skerry.ui.server import Dashboard
 from tests.support.browser import Page, chromium, tab
 from tests.support.dashboard import TOKEN, FakeCluster, dashboard
+from tests.support.isolated_cluster import isolated_cluster
 from tests.support.large_cluster import get, large_replica
 
 pytestmark = pytest.mark.browser
@@ -72,6 +80,47 @@ async def test_login_keyboard_and_forms(browser, tmp_path):
             await page.shows(text)
         assert page.errors == []
         assert {url.split("/")[2] for url in page.requests} == {f"127.0.0.1:{client.port}"}
+
+
+@pytest.mark.root
+@pytest.mark.netns
+async def test_clicks_cut_delay_and_kill_real_allocations(tmp_path):
+    job = {"name": "peer", "replicas": 3, "command": ["python3", "-m", "http.server"]}
+    (tmp_path / "peer.json").write_text(json.dumps(job | {"terminationGracePeriodSeconds": 0, "minReadySeconds": 0}))
+
+    def reaches(source: int, target: int) -> bool:
+        program = f"import socket; socket.create_connection(('peer-{target}.peer', 8000), 1)"
+        return running.run("exec", f"peer.{source}", "--", "python3", "-c", program).returncode == 0
+
+    def drawn(label: str) -> str:
+        return f"""document.querySelector('[aria-label^="{label}"]')"""
+
+    async def click(label: str, action: str) -> None:
+        await page.until(drawn(label))
+        await page.run(f"{drawn(label)}.dispatchEvent(new Event('click'))")
+        await page.press(action)
+
+    with isolated_cluster(tmp_path, agents=2, node_namespaces=False) as running, chromium() as browser:
+        running.json("run", str(tmp_path / "peer.json"), "--wait")
+        cluster = DevCluster(running.info)
+        async with (
+            open_backend(cluster) as backend,
+            TestServer(Dashboard(cluster, backend, tmp_path, {}).application()) as server,
+            tab(browser, height=1300) as page,
+        ):
+            await page.open(f"{server.make_url('/')}?token={login_token(cluster.token)}#/jobs/default/peer")
+            await click("Link from peer.0 to peer.1", "Cut")
+            await page.until(drawn("Link from peer.1 to peer.0: cut"))
+            await click("Allocation peer.2", "Delay its links by")
+            await page.until(drawn("Link from peer.0 to peer.2: 100 ms"))
+            assert await asyncio.gather(*(asyncio.to_thread(reaches, 0, peer) for peer in (1, 2))) == [False, True]
+            await click("Allocation peer.1", "Kill")
+            await page.until(drawn("Allocation peer.1: killed"))
+            await page.press("Heal all")
+            await page.until(
+                f"{drawn('Allocation peer.1: running')} && !document.querySelector('.link.bad, .link.warn')"
+            )
+            assert page.errors == []
 
 
 async def test_relayed_routes_are_drawn_for_the_leader_or_the_selection(browser, tmp_path):

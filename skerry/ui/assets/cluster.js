@@ -3,25 +3,16 @@
 import { api } from './api.js';
 import { loadChart } from './chart.js';
 import { h } from './dom.js';
-import { describeLink, describeRoute, hashRing, impairment, nodeState, relayedPaths, replicaState, topology } from './topology.js';
+import { Selection, delayInput, faultButton, faultList, inject, linkInspector, number } from './faults.js';
+import { hashRing, nodeState, relayedPaths, replicaState, topology } from './topology.js';
 import {
-  amount, badge, button, capital, card, clock, dialog, empty, facts, field, heading, nodeCount, nodeLink, plural, post, redraw, seconds, table, toast,
+  amount, badge, button, capital, card, dialog, empty, facts, field, heading, nodeCount, nodeLink, plural, post, table,
 } from './widgets.js';
 
 const SIDES = ['A', 'B', 'C'];
-let selected = null;
+const selection = new Selection();
 
 const selector = (state, id) => `${state.replicas.some((replica) => replica.id === id) ? 'replica' : 'agent'}:${id}`;
-const number = (id) => Number(document.getElementById(id).value);
-const inject = async (step) => toast(`Injected: ${(await post('faults', step)).description}.`, 'warn');
-const faultButton = (state, label, step, props) => button(label, () => inject(step()), { unless: state.locked, ...props });
-const delayInput = () => h('label', h('input', { id: 'delay', type: 'number', min: 1, max: 60000, value: 100, 'aria-label': 'Delay in milliseconds' }), ' ms');
-
-function select(target, byKeyboard) {
-  selected = JSON.stringify(target) === JSON.stringify(selected) ? null : target;
-  redraw();
-  if (byKeyboard) document.querySelector('.actions button')?.focus();
-}
 
 function splitDialog(state) {
   const ids = [...state.replicas, ...state.nodes.slice(0, 32)].map(({ id }) => id);
@@ -62,20 +53,9 @@ async function faultDialog(state) {
   });
 }
 
-function linkInspector(state, { from, to }) {
-  const [a, b] = [selector(state, from), selector(state, to)];
-  const both = () => document.getElementById('direction').value === 'both';
-  const delay = () => ({ fault: 'delay', latency: `${number('delay')}ms`, ...(both() ? { from: `${a}+${b}`, to: `${a}+${b}` } : { from: a, to: b }) });
-  return card(`Link ${from} → ${to}`,
-    h('select', { id: 'direction', 'aria-label': 'Direction of the fault' }, h('option', { value: 'both' }, 'Both directions'), h('option', { value: 'one' }, `Only ${from} → ${to}`)),
-    facts({ [`${from} → ${to}`]: describeLink(impairment(state, from, to)), [`${to} → ${from}`]: describeLink(impairment(state, to, from)),
-      ...(describeRoute(state, from, to) && { Route: describeRoute(state, from, to) }) }),
-    h('div.actions', faultButton(state, 'Cut', () => (both() ? { fault: 'partition', groups: [a, b] } : { fault: 'cut', from: a, to: b }), { kind: 'danger' }),
-      faultButton(state, 'Delay by', delay), delayInput()));
-}
-
 function inspector(state) {
-  if (selected?.from) return linkInspector(state, selected);
+  const selected = selection.target;
+  if (selected?.from) return linkInspector(state, state, selected, (id) => selector(state, id));
   const [replica, node] = [state.replicas, state.nodes].map((list) => list.find(({ id }) => id === selected?.id));
   if (!replica && !node) return card('Selection', null, empty('Select a replica, node or link in the topology to cut, delay, pause or kill it.'));
   const target = selector(state, selected.id);
@@ -88,37 +68,6 @@ function inspector(state) {
       faultButton(state, 'Kill', () => ({ fault: 'kill', target }), { kind: 'danger', unless }),
       faultButton(state, 'Pause', () => ({ fault: 'pause', target }), { kind: 'danger', unless })),
     h('div.actions', faultButton(state, 'Delay its links by', () => ({ fault: 'delay', target, latency: `${number('delay')}ms` })), delayInput()));
-}
-
-async function saveDialog() {
-  const { text } = await api('recording');
-  const body = () => [
-    field('Name', h('input', { name: 'name', value: 'my-scenario', required: true, autocomplete: 'off' }), 'Lowercase letters, digits and hyphens.'),
-    field('Scenario', h('textarea', { name: 'text', rows: 15, spellcheck: 'false' }, text), 'Your faults with their timing. You can edit the file before you save it.'),
-  ];
-  dialog('Save as a scenario', body, 'Save', async (values) => {
-    toast(`Saved ${(await post('scenarios', values)).path}.`);
-    location.hash = '#/scenarios';
-  });
-}
-
-async function openTrace() {
-  toast('Collecting and checking the trace…', 'accent');
-  location.hash = `#/runs/${(await post('recording/trace')).id}`;
-}
-
-function faultList(state) {
-  const active = state.faults.filter((fault) => fault.end_s === null);
-  const broken = state.links.length > 0 || [...state.replicas, ...state.nodes].some(({ process }) => process && process !== 'running');
-  const none = !state.faults.length && 'Inject a fault first.';
-  const row = (fault) => h('li', { key: fault.id }, h('div', fault.description, h('small', `${clock(fault.start_s)} · ${seconds((fault.end_s ?? state.time_s) - fault.start_s)}`)),
-    fault.end_s === null ? [h('span.badge.bad', 'active'), button('Heal', () => post('heal', { id: fault.id }), { 'aria-label': `Heal ${fault.description}` })] : h('span.badge.plain', 'healed'));
-  return card('Faults',
-    [button('Clear list', () => post('recording/clear'), { unless: !state.faults.some((fault) => fault.end_s) && 'No fault has been healed yet.' }),
-      button('Heal all', async () => { await post('heal'); toast('All faults are healed.'); }, { kind: (broken || active.length > 0) && 'primary', 'data-key': 'h', unless: state.run?.running && state.locked })],
-    broken && !active.length && h('p.notice.warn', state.run?.running ? `The scenario ${state.run.scenario} is injecting faults.` : 'Faults from outside this dashboard are in effect.'),
-    state.faults.length ? h('ul.faults', [...state.faults].reverse().map(row)) : empty('Faults that you inject are listed here.'),
-    h('footer', button('Open trace', openTrace), button('Save as scenario…', saveDialog, { unless: none })));
 }
 
 function loadCard(state) {
@@ -172,8 +121,8 @@ export const clusterPage = {
       h('div.columns.wide',
         card('Topology', [faultButton(state, 'Isolate the leader', () => ({ fault: 'isolate', target: 'leader' }), { kind: 'danger', 'data-key': 'i' }),
           button('Split…', () => splitDialog(state), { unless: state.locked, 'data-key': 's' }), button('More faults…', () => faultDialog(state), { unless: state.locked, 'data-key': 'f' })],
-        topology(state, selected, select)),
-        h('div.stack', h('div', { key: JSON.stringify(selected) }, inspector(state)), faultList(state))),
+        topology(state, selection.target, selection.toggle)),
+        h('div.stack', h('div', { key: JSON.stringify(selection.target) }, inspector(state)), faultList(state))),
       routes(state),
       loadCard(state),
       h('div.columns.wide', views(state), card('Hash ring', h('span.soft', status?.next_token ? `which replica plans for each of the first ${state.nodes.length} nodes` : 'which replica plans for each node'), hashRing(state, ring))),

@@ -8,6 +8,8 @@ const RADIUS = 48;
 const NODES_MAX = 10;
 const NODE_Y = 392;
 
+/** An allocation's ID without its namespace. The IDs of replicas and nodes have none. */
+export const shortName = (id) => id.split('/').pop();
 export const impairment = (state, from, to) => state.links.find((link) => link.from === from && link.to === to);
 
 /** Describe a link's impairment in a few words. */
@@ -39,46 +41,74 @@ export function describeRoute(state, from, to) {
 /** The relayed routes, each as a list of replicas from its origin to its destination. */
 export const relayedPaths = (state) => state.replicas.flatMap(({ id, routes }) => (routes ?? []).filter(({ via }) => via.length).map(({ to, via }) => [id, ...via, to]));
 
+function aroundEllipse(ids) {
+  const [centre, rx, ry] = ids.length <= 3 ? [196, 270, 138] : [176, 290, 120];
+  return Object.fromEntries(ids.map((id, n) => {
+    const angle = (2 * Math.PI * n) / ids.length;
+    return [id, ids.length === 1 ? [WIDTH / 2, 150] : [WIDTH / 2 + rx * Math.sin(angle), centre - ry * Math.cos(angle)]];
+  }));
+}
+
 function positions(state, nodes) {
-  const at = {};
-  const count = state.replicas.length;
-  const [centre, rx, ry] = count <= 3 ? [196, 270, 138] : [176, 290, 120];
-  state.replicas.forEach((replica, n) => {
-    const angle = (2 * Math.PI * n) / count;
-    at[replica.id] = count === 1 ? [WIDTH / 2, 150] : [WIDTH / 2 + rx * Math.sin(angle), centre - ry * Math.cos(angle)];
-  });
+  const at = aroundEllipse(state.replicas.map(({ id }) => id));
   const step = Math.min(150, (WIDTH - 10) / nodes.length);
   nodes.forEach((node, n) => { at[node.id] = [WIDTH / 2 + (n - (nodes.length - 1) / 2) * step, NODE_Y]; });
   return at;
 }
 
-/** Draw the cluster. `selected` is {id} or {from, to}; `select` is called with the same. */
-export function topology(state, selected, select) {
-  const nodes = state.nodes.slice(0, NODES_MAX);
-  const at = positions(state, nodes);
-  const pick = (target, label) => {
-    const pressed = JSON.stringify(target) === JSON.stringify(selected);
-    const onkeydown = (event) => {
-      if (event.key !== 'Enter' && event.key !== ' ') return;
-      event.preventDefault();
-      select(target, true);
-    };
-    return { role: 'button', tabindex: 0, 'aria-label': label, 'aria-pressed': String(pressed), onclick: () => select(target), onkeydown };
+/** Return a function that gives the attributes of a shape that the user can select. */
+const picker = (selected, select) => (target, label) => {
+  const pressed = JSON.stringify(target) === JSON.stringify(selected);
+  const onkeydown = (event) => {
+    if (event.key !== 'Enter' && event.key !== ' ') return;
+    event.preventDefault();
+    select(target, true);
   };
+  return { role: 'button', tabindex: 0, 'aria-label': label, 'aria-pressed': String(pressed), onclick: () => select(target), onkeydown };
+};
 
-  function replicaLink(from, to) {
+/** Draw an arrow from each of the circles `ids` to every other. `state.links` has the impaired ones. */
+function arrows(state, ids, at, pick) {
+  function arrow(from, to) {
     const link = impairment(state, from, to);
     const [[x1, y1], [x2, y2]] = [at[from], at[to]];
     const length = Math.hypot(x2 - x1, y2 - y1);
     const degrees = (Math.atan2(y2 - y1, x2 - x1) * 180) / Math.PI;
     const [start, end, middle] = [RADIUS + 7, length - RADIUS - 7, length / 2];
-    return h('g.link', { ...pick({ from, to }, `Link from ${from} to ${to}: ${describeLink(link)}`), class: linkTone(link), transform: `translate(${x1} ${y1}) rotate(${degrees}) translate(0 -9)` },
+    const label = `Link from ${shortName(from)} to ${shortName(to)}: ${describeLink(link)}`;
+    return h('g.link', { ...pick({ from, to }, label), class: linkTone(link), transform: `translate(${x1} ${y1}) rotate(${degrees}) translate(0 -9)` },
       h('rect.hit', { x: start - 3, y: -9, width: end - start + 6, height: 18, rx: 9 }),
       h('path.wire', { d: `M${start} 0H${end - 8}` }),
       h('path.head', { d: `M${end} 0l-10 -4.5v9z` }),
       link?.cut && h('path.cross', { d: `M${middle - 5} -5l10 10m0 -10l-10 10` }),
       link && !link.cut && h('text', { transform: `translate(${middle} -12) rotate(${Math.abs(degrees) > 90 ? 180 : 0})` }, describeLink(link)));
   }
+  return h('g', ids.map((from) => ids.map((to) => from !== to && arrow(from, to))));
+}
+
+const linkLegend = () => [h('span.line', 'healthy'), h('span.line.bad', 'cut'), h('span.line.warn', 'impaired')];
+
+/** Draw a job's allocations and the links between them. For `selected` and `select`, see `topology`. */
+export function jobTopology(network, selected, select) {
+  const ids = network.allocations.map(({ id }) => id);
+  const at = aroundEllipse(ids);
+  const pick = picker(selected, select);
+  const shape = ({ id, state, node }) => h('g.replica', { ...pick({ id }, `Allocation ${shortName(id)}: ${state} on ${node}`), class: tone(state), transform: `translate(${at[id]})` },
+    h('circle.halo', { r: RADIUS + 5 }), h('circle.body', { r: RADIUS }),
+    h('text.name', { y: -16 }, shortName(id).length > 8 ? id.slice(id.lastIndexOf('.')) : shortName(id)),
+    h('text.role', { y: 3 }, state), h('text.detail', { y: 19 }, `on ${node.slice(0, 10)}`));
+  return [
+    h('svg.topology', { viewBox: `0 0 ${WIDTH} ${ids.length > 1 && ids.length !== 3 ? 390 : 330}`, role: 'group', 'aria-label': 'Allocations and their links' },
+      arrows(network, ids, at, pick), h('g', network.allocations.map(shape))),
+    h('p.legend', linkLegend()),
+  ];
+}
+
+/** Draw the cluster. `selected` is {id} or {from, to}; `select` is called with the same. */
+export function topology(state, selected, select) {
+  const nodes = state.nodes.slice(0, NODES_MAX);
+  const at = positions(state, nodes);
+  const pick = picker(selected, select);
 
   /** Draw a route beside the links that it uses, bending past each relay on the side of the centre. */
   function route(path) {
@@ -129,9 +159,9 @@ export function topology(state, selected, select) {
   return [
     h('svg.topology', { viewBox: `0 0 ${WIDTH} ${nodes.length ? 424 : 350}`, role: 'group', 'aria-label': 'Topology' },
       h('g', nodes.map((node) => state.replicas.map((replica) => nodeLink(node, replica)))),
-      h('g', ids.map((from) => ids.map((to) => from !== to && replicaLink(from, to)))),
+      arrows(state, ids, at, pick),
       h('g', state.replicas.map(replicaShape)), h('g', shown.map(route)), h('g', nodes.map(nodeShape))),
-    h('p.legend', h('span.line', 'healthy'), h('span.line.bad', 'cut'), h('span.line.warn', 'impaired'), h('span.line.thin', 'agent session'),
+    h('p.legend', linkLegend(), h('span.line.thin', 'agent session'),
       shown.length > 0 && h('span.line.relayed', `relayed from ${origin}`),
       state.nodes.length > nodes.length && h('a', { href: '#/nodes' }, plural(nodeCount(state) - nodes.length, 'more node'))),
   ];

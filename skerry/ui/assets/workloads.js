@@ -2,6 +2,7 @@
 
 import { api } from './api.js';
 import { h } from './dom.js';
+import { jobFaults } from './faults.js';
 import { nodeState } from './topology.js';
 import { autoscalingCards } from './traffic.js';
 import {
@@ -215,14 +216,15 @@ function migrationsCard({ migrations, progress }) {
 
 export const jobPage = {
   async load(id, before) {
-    const [job, explained, logs, moves] = await Promise.all([
+    const [network, job, explained, logs, moves] = await Promise.all([
+      api(`jobs/${id}/network`).catch((error) => ({ unavailable: error.message })),
       api(`jobs/${id}?limit=${ROWS_MAX}`), api(`jobs/${id}/explain`), readLogs(id, before?.logs), api(`jobs/${id}/migrations`).catch(() => ({ migrations: [] }))]);
     const { merges } = job.consistency === 'available' ? await api(`jobs/${id}/history`) : { merges: [] };
     const scaling = job.autoscaling && await api(`jobs/${id}/autoscaling`).catch((error) => error);
-    return { job, explained, logs, merges, scaling, moves };
+    return { job, explained, logs, merges, scaling, moves, network };
   },
   size: ({ job, explained }) => job.allocations.length + (explained.nodes?.length ?? 0),
-  view: (state, { merges, job, explained, logs, scaling, moves }) => [
+  view: (state, { merges, job, explained, logs, scaling, moves, network }) => [
     heading(crumb('#/jobs', 'Jobs', job.job), h('code', [...job.command ?? [], ...job.args ?? []].join(' ')), stopButton(job)), staleNotice(state),
     job.lost_edit && h('p.notice.warn', `A provisional ${job.lost_edit.subject} on ${job.lost_edit.replica} was not applied: ${job.lost_edit.reason}.`),
     isLate(job) && h('p.notice.warn', `Deadline ${job.deadline.summary}.`),
@@ -239,6 +241,7 @@ export const jobPage = {
     h('div.columns',
       card('Allocations', job.next_token && h('span.soft', `first ${job.allocations.length} of ${amount(job.replicas)}; for all, use skerry job show --all`), allocations(job)),
       placement(explained)),
+    jobFaults(state, network),
     migrationsCard(moves),
     (job.sides ?? []).filter(() => !job.provisional || job.sides.length > 1).map((side) => card(`On ${side.replica}, without a quorum`,
       [h('span.soft', `version ${side.version}`), marked(side.state, true)], allocations(side))),

@@ -1,0 +1,99 @@
+// The controls that inject and heal faults, and the drawing of a job in which its allocations are selected.
+
+import { api } from './api.js';
+import { h } from './dom.js';
+import { describeLink, describeRoute, impairment, jobTopology, shortName } from './topology.js';
+import { badge, button, capital, card, clock, dialog, empty, facts, field, nodeLink, post, redraw, seconds, toast } from './widgets.js';
+
+export const number = (id) => Number(document.getElementById(id).value);
+export const inject = async (step) => toast(`Injected: ${(await post('faults', step)).description}.`, 'warn');
+export const faultButton = (state, label, step, props) => button(label, () => inject(step()), { unless: state.locked, ...props });
+export const delayInput = () => h('label', h('input', { id: 'delay', type: 'number', min: 1, max: 60000, value: 100, 'aria-label': 'Delay in milliseconds' }), ' ms');
+
+/** What the user has selected in a drawing: {id}, {from, to} or null. */
+export class Selection {
+  target = null;
+
+  toggle = (target, byKeyboard) => {
+    this.target = JSON.stringify(target) === JSON.stringify(this.target) ? null : target;
+    redraw();
+    if (byKeyboard) document.querySelector('.actions button')?.focus();
+  };
+}
+
+/** The controls of one link. `network.links` has the impaired links, and `selector` names an end in a fault. */
+export function linkInspector(state, network, { from, to }, selector) {
+  const [a, b] = [selector(from), selector(to)];
+  const [forth, back] = [`${shortName(from)} → ${shortName(to)}`, `${shortName(to)} → ${shortName(from)}`];
+  const both = () => document.getElementById('direction').value === 'both';
+  const delay = () => ({ fault: 'delay', latency: `${number('delay')}ms`, ...(both() ? { from: `${a}+${b}`, to: `${a}+${b}` } : { from: a, to: b }) });
+  return card(`Link ${forth}`,
+    h('select', { id: 'direction', 'aria-label': 'Direction of the fault' }, h('option', { value: 'both' }, 'Both directions'), h('option', { value: 'one' }, `Only ${forth}`)),
+    facts({ [forth]: describeLink(impairment(network, from, to)), [back]: describeLink(impairment(network, to, from)),
+      ...(describeRoute(state, from, to) && { Route: describeRoute(state, from, to) }) }),
+    h('div.actions', faultButton(state, 'Cut', () => (both() ? { fault: 'partition', groups: [a, b] } : { fault: 'cut', from: a, to: b }), { kind: 'danger' }),
+      faultButton(state, 'Delay by', delay), delayInput()));
+}
+
+async function saveDialog() {
+  const { text } = await api('recording');
+  const body = () => [
+    field('Name', h('input', { name: 'name', value: 'my-scenario', required: true, autocomplete: 'off' }), 'Lowercase letters, digits and hyphens.'),
+    field('Scenario', h('textarea', { name: 'text', rows: 15, spellcheck: 'false' }, text), 'Your faults with their timing. You can edit the file before you save it.'),
+  ];
+  dialog('Save as a scenario', body, 'Save', async (values) => {
+    toast(`Saved ${(await post('scenarios', values)).path}.`);
+    location.hash = '#/scenarios';
+  });
+}
+
+async function openTrace() {
+  toast('Collecting and checking the trace…', 'accent');
+  location.hash = `#/runs/${(await post('recording/trace')).id}`;
+}
+
+/** The faults injected here. `network` is that of a job, whose faults may also come from elsewhere. */
+export function faultList(state, network) {
+  const active = state.faults.filter((fault) => fault.end_s === null);
+  const broken = network?.is_faulty || state.links.length > 0
+    || [...state.replicas, ...state.nodes].some(({ process }) => process && process !== 'running');
+  const none = !state.faults.length && 'Inject a fault first.';
+  const row = (fault) => h('li', { key: fault.id }, h('div', fault.description, h('small', `${clock(fault.start_s)} · ${seconds((fault.end_s ?? state.time_s) - fault.start_s)}`)),
+    fault.end_s === null ? [h('span.badge.bad', 'active'), button('Heal', () => post('heal', { id: fault.id }), { 'aria-label': `Heal ${fault.description}` })] : h('span.badge.plain', 'healed'));
+  return card('Faults',
+    [button('Clear list', () => post('recording/clear'), { unless: !state.faults.some((fault) => fault.end_s) && 'No fault has been healed yet.' }),
+      button('Heal all', async () => { await post('heal'); toast('All faults are healed.'); }, { kind: (broken || active.length > 0) && 'primary', 'data-key': 'h', unless: state.run?.running && state.locked })],
+    broken && !active.length && h('p.notice.warn', state.run?.running ? `The scenario ${state.run.scenario} is injecting faults.` : 'Faults from outside this dashboard are in effect.'),
+    state.faults.length ? h('ul.faults', [...state.faults].reverse().map(row)) : empty('Faults that you inject are listed here.'),
+    h('footer', button('Open trace', openTrace), button('Save as scenario…', saveDialog, { unless: none })));
+}
+
+const jobSelection = new Selection();
+
+function allocationSelector(id) {
+  const [, namespace, job, index] = id.match(/^(.*)\/(.*)\.(\d+)$/);
+  return `job:${namespace}:${job}/${index}`;
+}
+
+function allocationInspector(state, network) {
+  const selected = jobSelection.target;
+  const find = (id) => network.allocations.find((each) => each.id === id);
+  if (find(selected?.from) && find(selected.to)) return linkInspector(state, network, selected, allocationSelector);
+  const allocation = find(selected?.id);
+  if (!allocation) return card('Selection', null, empty('Select an allocation or a link to cut, delay, pause or kill it.'));
+  const target = allocationSelector(allocation.id);
+  return card(`Allocation ${shortName(allocation.id)}`, badge(allocation.state),
+    facts({ Node: nodeLink(allocation.node), Address: allocation.address || null, Attempt: allocation.attempt }),
+    h('div.actions', ['Isolate', 'Kill', 'Pause'].map((label) => faultButton(state, label, () => ({ fault: label.toLowerCase(), target }), { kind: 'danger' }))),
+    h('div.actions', faultButton(state, 'Delay its links by', () => ({ fault: 'delay', target, latency: `${number('delay')}ms` })), delayInput()));
+}
+
+/** A job's allocations as their agents see them, with the controls for faults. */
+export function jobFaults(state, network) {
+  if (network.unavailable) return card('Faults', null, empty(capital(`faults on allocations are unavailable: ${network.unavailable}`)));
+  if (!network.allocations.length) return null;
+  const shown = network.total > network.allocations.length && h('span.soft', `first ${network.allocations.length} of ${network.total}`);
+  return h('div.columns.wide',
+    card('Topology', shown, jobTopology(network, jobSelection.target, jobSelection.toggle)),
+    h('div.stack', h('div', { key: JSON.stringify(jobSelection.target) }, allocationInspector(state, network)), faultList(state, network)));
+}
