@@ -6,7 +6,6 @@ import asyncio
 import json
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 from aiohttp.test_utils import TestServer
@@ -117,9 +116,8 @@ async def test_clicks_cut_delay_and_kill_real_allocations(tmp_path):
             await click("Allocation peer.1", "Kill")
             await page.until(drawn("Allocation peer.1: killed"))
             await page.press("Heal all")
-            await page.until(
-                f"{drawn('Allocation peer.1: running')} && !document.querySelector('.link.bad, .link.warn')"
-            )
+            await page.until(drawn("Allocation peer.1: running"))
+            await page.until("!document.querySelector('.link.bad, .link.warn')")
             assert page.errors == []
 
 
