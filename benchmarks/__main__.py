@@ -726,6 +726,20 @@ def sites(traces: Path, parts: tuple[str, ...], docs: Path | None, output: str) 
     return _compare("sites", {part: PARTS[part] for part in parts}, traces, docs, output)
 
 
+@bench.command()
+@click.option("--runs", type=click.IntRange(1, 100), default=5, show_default=True, help="Rounds; the median counts.")
+@docs_option
+def histories(runs: int, docs: Path | None) -> int:
+    """Measure the CPU time of checking register histories of 10,000 and 100,000 operations."""
+    from benchmarks.histories import run_bench
+
+    table = run_bench(runs)
+    if docs is not None:
+        rewrite_table(docs, "bench histories", table)
+    print(table)
+    return 0
+
+
 @bench.command("warm-pool")
 @_traces_option("the subdirectory azure_llm")
 @docs_option

@@ -18,7 +18,7 @@ from chaos.history.wording import abbreviate, show
 _PASSED = {
     "register": "The history is linearizable, with {checked:,} reads and compare-and-sets of written values.",
     "set": "All {checked:,} acknowledged elements are in the final read, and no element is unexpected.",
-    "log": "The readers saw {checked:,} entries in a valid order, and did not reach {unread:,} acknowledged entries.",
+    "log": "The readers saw {checked:,} entries in one valid order, without gaps or duplicates.",
 }
 _NOTHING_CHECKED = {
     "register": "no read or compare-and-set observed a written value",
@@ -53,7 +53,10 @@ def check_history(ops: Sequence[Op], model: ModelName, initial: Any = None) -> V
                 return Verdict(ok, model, summary, _events(verdict.calls), dict(counts))
     if not counts["checked"]:
         return Verdict(None, model, f"Nothing was checked: {_NOTHING_CHECKED[model]}.", (), dict(counts))
-    return Verdict(True, model, _PASSED[model].format_map(counts), (), dict(counts))
+    summary = _PASSED[model].format_map(counts)
+    if counts["unread"]:
+        summary = f"{summary[:-1]}, but did not reach {counts['unread']:,} acknowledged entries."
+    return Verdict(True, model, summary, (), dict(counts))
 
 
 def valid_calls(ops: Sequence[Op], model: ModelName) -> list[Call]:

@@ -7,6 +7,7 @@ runs/20260102T030405-minority-leader-seed2/
     report.html     the report
     junit.xml       the verdict, for CI
     history.*       with a ``[system]``: the clients' history, and in ``output/`` the allocations' logs
+    junit.xml       the verdict, for CI
     result.json     the `RunResult`; written last, so it exists only for finished runs
 ```
 """
@@ -32,6 +33,7 @@ SCENARIO_FILE: Final = "scenario.toml"
 TRACE_DIRECTORY: Final = "trace"
 OUTPUT_DIRECTORY: Final = "output"
 REPORT_FILE: Final = "report.html"
+JUNIT_FILE: Final = "junit.xml"
 RESULT_FILE: Final = "result.json"
 RESULT_BYTES_MAX: Final = 8 << 20
 

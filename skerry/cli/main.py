@@ -71,6 +71,7 @@ TOPICS = {
     "Test with faults": {
         "chaos": ("skerry.cli.testing.chaos", "chaos", "Inject faults into a cluster, and heal it."),
         "trace": ("skerry.cli.testing.trace", "trace", "Check, explain and view a recorded run."),
+        "history": ("skerry.cli.testing.history", "history", "Check a Jepsen-style history of operations."),
         "sim": ("skerry.cli.testing.sim", "sim", "Fuzz simulated clusters with random faults."),
     },
 }

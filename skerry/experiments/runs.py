@@ -20,12 +20,13 @@ from chaos.backends import live
 from chaos.backends.netns.namespaces import check_requirements
 from chaos.errors import RunDirectoryError, TraceUnreadable
 from chaos.mutations import LIVE_ROLES, find_mutations
-from chaos.scenario.results import REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
+from chaos.scenario.results import JUNIT_FILE, REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
 from chaos.scenario.runner import Progress
 from chaos.scenario.schema import Scenario, parse_scenario, scenario_directory, scenario_text
 from chaos.scenario.settings import as_text, check_settings
 from chaos.system.check_command import apply_check
 from chaos.trace.reader import read_trace
+from chaos.view.junit import write_run_junit
 from chaos.view.page import write_report
 from skerry.dev.control import DevCluster
 from skerry.dev.detached import start_detached, stop_detached
@@ -126,6 +127,7 @@ class Runner:
             self._say(f"no report was written: {error.message}")
             result = replace(result, report="")
         copy.write_text(experiment.text, encoding="utf-8")
+        write_run_junit(result, directory / JUNIT_FILE)
         write_result(directory, result)
         return result
 

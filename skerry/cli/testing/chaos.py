@@ -232,7 +232,7 @@ def run_scenario(scenario: str, runs: int, verbose: bool, **shared: Any) -> int:
     --chaos-api for a remote cluster, or --backend sim for the deterministic simulator. Settings (--set) and deliberate
     bugs (--break) need a temporary or simulated cluster.
 
-    Each run writes report.html, result.json, the scenario and the trace to its own directory.
+    Each run writes report.html, result.json, junit.xml, the scenario and the trace to its own directory.
 
     Exit codes: 0 all expectations held; 1 one failed; 6 one could not be checked. With --runs, the worst verdict
     counts, and each metric is reported as minimum, median and maximum.

@@ -1,0 +1,72 @@
+"""Write verdicts as JUnit XML, which CI systems display.
+
+A violation is a `failure`. An unknown verdict is an `error`, because CI systems count a skipped test as a success.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from xml.etree.ElementTree import Element, ElementTree, SubElement, indent
+
+from msgspec import Struct
+
+from chaos.history.jepsen import Verdict
+from chaos.history.wording import operation_rows
+from chaos.scenario.results import RunResult
+
+_NOT_XML = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
+
+
+class _Case(Struct, frozen=True):
+    name: str
+    problem: str | None
+    """`failure`, `error` or `skipped`."""
+    message: str
+    details: Sequence[str] = ()
+
+
+def write_history_junit(verdict: Verdict, name: str, path: Path) -> None:
+    """Write a suite with one test, named after the model."""
+    problem = {True: None, False: "failure", None: "error"}[verdict.ok]
+    _write(path, name, [_Case(verdict.model, problem, verdict.summary, _history_lines(verdict))], 0.0)
+
+
+def write_run_junit(result: RunResult, path: Path) -> None:
+    """Write a suite with a test for the run's verdict, and one for each invariant."""
+    details = [*result.reasons, *(_history_lines(result.history) if result.history else ()), *result.notes]
+    problem = {"pass": None, "fail": "failure", "unknown": "error"}[result.verdict]
+    cases = [_Case("verdict", problem, "; ".join(result.reasons), details)]
+    for finding in result.invariants:
+        problem = {True: None, False: "failure", None: "skipped"}[finding.ok]
+        cases.append(_Case(finding.name, problem, finding.detail, finding.refs))
+    # CI systems merge tests of the same name, so the name tells the runs of a sweep apart.
+    variant = [f"{name}={value}" for name, value in (result.params | result.settings).items()]
+    name = " ".join([result.scenario, *variant, *result.breaks, f"seed={result.seed}"])
+    seconds = result.ended_s - result.started_s if result.started_s and result.ended_s else 0.0
+    _write(path, name, cases, seconds)
+
+
+def _history_lines(verdict: Verdict) -> list[str]:
+    return [verdict.summary, *(" | ".join(row) for row in operation_rows(verdict.operations))]
+
+
+def _write(path: Path, name: str, cases: Sequence[_Case], seconds: float) -> None:
+    root, problems = Element("testsuites"), [case.problem for case in cases]
+    suite = SubElement(root, "testsuite", name=_text(name), tests=str(len(cases)), time=f"{seconds:.3f}")
+    for attribute, problem in (("failures", "failure"), ("errors", "error"), ("skipped", "skipped")):
+        suite.set(attribute, str(problems.count(problem)))
+    for case in cases:
+        test = SubElement(suite, "testcase", classname=_text(name), name=case.name)
+        if case.problem:
+            SubElement(test, case.problem, message=_text(case.message)).text = _text("\n".join(case.details))
+        elif case.details:
+            SubElement(test, "system-out").text = _text("\n".join(case.details))
+    indent(root)
+    ElementTree(root).write(path, encoding="utf-8", xml_declaration=True)
+
+
+def _text(text: str) -> str:
+    """Replace the characters that XML forbids even when escaped, such as those of a client's coloured errors."""
+    return _NOT_XML.sub("\ufffd", text)

@@ -1,0 +1,78 @@
+"""``skerry history check``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+import msgspec
+
+from skerry.cli.common import output_option
+from skerry.cli.output import print_json, print_note, print_table
+from skerry.errors import FAILED, OK, UNKNOWN, UsageError
+
+if TYPE_CHECKING:
+    from chaos.history.jepsen import ModelName
+
+
+@click.group()
+def history() -> None:
+    """Check the history of operations that clients recorded, in a run of Skerry or of Jepsen.
+
+    \b
+    Examples:
+      skerry history check history.edn --model register
+    """
+
+
+@history.command()
+@click.argument("file", type=click.Path(path_type=Path))
+@click.option(
+    "--model",
+    required=True,
+    type=click.Choice(["register", "set", "log"]),
+    help="register: linearizable read, write and cas. set: add and read. log: append, read and poll.",
+)
+@click.option("--initial", metavar="JSON", help="A register's value before its first write.  [default: null]")
+@click.option("--junit", type=click.Path(path_type=Path, dir_okay=False), help="Also write the verdict as JUnit XML.")
+@output_option
+def check(file: Path, model: ModelName, initial: str | None, junit: Path | None, output: str) -> int:
+    """Check the history in FILE against a model.
+
+    FILE holds Jepsen operations with `process`, `type`, `f` and `value`, as EDN or JSON lines. A violation is explained
+    with the operations that show it.
+
+    Exit codes: 0 the history is valid; 1 it is not; 6 unknown, as when it has nothing to check; 2 FILE is malformed.
+
+    \b
+    Examples:
+      skerry history check store/latest/history.edn --model register --initial 0
+      skerry history check history.jsonl --model set --junit junit.xml
+    """
+    from chaos.history.check import check_history
+    from chaos.history.formats import read_history
+    from chaos.history.wording import COLUMNS, operation_rows
+    from chaos.view.junit import write_history_junit
+
+    if initial is not None and model != "register":
+        raise UsageError(f"a {model} always starts empty", hint="omit --initial")
+    try:
+        initial_value = None if initial is None else msgspec.json.decode(initial)
+    except msgspec.DecodeError:
+        raise UsageError(f"--initial {initial} is not JSON", hint="""write a string as '"text"'""") from None
+    verdict = check_history(read_history(file, model), model, initial_value)
+    if junit is not None:
+        try:
+            write_history_junit(verdict, str(file), junit)
+        except OSError as error:
+            raise UsageError(f"cannot write {junit}: {error.strerror}", hint="pass another --junit") from None
+    word, code = {True: ("pass", OK), False: ("fail", FAILED), None: ("unknown", UNKNOWN)}[verdict.ok]
+    if output == "json":
+        print_json({"verdict": word, **msgspec.to_builtins(verdict)})
+        return code
+    print_note(f"{word}: {verdict.summary}")
+    if verdict.operations:
+        print_table(COLUMNS, operation_rows(verdict.operations))
+    print_note(", ".join(f"{name}: {count:,}" for name, count in verdict.counts.items()))
+    return code

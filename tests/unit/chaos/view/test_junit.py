@@ -1,0 +1,32 @@
+"""The JUnit file of a run."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from chaos.checkers import Finding
+from chaos.history.jepsen import Op, Verdict
+from chaos.scenario.results import RunResult
+from chaos.view.junit import write_run_junit
+from skerry.cli.main import run
+
+
+@pytest.mark.parametrize(("verdict", "failures", "errors"), [("pass", 0, 0), ("fail", 1, 0), ("unknown", 0, 1)])
+def test_only_a_passing_run_has_no_failure_or_error(tmp_path: Path, verdict: str, failures: int, errors: int) -> None:
+    findings = (Finding("held", True, 3), Finding("unchecked", None, 0))
+    history = Verdict(False, "set", "Lost.", (Op(0, "invoke", "add", 7), Op(0, "ok", "add", 7)))
+    write_run_junit(RunResult("s", verdict, ("why",), findings, {}, {}, "", history=history), tmp_path / "junit.xml")
+    (suite,) = ElementTree.parse(tmp_path / "junit.xml").getroot()
+    counts = [int(suite.attrib[name]) for name in ("tests", "failures", "errors", "skipped")]
+    assert counts == [3, failures, errors, 1]
+    assert "process 0 | add 7 | ok" in "".join(suite.itertext())
+
+
+def test_chaos_run_writes_junit(tmp_path: Path) -> None:
+    (tmp_path / "short.toml").write_text('name = "short"\nduration = "1s"\n')
+    code = run(["chaos", "run", str(tmp_path / "short.toml"), "--backend", "sim", "--out", str(tmp_path / "out")])
+    (suite,) = ElementTree.parse(tmp_path / "out/junit.xml").getroot()
+    assert (code, suite.get("failures"), suite.get("errors")) == (0, "0", "0")
