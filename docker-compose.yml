@@ -51,10 +51,16 @@ x-replica-environment: &replica-environment
 
 x-uids: &uids uids:/run/skerry/users   # where agents claim distinct UID ranges
 
+x-registry-login: &registry-login registry-credentials:/run/skerry-registry:ro
+
+x-registry-environment: &registry-environment
+  SKERRY_IMAGES_LOCAL_REGISTRY: registry:5000
+  SKERRY_IMAGES_LOCAL_REGISTRY_PASSWORD_FILE: /run/skerry-registry/password
+
 x-agent: &agent
   <<: *common
   command: skerry agent
-  depends_on: [proxy, n1, n2, n3]   # stopped first, an agent can still say what became of its workloads
+  depends_on: [registry, proxy, n1, n2, n3]   # stopped first, an agent can still say what became of its workloads
   # Workloads get cgroups and namespaces of their own: the agent makes them, so it needs what `docker run` withholds.
   cap_add: [SYS_ADMIN, NET_ADMIN, SYS_PTRACE]
   security_opt: ["seccomp=unconfined", "apparmor=unconfined"]
@@ -64,7 +70,7 @@ x-agent: &agent
     test: ["CMD", "health", "node", "n1:7100", "n2:7100", "n3:7100"]
 
 x-agent-environment: &agent-environment
-  <<: *environment
+  <<: [*environment, *registry-environment]
   SKERRY_AGENT_DATA_DIR: /var/lib/skerry/data/agent
   SKERRY_AGENT_CPU: "1"
   SKERRY_AGENT_MEMORY: 1Gi
@@ -115,7 +121,7 @@ services:
       SKERRY_AGENT_ID: a1
       SKERRY_AGENT_ADDRESS: a1
       SKERRY_AGENT_REPLICAS: proxy:7211,proxy:7212,proxy:7213
-    volumes: ["a1-credentials:/run/skerry", *uids, "trace:/var/lib/skerry/trace", "a1:/var/lib/skerry/data"]
+    volumes: ["a1-credentials:/run/skerry", *uids, *registry-login, "trace:/var/lib/skerry/trace", "a1:/var/lib/skerry/data"]
   a2:
     <<: *agent
     environment:
@@ -123,7 +129,7 @@ services:
       SKERRY_AGENT_ID: a2
       SKERRY_AGENT_ADDRESS: a2
       SKERRY_AGENT_REPLICAS: proxy:7221,proxy:7222,proxy:7223
-    volumes: ["a2-credentials:/run/skerry", *uids, "trace:/var/lib/skerry/trace", "a2:/var/lib/skerry/data"]
+    volumes: ["a2-credentials:/run/skerry", *uids, *registry-login, "trace:/var/lib/skerry/trace", "a2:/var/lib/skerry/data"]
   a3:
     <<: *agent
     environment:
@@ -131,7 +137,7 @@ services:
       SKERRY_AGENT_ID: a3
       SKERRY_AGENT_ADDRESS: a3
       SKERRY_AGENT_REPLICAS: proxy:7231,proxy:7232,proxy:7233
-    volumes: ["a3-credentials:/run/skerry", *uids, "trace:/var/lib/skerry/trace", "a3:/var/lib/skerry/data"]
+    volumes: ["a3-credentials:/run/skerry", *uids, *registry-login, "trace:/var/lib/skerry/trace", "a3:/var/lib/skerry/data"]
   a4:
     <<: *agent
     environment:
@@ -139,7 +145,7 @@ services:
       SKERRY_AGENT_ID: a4
       SKERRY_AGENT_ADDRESS: a4
       SKERRY_AGENT_REPLICAS: proxy:7241,proxy:7242,proxy:7243
-    volumes: ["a4-credentials:/run/skerry", *uids, "trace:/var/lib/skerry/trace", "a4:/var/lib/skerry/data"]
+    volumes: ["a4-credentials:/run/skerry", *uids, *registry-login, "trace:/var/lib/skerry/trace", "a4:/var/lib/skerry/data"]
 
   agent:                          # any number more: docker-compose up -d --scale agent=2
     <<: *agent
@@ -154,7 +160,7 @@ services:
       SKERRY_SECURITY_CHAOS_TOKEN_FILE: ""
     # Its data needs a volume too: image layers cannot be stacked on the container's own overlay file system.
     # An anonymous one would outlive `down -v` once its container is gone, as after a plain `down`.
-    volumes: ["join:/run/skerry-join:ro", *uids, "trace:/var/lib/skerry/trace", "agents:/var/lib/skerry/data"]
+    volumes: ["join:/run/skerry-join:ro", *uids, *registry-login, "trace:/var/lib/skerry/trace", "agents:/var/lib/skerry/data"]
 
   credentials:                    # creates the CA, gives each container only its own credentials, and exits
     <<: *common
@@ -195,6 +201,16 @@ services:
       test: ["CMD", "health", "proxy"]
     volumes: ["proxy-credentials:/run/skerry:ro", "trace:/var/lib/skerry/trace"]
 
+  registry:                       # your own images: docker save IMAGE | docker-compose exec -T cli skerry image push -
+    <<: *common
+    command: python -m skerry.dev.registry /var/lib/skerry/data /run/skerry/password 0.0.0.0:5000
+    depends_on:
+      credentials: {condition: service_completed_successfully}
+    cap_drop: [ALL]
+    read_only: true
+    security_opt: ["no-new-privileges:true"]
+    volumes: ["registry-credentials:/run/skerry", "registry:/var/lib/skerry/data"]
+
   cli: &client
     <<: *common
     command: >-
@@ -206,6 +222,7 @@ services:
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
     environment:
+      <<: *registry-environment
       SKERRY_ADDRESS: n1:7200,n2:7200,n3:7200
       SKERRY_TOKEN_FILE: /run/skerry/token
       SKERRY_CA_FILE: /run/skerry/ca.pem
@@ -225,6 +242,7 @@ services:
     working_dir: /runs            # where `skerry chaos run` and `skerry trace fetch` leave their traces
     volumes:
       - client-credentials:/run/skerry:ro
+      - *registry-login
       - runs:/runs
       - join:/run/skerry-join
       - gateway-credentials:/run/skerry-gateway
@@ -304,6 +322,8 @@ volumes:
   client-credentials:
   gateway-credentials:
   proxy-credentials:
+  registry-credentials:
+  registry:
   n1-credentials:
   n2-credentials:
   n3-credentials:

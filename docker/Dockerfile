@@ -30,12 +30,14 @@ RUN /opt/build/bin/hatchling build --target wheel && \
     cp -r examples /app/examples
 
 FROM ${BASE_IMAGE}
-# Agents need these for images, networking and faults. A base without apt must bring them along.
-RUN for tool in runc skopeo umoci ip nft iptables-nft conntrack; do command -v $tool >/dev/null || missing=1; done; \
+# These are for images, networking and faults. A base without apt must bring them along.
+RUN for tool in runc skopeo umoci docker-registry ip nft iptables-nft conntrack; do \
+      command -v $tool >/dev/null || missing=1; \
+    done; \
     if [ -n "$missing" ] && command -v apt-get >/dev/null; then \
       apt-get update -qq && \
       apt-get install -y -qq --no-install-recommends \
-        ca-certificates runc skopeo umoci iproute2 nftables iptables conntrack && \
+        ca-certificates runc skopeo umoci docker-registry iproute2 nftables iptables conntrack && \
       rm -rf /var/lib/apt/lists/*; \
     fi
 ENV PATH=/opt/skerry/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin PYTHONUNBUFFERED=1

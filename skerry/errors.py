@@ -106,6 +106,12 @@ class DevError(SkerryError):
     code = "dev"
 
 
+class PushFailed(SkerryError):
+    """An image could not be read, or not be copied to the cluster's registry."""
+
+    code = "push-failed"
+
+
 class TraceTruncated(SkerryError):
     """A trace file is truncated, so the trace cannot show that the invariants held."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import signal
@@ -12,6 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from agents.hooks import Launch, NodeFault, PrestartDelayed, PrestartFailed
+from agents.images.local_registry import LocalRegistry
 from agents.images.pull import DiskFault, ImageConfig, PullFailed, SourceUnavailable, credentials, missing_packages
 from agents.images.store import Image, ImageStore
 from agents.sandboxer.spec import GROUPS_MAX, USER_ID_MAX
@@ -30,6 +32,7 @@ class ImageHook:
     def __init__(self, directory: Path, settings: ImagesSection) -> None:
         self.store = ImageStore(directory / "images", settings)
         self._settings = settings
+        self._local = LocalRegistry(settings.local_registry, settings.local_registry_password_file)
 
     async def prestart(self, launch: Launch) -> None:
         """See `Hook.prestart`."""
@@ -77,6 +80,9 @@ class ImageHook:
         return await self._acquire(launch, name, pinned, "Never" if policy == "Never" else "IfNotPresent")
 
     async def _acquire(self, launch: Launch, name: str, reference: ImageReference, policy: str) -> Image:
+        is_pushed = await self._is_pushed(reference)
+        if is_pushed:  # a push stands for putting the image on every node, so the job's policy does not matter
+            policy = "IfNotPresent" if reference.digest else "Always"
         return await self.store.acquire(
             (launch.assignment.allocation, launch.assignment.epoch),
             reference,
@@ -84,7 +90,18 @@ class ImageHook:
             auths=credentials(launch.registry_auth, "an image pull secret"),
             uid_base=launch.uid_base,
             progress=lambda status: launch.progress(f"pulling {name}: {status}" if status else f"pulling {name}"),
+            local=self._local if is_pushed else None,
         )
+
+    async def _is_pushed(self, reference: ImageReference) -> bool:
+        if not self._local.address or not reference.registry:
+            return False
+        try:
+            return await asyncio.to_thread(self._local.has, reference)
+        except OSError as error:
+            if reference.digest:  # any other source has the same content
+                return False
+            raise SourceUnavailable(f"the cluster's own registry at {self._local.address}: {error}") from None
 
     def _check_allowed(self, reference: ImageReference) -> None:
         if reference.registry:

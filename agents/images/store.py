@@ -39,6 +39,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from agents.disk_pressure import HEADROOM_PERCENT, is_full
+from agents.images.local_registry import LocalRegistry
 from agents.images.pull import (
     BLOBS,
     ROOTFS,
@@ -99,6 +100,7 @@ class _Pull:
     auths: dict[str, Any] = field(repr=False)
     scope: str
     uid_base: int
+    local: LocalRegistry | None
     task: asyncio.Task[Image] = field(init=False)
     waiters: int = 0
     status: str = ""
@@ -142,6 +144,7 @@ class ImageStore:
         auths: dict[str, Any],
         uid_base: int,
         progress: Callable[[str], None],
+        local: LocalRegistry | None = None,
     ) -> Image:
         """Return an image, pulling it if necessary, and keep it until `collect` sees that attempt `key` has ended.
 
@@ -152,6 +155,7 @@ class ImageStore:
             auths: The ``auths`` of the job's Docker config.
             uid_base: The host UID of the image's root.
             progress: Called with a percentage or a phase, such as ``unpacking``.
+            local: The registry to pull from instead of the one that `reference` names.
 
         Raises:
             PullFailed: The image is not available.
@@ -161,7 +165,7 @@ class ImageStore:
         image = None if policy == "Always" else self._find(reference, scope, uid_base)
         if image is None and policy == "Never":
             raise PullFailed("it is not on this node, and imagePullPolicy is Never")
-        image = image or await self._join(_Pull(reference, auths, scope, uid_base), progress)
+        image = image or await self._join(_Pull(reference, auths, scope, uid_base, local), progress)
         (self._leases / f"{directory_name(*key)}+{image.id}").touch()
         return image
 
@@ -205,17 +209,19 @@ class ImageStore:
         self._staging.add(staging)
         cached = self._find(pull.reference, pull.scope, pull.uid_base)
         pull.image_id = cached.id if cached else ""
+        timeout_s = RECHECK_TIMEOUT_S if cached and pull.local is None else RESOLVE_TIMEOUT_S
         began_ns = time.monotonic_ns()
         try:
             async with asyncio.timeout(self._settings.pull_timeout_s):
-                image = await self._fetch(pull, staging, RECHECK_TIMEOUT_S if cached else RESOLVE_TIMEOUT_S)
+                image = await self._fetch(pull, staging, timeout_s)
         except TimeoutError:
             self.pulls.failures += 1
             why = f"it took longer than images.pull_timeout_s ({self._settings.pull_timeout_s})"
             raise SourceUnavailable(why) from None
         except PullFailed as error:
             self.pulls.failures += 1
-            if not isinstance(error, SourceUnavailable) or cached is None or cached.id not in self._images:
+            is_outage = isinstance(error, SourceUnavailable) and pull.local is None  # a pushed tag may have moved
+            if not is_outage or cached is None or cached.id not in self._images:
                 raise
             log.warning("registry unavailable, using the cached image", image=str(pull.reference), why=str(error))
             pull.image_id = cached.id
@@ -229,6 +235,9 @@ class ImageStore:
     async def _fetch(self, pull: _Pull, staging: Path, resolve_timeout_s: float) -> Image:
         reference = pull.reference
         puller = Puller(reference, pull.auths, staging, self._settings)
+        if pull.local is not None:
+            settings = replace(self._settings, insecure_registries=(pull.local.address,))
+            puller = Puller(pull.local.locate(reference), pull.local.auths(), staging, settings)
         try:
             async with asyncio.timeout(resolve_timeout_s):
                 source_digest, digest, manifest = await puller.resolve()

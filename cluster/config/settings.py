@@ -251,6 +251,10 @@ class ImagesSection(_Section, frozen=True):
         dict[str, str],
         Meta(description="maps a registry, such as docker.io, to a mirror that is tried first", max_length=64),
     ] = field(default_factory=dict)
+    local_registry: Annotated[
+        str, Meta(description="HOST:PORT of the registry for `skerry image push`; `skerry dev` and Compose set it")
+    ] = ""
+    local_registry_password_file: Annotated[str, Meta(description="file with that registry's password")] = ""
     layout_dirs: Annotated[
         tuple[str, ...], Meta(description="directories in which jobs may read oci:/PATH images", max_length=64)
     ] = ()

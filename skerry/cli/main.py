@@ -29,6 +29,7 @@ TOPICS = {
         "convert": ("skerry.cli.manifests", "convert_files", "Translate Kubernetes manifests to job files."),
     },
     "Resources for jobs": {
+        "image": ("skerry.cli.testing.image", "image", "Push your own images to a development or Compose cluster."),
         "service": ("skerry.cli.service", "service", "Inspect and remove services."),
         "route": ("skerry.cli.route", "route", "Manage the HTTP routes of the gateways."),
         "network-policy": ("skerry.cli.network_policy", "network_policy", "Inspect and remove network policies."),

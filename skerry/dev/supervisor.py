@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from chaos.backends.netns.namespaces import PrivateNetwork
 from chaos.explain.sentence import pluralise
@@ -28,6 +28,7 @@ from skerry.dev.detached import remove_networks, stop_sandboxer
 from skerry.dev.layout import HOST, ClusterLayout, chaos_endpoints, taken_ports, write_files, write_private
 from skerry.dev.network import NodeNamespaces, reserve_range
 from skerry.dev.processes import Child, ProcessTable, Request
+from skerry.dev.registry import DevRegistry
 from skerry.errors import ApiError, DevError, Unreachable
 from skerry.ui.access import login_url
 
@@ -135,6 +136,7 @@ class Supervisor:
         self._ui: OnDemandServer | None = None
         self._gateway_port = gateway_port
         self._gateway: OnDemandServer | None = None
+        self._registry: DevRegistry | None = None
         self._directory = directory
         self._layout = layout
         self._settings = settings
@@ -178,6 +180,7 @@ class Supervisor:
         lock, reservation = self._take_lock(), None
         try:
             (self._directory / "dev.json").unlink(missing_ok=True)
+            self._registry = DevRegistry(self._directory)  # before this thread leaves the user's network namespace
             if self._network:
                 await self._network.connect()
                 self._network.hub.enter()
@@ -192,7 +195,8 @@ class Supervisor:
             if os.geteuid() == 0 and "network.range" not in self._settings:
                 network_range, reservation = reserve_range(self._layout.cluster, self._layout.network_range)
                 self._layout = replace(self._layout, network_range=network_range)
-            write_files(self._directory, self._layout, self._settings)
+            registry_settings = await self._start_registry(self._registry)
+            write_files(self._directory, self._layout, registry_settings | self._settings)
             if self._ui_port is not None and self._network is None:
                 self._ui = OnDemandServer(self._directory, self._ui_port, ["ui", f"--dir={self._directory}"])
             if self._gateway_port is not None:
@@ -211,6 +215,18 @@ class Supervisor:
             if reservation is not None:
                 reservation.close()
             os.close(lock)
+
+    async def _start_registry(self, registry: DevRegistry) -> dict[str, str]:
+        """Make the registry reachable from every agent, and return the settings that name it."""
+        if network := self._network or self._nodes:
+            for agent in self._layout.agents:
+                with network.nodes[agent].entered():
+                    registry.listen_here()
+        await registry.start()
+        return {
+            "images.local_registry": registry.access.address,
+            "images.local_registry_password_file": registry.access.password_file,
+        }
 
     def _gateway_server(self, port: int) -> OnDemandServer:
         environment = {
@@ -366,6 +382,7 @@ class Supervisor:
             "chaos_api": f"http://{HOST}:{self._layout.chaos_port}",
             "ui_url": login_url(self._ui.url, token) if self._ui else None,
             "gateway_url": self._gateway.url if self._gateway else None,
+            "registry": asdict(self._registry.access) if self._registry else None,
             "token_file": str(self._directory / "token"),
             "chaos_token_file": str(self._directory / "chaos-token"),
             "chaos_endpoints": chaos_endpoints(self._directory, self._layout, self._settings),
@@ -415,7 +432,7 @@ class Supervisor:
     async def _stop_all(self) -> None:
         """Stop the agents first, so that they can still report their stopped workloads, then everything else."""
         self._on_progress("stopping: workloads and agents, then replicas")
-        await asyncio.gather(*(server.close() for server in (self._ui, self._gateway) if server))
+        await asyncio.gather(*(server.close() for server in (self._ui, self._gateway, self._registry) if server))
         await self._processes.close()
         children = self._children
         if self._network:

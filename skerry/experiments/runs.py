@@ -30,6 +30,7 @@ from chaos.view.junit import write_run_junit
 from chaos.view.page import write_report
 from skerry.dev.control import DevCluster
 from skerry.dev.detached import start_detached, stop_detached
+from skerry.dev.push import find_registry, push
 from skerry.errors import UsageError
 
 Returned = TypeVar("Returned")
@@ -93,10 +94,12 @@ class Runner:
         backend: The backend's name.
         connect: Reaches a running cluster. Without it, each live run starts a temporary cluster.
         say: Called with each line of progress.
+        images: What to push to each temporary cluster.
     """
 
-    def __init__(self, backend: str, connect: Connect | None, say: Progress) -> None:
+    def __init__(self, backend: str, connect: Connect | None, say: Progress, images: Sequence[str] = ()) -> None:
         self._backend = backend
+        self._images = images
         self._connect = connect
         self._say = say
 
@@ -154,6 +157,7 @@ class Runner:
         try:
             info = start_detached(home, arguments, self._say)
             try:
+                push_images(self._images, home, self._say)
                 result = self._run_live(scenario, seed, dev_cluster(info)(home), directory / TRACE_DIRECTORY)
             finally:
                 stop_detached(home)
@@ -162,6 +166,13 @@ class Runner:
         finally:
             signal.signal(signal.SIGTERM, handler)
         return result
+
+
+def push_images(sources: Sequence[str], home: Path | None, say: Progress) -> None:
+    """Push images to the `skerry dev` cluster in `home`, or with None to the cluster that the environment names."""
+    for source in sources:
+        for pushed in push(find_registry(home), source):
+            say(f"pushed {pushed.name} ({pushed.digest})")
 
 
 def dev_cluster(info: dict[str, Any]) -> Connect:

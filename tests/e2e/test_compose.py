@@ -24,7 +24,7 @@ from tests.support.compose_cluster import (
     processes_in,
 )
 from tests.support.dev_cluster import COMMAND_S, EXAMPLES
-from tests.support.images import busybox, stock
+from tests.support.images import busybox, docker_archive, stock
 
 pytestmark = [pytest.mark.docker, pytest.mark.root, pytest.mark.timeout(1800)]
 
@@ -102,6 +102,16 @@ def test_image_runs_inside_an_agents_container(cluster: ComposeCluster, tmp_path
     cluster.command("docker", "cp", str(tmp_path / "hello.json"), f"{cluster.container('cli')}:/tmp/")
     assert cluster.json("run", "/tmp/hello.json", "--wait")["state"] == "complete"
     assert [line["text"] for line in cluster.json("logs", "hello")["lines"]] == ["hello from nginx"]
+
+
+def test_pushed_image_runs_and_a_rebuilt_one_replaces_it(cluster: ComposeCluster, tmp_path: Path) -> None:
+    skerry = ["docker", "exec", "-i", cluster.container("cli"), "skerry"]
+    for word in ("one", "two"):
+        archive = docker_archive(busybox(tmp_path / word, Cmd=["echo", word]), "myapp:dev")
+        subprocess.run([*skerry, "image", "push", "-"], input=archive.read_bytes(), check=True, timeout=COMMAND_S)
+        job = {"name": word, "kind": "batch", "image": "myapp:dev", "nodeSelector": {"skerry/node": "a2"}}
+        subprocess.run([*skerry, "run", "-", "--wait"], input=json.dumps(job).encode(), check=True, timeout=COMMAND_S)
+        assert [line["text"] for line in cluster.json("logs", word)["lines"]] == [word]
 
 
 GREETER = """

@@ -14,7 +14,7 @@ from skerry.dev.layout import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
 IMAGE = "skerry:test"
-SERVICES = ("n1", "n2", "n3", "a1", "a2", "a3", "a4", "proxy", "cli", "ui", "gateway")
+SERVICES = ("n1", "n2", "n3", "a1", "a2", "a3", "a4", "proxy", "cli", "ui", "gateway", "registry")
 COMMAND_S = 100
 BUILD_S = 1500
 """The very first build fetches packages; later ones take seconds."""
@@ -101,7 +101,7 @@ class ComposeCluster:
 
     def health(self) -> dict[str, str]:
         """Service → what Docker says of its health."""
-        wanted = [service for service in SERVICES if service not in ("cli", "ui", "gateway")]
+        wanted = [service for service in SERVICES if service not in ("cli", "ui", "gateway", "registry")]
         ids = [self.container(service) for service in wanted]
         said = self.command("docker", "inspect", "--format", "{{.State.Health.Status}}", *ids).split()
         return dict(zip(wanted, said, strict=True))

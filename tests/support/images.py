@@ -144,6 +144,14 @@ def busybox(layout: Path, *layers: Files, **config: Any) -> Path:
     return set_tag(layout, add_manifest(layout, [_base(), *map(layer, layers)], ARCHITECTURE, **config))
 
 
+def docker_archive(layout: Path, name: str) -> Path:
+    """Convert a layout to what ``docker save NAME`` writes, and return that file."""
+    archive = layout.with_suffix(".tar")
+    command = ["skopeo", "--insecure-policy", "copy", "--quiet", f"oci:{layout}", f"docker-archive:{archive}:{name}"]
+    subprocess.run(command, check=True, timeout=120)
+    return archive
+
+
 @functools.cache
 def _base() -> tuple[bytes, str]:
     program = Path(shutil.which("busybox") or "busybox")

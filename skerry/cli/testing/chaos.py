@@ -120,6 +120,13 @@ def experiment_options(command: Callable[..., Any]) -> Callable[..., Any]:
             help="Submit this job file instead of the scenario's jobs; repeatable.",
         ),
         click.option(
+            "--image",
+            "images",
+            multiple=True,
+            metavar="SOURCE",
+            help="Push this Docker image or archive to the cluster first, as `skerry image push` does; repeatable.",
+        ),
+        click.option(
             "--param", "params", multiple=True, metavar="NAME=VALUE", help="Set a scenario parameter; repeatable."
         ),
         click.option("--seed", type=click.IntRange(0, SEED_MAX), help="First random seed.  [default: the scenario's]"),
@@ -147,6 +154,7 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
     seed: int | None
     params: tuple[str, ...]
     job_files: tuple[Path, ...]
+    images: tuple[str, ...]
     settings: tuple[str, ...]
     breaks: tuple[str, ...]
     out: Path | None
@@ -184,11 +192,15 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
 
     def runner(self, experiment: Experiment, say: Callable[[str], None]) -> Runner:
         """Choose the cluster for an experiment. Raise UsageError if the one that the user named cannot run it."""
-        from skerry.experiments.runs import Runner, dev_cluster
+        from skerry.experiments.runs import Runner, dev_cluster, push_images
 
+        if self.images and self.backend == "sim":
+            raise UsageError("the simulator does not run images", hint="pass --backend proxy, or leave --image out")
+        if "-" in self.images:
+            raise UsageError("--image cannot read standard input", hint="pass a file, or use `skerry image push -`")
         named = self.address is not None or self.directory is not None
         if self.backend != "proxy" or self.temporary or (experiment.needs_own_cluster and not named):
-            return Runner(self.backend, None, say)
+            return Runner(self.backend, None, say, self.images)
         if experiment.needs_own_cluster:
             raise UsageError(
                 f"settings and deliberate bugs cannot be applied to the running cluster at {self.address or self.home}",
@@ -197,13 +209,17 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
         if self.address is not None:
             _require_process_control(experiment.scenario)
             secret, chaos_api = _remote_credentials(self.token, self.chaos_api)
+            push_images(self.images, None, say)
             return Runner(self.backend, partial(_remote_cluster, self.address, secret, chaos_api), say)
         info = read_cluster_info(self.home)
         if info is None and named:
             raise UsageError(
                 f"no cluster runs in {self.home}", hint="start one with `skerry dev --detach`, or omit --dir"
             )
-        return Runner(self.backend, None if info is None else dev_cluster(info), say)
+        if info is None:
+            return Runner(self.backend, None, say, self.images)
+        push_images(self.images, self.home, say)
+        return Runner(self.backend, dev_cluster(info), say)
 
 
 def _assignments(option: str, texts: Sequence[str]) -> dict[str, str]:

@@ -1,0 +1,77 @@
+"""`skerry image push` to a development cluster, in each of its network modes."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from chaos.backends.netns.namespaces import Namespace
+from tests.support.dev_cluster import Cluster
+from tests.support.images import busybox, docker_archive
+from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster, isolated_network
+
+pytestmark = [
+    pytest.mark.root,
+    pytest.mark.netns,
+    pytest.mark.skipif(
+        not all(map(shutil.which, ("runc", "skopeo", "umoci", "docker-registry", "busybox"))),
+        reason="needs runc, skopeo, umoci, docker-registry and busybox",
+    ),
+]
+
+MODES = [
+    "--node-namespaces",
+    pytest.param("--no-gateway", id="plain", marks=pytest.mark.soak),
+    pytest.param("--netns", marks=pytest.mark.soak),
+]
+
+
+@pytest.fixture(scope="module", params=MODES)
+def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[IsolatedCluster]:
+    with isolated_cluster(tmp_path_factory.mktemp("push"), request.param, agents=1, node_namespaces=False) as running:
+        yield running
+
+
+def output_of(cluster: IsolatedCluster, name: str, **fields: object) -> list[str]:
+    """Run a batch job from `myapp:dev`, and return its output."""
+    job = json.dumps({"name": name, "kind": "batch", "image": "myapp:dev", **fields})
+    hub = cluster.info.get("netns", {}).get("hub")  # with --netns, the API is reachable only from there
+    with contextlib.closing(Namespace(hub or "/proc/thread-self/ns/net")) as namespace, namespace.entered():
+        ran = cluster.run("run", "-", "--wait", stdin=job)
+        assert ran.returncode == 0, ran.stdout + ran.stderr
+        return [line["text"] for line in cluster.json("logs", name)["lines"]]
+
+
+def test_pushed_image_runs_and_a_rebuilt_one_replaces_it(cluster: IsolatedCluster, tmp_path: Path) -> None:
+    archive = docker_archive(busybox(tmp_path / "one", Cmd=["echo", "one"]), "myapp:dev")
+    assert [image["name"] for image in cluster.json("image", "push", str(archive))["images"]] == ["myapp:dev"]
+    assert output_of(cluster, "first") == ["one"]
+    cluster.json("image", "push", str(busybox(tmp_path / "two", Cmd=["echo", "two"])), "--name=myapp:dev")
+    assert output_of(cluster, "second", imagePullPolicy="IfNotPresent") == ["two"]
+
+    address = cluster.info["registry"]["address"]
+    assert address.startswith("127.0.0.1:")
+    target = f"docker://{address}/docker.io/library/myapp:dev"
+    copy = ["skopeo", "--insecure-policy", "copy", "--dest-tls-verify=false", f"docker-archive:{archive}", target]
+    without_password = cluster.on_node("a1", *copy)
+    assert without_password.returncode != 0
+    assert "unauthorized" in without_password.stderr
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("backend", ["proxy", "netns"])
+def test_chaos_run_pushes_to_its_temporary_cluster(tmp_path: Path, backend: str) -> None:
+    archive = docker_archive(busybox(tmp_path / "image", Cmd=["sleep", "600"]), "myapp:dev")
+    job = {"name": "mine", "image": "myapp:dev", "terminationGracePeriodSeconds": 1}
+    (tmp_path / "job.json").write_text(json.dumps(job))
+    options = [f"--backend={backend}", f"--image={archive}", f"--job={tmp_path / 'job.json'}", f"--out={tmp_path}/out"]
+    with isolated_network():
+        cluster = Cluster(tmp_path / "unused")
+        ran = cluster.run("chaos", "run", "leader-killed", "--temporary", *options)
+    assert "pushed myapp:dev" in ran.stderr
+    assert any("image pulled" in log.read_text() for log in (tmp_path / "out/logs").glob("a*.log")), ran.stderr
