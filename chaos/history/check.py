@@ -39,7 +39,8 @@ def check_history(ops: Sequence[Op], model: ModelName, initial: Any = None) -> V
     by_key: dict[Hashable, list[Call]] = {}
     for call in calls:
         by_key.setdefault(hashable(call.invocation.key), []).append(call)
-    check_key = {"register": RegisterChecker(hashable(initial)), "set": check_set, "log": check_log}[model]
+    check_register = RegisterChecker(hashable(initial)).check
+    check_key = {"register": check_register, "set": check_set, "log": check_log}[model]
     verdicts = [check_key(key_calls) for key_calls in by_key.values()]
     counts = Counter({"operations": len(calls), "ok": 0, "fail": 0, "info": 0, "keys": len(by_key), "checked": 0})
     counts.update(call.outcome for call in calls)

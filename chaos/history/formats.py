@@ -68,7 +68,8 @@ def read_history(path: Path, model: ModelName) -> list[Op]:
         raise HistoryInvalid(f"{path} is larger than {BYTES_MAX >> 20} MiB", hint="split the history by key")
     text = data.decode("utf-8-sig", errors="backslashreplace").replace("\r\n", "\n")
     reader = _JsonReader(text) if _JSON_START.match(text) else _EdnReader(text)
-    ops, offsets = [], []
+    ops: list[Op] = []
+    offsets: list[int] = []
     try:
         for offset, fields in reader.records():
             if not isinstance(fields, dict):

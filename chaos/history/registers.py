@@ -59,9 +59,13 @@ class _Key:
             if call.f != "read" and call.outcome != "fail":
                 self.writers[_written(call)].append(call)
 
-    def is_unique(self, value: Any) -> bool:
+    def is_unique(self, value: Hashable) -> bool:
         """Return whether the register can take this value at most once."""
         return len(self.writers.get(value, ())) + (value == self.initial) <= 1
+
+    def source(self, observer: Call) -> list[Call]:
+        """Return the latest write that can have produced the observed value, if there is one."""
+        return [call for call in self.writers.get(_observed(observer), ()) if call.start < observer.end][-1:]
 
 
 class RegisterChecker:
@@ -72,7 +76,7 @@ class RegisterChecker:
         self._reserve = STEPS_MAX
         self._explained = False
 
-    def __call__(self, calls: Sequence[Call]) -> KeyVerdict:
+    def check(self, calls: Sequence[Call]) -> KeyVerdict:
         """Check the calls on one key."""
         key = _Key(calls, self._initial)
         checked = sum(len(observers) for value, observers in key.observers.items() if value in key.writers)
@@ -229,7 +233,7 @@ def _explain_stale(key: _Key, stale: list[tuple[Call, float]]) -> Explanation | 
         event = f"{client(newer)} had read the newer value {show(newer.value)}"
     else:
         event = f"the write of {show(_result(newer))} had been acknowledged"
-    source = [call for call in key.writers.get(value, ()) if call.start < reader.end][-1:]
+    source = key.source(reader) + (key.source(newer) if newer.f == "read" else [])
     source += [call for call in key.acknowledged if call.end == written_by]
     return f"{_observation(reader)}, {interval(newer, reader)}after {event}.", [*source, newer, reader]
 
@@ -245,6 +249,5 @@ def _explain_order(key: _Key, steps_max: int) -> Explanation:
     observers = sorted((call for call in key.acknowledged if call.f != "write"), key=lambda call: call.end)
     culprit = observers[bisect_left(observers, True, hi=len(observers) - 1, key=is_impossible)]
     earlier = [call for call in key.acknowledged if call.start < culprit.end and call is not culprit]
-    source = [call for call in key.writers.get(_observed(culprit), ()) if call.start < culprit.end][-1:]
     summary = f"{_observation(culprit)}, which no order of the earlier and concurrent operations allows."
-    return summary, [*source, *earlier[-NEIGHBOURS_SHOWN:], culprit]
+    return summary, [*key.source(culprit), *earlier[-NEIGHBOURS_SHOWN:], culprit]

@@ -50,7 +50,7 @@ def show(value: Any) -> str:
 
 def client(call: Call) -> str:
     """Name the client: by its allocation or node if the history has that, and otherwise by its process."""
-    return call.invocation.node.removeprefix("default/") or f"process {call.invocation.process}"
+    return call.invocation.node.rpartition("/")[2] or f"process {call.invocation.process}"
 
 
 def key_of(call: Call, preposition: str = "on") -> str:
@@ -60,7 +60,8 @@ def key_of(call: Call, preposition: str = "on") -> str:
 
 def interval(earlier: Call, later: Call) -> str:
     """Return the time from the end of one call to the start of another, such as "1.4 s ", or nothing if unknown."""
-    ended, began = earlier.completion and earlier.completion.time, later.invocation.time
+    ended = earlier.completion.time if earlier.completion else None
+    began = later.invocation.time
     if ended is None or began is None or began < ended:
         return ""
     seconds = (began - ended) / 1e9
