@@ -522,7 +522,7 @@ def inject(
       skerry chaos inject partition --group minority --group 'rest+agent:*'
       skerry chaos inject delay --from leader --to followers --latency 200ms
       skerry chaos inject partition --group job:etcd/0 --group rest
-      skerry chaos inject kill --target job:redis/primary --role 'primary=redis-cli role | grep -q master'
+      skerry chaos inject kill --target job:redis/primary --role 'primary=redis-cli role|grep -q master'
 
     `skerry chaos faults --backend proxy` lists the faults. A selector is leader, follower, followers, replicas,
     minority, majority, rest, replica:ID, agent:ID or agent:*, or several of them joined by +. Allocations are
