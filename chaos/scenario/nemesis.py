@@ -277,6 +277,7 @@ class Nemesis:
         """Apply a network fault to its control links, and then to its links between workloads."""
         fault, backend = active.fault, self._backend
         assert fault.effect is not None, "only network faults have links"
+        active.proof.phases.add(phase)
         if fault.links:
             await backend.links.impair(phase, fault.links, fault.effect)
         if not fault.workload_links:

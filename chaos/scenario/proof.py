@@ -1,4 +1,4 @@
-"""Decide from the agents' counters whether a fault on workloads really happened.
+"""Decide from counters whether a fault really happened.
 
 A system that survives a partition which dropped no packet has shown nothing. A fault that also cuts control links is
 judged more leniently: it tests Skerry itself, and its nodes' workloads often send nothing to each other.
@@ -12,6 +12,7 @@ from typing import Final
 
 from chaos.backends.protocols import Allocation, Evidence
 from chaos.scenario.resolution import ResolvedFault
+from chaos.trace.events import Trace
 
 LINES_MAX: Final = 12
 
@@ -27,6 +28,7 @@ class Proof:
         counts: The affected packets of each link, or processes of each allocation.
         unreachable: Why the backend cannot reach the workloads of a fault on nodes.
         failure: Why the agents did not apply a fault on nodes to their workloads.
+        phases: The names under which the backend applied the fault. A `flap` has one for each cut.
         healed: The fault has ended, so the counts are final.
     """
 
@@ -35,6 +37,7 @@ class Proof:
         self.counts: Counter[str] = Counter()
         self.unreachable = ""
         self.failure = ""
+        self.phases: set[str] = set()
         self.healed = False
         self._fault = fault
         self._has_system = has_system
@@ -96,3 +99,23 @@ class Proof:
             return f"{self.description} was not applied to workloads: {self.failure}"
         nodes = ", ".join(sorted(self._lapsed))
         return f"{self.description} was not in place throughout for the workloads of {nodes}" if nodes else ""
+
+
+def idle_cuts(trace: Trace, proofs: Iterable[Proof]) -> list[str]:
+    """Describe the cuts and losses that met no traffic, neither on their control links nor between workloads.
+
+    Only Skerry's proxy and the netns backend count what arrives at such a link. A fault without counters is not judged.
+    """
+    arrived: Counter[str] = Counter()
+    for heal in trace.kind("heal"):
+        counters = heal.mapping("counters")
+        if "packets_arrived" in counters:
+            arrived[heal.text("id").partition("@")[0]] += counters["packets_arrived"]
+        elif heal.text("kind") == "timeout" and "bytes_discarded" in counters:
+            arrived[str(heal.mapping("by").get("toxic")).partition("_")[0]] += counters["bytes_discarded"]
+    idle = []
+    for proof in proofs:
+        counted = [arrived[phase] for phase in proof.phases if phase in arrived]
+        if counted and not any(counted) and not proof.touched:
+            idle.append(f"{proof.description} touched nothing: no traffic was sent on its links")
+    return idle

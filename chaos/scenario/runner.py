@@ -30,6 +30,7 @@ from chaos.scenario.metrics import (
     sometimes,
 )
 from chaos.scenario.nemesis import Nemesis
+from chaos.scenario.proof import Proof, idle_cuts
 from chaos.scenario.recovery import Recovery
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import MINIMUMS, ClusterSize, Scenario, fault_schedule, parse_seconds
@@ -100,6 +101,11 @@ class Run:
         self.failures: list[str] = []
         self.unknowns: list[str] = []
         self.notes: list[str] = []
+
+    @property
+    def proofs(self) -> list[Proof]:
+        """What each of the faults touched."""
+        return list(self._nemesis.proofs.values())
 
     async def execute(self) -> None:
         """Execute the scenario. `evaluate_run` computes the verdict afterwards."""
@@ -319,7 +325,7 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     reached = sometimes(trace, run.id)
     expect = scenario.expect
     failed = [*run.failures, *(f"{finding.name}: {finding.detail}" for finding in checked.violated)]
-    inconclusive = [*run.unknowns, *ended_early(trace, run.id)]
+    inconclusive = [*run.unknowns, *ended_early(trace, run.id), *idle_cuts(trace, run.proofs)]
     # With clients, `linearizable` is about their register, and not about Skerry's own API.
     own_property = PROPERTIES[scenario.clients.model] if scenario.clients else None
     history = run.system.check() if run.system else None

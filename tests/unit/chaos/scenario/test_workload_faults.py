@@ -16,8 +16,10 @@ from chaos.errors import ChaosError, FaultUnsupported, ScenarioInvalid, Selector
 from chaos.scenario import members
 from chaos.scenario.members import MemberWatcher
 from chaos.scenario.nemesis import Nemesis
+from chaos.scenario.proof import idle_cuts
 from chaos.scenario.schema import ScheduledFault, Step, check_fault, check_steps_supported
 from chaos.scenario.selectors import Roles
+from chaos.trace.events import trace_of
 
 AGENTS = ("a1", "a2", "a3")
 E0, E1, E2 = ETCD = tuple(f"default/etcd.{index}" for index in range(3))
@@ -196,6 +198,19 @@ async def test_fault_that_touched_nothing_or_lapsed_is_unproven(fault, target, j
     await harness.apply(fault, target=target)
     for expected, reported in ((problem, harness.nemesis.unproven), (note, harness.nemesis.notes)):
         assert [expected in text for text in reported] == [True] * bool(expected)
+
+
+@pytest.mark.parametrize(("on_control_links", "between_workloads", "idle"), [(0, 0, 1), (9, 0, 0), (0, 9, 0)])
+async def test_cut_of_a_node_must_meet_some_traffic(on_control_links, between_workloads, idle):
+    harness = Harness()
+    harness.workloads.packets = between_workloads
+    await harness.apply("isolate", target="agent:a1")
+    netns = {"id": "r-f@a1~n1", "counters": {"packets_arrived": on_control_links}}
+    proxy = {"kind": "timeout", "by": {"toxic": "r-f_timeout_upstream"}, "counters": {"bytes_discarded": 0}}
+    proxy["counters"]["bytes_discarded"] = on_control_links
+    for heal, expected in ((netns, idle), (proxy, idle), ({"id": "r-f@a1~n1", "kind": "timeout"}, 0)):
+        trace = trace_of({("client", "x"): [(1, 0, 1, 1, "heal", heal)]})
+        assert len(idle_cuts(trace, harness.nemesis.proofs.values())) == expected
 
 
 async def test_flap_is_proven_by_any_of_its_cuts():
