@@ -268,7 +268,7 @@ async def hold_fault(
     """
     async with open_backend(cluster) as backend:
         run = f"i{new_incarnation(SystemRng())}"
-        members = backend.workloads and MemberWatcher(backend.workloads, (), probes, backend.tracer, run)
+        members = MemberWatcher(backend.workloads, (), probes, backend.tracer, run) if backend.workloads else None
         nemesis = Nemesis(backend, StatusReader(backend.api), Random(), run, members)  # noqa: S311
         try:
             description = await nemesis.inject(ScheduledFault("f1", step, 0, duration_s))

@@ -288,7 +288,7 @@ class Nemesis:
             active.proof.unreachable = backend.workloads_unavailable
             return
         try:
-            await backend.workloads.impair(phase, fault.workload_links, fault.effect)
+            await backend.workloads.impair(_workload_id(fault, phase), fault.workload_links, fault.effect)
             active.proof.observe(await backend.workloads.allocations())
         except SkerryError as error:
             if fault.workloads_only:
@@ -303,7 +303,7 @@ class Nemesis:
                 await backend.links.heal(phase)
         finally:
             if backend.workloads is not None and (fault.workload_links or fault.workloads_only):
-                evidence = await backend.workloads.heal(phase)
+                evidence = await backend.workloads.heal(_workload_id(fault, phase))
                 active.proof.add(evidence)
         return evidence
 
@@ -357,6 +357,15 @@ class Nemesis:
                 touched = evidence.touched.get(target, 0) if kind in SIGNALS else total
                 args = args | {"touched": touched, "lapsed": list(evidence.lapsed)}
             self._backend.tracer.emit(event, id=f"{active.phase}:{target}", kind=kind, target=target, args=args, by=by)
+
+
+def _workload_id(fault: ResolvedFault, phase: str) -> str:
+    """Return the ID of a fault's part on workloads.
+
+    An agent whose lease expires traces the heal of the fault with that ID. That would be false for a fault whose
+    control links are still impaired, so the ID of such a fault matches no event. Its `Evidence` reports the lapse.
+    """
+    return f"{phase}.workloads" if fault.links else phase
 
 
 def _by_start(schedule: Sequence[ScheduledFault]) -> dict[float, list[ScheduledFault]]:

@@ -34,6 +34,7 @@ class Proof:
 
     def __init__(self, fault: ResolvedFault, has_system: bool) -> None:
         self.description = fault.description
+        self.control_links = fault.links
         self.counts: Counter[str] = Counter()
         self.unreachable = ""
         self.failure = ""
@@ -101,10 +102,14 @@ class Proof:
         return f"{self.description} was not in place throughout for the workloads of {nodes}" if nodes else ""
 
 
-def idle_cuts(trace: Trace, proofs: Iterable[Proof]) -> list[str]:
+def idle_cuts(trace: Trace, proofs: Iterable[Proof]) -> tuple[list[str], list[str]]:
     """Describe the cuts and losses that met no traffic, neither on their control links nor between workloads.
 
     Only Skerry's proxy and the netns backend count what arrives at such a link. A fault without counters is not judged.
+
+    Returns:
+        The reasons why the run cannot pass, and notes. An agent uses one replica at a time, so a fault that only cuts
+        agents from some of the replicas can meet no traffic by design. It gets a note.
     """
     arrived: Counter[str] = Counter()
     for heal in trace.kind("heal"):
@@ -113,9 +118,14 @@ def idle_cuts(trace: Trace, proofs: Iterable[Proof]) -> list[str]:
             arrived[heal.text("id").partition("@")[0]] += counters["packets_arrived"]
         elif heal.text("kind") == "timeout" and "bytes_discarded" in counters:
             arrived[str(heal.mapping("by").get("toxic")).partition("_")[0]] += counters["bytes_discarded"]
-    idle = []
+    problems: list[str] = []
+    notes: list[str] = []
+    replicas = set(trace.voters)
     for proof in proofs:
         counted = [arrived[phase] for phase in proof.phases if phase in arrived]
         if counted and not any(counted) and not proof.touched:
-            idle.append(f"{proof.description} touched nothing: no traffic was sent on its links")
-    return idle
+            only_agents = not any(replicas.issuperset(link) for link in proof.control_links)
+            spared = replicas.difference(*proof.control_links)
+            text = f"{proof.description} touched nothing: no traffic was sent on its links"
+            (notes if only_agents and spared else problems).append(text)
+    return problems, notes

@@ -325,7 +325,8 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     reached = sometimes(trace, run.id)
     expect = scenario.expect
     failed = [*run.failures, *(f"{finding.name}: {finding.detail}" for finding in checked.violated)]
-    inconclusive = [*run.unknowns, *ended_early(trace, run.id), *idle_cuts(trace, run.proofs)]
+    idle, idle_by_design = idle_cuts(trace, run.proofs)
+    inconclusive = [*run.unknowns, *ended_early(trace, run.id), *idle]
     # With clients, `linearizable` is about their register, and not about Skerry's own API.
     own_property = PROPERTIES[scenario.clients.model] if scenario.clients else None
     history = run.system.check() if run.system else None
@@ -366,5 +367,5 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         settings=scenario.settings,
         breaks=scenario.breaks,
         history=history,
-        notes=tuple(dict.fromkeys(run.notes)),
+        notes=tuple(dict.fromkeys([*run.notes, *idle_by_design])),
     )

@@ -46,7 +46,7 @@ class FakeWorkloads:
     async def kill(self, fault, allocations):
         if self.error:
             raise self.error
-        self.faults[fault] = allocations
+        self.faults[fault], self.last_id = allocations, fault
         self.injected.append(set(allocations))
 
     pause = kill
@@ -173,6 +173,8 @@ async def test_fault_on_an_agent_includes_its_workloads_unless_limited_to_contro
     assert await harness.apply("isolate", target="agent:a1") == both(["a1"], ["a2", "a3"])
     args = harness.traced("fault")[0]["args"]
     assert (args["links"], args["workload_links"]) == (["a1~n1", "n1~a1"], ["a1~a2", "a1~a3", "a2~a1", "a3~a1"])
+    # Otherwise an agent whose lease expires would trace the heal of control links that are still cut.
+    assert not harness.traced("fault")[0]["id"].startswith(f"{harness.workloads.last_id}:")
     harness = Harness()
     assert await harness.apply("isolate", target="agent:a1", traffic="control") == set()
     assert set(harness.control) == both(["a1"], ["n1"])
@@ -210,7 +212,9 @@ async def test_cut_of_a_node_must_meet_some_traffic(on_control_links, between_wo
     proxy["counters"]["bytes_discarded"] = on_control_links
     for heal, expected in ((netns, idle), (proxy, idle), ({"id": "r-f@a1~n1", "kind": "timeout"}, 0)):
         trace = trace_of({("client", "x"): [(1, 0, 1, 1, "heal", heal)]})
-        assert len(idle_cuts(trace, harness.nemesis.proofs.values())) == expected
+        for replicas, counts in ((("n1",), [expected, 0]), (("n1", "n2"), [0, expected])):
+            trace.voters = replicas  # an agent that can use n2 need not send anything to n1
+            assert list(map(len, idle_cuts(trace, harness.nemesis.proofs.values()))) == counts
 
 
 async def test_flap_is_proven_by_any_of_its_cuts():
