@@ -34,6 +34,8 @@ SILENT_AFTER_S: Final = 2.0
 """An agent that has not listed its allocations after this long gets no other request until it has."""
 LIST_TIMEOUT_S: Final = 60.0
 REQUEST_TIMEOUT_S: Final = 5.0
+CLOSE_TIMEOUT_S: Final = 0.1
+"""How long the end of a command waits for its agent, which may be paused."""
 OUTPUT_BYTES_MAX: Final = 16 << 20
 """The limit on one line of a program, and on all output of a command."""
 STDERR_BYTES_KEPT: Final = 64 << 10
@@ -111,6 +113,8 @@ class _Held:
 
     fault: WorkloadFault
     path: str
+    is_injected: bool = False
+    """Until then, a renewal could overtake the injection, and the agent would report a lapse."""
     involved: set[str] = field(default_factory=set)
     """The nodes that are members of the fault, or have run one of its allocations."""
     lapsed: set[str] = field(default_factory=set)
@@ -179,6 +183,7 @@ class AgentWorkloads:
         await self.allocations()
         self._held[fault.id] = held
         errors = await self._put(held, is_renewal=False)
+        held.is_injected = True
         # Other nodes can cut the links of a dead agent's workloads, but only that agent can reach their processes.
         is_tolerant = fault.kind == "network" and len(errors) < len(self._agents)
         for node, error in errors.items():
@@ -192,7 +197,7 @@ class AgentWorkloads:
             await self.allocations()
             self._unhealed = {key: end_s for key, end_s in self._unhealed.items() if end_s > time.monotonic()}
             await asyncio.gather(
-                *(self._put(held, is_renewal=True) for held in self._held.values()),
+                *(self._put(held, is_renewal=True) for held in self._held.values() if held.is_injected),
                 *(self._remove(node, path) for node, path in self._unhealed),
             )
 
@@ -323,9 +328,11 @@ class AgentWorkloads:
         except aiohttp.WSServerHandshakeError as error:
             await self._locate_again()
             raise NotSent(refusal_of(DialRefused(error.status, error.headers or {}))[1]) from None
-        except (aiohttp.ClientError, OSError) as error:
+        except NotSent:
+            raise
+        except (aiohttp.ClientError, OSError):
             await self._locate_again()
-            raise NotSent(str(error) if isinstance(error, NotSent) else "its agent does not respond") from None
+            raise NotSent(f"the agent of {allocation} does not respond") from None
         except (ValueError, msgspec.MsgspecError) as error:
             raise NotSent(f"invalid command: {error}") from None
         try:
@@ -333,7 +340,9 @@ class AgentWorkloads:
             await program.send(message)
             yield program
         finally:
-            await channel.close()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                    await channel.close()
 
     async def _connect(self, allocation: str) -> aiohttp.ClientWebSocketResponse[Any]:
         found = self._known().get(allocation)
@@ -342,9 +351,7 @@ class AgentWorkloads:
             found = self._known().get(allocation)
         if found is None or found.state != "running":
             raise NotSent(f"{allocation} is {'unknown' if found is None else found.state}")
-        timeout = aiohttp.ClientWSTimeout(ws_close=0.1)  # a paused agent must not hold up the caller
-        session = self._agents[found.node].session
-        return await session.ws_connect("/v1/exec", params={"allocation": allocation}, timeout=timeout)
+        return await self._agents[found.node].session.ws_connect("/v1/exec", params={"allocation": allocation})
 
     async def _locate_again(self) -> None:
         """Find out whether allocations have moved, so that the next command goes to the right node."""
