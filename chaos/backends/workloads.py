@@ -128,7 +128,8 @@ class _Held:
     def record(self, node: str, report: wire.FaultReport) -> None:
         """Keep the highest counts, because a restarted agent may have lost its own."""
         touched = self.touched.setdefault(node, {})
-        for subject, count in (*report.packets, *report.processes.items()):
+        counts: list[tuple[Pair | str, int]] = [*report.packets, *report.processes.items()]
+        for subject, count in counts:
             touched[subject] = max(count, touched.get(subject, 0))
         if report.lapsed:
             self.lapsed.add(node)

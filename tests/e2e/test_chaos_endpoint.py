@@ -43,7 +43,9 @@ asyncio.run(main())
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IsolatedCluster]:
-    with isolated_cluster(tmp_path_factory.mktemp("endpoint"), "--no-gateway", agents=2) as running:
+    """Only a1 and a2 have an endpoint, and run the job."""
+    arguments = ("--no-gateway", "--set=a3:agent.chaos_listen=", "--set=a3:agent.pool=other")
+    with isolated_cluster(tmp_path_factory.mktemp("endpoint"), *arguments) as running:
         spec = running.directory.with_name("idle.json")
         command = ["sh", "-c", "trap exit TERM; sleep 600 & sleep 600 & wait"]
         spec.write_text(json.dumps({"name": "idle", "kind": "service", "replicas": 2, "command": command}))
@@ -114,7 +116,9 @@ async def test_requests_need_the_nodes_own_token_and_a_valid_body(cluster: Isola
             await backend.workloads.kill("f1", [FIRST])
 
 
-async def test_backend_says_why_it_has_no_workloads(cluster: IsolatedCluster) -> None:
+async def test_disabled_endpoint_does_not_listen_and_the_backend_says_so(cluster: IsolatedCluster) -> None:
+    assert sorted(path.stem for path in cluster.directory.glob("a?.sock")) == ["a1", "a2"]
+    assert sorted(cluster.info["chaos_endpoints"]) == ["a1", "a2"]
     async with open_backend(DevCluster(cluster.info | {"chaos_endpoints": {}})) as backend:
         assert backend.workloads is None
         assert "chaos endpoint" in backend.workloads_unavailable

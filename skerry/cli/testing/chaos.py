@@ -577,8 +577,8 @@ def heal(address: str | None, token: str | None, chaos_api: str | None, director
     Deletes the proxy's network faults (toxics), resumes paused processes, restarts killed ones, and ends all faults
     on workloads.
 
-    For a remote cluster (--chaos-api), SKERRY_SUPERVISORS lists the processes as NAME=HOST:PORT,... The Compose
-    cluster sets it.
+    For a remote cluster (--chaos-api), SKERRY_SUPERVISORS lists the processes as NAME=HOST:PORT,...
+    SKERRY_CHAOS_AGENTS lists the agents' chaos endpoints in the same way. The Compose cluster sets both.
 
     \b
     Examples:

@@ -8,7 +8,7 @@ import pytest
 
 from agents.settings import AgentSettings, settings_from
 from cluster.config.loader import load
-from cluster.errors import ConfigError
+from cluster.errors import ClearText, ConfigError
 from scheduler.model.types import Taint, TaintEffect
 
 BASE = {
@@ -31,6 +31,23 @@ def test_labels_and_taints_are_read_from_the_configuration() -> None:
         Taint("old", "", TaintEffect.PREFER_NO_SCHEDULE),
     )
     assert (settings().labels, settings().taints) == ({}, ())
+
+
+def test_chaos_endpoint_is_off_by_default_and_needs_a_token_and_consent_to_clear_text() -> None:
+    def endpoint(address: str, **security: str) -> str:
+        flags = BASE | {"agent.chaos_listen": address} | {f"security.{key}": value for key, value in security.items()}
+        return settings_from(load(environ={}, flags=flags)).chaos_listen
+
+    token = "c" * 32
+    assert settings().chaos_listen == ""
+    assert endpoint("/run/a1.sock", chaos_token=token) == "/run/a1.sock"
+    assert endpoint(":7400", chaos_token=token, allow_clear_text="true") == ":7400"
+    with pytest.raises(ConfigError, match="chaos_token is not set"):
+        endpoint("127.0.0.1:7400")
+    with pytest.raises(ConfigError, match="absolute path"):
+        endpoint("a1.sock", chaos_token=token)
+    with pytest.raises(ClearText):
+        endpoint(":7400", chaos_token=token)
 
 
 def test_a_node_is_in_the_pool_that_its_configuration_names() -> None:

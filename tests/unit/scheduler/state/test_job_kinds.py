@@ -13,7 +13,7 @@ from scheduler.explain.placement import explain, why_not_placed
 from scheduler.jobspec.kubernetes import convert
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
-from scheduler.model.types import ResolvedJob
+from scheduler.model.types import Exit, ResolvedJob
 from scheduler.state.apply import system_jobs
 from scheduler.state.apply.deployment import rollback_target, rollout_due
 from scheduler.state.apply.pinning import without_pins
@@ -284,3 +284,17 @@ def test_finished_job_gives_up_its_name_and_is_no_target_for_an_automatic_rollba
     world.stop("shop")
     world.submit(spec("shop", kubernetes_kind="Pod", env={"V": "2"}))
     assert rollback_target(world.state.store, world.state.store.jobs.by_id["default/shop"]) is None
+
+
+def test_kill_by_a_fault_has_no_backoff_unlike_a_crash() -> None:
+    def state_after(reason: str) -> str:
+        world = World()
+        world.submit(job("web"))
+        world.schedule()
+        world.runs("default/web.0")
+        world.ends("default/web.0", Exit(None, 9, reason, True))
+        world.schedule()
+        return world.state_of("default/web.0")
+
+    assert state_after("signaled") == "failed"
+    assert state_after("killed") == "starting"
