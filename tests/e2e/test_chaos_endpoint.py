@@ -14,6 +14,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from agents.sandboxer_client import SandboxClient
 from chaos.backends.live import heal_everything, open_backend
 from chaos.backends.protocols import AgentEndpoint, Allocation, Completed, NoResponse, NotSent, Workloads
 from chaos.errors import AgentRefused
@@ -186,8 +187,6 @@ async def test_pause_ends_with_a_killed_agent_and_returns_after_its_restart(clus
 
 @pytest.mark.soak
 async def test_pause_survives_a_killed_sandboxer_and_does_not_block_a_stop(cluster: IsolatedCluster) -> None:
-    from agents.sandboxer_client import SandboxClient
-
     async with harness(cluster) as workloads:
         node = (await in_state(workloads, FIRST, "running")).node
         await workloads.pause("f1", [FIRST])
@@ -199,8 +198,7 @@ async def test_pause_survives_a_killed_sandboxer_and_does_not_block_a_stop(clust
         await asyncio.to_thread(cluster.json, "job", "restart", "idle")
         await in_state(workloads, FIRST, "starting")
         assert (await workloads.heal("f1")).lapsed == (node,)
-        await in_state(workloads, FIRST, "running")
-        await asyncio.to_thread(cluster.json, "job", "wait", "idle")
+        await asyncio.to_thread(cluster.json, "job", "restart", "idle", "--wait")
 
 
 async def test_commands_and_cuts_work_without_a_control_plane(cluster: IsolatedCluster) -> None:

@@ -19,8 +19,10 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from chaos.backends.netns.namespaces import Namespace
 from tests.support.dev_cluster import COMMAND_S, Cluster
@@ -72,7 +74,9 @@ def isolated_network() -> Iterator[None]:
     with contextlib.closing(Namespace.create()) as namespace, namespace.entered():
         subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
         Path("/proc/sys/net/ipv4/ip_forward").write_text("0")
-        yield
+        # A thread stays in the namespace in which it started, and the proxy's client has one for the whole process.
+        with ThreadPoolExecutor(1) as thread, mock.patch("chaos.backends.toxiproxy_client._thread", thread):
+            yield
 
 
 @contextlib.contextmanager

@@ -18,7 +18,8 @@ from scheduler.state.apply import system_jobs
 from scheduler.state.apply.deployment import rollback_target, rollout_due
 from scheduler.state.apply.pinning import without_pins
 from scheduler.state.fsm import FSM
-from tests.support.scheduler_world import STOPPED
+from tests.support import scheduler_world
+from tests.support.scheduler_world import STOPPED, World
 from tests.unit.chaos.checkers.test_against_fsm import Told
 
 
@@ -287,14 +288,14 @@ def test_finished_job_gives_up_its_name_and_is_no_target_for_an_automatic_rollba
 
 
 def test_kill_by_a_fault_has_no_backoff_unlike_a_crash() -> None:
-    def state_after(reason: str) -> str:
-        world = World()
-        world.submit(job("web"))
+    def attempt_after(reason: str) -> int:
+        world = World("a1")
+        world.submit(scheduler_world.job("web"))
         world.schedule()
         world.runs("default/web.0")
         world.ends("default/web.0", Exit(None, 9, reason, True))
         world.schedule()
-        return world.state_of("default/web.0")
+        return int(world.formatted("default/web.0")["attempt"])
 
-    assert state_after("signaled") == "failed"
-    assert state_after("killed") == "starting"
+    assert attempt_after("signaled") == 1
+    assert attempt_after("killed") == 2
