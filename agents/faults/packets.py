@@ -89,7 +89,7 @@ class PacketFaults:
             return await self._read_counters(self._faults[fault_id]) if fault_id in self._faults else {}
 
     async def remove(self, fault_id: str) -> dict[Link, int]:
-        """Heal a fault, also an expired one, and return its final counters: none if it is unknown.
+        """Heal a fault, also an expired one, and return its counters from just before: none if it is unknown.
 
         Raises:
             OSError: The fault was damaged since the last `put`, or it cannot be removed and will expire instead.
