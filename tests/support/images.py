@@ -274,10 +274,11 @@ def _postgres(layout: Path) -> None:
     busybox(layout, files, Entrypoint=["docker-entrypoint.sh"], Cmd=["postgres"], Env=environment, StopSignal="SIGINT")
 
 
-def _etcd(layout: Path) -> None:
-    """Like the official image, this one has no shell."""
+def _etcd(layout: Path, *, shell: bool = False) -> None:
+    """The official image has no shell since 3.4.24. That of 3.4.23 has one, but no tools such as grep or sleep."""
     names = ("etcd", "etcdctl")
     files: Files = {
+        **({**installed("/bin/dash"), "/bin/sh": symlink("dash"), "/tmp": directory(0o1777)} if shell else {}),
         **installed(*(f"/usr/bin/{name}" for name in names)),
         **{f"/usr/local/bin/{name}": symlink(f"/usr/bin/{name}") for name in names},
     }
@@ -322,6 +323,7 @@ STOCK: dict[str, Callable[[Path], object]] = {
     "postgres": _postgres,
     "python": _python,
     "etcd": _etcd,
+    "etcd_with_shell": functools.partial(_etcd, shell=True),
     "zookeeper": _zookeeper,
 }
 STOCK_TAGS = {"busybox": "1", "nginx": "1", "redis": "7", "postgres": "15", "python": "3"}
