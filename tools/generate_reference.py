@@ -540,6 +540,11 @@ def scenarios_page() -> Iterator[str]:
         "`make soak` checks the `sim` column. `make catalogue` runs each live scenario once, on `proxy` if it can and\n"
         "otherwise on `netns`. An overloaded machine can cause extra elections and exceed a latency budget."
     )
+    yield (
+        "The `etcd-` and `redis-` scenarios [test other software](../guides/tutorial.md). Their nodes must run as\n"
+        "root and be able to pull the image. `python -m tests.support.experiments` runs each with its control, using\n"
+        "Debian's builds in place of the images."
+    )
     rows = []
     for scenario in builtin_scenarios():
         notes = [prose(scenario.lesson)]

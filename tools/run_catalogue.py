@@ -1,6 +1,7 @@
 """Run the built-in chaos scenarios on real processes, and compare each verdict with the documented one.
 
-Usage: ``python tools/run_catalogue.py [SCENARIO ...]``. The default is every scenario that has a live backend.
+Usage: ``python tools/run_catalogue.py [SCENARIO ...]``. The default is every scenario that has a live backend,
+except the experiments on other software. Those need images, and ``python -m tests.support.experiments`` runs them.
 
 Scenarios share a `skerry dev` cluster. Those that need more replicas, other settings, a deliberate bug or the `netns`
 backend get a temporary one. The reports are kept under ``out/catalogue``. Exits with 1 if a verdict differs.
@@ -74,9 +75,9 @@ def run(scenario: Scenario, runs: Path, *where: str) -> bool:
 
 def main(names: list[str]) -> int:
     """Run the named scenarios, or all live ones, and return the exit code."""
-    live = {scenario.name: scenario for scenario in builtin_scenarios() if scenario.backends != ["sim"]}
+    live = {each.name: each for each in builtin_scenarios() if each.backends != ["sim"] and each.system is None}
     if unknown := [name for name in names if name not in live]:
-        print(f"there is no live scenario {', '.join(unknown)}; see `skerry chaos ls`", file=sys.stderr)
+        print(f"no live scenario on Skerry itself is named {unknown[0]}; see `skerry chaos ls`", file=sys.stderr)
         return 2
     out = new_run_directory(OUT, "live")
     chosen = [live[name] for name in dict.fromkeys(names or live)]

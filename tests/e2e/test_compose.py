@@ -11,8 +11,11 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from chaos.scenario.results import RunResult
+from chaos.scenario.schema import scenario_directory
 from skerry.ui.access import login_token
 from tests.support.browser import chromium, tab
 from tests.support.compose_cluster import (
@@ -24,6 +27,7 @@ from tests.support.compose_cluster import (
     processes_in,
 )
 from tests.support.dev_cluster import COMMAND_S, EXAMPLES
+from tests.support.experiments import CONTROLS, surprises
 from tests.support.images import busybox, docker_archive, stock
 
 pytestmark = [pytest.mark.docker, pytest.mark.root, pytest.mark.timeout(1800)]
@@ -161,6 +165,25 @@ def test_etcd_members_on_three_agents_accept_each_others_certificates(cluster: C
     until(lambda: "OK" in cluster.cli("exec", "etcd.0", "--", "etcdctl", "put", "greeting", "hello", code=None))
     until(lambda: "hello" in cluster.cli("exec", "etcd.2", "--", "etcdctl", "get", "greeting", code=None))
     cluster.cli("stop", "etcd")
+
+
+@pytest.mark.soak
+def test_redis_loses_fewer_writes_if_it_requires_a_replica(cluster: ComposeCluster, tmp_path: Path) -> None:
+    name = "redis-lost-writes"
+    shutil.copytree(stock("redis"), tmp_path / "images/redis")
+    for agent in ("a1", "a2", "a3", "a4"):
+        cluster.command("docker", "cp", str(tmp_path / "images"), f"{cluster.container(agent)}:/srv/")
+    scenarios = shutil.copytree(scenario_directory(name), tmp_path / "scenarios")
+    job = scenarios / "systems/redis.yaml"
+    job.write_text(job.read_text().replace("image: redis:7", "image: oci:/srv/images/redis"))
+    cluster.command("docker", "cp", str(scenarios), f"{cluster.container('cli')}:/tmp/")
+
+    def run(*options: str) -> RunResult:
+        printed = cluster.json("chaos", "run", f"/tmp/scenarios/{name}.toml", *options, code=1)
+        return msgspec.convert(printed, RunResult)
+
+    experiment, control = run(), run("--param", CONTROLS[name])
+    assert not surprises(experiment, control), (experiment.reasons, control.reasons)
 
 
 def test_gateway_serves_a_route_with_a_token_of_its_own(cluster: ComposeCluster) -> None:

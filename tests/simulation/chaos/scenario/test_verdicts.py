@@ -188,7 +188,8 @@ def test_minority_leader_fails_when_every_node_is_cordoned(tmp_path, monkeypatch
 
 
 def test_shipped_scenarios_require_allocations_during_the_fault():
-    assert all("placed-during-fault" in scenario.expect.sometimes for scenario in builtin_scenarios())
+    on_skerry = [scenario for scenario in builtin_scenarios() if scenario.system is None]
+    assert all("placed-during-fault" in scenario.expect.sometimes for scenario in on_skerry)
 
 
 def test_run_leaves_no_allocation_running(tmp_path):

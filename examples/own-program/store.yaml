@@ -1,0 +1,5 @@
+name: store
+image: local/store:1
+replicas: 3
+env: {COPIES_MIN: "${copies}"}
+terminationGracePeriodSeconds: 0

@@ -1,0 +1,39 @@
+"""The built-in experiments on etcd and Redis give their documented results, and a correct etcd is never accused."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.budget import sample
+from tests.support.experiments import CONTROLS, experiment_cluster, run, run_mixed, surprises
+from tests.support.isolated_cluster import IsolatedCluster
+
+pytestmark = [pytest.mark.root, pytest.mark.netns]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IsolatedCluster]:
+    with experiment_cluster(tmp_path_factory.mktemp("experiments")) as running:
+        yield running
+
+
+@pytest.mark.parametrize("name", sample(CONTROLS, ["etcd-stale-reads"]))
+def test_experiment_and_its_control_give_the_documented_results(
+    cluster: IsolatedCluster, name: str, tmp_path: Path
+) -> None:
+    experiment = run(cluster, name, tmp_path)
+    control = run(cluster, name, tmp_path, "--param", CONTROLS[name])
+    assert not surprises(experiment, control), (experiment.reasons, control.reasons)
+    assert surprises(control, experiment)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(10))
+def test_default_reads_of_etcd_are_linearizable_under_mixed_partitions(
+    cluster: IsolatedCluster, seed: int, tmp_path: Path
+) -> None:
+    result = run_mixed(cluster, seed, tmp_path)
+    assert result.verdict == "pass", result.reasons
