@@ -1,5 +1,5 @@
 name: store
-image: local/store:1
+image: store:dev
 replicas: 3
 env: {COPIES_MIN: "${copies}"}
 terminationGracePeriodSeconds: 0

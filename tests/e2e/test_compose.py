@@ -15,7 +15,6 @@ import msgspec
 import pytest
 
 from chaos.scenario.results import RunResult
-from chaos.scenario.schema import scenario_directory
 from skerry.ui.access import login_token
 from tests.support.browser import chromium, tab
 from tests.support.compose_cluster import (
@@ -168,18 +167,13 @@ def test_etcd_members_on_three_agents_accept_each_others_certificates(cluster: C
 
 
 @pytest.mark.soak
-def test_redis_loses_fewer_writes_if_it_requires_a_replica(cluster: ComposeCluster, tmp_path: Path) -> None:
+def test_redis_loses_fewer_writes_if_it_requires_a_replica(cluster: ComposeCluster) -> None:
     name = "redis-lost-writes"
-    shutil.copytree(stock("redis"), tmp_path / "images/redis")
-    for agent in ("a1", "a2", "a3", "a4"):
-        cluster.command("docker", "cp", str(tmp_path / "images"), f"{cluster.container(agent)}:/srv/")
-    scenarios = shutil.copytree(scenario_directory(name), tmp_path / "scenarios")
-    job = scenarios / "systems/redis.yaml"
-    job.write_text(job.read_text().replace("image: redis:7", "image: oci:/srv/images/redis"))
-    cluster.command("docker", "cp", str(scenarios), f"{cluster.container('cli')}:/tmp/")
+    cluster.command("docker", "cp", str(stock("redis")), f"{cluster.container('cli')}:/tmp/redis")
+    cluster.cli("image", "push", "/tmp/redis", "--name", "redis:7")
 
     def run(*options: str) -> RunResult:
-        printed = cluster.json("chaos", "run", f"/tmp/scenarios/{name}.toml", *options, code=1)
+        printed = cluster.json("chaos", "run", name, *options, code=1)
         return msgspec.convert(printed, RunResult)
 
     experiment, control = run(), run("--param", CONTROLS[name])
