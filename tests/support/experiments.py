@@ -71,14 +71,15 @@ def run_mixed(cluster: IsolatedCluster, seed: int, runs: Path) -> RunResult:
     with tempfile.TemporaryDirectory() as directory:
         shutil.copytree(scenario_directory("etcd-stale-reads") / "systems", Path(directory, "systems"))
         file = Path(directory, "etcd-mixed.toml")
-        file.write_text(f'name = "etcd-mixed"\nseed = {seed}\nduration = "15s"\n\n[params]{text}')
+        header = f'name = "etcd-mixed"\nseed = {seed}\nduration = "15s"\ncluster.replicas = 1\n'
+        file.write_text(f"{header}\n[params]{text}")
         return run(cluster, str(file), runs, "--param", CONTROLS["etcd-stale-reads"])
 
 
 def surprises(experiment: RunResult, control: RunResult) -> list[str]:
     """Return how the results of an experiment and its control differ from the documented ones."""
-    assert experiment.history is not None, experiment.reasons
-    assert control.history is not None, control.reasons
+    if experiment.history is None or control.history is None:
+        return ["expected that both runs record a history"]
     claims = {"the experiment fails": experiment.verdict == "fail"}
     if experiment.scenario == "etcd-disruptive-follower":
         claims["the leader is deposed"] = any("lost its leader" in reason for reason in experiment.reasons)
