@@ -222,11 +222,14 @@ def _stale_reads(key: _Key) -> list[tuple[Call, float]]:
 
 
 def _explain_stale(key: _Key, stale: list[tuple[Call, float]]) -> Explanation | None:
-    """Explain the stale read that is furthest from its write."""
+    """Explain the last stale read of the first stale value.
+
+    Later values may only look stale: a stale read makes the value that it saw appear newer than the correct one.
+    """
     if not stale:
         return None
-    reader, written_by = max(stale, key=lambda pair: pair[0].start - pair[1])
-    value = _observed(reader)
+    value = _observed(stale[0][0])
+    reader, written_by = next(pair for pair in reversed(stale) if _observed(pair[0]) == value)
     between = [c for c in key.acknowledged if written_by < c.start and c.end < reader.start and _result(c) != value]
     newer = min(between, key=lambda call: (call.f == "read", call.end))
     if newer.f == "read":

@@ -130,6 +130,11 @@ def test_violation_that_needs_the_search_is_found_after_many_unknown_writes() ->
     assert verdict.summary.startswith('Process -2 replaced "a" with "c" in key 0, which no order')
 
 
+def test_correct_read_after_a_stale_one_is_not_blamed() -> None:
+    steps = [(0, "write", 1), (0, "write", 2), (1, "read", 1), *[(0, "read", 2)] * 5]
+    assert check_history(serial(*steps), "register").summary.startswith("db.1 read 1")
+
+
 def test_stale_read_is_explained_with_three_operations() -> None:
     verdict = check_history(serial((0, "write", 3), (0, "write", 5), (2, "read", 5), (1, "read", 3), key=2), "register")
     assert verdict.summary == "db.1 read 3 from key 2, 1.9 s after the write of 5 had been acknowledged."
