@@ -29,7 +29,10 @@ def flatten(table: Any) -> Any:
         return table
     flat: dict[str, Any] = {}
     for key, value in table.items():
-        flat |= {f"{key}.{name}": each for name, each in value.items()} if isinstance(value, dict) else {key: value}
+        if isinstance(value, dict):
+            flat |= {f"{key}.{name}": each for name, each in flatten(value).items()}
+        else:
+            flat[key] = value
     return flat
 
 

@@ -49,7 +49,9 @@ class Cluster:
         line = {"stream": "stdout", "text": "hello", "t": 1.0}
         document = {"available": True, "leader": "n1", "term": 1, "nodes": [{"id": "a1"}], "jobs": []}
         document |= {"allocations": [allocation | {"id": id} for id in IDS], "volumes": [{"name": "data"}]}
-        return ApiResponse(200, document | {"replicas": 2 if "/jobs/" in path else [], "lines": [line], "current": True})
+        return ApiResponse(
+            200, document | {"replicas": 2 if "/jobs/" in path else [], "lines": [line], "current": True}
+        )
 
     async def matrix(self):
         return LinkMatrix([("a1", "n1")])
@@ -153,7 +155,9 @@ def run(tmp_path, monkeypatch):
             {rest}"""
         scenario = parse_scenario(text, str(tmp_path / "own.toml"))
         tracer = file_tracer("client", tmp_path / "trace", SystemClock(), incarnation="00000001", meta={})
-        execution = Run(scenario, LiveBackend("proxy", cluster, cluster, None, tracer, workloads=cluster), "c1", Random(1))
+        execution = Run(
+            scenario, LiveBackend("proxy", cluster, cluster, None, tracer, workloads=cluster), "c1", Random(1)
+        )
         try:
             await execution.execute()
         finally:
@@ -223,7 +227,11 @@ async def test_only_a_certain_failure_is_a_fail(run, tmp_path, result, outcome):
 @pytest.mark.parametrize(
     ("table", "hook", "reason"),
     [
-        (REGISTER, always("ready", Completed(7, b"", b"no quorum")), "ready command exited with 7 in c1/db.0: no quorum"),
+        (
+            REGISTER,
+            always("ready", Completed(7, b"", b"no quorum")),
+            "ready command exited with 7 in c1/db.0: no quorum",
+        ),
         (REGISTER, always("ready", "hang"), "was not ready within 200ms of its deployment"),
         (REGISTER, once("read", Completed(0, b"\x1b[1mfoo", b"")), "printed no result of a read: ?[1mfoo"),
         (REGISTER, once("read", Completed(0, b"1 2", b"")), "printed no result"),
