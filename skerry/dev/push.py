@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import os
 import shutil
@@ -27,6 +28,7 @@ STDIN = "-"
 TIMEOUT_S = 1800
 MANIFEST_BYTES_MAX = 1 << 20
 _PACKAGES = {"skopeo": "skopeo", PROGRAM: PROGRAM, "docker": "docker.io"}
+_GZIP_MAGIC = b"\x1f\x8b"
 _SOURCE = "source"
 """The image's file or directory is linked under this name, because skopeo cannot take a path that contains a colon."""
 
@@ -82,6 +84,7 @@ def push(registry: LocalRegistry, source: str, name: str | None = None) -> list[
         with tempfile.TemporaryDirectory(prefix="skerry-push-", dir="/var/tmp") as directory:  # /tmp may be in memory
             work = Path(directory)
             name = _fetch(source, name, work)
+            _decompress(work / _SOURCE)
             images = _list_images(work / _SOURCE, source, name)
             references = [_parse_name(image_name) for _, image_name in images]
             (work / "auth.json").write_text(json.dumps({"auths": registry.auths()}))
@@ -89,7 +92,7 @@ def push(registry: LocalRegistry, source: str, name: str | None = None) -> list[
                 Pushed(_short_name(reference), _copy(location, registry.locate(reference), work))
                 for (location, _), reference in zip(images, references, strict=True)
             ]
-    except OSError as error:
+    except (OSError, EOFError, zlib.error) as error:
         raise PushFailed(f"cannot push {source}: {error}") from None
 
 
@@ -111,6 +114,17 @@ def _fetch(source: str, name: str | None, work: Path) -> str | None:
         _run(["docker", "save", "--output", _SOURCE, str(reference)], work, "`docker image ls` lists the images")
         return name or source
     return name
+
+
+def _decompress(path: Path) -> None:
+    """Replace a gzipped archive with a plain one. Debian 12's skopeo cannot read the former."""
+    if path.is_dir():
+        return
+    with path.open("rb") as file:
+        if file.peek(len(_GZIP_MAGIC)).startswith(_GZIP_MAGIC):
+            path.unlink()  # it may be a link to the user's file, which must not be overwritten
+            with gzip.open(file) as compressed, path.open("xb") as plain:
+                shutil.copyfileobj(compressed, plain)
 
 
 def _list_images(path: Path, source: str, name: str | None) -> list[tuple[str, str]]:

@@ -107,14 +107,13 @@ def test_image_runs_inside_an_agents_container(cluster: ComposeCluster, tmp_path
     assert [line["text"] for line in cluster.json("logs", "hello")["lines"]] == ["hello from nginx"]
 
 
-def test_pushed_image_runs_and_a_rebuilt_one_replaces_it(cluster: ComposeCluster, tmp_path: Path) -> None:
+def test_image_pushed_through_standard_input_runs(cluster: ComposeCluster, tmp_path: Path) -> None:
     skerry = ["docker", "exec", "-i", cluster.container("cli"), "skerry"]
-    for word in ("one", "two"):
-        archive = docker_archive(busybox(tmp_path / word, Cmd=["echo", word]), "myapp:dev")
-        subprocess.run([*skerry, "image", "push", "-"], input=archive.read_bytes(), check=True, timeout=COMMAND_S)
-        job = {"name": word, "kind": "batch", "image": "myapp:dev", "nodeSelector": {"skerry/node": "a2"}}
-        subprocess.run([*skerry, "run", "-", "--wait"], input=json.dumps(job).encode(), check=True, timeout=COMMAND_S)
-        assert [line["text"] for line in cluster.json("logs", word)["lines"]] == [word]
+    archive = docker_archive(busybox(tmp_path / "mine", Cmd=["echo", "mine"]), "myapp:dev")
+    subprocess.run([*skerry, "image", "push", "-"], input=archive.read_bytes(), check=True, timeout=COMMAND_S)
+    job = {"name": "mine", "kind": "batch", "image": "myapp:dev", "nodeSelector": {"skerry/node": "a2"}}
+    subprocess.run([*skerry, "run", "-", "--wait"], input=json.dumps(job).encode(), check=True, timeout=COMMAND_S)
+    assert [line["text"] for line in cluster.json("logs", "mine")["lines"]] == ["mine"]
 
 
 GREETER = """

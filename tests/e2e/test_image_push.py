@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gzip
 import json
 import shutil
 from collections.abc import Iterator
@@ -49,7 +50,9 @@ def output_of(cluster: IsolatedCluster, name: str, **fields: object) -> list[str
 
 def test_pushed_image_runs_and_a_rebuilt_one_replaces_it(cluster: IsolatedCluster, tmp_path: Path) -> None:
     archive = docker_archive(busybox(tmp_path / "one", Cmd=["echo", "one"]), "myapp:dev")
-    assert [image["name"] for image in cluster.json("image", "push", str(archive))["images"]] == ["myapp:dev"]
+    compressed = tmp_path / "myapp:dev.tar.gz"
+    compressed.write_bytes(gzip.compress(archive.read_bytes(), 1))
+    assert [image["name"] for image in cluster.json("image", "push", str(compressed))["images"]] == ["myapp:dev"]
     assert output_of(cluster, "first") == ["one"]
     cluster.json("image", "push", str(busybox(tmp_path / "two", Cmd=["echo", "two"])), "--name=myapp:dev")
     assert output_of(cluster, "second", imagePullPolicy="IfNotPresent") == ["two"]
