@@ -22,6 +22,7 @@ from chaos.explain.sentence import (
 )
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import STOPPED_PROCESS, FaultInterval
+from chaos.trace.members import member_links, member_name, member_roles, members_at
 from chaos.trace.reachability import (
     HEALTHY,
     LinkState,
@@ -75,12 +76,14 @@ class DescribedFault(Struct, frozen=True):
         text: What it did, without a full stop.
         name: A short name, such as ``the isolate fault on n1``.
         toxics: The proxy's records of it.
+        on_agents: Whether it impaired an agent's control links, which carry none of its workloads' traffic.
     """
 
     text: str
     name: str
     intervals: tuple[FaultInterval, ...]
     toxics: tuple[FaultInterval, ...] = ()
+    on_agents: bool = False
 
     @property
     def flaps(self) -> bool:
@@ -131,7 +134,8 @@ def _added_together(one: NetworkFault, other: NetworkFault) -> bool:
 
 
 def _machine_fault(trace: Trace, each: FaultInterval) -> DescribedFault:
-    args, nodes = each.fault.mapping("args"), join_names(each.nodes)
+    args, nodes = each.fault.mapping("args"), join_names([*map(member_name, each.nodes)])
+    labels = _member_labels(members_at(trace, each.fault, each.fault.ms))
 
     def amount(name: str) -> int:
         value = args.get(name, args.get("amount"))
@@ -140,7 +144,7 @@ def _machine_fault(trace: Trace, each: FaultInterval) -> DescribedFault:
     offset_ms, drift_ppm = amount("offset_ms"), amount("drift_ppm")
     text = MACHINE_FAULTS.get(each.kind, "The fault {kind} hit {node}").format(
         kind=each.kind,
-        node=_names(each.nodes, leader_at(trace, each.fault)),
+        node=_names([labels.get(node, node) for node in each.nodes], leader_at(trace, each.fault)),
         cpu_millicores=amount("cpu_millicores"),
         latency=duration(amount("latency_ms")),
         offset=f"{duration(abs(offset_ms))} {'back' if offset_ms < 0 else 'ahead'}",
@@ -157,26 +161,50 @@ def _network_fault(trace: Trace, burst: list[NetworkFault]) -> DescribedFault:
     leader = leader_at(trace, first.interval.fault)
     toxics = first.toxics if first.interval.link is None else intervals
     name = _network_name(first.interval, len(links))
-    if len(burst) > 1 and (period_ms := _flap_period_ms(first.interval)) > 0:
-        text = f"{_cuts(links, leader)} {len(burst)} times, for {duration(period_ms)} each with equal breaks"
+    period_ms = _flap_period_ms(first.interval) if len(burst) > 1 else 0
+
+    def describe(pairs: Collection[Pair]) -> str:
+        if period_ms:
+            return f"{_cuts(pairs, leader)} {len(burst)} times, for {duration(period_ms)} each with equal breaks"
+        return _describe_links(first, pairs, leader)
+
+    told = [describe(links)] if links else []
+    members = members_at(trace, first.interval.fault, first.interval.fault.ms)
+    if pairs := member_links(first.workload_links, members):
+        labels = _member_labels(members)
+        told.append(describe({(labels[source], labels[target]) for source, target in pairs}))
+    elif first.workload_links:
+        told.append(f"Between workloads: {describe(set(first.workload_links))}")
+    if period_ms:
+        name = name.replace("partition", "flap", 1)
         toxics = tuple(toxic for each in burst for toxic in each.toxics)
-        return DescribedFault(text, name.replace("partition", "flap", 1), intervals, toxics)
-    if first.state == HEALTHY:
-        return DescribedFault(f"Traffic {_routes(links, leader)} got a {first.interval.kind} toxic", name, intervals)
-    if first.state != LinkState(cut=True):
-        return DescribedFault(f"Traffic {_routes(links, leader)} {_effect(first.state)}", name, intervals, toxics)
+    agents = {event.text("node") for event in trace.kind("node")}
+    return DescribedFault(". ".join(told), name, intervals, toxics, any(not agents.isdisjoint(pair) for pair in links))
+
+
+def _describe_links(fault: NetworkFault, links: Collection[Pair], leader: str) -> str:
+    if fault.state == HEALTHY:
+        return f"Traffic {_routes(links, leader)} got a {fault.interval.kind} toxic"
+    if fault.state != LinkState(cut=True):
+        return f"Traffic {_routes(links, leader)} {_effect(fault.state)}"
     shape = shape_of(sorted({node for pair in links for node in pair}), links)
     if shape.kind == "ring" and not shape.isolated:
-        ring = _names(shape.groups[0], leader)
-        return DescribedFault(f"{ring} were cut off from all but their two neighbours", name, intervals, toxics)
-    return DescribedFault(_cuts(links, leader), name, intervals, toxics)
+        return f"{_names(shape.groups[0], leader)} were cut off from all but their two neighbours"
+    return _cuts(links, leader)
+
+
+def _member_labels(members: dict[str, Event]) -> dict[str, str]:
+    """Name each member with its roles, such as ``etcd.0 (leader)``."""
+    roles = {allocation: ", ".join(member_roles(event)) for allocation, event in members.items()}
+    return {allocation: member_name(allocation) + (f" ({held})" if held else "") for allocation, held in roles.items()}
 
 
 def _network_name(each: FaultInterval, links: int) -> str:
     if each.link is not None:
         return f"the {each.kind} toxic on {pluralise(links, 'link')}"
-    sides = " | ".join(", ".join(side) for side in each.sides)
-    return f"the {each.kind} fault ({sides})" if sides else f"the {each.kind} fault on {join_names(each.nodes)}"
+    sides = " | ".join(", ".join(map(member_name, side)) for side in each.sides)
+    nodes = join_names([*map(member_name, each.nodes)])
+    return f"the {each.kind} fault ({sides})" if sides else f"the {each.kind} fault on {nodes}"
 
 
 def _effect(state: LinkState) -> str:
@@ -284,8 +312,29 @@ def _heal(heal: Event, group: list[DescribedFault]) -> TimedSentence:
         )
         text += "; during the cuts" if any(each.flaps for each in group) else "; meanwhile"
         text += f" {format_bytes(crossed) if crossed else 'no bytes'} had crossed"
+        text += " the control links" if any(each.on_agents for each in group) else ""
         text += f" and {format_bytes(discarded)} had been discarded" if discarded else ""
-    return sentence_at(heal, f"{text}.", [heal, *(each.began for each in group), *cuts], rank=-1)
+    return sentence_at(heal, f"{text}.{_evidence(group)}", [heal, *(each.began for each in group), *cuts], rank=-1)
+
+
+def _evidence(group: list[DescribedFault]) -> str:
+    """Say what healed faults did to workloads, according to the nodes' counters."""
+    heals = [part.heal for each in group for part in each.intervals if part.heal is not None]
+    touched: dict[bool, int] = {}
+    lapsed: set[str] = set()
+    for heal in heals:
+        args, is_signal = heal.mapping("args"), heal.text("kind") in ("kill", "pause")
+        if isinstance(count := args.get("touched"), int):
+            touched[is_signal] = touched.get(is_signal, 0) + count
+            lapsed.update(map(str, args["lapsed"]) if isinstance(args.get("lapsed"), list) else ())
+    if not touched:
+        return " Traffic between workloads was left alone." if any(each.on_agents for each in group) else ""
+    counts = [
+        pluralise(count, "process", "processes") if is_signal else pluralise(count, "packet")
+        for is_signal, count in touched.items()
+    ]
+    text = f" {'It' if len(group) == 1 else 'They'} touched {join_names(counts)} of workloads"
+    return f"{text}, but lapsed on {join_names(sorted(lapsed))}." if lapsed else f"{text}."
 
 
 def _counter(event: Event, name: str) -> int:

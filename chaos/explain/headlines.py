@@ -13,16 +13,19 @@ from chaos.explain.causes import leader_losses, leaders, timeout_growths
 from chaos.explain.faults import describe_state, described_faults
 from chaos.explain.provisional import provisional_summary
 from chaos.explain.sentence import duration, elapsed, join_names, join_some, pluralise
+from chaos.explain.system import describe_clients, describe_roles
 from chaos.explain.users import describe_requests
 from chaos.explain.workloads import disruption
 from chaos.trace.events import Trace
 from chaos.trace.http_requests import http_requests
+from chaos.trace.members import system_run
 from chaos.trace.outages import Outage, outages
 from chaos.trace.reachability import reachability
 from chaos.trace.writes import Write, measured_writes, percentile_ms
 
 ITEMS_MAX = 3
 LEADERS_MAX = 5
+DURABLE = " No acknowledged write was lost."
 
 
 class Headline(Struct, frozen=True):
@@ -37,6 +40,8 @@ def headlines(
 ) -> list[Headline]:
     """Return the five lines, and a sixth about the users of a service if the run had HTTP load.
 
+    A run with a system gets lines about its allocations and clients, and those about Skerry only if they have news.
+
     Args:
         trace: The trace.
         findings: The checkers' results, to avoid checking the trace again.
@@ -45,14 +50,22 @@ def headlines(
     """
     sent = measured_writes(trace, run, since_s)
     requests = [each for each in trace.derive(http_requests) if each.event.t >= since_s and run in ("", each.run)]
-    return [
-        Headline("Faults", _faults(trace, since_s)),
-        *([Headline("Users", describe_requests(requests))] if requests else []),
-        Headline("Leadership", _leadership(trace, since_s)),
-        Headline("Availability", f"{_availability(trace, sent, since_s)} {disruption(trace, since_s)}".rstrip()),
-        Headline("Latency", _latency(trace, sent, since_s)),
-        Headline("Safety", _safety(trace.derive(check_trace).invariants if findings is None else findings)),
-    ]
+    safety = _safety(trace.derive(check_trace).invariants if findings is None else findings)
+    lines = {"Faults": _faults(trace, since_s), "Users": describe_requests(requests) if requests else ""}
+    own = {
+        "Leadership": _leadership(trace, since_s),
+        "Availability": f"{_availability(trace, sent, since_s)} {disruption(trace, since_s)}".rstrip(),
+        "Latency": _latency(trace, sent, since_s),
+        "Safety": safety,
+    }
+    if system := system_run(trace, run):
+        lines |= {"Allocations": describe_roles(trace, system), "Clients": describe_clients(trace, system)}
+    if system and not any(write.run for write in sent):
+        has_news = any(loss.ended.t >= since_s for loss in trace.derive(leader_losses))
+        # Readers would take a sentence about Skerry's writes for one about those of their own clients.
+        parts = (own["Leadership"] if has_news else "", disruption(trace, since_s), safety.removesuffix(DURABLE))
+        own = {"Skerry": " ".join(filter(None, parts))}
+    return [Headline(label, text) for label, text in (lines | own).items() if text]
 
 
 def _faults(trace: Trace, since_s: float) -> str:
@@ -129,7 +142,7 @@ def _latency(trace: Trace, sent: Sequence[Write], since_s: float) -> str:
 
 def _safety(findings: Sequence[Finding]) -> str:
     held = [each.name for each in findings if each.ok]
-    durable = " No acknowledged write was lost." if "no-acknowledged-placement-lost" in held else ""
+    durable = DURABLE if "no-acknowledged-placement-lost" in held else ""
     if violated := [each for each in findings if each.ok is False]:
         others = f" Also violated: {join_names([each.name for each in violated[1:]])}." if violated[1:] else ""
         return f"Violated {violated[0].name}: {violated[0].detail}.{others}{durable}"

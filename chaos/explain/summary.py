@@ -29,6 +29,7 @@ from chaos.explain.raft import (
 )
 from chaos.explain.relays import relayed_routes
 from chaos.explain.sentence import Sentence, TimedSentence, duration, sentence_at
+from chaos.explain.system import client_outcomes, member_changes
 from chaos.explain.users import http_outcomes
 from chaos.explain.workloads import (
     lease_expiries,
@@ -70,6 +71,8 @@ NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
     replacements,
     write_outcomes,
     http_outcomes,
+    member_changes,
+    client_outcomes,
 )
 REPEATS_MIN = 3
 """An event that repeats this often during a flap is reported once, with a count."""
@@ -126,8 +129,9 @@ def _closing(trace: Trace) -> list[TimedSentence]:
     writes = acknowledged_writes(trace)
     if lost.ok and writes:
         undecided = f" ({lost.detail})" if lost.detail else ""
+        whose = " to Skerry's own API" if trace.kind("member") else ""
         text = (
-            f"No acknowledged write was lost: of {lost.checked} writes, from {writes[0].text('id')} to "
+            f"No acknowledged write{whose} was lost: of {lost.checked} writes, from {writes[0].text('id')} to "
             f"{writes[-1].text('id')}, none is missing on any replica that reached its index{undecided}."
         )
         entries.append(sentence_at(last, text, [writes[0], writes[-1]], rank=2))

@@ -53,8 +53,10 @@ def write_outcomes(trace: Trace) -> list[TimedSentence]:
     codes = Counter(e.text("code") or "no code" for e in outcome.values() if e.f.get("ph") == "fail")
     rejections = f" ({', '.join(f'{code} {count}' for code, count in sorted(codes.items()))})" if codes else ""
     provisional = sum(map(is_provisional_ack, outcome.values()))
+    whither = " to Skerry's own API" if trace.kind("member") else ""
     text = (
-        f"{pluralise(len(sent), 'write')} {'was' if len(sent) == 1 else 'were'} sent: {kinds['ok']} acknowledged"
+        f"{pluralise(len(sent), 'write')} {'was' if len(sent) == 1 else 'were'} sent{whither}: "
+        f"{kinds['ok']} acknowledged"
         f"{f' ({provisional} of them provisionally)' if provisional else ''}, "
         f"{kinds['fail']} rejected{rejections}, {kinds['info']} with an unknown outcome"
     )

@@ -11,11 +11,11 @@ from chaos.checkers.client_requests import lost_writes
 from chaos.checkers.harness import full_cuts
 from chaos.explain.causes import leader_losses, leadership_trigger, node_trigger
 from chaos.scenario.recovery import Recovery, measure_recovery
-from chaos.system.schema import WRITES
 from chaos.trace.attempts import Attempt, attempts, gap_ms, overlap_candidates, overlap_ms, successions
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.http_requests import http_requests
+from chaos.trace.operations import ClientOperation, by_client, client_operations, client_outages
 from chaos.trace.outages import outages_of
 from chaos.trace.provisional import dropped_requests, is_provisional_ack, merge_decisions
 from chaos.trace.writes import Write, measured_writes, percentile
@@ -129,48 +129,26 @@ def _http_metrics(trace: Trace, run: str) -> dict[str, int | None]:
     }
 
 
-def _client_operations(trace: Trace, run: str) -> dict[str, list[tuple[Event, Event]]]:
-    """Return the invocations and completions of the ``[clients]``, without those that began after the load.
+def _client_operations(trace: Trace, run: str) -> dict[str, list[ClientOperation]]:
+    """Return the operations of the ``[clients]``, without those that began after the load.
 
     The keys are the suffixes of the metrics' names: "" for all clients, and ``.JOB.INDEX`` for one allocation.
     """
     end = load_note(trace, run, LOAD_STOPPED)
-    invoked: dict[int, Event] = {}
-    groups: dict[str, list[tuple[Event, Event]]] = {}
-    for event in trace.kind("operation"):
-        if end is None or event.text("run") != run:
-            continue
-        if event.text("type") == "invoke":
-            invoked[event.number("process")] = event
-        elif (invocation := invoked.pop(event.number("process"), None)) and invocation.hlc < end.hlc:
-            for suffix in ("", "." + event.text("node").rpartition("/")[2]):
-                groups.setdefault(suffix, []).append((invocation, event))
-    return dict(sorted(groups.items()))
+    operations = [each for each in trace.derive(client_operations).get(run, ()) if end and each.sent.hlc < end.hlc]
+    groups = {f".{client}": own for client, own in by_client(operations).items()}
+    return {"": operations, **groups} if operations else {}
 
 
 def _client_metrics(trace: Trace, run: str) -> dict[str, int | None]:
     measured: dict[str, int | None] = {}
     for suffix, operations in _client_operations(trace, run).items():
-        # A `cas` that finds another value was served correctly, unlike one that never reached its client.
-        counted = [
-            (sent, ended)
-            for sent, ended in operations
-            if (ended.text("f"), ended.text("type")) != ("cas", "fail") or ended.text("error").startswith("not sent")
-        ]
-        succeeded = sum(ended.text("type") == "ok" for _, ended in counted)
-        writes = [(sent, ended) for sent, ended in counted if sent.text("f") in WRITES]
+        counted = [operation for operation in operations if not operation.is_mismatch]
+        succeeded = sum(operation.outcome == "ok" for operation in counted)
+        longest_ms = max((outage.duration_ms for outage in client_outages(operations)), default=0)
         measured[f"client_availability_pct{suffix}"] = 100 * succeeded // len(counted) if counted else None
-        measured[f"client_unavailable_ms{suffix}"] = _longest_wait_ms(writes)
+        measured[f"client_unavailable_ms{suffix}"] = longest_ms if any(each.is_write for each in counted) else None
     return measured | {name: recovered.elapsed_ms for name, recovered in client_recoveries(trace, run).items()}
-
-
-def _longest_wait_ms(writes: Sequence[tuple[Event, Event]]) -> int | None:
-    """The longest time from sending a write until any write succeeded, or the last one ended. Idle time is no wait."""
-    if not writes:
-        return None
-    ends = sorted(ended.hlc for _, ended in writes if ended.text("type") == "ok")
-    ends.append(max(ended.hlc for _, ended in writes))
-    return max((ends[bisect_right(ends, sent.hlc)] >> 16) - sent.ms for sent, _ in writes)
 
 
 def client_recoveries(trace: Trace, run: str) -> dict[str, Recovery]:
@@ -182,7 +160,7 @@ def client_recoveries(trace: Trace, run: str) -> dict[str, Recovery]:
         return {}
     recoveries = {}
     for suffix, operations in _client_operations(trace, run).items():
-        acks_ms = [ended.ms for _, ended in operations if ended.text("type") == "ok" and ended.text("f") in WRITES]
+        acks_ms = [each.ended.ms for each in operations if each.outcome == "ok" and each.is_write]
         elapsed_ms = min((at_ms - healed_ms for at_ms in acks_ms if at_ms >= healed_ms), default=None)
         missing = ("no write had succeeded",) if elapsed_ms is None else ()
         recoveries[f"client_recovery_ms{suffix}"] = Recovery(elapsed_ms, missing, max(0, end_ms - healed_ms))

@@ -228,6 +228,8 @@ def _services(trace: Trace) -> list[_Service]:
         elif event.k == "role" and event.n == leader:
             leader = ""
         phase = phase_at(trace, event.ms)
+        if leader in phase.down:
+            leader = ""  # it will restart as a follower
         working = leader if leader and phase.reaches_majority(leader) else ""
         replicas = frozenset(name for name in trace.voters if working and phase.connected(name, working))
         found.append(_Service(event, working, replicas))

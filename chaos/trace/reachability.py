@@ -68,12 +68,19 @@ CUT = LinkState(cut=True)
 
 
 class NetworkFault(Struct, frozen=True):
-    """One fault's effect on directed links. `toxics` are the proxy's records of a nemesis's fault."""
+    """One fault's effect on directed links.
+
+    Attributes:
+        links: The control links.
+        toxics: The proxy's records of a nemesis's fault.
+        workload_links: The links between workloads. Each end is an allocation, or an agent for all of its workloads.
+    """
 
     interval: FaultInterval
     links: tuple[Pair, ...]
     state: LinkState
     toxics: tuple[FaultInterval, ...] = ()
+    workload_links: tuple[Pair, ...] = ()
 
 
 class Shape(Struct, frozen=True):
@@ -248,12 +255,16 @@ def network_faults(trace: Trace) -> tuple[NetworkFault, ...]:
     toxics = [_toxic(each, each.link, trace.voters) for each in intervals if each.link is not None]
     found = []
     for each in intervals:
-        if each.link is not None or not (links := _links(each, trace)):
+        args, links = each.fault.mapping("args"), _links(each, trace)
+        workload_links = _pairs(args.get("workload_links"))
+        if args.get("traffic") == "workloads" or any("/" in end for pair in links for end in pair):
+            links, workload_links = (), workload_links or links
+        if each.link is not None or not (links or workload_links):
             continue
         own = [toxic for toxic in toxics if _applies(toxic, each, links)]
         claimed = {toxic.interval.fault for toxic in own}
         toxics = [toxic for toxic in toxics if toxic.interval.fault not in claimed]
-        found.append(_with_toxics(NetworkFault(each, links, _state(each)), own))
+        found.append(_with_toxics(NetworkFault(each, links, _state(each), (), workload_links), own))
     return tuple(sorted([*found, *toxics], key=lambda each: each.interval.fault.hlc))
 
 
@@ -261,13 +272,17 @@ def _links(each: FaultInterval, trace: Trace) -> tuple[Pair, ...]:
     """Return the links of a nemesis's fault. If the event lists none, derive them from its groups or target."""
     names = each.fault.mapping("args").get("links")
     if isinstance(names, list | tuple):
-        parts = [name.partition("~") for name in names if isinstance(name, str)]
-        return tuple((source, target) for source, _, target in parts if source and target)
+        return _pairs(names)
     if each.kind in ("cut", "one-way-partition") and len(each.sides) == 2:
         return tuple((source, target) for source in each.sides[0] for target in each.sides[1])
     if each.kind in ("partition", "isolate"):
         return tuple(pair for pair in permutations(sorted({*trace.voters, *each.nodes}), 2) if each.separates(*pair))
     return ()
+
+
+def _pairs(names: object) -> tuple[Pair, ...]:
+    parts = [str(name).partition("~") for name in names] if isinstance(names, list | tuple) else []
+    return tuple((source, target) for source, _, target in parts if source and target)
 
 
 def _applies(toxic: NetworkFault, fault: FaultInterval, links: Collection[Pair]) -> bool:
@@ -290,7 +305,7 @@ def _with_toxics(fault: NetworkFault, toxics: list[NetworkFault]) -> NetworkFaul
         last = max(heals, key=lambda heal: heal.hlc)
         interval = replace(interval, heal=last, until_s=last.t)
     state = toxics[0].state if toxics and fault.state == HEALTHY else fault.state
-    return NetworkFault(interval, fault.links, state, tuple(toxic.interval for toxic in toxics))
+    return replace(fault, interval=interval, state=state, toxics=tuple(toxic.interval for toxic in toxics))
 
 
 def _number(args: dict[str, Any], name: str) -> float:

@@ -41,7 +41,8 @@ def read_trace(directory: Path, files: str = "*.jsonl") -> Trace:
 def _read_directory(directory: Path, pattern: str) -> Trace:
     if not directory.is_dir():
         raise TraceUnreadable(f"{directory} is not a directory", hint="pass the directory with the *.jsonl files")
-    files = sorted(directory.glob(pattern)) or sorted(directory.glob(f"trace/{pattern}"))  # or a run directory
+    # A run directory keeps its trace in a folder, and may hold a `history.jsonl` beside that.
+    files = sorted(directory.glob(f"trace/{pattern}")) or sorted(directory.glob(pattern))
     if not files:
         raise TraceUnreadable(f"{directory} holds no trace (*.jsonl)", hint="was tracing enabled for the run?")
     if len(files) > FILES_MAX:

@@ -14,6 +14,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from chaos.trace.members import member_name, member_phase
 from chaos.trace.reachability import HEALTHY, LinkState, Pair, Phase, injected_faults, network_faults, reachability
 from chaos.view.timeline import Timeline
 
@@ -25,12 +26,21 @@ PROCESS_FAULTS = ("kill", "pause")
 
 
 class Period(Struct, frozen=True):
-    """A time in which the links stayed impaired in one way, in microseconds on the axis."""
+    """A time in which the links stayed impaired in one way, in microseconds on the axis.
+
+    `phase` has the control links, and `members` the links between workloads.
+    """
 
     start: int
     end: int
     phase: Phase
+    members: Phase
     label: str
+
+    @property
+    def links(self) -> dict[Pair, LinkState]:
+        """The impaired links of both kinds."""
+        return _impaired(self.phase) | _impaired(self.members)
 
 
 class Band(Struct, frozen=True):
@@ -64,7 +74,8 @@ def _changes(timeline: Timeline) -> list[Period]:
     longest_ms = 0
     for phase in timeline.trace.derive(reachability):
         lasted_ms = phase.until_ms - phase.since_ms
-        if found and _impaired(found[-1].phase) == _impaired(phase):
+        members = member_phase(timeline.trace, phase)
+        if found and found[-1].links == _impaired(phase) | _impaired(members):
             if lasted_ms > longest_ms:  # routes follow a fault with a delay, so keep those that lasted longest
                 found[-1], longest_ms = (
                     replace(found[-1], phase=replace(found[-1].phase, routes=phase.routes)),
@@ -75,17 +86,19 @@ def _changes(timeline: Timeline) -> list[Period]:
         start = max(timeline.us(phase.began), found[-1].start if found else 0)
         if found:
             found[-1] = replace(found[-1], end=start)
-        found.append(Period(start, timeline.end, phase, describe(timeline, phase)))
+        parts = [describe(timeline, phase)] if _impaired(phase) or not members.links else []
+        parts += [f"workloads: {describe_members(members)}"] if members.links else []
+        found.append(Period(start, timeline.end, phase, members, "; ".join(parts)))
     return found
 
 
 def periods(timeline: Timeline) -> list[Period]:
     """Return the periods in which some link was impaired, without the brief steps into and out of them."""
-    changes = [each for each in _changes(timeline) if _impaired(each.phase)]
+    changes = [each for each in _changes(timeline) if each.links]
 
     def is_step(each: Period, neighbours: Sequence[Period]) -> bool:
         return each.end - each.start < TRANSITION_US and any(
-            (other.start == each.end or other.end == each.start) and len(other.phase.links) > len(each.phase.links)
+            (other.start == each.end or other.end == each.start) and len(other.links) > len(each.links)
             for other in neighbours
         )
 
@@ -99,15 +112,19 @@ def bands(timeline: Timeline) -> list[Band]:
         phase, number = period.phase, timeline.number
         pairs = sorted(phase.cuts or _impaired(phase))
         links = tuple((number[a], number[b]) for a, b in pairs if a in number and b in number)
-        sides = tuple(tuple(number[name] for name in side if name in number) for side in _sides(timeline, phase))
+        sides = tuple(
+            tuple(number[name] for name in side if name in number) for side in _sides(phase, _agents(timeline))
+        )
         first = timeline.at(phase.began)
-        found.append(Band(period.start, period.end, period.label, first, bool(phase.cuts), sides, links))
+        cut = bool(phase.cuts or period.members.cuts)
+        found.append(Band(period.start, period.end, period.label, first, cut, sides, links))
     on_links = {each.interval.fault for each in timeline.trace.derive(network_faults) if each.state != HEALTHY}
     for each in timeline.trace.derive(injected_faults):
         if each.fault not in on_links:
             start, kind = timeline.us(each.fault), each.fault.text("kind")
             end = timeline.end if each.heal is None else max(start, timeline.us(each.heal))
-            label = f"{each.fault.mapping('args').get('fault') or kind} {each.fault.text('target').replace(',', ' ')}"
+            targets = " ".join(map(member_name, each.fault.text("target").split(",")))
+            label = f"{each.fault.mapping('args').get('fault') or kind} {targets}"
             found.append(Band(start, end, label, timeline.at(each.fault), process=kind in PROCESS_FAULTS))
     return sorted(found, key=lambda band: band.start)
 
@@ -116,7 +133,7 @@ def _agents(timeline: Timeline) -> list[str]:
     return [lane.name for lane in timeline.lanes if lane.kind == "agent"]
 
 
-def _sides(timeline: Timeline, phase: Phase) -> list[list[str]]:
+def _sides(phase: Phase, agents: Sequence[str]) -> list[list[str]]:
     """Return the sides of a partition, smallest first, or [] if the network has another shape.
 
     An agent belongs to the only side that it reaches. Agents that reach no replica form one more side.
@@ -125,7 +142,7 @@ def _sides(timeline: Timeline, phase: Phase) -> list[list[str]]:
     if shape.kind not in ("connected", "partition") or not cuts:
         return []
     sides: list[list[str]] = [*map(list, shape.groups), []]
-    for agent in _agents(timeline):
+    for agent in agents:
         reached = [
             number
             for number, group in enumerate(shape.groups)
@@ -139,33 +156,42 @@ def _sides(timeline: Timeline, phase: Phase) -> list[list[str]]:
 
 def describe(timeline: Timeline, phase: Phase) -> str:
     """Name the state of the links, such as ``ring n1–n2–n3–n4–n1`` or ``delay 500 ms between all replicas``."""
-    parts = [_describe_cuts(timeline, phase)] if phase.cuts else []
+    return _describe(phase, _agents(timeline), "between all replicas")
+
+
+def describe_members(members: Phase) -> str:
+    """Name the state of the links between workloads."""
+    return _describe(members, (), "between all")
+
+
+def _describe(phase: Phase, agents: Sequence[str], everywhere: str) -> str:
+    parts = [_describe_cuts(phase, agents)] if phase.cuts else []
     degraded: dict[str, list[Pair]] = {}
     for pair, state in _impaired(phase).items():
         if not state.cut:
             degraded.setdefault(impairment(state), []).append(pair)
-    parts += [f"{what} {_name_links(pairs, phase.voters)}" for what, pairs in degraded.items()]
+    for what, pairs in degraded.items():
+        is_everywhere = len(pairs) > 2 and set(pairs) == set(permutations(phase.voters, 2))
+        parts.append(f"{what} {everywhere if is_everywhere else _name_links(pairs)}")
     return "; ".join(parts) or "all links work"
 
 
-def _describe_cuts(timeline: Timeline, phase: Phase) -> str:
+def _describe_cuts(phase: Phase, agents: Sequence[str]) -> str:
     shape = phase.shape
     isolated = f"; {' '.join(shape.isolated)} isolated" if shape.isolated else ""
-    if sides := _sides(timeline, phase):
+    if sides := _sides(phase, agents):
         return "partition " + " | ".join(" ".join(side) for side in sides)
     if shape.kind == "ring":
         return "ring " + "–".join([*shape.groups[0], shape.groups[0][0]]) + isolated
     if shape.kind == "bridge":
         groups = " | ".join(" ".join(group) for group in shape.groups)
         return f"partial partition {groups}, bridged by {' '.join(shape.bridges)}{isolated}"
-    return f"{'one-way cut' if shape.kind == 'one-way' else 'cut'} {_name_links(phase.cuts, phase.voters)}"
+    return f"{'one-way cut' if shape.kind == 'one-way' else 'cut'} {_name_links(phase.cuts)}"
 
 
-def _name_links(pairs: Collection[Pair], voters: Sequence[str]) -> str:
+def _name_links(pairs: Collection[Pair]) -> str:
     links = set(pairs)
     if len(links) > 2:
-        if links == set(permutations(voters, 2)):
-            return "between all replicas"
         for node in sorted(min(links)):
             if all(node in pair for pair in links):
                 targets = sorted(b for a, b in links if a == node)
@@ -199,24 +225,30 @@ def impairment(state: LinkState) -> str:
 
 
 def matrix(timeline: Timeline) -> dict[str, Any]:
-    """Encode every state of the links between the replicas and those agents whose links are ever impaired."""
+    """Encode every state of the links between the allocations, the replicas and the agents whose links are impaired.
+
+    If only workloads are ever affected, the replicas are left out. Each of `members` is a name and a kind.
+    """
     changes = _changes(timeline)
     touched = {name for each in changes for pair in _impaired(each.phase) for name in pair}
-    names = [each.name for each in timeline.lanes if each.kind == "replica"]
-    names += [name for name in _agents(timeline) if name in touched]
-    shown = {name: timeline.number[name] for name in names[:MATRIX_NODES_MAX]}
+    kinds = {name: "workload" for each in changes for name in each.members.voters}
+    if touched or not kinds:
+        kinds |= {lane.name: "replica" for lane in timeline.lanes if lane.kind == "replica"}
+    kinds |= {name: "both" if name in kinds else "agent" for name in _agents(timeline) if name in touched}
+    shown = {name: number for number, name in enumerate(list(kinds)[:MATRIX_NODES_MAX])}
     phases = [
         {
             "label": each.label,
             "links": [
                 [shown[a], shown[b], state.cut, _effects(state)[0][0], impairment(state)]
-                for (a, b), state in _impaired(each.phase).items()
+                for (a, b), state in each.links.items()
                 if a in shown and b in shown
             ],
         }
         for each in changes
     ]
-    return {"lanes": list(shown.values()), "nodes": len(names), "x": [each.start for each in changes], "phases": phases}
+    members = [[name, kinds[name]] for name in shown]
+    return {"members": members, "nodes": len(kinds), "x": [each.start for each in changes], "phases": phases}
 
 
 def drawing(phase: Phase, leaders: Collection[str], label: str) -> str:
@@ -240,10 +272,16 @@ def drawing(phase: Phase, leaders: Collection[str], label: str) -> str:
     for name, place in places.items():
         parts.append(
             f'<g class="{"leader" if name in leaders else ""}" transform="translate({_point(place)})">'
-            f'<title>{escape(name)}</title><circle r="15"/><text y="4">{escape(name[-4:])}</text></g>'
+            f'<title>{escape(name)}</title><circle r="15"/><text y="4">{escape(_initials(name))}</text></g>'
         )
     height = round(max((place.imag for place in places.values()), default=0)) + 18
     return f'<svg viewBox="0 0 170 {height}" role="img" aria-label="{escape(label)}">{"".join(parts)}</svg>'
+
+
+def _initials(name: str) -> str:
+    """Shorten a name to fit its circle: ``etcd.0`` becomes ``e.0``."""
+    job, dot, index = name.rpartition(".")
+    return f"{job[:1]}.{index[-2:]}" if dot else name[-4:]
 
 
 def _point(place: complex) -> str:

@@ -26,6 +26,7 @@ LABEL_ROW = 19
 LABEL_ROWS_MAX = 3
 CHARACTER_WIDTH = 6.9
 COLOURS = 6
+MARK_WIDTH = 3
 
 Point = tuple[float, float | None]
 
@@ -63,12 +64,16 @@ class Series(Struct, frozen=True):
 
 
 class Span(Struct, frozen=True):
-    """A shaded range of x, such as a fault or an outage. `colour` is as in `Series`."""
+    """A shaded range of x, such as a fault or an outage. `colour` is as in `Series`.
+
+    In `strips`, a span with a `track` (0 to 2) is a thin mark in that third of its row, and its label is a tooltip.
+    """
 
     start: float
     end: float
     label: str = ""
     colour: str = "warn"
+    track: int | None = None
 
 
 class Plot(Struct, frozen=True):
@@ -193,16 +198,20 @@ def strips(
     rows: Sequence[tuple[str, Sequence[Span]]],
     legend: Sequence[tuple[str, str]],
     note: str = "",
+    shades: Sequence[Span] = (),
 ) -> str:
-    """Render named rows of spans, such as each client's availability. `legend` holds (meaning, colour) pairs."""
+    """Render named rows of spans in front of `shades`. `legend` holds (meaning, colour) pairs."""
     x = Scale(axis, [span.end for _, spans in rows for span in spans], LEFT, WIDTH - RIGHT)
-    parts = []
+    labels, first_top = _span_labels(shades, x)
+    bottom = first_top + len(rows) * (LABEL_ROW + 3)
+    parts = [labels, *(_shade(span, x, first_top, bottom) for span in shades)]
     for number, (name, spans) in enumerate(rows):
-        top = TOP + number * (LABEL_ROW + 3)
+        top = first_top + number * (LABEL_ROW + 3)
         shown = _fitted(name, LEFT - 8)
         parts.append(f"<g><title>{escape(name)}</title>{_text(shown, LEFT - 8, top + 13, 'end')}</g>")
-        parts += _bars(spans, x, top)
-    bottom = TOP + len(rows) * (LABEL_ROW + 3)
+        visible = [span for span in spans if span.end >= x.low and span.start <= x.high]
+        parts += _marks([span for span in visible if span.track is not None], x, top)
+        parts += _bars([span for span in visible if span.track is None], x, top)
     keys = [(name, "bar", colour) for name, colour in legend]
     return _figure(title, note, keys, "".join(parts) + _x_axis(axis, x, bottom), axis, x, bottom)
 
@@ -256,6 +265,22 @@ def _bars(spans: Sequence[Span], x: Scale, top: float) -> list[str]:
             f'<g class="bar {escape(span.colour)}"><title>{escape(span.label)}</title>'
             f'<rect x="{left}" y="{top}" width="{width}" height="{LABEL_ROW - 2}" rx="2"/>'
             f"{_text(_fitted(span.label, limit - at), at, top + 12.5)}</g>"
+        )
+    return parts
+
+
+def _marks(spans: Sequence[Span], x: Scale, top: float) -> list[str]:
+    """Draw thin marks. Those that begin close together are merged, which bounds the size of a row."""
+    cells: dict[tuple[int, int], list[Span]] = {}
+    for span in spans:
+        cells.setdefault((span.track or 0, int(x(span.start) / MARK_WIDTH)), []).append(span)
+    parts = []
+    for (track, _), merged in cells.items():
+        left, right = x(min(span.start for span in merged)), x(max(span.end for span in merged))
+        title = merged[0].label + (f" (and {len(merged) - 1} more)" if len(merged) > 1 else "")
+        parts.append(
+            f'<rect class="mark {escape(merged[0].colour)}" x="{left}" y="{top + 6 * track}" '
+            f'width="{max(MARK_WIDTH - 1, right - left):.1f}" height="5"><title>{escape(title)}</title></rect>'
         )
     return parts
 

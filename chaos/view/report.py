@@ -19,12 +19,16 @@ from chaos.explain.headlines import headlines
 from chaos.explain.sentence import pluralise, wall_time
 from chaos.scenario.metrics import LOAD_STARTED, LOAD_STOPPED
 from chaos.scenario.results import RunResult
+from chaos.scenario.schema import MINIMUMS
 from chaos.trace.events import Event
 from chaos.trace.http_requests import http_requests
+from chaos.trace.members import member_roles, system_run
 from chaos.trace.outages import Outage, outages, outages_by_side
 from chaos.trace.writes import WRITES, Write, measured_writes, percentile_ms, writes
-from chaos.view.network import Period, bands, drawing, periods
+from chaos.view.markup import card, format_duration, paragraph, table
+from chaos.view.network import Period, bands, describe, describe_members, drawing, periods
 from chaos.view.plot import COLOURS, Axis, Plot, Point, Series, Span, figure, strips
+from chaos.view.system import SystemReport
 from chaos.view.timeline import Timeline, roles
 
 DRAWINGS_MAX = 6
@@ -38,6 +42,9 @@ WRITES_PER_BUCKET = 10
 
 _TONES = {"pass": "good", "fail": "bad"}
 _TILES = (
+    ("client_availability_pct", "Operations that succeeded"),
+    ("client_unavailable_ms", "Longest outage of clients"),
+    ("client_recovery_ms", "First write after heal"),
     ("http_failed", "HTTP failures"),
     ("http_p99_ms", "HTTP p99"),
     ("unavailable_ms", "Longest outage"),
@@ -81,7 +88,11 @@ class Report:
         self.since_s = math.floor(load.get(LOAD_STARTED, 0))
         stopped_s = load.get(LOAD_STOPPED, timeline.end / 1e6)
         self._writes = measured_writes(self._trace, self._run) if self._run else self._trace.derive(writes)
-        self.until_s = max([stopped_s, *(self._s(each.ended) for each in self._writes if each.ended)])
+        system = system_run(self._trace, self._run)
+        self._system = SystemReport(timeline, system or self._run, result.history if result is not None else None)
+        self._system_only = bool(system) and not any(write.run for write in self._writes)
+        ends = [*(write.ended for write in self._writes), *(operation.ended for operation in self._system.operations)]
+        self.until_s = max([stopped_s, *(self._s(end) for end in ends if end)])
         self._axis = Axis(low=self.since_s, high=self.until_s, unit="s")
         self._faults = self._visible(
             Span(band.start / 1e6, band.end / 1e6, band.label, "c4" if band.process else "warn")
@@ -94,21 +105,24 @@ class Report:
         started_s = self._result.started_s if self._result is not None else None
         lines = headlines(self._trace, self._findings, since_s=started_s or 0, run=self._run)
         rows = [(escape(each.label), escape(each.text)) for each in lines]
-        summary = _card("Summary", _table((), rows), "wide summary")
+        summary = card("Summary", table((), rows), "wide summary")
         states = self._link_states()
         network = self._network(states)
         beside, below = (network, "") if len(states) == 1 else ("", network)
-        beside = _card("Lesson", _paragraph(lesson)) + beside
+        beside = card("Lesson", paragraph(lesson)) + beside
         return "".join(
             [
                 self._heading(title),
+                self._system.history(),
                 self._reasons(),
+                card("Notes", "".join(map(paragraph, self._result.notes if self._result else ())), "reasons warn"),
                 self._tiles(),
                 f'<div class="columns">{summary}{f"<div class=stack>{beside}</div>" if beside else ""}</div>',
+                self._system.lanes(self._axis, self._faults),
                 below,
-                _card("What the service's users saw", self._users()),
-                _card("What clients saw", self._plots()),
-                _card("Writes by period", self._by_period(), "scrolls"),
+                card("What the service's users saw", self._users()),
+                card("What clients saw", "" if self._system_only else self._plots()),
+                card("Writes by period", self._by_period(), "scrolls"),
                 f'<div class="columns">{self._metrics()}{self._invariants()}</div>',
             ]
         )
@@ -130,7 +144,7 @@ class Report:
             facts += [f"{result.backend} backend" if result.backend else "", f"seed {result.seed}"]
             facts += [f"{name} = {value}" for name, value in (result.params | result.settings).items()]
         facts += [wall_time(event) for event in self._started if not result or result.backend != "sim"]
-        line = _paragraph(" · ".join(filter(None, facts)))
+        line = paragraph(" · ".join(filter(None, facts)))
         return f'<div class="heading">{verdict}<h1>{escape(title)}</h1>{line}</div>'
 
     def _reasons(self) -> str:
@@ -138,13 +152,17 @@ class Report:
         violated = self._violations
         items = [
             f"{_event_button(event, self._s(event)) if event else ''} <b>{escape(each.name)}</b>: {escape(each.detail)}"
-            + _paragraph(_invariant(each.name), "remark")
+            + paragraph(_invariant(each.name), "remark")
             for each, event in violated
         ]
         result, tone, title = self._result, "bad", "Violated invariants"
         if result is not None:
             listed = tuple(f"{each.name}: " for each, _ in violated)
-            items += [escape(reason) for reason in result.reasons if not reason.startswith(listed)]
+            told = (f": {result.history.summary}",) if result.history is not None else ()
+            others = [
+                reason for reason in result.reasons if not reason.startswith(listed) and not reason.endswith(told)
+            ]
+            items += map(escape, others)
             tone = _TONES.get(result.verdict, "warn")
             title = {"pass": "Verdict", "fail": "Why it failed"}.get(result.verdict, "Why there is no verdict")
             if result.breaks:
@@ -154,7 +172,7 @@ class Report:
             return ""
         jump = '<p><button class="bad">Go to the first violation <kbd>v</kbd></button></p>'
         body = f"<ul>{''.join(f'<li>{item}</li>' for item in items)}</ul>"
-        return _card(title, body + (jump if violated and violated[0][1] else ""), f"reasons {tone}")
+        return card(title, body + (jump if violated and violated[0][1] else ""), f"reasons {tone}")
 
     def _tiles(self) -> str:
         if (result := self._result) is None:
@@ -165,7 +183,7 @@ class Report:
             if name not in hidden and (value := result.metrics.get(name)) is not None:
                 limit = result.budget.get(name)
                 budget = "" if limit is None else f"<small>budget {_quantity(name, limit)}</small>"
-                tone = "bad" if limit is not None and value > limit else "plain"
+                tone = "bad" if _misses(name, value, limit) else "plain"
                 tiles.append(f'<div class="card {tone}">{label}<b>{_quantity(name, value)}</b>{budget}</div>')
         return f'<div class="tiles">{"".join(tiles)}</div>'
 
@@ -184,10 +202,38 @@ class Report:
         remark = "Green: works. Amber: degraded, or works only along the arrow. Dotted: cut. Filled: final leader."
         if len(states) > DRAWINGS_MAX:
             remark += f" The timeline shows {pluralise(len(states) - DRAWINGS_MAX, 'more state')}."
-        return _card("Network", f'<div class="phases">{figures}</div>{_paragraph(remark, "remark")}')
+        return card("Network", f'<div class="phases">{figures}</div>{paragraph(remark, "remark")}')
 
     def _phase(self, found: Sequence[Period]) -> str:
-        period, phase = found[0], found[0].phase
+        """Draw a state of the network: once for its control links, and once for the links between workloads."""
+        period = found[0]
+        start, end = period.start / 1e6, period.end / 1e6
+        again = f", and {pluralise(len(found) - 1, 'more time')}" if len(found) > 1 else ""
+        when = f"<p>{_span_button(start, end)} for {format_duration(1000 * (end - start))}{again}</p>"
+        views = []
+        if period.members.links:
+            views.append((period.members, describe_members(period.members), *self._roles(period)))
+        if period.phase.links:
+            views.append((period.phase, describe(self._timeline, period.phase), *self._leadership(period)))
+        return "".join(
+            f'<figure class="phase">{drawing(phase, filled, label)}<figcaption>'
+            f"<b>{escape(label)}</b>{when}{paragraph(text)}</figcaption></figure>"
+            for phase, label, filled, text in views
+        )
+
+    def _roles(self, period: Period) -> tuple[list[str], str]:
+        """Return the allocations that had the rarest role at the end of a period, and a caption."""
+        holders: dict[str, list[str]] = {}
+        for name, events in self._system.members.items():
+            earlier = [event for event in events if self._timeline.us(event) <= period.end]
+            for role in member_roles(earlier[-1]) if earlier else ():
+                holders.setdefault(role, []).append(name)
+        told = "".join(f" Seen as {role} at the end: {', '.join(names)}." for role, names in holders.items())
+        return min(holders.values(), key=len, default=[]), f"Links between workloads.{told}"
+
+    def _leadership(self, period: Period) -> tuple[list[str], str]:
+        """Return the leaders at the end of a period, and a caption."""
+        phase = period.phase
 
         def leaders(us: int) -> list[str]:
             return [self._timeline.lanes[bar.lane].name for bar in self._leaders if bar.start < us <= bar.end]
@@ -202,14 +248,7 @@ class Report:
             text += (
                 f" Traffic is relayed by {', '.join(sorted({name for via in phase.routes.values() for name in via}))}."
             )
-        start, end = period.start / 1e6, period.end / 1e6
-        again = f", and {pluralise(len(found) - 1, 'more time')}" if len(found) > 1 else ""
-        return (
-            f'<figure class="phase">{drawing(phase, leaders(period.end), period.label)}<figcaption>'
-            f"<b>{escape(period.label)}</b><p>{_span_button(start, end)} "
-            f"for {_duration(1000 * (end - start))}{again}</p>"
-            f"{_paragraph(text)}</figcaption></figure>"
-        )
+        return leaders(period.end), text
 
     def _users(self) -> str:
         """Plot the HTTP requests that went through the gateway."""
@@ -236,7 +275,7 @@ class Report:
         plots = [figure(self._latency()), figure(self._throughput())] if self._writes else []
         plots += [self._availability(), self._election_timeout()]
         remark = "Times count from the start of the trace. Click a plot to open that moment in the timeline."
-        return "".join(plots) + _paragraph(remark, "remark") if any(plots) else ""
+        return "".join(plots) + paragraph(remark, "remark") if any(plots) else ""
 
     def _latency(self) -> Plot:
         def points(found: Iterable[Write]) -> list[Point]:
@@ -298,7 +337,7 @@ class Report:
 
     def _outages(self, found: Iterable[Outage], word: str = "") -> list[Span]:
         return self._visible(
-            Span(self._s(each.began), self._s(each.ended), f"{word} {_duration(each.duration_ms)}".strip(), "bad")
+            Span(self._s(each.began), self._s(each.ended), f"{word} {format_duration(each.duration_ms)}".strip(), "bad")
             for each in found
             if self._run in ("", each.run)
         )
@@ -344,8 +383,9 @@ class Report:
         series = [Series(name, [*steps[name], (self.until_s, steps[name][-1][1])], "steps") for name in sorted(steps)]
         values = [ms for found in steps.values() for _, ms in found if ms is not None]
         note = (
-            f"It ranged from {_duration(min(values))} to {_duration(max(values))}. A replica raises its timeout when "
-            "responses are slow, so that it does not mistake a slow leader for a dead one."
+            f"It ranged from {format_duration(min(values))} to {format_duration(max(values))}. "
+            "A replica raises its timeout when responses are slow, "
+            "so that it does not mistake a slow leader for a dead one."
         )
         shades = [replace(span, label="") for span in self._faults]
         return figure(Plot("Election timeout", self._axis, Axis(unit="ms"), series, shades, note, 110))
@@ -370,7 +410,7 @@ class Report:
         )
         if len(spans) > PERIODS_MAX:
             remark += f" Only the first {PERIODS_MAX} of {len(spans)} periods are listed."
-        return _table(head, rows) + _paragraph(remark, "remark") if rows else ""
+        return table(head, rows) + paragraph(remark, "remark") if rows else ""
 
     def _metrics(self) -> str:
         if (result := self._result) is None:
@@ -379,13 +419,13 @@ class Report:
         for name in result.metrics | result.budget:
             value, limit = result.metrics.get(name), result.budget.get(name)
             if value is not None or limit is not None:
-                over = ' <b class="bad">exceeded</b>' if limit is not None and (value or 0) > limit else ""
+                over = ' <b class="bad">missed</b>' if _misses(name, value, limit) else ""
                 shown = "not measured" if value is None else _quantity(name, value)
                 budget = "" if limit is None else _quantity(name, limit) + over
                 rows.append((f"<code>{escape(name)}</code>", shown, budget))
         reached = ", ".join(name for name, seen in result.sometimes.items() if seen) or "none"
-        table = _table(("Metric", "Value", "Budget"), rows) + _paragraph(f"Coverage points: {reached}.", "remark")
-        return _card("", f"<details><summary>All {len(rows)} metrics</summary>{table}</details>")
+        listing = table(("Metric", "Value", "Budget"), rows) + paragraph(f"Coverage points: {reached}.", "remark")
+        return card("", f"<details><summary>All {len(rows)} metrics</summary>{listing}</details>")
 
     def _invariants(self) -> str:
         words = {False: "violated", True: "held", None: "not checked"}
@@ -397,9 +437,9 @@ class Report:
             if each.ok is ok
         ]
         line = ", ".join(f"{counts[ok]} {word}" for ok, word in words.items())
-        remark = _paragraph("An invariant is not checked if the run gave it nothing to compare.", "remark")
-        table = _table(("Invariant", "Result", "Comparisons"), rows)
-        return _card("", f"<details><summary>Invariants: {line}</summary>{remark}{table}</details>")
+        remark = paragraph("An invariant is not checked if the run gave it nothing to compare.", "remark")
+        listing = table(("Invariant", "Result", "Comparisons"), rows)
+        return card("", f"<details><summary>Invariants: {line}</summary>{remark}{listing}</details>")
 
 
 def _invariant(name: str) -> str:
@@ -416,10 +456,10 @@ def _with_service(gaps: Sequence[Span], since_s: float, until_s: float) -> list[
     return [*(Span(start, end, "", "good") for start, end in zip(starts, ends, strict=True) if start < end), *gaps]
 
 
-def _duration(ms: float) -> str:
-    if ms < 10:
-        return f"{ms:.1f} ms"
-    return f"{ms:.0f} ms" if ms < 1000 else f"{ms / 1000:.1f} s"
+def _misses(metric: str, value: int | None, limit: int | None) -> bool:
+    if value is None or limit is None:
+        return False
+    return value < limit if metric.partition(".")[0] in MINIMUMS else value > limit
 
 
 def _quantity(metric: str, value: float) -> str:
@@ -432,7 +472,7 @@ def _outcomes(sent: Sequence[Write]) -> str:
         return '<span class="remark">no responses</span>'
     acknowledged, median_ms = sum(each.acknowledged for each in sent), percentile_ms(sent, 50)
     count = f'<b class="{"plain" if acknowledged == len(sent) else "bad"}">{acknowledged}</b> of {len(sent)}'
-    return count if median_ms is None else f'{count} <span class="remark">· {_duration(median_ms)}</span>'
+    return count if median_ms is None else f'{count} <span class="remark">· {format_duration(median_ms)}</span>'
 
 
 def _span_button(start_s: float, end_s: float) -> str:
@@ -441,20 +481,3 @@ def _span_button(start_s: float, end_s: float) -> str:
 
 def _event_button(event: Event, at_s: float) -> str:
     return f'<button class="jump" data-ref="{escape(event.ref)}">{at_s:.3f} s</button>'
-
-
-def _paragraph(text: str, style: str = "") -> str:
-    return f'<p class="{style}">{escape(text)}</p>' if text else ""
-
-
-def _card(title: str, body: str, style: str = "") -> str:
-    return f'<section class="card {style}">{f"<h2>{title}</h2>" if title else ""}{body}</section>' if body else ""
-
-
-def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Build a table from cells that are already HTML. The first cell of a row is its header."""
-    columns = "".join(f'<th scope="col">{name}</th>' for name in head)
-    body = "".join(
-        f'<tr><th scope="row">{name}</th>{"".join(f"<td>{cell}</td>" for cell in cells)}</tr>' for name, *cells in rows
-    )
-    return f"<table>{f'<thead><tr>{columns}</tr></thead>' if head else ''}<tbody>{body}</tbody></table>"

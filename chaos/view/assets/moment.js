@@ -5,6 +5,9 @@ const LOG_COLUMNS = 10;
 /** Return the last index in sorted `list` whose value is at most `value`, or -1. */
 const lastUpTo = (list, value) => firstNotBelow(list, value + 0.5) - 1;
 
+/** Control links have a replica at one end and no workload at the other. An agent of the kind "both" also stands for its workloads. */
+const isLink = (...kinds) => (kinds.includes('replica') ? !kinds.includes('workload') : !kinds.includes('agent'));
+
 class Moment {
   constructor(run) {
     this.run = run;
@@ -21,15 +24,16 @@ class Moment {
     $('logs').replaceChildren(this.#logs(us));
   }
 
-  /** Draw the replicas, and the agents whose links are ever impaired. */
+  /** Draw the allocations, the replicas, and the agents whose links are ever impaired. */
   #matrix(us) {
-    const { lanes, network } = this.run;
-    const members = network.lanes;
+    const { network } = this.run;
+    const lanes = network.members.map(([name, kind]) => ({ name, kind }));
+    const members = [...lanes.keys()];
     if (members.length < 2) return '';
     const phase = network.phases[lastUpTo(network.x, us)] || { label: 'all links work', links: [] };
     const links = new Map(phase.links.map(([from, to, ...rest]) => [`${from} ${to}`, rest]));
     const cell = (from, to) => {
-      if (from === to || (lanes[from].kind !== 'replica' && lanes[to].kind !== 'replica')) return element('td');
+      if (from === to || !isLink(lanes[from].kind, lanes[to].kind)) return element('td');
       const [cut, short, long] = links.get(`${from} ${to}`) || [false, '', 'works'];
       const title = `${lanes[from].name} → ${lanes[to].name}: ${long}`;
       return element('td', { class: cut ? 'bad' : short ? 'warn' : 'good', title, 'aria-label': title }, short || '✓');

@@ -140,7 +140,7 @@ def explain(directory: Path, output: str, verbose: bool) -> int:
         print_json(msgspec.to_builtins({"summary": summary, "sentences": sentences}))
         return OK
     for line in summary:
-        print(f"{line.label + ':':<14}{line.text}")
+        print(f"{line.label + ':':<13} {line.text}")
     print()
     for sentence in sentences:
         more = f" +{len(sentence.refs) - REFS_SHOWN}" if len(sentence.refs) > REFS_SHOWN else ""

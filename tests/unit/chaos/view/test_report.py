@@ -25,19 +25,19 @@ def _text(made: Made, result: RunResult | None = None) -> str:
 
 
 def test_failed_run_shows_its_reasons_lesson_and_exceeded_budget():
-    metrics = {"unavailable_ms": 5476, "acked": 9}
-    budget = {"unavailable_ms": 3000, "acked": 9, "gap_ms": 1}
+    metrics = {"unavailable_ms": 5476, "acked": 9, "availability_pct": 99}
+    budget = {"unavailable_ms": 3000, "acked": 9, "gap_ms": 1, "availability_pct": 90}
     result = _result("fail", reasons=("too slow",), metrics=metrics, budget=budget, lesson="Delay hurts.")
     text = _text(partitioned_run(), result)
     assert text.startswith("FAIL demo")
     for expected in (
         "Why it failed too slow",
         "Lesson Delay hurts.",
-        "5,476 ms 3,000 ms exceeded",
+        "5,476 ms 3,000 ms missed",
         "gap_ms not measured",
     ):
         assert expected in text
-    assert text.count("exceeded") == 1
+    assert text.count("missed") == 1
 
 
 def test_partition_is_told_per_side():

@@ -1,0 +1,126 @@
+"""Narrate a system under test: the roles and restarts of its allocations, and the outages of its clients."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from itertools import pairwise
+
+from chaos.explain.faults import described_faults
+from chaos.explain.sentence import TimedSentence, duration, join_names, join_some, pluralise, sentence_at
+from chaos.trace.events import Event, Trace
+from chaos.trace.members import member_histories, member_name, member_roles
+from chaos.trace.operations import ClientOperation, ClientOutage, by_client, client_operations, client_outages
+
+ITEMS_MAX = 5
+OUTAGES_MAX = 20
+"""The most outages that are told for one client, or for all together. The longest ones are chosen."""
+
+
+def member_changes(trace: Trace) -> list[TimedSentence]:
+    """Tell when an allocation gained or lost a role, exited or restarted."""
+    narration = []
+    for (_, allocation), events in trace.derive(member_histories).items():
+        for before, after in pairwise([None, *events]):
+            if changes := _changes(before, after):
+                text = f"{member_name(allocation)} {join_names(changes)}."
+                narration.append(sentence_at(after, text, [after], rank=1, topic=text))
+    return narration
+
+
+def _changes(before: Event | None, after: Event) -> list[str]:
+    had, has = member_roles(before) if before else [], member_roles(after)
+    changes = []
+    if before is not None and after.number("attempt") != before.number("attempt"):
+        changes.append(f"restarted on {after.text('node')} (attempt {after.number('attempt')})")
+    if after.text("state") == "exited" and (before is None or before.text("state") != "exited"):
+        changes.append("exited")
+    # A probe that times out looks the same as a lost role, so the sentence claims only what was seen.
+    changes += [f"was no longer seen as {role}" for role in had if role not in has]
+    return changes + [f"was seen as {role}" for role in has if role not in had]
+
+
+def describe_roles(trace: Trace, run: str) -> str:
+    """Say which allocations had each role, in order, and which restarted. Return "" if there is nothing to say."""
+    holders: dict[str, list[str]] = {}
+    latest: dict[str, Event] = {}
+    restarted: dict[str, None] = {}
+    for event in (event for event in trace.kind("member") if event.text("run") == run):
+        name = member_name(event.text("allocation"))
+        before, latest[name] = latest.get(name), event
+        for role in member_roles(event):
+            if before is None or role not in member_roles(before):
+                holders.setdefault(role, []).append(name)
+        if before is not None and before.number("attempt") != event.number("attempt"):
+            restarted[name] = None
+    told = [f"Seen as {role}, in order: {join_some(names, ITEMS_MAX, ', ')}." for role, names in holders.items()]
+    return " ".join(told + ([f"Restarted: {join_some(list(restarted), ITEMS_MAX, ', ')}."] if restarted else []))
+
+
+def _all_outages(trace: Trace) -> dict[str, dict[str, list[ClientOutage]]]:
+    """Return the outages by run and client. The client "" stands for all clients."""
+    return {
+        run: {client: client_outages(own) for client, own in {"": operations, **by_client(operations)}.items()}
+        for run, operations in trace.derive(client_operations).items()
+    }
+
+
+def client_outcomes(trace: Trace) -> list[TimedSentence]:
+    """Tell the outages of all clients, those of single clients that lasted longer, and the totals of each run."""
+    narration = []
+    for run, operations in trace.derive(client_operations).items():
+        outages = trace.derive(_all_outages)[run]
+        for client, found in outages.items():
+            longest = sorted(found, key=lambda outage: -outage.duration_ms)[:OUTAGES_MAX]
+            for outage in longest:
+                if not client or not any(_covers(shared, outage) for shared in outages[""]):
+                    narration.append(_outage(trace, outage, client))
+        last = max((operation.ended for operation in operations), key=lambda event: event.hlc)
+        narration.append(sentence_at(last, _totals(operations), [operations[0].sent, last], rank=2))
+    return narration
+
+
+def _covers(shared: ClientOutage, own: ClientOutage) -> bool:
+    """Return whether an outage of all clients accounts for most of one client's outage."""
+    overlap_ms = min(shared.ended.ms, own.ended.ms) - max(shared.began.ms, own.began.ms)
+    return 3 * overlap_ms >= 2 * own.duration_ms
+
+
+def _outage(trace: Trace, outage: ClientOutage, client: str) -> TimedSentence:
+    faults = [
+        fault
+        for fault in trace.derive(described_faults)
+        if fault.began.ms <= outage.ended.ms and (fault.healed is None or fault.healed.ms >= outage.began.ms)
+    ]
+    text = f"Client outage: no write {f'in {client}' if client else 'of any client'} succeeded for {_length(outage)}."
+    names = join_some([fault.name for fault in faults], ITEMS_MAX)
+    text += f" In effect: {names}." if faults else " No fault was in effect."
+    # A write that was in flight when the first fault began is told after that fault.
+    at = max([outage.began, *(fault.began for fault in faults[:1])], key=lambda event: event.hlc)
+    return sentence_at(at, text, [outage.began, outage.ended], rank=2, topic=client, lasted_ms=outage.duration_ms)
+
+
+def _length(outage: ClientOutage) -> str:
+    return f"{'' if outage.resumed else 'at least '}{duration(outage.duration_ms)}"
+
+
+def _totals(operations: Sequence[ClientOperation]) -> str:
+    counts = Counter(operation.outcome for operation in operations)
+    return (
+        f"The clients ran {pluralise(len(operations), 'operation')}: {counts['ok']} succeeded, "
+        f"{counts['fail']} failed, and {counts['info']} had an unknown outcome."
+    )
+
+
+def describe_clients(trace: Trace, run: str) -> str:
+    """Sum up the operations and outages of a run's clients. Return "" if it had none."""
+    if not (operations := trace.derive(client_operations).get(run)):
+        return ""
+    longest = {
+        client: _length(max(found, key=lambda outage: outage.duration_ms))
+        for client, found in trace.derive(_all_outages)[run].items()
+        if found
+    }
+    told = [f"{length} {f'in {client}' if client else 'for all clients'}" for client, length in longest.items()]
+    outages = f"Longest outage: {join_some(told, ITEMS_MAX, ', ')}." if told else "No client had an outage."
+    return f"{_totals(operations)} {outages}"

@@ -1,0 +1,85 @@
+"""The allocations of a system under test, from `member` events, and the state of the links between them.
+
+A fault names allocations, or agents that stand for all workloads of their nodes. `member_phase` resolves both to
+allocations and returns an ordinary `Phase`, so that shapes, sentences and drawings work as they do for replicas.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Collection, Sequence
+from itertools import permutations
+
+from msgspec.structs import replace
+
+from chaos.trace.events import Event, Trace
+from chaos.trace.reachability import HEALTHY, LinkState, NetworkFault, Pair, Phase, network_faults
+
+MEMBERS_MAX = 64
+"""The most allocations whose links are worked out. The work grows with the square of their number."""
+
+
+def member_name(allocation: str) -> str:
+    """Return an allocation's ID without its namespace, which for a system is only the ID of the run."""
+    return allocation.rpartition("/")[2]
+
+
+def member_roles(member: Event) -> list[str]:
+    """Return the roles in a `member` event."""
+    return [str(role) for role in member.sequence("roles")]
+
+
+def member_histories(trace: Trace) -> dict[tuple[str, str], list[Event]]:
+    """Return the `member` events by run and allocation."""
+    found: dict[tuple[str, str], list[Event]] = {}
+    for event in trace.kind("member"):
+        found.setdefault((event.text("run"), event.text("allocation")), []).append(event)
+    return dict(sorted(found.items()))
+
+
+def system_run(trace: Trace, run: str = "") -> str:
+    """Return `run` if it watched allocations, and otherwise "". Without `run`, return the last run that did."""
+    return next((event.text("run") for event in reversed(trace.kind("member")) if run in ("", event.text("run"))), "")
+
+
+def members_at(trace: Trace, fault: Event, at_ms: int) -> dict[str, Event]:
+    """Return the latest event of each member in a fault's run, by ID. For a later member, return its first."""
+    found: dict[str, Event] = {}
+    for (run, allocation), events in trace.derive(member_histories).items():
+        if fault.text("id").startswith(f"{run}-") and len(found) < MEMBERS_MAX:
+            found[allocation] = events[max(0, bisect_right(events, at_ms, key=lambda event: event.ms) - 1)]
+    return found
+
+
+def member_links(links: Collection[Pair], members: dict[str, Event]) -> list[Pair]:
+    """Return the links between members that a fault's workload links cover."""
+    covered = set(links)
+    ends = {allocation: (allocation, event.text("node")) for allocation, event in members.items()}
+    return [
+        (source, target)
+        for source, target in permutations(members, 2)
+        if any((one, other) in covered for one in ends[source] for other in ends[target])
+    ]
+
+
+def member_phase(trace: Trace, phase: Phase) -> Phase:
+    """Return a phase as the workloads saw it, with the members' names as `voters`.
+
+    If a fault separates no two members, the ends of its links take their place.
+    """
+    by_event = trace.derive(_on_workloads)
+    faults: Sequence[NetworkFault] = [by_event[each.fault] for each in phase.faults if each.fault in by_event]
+    links: dict[Pair, LinkState] = {}
+    names: set[str] = set()
+    for fault in faults:
+        members = members_at(trace, fault.interval.fault, phase.since_ms)
+        pairs = member_links(fault.workload_links, members)
+        names.update(members if pairs else (end for pair in fault.workload_links for end in pair))
+        for source, target in pairs or fault.workload_links:
+            pair = member_name(source), member_name(target)
+            links[pair] = links.get(pair, HEALTHY).combined(fault.state)
+    return replace(phase, voters=tuple(sorted(set(map(member_name, names)))), links=links, routes={})
+
+
+def _on_workloads(trace: Trace) -> dict[Event, NetworkFault]:
+    return {fault.interval.fault: fault for fault in trace.derive(network_faults) if fault.workload_links}

@@ -1,0 +1,115 @@
+"""The operations of a system's clients, from `operation` events, and the outages that those clients saw.
+
+An outage is defined as in `outages.py`. The trace cannot show which allocations are connected, however, so only the
+clients' own results decide whether one client's trouble was shared by the others.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Sequence
+from itertools import groupby
+
+from msgspec import Struct
+
+from chaos.trace.events import Event, Trace
+from chaos.trace.members import member_name
+from chaos.trace.outages import OUTAGE_MIN_MS, STALL_MS
+
+READS = ("read", "poll")
+
+
+class ClientOperation(Struct, frozen=True):
+    """An invocation with its completion. `client` is the name of the client's allocation."""
+
+    sent: Event
+    ended: Event
+    client: str
+
+    @property
+    def outcome(self) -> str:
+        """`ok`, `fail` or `info`."""
+        return self.ended.text("type")
+
+    @property
+    def is_write(self) -> bool:
+        """Whether it tried to change anything."""
+        return self.sent.text("f") not in READS
+
+    @property
+    def is_mismatch(self) -> bool:
+        """Whether it is a `cas` that found another value. That is a correct answer, and says nothing about writing."""
+        is_failed_cas = (self.sent.text("f"), self.outcome) == ("cas", "fail")
+        return is_failed_cas and not self.ended.text("error").startswith("not sent")
+
+
+class ClientOutage(Struct, frozen=True):
+    """A period in which writes failed or stalled and none succeeded. `resumed` is the next success, if any."""
+
+    began: Event
+    ended: Event
+    resumed: Event | None
+
+    @property
+    def duration_ms(self) -> int:
+        """The length."""
+        return self.ended.ms - self.began.ms
+
+
+def client_operations(trace: Trace) -> dict[str, list[ClientOperation]]:
+    """Return the completed operations of each run, in the order of their invocation."""
+    invoked: dict[tuple[str, int], Event] = {}
+    by_run: dict[str, list[ClientOperation]] = {}
+    for event in trace.kind("operation"):
+        process = event.text("run"), event.number("process")
+        if event.text("type") == "invoke":
+            invoked[process] = event
+        elif (sent := invoked.pop(process, None)) is not None:
+            by_run.setdefault(event.text("run"), []).append(
+                ClientOperation(sent, event, member_name(sent.text("node")))
+            )
+    return {run: sorted(found, key=lambda operation: operation.sent.hlc) for run, found in by_run.items()}
+
+
+def by_client(operations: Sequence[ClientOperation]) -> dict[str, list[ClientOperation]]:
+    """Group operations by their client's allocation, sorted by its name."""
+    groups: dict[str, list[ClientOperation]] = {}
+    for operation in operations:
+        groups.setdefault(operation.client, []).append(operation)
+    return dict(sorted(groups.items()))
+
+
+def client_outages(operations: Sequence[ClientOperation]) -> list[ClientOutage]:
+    """Return the outages that the clients of these operations had in common, in order."""
+    counted = [operation for operation in operations if not operation.is_mismatch]
+    writes = [operation for operation in counted if operation.is_write]
+    successes = sorted((write for write in writes if write.outcome == "ok"), key=lambda write: write.ended.hlc)
+    ends = [write.ended.hlc for write in successes]
+    # Reads count here, because a client that waits for a read sends no write meanwhile.
+    troubled: dict[int, set[str]] = {}
+    for operation in counted:
+        for gap in {bisect_right(ends, operation.sent.hlc), bisect_right(ends, operation.ended.hlc - 1)}:
+            since_ms = max(operation.sent.ms, ends[gap - 1] >> 16 if gap else 0)
+            if _is_bad(operation, since_ms, successes[gap].ended if gap < len(ends) else None):
+                troubled.setdefault(gap, set()).add(operation.client)
+    witnesses_min = min(2, len({write.client for write in writes}))
+    found = []
+    for gap, sent in groupby(writes, key=lambda write: bisect_right(ends, write.sent.hlc)):
+        success = successes[gap] if gap < len(ends) else None
+        resumed = success.ended if success else None
+        bad = [write for write in sent if _is_bad(write, write.sent.ms, resumed)]
+        clients = troubled.get(gap, set())
+        if bad and len(clients) >= witnesses_min and (success is None or success.client in clients):
+            ended = max((_wait_end(write, resumed) for write in bad), key=lambda event: event.hlc)
+            found.append(ClientOutage(bad[0].sent, ended, resumed))
+    return [outage for outage in found if outage.duration_ms >= OUTAGE_MIN_MS]
+
+
+def _wait_end(operation: ClientOperation, limit: Event | None) -> Event:
+    return limit if limit is not None and limit.hlc < operation.ended.hlc else operation.ended
+
+
+def _is_bad(operation: ClientOperation, since_ms: int, limit: Event | None) -> bool:
+    """Return whether an operation failed before `limit`, or stalled between `since_ms` and `limit`."""
+    end = _wait_end(operation, limit)
+    return (end is operation.ended and operation.outcome != "ok") or end.ms - since_ms >= STALL_MS

@@ -1,0 +1,131 @@
+"""Build the parts of a report that show a system under test: its history's verdict, its allocations and its clients."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from html import escape
+from itertools import zip_longest
+
+from chaos.history.jepsen import Verdict, pair_calls
+from chaos.history.wording import COLUMNS, operation_rows, show
+from chaos.trace.events import Event
+from chaos.trace.members import member_histories, member_name, member_roles
+from chaos.trace.operations import ClientOperation, by_client, client_operations, client_outages
+from chaos.view.markup import card, format_duration, paragraph, table
+from chaos.view.plot import Axis, Span, strips
+from chaos.view.timeline import Timeline
+
+LANES_MAX = 24
+LOG_LINES_MAX = 300
+LINE_CHARACTERS_MAX = 300
+ROLE_COLOURS = ("c0", "c2", "c3", "c5")
+STATE_COLOURS = {"starting": "c1", "paused": "c4", "exited": "bad"}
+OUTCOMES = {"ok": ("ok", "good", 0), "fail": ("fail", "soft", 1), "info": ("outcome unknown", "warn", 2)}
+"""The name, colour and track of each outcome."""
+
+
+class SystemReport:
+    """The system of one run. Times are seconds since the start of the trace.
+
+    Attributes:
+        operations: The clients' operations.
+        members: The `member` events of each allocation, by its name.
+    """
+
+    def __init__(self, timeline: Timeline, run: str, verdict: Verdict | None) -> None:
+        trace = timeline.trace
+        self._timeline = timeline
+        self._verdict = verdict
+        self.operations = trace.derive(client_operations).get(run, [])
+        self.members = {
+            member_name(allocation): events
+            for (own, allocation), events in trace.derive(member_histories).items()
+            if own == run
+        }
+        self._logs: dict[str, list[tuple[float, str]]] = {}
+        for event in trace.kind("output"):
+            if event.text("run") == run and isinstance(at := event.f.get("at"), int | float) and 0 < at < 1e12:
+                line = at - trace.events[0].ms / 1000, event.text("text")[:LINE_CHARACTERS_MAX]
+                self._logs.setdefault(member_name(event.text("allocation")), []).append(line)
+        by_start: dict[tuple[int | str, int | None], ClientOperation] = {
+            (operation.sent.number("process"), operation.sent.number("time")): operation
+            for operation in self.operations
+        }
+        calls = pair_calls(verdict.operations) if verdict is not None else []
+        self._cited = [by_start.get((call.invocation.process, call.invocation.time)) for call in calls]
+
+    def _s(self, event: Event) -> float:
+        return self._timeline.us(event) / 1e6
+
+    def history(self) -> str:
+        """Return the history's verdict, with the operations that show a violation."""
+        if (verdict := self._verdict) is None:
+            return ""
+        rows = []
+        for number, (cells, cited) in enumerate(zip(operation_rows(verdict.operations), self._cited, strict=True), 1):
+            times = [f"{self._s(end):.3f} s" for end in (cited.sent, cited.ended)] if cited else cells[:2]
+            rows.append((f'<b class="bad">#{number}</b>', *map(escape, (*times, member_name(cells[2]), *cells[3:]))))
+        counts = ", ".join(f"{name} {count:,}" for name, count in verdict.counts.items())
+        body = paragraph(verdict.summary, "lead") + (table(("", *COLUMNS), rows) if rows else "")
+        tone = {True: "good", False: "bad", None: "warn"}[verdict.ok]
+        return card(f"History ({escape(verdict.model)})", body + paragraph(counts, "remark"), f"reasons {tone}")
+
+    def lanes(self, axis: Axis, faults: Sequence[Span]) -> str:
+        """Draw each allocation's roles, log lines and client operations under the faults, and list the logs."""
+        clients = by_client(self.operations)
+        names = sorted({*self.members, *clients, *self._logs}, key=lambda name: (len(name), name))
+        if not names:
+            return ""
+        seen = {role for events in self.members.values() for event in events for role in member_roles(event)}
+        colours = {role: ROLE_COLOURS[number % len(ROLE_COLOURS)] for number, role in enumerate(sorted(seen))}
+        rows: list[tuple[str, Sequence[Span]]] = []
+        for name in names[:LANES_MAX]:
+            ticks = [Span(at_s, at_s, text, "soft", track=1) for at_s, text in self._logs.get(name, ())]
+            operations = [self._operation(operation) for operation in clients.get(name, ())]
+            rows.append((name, self._states(self.members.get(name, ()), colours, axis.high or 0)))
+            rows += [("↳ log", ticks)] if ticks else []
+            rows += [("↳ client", operations + self._violation(name))] if operations else []
+        outages = [
+            Span(self._s(outage.began), self._s(outage.ended), f"outage {format_duration(outage.duration_ms)}", "bad")
+            for outage in client_outages(self.operations)
+        ]
+        rows += [("all clients", outages)] if outages else []
+        legend = [*colours.items(), *((name, colour) for name, colour, _ in OUTCOMES.values() if clients)]
+        legend += [("shows the violation", "bad")] if self._cited else []
+        note = "Roles are probed about once per second. Point at an operation or a log line to read it."
+        if len(names) > LANES_MAX:
+            note += f" Only the first {LANES_MAX} of {len(names)} allocations are shown."
+        plot = strips("Allocations and clients", axis, rows, legend, note, faults)
+        return card("The system", plot + "".join(map(self._log, names[:LANES_MAX])))
+
+    def _states(self, events: Sequence[Event], colours: dict[str, str], until_s: float) -> list[Span]:
+        spans, attempt = [], events[0].number("attempt") if events else 0
+        for event, following in zip_longest(events, events[1:]):
+            roles, state = member_roles(event), event.text("state")
+            label = ", ".join(roles) or state
+            if event.number("attempt") != attempt:
+                label, attempt = f"restarted on {event.text('node')}: {label}", event.number("attempt")
+            colour = colours[roles[0]] if roles else STATE_COLOURS.get(state, "soft")
+            spans.append(Span(self._s(event), self._s(following) if following else until_s, label, colour))
+        return spans
+
+    def _operation(self, operation: ClientOperation) -> Span:
+        sent, ended = operation.sent, operation.ended
+        outcome, colour, track = OUTCOMES.get(operation.outcome, OUTCOMES["info"])
+        value = (sent if operation.is_write else ended).f.get("value")
+        label = f"{sent.text('f')} {show(value)} on {show(sent.f.get('key'))}: {outcome} {ended.text('error')}"
+        return Span(self._s(sent), self._s(ended), label[:LINE_CHARACTERS_MAX], colour, track)
+
+    def _violation(self, client: str) -> list[Span]:
+        return [
+            Span(self._s(operation.sent), self._s(operation.ended), f"#{number}", "bad cited")
+            for number, operation in enumerate(self._cited, 1)
+            if operation is not None and operation.client == client
+        ]
+
+    def _log(self, name: str) -> str:
+        if not (lines := sorted(self._logs.get(name, ()), key=lambda line: line[0])):
+            return ""
+        text = "\n".join(f"{at_s:8.3f} s  {text}" for at_s, text in lines[-LOG_LINES_MAX:])
+        part = f"the last {LOG_LINES_MAX} of {len(lines):,}" if len(lines) > LOG_LINES_MAX else len(lines)
+        return f"<details><summary>Log of {escape(name)} (lines: {part})</summary><pre>{escape(text)}</pre></details>"
