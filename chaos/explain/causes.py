@@ -207,8 +207,13 @@ def leadership_trigger(trace: Trace, loss: LeaderLoss) -> Event | None:
 
 def node_trigger(trace: Trace, node: str, before: Event) -> Event | None:
     """Return the start of the last fault that stopped a node or cut it off from the replicas, if there was one."""
-    phases = phases_between(trace, 0, before.ms)
-    onset = _onset(phases, lambda phase: not any(phase.connected(node, voter) for voter in phase.voters))
+
+    def is_impaired(phase: Phase) -> bool:
+        if not phase.voters:  # the trace has not named them yet
+            return not phase.is_running(node)
+        return not any(phase.connected(node, voter) for voter in phase.voters)
+
+    onset = _onset(phases_between(trace, 0, before.ms), is_impaired)
     return None if onset is None else onset.began
 
 

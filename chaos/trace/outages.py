@@ -112,7 +112,7 @@ def outages_by_side(trace: Trace) -> dict[str, list[Outage]]:
 def outages_of(trace: Trace, attempts: Sequence[Write], side: str = "") -> list[Outage]:
     """Return the outages of the clients that made these attempts, in order. Each run's load is judged on its own."""
     attempts = [each for each in attempts if each.ended is None or each.ended.text("code") not in APPLICATION_ERRORS]
-    found = []
+    found: list[Outage] = []
     for run in dict.fromkeys(write.run for write in attempts):
         own = [write for write in attempts if write.run == run]
         # Writes by hand are too few to show that the cluster works, so any load's acknowledgements count for them.

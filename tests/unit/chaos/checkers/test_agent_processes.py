@@ -218,9 +218,7 @@ def test_attempt_that_needs_a_lease_does_not_start_without_one():
 
 def test_metrics_report_replacement_time_and_gap():
     run = Run().start(0, "a1", 5)
-    run.at(
-        100, "client", "fault", id="r-i:a1", kind="isolate", target="a1", args={"links": []}, by={"rule": "scenario"}
-    )
+    run.at(100, "client", "fault", id="r-i:a1", kind="kill", target="a1", args={}, by={"rule": "SIGKILL"})
     run.end(1100, "a1", 5).start(1600, "a2", 9)
     found = metrics(run.trace, "r")
     assert (found["replaced"], found["replaced_ms"], found["overlap_ms"], found["gap_ms"]) == (1, 1500, 0, 500)
