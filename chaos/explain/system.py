@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from itertools import pairwise
 
 from chaos.explain.faults import described_faults
 from chaos.explain.sentence import TimedSentence, duration, join_names, join_some, pluralise, sentence_at
@@ -21,7 +20,7 @@ def member_changes(trace: Trace) -> list[TimedSentence]:
     """Tell when an allocation gained or lost a role, exited or restarted."""
     narration = []
     for (_, allocation), events in trace.derive(member_histories).items():
-        for before, after in pairwise([None, *events]):
+        for before, after in zip([None, *events], events, strict=False):
             if changes := _changes(before, after):
                 text = f"{member_name(allocation)} {join_names(changes)}."
                 narration.append(sentence_at(after, text, [after], rank=1, topic=text))

@@ -81,6 +81,7 @@ def test_figures_leave_out_earlier_loads_retries_and_idle_time():
     made.at(0, "client", "note", text=LOAD_STARTED, run="old")
     made.write(900, 2, "n1", id="old.1")
     made.write(990, 300, "n1", "info", id="old.2")
+    made.at(2500, "n1", "role", role="leader", term=2)
     made.at(60_000, "client", "note", text=LOAD_STARTED, run="r")
     made.write(60_100, 400, "n1", id="r.slow")
     for number in range(9):

@@ -60,7 +60,7 @@ def test_report_leads_with_the_history_and_escapes_everything():
     page = report(made.trace(), history=Verdict(False, "register", f"Stale {EVIL}", cited), notes=(f"Note {EVIL}",))
     assert EVIL not in page
     assert page.index("Stale") < page.index("Note ") < page.index("Summary") < page.index("Allocations and clients")
-    for expected in ("bar bad cited", "restarted on a1", "1.250 s  &lt;img", "one-way cut db.0 → db.1 db.2"):
+    for expected in ("bar bad cited", "restarted on a1", "1.250 s  &lt;img", "one-way cut db.0→db.1 db.0→db.2"):
         assert expected in page
     for absent in ("What clients saw", "No writes were sent", "acknowledged write"):
         assert absent not in page
