@@ -62,7 +62,8 @@ def test_nothing_in_a_trace_becomes_markup():
         result = RunResult(text, text, (text,), findings, {}, {text: 1}, text, **named)  # type: ignore[arg-type]
         return render(made.trace(), result, title=text)
 
-    assert Outline(page_with(EVIL)).tags == Outline(page_with("!harm/less")).tags  # "/" marks an allocation
+    harmless = EVIL.translate(str.maketrans("<>'", "!!!"))  # other characters matter: "/" marks an allocation
+    assert Outline(page_with(EVIL)).tags == Outline(page_with(harmless)).tags
     evil = render(_evil_trace(), title=EVIL)
     assert "img" not in Outline(evil).tags
     assert "hacked = 1</script>" not in evil
