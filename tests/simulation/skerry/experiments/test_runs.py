@@ -66,7 +66,8 @@ def test_pinned_clients_run_job_files_reads_and_locks_through_a_partition(chaos)
     assert metrics["submit_to_running_p99_ms"] > metrics["write_p50_ms"]
 
     ((directory, stored),) = list_runs(Path("runs"))
-    assert {file.name for file in directory.iterdir()} == {"report.html", "result.json", "scenario.toml", "trace"}
+    written = {file.name for file in directory.iterdir()}
+    assert written == {"junit.xml", "report.html", "result.json", "scenario.toml", "trace"}
     assert (stored.metrics, stored.backend) == (metrics, "sim")
     trace = read_trace(directory)
     binds = [event for event in trace.kind("place") if event.f["do"] == "bind"]
