@@ -69,7 +69,10 @@ class ChaosEndpoint:
     async def serving(self, address: str) -> AsyncIterator[None]:
         """Listen on ``host:port``, or on a Unix socket if `address` is a path. Raises PortInUse or ListenFailed."""
         async with contextlib.AsyncExitStack() as stack:
-            bound = _bind(Path(address)) if address.startswith("/") else address
+            bound: socket.socket | str = address
+            if address.startswith("/"):
+                bound = _bind(Path(address))
+                stack.callback(Path(address).unlink, missing_ok=True)
             listener = await listen(self._handle, bound, key=KEY, limits=LIMITS)
             stack.push_async_callback(listener.close)
             stack.callback(asyncio.create_task(self._table.run()).cancel)

@@ -112,7 +112,11 @@ async def besiege(cluster: IsolatedCluster, shares: Mapping[str, int], attack_s:
         unfilled = {name: row for name, row in usage.items() if row["used"] < FILLED * row["share"]}
         assert set(unfilled) - {"history-bytes"} == set(NEED_A_PARTITION), unfilled
         for url in operator.info["apis"].values():  # a backup makes the replica write a snapshot
-            assert (await operator.raw("GET", "/v1/backup", url=url))[0] == 200
+            # Its read barrier can time out while the replicas work off the attack.
+            async with asyncio.timeout(60):
+                while (status := (await operator.raw("GET", "/v1/backup", url=url))[0]) == 503:  # noqa: ASYNC110
+                    await asyncio.sleep(0.5)
+            assert status == 200
 
 
 def check_siege(directory: Path, shares: Mapping[str, int], *options: str, attack_s: float, clients: int) -> None:
