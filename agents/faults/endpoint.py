@@ -119,7 +119,11 @@ class ChaosEndpoint:
         known = {(record.allocation, record.epoch) for record in records}
         for each in self._reconciler.running():  # the sandboxer does not know those that are still being prepared
             if (each.allocation, each.epoch) not in known:
-                newest[each.allocation] = LocalAllocation(each.allocation, each.epoch, each.attempt, "", "starting")
+                # The other nodes must know the address before the first packet, or that packet escapes their faults.
+                address = self._addresses.address_of((each.allocation, each.epoch))
+                newest[each.allocation] = LocalAllocation(
+                    each.allocation, each.epoch, each.attempt, address, "starting"
+                )
         return NodeReport(str(self._addresses.subnet or ""), tuple(newest.values()))
 
     async def _exec(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -184,7 +188,7 @@ async def _read_fault(request: web.BaseRequest) -> LeasedFault:
     try:
         async with asyncio.timeout(READ_TIMEOUT_S):
             return msgspec.json.decode(await request.content.readexactly(length), type=LeasedFault)
-    except (msgspec.MsgspecError, OSError, EOFError) as error:
+    except (msgspec.MsgspecError, UnicodeError, RecursionError, OSError, EOFError) as error:
         raise BadRequest(f"invalid fault: {error}", hint="use the same version as the agent") from None
 
 

@@ -56,6 +56,10 @@ class AddressPool:
             self._held[key] = address
             self._free.pop(address, None)
 
+    def address_of(self, key: Key) -> str:
+        """Return an attempt's address, or "" if it has none yet."""
+        return self._held.get(key, "")
+
     def assign(self, key: Key) -> str:
         """Return an attempt's address, and choose one if it has none. Raises NodeFault if all are in use."""
         if key in self._held:

@@ -109,7 +109,7 @@ class _Agent:
 
 @dataclass(slots=True)
 class _Held:
-    """A fault of this harness. The dictionaries are by node."""
+    """A fault of this harness. `expires_s` and `touched` are by node."""
 
     fault: WorkloadFault
     path: str
@@ -117,6 +117,8 @@ class _Held:
     """Until then, a renewal could overtake the injection, and the agent would report a lapse."""
     involved: set[str] = field(default_factory=set)
     """The nodes that are members of the fault, or have run one of its allocations."""
+    addresses: dict[str, str] = field(default_factory=dict)
+    """The last address of each member. It outlives an attempt, because the next one on that node gets it again."""
     lapsed: set[str] = field(default_factory=set)
     expires_s: dict[str, float] = field(default_factory=dict)
     touched: dict[str, dict[Pair | str, int]] = field(default_factory=dict)
@@ -207,9 +209,9 @@ class AgentWorkloads:
         members = held.members
         located = [each for each in self._known().values() if each.id in members]
         held.involved |= (members & self._agents.keys()) | {each.node for each in located}
-        addresses = {name: agent.report.subnet for name, agent in self._agents.items()}
-        addresses |= {each.id: each.address for each in located}
-        body = self._encode(held.fault, addresses, is_renewal)
+        held.addresses |= {name: agent.report.subnet for name, agent in self._agents.items()}
+        held.addresses |= {each.id: each.address for each in located if each.address}
+        body = self._encode(held.fault, dict(held.addresses), is_renewal)
         errors: dict[str, ChaosError] = {}
 
         async def put(node: str) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import io
 import json
+import os
 import signal
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -100,15 +101,17 @@ async def test_requests_need_the_nodes_own_token_and_a_valid_body(cluster: Isola
                 async with session.request(method, f"/v1/{path}", headers=headers) as response:
                     assert response.status == 401
         kill = {"name": "f", "ttl_ms": 1, "processes": {"kind": "kill", "allocations": []}}
+        slow = {"links": [], "effect": {"latency_ms": 10**9}, "addresses": {}}
         for body, status in (
-            (kill | {"ttl_ms": 10**9}, 400),
-            (kill | {"processes": None}, 400),
-            ("x" * (5 << 20), 413),
+            (json.dumps(kill | {"ttl_ms": 10**9}).encode(), 400),
+            (json.dumps(kill | {"processes": None}).encode(), 400),
+            (json.dumps(kill | {"processes": None, "network": slow}).encode(), 400),
+            (b'{"name": "\xff"}', 400),
+            (b'{"unknown": ' + b"[" * 200_000, 400),
+            (b"x" * (5 << 20), 413),
         ):
             headers = {"Authorization": f"Bearer {a1.token}"}
-            async with session.put(
-                "/v1/faults/x", data=io.BytesIO(json.dumps(body).encode()), headers=headers
-            ) as response:
+            async with session.put("/v1/faults/x", data=io.BytesIO(body), headers=headers) as response:
                 assert response.status == status
     target.agents["a1"] = AgentEndpoint(a1.address, "wrong")
     async with open_backend(target) as backend:
@@ -136,6 +139,25 @@ async def test_kill_holds_the_allocation_back_until_the_heal(cluster: IsolatedCl
         evidence = await workloads.heal("f1")
         assert (evidence.touched, evidence.lapsed) == ({FIRST: 3}, ())
         assert (await in_state(workloads, FIRST, "running")).attempt == before.attempt + 1
+
+
+async def test_cut_holds_from_the_first_packet_when_both_ends_restart(cluster: IsolatedCluster) -> None:
+    async with harness(cluster, lease_ms=600_000) as workloads:  # no renewal brings the new addresses
+        await workloads.kill("f1", [FIRST, SECOND])
+        for allocation in (FIRST, SECOND):
+            await in_state(workloads, allocation, "starting")
+        await asyncio.sleep(0.5)
+        await workloads.impair("f2", [(FIRST, SECOND)], LinkFault(cut=True))
+        await workloads.heal("f1")
+        first, second = [await in_state(workloads, allocation, "running") for allocation in (FIRST, SECOND)]
+        try:
+            assert first.node != second.node
+            await asyncio.sleep(0.2)
+            with pytest.raises(NoResponse, match="timeout"):
+                await workloads.run(FIRST, ["bash", "-c", f": </dev/tcp/{second.address}/1"], timeout_s=2)
+        finally:
+            evidence = await workloads.heal("f2")
+        assert evidence.total > 0
 
 
 async def test_pause_freezes_until_its_last_fault_is_healed(cluster: IsolatedCluster) -> None:
@@ -199,6 +221,24 @@ async def test_pause_survives_a_killed_sandboxer_and_does_not_block_a_stop(clust
         await in_state(workloads, FIRST, "starting")
         assert (await workloads.heal("f1")).lapsed == (node,)
         await asyncio.to_thread(cluster.json, "job", "restart", "idle", "--wait")
+
+
+@pytest.mark.soak
+async def test_pause_ends_when_a_node_that_lost_both_agent_and_sandboxer_restarts(cluster: IsolatedCluster) -> None:
+    control = DevCluster(cluster.info)
+    async with harness(cluster) as workloads:
+        node = (await in_state(workloads, FIRST, "running")).node
+        await workloads.pause("f1", [FIRST])
+        await until(lambda: is_frozen(cluster, FIRST))
+        client = await SandboxClient.connect(cluster.directory / node, start_if_absent=False)
+        await client.close()
+        await control.kill(node)
+        os.kill(client.hello.pid, signal.SIGKILL)
+        assert (await workloads.heal("f1")).lapsed == (node,)
+    await control.start(node)
+    await until(lambda: not is_frozen(cluster, FIRST))
+    async with harness(cluster) as workloads:
+        await in_state(workloads, FIRST, "running")
 
 
 async def test_commands_and_cuts_work_without_a_control_plane(cluster: IsolatedCluster) -> None:

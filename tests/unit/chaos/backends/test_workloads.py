@@ -1,0 +1,44 @@
+"""The harness's client of the agents' chaos endpoints, with agents that exist only as responses."""
+
+from __future__ import annotations
+
+import contextlib
+from unittest import mock
+
+import pytest
+
+from agents.faults import protocol as wire
+from chaos.backends import workloads as module
+from chaos.backends.leases import LeaseHolder
+from chaos.backends.protocols import AgentEndpoint
+from chaos.errors import AgentUnreachable
+from chaos.faults.links import LinkFault
+
+WEB = "default/web.0"
+
+
+@pytest.fixture
+async def cluster(monkeypatch):
+    """Agent a1 runs `WEB` and records the faults that it gets. Agent a2 is dead."""
+    cluster = mock.Mock(listed=wire.LocalAllocation(WEB, 1, 1, "10.0.0.2", "running"), faults=[])
+
+    async def send(agent, method, path, result, body, timeout_s):
+        if agent.name == "a2":
+            raise AgentUnreachable("refused")
+        if method == "PUT":
+            cluster.faults.append(body)
+        return wire.NodeReport("10.0.0.0/24", (cluster.listed,)) if method == "GET" else wire.FaultReport()
+
+    monkeypatch.setattr(module._Agent, "_send", send)
+    endpoints = dict.fromkeys(("a1", "a2"), AgentEndpoint("127.0.0.1:1", "token"))
+    async with contextlib.AsyncExitStack() as stack:
+        cluster.workloads = module.AgentWorkloads(endpoints, LeaseHolder("holder", mock.Mock()), stack)
+        yield cluster
+
+
+async def test_fault_keeps_the_address_of_an_allocation_between_two_attempts(cluster):
+    await cluster.workloads.impair("f", [("a1", WEB)], LinkFault(cut=True))
+    for address, state in (("", "exited"), ("10.0.0.3", "starting")):
+        cluster.listed = wire.LocalAllocation(WEB, 1, 1, address, state)
+        await cluster.workloads.renew()
+    assert [fault.network.addresses[WEB] for fault in cluster.faults] == ["10.0.0.2", "10.0.0.2", "10.0.0.3"]
