@@ -231,6 +231,10 @@ class Workloads(Protocol):
         """Return the allocations, sorted by ID. For an agent that does not respond, its last response is used."""
         ...
 
+    def unreached(self, nodes: Sequence[str]) -> list[str]:
+        """Return the nodes whose allocations are unknown, because they have no endpoint or it has never responded."""
+        ...
+
     async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkFault) -> None:
         """Apply `effect` to the packets from the first member of each pair to the second."""
         ...

@@ -50,6 +50,7 @@ class _Agent:
     def __init__(self, name: str, endpoint: AgentEndpoint, stack: contextlib.AsyncExitStack) -> None:
         self.name = name
         self.report = wire.NodeReport()
+        self.has_responded = False
         self._listing: asyncio.Task[None] | None = None
         self._silent_at_s = 0.0
         connector: aiohttp.BaseConnector
@@ -82,6 +83,7 @@ class _Agent:
     async def _list(self) -> None:
         with contextlib.suppress(AgentUnreachable):
             self.report = await self._send("GET", "/v1/allocations", wire.NodeReport, None, LIST_TIMEOUT_S)
+            self.has_responded = True
 
     async def _send(self, method: str, path: str, result: type[T], body: object, timeout_s: float) -> T:
         data = None if body is None else io.BytesIO(msgspec.json.encode(body))
@@ -154,6 +156,10 @@ class AgentWorkloads:
         """See `Workloads.allocations`. Raises AgentRefused if the token is wrong."""
         await asyncio.gather(*(agent.refresh() for agent in self._agents.values()))
         return sorted(self._known().values(), key=lambda allocation: allocation.id)
+
+    def unreached(self, nodes: Sequence[str]) -> list[str]:
+        """See `Workloads.unreached`."""
+        return [node for node in nodes if node not in self._agents or not self._agents[node].has_responded]
 
     def _known(self) -> dict[str, Allocation]:
         """Return the newest attempt of each allocation, but prefer one that has not exited."""

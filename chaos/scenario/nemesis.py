@@ -178,6 +178,9 @@ class Nemesis:
         self.proofs |= {id: each.proof for id, each in started.items()}
         self._active |= started
         await _all(self._inject(each) for each in started.values())
+        if self._backend.workloads is not None:
+            for each in started.values():
+                each.proof.miss(self._backend.workloads.unreached(roles.agents))
         return [each.description for each in resolved]
 
     async def heal(self, id: str) -> str | None:

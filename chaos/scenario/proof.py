@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from chaos.backends.protocols import Allocation, Evidence
+from chaos.faults.links import is_allocation
 from chaos.scenario.resolution import ResolvedFault
 from chaos.trace.events import Trace
 
@@ -44,6 +45,8 @@ class Proof:
         self._has_system = has_system
         self._lapsed: set[str] = set()
         self._on_host: set[str] = set()
+        self._ends = {end for pair in fault.workload_links for end in pair}
+        self._missed: list[str] = []
 
     def add(self, evidence: Evidence) -> None:
         """Add the evidence of one heal."""
@@ -53,10 +56,14 @@ class Proof:
 
     def observe(self, allocations: Iterable[Allocation]) -> None:
         """Record the allocations on the fault's nodes that escape the fault by using the host's network."""
-        nodes = {end for pair in self._fault.workload_links for end in pair}
         for allocation in allocations:
-            if allocation.node in nodes and allocation.state == "running" and not allocation.address:
+            if allocation.node in self._ends and allocation.state == "running" and not allocation.address:
                 self._on_host.add(allocation.id)
+
+    def miss(self, nodes: Iterable[str]) -> None:
+        """Record the nodes that no fault reaches. Any of them may run allocations that a selector should match."""
+        selects_allocations = any(map(is_allocation, (*self._fault.nodes, *self._ends)))
+        self._missed = [node for node in nodes if selects_allocations or node in self._ends]
 
     @property
     def touched(self) -> int:
@@ -70,6 +77,9 @@ class Proof:
             return ""
         if self._lapse and (self._fault.workloads_only or self._has_system or self.touched):
             return self._lapse
+        # A system is ready only if none of its allocations is on such a node.
+        if self._ends.intersection(self._missed) and self._fault.workloads_only and not self._has_system:
+            return f"{self.description} is incomplete: {self._gap}"
         if not self._fault.workloads_only or self.touched:
             return ""
         cause = "no packet was sent on its links" if self._fault.effect else "no process was running"
@@ -79,6 +89,8 @@ class Proof:
     def notes(self) -> list[str]:
         """What the fault did not reach, apart from `problem`."""
         notes = [self._lapse] if self._lapse and not self.problem else []
+        if self._missed and self._gap not in self.problem:
+            notes.append(self._gap)
         if self.unreachable:
             notes.append(f"traffic between workloads was not affected: {self.unreachable}")
         if self._on_host:
@@ -93,6 +105,11 @@ class Proof:
         lines = [f"touched: {self.touched} {unit}"] if counts else []
         lines += [f"  {name}: {count}" for name, count in counts]
         return [*lines, *(f"note: {note}" for note in self.notes), *filter(None, [self.problem])]
+
+    @property
+    def _gap(self) -> str:
+        nodes = ", ".join(self._missed)
+        return f"workloads on {nodes} were not affected, because no chaos endpoint responded there" if nodes else ""
 
     @property
     def _lapse(self) -> str:

@@ -62,13 +62,18 @@ class JobSelector(Struct, frozen=True):
     node: str
 
     def matches(self, member: Member) -> bool:
-        """Return whether the member is selected or, with `sample`, is a candidate."""
+        """Return whether the member is selected or, with `sample`, is a candidate.
+
+        An agent lists an exited allocation even after its job has shrunk. As a candidate, it would waste an ``any``,
+        and could make a ``minority`` include most of the allocations that run.
+        """
         job, _, index = member.id.rpartition(".")
         return (
             job == self.job
             and self.index in ("", index)
             and self.role in ("", *member.roles)
             and self.node in ("", member.node)
+            and not (self.sample and member.state == "exited")
         )
 
 

@@ -122,6 +122,8 @@ class Deployment:
 
     async def _describe(self, allocation: Json, job: Json) -> str:
         """Say why an allocation is not ready."""
+        if self._workloads.unreached([allocation["node"]]):
+            return f"{allocation['id']} is on {allocation['node']}, where no chaos endpoint responds"
         details = [allocation.get("probe_failure"), job.get("progress", {}).get(allocation["id"])]
         if ended := next((each["exit"] for each in (allocation, *allocation["previous"]) if each["exit"]), None):
             details.append("last exit: " + ", ".join(f"{key} {value}" for key, value in ended.items() if value))

@@ -44,6 +44,8 @@ class Injected(Struct):
     description: str
     start_s: float
     end_s: float | None = None
+    notes: tuple[str, ...] = ()
+    """What the fault did not reach."""
 
 
 class ManualFaults:
@@ -83,7 +85,7 @@ class ManualFaults:
             except BaseException:
                 await self._nemesis.heal(id)  # it may have taken effect in part
                 raise
-            self.history.append(Injected(id, step, description, start_s))
+            self.history.append(Injected(id, step, description, start_s, notes=tuple(self._nemesis.proofs[id].notes)))
             self._timers[id] = asyncio.create_task(self._expire(id, duration_s))
             return self.history[-1]
 

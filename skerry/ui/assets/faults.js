@@ -58,7 +58,8 @@ export function faultList(state, network) {
   const broken = network?.is_faulty || state.links.length > 0
     || [...state.replicas, ...state.nodes].some(({ process }) => process && process !== 'running');
   const none = !state.faults.length && 'Inject a fault first.';
-  const row = (fault) => h('li', { key: fault.id }, h('div', fault.description, h('small', `${clock(fault.start_s)} · ${seconds((fault.end_s ?? state.time_s) - fault.start_s)}`)),
+  const row = (fault) => h('li', { key: fault.id }, h('div', fault.description,
+    h('small', [clock(fault.start_s), seconds((fault.end_s ?? state.time_s) - fault.start_s), ...fault.notes].join(' · '))),
     fault.end_s === null ? [h('span.badge.bad', 'active'), button('Heal', () => post('heal', { id: fault.id }), { 'aria-label': `Heal ${fault.description}` })] : h('span.badge.plain', 'healed'));
   return card('Faults',
     [button('Clear list', () => post('recording/clear'), { unless: !state.faults.some((fault) => fault.end_s) && 'No fault has been healed yet.' }),

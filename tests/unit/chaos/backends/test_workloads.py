@@ -42,3 +42,8 @@ async def test_fault_keeps_the_address_of_an_allocation_between_two_attempts(clu
         cluster.listed = wire.LocalAllocation(WEB, 1, 1, address, state)
         await cluster.workloads.renew()
     assert [fault.network.addresses[WEB] for fault in cluster.faults] == ["10.0.0.2", "10.0.0.2", "10.0.0.3"]
+
+
+async def test_agents_without_an_endpoint_or_a_first_response_are_unreached(cluster):
+    await cluster.workloads.allocations()
+    assert cluster.workloads.unreached(["a1", "a2", "a3"]) == ["a2", "a3"]

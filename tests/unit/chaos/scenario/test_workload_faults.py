@@ -36,6 +36,10 @@ class FakeWorkloads:
         self.faults, self.injected = {}, []
         self.probing = self.probing_max = 0
         self.gate = None
+        self.without_endpoint = ()
+
+    def unreached(self, nodes):
+        return [node for node in nodes if node in self.without_endpoint]
 
     async def allocations(self):
         return list(self.listed)
@@ -168,6 +172,23 @@ async def test_seed_chooses_an_allocation_that_the_fault_does_not_name():
         await Harness().apply("kill", target="job:shop:web/minority")
 
 
+async def test_exited_allocations_are_no_candidates_and_do_not_enlarge_a_minority():
+    for seed in range(12):
+        for selector in ("job:etcd/any", "job:etcd/minority"):
+            harness = Harness(seed=seed)
+            harness.workloads.listed += [Allocation(f"default/etcd.{n}", "a1", 1, "", "exited") for n in (3, 4)]
+            [chosen] = await harness.apply("kill", target=selector)
+            assert chosen in ETCD
+
+
+async def test_agent_without_an_endpoint_matters_only_to_faults_that_could_concern_it():
+    for groups, problems in ((["agent:a1", "agent:a2"], 0), (["agent:a1", "agent:a2+agent:a3"], 1)):
+        harness = Harness()
+        harness.workloads.without_endpoint = ("a3",)
+        await harness.apply("partition", groups=groups)
+        assert (len(harness.nemesis.unproven), harness.nemesis.notes) == (problems, [])
+
+
 async def test_fault_on_an_agent_includes_its_workloads_unless_limited_to_control_links():
     harness = Harness()
     assert await harness.apply("isolate", target="agent:a1") == both(["a1"], ["a2", "a3"])
@@ -192,6 +213,10 @@ async def test_fault_on_an_agent_includes_its_workloads_unless_limited_to_contro
         ("isolate", "agent:a1", ("etcd",), {"packets": 0, "lapsed": ("a1",)}, "not in place", ""),
         ("isolate", "agent:a1", (), {"error": ChaosError("a1 is down")}, "", "a1 is down"),
         ("isolate", "agent:a1", ("etcd",), {"error": ChaosError("a1 is down")}, "a1 is down", ""),
+        ("isolate", "job:etcd/0", (), {"without_endpoint": ("a3",)}, "incomplete: workloads on a3", ""),
+        ("isolate", "job:etcd/0", ("etcd",), {"without_endpoint": ("a3",)}, "", "workloads on a3 were not"),
+        ("isolate", "agent:a3", (), {"without_endpoint": ("a3",)}, "", "workloads on a3 were not"),
+        ("pause", "job:etcd", (), {"without_endpoint": ("a3",)}, "", "workloads on a3 were not"),
     ],
 )
 async def test_fault_that_touched_nothing_or_lapsed_is_unproven(fault, target, jobs, outcome, problem, note):

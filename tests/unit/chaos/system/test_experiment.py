@@ -60,6 +60,9 @@ class Cluster:
         states = {id: "exited" if id in self.killed else "running" for id in IDS}
         return [Allocation(id, "a1", self.attempts[id], f"10.0.0.{id[-1]}", state) for id, state in states.items()]
 
+    def unreached(self, nodes):
+        return []
+
     async def kill(self, fault, allocations):
         self.killed = set(allocations)
 
