@@ -221,9 +221,11 @@ class AgentWorkloads:
         errors: dict[str, ChaosError] = {}
 
         async def put(node: str) -> None:
+            # An unrelated agent loses its lease when another fault pauses it. It must not trace this fault as healed.
+            sent = body if node in held.involved else msgspec.structs.replace(body, events=())
             sent_s = time.monotonic()
             try:
-                held.record(node, await self._agents[node].request("PUT", held.path, wire.FaultReport, body))
+                held.record(node, await self._agents[node].request("PUT", held.path, wire.FaultReport, sent))
                 held.expires_s[node] = sent_s + body.ttl_ms / 1000
             except ChaosError as error:
                 errors[node] = error

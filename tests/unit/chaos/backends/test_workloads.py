@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections import defaultdict
 from unittest import mock
 
 import pytest
@@ -19,20 +20,22 @@ WEB = "default/web.0"
 
 @pytest.fixture
 async def cluster(monkeypatch):
-    """Agent a1 runs `WEB` and records the faults that it gets. Agent a2 is dead."""
-    cluster = mock.Mock(listed=wire.LocalAllocation(WEB, 1, 1, "10.0.0.2", "running"), faults=[])
+    """Agent a1 runs `WEB`, a2 is dead, and a3 is idle. `faults` has the faults that each agent got."""
+    cluster = mock.Mock(listed=wire.LocalAllocation(WEB, 1, 1, "10.0.0.2", "running"), faults=defaultdict(list))
 
     async def send(agent, method, path, result, body, timeout_s):
         if agent.name == "a2":
             raise AgentUnreachable("refused")
         if method == "PUT":
-            cluster.faults.append(body)
-        return wire.NodeReport("10.0.0.0/24", (cluster.listed,)) if method == "GET" else wire.FaultReport()
+            cluster.faults[agent.name].append(body)
+            return wire.FaultReport()
+        return wire.NodeReport("10.0.0.0/24", (cluster.listed,)) if agent.name == "a1" else wire.NodeReport()
 
     monkeypatch.setattr(module._Agent, "_send", send)
-    endpoints = dict.fromkeys(("a1", "a2"), AgentEndpoint("127.0.0.1:1", "token"))
+    endpoints = dict.fromkeys(("a1", "a2", "a3"), AgentEndpoint("127.0.0.1:1", "token"))
     async with contextlib.AsyncExitStack() as stack:
-        cluster.workloads = module.AgentWorkloads(endpoints, LeaseHolder("holder", mock.Mock()), stack)
+        cluster.holder = LeaseHolder("holder", mock.Mock())
+        cluster.workloads = module.AgentWorkloads(endpoints, cluster.holder, stack)
         yield cluster
 
 
@@ -41,9 +44,15 @@ async def test_fault_keeps_the_address_of_an_allocation_between_two_attempts(clu
     for address, state in (("", "exited"), ("10.0.0.3", "starting")):
         cluster.listed = wire.LocalAllocation(WEB, 1, 1, address, state)
         await cluster.workloads.renew()
-    assert [fault.network.addresses[WEB] for fault in cluster.faults] == ["10.0.0.2", "10.0.0.2", "10.0.0.3"]
+    assert [fault.network.addresses[WEB] for fault in cluster.faults["a3"]] == ["10.0.0.2", "10.0.0.2", "10.0.0.3"]
+
+
+async def test_only_the_nodes_that_a_fault_concerns_may_trace_its_end(cluster):
+    cluster.holder.emit("fault", id=f"f:{WEB}", kind="pause", target=WEB)
+    await cluster.workloads.pause("f", [WEB])
+    assert {node: len(faults[0].events) for node, faults in cluster.faults.items()} == {"a1": 1, "a3": 0}
 
 
 async def test_agents_without_an_endpoint_or_a_first_response_are_unreached(cluster):
     await cluster.workloads.allocations()
-    assert cluster.workloads.unreached(["a1", "a2", "a3"]) == ["a2", "a3"]
+    assert cluster.workloads.unreached(["a1", "a2", "a3", "a4"]) == ["a2", "a4"]
