@@ -23,8 +23,8 @@ from agents.data_dir import DataDir
 from agents.disk_pressure import DiskCollector, DiskPressure, is_full
 from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, SessionRejected, run_in_task, unwrap_group
 from agents.exec import ExecService
-from agents.faults import PacketFaults
 from agents.faults.endpoint import ChaosEndpoint
+from agents.faults.packets import PacketFaults
 from agents.faults.table import FaultTable
 from agents.fingerprint import driver_labels
 from agents.hardware.gpus import GpuDevices

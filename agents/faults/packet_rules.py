@@ -22,7 +22,8 @@ from ipaddress import IPv4Address, IPv4Network
 from itertools import product
 from typing import Final, NamedTuple
 
-from agents.faults.protocol import Link, NetworkFault
+from agents.faults.links import Pair
+from agents.faults.protocol import NetworkFault
 from agents.network.policy import LocalWorkload
 from agents.network.ruleset import Node
 from agents.sandboxer.linux.network import FIRST_OFFSET
@@ -65,7 +66,7 @@ class Span(NamedTuple):
 class Route(NamedTuple):
     """The addresses of a link. A link has several routes while an allocation has several attempts."""
 
-    link: Link
+    link: Pair
     source: Span
     target: Span
 
@@ -78,7 +79,7 @@ class ActiveFault:
     """A random number. It names the fault's objects, and is the socket priority of its renewals."""
     fault: NetworkFault
     ttl_ms: int
-    counters: dict[Link, str] = field(default_factory=dict)
+    counters: dict[Pair, str] = field(default_factory=dict)
     """The name of each link's counter. Counters stay when addresses change."""
     lapse: str = ""
     """Why the fault was not in place at some time, until that has been reported."""

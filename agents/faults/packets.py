@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import Final
 
 from agents.faults import packet_rules
+from agents.faults.links import Pair
 from agents.faults.netfilter import ShaperProcess, read_counters
 from agents.faults.packet_rules import ROUTES_MAX, ActiveFault, Route, find_routes
-from agents.faults.protocol import Link, NetworkFault
+from agents.faults.protocol import NetworkFault
 from agents.faults.shaper import Rule
 from agents.hooks import Launch, NodeFault
 from agents.network import host
@@ -80,7 +81,7 @@ class PacketFaults:
                 raise
             _report_lapse(active)
 
-    async def counters(self, fault_id: str) -> dict[Link, int]:
+    async def counters(self, fault_id: str) -> dict[Pair, int]:
         """Return the affected packets of each link, to be summed over all nodes. Raises OSError.
 
         Loss counts only the packets that it drops. A batch of TCP segments that the kernel has not split counts as one.
@@ -88,7 +89,7 @@ class PacketFaults:
         async with self._lock:
             return await self._read_counters(self._faults[fault_id]) if fault_id in self._faults else {}
 
-    async def remove(self, fault_id: str) -> dict[Link, int]:
+    async def remove(self, fault_id: str) -> dict[Pair, int]:
         """Heal a fault, also an expired one, and return its counters from just before: none if it is unknown.
 
         Raises:
@@ -132,7 +133,7 @@ class PacketFaults:
             for damaged in self._faults.values():
                 damaged.lapse = "another program removed its firewall rules"
 
-    async def _read_counters(self, active: ActiveFault) -> dict[Link, int]:
+    async def _read_counters(self, active: ActiveFault) -> dict[Pair, int]:
         try:
             packets = await asyncio.to_thread(
                 read_counters, firewall.fault_table(self._bridge), tuple(active.counters.values())

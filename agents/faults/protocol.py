@@ -6,6 +6,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
+from agents.faults.links import LinkFault, Pair
 from agents.sandboxer.pauses import PAUSE_MS_MAX
 from scheduler.model.agent_protocol import ExecStart
 
@@ -15,41 +16,6 @@ ALLOCATIONS_MAX: Final = 1024
 COMMAND_S_MAX: Final = 86_400.0
 
 Name = Annotated[str, Meta(max_length=1024)]
-Link = tuple[str, str]
-"""The packets from one member to another. A member is an allocation (its ID contains "/") or a node's workloads."""
-
-
-class Effect(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What happens to the packets of a link.
-
-    Attributes:
-        cut: Drop every packet.
-        latency_ms: Added delay.
-        jitter_ms: The delay varies uniformly by ± this much, but is never negative. Packets keep their order.
-        loss: The fraction of packets to drop, from 0 to 1.
-        bytes_per_s: The bandwidth of each link, including IP headers, or 0 for no limit.
-        reset: Answer every TCP segment with a reset.
-    """
-
-    cut: bool = False
-    latency_ms: int = 0
-    jitter_ms: int = 0
-    loss: float = 0.0
-    bytes_per_s: int = 0
-    reset: bool = False
-
-    def __post_init__(self) -> None:
-        if not (0 <= self.latency_ms <= DELAY_MS_MAX and 0 <= self.jitter_ms <= DELAY_MS_MAX):
-            raise ValueError(f"latency_ms and jitter_ms must be between 0 and {DELAY_MS_MAX}")
-        if not 0 <= self.loss <= 1:
-            raise ValueError("loss must be between 0 and 1")
-        if self.bytes_per_s < 0:
-            raise ValueError("bytes_per_s must not be negative")
-
-    @property
-    def holds_packets(self) -> bool:
-        """Whether packets must wait in a queue."""
-        return bool(self.latency_ms or self.jitter_ms or self.bytes_per_s)
 
 
 class NetworkFault(Struct, frozen=True):
@@ -62,13 +28,19 @@ class NetworkFault(Struct, frozen=True):
             member without one is missing or "". A node's knowledge of its own subnet and workloads takes precedence.
     """
 
-    links: tuple[Link, ...]
-    effect: Effect
+    links: tuple[Pair, ...]
+    effect: LinkFault
     addresses: dict[str, str]
 
     def __post_init__(self) -> None:
         if len(self.links) > LINKS_MAX or len(self.addresses) > 2 * LINKS_MAX:
             raise ValueError(f"a fault can have at most {LINKS_MAX} links")
+        if not (0 <= self.effect.latency_ms <= DELAY_MS_MAX and 0 <= self.effect.jitter_ms <= DELAY_MS_MAX):
+            raise ValueError(f"latency_ms and jitter_ms must be between 0 and {DELAY_MS_MAX}")
+        if not 0 <= self.effect.loss <= 1:
+            raise ValueError("loss must be between 0 and 1")
+        if self.effect.bytes_per_s < 0:
+            raise ValueError("bytes_per_s must not be negative")
 
 
 class ProcessFault(Struct, frozen=True):
@@ -103,7 +75,7 @@ class LeasedFault(Struct, frozen=True):
 class FaultReport(Struct, frozen=True):
     """What a fault has affected on one node. `lapsed` means that it was not in place throughout."""
 
-    packets: tuple[tuple[Link, int], ...] = ()
+    packets: tuple[tuple[Pair, int], ...] = ()
     processes: dict[str, int] = {}
     lapsed: bool = False
 

@@ -16,8 +16,9 @@ from typing import Final
 import structlog
 
 from agents.errors import FaultFailed, FaultHealed
+from agents.faults.links import Pair
 from agents.faults.packets import PacketFaults
-from agents.faults.protocol import FaultReport, LeasedFault, Link
+from agents.faults.protocol import FaultReport, LeasedFault
 from agents.hooks import Launch
 from agents.sandboxer import events
 from agents.sandboxer.cgroups.base import processes
@@ -46,7 +47,7 @@ class _Entry:
     def holds(self, allocation: str) -> bool:
         return self.fault.processes is not None and allocation in self.fault.processes.allocations
 
-    def report(self, packets: dict[Link, int]) -> FaultReport:
+    def report(self, packets: dict[Pair, int]) -> FaultReport:
         counts: dict[str, int] = {}
         for (allocation, _), count in self.touched.items():
             counts[allocation] = counts.get(allocation, 0) + count

@@ -244,7 +244,7 @@ class AgentWorkloads:
         network = processes = None
         if fault.kind == "network":
             try:
-                network = wire.NetworkFault(fault.pairs, wire.Effect(**msgspec.structs.asdict(fault.effect)), addresses)
+                network = wire.NetworkFault(fault.pairs, fault.effect, addresses)
             except ValueError as error:
                 del self._held[fault.id]
                 raise ChaosError(f"fault {fault.id} is invalid: {error}", hint="change the fault") from None
@@ -374,8 +374,7 @@ def _decode(fault: wire.LeasedFault) -> WorkloadFault:
     if fault.processes is not None:
         return WorkloadFault(fault.name, fault.processes.kind, allocations=fault.processes.allocations)
     assert fault.network is not None, "a fault is of one kind"
-    effect = LinkFault(**msgspec.structs.asdict(fault.network.effect))
-    return WorkloadFault(fault.name, "network", fault.network.links, effect)
+    return WorkloadFault(fault.name, "network", fault.network.links, fault.network.effect)
 
 
 class _Program:

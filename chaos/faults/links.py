@@ -1,34 +1,12 @@
-"""What a network fault does to a link, and which links each shape of fault affects."""
+"""Which links each shape of network fault affects."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import combinations, product
 
-from msgspec import Struct
-
-Pair = tuple[str, str]
-"""A directed link: the traffic from the first node to the second, whichever of them opened the connection."""
-
-
-class LinkFault(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The effect of one fault on one directed link.
-
-    Attributes:
-        cut: Drop all traffic.
-        latency_ms: Added delay.
-        jitter_ms: The delay varies uniformly by ± this much, and is clipped at zero.
-        loss: The fraction of packets to drop, from 0 to 1.
-        bytes_per_s: A bandwidth limit, or 0 for none.
-        reset: Reset the connections between the two nodes, both existing and new ones.
-    """
-
-    cut: bool = False
-    latency_ms: int = 0
-    jitter_ms: int = 0
-    loss: float = 0.0
-    bytes_per_s: int = 0
-    reset: bool = False
+from agents.faults.links import LinkFault as LinkFault
+from agents.faults.links import Pair as Pair
 
 
 def affected_links(
