@@ -179,8 +179,8 @@ class Nemesis:
         self._active |= started
         await _all(self._inject(each) for each in started.values())
         if self._backend.workloads is not None:
-            for each in started.values():
-                each.proof.miss(self._backend.workloads.unreached(roles.agents))
+            for active in started.values():
+                active.proof.miss(self._backend.workloads.unreached(roles.agents))
         return [each.description for each in resolved]
 
     async def heal(self, id: str) -> str | None:

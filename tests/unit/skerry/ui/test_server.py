@@ -201,6 +201,14 @@ async def test_bad_fault_is_rejected_before_injection(client, cluster, step):
     assert (cluster.impaired, (await call(client, "state"))["faults"]) == ({}, [])
 
 
+async def test_fault_says_that_it_missed_the_workloads(client, cluster):
+    node = cluster.views["n1"]["nodes"][0]
+    for view in cluster.views.values():
+        view["nodes"] = [node, node | {"id": "a2"}]
+    [note] = (await call(client, "faults", {"fault": "isolate", "target": "agent:a1"}))["notes"]
+    assert "between workloads was not affected" in note
+
+
 async def test_faults_end_on_request_on_time_and_at_exit(cluster, tmp_path):
     async with dashboard(cluster, tmp_path) as client:
         first = await call(client, "faults", ISOLATE)
