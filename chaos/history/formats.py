@@ -124,7 +124,11 @@ def _split_keys(ops: list[Op]) -> list[Op]:
         is_pair = op.key is None and isinstance(op.value, list) and len(op.value) == 2
         return is_pair and (op.f != "cas" or isinstance(op.value[1], list))
 
-    if not all(is_keyed(op) for op in ops if op.type == "invoke"):
+    unkeyed = next((position for position, op in enumerate(ops) if op.type == "invoke" and not is_keyed(op)), None)
+    if unkeyed is not None:
+        # Checking all keys as one register would accuse a correct system.
+        if any(op.type == "invoke" and op.f == "read" and is_keyed(op) and op.value[1] is None for op in ops):
+            raise HistoryInvalid(f"this {ops[unkeyed].f} has no key, but reads have [key nil]", position=unkeyed)
         return ops
     for position, op in enumerate(ops):
         if op.type == "ok" and op.f in ("read", "poll") and not is_keyed(op):

@@ -110,7 +110,8 @@ def pair_calls(ops: Sequence[Op]) -> list[Call]:
             raise HistoryInvalid(f"process {op.process} completes a {op.f} that it did not invoke", position=position)
         else:
             call.completion, call.end = op, position
-            if op.f in ("read", "poll"):
+            # A client may choose the value that it writes, and report it only in the completion.
+            if op.f in ("read", "poll") or call.value is None:
                 call.value = hashable(op.value)
     return calls
 

@@ -1,6 +1,8 @@
 """Check that all readers of a log see one order of its entries, and that this order respects real time.
 
-A read shows a prefix of the log. The polls of one process together show a contiguous part, which may start anywhere.
+A read shows a prefix of the log. The polls of one process together show a contiguous part. That part is a prefix if
+the first poll was invoked with the offset 0, and may otherwise start anywhere.
+
 Entries are unique, so no search is needed: each pair of neighbours that a reader saw is a link, and the links join the
 entries into chains. The log is some order of these chains. Such an order exists unless two chains must each precede the
 other, as with the zones of Gibbons and Korach ("Testing shared memories", 1997).
@@ -55,6 +57,9 @@ def _streams(calls: Sequence[Call]) -> Iterator[Stream]:
         if call.f == "read" and call.outcome == "ok":
             yield [(entry, call) for entry in (START, *call.value)]
         elif call.f == "poll" and call.outcome == "ok":
+            if call.invocation.value == 0:
+                yield polled.pop(process, [])
+                polled[process] = [(START, call)]
             polled.setdefault(process, []).extend((entry, call) for entry in call.value)
         elif call.f == "poll" and call.outcome == "info":  # the lost response may have held entries
             yield polled.pop(process, [])

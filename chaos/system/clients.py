@@ -13,6 +13,7 @@ from msgspec.structs import asdict
 
 from chaos.backends.protocols import Emitter, Workloads
 from chaos.history.jepsen import Op
+from chaos.history.wording import abbreviate
 from chaos.scenario.load import is_set_within
 from chaos.scenario.schema import parse_rate
 from chaos.system.connections import Connection, Outcome, Request
@@ -96,6 +97,7 @@ class ClientPool:
     async def _run_process(self, allocation: str, functions: Sequence[str], stop: asyncio.Event) -> None:
         clock = asyncio.get_running_loop().time
         due_s = clock() + self._rng.random() * self._period_s
+        crashed_in = None
         while not stop.is_set():
             attempt = await self._attempt(allocation) if self._clients.program else None
             connection = self._connect(allocation)
@@ -109,6 +111,11 @@ class ClientPool:
                     outcome = await self._perform(connection, allocation, request)
                     if outcome.crashed:
                         self._crashes.setdefault((allocation, attempt), outcome.defect)
+                        crashed_in = attempt
+                    elif crashed_in is not None and outcome.type == "ok":
+                        # A later kill would hide that the allocation has outlived the program.
+                        await self._judge_crash(allocation, crashed_in)
+                        crashed_in = None
                     if outcome.type == "info":
                         break
             finally:
@@ -154,24 +161,33 @@ class ClientPool:
             elapsed_ns = time.monotonic_ns() - self._origin_ns
             op = Op(connection.process, type, request.f, value, request.key, elapsed_ns, error, allocation)
             self.history.append(op)
-            self._tracer.emit("operation", run=self._run, **asdict(op))
-            self._size += 1 + (len(value or ()) if request.f == "poll" else 0)
+            # A whole set can exceed the limit on a line, which would make the cluster's trace unreadable.
+            self._tracer.emit("operation", run=self._run, **asdict(op) | {"value": abbreviate(value)})
+            self._size += 1
 
-        record("invoke", request.value)
+        record("invoke", connection.polled if request.f == "poll" else request.value)
         outcome = await connection.perform(request)
         value = request.value if request.f in WRITES else outcome.value
         record(outcome.type, value, outcome.error)
         if outcome.type == "ok":
             self._generator.observe(request.key, request.f, value)
+            if request.f == "poll":
+                connection.polled += len(value)
+                self._size += len(value)
         if outcome.defect and not outcome.crashed:
             self._problems.setdefault("defect", f"the client in {allocation} {outcome.defect}")
         return outcome
 
+    async def _judge_crash(self, allocation: str, attempt: int | None) -> None:
+        """Blame a program for its exit if the attempt in which it ran is still running."""
+        if attempt is not None and attempt == await self._attempt(allocation):
+            defect = self._crashes[allocation, attempt]
+            self._problems.setdefault("crash", f"the client program in {allocation} {defect}")
+
     async def problems(self) -> list[str]:
         """Return the reasons why the history cannot show that the system is correct."""
-        for (allocation, attempt), defect in self._crashes.items():
-            if attempt is not None and attempt == await self._attempt(allocation):
-                self._problems.setdefault("crash", f"the client program in {allocation} {defect}")
+        for allocation, attempt in self._crashes:
+            await self._judge_crash(allocation, attempt)
         for function in self._clients.functions:
             completions = [op for op in self.history if op.f == function and op.type != "invoke"]
             if completions and not any(op.type == "ok" for op in completions):
@@ -179,4 +195,7 @@ class ClientPool:
                 self._problems[function] = f"no {function} succeeded; the last one, in {last.node}: {last.error}"
             elif not completions and function != "read":  # a missing final read has its own reason
                 self._problems[function] = f"no {function} was attempted; raise clients.rate or the duration"
+        polls = [op for op in self.history if op.f == "poll" and op.type == "ok"]
+        if silent := {op.node for op in polls} - {op.node for op in polls if op.value}:
+            self._problems["silent"] = f"no poll returned an entry in {min(silent)}"
         return list(self._problems.values())

@@ -68,17 +68,21 @@ def _defective(defect: str, *, crashed: bool = False) -> Outcome:
 
 
 class Connection:
-    """One process's way to its allocation. After an `info`, close the connection and make a new one."""
+    """One process's way to its allocation. After an `info`, close the connection and make a new one.
+
+    Attributes:
+        polled: The number of entries that the process has received. The caller counts them.
+    """
 
     def __init__(self, clients: Clients, workloads: Workloads, allocation: str, process: int) -> None:
         self.process = process
+        self.polled = 0
         self._clients = clients
         self._workloads = workloads
         self._allocation = allocation
         self._timeout_s = parse_seconds(clients.timeout, "clients.timeout")
         self._stack = contextlib.AsyncExitStack()
         self._program: Program | None = None
-        self._polled = 0
 
     async def perform(self, request: Request) -> Outcome:
         """Perform one operation within the timeout."""
@@ -100,7 +104,7 @@ class Connection:
 
     async def _run_command(self, request: Request) -> Outcome:
         old, value = request.value if request.f == "cas" else (None, request.value)
-        variables = {"KEY": request.key, "VALUE": value, "OLD": old, "OFFSET": self._polled, "PROCESS": self.process}
+        variables = {"KEY": request.key, "VALUE": value, "OLD": old, "OFFSET": self.polled, "PROCESS": self.process}
         env = {name: str(content) for name, content in variables.items() if content is not None}
         command = ("sh", "-c", self._clients.commands[request.f])
         done = await self._workloads.run(self._allocation, command, env, timeout_s=self._timeout_s)
@@ -119,7 +123,6 @@ class Connection:
         if not all(map(_INTEGER.fullmatch, words)) or (is_register and len(words) > 1):
             return _defective(f"printed no result of a {request.f}: {excerpt(done.stdout)}")
         values = list(map(int, words))
-        self._polled += len(values) if request.f == "poll" else 0
         return Outcome("ok", next(iter(values), None) if is_register else values)
 
     async def _ask_program(self, program: str | tuple[str, ...], request: Request) -> Outcome:

@@ -191,6 +191,12 @@ def test_long_read_is_abbreviated_in_the_verdict() -> None:
     assert verdict.operations[-1].value == [1, 2, 3, "… 93 more …", 97, 98, 99]
 
 
+@pytest.mark.parametrize(("model", "f", "result"), [("register", "write", 7), ("set", "add", [7])])
+def test_value_that_the_client_chose_is_taken_from_the_completion(model: Any, f: str, result: Any) -> None:
+    ops = [Op(0, "invoke", f), Op(0, "ok", f, 7), *serial((1, "read", result))]
+    assert check_history(ops, model).ok is True
+
+
 # --- Logs ---
 
 
@@ -239,6 +245,22 @@ def explains(order: tuple[Span, ...], spans: list[Span]) -> bool:
 
 def test_log_agrees_with_brute_force() -> None:
     assert_agreement("log", map(log_case, range(CASES)))
+
+
+@pytest.mark.parametrize(
+    ("polls", "ok"),
+    [
+        ([(None, [2, 3])], True),
+        ([(0, [2, 3])], False),
+        ([(0, []), (0, [1]), (1, [2, 3])], True),
+        ([(0, [1, 2]), (0, [1, 2, 3])], True),
+    ],
+)
+def test_poll_from_offset_zero_must_begin_with_the_first_entry(polls: list[tuple[Any, Any]], ok: bool) -> None:
+    ops = serial(*APPENDS)
+    for offset, entries in polls:
+        ops += [Op(1, "invoke", "poll", offset), Op(1, "ok", "poll", entries)]
+    assert check_history(ops, "log").ok is ok
 
 
 # --- Sentences ---

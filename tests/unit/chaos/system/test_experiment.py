@@ -202,6 +202,27 @@ async def test_wrong_result_fails(run, table, operation, output, reason):
     assert result.history.operations
 
 
+async def test_poller_that_misses_the_first_entry_fails(run):
+    cluster = Cluster()
+    perform = cluster.perform
+    cluster.perform = lambda operation, env: perform(operation, env | {"OFFSET": int(env.get("OFFSET", 0)) + 1})
+    result = await run(cluster, LOG)
+    assert (result.verdict, "as the first entry" in result.reasons[0]) == ("fail", True)
+
+
+async def test_huge_result_does_not_make_the_trace_unreadable(run):
+    huge = Completed(0, b"123456789012345678\n" * 60_000, b"")
+    assert (await run(Cluster(always("all", huge)), SET)).history.counts["unexpected"] == 1
+
+
+async def test_crash_of_a_program_is_not_excused_by_a_later_kill(run):
+    cluster = Cluster()
+    crash = once("write", b"", after=0)
+    cluster.hook = lambda allocation, operation: crash(allocation, operation) if allocation == IDS[1] else None
+    result = await run(cluster, PROGRAM, KILL.replace('"100ms"', '"200ms"'))
+    assert (result.verdict, "exited with 1: Traceback" in result.reasons[0]) == ("unknown", True)
+
+
 async def test_final_read_covers_keys_that_are_no_longer_used(run):
     cluster = Cluster()
     cluster.hook = lambda _, operation: cluster.registers.pop("k0", None) and None if operation == "ready" else None
@@ -243,6 +264,7 @@ async def test_only_a_certain_failure_is_a_fail(run, tmp_path, result, outcome):
         (SET, always("append", "hang"), "no add succeeded"),
         (SET, always("all", Completed(1, b"", b"down")), "could not read the final state"),
         (LOG, always("poll", Completed(1, b"", b"down")), "no poll succeeded"),
+        (LOG, lambda *call: Completed(0, b"", b"") if call == (IDS[1], "poll") else None, "an entry in c1/db.1"),
         (PROGRAM, once("write", b""), "exited with 1: Traceback"),
         (PROGRAM, once("write", b"debug\n"), "printed no valid response"),
         (PROGRAM, once("write", b'{"id": 0, "type": "ok"}\n'), "with the id 0"),

@@ -107,8 +107,9 @@ def test_control_characters_reach_neither_the_terminal_nor_the_xml(check: Check,
         (JSON_READ + '{"process": 1,,}', ":2: invalid JSON"),
         ("[" + JSON_READ, ":1: invalid JSON: the list is not closed"),
         (JSON_READ + '{"value": ' + "[" * 100_000, ":2: values are nested"),
+        (WRITE + "{:process 1 :type :invoke :f :read :value [7 nil]}", ":1: this write has no key"),
     ],
-    ids=range(15),
+    ids=range(16),
 )
 def test_malformed_file_is_a_usage_error_that_names_the_line(check: Check, text: str, error: str) -> None:
     code, out, err = check(text)
