@@ -146,6 +146,8 @@ def _safety(findings: Sequence[Finding]) -> str:
     if violated := [each for each in findings if each.ok is False]:
         others = f" Also violated: {join_names([each.name for each in violated[1:]])}." if violated[1:] else ""
         return f"Violated {violated[0].name}: {violated[0].detail}.{others}{durable}"
-    text = f"{pluralise(len(held), 'invariant').capitalize()} held, and none was violated"
+    if not held:
+        return "No invariant could be checked."
+    text = f"{pluralise(len(held), 'invariant')} held, and none was violated"
     text += f"; {len(findings) - len(held)} could not be checked." if len(held) < len(findings) else "."
     return text + durable

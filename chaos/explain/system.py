@@ -9,7 +9,7 @@ from chaos.explain.faults import described_faults
 from chaos.explain.sentence import TimedSentence, duration, join_names, join_some, pluralise, sentence_at
 from chaos.trace.events import Event, Trace
 from chaos.trace.members import member_histories, member_name, member_roles
-from chaos.trace.operations import ClientOperation, ClientOutage, by_client, client_operations, client_outages
+from chaos.trace.operations import ClientOperation, ClientOutage, client_operations, measured_outages
 
 ITEMS_MAX = 5
 OUTAGES_MAX = 20
@@ -56,19 +56,11 @@ def describe_roles(trace: Trace, run: str) -> str:
     return " ".join(told + ([f"Restarted: {join_some(list(restarted), ITEMS_MAX, ', ')}."] if restarted else []))
 
 
-def _all_outages(trace: Trace) -> dict[str, dict[str, list[ClientOutage]]]:
-    """Return the outages by run and client. The client "" stands for all clients."""
-    return {
-        run: {client: client_outages(own) for client, own in {"": operations, **by_client(operations)}.items()}
-        for run, operations in trace.derive(client_operations).items()
-    }
-
-
 def client_outcomes(trace: Trace) -> list[TimedSentence]:
     """Tell the outages of all clients, those of single clients that lasted longer, and the totals of each run."""
     narration = []
     for run, operations in trace.derive(client_operations).items():
-        outages = trace.derive(_all_outages)[run]
+        outages = trace.derive(measured_outages)[run]
         for client, found in outages.items():
             longest = sorted(found, key=lambda outage: -outage.duration_ms)[:OUTAGES_MAX]
             for outage in longest:
@@ -117,7 +109,7 @@ def describe_clients(trace: Trace, run: str) -> str:
         return ""
     longest = {
         client: _length(max(found, key=lambda outage: outage.duration_ms))
-        for client, found in trace.derive(_all_outages)[run].items()
+        for client, found in trace.derive(measured_outages)[run].items()
         if found
     }
     told = [f"{length} {f'in {client}' if client else 'for all clients'}" for client, length in longest.items()]

@@ -17,8 +17,8 @@ import msgspec
 
 from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
 from chaos.scenario.clients import Client, LockClient
-from chaos.scenario.metrics import LOAD_STARTED, LOAD_STOPPED
 from chaos.scenario.schema import Load, parse_seconds
+from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED
 from scheduler.model.provisional import is_provisional
 
 RESOLVE_TIMEOUT_S = 10.0

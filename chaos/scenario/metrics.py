@@ -15,13 +15,11 @@ from chaos.trace.attempts import Attempt, attempts, gap_ms, overlap_candidates, 
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.http_requests import http_requests
-from chaos.trace.operations import ClientOperation, by_client, client_operations, client_outages
+from chaos.trace.operations import measured_operations, measured_outages
 from chaos.trace.outages import outages_of
 from chaos.trace.provisional import dropped_requests, is_provisional_ack, merge_decisions
-from chaos.trace.writes import Write, measured_writes, percentile
+from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, Write, load_note, measured_writes, percentile
 
-LOAD_STARTED, LOAD_STOPPED = "load started", "load stopped"
-"""Texts of the trace notes that delimit the load period."""
 ROUNDING_S = 0.002
 """A heal event reports two durations in whole milliseconds, so the start derived from them can be this early."""
 
@@ -40,11 +38,6 @@ def _requests(trace: Trace, run: str, phase: str, op: str = "submit") -> dict[st
     return found
 
 
-def load_note(trace: Trace, run: str, text: str) -> Event | None:
-    """Return the run's `LOAD_STARTED` or `LOAD_STOPPED` note."""
-    return next((e for e in trace.kind("note") if e.text("run") == run and e.text("text") == text), None)
-
-
 def _note_ms(trace: Trace, run: str, text: str) -> int | None:
     note = load_note(trace, run, text)
     return None if note is None else note.ms
@@ -60,6 +53,12 @@ def _start_ms(trace: Trace, run: str) -> int | None:
     """The time of the first fault or, without faults, the start of the load."""
     faults = _faults(trace, run)
     return faults[0].ms if faults else _note_ms(trace, run, LOAD_STARTED)
+
+
+def _healed_ms(trace: Trace, run: str) -> int | None:
+    """The time of the run's last heal."""
+    own = {event.text("id") for event in _faults(trace, run)}
+    return max((event.ms for event in trace.kind("heal") if event.text("id") in own), default=None)
 
 
 def _belongs_to_run(allocation: str, run: str) -> bool:
@@ -129,41 +128,34 @@ def _http_metrics(trace: Trace, run: str) -> dict[str, int | None]:
     }
 
 
-def _client_operations(trace: Trace, run: str) -> dict[str, list[ClientOperation]]:
-    """Return the operations of the ``[clients]``, without those that began after the load.
-
-    The keys are the suffixes of the metrics' names: "" for all clients, and ``.JOB.INDEX`` for one allocation.
-    """
-    end = load_note(trace, run, LOAD_STOPPED)
-    operations = [each for each in trace.derive(client_operations).get(run, ()) if end and each.sent.hlc < end.hlc]
-    groups = {f".{client}": own for client, own in by_client(operations).items()}
-    return {"": operations, **groups} if operations else {}
+def _of_client(metric: str, client: str) -> str:
+    return f"{metric}.{client}" if client else metric
 
 
 def _client_metrics(trace: Trace, run: str) -> dict[str, int | None]:
     measured: dict[str, int | None] = {}
-    for suffix, operations in _client_operations(trace, run).items():
+    for client, operations in trace.derive(measured_operations).get(run, {}).items():
         counted = [operation for operation in operations if not operation.is_mismatch]
         succeeded = sum(operation.outcome == "ok" for operation in counted)
-        longest_ms = max((outage.duration_ms for outage in client_outages(operations)), default=0)
-        measured[f"client_availability_pct{suffix}"] = 100 * succeeded // len(counted) if counted else None
-        measured[f"client_unavailable_ms{suffix}"] = longest_ms if any(each.is_write for each in counted) else None
+        longest_ms = max((outage.duration_ms for outage in trace.derive(measured_outages)[run][client]), default=0)
+        has_writes = any(operation.is_write for operation in counted)
+        measured[_of_client("client_availability_pct", client)] = 100 * succeeded // len(counted) if counted else None
+        measured[_of_client("client_unavailable_ms", client)] = longest_ms if has_writes else None
     return measured | {name: recovered.elapsed_ms for name, recovered in client_recoveries(trace, run).items()}
 
 
 def client_recoveries(trace: Trace, run: str) -> dict[str, Recovery]:
     """Measure how soon after the last heal a client's write succeeded, by the name of the metric."""
-    own = {event.text("id") for event in _faults(trace, run)}
-    healed_ms = max((event.ms for event in trace.kind("heal") if event.text("id") in own), default=None)
+    healed_ms = _healed_ms(trace, run)
     end_ms = _note_ms(trace, run, LOAD_STOPPED)
     if healed_ms is None or end_ms is None:
         return {}
     recoveries = {}
-    for suffix, operations in _client_operations(trace, run).items():
+    for client, operations in trace.derive(measured_operations).get(run, {}).items():
         acks_ms = [each.ended.ms for each in operations if each.outcome == "ok" and each.is_write]
         elapsed_ms = min((at_ms - healed_ms for at_ms in acks_ms if at_ms >= healed_ms), default=None)
         missing = ("no write had succeeded",) if elapsed_ms is None else ()
-        recoveries[f"client_recovery_ms{suffix}"] = Recovery(elapsed_ms, missing, max(0, end_ms - healed_ms))
+        recoveries[_of_client("client_recovery_ms", client)] = Recovery(elapsed_ms, missing, max(0, end_ms - healed_ms))
     return recoveries
 
 
@@ -222,8 +214,7 @@ def _start_latencies_s(trace: Trace, run: str) -> list[float]:
 
 def recovery(trace: Trace, run: str) -> Recovery | None:
     """Measure the recovery after the run's last heal. None if the run healed nothing."""
-    own = {event.text("id") for event in _faults(trace, run)}
-    healed_ms = max((event.ms for event in trace.kind("heal") if event.text("id") in own), default=None)
+    healed_ms = _healed_ms(trace, run)
     start_ms, end_ms = _note_ms(trace, run, LOAD_STARTED), _note_ms(trace, run, LOAD_STOPPED)
     if healed_ms is None or start_ms is None or end_ms is None:
         return None

@@ -5,7 +5,6 @@ runs/20260102T030405-minority-leader-seed2/
     scenario.toml   the scenario's text, before parameters are substituted
     trace/*.jsonl   the trace
     report.html     the report
-    junit.xml       the verdict, for CI
     history.*       with a ``[system]``: the clients' history, and in ``output/`` the allocations' logs
     junit.xml       the verdict, for CI
     result.json     the `RunResult`; written last, so it exists only for finished runs

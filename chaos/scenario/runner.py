@@ -19,16 +19,7 @@ from chaos.errors import FaultUnsupported, SelectorUnresolved
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.http_load import HttpLoadGenerator
 from chaos.scenario.load import LoadGenerator
-from chaos.scenario.metrics import (
-    LOAD_STARTED,
-    LOAD_STOPPED,
-    client_recoveries,
-    load_note,
-    metrics,
-    recovery,
-    sides,
-    sometimes,
-)
+from chaos.scenario.metrics import client_recoveries, metrics, recovery, sides, sometimes
 from chaos.scenario.nemesis import Nemesis
 from chaos.scenario.proof import Proof, idle_cuts
 from chaos.scenario.recovery import Recovery
@@ -38,6 +29,7 @@ from chaos.scenario.selectors import Roles, resolve_groups
 from chaos.system.experiment import SystemExperiment
 from chaos.system.schema import PROPERTIES
 from chaos.trace.events import Trace
+from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, load_note
 from raft.errors import SkerryError
 
 STEADY_TIMEOUT_S = 15.0

@@ -15,6 +15,7 @@ from msgspec import Struct
 from chaos.trace.events import Event, Trace
 from chaos.trace.members import member_name
 from chaos.trace.outages import OUTAGE_MIN_MS, STALL_MS
+from chaos.trace.writes import LOAD_STOPPED, load_note
 
 READS = ("read", "poll")
 
@@ -77,6 +78,24 @@ def by_client(operations: Sequence[ClientOperation]) -> dict[str, list[ClientOpe
     for operation in operations:
         groups.setdefault(operation.client, []).append(operation)
     return dict(sorted(groups.items()))
+
+
+def measured_operations(trace: Trace) -> dict[str, dict[str, list[ClientOperation]]]:
+    """Return the operations that began before the load stopped, by run and client. The client "" stands for all."""
+    by_run = {}
+    for run, operations in trace.derive(client_operations).items():
+        stopped = load_note(trace, run, LOAD_STOPPED)
+        measured = [operation for operation in operations if stopped is None or operation.sent.hlc < stopped.hlc]
+        by_run[run] = {"": measured, **by_client(measured)}
+    return by_run
+
+
+def measured_outages(trace: Trace) -> dict[str, dict[str, list[ClientOutage]]]:
+    """Return the outages among the `measured_operations`. The result, the story and the report all use these."""
+    return {
+        run: {client: client_outages(operations) for client, operations in clients.items()}
+        for run, clients in trace.derive(measured_operations).items()
+    }
 
 
 def client_outages(operations: Sequence[ClientOperation]) -> list[ClientOutage]:

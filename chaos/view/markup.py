@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from html import escape
 
@@ -16,6 +17,11 @@ def format_duration(ms: float) -> str:
 def paragraph(text: str, style: str = "") -> str:
     """Escape a text as a paragraph. Return "" for an empty text."""
     return f'<p class="{style}">{escape(text)}</p>' if text else ""
+
+
+def prose(text: str) -> str:
+    """Escape a text that a person wrote as a paragraph, and show the parts in backticks as code."""
+    return re.sub(r"`([^`]+)`", r"<code>\1</code>", paragraph(text))
 
 
 def card(title: str, body: str, style: str = "") -> str:

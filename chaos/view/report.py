@@ -17,15 +17,14 @@ from msgspec.structs import replace
 from chaos.checkers import CHECKERS, Finding
 from chaos.explain.headlines import headlines
 from chaos.explain.sentence import pluralise, wall_time
-from chaos.scenario.metrics import LOAD_STARTED, LOAD_STOPPED
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import MINIMUMS
 from chaos.trace.events import Event
 from chaos.trace.http_requests import http_requests
 from chaos.trace.members import member_roles, system_run
 from chaos.trace.outages import Outage, outages, outages_by_side
-from chaos.trace.writes import WRITES, Write, measured_writes, percentile_ms, writes
-from chaos.view.markup import card, format_duration, paragraph, table
+from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, WRITES, Write, measured_writes, percentile_ms, writes
+from chaos.view.markup import card, format_duration, paragraph, prose, table
 from chaos.view.network import Period, bands, describe, describe_members, drawing, periods
 from chaos.view.plot import COLOURS, Axis, Plot, Point, Series, Span, figure, strips
 from chaos.view.system import SystemReport
@@ -109,7 +108,7 @@ class Report:
         states = self._link_states()
         network = self._network(states)
         beside, below = (network, "") if len(states) == 1 else ("", network)
-        beside = card("Lesson", paragraph(lesson)) + beside
+        beside = card("Lesson", prose(lesson)) + beside
         return "".join(
             [
                 self._heading(title),

@@ -10,7 +10,7 @@ from chaos.history.jepsen import Verdict, pair_calls
 from chaos.history.wording import COLUMNS, operation_rows, show
 from chaos.trace.events import Event
 from chaos.trace.members import member_histories, member_name, member_roles
-from chaos.trace.operations import ClientOperation, by_client, client_operations, client_outages
+from chaos.trace.operations import ClientOperation, by_client, client_operations, measured_outages
 from chaos.view.markup import card, format_duration, paragraph, table
 from chaos.view.plot import Axis, Span, strips
 from chaos.view.timeline import Timeline
@@ -37,6 +37,7 @@ class SystemReport:
         self._timeline = timeline
         self._verdict = verdict
         self.operations = trace.derive(client_operations).get(run, [])
+        self._outages = trace.derive(measured_outages).get(run, {}).get("", [])
         self.members = {
             member_name(allocation): events
             for (own, allocation), events in trace.derive(member_histories).items()
@@ -87,7 +88,7 @@ class SystemReport:
             rows += [("↳ client", operations + self._violation(name))] if operations else []
         outages = [
             Span(self._s(outage.began), self._s(outage.ended), f"outage {format_duration(outage.duration_ms)}", "bad")
-            for outage in client_outages(self.operations)
+            for outage in self._outages
         ]
         rows += [("all clients", outages)] if outages else []
         legend = [*colours.items(), *((name, colour) for name, colour, _ in OUTCOMES.values() if clients)]

@@ -250,7 +250,7 @@ class FrozenState:
     def thaw(self, checkpoint: Callable[[], None] = lambda: None) -> StateStore:
         """Return a private store that shares the pages until it changes them. See `rebuild` for `checkpoint`.
 
-        Nothing is encoded or decoded. Only the derived data is built anew, in O(jobs + nodes + attempts).
+        Nothing is encoded or decoded. Only the derived data is rebuilt, in O(jobs + nodes + attempts).
         """
         store = StateStore()
         sections = store.sections()

@@ -18,6 +18,7 @@ from chaos.faults.parameters import parse_seconds
 from chaos.scenario.results import RunResult, prepare_run_directory, worst_verdict
 from chaos.scenario.runner import Progress
 from chaos.scenario.schema import BUDGET, MINIMUMS, PER_SIDE, UNBUDGETED, Scenario
+from chaos.view.markup import prose
 from chaos.view.page import document
 from chaos.view.plot import Axis, Plot, Series, figure
 from skerry.errors import UsageError
@@ -151,8 +152,8 @@ def _page(sweep: Sweep, metrics: Sequence[str]) -> str:
     )
     return document(
         f"{sweep.scenario}: sweep of {sweep.parameter}",
-        f"<p>{escape(first.lesson)} Backend: {escape(first.backend)}. Seeds: {seeds}.</p>"
-        f'<section class="card"><h2>Median (range)</h2><table><thead><tr>{head}</tr></thead>{body}</table></section>'
+        prose(f"{first.lesson} Backend: {first.backend}. Seeds: {seeds}.")
+        + f'<section class="card"><h2>Median (range)</h2><table><thead><tr>{head}</tr></thead>{body}</table></section>'
         f'<section class="card">{"".join(figure(_plot(sweep, name)) for name in metrics)}</section>',
     )
 

@@ -6,9 +6,10 @@ import sys
 from pathlib import Path
 
 from chaos.checkers.runner import check_trace
-from chaos.scenario.metrics import LOAD_STARTED, load_note, metrics
+from chaos.scenario.metrics import metrics
 from chaos.scenario.results import REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
 from chaos.trace.reader import read_trace
+from chaos.trace.writes import LOAD_STARTED, load_note
 from chaos.view.page import write_report
 from raft.errors import SkerryError
 from skerry.experiments.runs import copy_trace

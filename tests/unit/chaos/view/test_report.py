@@ -6,9 +6,9 @@ from typing import Any
 
 from chaos.checkers import Finding
 from chaos.checkers.base import Verdict
-from chaos.scenario.metrics import LOAD_STARTED, LOAD_STOPPED
 from chaos.scenario.results import RunResult
 from chaos.trace.outages import outages_by_side
+from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED
 from chaos.view.report import Report, violations
 from tests.support.traces.view_runs import START_MS, Made, partitioned_run
 

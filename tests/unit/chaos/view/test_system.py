@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from chaos.checkers import Finding
 from chaos.explain.headlines import headlines
 from chaos.explain.summary import explain_trace
 from chaos.history.jepsen import Op, Verdict
+from chaos.scenario.metrics import metrics
 from chaos.scenario.results import RunResult
 from chaos.trace.events import Event, Trace
 from chaos.trace.operations import client_operations, client_outages
+from chaos.trace.writes import LOAD_STOPPED
 from chaos.view.network import matrix
 from chaos.view.report import Report
 from chaos.view.timeline import timeline_of
@@ -36,8 +39,8 @@ def fault(made: Made, kind: str, target: str, args: dict, healed: dict) -> None:
     made.at(3000, "client", "heal", id="r-f", kind=kind, target=target, args=healed)
 
 
-def write(made: Made, ms: int, took_ms: int, index: int, outcome: str = "ok") -> None:
-    fields = {"run": "r", "process": ms, "f": "write", "value": EVIL, "node": f"r/db.{index}", "time": ms}
+def write(made: Made, ms: int, took_ms: int, index: int, outcome: str = "ok", f: str = "write") -> None:
+    fields = {"run": "r", "process": ms, "f": f, "value": EVIL, "node": f"r/db.{index}", "time": ms}
     made.at(ms, "client", "operation", type="invoke", **fields)
     made.at(ms + took_ms, "client", "operation", type=outcome, error=EVIL, **fields)
 
@@ -104,3 +107,25 @@ def test_outage_of_all_clients_needs_more_than_one_troubled_client_and_excludes_
     operations = client_operations(made.trace())["r"]
     assert [outage.duration_ms for outage in client_outages(operations)] == expected_ms
     assert ("no write of any client" in story(made)) == bool(expected_ms)
+
+
+def test_result_story_and_page_all_leave_out_the_final_reads():
+    made = system()
+    write(made, 100, 5, 1)
+    write(made, 1000, 900, 0, "info")
+    made.at(2000, "client", "note", text=LOAD_STOPPED, run="r")
+    write(made, 3000, 5, 1, "fail", f="read")
+    measured = metrics(made.trace(), "r")
+    assert (measured["client_unavailable_ms"], measured["client_availability_pct"]) == (0, 50)
+    assert "no write of any client" not in story(made)
+    assert "all clients" not in report(made.trace())
+
+
+def test_summary_says_when_no_invariant_could_be_checked():
+    made = system()
+    unchecked = [Finding("election-safety", None, 0)]
+    assert headlines(made.trace(), unchecked)[-1].text == "No invariant could be checked."
+
+
+def test_lesson_shows_code_without_backticks():
+    assert "Set <code>a&lt;b</code> or `c" in report(system().trace(), lesson="Set `a<b` or `c")
