@@ -150,14 +150,10 @@ class Clients(Struct, frozen=True, forbid_unknown_fields=True):
         return {name: command for name in (*WRITES, "read", "poll") if (command := getattr(self, name))}
 
     @property
-    def required(self) -> tuple[str, ...]:
-        """The operations without which the model cannot be checked."""
-        return tuple(name for name in FUNCTIONS[self.model] if name not in ("cas", "poll"))
-
-    @property
     def functions(self) -> tuple[str, ...]:
         """The operations that the clients perform."""
-        return tuple(dict.fromkeys((*self.required, *self.commands, *self.operations)))
+        required = [name for name in FUNCTIONS[self.model] if name not in ("cas", "poll")]
+        return tuple(dict.fromkeys((*required, *self.commands, *self.operations)))
 
     def check(self, source: str) -> None:
         """Raise ScenarioInvalid unless the fields fit each other and the model."""

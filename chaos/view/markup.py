@@ -7,13 +7,6 @@ from collections.abc import Iterable, Sequence
 from html import escape
 
 
-def format_duration(ms: float) -> str:
-    """Format a duration, with tenths of a millisecond if it is short."""
-    if ms < 10:
-        return f"{ms:.1f} ms"
-    return f"{ms:.0f} ms" if ms < 1000 else f"{ms / 1000:.1f} s"
-
-
 def paragraph(text: str, style: str = "") -> str:
     """Escape a text as a paragraph. Return "" for an empty text."""
     return f'<p class="{style}">{escape(text)}</p>' if text else ""

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from chaos.checkers import CHECKERS, Finding
 from chaos.explain.headlines import headlines
-from chaos.explain.sentence import pluralise, wall_time
+from chaos.explain.sentence import duration, pluralise, wall_time
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import MINIMUMS
 from chaos.trace.events import Event
@@ -24,7 +24,7 @@ from chaos.trace.http_requests import http_requests
 from chaos.trace.members import member_roles, system_run
 from chaos.trace.outages import Outage, outages, outages_by_side
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, WRITES, Write, measured_writes, percentile_ms, writes
-from chaos.view.markup import card, format_duration, paragraph, prose, table
+from chaos.view.markup import card, paragraph, prose, table
 from chaos.view.network import Period, bands, describe, describe_members, drawing, periods
 from chaos.view.plot import COLOURS, Axis, Plot, Point, Series, Span, figure, strips
 from chaos.view.system import SystemReport
@@ -208,7 +208,7 @@ class Report:
         period = found[0]
         start, end = period.start / 1e6, period.end / 1e6
         again = f", and {pluralise(len(found) - 1, 'more time')}" if len(found) > 1 else ""
-        when = f"<p>{_span_button(start, end)} for {format_duration(1000 * (end - start))}{again}</p>"
+        when = f"<p>{_span_button(start, end)} for {duration(1000 * (end - start))}{again}</p>"
         views = []
         if period.members.links:
             views.append((period.members, describe_members(period.members), *self._roles(period)))
@@ -336,7 +336,7 @@ class Report:
 
     def _outages(self, found: Iterable[Outage], word: str = "") -> list[Span]:
         return self._visible(
-            Span(self._s(each.began), self._s(each.ended), f"{word} {format_duration(each.duration_ms)}".strip(), "bad")
+            Span(self._s(each.began), self._s(each.ended), f"{word} {duration(each.duration_ms)}".strip(), "bad")
             for each in found
             if self._run in ("", each.run)
         )
@@ -382,7 +382,7 @@ class Report:
         series = [Series(name, [*steps[name], (self.until_s, steps[name][-1][1])], "steps") for name in sorted(steps)]
         values = [ms for found in steps.values() for _, ms in found if ms is not None]
         note = (
-            f"It ranged from {format_duration(min(values))} to {format_duration(max(values))}. "
+            f"It ranged from {duration(min(values))} to {duration(max(values))}. "
             "A replica raises its timeout when responses are slow, "
             "so that it does not mistake a slow leader for a dead one."
         )
@@ -471,7 +471,7 @@ def _outcomes(sent: Sequence[Write]) -> str:
         return '<span class="remark">no responses</span>'
     acknowledged, median_ms = sum(each.acknowledged for each in sent), percentile_ms(sent, 50)
     count = f'<b class="{"plain" if acknowledged == len(sent) else "bad"}">{acknowledged}</b> of {len(sent)}'
-    return count if median_ms is None else f'{count} <span class="remark">· {format_duration(median_ms)}</span>'
+    return count if median_ms is None else f'{count} <span class="remark">· {duration(median_ms)}</span>'
 
 
 def _span_button(start_s: float, end_s: float) -> str:

@@ -6,12 +6,13 @@ from collections.abc import Sequence
 from html import escape
 from itertools import zip_longest
 
+from chaos.explain.sentence import duration
 from chaos.history.jepsen import Verdict, pair_calls
 from chaos.history.wording import COLUMNS, operation_rows, show
 from chaos.trace.events import Event
 from chaos.trace.members import member_histories, member_name, member_roles
 from chaos.trace.operations import ClientOperation, by_client, client_operations, measured_outages
-from chaos.view.markup import card, format_duration, paragraph, table
+from chaos.view.markup import card, paragraph, table
 from chaos.view.plot import Axis, Span, strips
 from chaos.view.timeline import Timeline
 
@@ -65,7 +66,7 @@ class SystemReport:
         rows = []
         for number, (cells, cited) in enumerate(zip(operation_rows(verdict.operations), self._cited, strict=True), 1):
             times = [f"{self._s(end):.3f} s" for end in (cited.sent, cited.ended)] if cited else cells[:2]
-            rows.append((f'<b class="bad">#{number}</b>', *map(escape, (*times, member_name(cells[2]), *cells[3:]))))
+            rows.append((f'<b class="bad">#{number}</b>', *map(escape, (*times, *cells[2:]))))
         counts = ", ".join(f"{name} {count:,}" for name, count in verdict.counts.items())
         body = paragraph(verdict.summary, "lead") + (table(("", *COLUMNS), rows) if rows else "")
         tone = {True: "good", False: "bad", None: "warn"}[verdict.ok]
@@ -87,7 +88,7 @@ class SystemReport:
             rows += [("↳ log", ticks)] if ticks else []
             rows += [("↳ client", operations + self._violation(name))] if operations else []
         outages = [
-            Span(self._s(outage.began), self._s(outage.ended), f"outage {format_duration(outage.duration_ms)}", "bad")
+            Span(self._s(outage.began), self._s(outage.ended), f"outage {duration(outage.duration_ms)}", "bad")
             for outage in self._outages
         ]
         rows += [("all clients", outages)] if outages else []

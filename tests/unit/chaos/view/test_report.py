@@ -44,7 +44,7 @@ def test_partition_is_told_per_side():
     text = _text(partitioned_run())
     assert "Leader: n1 at the start, n2 at the end. Cannot reach a majority: n1." in text
     assert "overall 408 ms via n1 1.9 s via n2 408 ms" in text
-    assert "1.0 s to 3.0 s partition n1 | n2 n3 15 of 40 · 8.0 ms 0 of 20 15 of 20 · 8.0 ms" in text
+    assert "1.0 s to 3.0 s partition n1 | n2 n3 15 of 40 · 8 ms 0 of 20 15 of 20 · 8 ms" in text
     assert "outage 408 ms" in text
 
 
