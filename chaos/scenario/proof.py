@@ -1,7 +1,8 @@
 """Decide from counters whether a fault really happened.
 
 A system that survives a partition which dropped no packet has shown nothing. A fault that also cuts control links is
-judged more leniently: it tests Skerry itself, and its nodes' workloads often send nothing to each other.
+judged more leniently unless the run has a system: it tests Skerry itself, and its nodes' workloads often send nothing
+to each other.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ class Proof:
 
     Args:
         fault: The fault.
-        has_system: The run tests a user's system, so a lapse matters even if no packet was counted.
+        has_system: The run tests a user's system, so a fault on nodes must affect their workloads, and must not lapse.
 
     Attributes:
         counts: The affected packets of each link, or processes of each allocation.
@@ -80,7 +81,11 @@ class Proof:
         # A system is ready only if none of its allocations is on such a node.
         if self._ends.intersection(self._missed) and self._fault.workloads_only and not self._has_system:
             return f"{self.description} is incomplete: {self._gap}"
-        if not self._fault.workloads_only or self.touched:
+        if self.touched:
+            return ""
+        if not self._fault.workloads_only:
+            if self._has_system and self._ends:
+                return f"{self.description} touched nothing of the system: it affected only control links"
             return ""
         cause = "no packet was sent on its links" if self._fault.effect else "no process was running"
         return f"{self.description} touched nothing: {cause}"
