@@ -96,6 +96,8 @@ class Proof:
         notes = [self._lapse] if self._lapse and not self.problem else []
         if self._missed and self._gap not in self.problem:
             notes.append(self._gap)
+        if self._has_system and not self._ends and not self._fault.workloads_only:
+            notes.append(f"{self.description} is aimed at Skerry, not at the system; `job:NAME` selects allocations")
         if self.unreachable:
             notes.append(f"traffic between workloads was not affected: {self.unreachable}")
         if self._on_host:

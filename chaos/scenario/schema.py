@@ -561,6 +561,11 @@ def _check_side_budgets(scenario: Scenario, source: str) -> None:
 def _check_expect(scenario: Scenario, source: str) -> None:
     expect = scenario.expect
     properties = [PROPERTIES[scenario.clients.model]] if scenario.clients else []
+    for model, name in PROPERTIES.items():
+        if name in expect.always and name not in (*properties, *CHECKERS):
+            raise ScenarioInvalid(
+                f"{source}: {name} is a property of the {model} model", hint=f'set model = "{model}" in [clients]'
+            )
     for kind, names, known in (
         ("always", expect.always, (*properties, *CHECKERS)),
         ("eventually", tuple(expect.eventually), EVENTUALLY),

@@ -15,8 +15,10 @@ from chaos.faults.parameters import parse_seconds
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.system.connections import excerpt
 from chaos.system.schema import System
+from scheduler.explain.reasons import describe_exit
 from scheduler.jobspec.manifest import Bundle
 from scheduler.jobspec.resolve import job_from_object
+from scheduler.model.types import Exit
 
 WRITE_TIMEOUT_S: Final = 10.0
 READY_COMMAND_TIMEOUT_S: Final = 10.0
@@ -28,6 +30,8 @@ LOGS_TIMEOUT_S: Final = 15.0
 LOG_LINES_MAX: Final = 20_000
 """For all allocations together. Each gets an equal share."""
 LOG_LINE_LENGTH_MAX: Final = 1000
+LAST_LINES: Final = 5
+"""Of an allocation that crashed. The cause is often not in the very last line."""
 
 _COLLECTIONS: Final = {
     "Service": "services",
@@ -126,9 +130,9 @@ class Deployment:
             return f"{allocation['id']} is on {allocation['node']}, where no chaos endpoint responds"
         details = [allocation.get("probe_failure"), job.get("progress", {}).get(allocation["id"])]
         if ended := next((each["exit"] for each in (allocation, *allocation["previous"]) if each["exit"]), None):
-            details.append("last exit: " + ", ".join(f"{key} {value}" for key, value in ended.items() if value))
-            lines = await self._read_logs(allocation, lines_max=1)
-            details += [f"last output: {excerpt(line.text.encode())}" for line in lines[-1:]]
+            details.append(f"last exit: {describe_exit(msgspec.convert(ended, Exit))}")
+            if lines := await self._read_logs(allocation, LAST_LINES):
+                details.append(f"last output: {' | '.join(excerpt(line.text.encode()) for line in lines)}")
         return "; ".join([f"{allocation['id']} is {allocation['state']} and not ready", *filter(None, details)])
 
     async def _run_ready_command(self, allocation: str, command: str) -> str:

@@ -166,7 +166,7 @@ class Clients(Struct, frozen=True, forbid_unknown_fields=True):
             if name not in FUNCTIONS[self.model]:
                 raise ScenarioInvalid(f"{source}: the model {self.model} has no operation {name}", hint=hint)
             if self.program is None and name not in self.commands:
-                raise ScenarioInvalid(f"{source}: clients needs a {name} command, or a program", hint=hint)
+                raise ScenarioInvalid(f"{source}: clients needs a command for `{name}`, or a program", hint=hint)
         if not parse_seconds(self.timeout, f"{source}: clients.timeout"):
             raise ScenarioInvalid(f"{source}: clients.timeout must be longer than zero")
         parse_seconds(self.settle, f"{source}: clients.settle")

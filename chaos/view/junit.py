@@ -34,13 +34,18 @@ def write_history_junit(verdict: Verdict, name: str, path: Path) -> None:
 
 
 def write_run_junit(result: RunResult, path: Path) -> None:
-    """Write a suite with a test for the run's verdict, and one for each invariant."""
+    """Write a suite with a test for the run's verdict, and one for each of Skerry's own invariants.
+
+    The invariants' names have a prefix, because Skerry's `linearizable` says nothing about a user's system.
+    """
     details = [*result.reasons, *(_history_lines(result.history) if result.history else ()), *result.notes]
+    if result.history and any(reason.endswith(result.history.summary) for reason in result.reasons):
+        details.remove(result.history.summary)
     problem = {"pass": None, "fail": "failure", "unknown": "error"}[result.verdict]
     cases = [_Case("verdict", problem, "; ".join(result.reasons), details)]
     for finding in result.invariants:
         problem = {True: None, False: "failure", None: "skipped"}[finding.ok]
-        cases.append(_Case(finding.name, problem, finding.detail, finding.refs))
+        cases.append(_Case(f"skerry/{finding.name}", problem, finding.detail, finding.refs))
     # CI systems merge tests of the same name, so the name tells the runs of a sweep apart.
     variant = [f"{name}={value}" for name, value in (result.params | result.settings).items()]
     name = " ".join([result.scenario, *variant, *result.breaks, f"seed={result.seed}"])

@@ -255,12 +255,14 @@ def verbose_option(command: Callable[..., Any]) -> Callable[..., Any]:
     return click.option("-v", "--verbose", is_flag=True, help="Show event IDs and all other details.")(command)
 
 
-def print_findings(findings: Sequence[Any], indent: str = "", *, verbose: bool = False) -> None:
+def print_findings(
+    findings: Sequence[Any], indent: str = "", *, verbose: bool = False, label: str = "invariants"
+) -> None:
     """Print violated invariants and a count of each outcome; `verbose` adds the other invariants and event IDs."""
     outcomes = [finding.ok for finding in findings]
     partial = sum(1 for finding in findings if finding.ok and finding.detail)
     passed = f"{outcomes.count(True)} passed" + (f" ({partial} with incomplete evidence)" if partial else "")
-    echo(f"{indent}invariants: {passed}, {outcomes.count(False)} failed, {outcomes.count(None)} not checked")
+    echo(f"{indent}{label}: {passed}, {outcomes.count(False)} failed, {outcomes.count(None)} not checked")
     for finding in findings:
         if finding.ok is False or (finding.ok and verbose):
             echo(f"{indent}{'ok  ' if finding.ok else 'FAIL'} {finding.name}  ({finding.checked} checked)")

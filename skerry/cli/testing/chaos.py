@@ -396,7 +396,9 @@ def _print_result(result: RunResult, verbose: bool) -> None:
         print(f"  operations: {', '.join(f'{name} {count}' for name, count in history.counts.items())}")
     for note in result.notes:
         print(f"  note: {note}")
-    print_findings(result.invariants, "  ", verbose=verbose)
+    print_findings(
+        result.invariants, "  ", verbose=verbose, label="Skerry's own invariants" if history else "invariants"
+    )
     for name, value in result.metrics.items():
         if value is not None and "." not in name:
             print(f"  {name} = {value}")

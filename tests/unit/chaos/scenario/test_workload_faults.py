@@ -208,6 +208,7 @@ async def test_fault_on_an_agent_includes_its_workloads_unless_limited_to_contro
         ("kill", "job:etcd/0", (), {"packets": 0}, "touched nothing: no process", ""),
         ("isolate", "job:etcd/0", (), {"lapsed": ("a2",)}, "not in place throughout for the workloads of a2", ""),
         ("isolate", "agent:a1", (), {"packets": 0}, "", ""),
+        ("isolate", "replica:n1", ("etcd",), {}, "", "aimed at Skerry, not at the system"),
         ("isolate", "agent:a1", ("etcd",), {"packets": 0}, "touched nothing of the system", ""),
         ("isolate", "agent:a1", (), {"packets": 0, "lapsed": ("a1",)}, "", "not in place"),
         ("isolate", "agent:a1", (), {"lapsed": ("a1",)}, "not in place", ""),

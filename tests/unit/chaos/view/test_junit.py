@@ -22,6 +22,7 @@ def test_only_a_passing_run_has_no_failure_or_error(tmp_path: Path, verdict: str
     (suite,) = ElementTree.parse(tmp_path / "junit.xml").getroot()
     counts = [int(suite.attrib[name]) for name in ("tests", "failures", "errors", "skipped")]
     assert counts == [3, failures, errors, 1]
+    assert [case.get("name") for case in suite] == ["verdict", "skerry/held", "skerry/unchecked"]
     assert "process 0 | add 7 | ok" in "".join(suite.itertext())
 
 
