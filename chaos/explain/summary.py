@@ -28,7 +28,7 @@ from chaos.explain.raft import (
     trace_gaps,
 )
 from chaos.explain.relays import relayed_routes
-from chaos.explain.sentence import Sentence, TimedSentence, duration, sentence_at
+from chaos.explain.sentence import Sentence, TimedSentence, duration, elapsed, sentence_at
 from chaos.explain.system import client_outcomes, member_changes
 from chaos.explain.users import http_outcomes
 from chaos.explain.workloads import (
@@ -40,7 +40,8 @@ from chaos.explain.workloads import (
     workloads,
     write_outcomes,
 )
-from chaos.trace.events import Trace
+from chaos.trace.clock import run_clock
+from chaos.trace.events import Event, Trace
 from chaos.trace.reader import read_trace
 
 NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
@@ -69,7 +70,6 @@ NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
     merges,
     node_refusals,
     replacements,
-    write_outcomes,
     http_outcomes,
     member_changes,
     client_outcomes,
@@ -78,15 +78,23 @@ REPEATS_MIN = 3
 """An event that repeats this often during a flap is reported once, with a count."""
 
 
-def explain_trace(trace: Trace) -> list[Sentence]:
-    """Return the summary in chronological order. Each sentence starts with its time."""
+def explain_trace(trace: Trace, run: str = "") -> list[Sentence]:
+    """Return the summary in chronological order. Each sentence starts with its time.
+
+    With `run`, times are on that run's clock, and the cluster's past is left out.
+    """
     if not trace.events:
         return []
-    entries = [sentence for narrator in NARRATORS for sentence in narrator(trace)]
-    entries.sort(key=lambda each: (each.hlc, each.rank))
-    start = trace.events[0].hlc >> 16
-    story = [_timed(each, start) for each in _fold_repeats(trace, entries)]
-    return story + [each.sentence for each in _closing(trace)]
+    first = zero = trace.events[0]
+    if (clock := run_clock(trace, run)) is not None:
+        first, zero = clock.first, clock.zero
+    entries = [sentence for narrator in NARRATORS for sentence in narrator(trace)] + write_outcomes(trace, first.hlc)
+    entries = _fold_repeats(trace, sorted(entries, key=lambda each: (each.hlc, each.rank)))
+    if first.ms > trace.events[0].ms:
+        text = f"The run began. The {elapsed(trace.events[0], first)} of the trace before it are left out."
+        entries = [sentence_at(first, text, [first]), *(each for each in entries if each.hlc >= first.hlc)]
+    story = [_timed(each, zero.ms) for each in entries]
+    return story + [each.sentence for each in _closing(trace, first)]
 
 
 def explain_directory(directory: Path) -> list[Sentence]:
@@ -111,12 +119,12 @@ def _fold_repeats(trace: Trace, entries: list[TimedSentence]) -> list[TimedSente
     return list(kept.values())
 
 
-def _timed(entry: TimedSentence, start_ms: int) -> Sentence:
-    at = max(0, (entry.hlc >> 16) - start_ms) / 1000
+def _timed(entry: TimedSentence, zero_ms: int) -> Sentence:
+    at = ((entry.hlc >> 16) - zero_ms) / 1000
     return Sentence(f"{at:8.3f} s  {entry.sentence.text}", entry.sentence.refs)
 
 
-def _closing(trace: Trace) -> list[TimedSentence]:
+def _closing(trace: Trace, first: Event) -> list[TimedSentence]:
     """Return the closing sentences: any violations, and whether all acknowledged writes survived."""
     last = trace.events[-1]
     checked = trace.derive(check_trace)
@@ -130,8 +138,9 @@ def _closing(trace: Trace) -> list[TimedSentence]:
     if lost.ok and writes:
         undecided = f" ({lost.detail})" if lost.detail else ""
         whose = " to Skerry's own API" if trace.kind("member") else ""
+        scope = " in the whole trace" if writes[0].hlc < first.hlc else ""
         text = (
-            f"No acknowledged write{whose} was lost: of {lost.checked} writes, from {writes[0].text('id')} to "
+            f"No acknowledged write{whose} was lost: of {lost.checked} writes{scope}, from {writes[0].text('id')} to "
             f"{writes[-1].text('id')}, none is missing on any replica that reached its index{undecided}."
         )
         entries.append(sentence_at(last, text, [writes[0], writes[-1]], rank=2))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from chaos.explain.faults import described_faults
+from chaos.explain.faults import DescribedFault, described_faults
 from chaos.explain.sentence import TimedSentence, duration, join_names, join_some, pluralise, sentence_at
 from chaos.trace.events import Event, Trace
 from chaos.trace.members import member_histories, member_name, member_roles
@@ -77,13 +77,31 @@ def _covers(shared: ClientOutage, own: ClientOutage) -> bool:
     return 3 * overlap_ms >= 2 * own.duration_ms
 
 
-def _outage(trace: Trace, outage: ClientOutage, client: str) -> TimedSentence:
-    faults = [
+def _faults_during(trace: Trace, outage: ClientOutage) -> list[DescribedFault]:
+    return [
         fault
         for fault in trace.derive(described_faults)
         if fault.began.ms <= outage.ended.ms and (fault.healed is None or fault.healed.ms >= outage.began.ms)
     ]
-    text = f"Client outage: no write {f'in {client}' if client else 'of any client'} succeeded for {_length(outage)}."
+
+
+def _predates_faults(trace: Trace, outage: ClientOutage) -> bool:
+    """Return whether writes failed from the first one on, before any fault. A read-only standby looks like this."""
+    refused = outage.refused
+    return refused is not None and all(refused.hlc < fault.began.hlc for fault in _faults_during(trace, outage))
+
+
+def _whose(client: str) -> str:
+    return f"in {client}" if client else "of any client"
+
+
+def _outage(trace: Trace, outage: ClientOutage, client: str) -> TimedSentence:
+    if _predates_faults(trace, outage):
+        extent = f"succeeded in the first {_length(outage)}" if outage.resumed else "ever succeeded"
+        text = f"No write {_whose(client)} {extent}. Writes already failed before any fault."
+        return sentence_at(outage.began, text, [outage.began, outage.ended], rank=2)
+    faults = _faults_during(trace, outage)
+    text = f"Client outage: no write {_whose(client)} succeeded for {_length(outage)}."
     names = join_some([fault.name for fault in faults], ITEMS_MAX)
     text += f" In effect: {names}." if faults else " No fault was in effect."
     # A write that was in flight when the first fault began is told after that fault.
@@ -107,11 +125,19 @@ def describe_clients(trace: Trace, run: str) -> str:
     """Sum up the operations and outages of a run's clients. Return "" if it had none."""
     if not (operations := trace.derive(client_operations).get(run)):
         return ""
-    longest = {
-        client: _length(max(found, key=lambda outage: outage.duration_ms))
-        for client, found in trace.derive(measured_outages)[run].items()
-        if found
-    }
+    longest, never, late = {}, [], []
+    for client, found in trace.derive(measured_outages)[run].items():
+        later = found
+        if found and _predates_faults(trace, found[0]):
+            first, *later = found
+            if first.resumed:
+                late.append(f"{_whose(client)} for {_length(first)}")
+            else:
+                never.append(_whose(client))
+        if later:
+            longest[client] = _length(max(later, key=lambda outage: outage.duration_ms))
     told = [f"{length} {f'in {client}' if client else 'for all clients'}" for client, length in longest.items()]
-    outages = f"Longest outage: {join_some(told, ITEMS_MAX, ', ')}." if told else "No client had an outage."
-    return f"{_totals(operations)} {outages}"
+    parts = [f"Longest outage: {join_some(told, ITEMS_MAX, ', ')}."] if told else []
+    parts += [f"No write ever succeeded {join_some(never, ITEMS_MAX, ' or ')}."] if never else []
+    parts += [f"From the start, no write succeeded {join_some(late, ITEMS_MAX, ', ')}."] if late else []
+    return f"{_totals(operations)} {' '.join(parts) or 'No client had an outage.'}"

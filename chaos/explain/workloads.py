@@ -30,14 +30,14 @@ def _runs(trace: Trace) -> set[str]:
     return {note.text("run") for note in trace.kind("note") if note.text("run")}
 
 
-def write_outcomes(trace: Trace) -> list[TimedSentence]:
-    """Summarise the outcomes of all writes."""
+def write_outcomes(trace: Trace, since_hlc: int = 0) -> list[TimedSentence]:
+    """Summarise the outcomes of all writes from `since_hlc` on."""
     outcome: dict[str, Event] = {}
     sent: dict[str, Event] = {}
     was_unknown: set[str] = set()
     for event in trace.kind("op"):
         id, phase = event.text("id"), event.f.get("ph")
-        if event.f.get("op") not in WRITES:
+        if event.f.get("op") not in WRITES or event.hlc < since_hlc:
             continue
         sent.setdefault(id, event)
         if phase == "info":

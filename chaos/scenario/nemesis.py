@@ -41,6 +41,8 @@ class _Active:
     name: str
     """The fault's ID in the trace and in the backend."""
     proof: Proof
+    began_s: float
+    """When its targets had been resolved, and its injection began."""
     effective_since_s: float | None = None
     busy: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held while the fault is injected or healed."""
@@ -137,19 +139,24 @@ class Nemesis:
         """
         origin_s = _now_s()
 
+        def tell(at_s: float, text: str) -> None:
+            # The real time, which is later than planned if a role was slow to appear or the machine is busy.
+            say(f"{round(at_s - origin_s, 2):g} s: {text}")
+
         async def start(at_s: float, faults: list[ScheduledFault]) -> None:
             await asyncio.sleep(origin_s + at_s - _now_s())
             await asyncio.sleep(0)  # let the heals that are due at the same time begin first
             with _blaming(faults, "injected"):
                 descriptions = await self.inject_together(faults)
-            for description in descriptions:
-                say(f"{at_s:g} s: {description}")
+            for fault, description in zip(faults, descriptions, strict=True):
+                tell(self._active[fault.id].began_s, description)
             await _all(end(fault) for fault in faults)
 
         async def end(fault: ScheduledFault) -> None:
             await asyncio.sleep(origin_s + fault.end_s - _now_s())
             with _blaming([fault], "healed"):
-                say(f"{fault.end_s:g} s: healed: {await self.heal(fault.id)}")
+                description = await self.heal(fault.id)
+            tell(_now_s(), f"healed: {description}")
 
         await _all(start(at_s, faults) for at_s, faults in _by_start(schedule).items())
 
@@ -174,7 +181,9 @@ class Nemesis:
         faulty = tuple(node for each in self._active.values() for node in each.fault.nodes)
         resolved = resolve_together(faults, replace(roles, faulty=faulty, members=members), matrix, self._rng)
         has_system = self._members is not None and bool(self._members.jobs)
-        started = {each.id: _Active(each, f"{self._run}-{each.id}", Proof(each, has_system)) for each in resolved}
+        started = {
+            each.id: _Active(each, f"{self._run}-{each.id}", Proof(each, has_system), _now_s()) for each in resolved
+        }
         self.proofs |= {id: each.proof for id, each in started.items()}
         self._active |= started
         await _all(self._inject(each) for each in started.values())

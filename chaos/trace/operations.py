@@ -9,15 +9,19 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import groupby
+from statistics import median_low
 
 from msgspec import Struct
 
 from chaos.trace.events import Event, Trace
+from chaos.trace.faults import fault_intervals
 from chaos.trace.members import member_name
 from chaos.trace.outages import OUTAGE_MIN_MS, STALL_MS
 from chaos.trace.writes import LOAD_STOPPED, load_note
 
 READS = ("read", "poll")
+STALL_FACTOR = 4
+"""A stalled operation also waited for this many times the usual latency. Some clients take `STALL_MS` just to start."""
 
 
 class ClientOperation(Struct, frozen=True):
@@ -45,11 +49,16 @@ class ClientOperation(Struct, frozen=True):
 
 
 class ClientOutage(Struct, frozen=True):
-    """A period in which writes failed or stalled and none succeeded. `resumed` is the next success, if any."""
+    """A period in which writes failed or stalled and none succeeded. `resumed` is the next success, if any.
+
+    Attributes:
+        refused: If no write had succeeded before, the end of the first write that failed.
+    """
 
     began: Event
     ended: Event
     resumed: Event | None
+    refused: Event | None = None
 
     @property
     def duration_ms(self) -> int:
@@ -92,13 +101,26 @@ def measured_operations(trace: Trace) -> dict[str, dict[str, list[ClientOperatio
 
 def measured_outages(trace: Trace) -> dict[str, dict[str, list[ClientOutage]]]:
     """Return the outages among the `measured_operations`. The result, the story and the report all use these."""
-    return {
-        run: {client: client_outages(operations) for client, operations in clients.items()}
-        for run, clients in trace.derive(measured_operations).items()
-    }
+    by_run = {}
+    for run, clients in trace.derive(measured_operations).items():
+        stall_ms = _stall_ms(trace, run, clients[""])
+        by_run[run] = {client: client_outages(operations, stall_ms) for client, operations in clients.items()}
+    return by_run
 
 
-def client_outages(operations: Sequence[ClientOperation]) -> list[ClientOutage]:
+def _stall_ms(trace: Trace, run: str, operations: Sequence[ClientOperation]) -> int:
+    """Return the wait after which an operation has stalled, judged by the successful writes that met no fault."""
+    faults = [fault for fault in trace.derive(fault_intervals) if fault.fault.text("id").startswith(f"{run}-")]
+    usual_ms = [
+        write.ended.ms - write.sent.ms
+        for write in operations
+        if write.is_write and write.outcome == "ok"
+        if not any(fault.overlaps(write.sent.t, write.ended.t) for fault in faults)
+    ]
+    return max(STALL_MS, STALL_FACTOR * median_low(usual_ms or [0]))
+
+
+def client_outages(operations: Sequence[ClientOperation], stall_ms: int = STALL_MS) -> list[ClientOutage]:
     """Return the outages that the clients of these operations had in common, in order."""
     counted = [operation for operation in operations if not operation.is_mismatch]
     writes = [operation for operation in counted if operation.is_write]
@@ -109,18 +131,19 @@ def client_outages(operations: Sequence[ClientOperation]) -> list[ClientOutage]:
     for operation in counted:
         for gap in {bisect_right(ends, operation.sent.hlc), bisect_right(ends, operation.ended.hlc - 1)}:
             since_ms = max(operation.sent.ms, ends[gap - 1] >> 16 if gap else 0)
-            if _is_bad(operation, since_ms, successes[gap].ended if gap < len(ends) else None):
+            if _is_bad(operation, since_ms, successes[gap].ended if gap < len(ends) else None, stall_ms):
                 troubled.setdefault(gap, set()).add(operation.client)
     witnesses_min = min(2, len({write.client for write in writes}))
     found = []
     for gap, sent in groupby(writes, key=lambda write: bisect_right(ends, write.sent.hlc)):
         success = successes[gap] if gap < len(ends) else None
         resumed = success.ended if success else None
-        bad = [write for write in sent if _is_bad(write, write.sent.ms, resumed)]
+        bad = [write for write in sent if _is_bad(write, write.sent.ms, resumed, stall_ms)]
         clients = troubled.get(gap, set())
         if bad and len(clients) >= witnesses_min and (success is None or success.client in clients):
             ended = max((_wait_end(write, resumed) for write in bad), key=lambda event: event.hlc)
-            found.append(ClientOutage(bad[0].sent, ended, resumed))
+            refused = next((write.ended for write in bad if write.outcome != "ok"), None) if gap == 0 else None
+            found.append(ClientOutage(bad[0].sent, ended, resumed, refused))
     return [outage for outage in found if outage.duration_ms >= OUTAGE_MIN_MS]
 
 
@@ -128,7 +151,7 @@ def _wait_end(operation: ClientOperation, limit: Event | None) -> Event:
     return limit if limit is not None and limit.hlc < operation.ended.hlc else operation.ended
 
 
-def _is_bad(operation: ClientOperation, since_ms: int, limit: Event | None) -> bool:
+def _is_bad(operation: ClientOperation, since_ms: int, limit: Event | None, stall_ms: int) -> bool:
     """Return whether an operation failed before `limit`, or stalled between `since_ms` and `limit`."""
     end = _wait_end(operation, limit)
-    return (end is operation.ended and operation.outcome != "ok") or end.ms - since_ms >= STALL_MS
+    return (end is operation.ended and operation.outcome != "ok") or end.ms - since_ms >= stall_ms

@@ -224,14 +224,16 @@ def impairment(state: LinkState) -> str:
     return "cut" if state.cut else ", ".join(long for _, long in _effects(state))
 
 
-def matrix(timeline: Timeline) -> dict[str, Any]:
+def matrix(timeline: Timeline, since_us: int = 0) -> dict[str, Any]:
     """Encode every state of the links between the allocations, the replicas and the agents whose links are impaired.
 
     If only workloads are ever affected, the replicas are left out. Each of `members` is a name and a kind.
+    Faults that ended before `since_us` add no members, because they belong to earlier runs.
     """
     changes = _changes(timeline)
-    touched = {name for each in changes for pair in _impaired(each.phase) for name in pair}
-    kinds = {name: "workload" for each in changes for name in each.members.voters}
+    recent = [each for each in changes if each.end >= since_us]
+    touched = {name for each in recent for pair in _impaired(each.phase) for name in pair}
+    kinds = {name: "workload" for each in recent for name in each.members.voters}
     if touched or not kinds:
         kinds |= {lane.name: "replica" for lane in timeline.lanes if lane.kind == "replica"}
     kinds |= {name: "both" if name in kinds else "agent" for name in _agents(timeline) if name in touched}

@@ -107,7 +107,8 @@ def render(trace: Trace, result: RunResult | None = None, *, title: str) -> str:
     if len(trace.events) > EVENTS_MAX:
         report += f'<p class="card">The timeline shows only the first {EVENTS_MAX:,} events.</p>'
         trace = Trace(trace.events[:EVENTS_MAX])
-    return assemble(page_data(trace, explain_trace(trace), findings, title=title), report, title=title)
+    run = "" if result is None else result.run
+    return assemble(page_data(trace, explain_trace(trace, run), findings, title=title, run=run), report, title=title)
 
 
 def assemble(data: dict[str, Any], report: str, *, title: str) -> str:

@@ -38,7 +38,7 @@ EXACT_MAX = 1 << 53
 
 VERSION = 1
 
-_TIME = re.compile(r"^ *[0-9.]+ s {2}")
+_TIME = re.compile(r"^ *-?[0-9.]+ s {2}")
 
 
 def delta_encode(values: Sequence[int]) -> list[int]:
@@ -147,7 +147,12 @@ class Summary(Struct, frozen=True):
 
 
 def page_data(
-    trace: Trace, story: Sequence[Sentence] = (), findings: Sequence[Finding] = (), *, title: str = "trace"
+    trace: Trace,
+    story: Sequence[Sentence] = (),
+    findings: Sequence[Finding] = (),
+    *,
+    title: str = "trace",
+    run: str = "",
 ) -> dict[str, Any]:
     """Build the data for a run's page.
 
@@ -156,15 +161,18 @@ def page_data(
         story: Summary sentences to show beside the diagram.
         findings: The checkers' results.
         title: The name of the run.
+        run: The ID of the run whose clock the page shows, and the story uses.
     """
     timeline = trace.derive(timeline_of)
     lanes = timeline.lanes
     messages = messages_of(trace, lanes)
     toxic = toxic_bursts(timeline)
+    zero_us = timeline.zero_us(run)
     return {
         "v": VERSION,
         "summary": msgspec.to_builtins(_summary(trace, messages, timeline, title)),
         "lanes": [[lane.name, lane.kind] for lane in lanes],
+        "zero": zero_us,
         "end": timeline.end,
         "events": events_table(timeline),
         "messages": _messages(messages),
@@ -174,10 +182,10 @@ def page_data(
         "operations": _bars(operations(timeline)),
         "toxics": _bars(toxic_bars(timeline, toxic)),
         "bands": [msgspec.to_builtins(band) for band in bands(timeline) if not band.process],
-        "network": matrix(timeline),
+        "network": matrix(timeline, zero_us),
         "logs": _logs(timeline),
         "violation": _first_violation(timeline, findings),
-        "story": _story(timeline, story),
+        "story": _story(timeline, story, zero_us),
     }
 
 
@@ -252,14 +260,14 @@ def _bars(bars: Sequence[Bar]) -> dict[str, list[Any]]:
     }
 
 
-def _story(timeline: Timeline, sentences: Sequence[Sentence]) -> list[dict[str, Any]]:
+def _story(timeline: Timeline, sentences: Sequence[Sentence], zero_us: int) -> list[dict[str, Any]]:
     """Encode the summary sentences, converting each time prefix to a position on the axis."""
     positions = {event.ref: at for at, event in enumerate(timeline.trace.events)}
     found = []
     for sentence in sentences:
         refs = [positions[ref] for ref in sentence.refs if ref in positions]
         head = _TIME.match(sentence.text)
-        at = round(float(head[0].strip().split(" ")[0]) * 1e6) if head else timeline.end
+        at = zero_us + round(float(head[0].strip().split(" ")[0]) * 1e6) if head else timeline.end
         text = sentence.text[head.end() if head else 0 :]
         found.append({"x": min(at, timeline.end), "timed": head is not None, "text": text, "refs": refs})
     return found

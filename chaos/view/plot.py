@@ -25,6 +25,8 @@ LEFT, RIGHT, TOP, BOTTOM = 96, 28, 8, 24
 LABEL_ROW = 19
 LABEL_ROWS_MAX = 3
 CHARACTER_WIDTH = 6.9
+BOLD_CHARACTER_WIDTH = 8.0
+"""The style sheet sets the labels of "bad" bars in bold."""
 COLOURS = 6
 MARK_WIDTH = 3
 
@@ -244,8 +246,8 @@ def _text(text: str, x: float, y: float, anchor: str = "start") -> str:
     return f'<text x="{x}" y="{y}" text-anchor="{anchor}">{escape(text)}</text>'
 
 
-def _fitted(text: str, room: float) -> str:
-    most = int(room / CHARACTER_WIDTH)
+def _fitted(text: str, room: float, character_width: float = CHARACTER_WIDTH) -> str:
+    most = int(room / character_width)
     return text if len(text) <= most else text[: most - 1] + "…" if most > 3 else ""
 
 
@@ -264,7 +266,7 @@ def _bars(spans: Sequence[Span], x: Scale, top: float) -> list[str]:
         parts.append(
             f'<g class="bar {escape(span.colour)}"><title>{escape(span.label)}</title>'
             f'<rect x="{left}" y="{top}" width="{width}" height="{LABEL_ROW - 2}" rx="2"/>'
-            f"{_text(_fitted(span.label, limit - at), at, top + 12.5)}</g>"
+            f"{_text(_fitted(span.label, limit - at, _character_width(span)), at, top + 12.5)}</g>"
         )
     return parts
 
@@ -300,7 +302,11 @@ def _span_labels(spans: Sequence[Span], x: Scale) -> tuple[str, int]:
 
 
 def _label_end(span: Span, x: Scale) -> float:
-    return max(x(span.end), _label_start(span, x) + len(span.label) * CHARACTER_WIDTH + 5)
+    return max(x(span.end), _label_start(span, x) + len(span.label) * _character_width(span) + 5)
+
+
+def _character_width(span: Span) -> float:
+    return BOLD_CHARACTER_WIDTH if "bad" in span.colour.split() else CHARACTER_WIDTH
 
 
 def _label_start(span: Span, x: Scale) -> float:

@@ -19,11 +19,12 @@ from chaos.explain.headlines import headlines
 from chaos.explain.sentence import duration, pluralise, wall_time
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import MINIMUMS
+from chaos.trace.clock import run_clock, run_since_s
 from chaos.trace.events import Event
 from chaos.trace.http_requests import http_requests
 from chaos.trace.members import member_roles, system_run
 from chaos.trace.outages import Outage, outages, outages_by_side
-from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, WRITES, Write, measured_writes, percentile_ms, writes
+from chaos.trace.writes import LOAD_STOPPED, WRITES, Write, load_note, measured_writes, percentile_ms, writes
 from chaos.view.markup import card, paragraph, prose, table
 from chaos.view.network import Period, bands, describe, describe_members, drawing, periods
 from chaos.view.plot import COLOURS, Axis, Plot, Point, Series, Span, figure, strips
@@ -42,7 +43,7 @@ WRITES_PER_BUCKET = 10
 _TONES = {"pass": "good", "fail": "bad"}
 _TILES = (
     ("client_availability_pct", "Operations that succeeded"),
-    ("client_unavailable_ms", "Longest outage of clients"),
+    ("client_unavailable_ms", "Longest outage of all clients"),
     ("client_recovery_ms", "First write after heal"),
     ("http_failed", "HTTP failures"),
     ("http_p99_ms", "HTTP p99"),
@@ -66,11 +67,10 @@ def violations(timeline: Timeline, findings: Iterable[Finding]) -> list[tuple[Fi
 
 
 class Report:
-    """The report of one run. Times are seconds since the start of the trace, as in the timeline and the story.
+    """The report of one run. Times are seconds on the run's clock, as in the timeline and the story.
 
     Attributes:
-        since_s: The start of the plots. A long-lived cluster's trace also holds events from before the run.
-        until_s: The end of the plots.
+        until_s: The end of the plots. They start at 0, although a long-lived cluster's trace holds earlier events.
     """
 
     def __init__(self, timeline: Timeline, result: RunResult | None, findings: Sequence[Finding]) -> None:
@@ -80,21 +80,22 @@ class Report:
         self._findings = findings
         self._violations = violations(timeline, findings)
         self._leaders = [bar for bar in roles(timeline) if bar.what == "leader"]
-        notes = [note for note in self._trace.kind("note") if result is not None and note.text("run") == result.run]
-        load = {note.text("text"): self._s(note) for note in notes}
-        self._started = notes[:1] or self._trace.events[:1]
         self._run = result.run if result is not None else ""
-        self.since_s = math.floor(load.get(LOAD_STARTED, 0))
-        stopped_s = load.get(LOAD_STOPPED, timeline.end / 1e6)
+        self._zero_us = timeline.zero_us(self._run)
+        clock = run_clock(self._trace, self._run)
+        self._started = [clock.zero] if clock else self._trace.events[:1]
+        stopped = load_note(self._trace, self._run, LOAD_STOPPED) if self._run else None
+        stopped_s = self._s(stopped) if stopped else self._seconds(timeline.end)
         self._writes = measured_writes(self._trace, self._run) if self._run else self._trace.derive(writes)
         system = system_run(self._trace, self._run)
-        self._system = SystemReport(timeline, system or self._run, result.history if result is not None else None)
+        history = result.history if result is not None else None
+        self._system = SystemReport(timeline, system or self._run, history, self._zero_us)
         self._system_only = bool(system) and not any(write.run for write in self._writes)
         ends = [*(write.ended for write in self._writes), *(operation.ended for operation in self._system.operations)]
         self.until_s = max([stopped_s, *(self._s(end) for end in ends if end)])
-        self._axis = Axis(low=self.since_s, high=self.until_s, unit="s")
+        self._axis = Axis(low=0, high=self.until_s, unit="s")
         self._faults = self._visible(
-            Span(band.start / 1e6, band.end / 1e6, band.label, "c4" if band.process else "warn")
+            Span(self._seconds(band.start), self._seconds(band.end), band.label, "c4" if band.process else "warn")
             for band in bands(timeline)
         )
 
@@ -102,7 +103,8 @@ class Report:
         """Return the report."""
         lesson = self._result.lesson if self._result is not None else ""
         started_s = self._result.started_s if self._result is not None else None
-        lines = headlines(self._trace, self._findings, since_s=started_s or 0, run=self._run)
+        since_s = run_since_s(self._trace, self._run, started_s)
+        lines = headlines(self._trace, self._findings, since_s=since_s, run=self._run)
         rows = [(escape(each.label), escape(each.text)) for each in lines]
         summary = card("Summary", table((), rows), "wide summary")
         states = self._link_states()
@@ -112,8 +114,7 @@ class Report:
         return "".join(
             [
                 self._heading(title),
-                self._system.history(),
-                self._reasons(),
+                self._verdict(),
                 card("Notes", "".join(map(paragraph, self._result.notes if self._result else ())), "reasons warn"),
                 self._tiles(),
                 f'<div class="columns">{summary}{f"<div class=stack>{beside}</div>" if beside else ""}</div>',
@@ -127,10 +128,13 @@ class Report:
         )
 
     def _s(self, event: Event) -> float:
-        return self._timeline.us(event) / 1e6
+        return self._seconds(self._timeline.us(event))
+
+    def _seconds(self, axis_us: int) -> float:
+        return (axis_us - self._zero_us) / 1e6
 
     def _visible(self, spans: Iterable[Span]) -> list[Span]:
-        return [span for span in spans if span.end >= self.since_s and span.start <= self.until_s]
+        return [span for span in spans if span.end >= 0 and span.start <= self.until_s]
 
     def _heading(self, title: str) -> str:
         kinds = Counter(lane.kind for lane in self._timeline.lanes)
@@ -145,6 +149,13 @@ class Report:
         facts += [wall_time(event) for event in self._started if not result or result.backend != "sim"]
         line = paragraph(" · ".join(filter(None, facts)))
         return f'<div class="heading">{verdict}<h1>{escape(title)}</h1>{line}</div>'
+
+    def _verdict(self) -> str:
+        """Lead with the history only if it is violated. A green card must not be the first thing in a failed run."""
+        history = self._result.history if self._result is not None else None
+        if history is not None and history.ok is False:
+            return self._system.history() + self._reasons()
+        return self._reasons() + self._system.history()
 
     def _reasons(self) -> str:
         """List the violations in the order in which they happened, then the other reasons for the verdict."""
@@ -190,7 +201,7 @@ class Report:
         """Group the periods of impaired links by their state, so that a repeated state is drawn once."""
         states: dict[str, list[Period]] = {}
         for period in periods(self._timeline):
-            if period.end >= self.since_s * 1e6:
+            if period.end >= self._zero_us:
                 states.setdefault(period.label, []).append(period)
         return list(states.values())
 
@@ -198,7 +209,7 @@ class Report:
         if not states:
             return ""
         figures = "".join(self._phase(found) for found in states[:DRAWINGS_MAX])
-        remark = "Green: works. Amber: degraded, or works only along the arrow. Dotted: cut. Filled: final leader."
+        remark = "Green: works. Amber: degraded, or works only along the arrow. Dotted: cut."
         if len(states) > DRAWINGS_MAX:
             remark += f" The timeline shows {pluralise(len(states) - DRAWINGS_MAX, 'more state')}."
         return card("Network", f'<div class="phases">{figures}</div>{paragraph(remark, "remark")}')
@@ -206,7 +217,7 @@ class Report:
     def _phase(self, found: Sequence[Period]) -> str:
         """Draw a state of the network: once for its control links, and once for the links between workloads."""
         period = found[0]
-        start, end = period.start / 1e6, period.end / 1e6
+        start, end = self._seconds(period.start), self._seconds(period.end)
         again = f", and {pluralise(len(found) - 1, 'more time')}" if len(found) > 1 else ""
         when = f"<p>{_span_button(start, end)} for {duration(1000 * (end - start))}{again}</p>"
         views = []
@@ -227,8 +238,12 @@ class Report:
             earlier = [event for event in events if self._timeline.us(event) <= period.end]
             for role in member_roles(earlier[-1]) if earlier else ():
                 holders.setdefault(role, []).append(name)
-        told = "".join(f" Seen as {role} at the end: {', '.join(names)}." for role, names in holders.items())
-        return min(holders.values(), key=len, default=[]), f"Links between workloads.{told}"
+        if not holders:
+            return [], "Links between workloads."
+        at = f"at {self._seconds(period.end):.1f} s"
+        told = " ".join(f"Seen as {role} {at}: {', '.join(names)}." for role, names in holders.items())
+        rarest = min(holders, key=lambda role: len(holders[role]))
+        return holders[rarest], f"Links between workloads. {told} Filled: {rarest}."
 
     def _leadership(self, period: Period) -> tuple[list[str], str]:
         """Return the leaders at the end of a period, and a caption."""
@@ -247,7 +262,9 @@ class Report:
             text += (
                 f" Traffic is relayed by {', '.join(sorted({name for via in phase.routes.values() for name in via}))}."
             )
-        return leaders(period.end), text
+        if filled := leaders(period.end):
+            text += f" Filled: the leader at {self._seconds(period.end):.1f} s."
+        return filled, text
 
     def _users(self) -> str:
         """Plot the HTTP requests that went through the gateway."""
@@ -273,7 +290,8 @@ class Report:
     def _plots(self) -> str:
         plots = [figure(self._latency()), figure(self._throughput())] if self._writes else []
         plots += [self._availability(), self._election_timeout()]
-        remark = "Times count from the start of the trace. Click a plot to open that moment in the timeline."
+        origin = "run" if self._zero_us else "trace"
+        remark = f"Times count from the start of the {origin}. Click a plot to open that moment in the timeline."
         return "".join(plots) + paragraph(remark, "remark") if any(plots) else ""
 
     def _latency(self) -> Plot:
@@ -293,7 +311,7 @@ class Report:
             for event in self._trace.kind("op")
             if event.text("ph") == "ok" and event.text("op") not in WRITES
             if event.text("id").startswith(self._run)
-            and self.since_s <= self._s(event) <= self.until_s
+            and 0 <= self._s(event) <= self.until_s
             and isinstance(ms := event.f.get("latency_ms"), int | float)
         ]
         series.append(Series("read or lock", reads, "dots", "c5"))
@@ -346,7 +364,7 @@ class Report:
         rows = []
         for name in self._trace.voters:
             spans = self._visible(
-                Span(bar.start / 1e6, bar.end / 1e6, f"term {bar.number}", "c0")
+                Span(self._seconds(bar.start), self._seconds(bar.end), f"term {bar.number}", "c0")
                 for bar in self._leaders
                 if bar.lane == self._timeline.number[name]
             )
@@ -374,9 +392,9 @@ class Report:
             adapted = event.k == "note" and event.text("waits") == "election"
             ms = event.number("timeout_ms" if adapted else "election_ms")
             if ms > 0 and self._s(event) <= self.until_s:
-                earlier = steps.get(event.n, []) if self._s(event) > self.since_s else []
+                earlier = steps.get(event.n, []) if self._s(event) > 0 else []
                 steps[event.n] = [*earlier, (self._s(event), ms)]
-                changed |= adapted and self._s(event) >= self.since_s
+                changed |= adapted and self._s(event) >= 0
         if not changed:
             return ""
         series = [Series(name, [*steps[name], (self.until_s, steps[name][-1][1])], "steps") for name in sorted(steps)]
@@ -391,8 +409,8 @@ class Report:
 
     def _by_period(self) -> str:
         """Tabulate each side's writes between consecutive faults and heals."""
-        edges = {self.since_s, self.until_s, *(edge for span in self._faults for edge in (span.start, span.end))}
-        inside = sorted(edge for edge in edges if self.since_s <= edge <= self.until_s)
+        edges = {0, self.until_s, *(edge for span in self._faults for edge in (span.start, span.end))}
+        inside = sorted(edge for edge in edges if 0 <= edge <= self.until_s)
         spans = [(start, end) for start, end in pairwise(inside) if end - start >= PERIOD_MIN_S]
         sides = sorted({each.side for each in self._writes})
         sides = sides if 1 < len(sides) < COLOURS and all(sides) else []

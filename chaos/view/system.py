@@ -26,16 +26,17 @@ OUTCOMES = {"ok": ("ok", "good", 0), "fail": ("fail", "soft", 1), "info": ("outc
 
 
 class SystemReport:
-    """The system of one run. Times are seconds since the start of the trace.
+    """The system of one run. Times are seconds on the run's clock.
 
     Attributes:
         operations: The clients' operations.
         members: The `member` events of each allocation, by its name.
     """
 
-    def __init__(self, timeline: Timeline, run: str, verdict: Verdict | None) -> None:
+    def __init__(self, timeline: Timeline, run: str, verdict: Verdict | None, zero_us: int) -> None:
         trace = timeline.trace
         self._timeline = timeline
+        self._zero_us = zero_us
         self._verdict = verdict
         self.operations = trace.derive(client_operations).get(run, [])
         self._outages = trace.derive(measured_outages).get(run, {}).get("", [])
@@ -47,7 +48,8 @@ class SystemReport:
         self._logs: dict[str, list[tuple[float, str]]] = {}
         for event in trace.kind("output"):
             if event.text("run") == run and isinstance(at := event.f.get("at"), int | float) and 0 < at < 1e12:
-                line = at - trace.events[0].ms / 1000, event.text("text")[:LINE_CHARACTERS_MAX]
+                at_s = at - trace.events[0].ms / 1000 - self._zero_us / 1e6
+                line = at_s, event.text("text")[:LINE_CHARACTERS_MAX]
                 self._logs.setdefault(member_name(event.text("allocation")), []).append(line)
         by_start: dict[tuple[int | str, int | None], ClientOperation] = {
             (operation.sent.number("process"), operation.sent.number("time")): operation
@@ -57,17 +59,17 @@ class SystemReport:
         self._cited = [by_start.get((call.invocation.process, call.invocation.time)) for call in calls]
 
     def _s(self, event: Event) -> float:
-        return self._timeline.us(event) / 1e6
+        return (self._timeline.us(event) - self._zero_us) / 1e6
 
     def history(self) -> str:
         """Return the history's verdict, with the operations that show a violation."""
         if (verdict := self._verdict) is None:
             return ""
-        rows = []
-        for number, (cells, cited) in enumerate(zip(operation_rows(verdict.operations), self._cited, strict=True), 1):
-            times = [f"{self._s(end):.3f} s" for end in (cited.sent, cited.ended)] if cited else cells[:2]
-            rows.append((f'<b class="bad">#{number}</b>', *map(escape, (*times, *cells[2:]))))
-        counts = ", ".join(f"{name} {count:,}" for name, count in verdict.counts.items())
+        rows = [
+            (f'<b class="bad">#{number}</b>', *map(escape, cells))
+            for number, cells in enumerate(operation_rows(verdict.operations), 1)
+        ]
+        counts = ", ".join(f"{name}: {count:,}" for name, count in verdict.counts.items())
         body = paragraph(verdict.summary, "lead") + (table(("", *COLUMNS), rows) if rows else "")
         tone = {True: "good", False: "bad", None: "warn"}[verdict.ok]
         return card(f"History ({escape(verdict.model)})", body + paragraph(counts, "remark"), f"reasons {tone}")

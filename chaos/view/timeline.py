@@ -15,6 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.trace.attempts import powered_off
+from chaos.trace.clock import run_clock
 from chaos.trace.events import Event, Incarnation, Trace
 
 LANE_KINDS = ("replica", "agent", "client", "proxy", "other")
@@ -98,7 +99,7 @@ def _natural(name: str) -> list[tuple[int, int, str]]:
 
 
 def time_axis(trace: Trace) -> list[int]:
-    """Return each event's time in microseconds since the start of the run, in trace order.
+    """Return each event's time in microseconds since the start of the trace, in trace order.
 
     The hybrid clock gives the millisecond, so a message never arrives before it is sent. The wall clock adds the
     microseconds. Time never runs backwards within an incarnation.
@@ -161,6 +162,11 @@ class Timeline:
     def us(self, event: Event) -> int:
         """Return the event's time on the axis, in microseconds."""
         return self.axis[self.position[id(event)]]
+
+    def zero_us(self, run: str) -> int:
+        """Return where on the axis a run's clock shows 0. Without a run, that is the start of the trace."""
+        clock = run_clock(self.trace, run)
+        return 0 if clock is None else min(1000 * (clock.zero.ms - self.trace.events[0].ms), AXIS_US_MAX)
 
     def lane(self, event: Event) -> int:
         """Return the event's lane: that of its client if it has one, otherwise that of its node."""

@@ -70,6 +70,7 @@ class Run {
   constructor(raw) {
     const events = raw.events;
     this.summary = raw.summary;
+    this.zero = raw.zero;
     this.end = raw.end;
     this.lanes = raw.lanes.map(([name, kind]) => ({ name, kind }));
     this.count = events.count;

@@ -9,7 +9,9 @@ async function open() {
     $('status').textContent = `This page's data cannot be read: ${error.message}. It needs a browser from 2024 or later.`;
     throw error;
   }
-  const state = { picked: -1, cursor: run.bands.length ? (run.bands.at(-1).start + run.bands.at(-1).end) / 2 : run.end, cone: null, hits: null, hit: -1, query: '', lost: true, classes: run.messages.classes.map(() => true) };
+  const lastBand = run.bands.findLast((band) => band.end >= run.zero); // earlier ones belong to other runs
+  const state = { picked: -1, cursor: lastBand ? (lastBand.start + lastBand.end) / 2 : run.end, cone: null, hits: null, hit: -1, query: '', lost: true, classes: run.messages.classes.map(() => true) };
+  ZERO = run.zero;
   const view = new View(run.end);
   const layout = new Layout(run);
   const painter = new Painter($('chart'), run, view, layout, state);
@@ -120,13 +122,13 @@ async function open() {
   /** Follow a click on a button or a plot of the report. */
   function leaveReport(click) {
     const [button, plot] = [click.target.closest('button'), click.target.closest('svg[data-x]')];
-    if (button?.dataset.span) visit(...button.dataset.span.split(' ').map((s) => s * 1e6));
+    if (button?.dataset.span) visit(...button.dataset.span.split(' ').map(fromSeconds));
     else if (button?.dataset.ref) visitEvent(run.find(button.dataset.ref));
     else if (button) toViolation();
     else if (plot) {
       const [left, right, low, high] = plot.dataset.x.split(' ').map(Number);
       const { x } = new DOMPoint(click.clientX, click.clientY).matrixTransform(plot.getScreenCTM().inverse());
-      const us = (low + ((x - left) / (right - left)) * (high - low)) * 1e6;
+      const us = fromSeconds(low + ((x - left) / (right - left)) * (high - low));
       if (x >= left && x <= right) visit(us, us);
     }
   }
@@ -220,7 +222,7 @@ async function open() {
     $('chart').classList.toggle('over', e >= 0);
     tip.hidden = e < 0 && !lane;
     if (tip.hidden) return;
-    tip.textContent = lane ? lane.name : `${describeEvent(run, e)}\n${(run.x[e] / 1e6).toFixed(6)} s · ${run.ref(e)}`;
+    tip.textContent = lane ? lane.name : `${describeEvent(run, e)}\n${toSeconds(run.x[e]).toFixed(6)} s · ${run.ref(e)}`;
     const top = $('chart').offsetTop + y;
     tip.style.left = `${Math.max(4, Math.min(x + 14, view.width - tip.offsetWidth - 6))}px`;
     tip.style.top = `${top + 18 + tip.offsetHeight > $('stage').clientHeight ? top - tip.offsetHeight - 12 : top + 18}px`;
@@ -231,9 +233,9 @@ async function open() {
   }
 
   function save() {
-    const parts = [`t=${(view.first / 1e6).toFixed(6)}`, `w=${((view.span * view.scale) / 1e6).toFixed(6)}`];
+    const parts = [`t=${toSeconds(view.first).toFixed(6)}`, `w=${((view.span * view.scale) / 1e6).toFixed(6)}`];
     if (state.picked >= 0) parts.push(`ev=${encodeURIComponent(run.ref(state.picked))}`);
-    else parts.push(`at=${(state.cursor / 1e6).toFixed(6)}`);
+    else parts.push(`at=${toSeconds(state.cursor).toFixed(6)}`);
     if (state.query) parts.push(`q=${encodeURIComponent(state.query)}`);
     const off = run.messages.classes.filter((_, c) => !state.classes[c]);
     if (off.length) parts.push(`off=${off.join(',')}`);
@@ -251,9 +253,9 @@ async function open() {
     if (asked.get('q')) { $('find').value = asked.get('q'); find(asked.get('q')); }
     const e = asked.get('ev') ? run.find(asked.get('ev')) : -1;
     if (e >= 0) pick(e);
-    else if (Number.isFinite(Number(asked.get('at') ?? NaN))) point(asked.get('at') * 1e6);
+    else if (Number.isFinite(Number(asked.get('at') ?? NaN))) point(fromSeconds(asked.get('at')));
     if (location.hash) $('timeline').scrollIntoView();
-    const [t, w] = [Number(asked.get('t') ?? NaN), Number(asked.get('w') ?? NaN)].map((s) => s * 1e6);
+    const [t, w] = [fromSeconds(Number(asked.get('t') ?? NaN)), Number(asked.get('w') ?? NaN) * 1e6];
     if (Number.isFinite(t) && w > 0) view.show(t, w);
     else if (e >= 0) view.show(run.x[e] - 500e3, 1e6);
     if (asked.get('panel')) { if (asked.get('panel') === 'none') { if (!$('panel').hidden) fold(); } else if ($(`tab-${asked.get('panel')}`)) panel.open(asked.get('panel')); }
@@ -292,7 +294,7 @@ async function open() {
   if (window.innerWidth < 560) fold();
   painter.measure();
   view.fit();
-  const [, , since, until] = (document.querySelector('svg[data-x]')?.dataset.x ?? '').split(' ').map((s) => s * 1e6);
+  const [, , since, until] = (document.querySelector('svg[data-x]')?.dataset.x ?? '').split(' ').map(fromSeconds);
   if (since > 0) view.show(since, until - since); // the cluster is older than this run
   load();
   measure();

@@ -45,7 +45,7 @@ class Panel {
     const violated = (sentence) => sentence.text.startsWith('VIOLATED');
     for (const sentence of [...this.run.story].sort((a, b) => violated(b) - violated(a))) { // violations first
       const tone = violated(sentence) ? 'bad' : sentence.text.startsWith('No acknowledged write was lost') ? 'good' : '';
-      const button = element('button', { type: 'button' }, element('time', {}, sentence.timed ? (sentence.x / 1e6).toFixed(3) : ''), element('span', { class: tone }, sentence.text));
+      const button = element('button', { type: 'button' }, element('time', {}, sentence.timed ? toSeconds(sentence.x).toFixed(3) : ''), element('span', { class: tone }, sentence.text));
       button.onclick = () => this.actions.tell(sentence);
       const item = element('li', {}, button);
       sentence.item = item;
@@ -69,7 +69,7 @@ class Panel {
     const { run } = this;
     const e = cone.event;
     const table = element('table', {});
-    const rows = [['at', `${(run.x[e] / 1e6).toFixed(6)} s`], ['UTC', run.utc(e)], ['kind', run.name(e)], ...run.fields(e), ['lc', run.lc[e]], ['hlc', run.hlc(e)], ['t', run.wall(e)]];
+    const rows = [['at', `${toSeconds(run.x[e]).toFixed(6)} s`], ['UTC', run.utc(e)], ['kind', run.name(e)], ...run.fields(e), ['lc', run.lc[e]], ['hlc', run.hlc(e)], ['t', run.wall(e)]];
     for (const [name, value] of rows) table.append(element('tr', {}, element('th', { scope: 'row' }, name), element('td', {}, shown(value))));
     const cones = element('p', { class: 'cone' }, element('b', { class: 'past' }, `${cone.past.size.toLocaleString('en')} before`), ' · ',
       element('b', { class: 'future' }, `${cone.future.size.toLocaleString('en')} after`), ` of ${counted(run.count - 1, 'event')}`);
@@ -102,7 +102,7 @@ class Panel {
   found(query, hits, more = 0) {
     const list = element('ol', { class: 'hits' });
     for (const e of hits.slice(0, 300)) {
-      const button = element('button', { type: 'button' }, element('time', {}, (this.run.x[e] / 1e6).toFixed(3)), marked(describeEvent(this.run, e), query));
+      const button = element('button', { type: 'button' }, element('time', {}, toSeconds(this.run.x[e]).toFixed(3)), marked(describeEvent(this.run, e), query));
       button.onclick = () => this.actions.pick(e, true);
       list.append(element('li', {}, button));
     }

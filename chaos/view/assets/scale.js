@@ -2,6 +2,11 @@
 
 const GUTTER_MIN = 74;
 let GUTTER = GUTTER_MIN; // width of the lane names in pixels; grows for long names if there is space
+let ZERO = 0; // where the run's clock shows 0, in microseconds since the start of the trace
+
+/** Convert a position on the axis to seconds on the run's clock, and back. */
+function toSeconds(us) { return (us - ZERO) / 1e6; }
+function fromSeconds(s) { return s * 1e6 + ZERO; }
 
 class View {
   constructor(end) {
@@ -66,15 +71,15 @@ function ticks(first, last, scale, gap) {
   let step = STEPS.find((each) => each / scale >= gap);
   if (!step) step = 86400e6 * Math.ceil((gap * scale) / 86400e6);
   const found = [];
-  for (let us = Math.ceil(Math.max(first, 0) / step) * step; us <= last && found.length < 400; us += step) found.push(us);
+  for (let us = ZERO + Math.ceil((Math.max(first, 0) - ZERO) / step) * step; us <= last && found.length < 400; us += step) found.push(us);
   return { step, at: found };
 }
 
 /** Format a time with the precision that `step` needs. */
 function clock(us, step = 1000) {
   const digits = step >= 1e6 ? 0 : step >= 1e5 ? 1 : step >= 1e4 ? 2 : step >= 1e3 ? 3 : step >= 100 ? 4 : step >= 10 ? 5 : 6;
-  if (us < 120e6 || digits > 0) return `${(us / 1e6).toFixed(digits)} s`;
-  const s = Math.round(us / 1e6);
+  if (toSeconds(us) < 120 || digits > 0) return `${toSeconds(us).toFixed(digits)} s`;
+  const s = Math.round(toSeconds(us));
   const hours = Math.floor(s / 3600);
   const minutes = `${Math.floor((s % 3600) / 60)}:${String(s % 60).padStart(2, '0')}`;
   return hours ? `${hours}:${minutes.padStart(5, '0')}` : `${minutes} min`;

@@ -393,7 +393,7 @@ def _print_result(result: RunResult, verbose: bool) -> None:
             print(f"  history: {history.summary}")
         if history.operations:
             print_table(COLUMNS, operation_rows(history.operations))
-        print(f"  operations: {', '.join(f'{name} {count}' for name, count in history.counts.items())}")
+        print(f"  {', '.join(f'{name}: {count}' for name, count in history.counts.items())}")
     for note in result.notes:
         print(f"  note: {note}")
     print_findings(

@@ -131,11 +131,13 @@ def explain(directory: Path, output: str, verbose: bool) -> int:
     from chaos.explain.headlines import headlines
     from chaos.explain.summary import explain_trace
     from chaos.scenario.results import TRACE_DIRECTORY, read_result
+    from chaos.trace.clock import run_since_s
 
     found = _read(directory)
     result = read_result(directory.parent if directory.name == TRACE_DIRECTORY else directory)
-    summary = headlines(found) if result is None else headlines(found, since_s=result.started_s or 0, run=result.run)
-    sentences = explain_trace(found)
+    run, started_s = ("", None) if result is None else (result.run, result.started_s)
+    summary = headlines(found, since_s=run_since_s(found, run, started_s), run=run)
+    sentences = explain_trace(found, run)
     if output == "json":
         print_json(msgspec.to_builtins({"summary": summary, "sentences": sentences}))
         return OK
@@ -202,12 +204,14 @@ def diff(a: Path, b: Path, output: str) -> int:
 def _compared(directory: Path) -> ComparedRun:
     from chaos.explain.diff import ComparedRun
     from chaos.scenario.results import TRACE_DIRECTORY, read_result
+    from chaos.trace.clock import run_since_s
 
     found = _read(directory)
     result = read_result(directory.parent if directory.name == TRACE_DIRECTORY else directory)
     if result is None:
         return ComparedRun(found)
-    return ComparedRun(found, result.started_s or 0, {"verdict": result.verdict, "seed": result.seed, **result.metrics})
+    since_s = run_since_s(found, result.run, result.started_s)
+    return ComparedRun(found, since_s, {"verdict": result.verdict, "seed": result.seed, **result.metrics})
 
 
 @trace.command()

@@ -72,3 +72,18 @@ def test_process_stays_down_until_its_last_fault_is_healed(
 
     asyncio.run(overlap())
     assert processes.asked == [f"{ends} n1", f"{ends} n2"]
+
+
+async def test_progress_tells_when_a_late_fault_really_began_and_ended() -> None:
+    async def slow_roles(**_: bool) -> Roles:
+        await asyncio.sleep(0.1)
+        return Roles("n1", ("n1", "n2"), ("a1",))
+
+    tracer = SimpleNamespace(emit=lambda *_, **__: "")
+    backend: Any = SimpleNamespace(name="proxy", processes=Processes(), links=None, workloads=None, tracer=tracer)
+    view: Any = SimpleNamespace(known_roles=slow_roles)
+    said: list[str] = []
+    fault = ScheduledFault("one", Step("0s", fault="pause", target="replica:n1"), 0, 0.05)
+    await Nemesis(backend, view, Random(1), "r").run([fault], said.append)
+    began_s, healed_s = (float(line.partition(" s: ")[0]) for line in said)
+    assert 0.1 <= began_s <= healed_s

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from chaos.checkers import Finding
@@ -12,8 +14,10 @@ from chaos.scenario.metrics import metrics
 from chaos.scenario.results import RunResult
 from chaos.trace.events import Event, Trace
 from chaos.trace.operations import client_operations, client_outages
-from chaos.trace.writes import LOAD_STOPPED
+from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED
 from chaos.view.network import matrix
+from chaos.view.page_data import page_data
+from chaos.view.plot import Axis, Span, strips
 from chaos.view.report import Report
 from chaos.view.timeline import timeline_of
 from tests.support.traces.view_runs import START_MS, Made
@@ -23,6 +27,7 @@ EVIL = "<img src=x>"
 
 def system() -> Made:
     made = Made().replicas(1)
+    made.at(0, "client", "meta", scenario="demo")
     for index in range(3):
         made.at(0, "n1", "node", do="register", node=f"a{index}")
         member(made, 10, index, roles=["leader"] if index == 0 else [])
@@ -49,8 +54,9 @@ def story(made: Made) -> str:
     return "\n".join(sentence.text for sentence in explain_trace(made.trace()))
 
 
-def report(trace: Trace, **fields) -> str:
-    return Report(timeline_of(trace), RunResult("demo", "fail", (), (), {}, {}, "", run="r", **fields), ()).html("demo")
+def report(trace: Trace, reasons: tuple[str, ...] = (), **fields) -> str:
+    result = RunResult("demo", "fail", reasons, (), {}, {}, "", run="r", **fields)
+    return Report(timeline_of(trace), result, ()).html("demo")
 
 
 def test_report_leads_with_the_history_and_escapes_everything():
@@ -129,3 +135,90 @@ def test_summary_says_when_no_invariant_could_be_checked():
 
 def test_lesson_shows_code_without_backticks():
     assert "Set <code>a&lt;b</code> or `c" in report(system().trace(), lesson="Set `a<b` or `c")
+
+
+def old_cluster() -> Made:
+    """A cluster that saw another run a minute before the harness of this one started."""
+    made = Made().replicas(3).fault(1000, 2000, "kill", target="n2")
+    made.at(500, "client", "meta", inc="old", scenario="earlier")
+    made.write(600, 3, "n1")
+    made.at(60_000, "client", "meta", scenario="demo")
+    return made
+
+
+@pytest.mark.parametrize("has_output", [True, False])
+def test_run_that_never_became_ready_shows_nothing_of_earlier_runs(has_output):
+    made = old_cluster()
+    if has_output:
+        made.at(70_000, "client", "output", run="r", allocation="r/db.0", text="no", at=START_MS / 1000 + 62)
+    page = report(made.trace())
+    assert "No fault was injected." in page
+    assert "14:14:20 UTC" in page
+    assert "kill" not in page
+    assert ("   2.000 s  no" in page) == has_output
+    assert not any(re.search("kill|sent", sentence.text) for sentence in explain_trace(made.trace(), "r"))
+
+
+def test_story_report_and_timeline_count_from_the_start_of_the_scenario():
+    made = old_cluster()
+    member(made, 64_000, 0, roles=["primary"])
+    member(made, 64_000, 1)
+    made.at(65_000, "client", "note", text=LOAD_STARTED, run="r")
+    args = {"links": ["r/db.0~r/db.1"], "traffic": "workloads"}
+    made.at(67_000, "client", "fault", id="r-f", kind="isolate", target="r/db.0", args=args)
+    made.at(69_000, "client", "heal", id="r-f", kind="isolate", target="r/db.0", args={})
+    trace = made.trace()
+    sentences = explain_trace(trace, "r")
+    assert [sentence.text.split()[0] for sentence in sentences[:3]] == ["-5.000", "-1.000", "2.000"]
+    assert "2.0 s to 4.0 s" in report(trace)
+    data = page_data(trace, sentences, run="r")
+    assert (data["zero"], [each["x"] for each in data["story"][:3]]) == (65e6, [60e6, 64e6, 67e6])
+    assert matrix(timeline_of(trace), 70_000_000)["members"] == [[f"n{number}", "replica"] for number in (1, 2, 3)]
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "told", "summed_up"),
+    [
+        (("fail", "fail", "fail"), "No write in db.1 ever succeeded.", "No write ever succeeded in db.1."),
+        (("fail", "fail", "ok"), "No write in db.1 succeeded in the first", "From the start, no write succeeded"),
+        (("ok", "fail", "fail"), "In effect: the pause", "Longest outage: at least"),
+    ],
+)
+def test_fault_is_not_blamed_for_writes_that_failed_from_the_start(outcomes, told, summed_up):
+    made = system()
+    fault(made, "pause", "r/db.2", {}, {})
+    for ms, outcome in zip((100, 2000, 4000), outcomes, strict=True):
+        write(made, ms, 5, 1, outcome)
+        write(made, ms + 50, 5, 0)
+    assert told in story(made)
+    assert ("In effect" in story(made)) == (outcomes[0] == "ok")
+    assert summed_up in report(made.trace())
+
+
+@pytest.mark.parametrize(("took_ms", "expected_ms"), [(900, 0), (3000, 3000)])
+def test_slow_client_has_an_outage_only_if_it_waits_much_longer_than_usual(took_ms, expected_ms):
+    made = system()
+    fault(made, "pause", "r/db.2", {}, {})
+    write(made, 100, 670, 0)
+    write(made, 1100, took_ms, 0)
+    assert metrics(made.trace(), "r")["client_unavailable_ms"] == expected_ms
+
+
+def test_network_drawing_says_which_role_is_filled_and_when():
+    made = system()
+    fault(made, "isolate", "r/db.0", {"links": ["r/db.0~a1"], "traffic": "workloads"}, {})
+    member(made, 20, 0, roles=["standby"])
+    page = report(made.trace())
+    assert "Seen as standby at 3.0 s: db.0. Filled: standby." in page
+    assert "final leader" not in page
+
+
+def test_reason_for_a_failure_precedes_a_history_that_passed():
+    page = report(system().trace(), ("over its budget",), history=Verdict(True, "register", "Linearizable."))
+    assert page.index("over its budget") < page.index("Linearizable.")
+
+
+def test_bold_label_ends_before_the_next_outage():
+    spans = [Span(0, 70, "outage 612 ms", "bad"), Span(96, 170, "outage 675 ms", "bad")]
+    drawn = strips("", Axis(low=0, high=1076), [("all clients", spans)], [])
+    assert re.findall(r">(outage[^<]*)</text>", drawn) == ["outage 612…", "outage 675 ms"]
